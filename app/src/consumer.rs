@@ -129,6 +129,12 @@ impl<K: Source> Consumer<K> {
     }
 
     /// Sets how a PostgreSQL inbox stores its claims and outcomes. The default is [`InboxMode::SingleWrite`].
+    ///
+    /// ```
+    /// use einmal_app::{InboxMode, Kafka};
+    ///
+    /// let payments = Kafka::new("localhost:9092").topic("payments").inbox_mode(InboxMode::DeferredFsync);
+    /// ```
     pub fn inbox_mode(self, mode: InboxMode) -> Self {
         self.configure(move |builder| builder.inbox_mode(mode))
     }

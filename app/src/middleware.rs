@@ -22,6 +22,7 @@
 //! outermost.
 
 use std::fmt;
+use std::sync::Arc;
 use std::task::{self, Poll};
 use std::time::Duration;
 

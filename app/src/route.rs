@@ -311,6 +311,13 @@ pub struct RouterRun(
     bool,
 );
 
+impl RouterRun {
+    /// Returns the user's handlers.
+    fn handlers(&self) -> impl Iterator<Item = &dyn Run> {
+        self.0.routes.iter().chain(self.1.then_some(&self.0.fallback)).map(|handler| &**handler)
+    }
+}
+
 #[async_trait]
 impl Run for RouterRun {
     async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
@@ -334,8 +341,11 @@ impl Run for RouterRun {
     }
 
     fn lookup_store(&self) -> Option<Arc<dyn LookupStore>> {
-        let handlers = self.0.routes.iter().chain(self.1.then_some(&self.0.fallback));
-        handlers.map(|handler| handler.lookup_store()).collect::<Option<Vec<_>>>()?.pop()
+        self.handlers().map(|handler| handler.lookup_store()).collect::<Option<Vec<_>>>()?.pop()
+    }
+
+    fn begins_immediately(&self) -> bool {
+        self.handlers().all(Run::begins_immediately)
     }
 
     fn check(&self, policy: &Policy) -> Result<(), InvalidSetting> {

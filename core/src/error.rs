@@ -74,6 +74,13 @@ impl StoreError {
 
     /// Creates the error of a transaction that conflicts with another, such as a serialization failure. Its handler
     /// runs again, and that counts neither as an attempt nor as an outage. Its kind is `Unavailable`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// let error = einmal::StoreError::conflict("could not serialize access");
+    /// assert!(error.is_conflict() && error.is_retryable());
+    /// ```
     #[must_use]
     pub fn conflict(message: impl Into<String>) -> Self {
         Self { is_conflict: true, ..Self::new(StoreErrorKind::Unavailable, message).without_advice() }

@@ -20,12 +20,13 @@ use super::completion::{attach, commit_many};
 use super::disposition::Unsettled;
 use super::single_write::promote::{self, Purpose};
 use super::single_write::{self, SingleWrite};
-use super::{AttemptError, CommitResult, Completion, Flow, Lease, Order, RunPermit, late_messages, recover};
+use super::{
+    AttemptError, CommitResult, Completion, Flow, Lease, Message, Order, RunPermit, late_messages, recover,
+};
 use crate::cancellation::Stop;
 use crate::claim::Stage;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::handler::{AttemptTimer, Batch, Commit, Context, Effects, Failure, FailureKind, Reply, Run};
-use crate::message::delivery::Delivery;
 use crate::policy::OnLate;
 use crate::store::single_write::Finish;
 use crate::unwind::{Caught, drop_caught, panic_text};
@@ -47,7 +48,7 @@ pub(super) enum BatchRole {
 /// A message that was claimed together with others.
 pub(crate) struct BatchMember<'a> {
     pub(crate) claimed: &'a mut Claimed,
-    pub(crate) delivery: &'a Delivery,
+    pub(crate) message: &'a Message,
     pub(crate) stop: Stop<'a>,
 }
 
@@ -128,7 +129,8 @@ pub(crate) async fn run(
         };
         if let Err(cause) = batch_result {
             let (scope, messages) = (&flow.identifier.scope, batch.len());
-            let position = batch.first().map(|first| tracing::field::display(first.delivery.position()));
+            let position =
+                batch.first().map(|first| tracing::field::display(first.message.delivery.position()));
             tracing::warn!(%scope, position, messages, cause, "a batch failed as a whole, and is retried in halves");
             // If a half timed out too, stop bisecting: the remaining halves together could exceed the broker's
             // deadline.
@@ -162,7 +164,7 @@ fn exclude_late_messages(flow: &Flow, members: &mut [BatchMember<'_>]) {
         if member
             .claimed
             .as_ref()
-            .is_ok_and(|lease| late_messages::late_action(flow, lease, member.delivery).is_some())
+            .is_ok_and(|lease| late_messages::late_action(flow, lease, &member.message.delivery).is_some())
         {
             member.set_role(BatchRole::Single);
         }
@@ -250,10 +252,13 @@ async fn run_handler(
     let span = tracing::error_span!("einmal.batch", scope = %flow.identifier.scope, messages = batch.len());
     for member in batch {
         let Ok(lease) = member.claimed else { continue };
-        late_messages::check_before_run(flow, lease, member.delivery);
+        late_messages::check_before_run(flow, lease, &member.message.delivery);
+        // If the batch fails and is claimed again, it needs ordinary claims. With provisional ones, the locks of a
+        // slow rollback would end its bisection every time.
+        member.message.mark_tried();
         lease.start();
-        contexts.push(lease.context(flow, member.delivery));
-        spans.push(flow.spans.attempt(lease.claim(), member.delivery));
+        contexts.push(lease.context(flow, &member.message.delivery));
+        spans.push(flow.spans.attempt(lease.claim(), &member.message.delivery));
         span.follows_from(spans.last().and_then(Span::id));
         stops.push(wait_for_stop(lease, member.stop));
     }

@@ -142,6 +142,12 @@ async fn run_and_commit(
         Ok((effect, context)) => Completion::new(lease, effect, Some(context)),
         Err(AttemptError::Stopped(Unsettled::Store(error))) if error.is_conflict() => {
             count_conflict(flow);
+            // The cause may be that the previous deferred commit was lost, and its handler must run again first.
+            let follows_deferred =
+                lease.held.series().is_some_and(|series| series.handover().last_deferred.is_some());
+            if follows_deferred && !caller.before_write(None).await {
+                return RunEnd::Failed(lease, CANCELLED);
+            }
             return RunEnd::Conflict(lease);
         }
         // Skip `before_write`, because there may be little time left to release the claim.

@@ -66,6 +66,8 @@ pub enum InboxMode {
 pub(crate) struct SingleWrite {
     store: Arc<dyn LookupStore>,
     defers: bool,
+    /// Whether a commit may begin the next message's transaction, which a batch could not use.
+    begins_ahead: bool,
     worker: Token,
     open: OpenSeries,
     suspended_messages: AtomicUsize,
@@ -99,9 +101,11 @@ impl SingleWrite {
                  transaction, without `recover` or `OnUnknown::Park`",
             ));
         }
+        let runs_singly = handler.batch(&flow.policy).is_none();
         Ok(store.map(|store| Self {
             store,
-            defers: defers && handler.batch(&flow.policy).is_none(),
+            defers: defers && runs_singly,
+            begins_ahead: runs_singly && handler.begins_immediately(),
             worker: Token::random(),
             open: OpenSeries::default(),
             suspended_messages: AtomicUsize::new(0),

@@ -127,6 +127,10 @@ impl<'a, E: WriterEntry> Writer<'a, E> {
         &self.entries
     }
 
+    pub(crate) const fn has_call_in_flight(&self) -> bool {
+        self.call.is_some()
+    }
+
     pub(crate) fn take_entries(&mut self) -> VecDeque<E> {
         self.call = None;
         std::mem::take(&mut self.entries)

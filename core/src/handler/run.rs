@@ -63,6 +63,13 @@ pub trait Run: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether a run's first step is to begin its transaction, so that the previous commit may begin it.
+    /// Middleware comes before that step, and could wait for the connection that the transaction would hold.
+    #[doc(hidden)]
+    fn begins_immediately(&self) -> bool {
+        false
+    }
+
     /// Checks that the handler can run with its store under this policy.
     #[doc(hidden)]
     fn check(&self, _: &Policy) -> Result<(), InvalidSetting> {
@@ -252,6 +259,10 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
 
     fn lookup_store(&self) -> Option<Arc<dyn LookupStore>> {
         self.single_write_store()
+    }
+
+    fn begins_immediately(&self) -> bool {
+        true
     }
 
     fn check(&self, policy: &Policy) -> Result<(), InvalidSetting> {

@@ -179,6 +179,15 @@ impl Delivery {
 
     /// Sets whether the broker may have delivered this message before. A source without offsets needs it for
     /// [`InboxMode::SingleWrite`](crate::InboxMode::SingleWrite), which finds crash loops by it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use einmal::{Delivery, Position};
+    ///
+    /// let delivery = Delivery::new(Position::in_queue("orders"), None).with_redelivered(true);
+    /// assert_eq!(delivery.redelivered(), Some(true));
+    /// ```
     #[must_use]
     pub fn with_redelivered(mut self, redelivered: bool) -> Self {
         Arc::make_mut(&mut self.0).redelivered = Some(redelivered);

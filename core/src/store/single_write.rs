@@ -113,7 +113,9 @@ pub enum Finished<Tx> {
 }
 
 /// The part of a [`TransactionalStore`](super::transactional::TransactionalStore) that stores an outcome without a
-/// claim before it.
+/// claim before it. Test it with `einmal_testkit::conformance::single_write::check`.
+///
+/// Einmal renews a provisional claim like any other. The store may refuse that, but MUST NOT wait for the key's lock.
 ///
 /// # Deferred commits
 ///
@@ -121,6 +123,27 @@ pub enum Finished<Tx> {
 /// [`settle_many`](super::DedupStore::settle_many). The store MUST report it as applied only once it and all earlier
 /// commits are durable, and MUST refuse it if it was lost. No lookup or claim, in any process, may return the outcome
 /// before it is durable.
+///
+/// # Examples
+///
+/// The calls for one new key:
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use einmal::claim::{SettleRequest, Transition};
+/// use einmal::store::single_write::{Begin, Finish, Finished, NewKey, SingleWriteStore};
+///
+/// async fn complete(store: &impl SingleWriteStore, key: NewKey<'_>) -> Result<bool, einmal::StoreError> {
+///     let begin = Begin { keys: &[key], time_limit: Duration::from_secs(60), may_defer: false, after: None };
+///     let Some(tx) = store.begin_with_outcomes(begin).await? else { return Ok(false) };
+///     // The handler runs here.
+///     let verb = Transition::Complete { result: None };
+///     let completed = &[SettleRequest { claim: key.claim.clone(), verb, group: None }];
+///     let finish = Finish { completed, unused: &[], is_deferred: false, next: None };
+///     Ok(matches!(store.commit_outcomes(tx, finish).await?, Finished::Committed(_)))
+/// }
+/// ```
 #[async_trait]
 pub trait SingleWriteStore: Send + Sync {
     /// The store's transaction.

@@ -73,7 +73,7 @@ impl InFlight {
 
     pub(super) fn batch_member<'a>(&'a mut self, claimed: &'a mut Claimed) -> BatchMember<'a> {
         self.record_claim(claimed);
-        BatchMember { claimed, delivery: &self.message.delivery, stop: self.stop() }
+        BatchMember { claimed, message: &self.message, stop: self.stop() }
     }
 
     /// Lingers for more messages while the batch is not full. This delivery is the first of its `batch_len` messages.

@@ -410,7 +410,7 @@ struct LaneCaller<'a, 'b> {
 
 impl Caller for LaneCaller<'_, '_> {
     async fn cancelled(&mut self) {
-        if self.shared.flow.defers_commits() && self.pipeline.len() > 0 {
+        if self.shared.flow.defers_commits() && self.pipeline.is_accumulating() {
             self.shared.flow.clock.sleep(CONFIRM_AFTER).await;
         }
         self.pipeline.write_until_failure().await;

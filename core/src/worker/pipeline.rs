@@ -97,6 +97,11 @@ impl<'a> Pipeline<'a> {
         self.writer.entries().len()
     }
 
+    /// Returns whether outcomes are waiting and no call is in flight.
+    pub(super) fn is_accumulating(&self) -> bool {
+        self.len() > 0 && !self.writer.has_call_in_flight()
+    }
+
     pub(super) fn contains_key(&self, key: &DedupKey) -> bool {
         self.writer.entries().iter().any(|pending| pending.lease().claim().key == *key)
     }

@@ -49,6 +49,7 @@ mod recover;
 mod relay;
 mod relay_faults;
 mod shutdown;
+mod single_write;
 mod stalls;
 mod store_faults;
 mod webhook_ids;

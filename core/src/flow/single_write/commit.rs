@@ -16,9 +16,11 @@ pub(in crate::flow) async fn one(
     next: Option<&mut Lease>,
     is_deferred: bool,
 ) -> Result<CommitResult, Unsettled> {
+    let begins_ahead = flow.single_write.as_ref().is_some_and(|state| state.begins_ahead);
     // The next transaction holds a lock, so its handler must not have to wait for a permit.
-    let next =
-        next.filter(|next| next.is_provisional()).and_then(|next| Some((next, RunPermit::try_shared()?)));
+    let next = next
+        .filter(|next| begins_ahead && next.is_provisional())
+        .and_then(|next| Some((next, RunPermit::try_shared()?)));
     let key = next.as_ref().map(|(next, _)| next.held.new_key());
     let (time_limit, may_defer) = (flow.policy.time_limit(), series.may_defer);
     let begin = key.is_some().then_some(Begin { keys: key.as_slice(), time_limit, may_defer, after: None });

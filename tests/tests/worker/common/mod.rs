@@ -17,6 +17,7 @@
 )]
 
 pub mod controlled;
+pub mod database;
 pub mod fixture;
 pub mod inbox;
 pub mod outbox;
