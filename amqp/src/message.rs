@@ -95,12 +95,14 @@ fn delivery(queue: Arc<str>, order_key: &OrderKey, message: AmqpMessage, payload
     let attempt = earlier_deliveries
         .and_then(integer)
         .and_then(|earlier_deliveries| u32::try_from(earlier_deliveries.saturating_add(1)).ok());
+    // Republishing clears the broker's flag, which may be the only trace of a crash.
+    let is_redelivered = message.redelivered || headers.iter().any(|header| *header.0 == *ROUTING_KEY);
     let sent_at = *message.properties.timestamp();
     Delivery::new(Position::in_queue(queue), Some(payload))
         .with_key(key)
         .with_headers(headers)
         .with_attempt_hint(attempt)
-        .with_redelivered(message.redelivered)
+        .with_redelivered(is_redelivered)
         .with_sent_at(sent_at.map(|seconds| Timestamp::from_micros(seconds.saturating_mul(1_000_000))))
         .with_original(message)
 }
