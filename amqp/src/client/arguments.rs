@@ -31,6 +31,9 @@ const GUARD: (&str, &str) = ("x-max-age", "1einmal");
 /// The maximum number of declarations for reading one queue. It exceeds the number of arguments that a queue can
 /// have.
 const MAX_PROBES: usize = 30;
+/// The crashes that return a message without counting towards `max_crashes`: two before the message runs in
+/// isolation, and one that leaves no record in a single-write inbox.
+const UNCOUNTED_CRASHES: u32 = 3;
 
 /// The worker's settings that the queue is checked against.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +49,7 @@ impl Expectations {
         let rules = policy.rules();
         let total_backoff = (1..rules.max_failures).map(|failures| policy.backoff().ceiling(failures)).sum();
         Self {
-            max_attempts: rules.max_failures.max(rules.max_crashes),
+            max_attempts: rules.max_failures.max(rules.max_crashes + UNCOUNTED_CRASHES),
             time_limit: policy.time_limit(),
             total_backoff,
         }
@@ -70,8 +73,8 @@ impl Expectations {
         let limit = number("x-delivery-limit");
         if let Some(limit) = limit.filter(|limit| *limit < self.max_attempts.into()) {
             warnings.push(format!(
-                "the queue drops a message after {limit} returns, but the worker allows {} attempts. The broker may \
-                 drop a message that still has attempts left. Raise x-delivery-limit",
+                "the queue drops a message after {limit} returns, but the worker allows {} attempts, including \
+                 crashes. The broker may drop a message that still has attempts left. Raise x-delivery-limit",
                 self.max_attempts
             ));
         }
@@ -372,7 +375,7 @@ mod tests {
         let exchange = ("x-dead-letter-exchange", "");
         let good: [&[(&str, &str)]; 5] = [
             &[],
-            &[exchange, ("x-delivery-limit", "5"), ("x-message-ttl", "1")],
+            &[exchange, ("x-delivery-limit", "8"), ("x-message-ttl", "1")],
             // A negative value means no limit.
             &[("x-delivery-limit", "-1")],
             &[("x-max-length", "10"), ("x-overflow", "reject-publish")],
@@ -382,7 +385,7 @@ mod tests {
             assert_eq!(warnings(arguments), Vec::<String>::new(), "{arguments:?}");
         }
         let bad: [(&[(&str, &str)], &str); 5] = [
-            (&[exchange, ("x-delivery-limit", "4")], "after 4 returns"),
+            (&[exchange, ("x-delivery-limit", "7")], "after 7 returns"),
             (&[("x-delivery-limit", "20")], "by x-delivery-limit"),
             (&[("x-message-ttl", "1000")], "by x-message-ttl"),
             (&[("x-max-length", "10"), ("x-overflow", "drop-head")], "by x-max-length"),

@@ -64,7 +64,7 @@ async fn worker_warns_only_about_unsafe_queue_arguments() {
         &[
             quorum(),
             exchange(),
-            limit(5),
+            limit(8),
             ("x-overflow", text("reject-publish")),
             ("x-single-active-consumer", AMQPValue::Boolean(true)),
         ],
@@ -80,7 +80,7 @@ async fn worker_warns_only_about_unsafe_queue_arguments() {
     }
     // The columns are the arguments, whether the dead-letter queue exists, and the expected warning.
     let unsafe_cases: [(Arguments<'_>, bool, &str); 4] = [
-        (&[quorum(), exchange(), limit(4)], true, "drops a message after 4 returns"),
+        (&[quorum(), exchange(), limit(7)], true, "drops a message after 7 returns"),
         (&[quorum(), limit(20)], true, "deletes the messages that are dropped by x-delivery-limit"),
         (&[ttl()], true, "deletes the messages that are dropped by x-message-ttl"),
         (&[], false, "does not exist, so a message that must be dead-lettered"),
