@@ -9,6 +9,7 @@ pub mod chaos;
 pub mod crash_loop;
 #[cfg(target_os = "linux")]
 pub mod failing_disk;
+pub mod inbox_worker;
 pub mod kafka;
 pub mod kafka_acls;
 pub mod kafka_broker;

@@ -22,7 +22,7 @@ pub(crate) enum Task {
         #[command(flatten)]
         run: RunArgs,
     },
-    /// Run workers that share an inbox on a dedicated PostgreSQL server.
+    /// Run workers that share a dedicated PostgreSQL server, in all inbox modes concurrently.
     Postgres(RunArgs),
     /// Run workers that share a dedicated Redis, which is killed and failed over.
     Redis {

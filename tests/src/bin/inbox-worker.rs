@@ -1,44 +1,98 @@
-//! The worker process for `cargo xtask chaos postgres`. It exits when its standard input is closed.
+//! The worker process for the fault tests of the PostgreSQL inbox. It exits when its standard input is closed.
 //!
-//! Usage: `inbox-worker POSTGRES BROKERS TOPIC GROUP INSTANCE single|shared|batch ordered|unordered`. The handler
-//! inserts a row for each message. For some messages, the first attempt fails after the insert.
+//! Its argument is a [`Config`] as JSON. The handler inserts a row for each message. For some messages, the first
+//! attempt fails after the insert.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result};
 use async_trait::async_trait;
-use einmal::worker::{Lanes, WorkerConfig};
-use einmal::{Answers, Backoff, BatchTxHandler, Context, Failure, Policy, Reply, Scope, TxHandler};
+use einmal::worker::{Adapter, Lanes, WorkerBuilder};
+use einmal::{
+    Answers, Backoff, BatchTxHandler, Context, Failure, InboxMode, Policy, Reply, Scope, TxHandler,
+};
+use einmal_amqp::{AmqpConfig, AmqpWorker};
 use einmal_kafka::{KafkaConfig, KafkaWorker};
-use einmal_postgres::{PostgresConfig, PostgresStore, PostgresTx};
-use einmal_tests::shared_store::LEASE;
+use einmal_postgres::{Isolation, PostgresConfig, PostgresStore, PostgresTx};
+use einmal_tests::inbox_worker::{Config, Consumer, Crash, MAX_CRASHES, Mode, Source, Transactions};
+use einmal_tests::worker_files::Lines;
+use futures_util::future::try_join_all;
 use rdkafka::ClientConfig;
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
+/// The message's record shows which path it took: only a single write has completed it (state 4) before the handler
+/// runs, and flag 8 allows a deferred commit. Under `SERIALIZABLE`, this read also provokes serialization failures.
+const INSERT: &str = "INSERT INTO @.ledger
+    SELECT $1, id, $2, is_interrupted, state = 4, flags & 8 <> 0
+    FROM unnest($3::text[], $4::bytea[], $5::bool[]) message (id, key, is_interrupted)
+    LEFT JOIN LATERAL (SELECT state, flags FROM @.records WHERE key = message.key LIMIT 1) record ON true
+    RETURNING is_single_write";
+
 struct LedgerHandler {
-    kind: String,
-    /// Whether this worker has its own consumer group, and competes with the others for keys. It ignores all
-    /// partitions except 0 and 1.
-    is_rival: bool,
+    config: Arc<Config>,
+    consumer: Consumer,
+}
+
+fn result_for(context: &Context) -> Result<Reply, Failure> {
+    if context.key().id().as_str().ends_with("07") && context.attempt() == 1 {
+        return Err(Failure::retry("this message fails on its first attempt"));
+    }
+    Ok(Reply::none())
 }
 
 impl LedgerHandler {
-    fn result_for(&self, context: &Context) -> Result<Reply, Failure> {
-        if self.is_rival && context.delivery().position().partition() > Some(1) {
-            return Err(Failure::ignore());
-        }
-        if context.key().id().as_str().ends_with("07") && context.attempt() == 1 {
-            return Err(Failure::retry("this message fails on its first attempt"));
-        }
-        Ok(Reply::none())
-    }
-
-    async fn insert(&self, batch: &[Context], tx: &PostgresTx) -> Result<u64, Failure> {
+    async fn insert(&self, batch: &[Context], tx: &PostgresTx) -> Result<(), Failure> {
+        let Consumer { scope, mode, .. } = &self.consumer;
         let ids: Vec<_> = batch.iter().map(|context| context.key().id().as_str()).collect();
+        let keys: Vec<_> = batch.iter().map(|context| context.key().encode()).collect();
+        let interrupted: Vec<_> = batch.iter().map(Context::interrupted).collect();
         // This gives faults a chance to interrupt the handler.
         tokio::time::sleep(Duration::from_millis(5)).await;
-        Ok(tx.execute("INSERT INTO public.ledger SELECT unnest($1::text[]), $2", &[&ids, &self.kind]).await?)
+        let sql = INSERT.replace('@', &self.config.schema);
+        let rows = tx.query(&sql, &[scope, &format!("{mode:?}"), &ids, &keys, &interrupted]).await?;
+        if let Some((poison, log)) = &self.config.poison
+            && let Some((context, row)) =
+                batch.iter().zip(rows).find(|(context, _)| context.key().id().as_str() == poison)
+        {
+            let crash = Crash { is_single_write: row.get(0), is_interrupted: context.interrupted() };
+            Lines::append_to(log).map_err(Failure::retry)?.push(&serde_json::to_string(&crash)?)?;
+            std::process::abort();
+        }
+        Ok(())
+    }
+
+    fn build<A: Adapter>(self, builder: WorkerBuilder<A>, store: PostgresStore) -> Result<A::Worker>
+    where
+        anyhow::Error: From<A::Error>,
+    {
+        let Consumer { ref scope, mode, transactions, is_ordered, .. } = self.consumer;
+        // Without a poison message, the limits are so high that injected faults never dead-letter a message.
+        let (builder, max_crashes) = match self.config.poison {
+            Some(_) => (builder, MAX_CRASHES),
+            None => (builder.dead_letters(None), 1000),
+        };
+        let policy = Policy::builder()
+            .lease(self.config.lease)
+            .max_attempts(1000)
+            .max_crashes(max_crashes)
+            .backoff(Backoff { initial: Duration::from_millis(10), ..Backoff::default() })
+            .batch(100, Duration::from_millis(50))
+            .shared_tx(if transactions == Transactions::Shared { 32 } else { 1 });
+        let builder = builder
+            .scope(Scope::new(scope.as_str())?)
+            .policy(policy.build()?)
+            .lanes(if is_ordered { Lanes::Partition } else { Lanes::None })
+            .inbox_mode(match mode {
+                Mode::ClaimFirst => InboxMode::ClaimFirst,
+                Mode::SingleWrite => InboxMode::SingleWrite,
+                Mode::DeferredFsync => InboxMode::DeferredFsync,
+            });
+        Ok(match transactions {
+            Transactions::Batch => builder.build_batch_in_tx(store, self)?,
+            Transactions::PerMessage | Transactions::Shared => builder.build_in_tx(store, self)?,
+        })
     }
 }
 
@@ -46,7 +100,7 @@ impl LedgerHandler {
 impl TxHandler<PostgresStore> for LedgerHandler {
     async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
         self.insert(std::slice::from_ref(&context), tx).await?;
-        self.result_for(&context)
+        result_for(&context)
     }
 }
 
@@ -54,8 +108,38 @@ impl TxHandler<PostgresStore> for LedgerHandler {
 impl BatchTxHandler<PostgresStore> for LedgerHandler {
     async fn handle(&self, batch: Vec<Context>, tx: &mut PostgresTx) -> Result<Answers, Failure> {
         self.insert(&batch, tx).await?;
-        Ok(batch.iter().map(|context| self.result_for(context)).collect())
+        Ok(batch.iter().map(result_for).collect())
     }
+}
+
+async fn consume(config: &Arc<Config>, consumer: &Consumer) -> Result<()> {
+    let store_config = PostgresConfig::builder(&config.postgres)
+        .schema(&config.schema)
+        .isolation(if consumer.is_serializable { Isolation::Serializable } else { Isolation::ReadCommitted })
+        .store_connections(2)
+        .tx_connections(3)
+        .build()?;
+    let store = loop {
+        match PostgresStore::connect(store_config.clone()).await {
+            Err(error) if error.is_retryable() => tokio::time::sleep(Duration::from_millis(100)).await,
+            other => break other?,
+        }
+    };
+    let handler = LedgerHandler { config: Arc::clone(config), consumer: consumer.clone() };
+    match &consumer.source {
+        Source::Kafka { brokers, topic, group, instance } => {
+            let mut client = ClientConfig::new();
+            client.set("bootstrap.servers", brokers).set("group.id", group);
+            client.set("group.instance.id", instance.to_string());
+            let builder = KafkaWorker::builder(KafkaConfig::builder(client).topics([topic]).build()?);
+            handler.build(builder, store)?.run(CancellationToken::new()).await?;
+        }
+        Source::RabbitMq { address, queue } => {
+            let builder = AmqpWorker::builder(AmqpConfig::builder(address, queue).build()?);
+            handler.build(builder, store)?.run(CancellationToken::new()).await?;
+        }
+    }
+    Ok(())
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -64,36 +148,9 @@ async fn main() -> Result<()> {
         .with_env_filter(EnvFilter::from_default_env())
         .with_writer(std::io::stderr)
         .init();
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let [postgres, brokers, topic, group, instance, kind, order] = args.as_slice() else {
-        bail!("usage: inbox-worker POSTGRES BROKERS TOPIC GROUP INSTANCE KIND ORDER")
-    };
+    let config = std::env::args().nth(1).context("usage: inbox-worker CONFIG")?;
+    let config = Arc::new(serde_json::from_str::<Config>(&config)?);
     std::thread::spawn(|| std::process::exit(std::io::stdin().read_line(&mut String::new()).is_err().into()));
-    let store = loop {
-        match PostgresStore::connect(PostgresConfig::builder(postgres).tx_connections(6).build()?).await {
-            Err(error) if error.is_retryable() => tokio::time::sleep(Duration::from_millis(100)).await,
-            other => break other?,
-        }
-    };
-    let mut client = ClientConfig::new();
-    client.set("bootstrap.servers", brokers).set("group.id", group).set("group.instance.id", instance);
-    // The limits are so high that injected faults never dead-letter a message.
-    let policy = Policy::builder().lease(LEASE).max_attempts(1000).max_crashes(1000);
-    let policy = policy.backoff(Backoff { initial: Duration::from_millis(10), ..Backoff::default() });
-    let policy =
-        policy.batch(100, Duration::from_millis(200)).shared_tx(if kind == "shared" { 32 } else { 1 });
-    let lanes = if order == "ordered" { Lanes::Partition } else { Lanes::None };
-    let builder = KafkaWorker::builder(KafkaConfig::builder(client).topics([topic]).build()?)
-        .scope(Scope::new("ledger")?)
-        .policy(policy.build()?)
-        .worker(WorkerConfig { lanes, ..WorkerConfig::default() })
-        .dead_letters(None);
-    let book = LedgerHandler { kind: format!("{kind}, {order}"), is_rival: group != topic };
-    let worker = if kind == "batch" {
-        builder.build_batch_in_tx(store, book)?
-    } else {
-        builder.build_in_tx(store, book)?
-    };
-    worker.run(CancellationToken::new()).await?;
+    try_join_all(config.consumers.iter().map(|consumer| consume(&config, consumer))).await?;
     Ok(())
 }

@@ -1,38 +1,49 @@
-//! A chaos run on the PostgreSQL inbox. Three workers write a Kafka topic into a table, while they and the database
+//! A chaos run on the PostgreSQL inbox. Three workers write Kafka topics into a table, while they and the database
 //! are killed, paused and disconnected.
 //!
-//! Each worker gets a random handler type and lane mode. Two workers form one consumer group. The third has its own
-//! group but the same scope, so it competes with them for keys. It handles only a third of the partitions, because
-//! otherwise it would hide the messages that the other two lose.
+//! Each worker process runs one consumer for each inbox mode, in separate scopes. Two workers form one consumer group.
+//! The third receives duplicates, so it competes with them for keys, half of the time as `ClaimFirst`. It gets only a
+//! third of the messages, because otherwise it would hide those that the other two lose.
 
-use std::collections::{BTreeMap, HashSet};
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+mod scopes;
+
+use std::collections::BTreeMap;
+use std::process::Child;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use einmal::{Clock, SystemClock};
-use einmal_postgres::{PostgresConfig, migrate};
 use einmal_services::postgres::Cluster;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::{NoTls, Row};
 
-use super::kafka::{PARTITIONS, produce};
+use self::scopes::{Scope, ScopeReport, produce};
 use super::run::Settings;
-use crate::kafka::Topic;
-use crate::log_broker::id_of;
-use crate::running::{POLL_INTERVAL, Progress};
+use crate::inbox_worker::{Config, Mode, connect, create_tables};
+use crate::running::{POLL_INTERVAL, Progress, WAIT_TIMEOUT};
 use einmal_services::proxy::{Direction, Flow, Proxy};
+
+const SCHEMA: &str = "einmal";
+/// A run that takes a quarter of the lease suspends single writes, so a busy machine rarely uses them with a short one.
+const LEASE: Duration = Duration::from_secs(12);
+/// Outcomes must be durable even if the server's default is asynchronous commit. The slow WAL writer leaves such
+/// commits in shared memory, where a crash loses them.
+const SERVER_SETTINGS: [&str; 3] = ["synchronous_commit=off", "wal_writer_delay=10s", "max_connections=300"];
+/// How many crashes may come too late to undo a deferred commit, before the run fails for lack of one.
+const MAX_MISSED_CRASHES: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Fault {
     KillWorker,
     KillServer,
+    /// The server crashes while a deferred commit is visible but not durable.
+    CrashBeforeFsync,
     /// The worker is paused with SIGSTOP, sometimes for longer than its leases.
     StopWorker,
     StopServer,
@@ -41,7 +52,8 @@ enum Fault {
 }
 
 /// These faults are injected once in this order, and then chosen at random.
-const FAULTS: [Fault; 6] = [
+const FAULTS: [Fault; 7] = [
+    Fault::CrashBeforeFsync,
     Fault::KillWorker,
     Fault::KillServer,
     Fault::Swallow,
@@ -53,16 +65,13 @@ const FAULTS: [Fault; 6] = [
 /// The result of a run.
 #[derive(Debug, Serialize)]
 pub struct Report {
-    /// Whether every message ID has exactly one row.
+    /// Whether every message ID has exactly one row in every scope, and every mode was really used.
     pub ok: bool,
     seed: u64,
-    produced: usize,
-    distinct: usize,
-    lost: usize,
-    doubled_in_the_inbox: usize,
-    /// The number of handler runs that a fault interrupted.
-    interruptions: i64,
-    rows_by_kind: BTreeMap<String, usize>,
+    produced_per_scope: usize,
+    /// The number of crashes that undid a row which another session had already read.
+    crashes_that_undid_a_commit: usize,
+    scopes: BTreeMap<&'static str, ScopeReport>,
     faults: BTreeMap<Fault, usize>,
 }
 
@@ -98,6 +107,59 @@ pub(super) async fn number(server: &Cluster, sql: &str) -> Result<i64> {
     Ok(query(server, sql).await?.first().context("no row")?.get(0))
 }
 
+/// Waits until every scope has written a new row in its own mode. Faults suspend single writes for a while, so without
+/// this wait most of them would hit ordinary claims.
+async fn until_every_mode_runs(server: &Cluster, scopes: &[Scope]) -> Result<()> {
+    let client = connect(&server.address(), SCHEMA).await?;
+    let since: SystemTime = client.query_one("SELECT now()", &[]).await?.get(0);
+    let sql = "SELECT FROM ledger WHERE written_at > $1 AND scope = $2 AND is_single_write = $3 LIMIT 1";
+    for Scope { name, mode, .. } in scopes {
+        let (mut progress, is_single_write) = (Progress::new(name, 1), *mode != Mode::ClaimFirst);
+        while !progress
+            .has_reached_target(client.query(sql, &[&since, name, &is_single_write]).await?.len())?
+        {
+            sleep(5 * POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+/// Waits until a handler's transaction is open, so that the next fault does not fall between two bursts.
+async fn until_busy(server: &Cluster) -> Result<()> {
+    let client = connect(&server.address(), SCHEMA).await?;
+    let sql = "SELECT FROM pg_stat_get_activity(NULL) WHERE state = 'idle in transaction' LIMIT 1";
+    let mut progress = Progress::new("open transactions", 1);
+    while !progress.has_reached_target(client.query(sql, &[]).await?.len())? {
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Crashes the server when it shows a row whose WAL is only in memory, and returns whether that row is gone afterwards.
+async fn crash_before_fsync(server: &Cluster) -> Result<bool> {
+    let client = connect(&server.address(), SCHEMA).await?;
+    let sql =
+        "SELECT id, written_at, pg_backend_pid() FROM (TABLE ledger ORDER BY written_at DESC LIMIT 1) newest
+        WHERE may_defer AND lsn >= pg_current_wal_lsn()";
+    let statement = client.prepare(sql).await?;
+    let unwritten_row = async {
+        loop {
+            match client.query_opt(&statement, &[]).await? {
+                Some(row) => return anyhow::Ok(row),
+                None => sleep(Duration::from_millis(5)).await,
+            }
+        }
+    };
+    let row = timeout(WAIT_TIMEOUT, unwritten_row).await.context("no commit was deferred")??;
+    // Starting `pg_ctl` takes too long. When a backend is killed, the server ends all others and discards its memory.
+    kill_process(Pid::from_raw(row.get(2)).context("no backend")?, Signal::KILL)?;
+    server.kill()?;
+    server.start(&SERVER_SETTINGS)?;
+    let (id, written_at): (&str, SystemTime) = (row.get(0), row.get(1));
+    let sql = "SELECT FROM ledger WHERE id = $1 AND written_at = $2";
+    Ok(connect(&server.address(), SCHEMA).await?.query(sql, &[&id, &written_at]).await?.is_empty())
+}
+
 /// Injects faults for the configured time, lets the workers catch up, and counts the rows. Returns `None` if
 /// PostgreSQL is not installed.
 ///
@@ -106,50 +168,53 @@ pub(super) async fn number(server: &Cluster, sql: &str) -> Result<i64> {
 pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> {
     let folder = einmal_services::server_folder()?;
     let Some(server) = Cluster::make(folder.path())? else { return Ok(None) };
-    // Outcomes must be durable even if the server's default is asynchronous commit.
-    let start = || server.start(&["synchronous_commit=off"]);
-    start()?;
-    migrate(&PostgresConfig::new(server.address())?).await?;
-    query(&server, "CREATE TABLE public.ledger (id text, kind text)").await?;
+    server.start(&SERVER_SETTINGS)?;
+    create_tables(&server.address(), SCHEMA).await?;
+    query(&server, "CHECKPOINT").await?;
     let proxy = Proxy::start(format!("127.0.0.1:{}", server.port())).await?;
-    let topic = Topic::create(brokers, "chaos", PARTITIONS, &[]).await?;
+    let scopes = Scope::create_all(&brokers).await?;
     let spawn = |index: usize, random: &mut StdRng| {
-        let mut worker = Command::new(&settings.worker);
-        worker
-            .arg(format!("postgres://einmal@{}/postgres", proxy.address()))
-            .args([&topic.brokers, &topic.name]);
-        worker.args([format!("{}{}", topic.name, if index == 2 { "-rival" } else { "" }), index.to_string()]);
-        worker
-            .args(["single", "shared", "batch"].choose(random))
-            .args(["ordered", "unordered"].choose(random));
-        anyhow::Ok(Worker(worker.stdin(Stdio::piped()).spawn()?))
+        let config = Config {
+            postgres: format!("postgres://einmal@{}/postgres", proxy.address()),
+            schema: SCHEMA.to_owned(),
+            consumers: scopes.iter().map(|scope| scope.consumer(index, random)).collect(),
+            lease: LEASE,
+            poison: None,
+        };
+        config.spawn(&settings.worker).map(Worker)
     };
     let mut random = StdRng::seed_from_u64(settings.seed);
     let mut workers = (0..3).map(|index| spawn(index, &mut random)).collect::<Result<Vec<_>>>()?;
-    let producer = produce(&topic, settings.rate)?;
+    let producer = produce(&scopes, &brokers, settings.rate)?;
 
     let (deadline, mut faults, mut first) =
         (SystemClock.monotonic() + settings.time, BTreeMap::new(), FAULTS.iter());
-    let row_count = || number(&server, "SELECT count(*) FROM public.ledger");
+    let mut undone = 0;
     while let Some(&fault) =
         first.next().or_else(|| FAULTS.choose(&mut random).filter(|_| SystemClock.monotonic() < deadline))
     {
-        let (before, mut progress) = (row_count().await?, Progress::new("progress since the last fault", 1));
-        while !progress
-            .has_reached_target((row_count().await? > before).into())
-            .with_context(|| format!("{faults:?}"))?
-        {
-            sleep(10 * POLL_INTERVAL).await;
-        }
-        sleep(Duration::from_millis(random.random_range(0..3_000))).await;
+        until_every_mode_runs(&server, &scopes)
+            .await
+            .with_context(|| format!("no progress after {faults:?}"))?;
+        sleep(Duration::from_millis(random.random_range(0..1_000))).await;
+        until_busy(&server).await?;
         *faults.entry(fault).or_default() += 1;
+        let leases = if random.random_ratio(1, 4) { 0.25..1.75 } else { 0.02..0.2 };
         let (index, duration) =
-            (random.random_range(0..3), sleep(Duration::from_millis(random.random_range(200..4_000))));
+            (random.random_range(0..3), sleep(LEASE.mul_f64(random.random_range(leases))));
         let worker = workers.get_mut(index).context("no worker")?;
         ensure!(worker.0.try_wait()?.is_none(), "a worker exited unexpectedly");
         match fault {
             Fault::KillWorker => *worker = spawn(index, &mut random)?,
-            Fault::KillServer => server.kill().and_then(|()| start())?,
+            Fault::KillServer => server.kill().and_then(|()| server.start(&SERVER_SETTINGS))?,
+            Fault::CrashBeforeFsync => {
+                for _ in 0..MAX_MISSED_CRASHES {
+                    undone += usize::from(crash_before_fsync(&server).await?);
+                    if undone > 0 {
+                        break;
+                    }
+                }
+            }
             Fault::StopWorker => {
                 kill_process(Pid::from_child(&worker.0), Signal::STOP)?;
                 duration.await;
@@ -170,26 +235,23 @@ pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> 
     }
 
     let produced = tokio::task::spawn_blocking(move || producer.finish()).await??;
-    let mut progress = Progress::new("committed offsets", produced);
-    while !progress.has_reached_target(topic.committed()?.iter().sum())? {
-        sleep(10 * POLL_INTERVAL).await;
+    let (client, mut reports) = (connect(&server.address(), SCHEMA).await?, BTreeMap::new());
+    for scope in &scopes {
+        let mut progress = Progress::new(scope.name, produced);
+        while !progress
+            .has_reached_target(scope.topic.committed()?.iter().sum())
+            .context("committed offsets")?
+        {
+            sleep(10 * POLL_INTERVAL).await;
+        }
+        reports.insert(scope.name, scope.report(&client, produced).await?);
     }
-    let rows = query(&server, "TABLE public.ledger").await?;
-    let (mut found, mut rows_by_kind) = (HashSet::<String>::new(), BTreeMap::new());
-    for row in &rows {
-        found.insert(row.get(0));
-        *rows_by_kind.entry(row.get(1)).or_default() += 1;
-    }
-    let ids: HashSet<_> = (0..produced).map(id_of).collect();
     Ok(Some(Report {
-        ok: found == ids && rows.len() == ids.len(),
+        ok: undone > 0 && reports.values().all(|report| report.ok),
         seed: settings.seed,
-        produced,
-        distinct: ids.len(),
-        lost: ids.difference(&found).count(),
-        doubled_in_the_inbox: rows.len() - found.len(),
-        interruptions: number(&server, "SELECT sum(interruptions) FROM einmal.records").await?,
-        rows_by_kind,
+        produced_per_scope: produced,
+        crashes_that_undid_a_commit: undone,
+        scopes: reports,
         faults,
     }))
 }

@@ -26,12 +26,17 @@ impl Pace {
     /// Sleeps for `tick`, and returns the numbers of the next messages, or `None` if the producer should stop.
     #[must_use]
     pub fn next(&self, per_second: usize, tick: Duration) -> Option<Range<usize>> {
-        std::thread::sleep(tick);
+        let millis = usize::try_from(tick.as_millis()).unwrap_or(1);
+        self.burst((per_second * millis).div_ceil(1_000), tick)
+    }
+
+    /// Works like [`next`](Self::next), but returns `count` numbers.
+    #[must_use]
+    pub fn burst(&self, count: usize, pause: Duration) -> Option<Range<usize>> {
+        std::thread::sleep(pause);
         if self.stop.load(Ordering::SeqCst) {
             return None;
         }
-        let millis = usize::try_from(tick.as_millis()).unwrap_or(1);
-        let count = (per_second * millis).div_ceil(1_000);
         let first = self.sent.fetch_add(count, Ordering::SeqCst);
         Some(first..first + count)
     }

@@ -48,7 +48,7 @@ async fn postgres_and_worker_faults_lose_and_duplicate_nothing() {
     let settings = Settings {
         time: Duration::ZERO,
         seed: 7,
-        rate: 50,
+        rate: 120,
         worker: env!("CARGO_BIN_EXE_inbox-worker").into(),
     };
     match einmal_tests::chaos::inbox::run(settings, brokers).await.unwrap() {

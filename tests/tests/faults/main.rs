@@ -13,6 +13,7 @@ mod accept;
 mod chaos;
 mod corruption;
 mod crash_loop;
+mod inbox_modes;
 mod job_pool;
 mod kill;
 mod proxy;
