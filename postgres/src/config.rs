@@ -205,7 +205,7 @@ impl PostgresConfigBuilder {
     }
 
     /// Sets the maximum number of records in the store, up to 10^12. The default is 100 million. A record takes about
-    /// 430 bytes including indexes, plus its result.
+    /// 430 bytes including indexes, or 330 in a single-write inbox, plus its result.
     ///
     /// To enforce the limit exactly, the last 10,000 keys are allocated by one transaction at a time. Set the limit
     /// well above the number of keys that you expect.
