@@ -37,6 +37,7 @@ use crate::begin::TimeLimits;
 use crate::commit;
 use crate::durability::preserve_commit_level;
 use crate::error::is_contended;
+use crate::isolation::postponed::Postponed;
 use crate::queue::attach::AttachArguments;
 use crate::queue::{PoolCheck, remedy};
 use crate::schema::QUEUE_VERSION;
@@ -96,6 +97,8 @@ pub struct Inbox<P> {
     sql: Arc<TextStatements>,
     stale: Arc<StaleStatements>,
     has_single_write: bool,
+    /// Set by the first postponed removal, so that an inbox without jobs never checks for any.
+    postpones_removals: Arc<AtomicBool>,
 }
 
 impl<P> Clone for Inbox<P> {
@@ -107,6 +110,7 @@ impl<P> Clone for Inbox<P> {
             sql: Arc::clone(&self.sql),
             stale: Arc::clone(&self.stale),
             has_single_write: self.has_single_write,
+            postpones_removals: Arc::clone(&self.postpones_removals),
         }
     }
 }
@@ -181,6 +185,7 @@ impl<P: TxPool> Inbox<P> {
             pool,
             stale: Arc::default(),
             has_single_write: false,
+            postpones_removals: Arc::default(),
         };
         let (mut tx, matching_rows) = inbox.begin_with(begin::is_server(), vec![server]).await?;
         if matching_rows != 1 {
@@ -260,7 +265,9 @@ impl<P: TxPool> Inbox<P> {
     ) -> Result<bool, StoreError> {
         let key = requests.first().map(|first| &first.claim.key);
         let committed = match P::execute(&mut tx, sql, params).await {
-            Ok(rows) if rows == requests.len().max(1) as u64 => P::commit(tx).await.map(|()| true),
+            Ok(rows) if rows == requests.len().max(1) as u64 => {
+                self.commit_and_remove(tx).await.map(|()| true)
+            }
             Ok(_) => {
                 drop(tx);
                 return commit::confirm_refusal(&self.store, requests).await.map(|()| false);
@@ -322,7 +329,8 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     /// `tx` may also be a transaction that you began on the same pool and commit yourself.
-    async fn attach(&self, tx: &mut P::Tx, changes: QueueChanges) -> Result<(), StoreError> {
+    async fn attach(&self, tx: &mut P::Tx, mut changes: QueueChanges) -> Result<(), StoreError> {
+        self.postpone_removal(tx, &mut changes).await?;
         if changes.is_empty() {
             return Ok(());
         }
@@ -349,11 +357,12 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         if requests.is_empty() {
             return self.commit_alone(tx).await;
         }
-        let start = self.take_unlocked_start(&mut requests);
+        let mut postponed = Postponed::default();
+        postponed.take_start(self.store.inner.isolation, &mut requests);
         let params = commit::arguments(&self.store.inner, &requests).text_params();
         let is_committed = self.commit_after(tx, &requests, &self.settle, &params).await?;
-        if is_committed && let Some(start) = start {
-            self.store_start(start).await;
+        if is_committed && !postponed.is_empty() {
+            Box::pin(postponed.send(Arc::clone(&self.store.inner))).await;
         }
         Ok(is_committed)
     }

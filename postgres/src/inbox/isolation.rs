@@ -4,16 +4,32 @@
 //! statement, which keeps renewals from changing them.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use einmal::claim::{SettleRequest, Transition};
-use einmal::{DedupStore, StoreError};
+use einmal::StoreError;
+use einmal::store::queue::QueueChanges;
 
+use super::errors::explain;
 use super::statements::bytea_array;
 use super::{Inbox, TxPool};
 use crate::begin::TimeLimits;
+use crate::durability::preserve_commit_level;
 use crate::isolation::Isolation;
 use crate::single_write::arguments::LockArguments;
+
+/// Adds to the transaction's [postponed](crate::isolation::postponed) removals. A setting of the session holds them,
+/// because a client's transaction type has no field for them.
+const POSTPONE_REMOVAL: &str = "SELECT set_config('einmal.removals', (
+        CASE current_setting('einmal.has_removals', true) WHEN 'on' THEN current_setting('einmal.removals') ELSE '[]' END::jsonb
+        || jsonb_build_object('queue', $1::text, 'ordering', $2::text, 'number', $3::text)
+    )::text, false), set_config('einmal.has_removals', 'on', true)
+    WHERE current_setting('einmal.tx', true) = 'open'";
+const HAS_REMOVALS: &str = "SELECT 1 WHERE current_setting('einmal.has_removals', true) = 'on'";
+/// The idle timeout releases the queue's locks if this process freezes before the commit.
+const REMOVE: &str = "SELECT set_config('idle_in_transaction_session_timeout', '10s', true), @@queue_attach(
+        '{}', '{}', '{}', '{}', '{}', '{}', array_agg(r.queue), array_agg(r.ordering), array_agg(r.number), array_agg(1), '{t}'
+    ) FROM jsonb_to_recordset(current_setting('einmal.removals')::jsonb) r (queue text, ordering int8, number int8)";
 
 /// Returns the isolation level of `tx`.
 pub(super) async fn read_level<P: TxPool>(tx: &mut P::Tx) -> Result<Isolation, P::Error> {
@@ -54,17 +70,44 @@ impl<P: TxPool> Inbox<P> {
         }
     }
 
-    /// Removes the request that starts the next claim, if the transaction has not locked that claim's row.
-    pub(super) fn take_unlocked_start(&self, requests: &mut Vec<SettleRequest>) -> Option<SettleRequest> {
-        let is_unlocked = self.locks_claims() && requests.len() > 1;
-        requests.pop_if(|last| is_unlocked && last.verb == Transition::Started)
+    /// Moves the removal of a finished job from `changes` into the session, if it must follow the commit.
+    pub(super) async fn postpone_removal(
+        &self,
+        tx: &mut P::Tx,
+        changes: &mut QueueChanges,
+    ) -> Result<(), StoreError> {
+        let Some((queue, location)) = changes.done.as_ref().filter(|_| self.locks_claims()) else {
+            return Ok(());
+        };
+        let params = [
+            queue.as_str().to_owned(),
+            location.order.cast_signed().to_string(),
+            location.number.cast_signed().to_string(),
+        ];
+        self.postpones_removals.store(true, Ordering::Relaxed);
+        if self.execute_queue_statement(tx, POSTPONE_REMOVAL, &params).await? > 0 {
+            changes.done = None;
+        }
+        Ok(())
     }
 
-    /// Stores a start after the commit. If that fails, a crash of the next handler goes uncounted, but its commit
-    /// still checks its claim.
-    pub(super) async fn store_start(&self, start: SettleRequest) {
-        if let Some(Err(error)) = self.store.settle_many(vec![start]).await.pop() {
-            tracing::debug!(%error, "the start of the next handler was not stored");
+    /// Commits `tx`, and then runs its postponed removals.
+    pub(super) async fn commit_and_remove(&self, mut tx: P::Tx) -> Result<(), P::Error> {
+        if !self.postpones_removals.load(Ordering::Relaxed)
+            || P::execute(&mut tx, HAS_REMOVALS, &[]).await? == 0
+        {
+            return P::commit(tx).await;
         }
+        // A chained transaction stays in the same session, also behind a pooler.
+        P::execute(&mut tx, "COMMIT AND CHAIN", &[]).await?;
+        let remove = async move {
+            P::execute(&mut tx, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED", &[]).await?;
+            P::execute(&mut tx, &preserve_commit_level(&self.store.inner.names.render(REMOVE)), &[]).await?;
+            P::commit(tx).await
+        };
+        if let Err(error) = remove.await {
+            tracing::warn!(error = %explain::<P>(&error), "finished jobs stay in the queue until they are recognised as duplicates");
+        }
+        Ok(())
     }
 }

@@ -22,7 +22,7 @@ pub(crate) async fn assert_inbox_guarantees<S: TransactionalStore<Tx: Sql> + Clo
     crate::queue::writes::assert_entries_are_stored_only_on_commit(&ledger.schema, &store).await;
     crate::cancellation::assert_statement_times_out_at_time_limit(&store).await;
     crate::cancellation::assert_lock_wait_ends_with_lock_timeout(&store, &ledger.schema).await;
-    ledger.assert_each_message_is_booked_once(store).await;
+    ledger.assert_each_message_is_booked_once(store, einmal::InboxMode::ClaimFirst).await;
 }
 
 async fn assert_commits_are_atomic<S: TransactionalStore<Tx: Sql>>(ledger: &Ledger, store: &S) {

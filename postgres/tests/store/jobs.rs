@@ -13,7 +13,7 @@ use crate::common::ledger::{Ledger, Sql};
 const RETENTION: Duration = Duration::from_secs(36 * 3600);
 
 /// Runs the worker until the queue is empty.
-async fn run_until_empty(store: &impl DedupStore, worker: JobWorker) {
+pub(crate) async fn run_until_empty(store: &impl DedupStore, worker: JobWorker) {
     let stop = CancellationToken::new();
     let empty = async {
         while !store.queue().unwrap().look().await.unwrap().is_empty() {

@@ -1,13 +1,15 @@
 //! A test handler that books each message into a ledger table, through any client, and a helper that runs a worker.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::outbox::{Message, Outbox};
 use einmal::worker::{Lanes, Worker, WorkerConfig};
 use einmal::{
-    Answers, Backoff, BatchTxHandler, Context, DedupStore, Delivery, Failure, Idempotent, Policy, Position,
-    Reply, Run, Scope, Settings, TransactionalStore, TxHandler,
+    Answers, Backoff, BatchTxHandler, Context, DedupStore, Delivery, Failure, Idempotent, InboxMode, Policy,
+    Position, Reply, Run, Scope, Settings, TransactionalStore, TxHandler,
 };
 use einmal_postgres::PostgresTx;
 use einmal_testkit::{ManualClock, Settlement, manual_source};
@@ -54,6 +56,20 @@ impl<S: TransactionalStore<Tx: Sql>> TxHandler<S> for Ledger {
             ("deferred", 1, _) => run("INSERT INTO @.deferred VALUES (1), (1)").await?,
             ("deadlock", _, 1 | 2) => run("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").await?,
             ("cut", _, 1) => run("SELECT pg_terminate_backend(pg_backend_pid())").await?,
+            ("sends", ..) => drop(context.send(Message::to("out"))?),
+            // These append the input to their row, and another transaction then changes the input.
+            ("skewed" | "stale", ..) => {
+                run(&format!("UPDATE @.ledger SET id = id || (TABLE @.inputs) WHERE id = '{id}'")).await?;
+                self.change_input(id).await;
+                if id == "stale" {
+                    run("UPDATE @.inputs SET value = value").await?;
+                }
+            }
+            ("long", ..) => {
+                for _ in 0..50 {
+                    run("SELECT pg_sleep(0.1)").await?;
+                }
+            }
             ("ignores", ..) => return Err(Failure::ignore()),
             ("slow", ..) => self.clock.advance(Duration::from_secs(1)),
             _ => {}
@@ -84,10 +100,13 @@ pub(crate) fn settings(shared_tx: usize) -> Settings {
 
 /// Runs a worker on the space-separated `ids` until all messages are settled.
 pub(crate) async fn run_worker(idempotent: &Idempotent<impl DedupStore, impl Run>, lanes: Lanes, ids: &str) {
+    // Each run has its own topic, because offsets that an earlier worker has seen are suspects.
+    static TOPICS: AtomicU32 = AtomicU32::new(0);
+    let topic = format!("t{}", TOPICS.fetch_add(1, Ordering::Relaxed));
     let (mut controller, source) = manual_source();
     for (offset, id) in (0..).zip(ids.split(' ')) {
         let headers = vec![("message-id".into(), Some(id.to_owned().into()))];
-        controller.push(Delivery::new(Position::in_log("t", 0, offset), None).with_headers(headers));
+        controller.push(Delivery::new(Position::in_log(&*topic, 0, offset), None).with_headers(headers));
     }
     controller.end();
     let worker = Worker::new(idempotent, WorkerConfig { lanes, ..WorkerConfig::default() }).unwrap();
@@ -96,13 +115,83 @@ pub(crate) async fn run_worker(idempotent: &Idempotent<impl DedupStore, impl Run
     assert!(controller.wait_all().await.iter().all(|settlement| *settlement == Settlement::Settled));
 }
 
+pub(crate) const MODES: [InboxMode; 3] =
+    [InboxMode::ClaimFirst, InboxMode::SingleWrite, InboxMode::DeferredFsync];
+
+/// How messages are grouped into transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Style {
+    Single,
+    Shared,
+    Batch,
+}
+
+impl Style {
+    /// Returns every style, with and without ordering.
+    pub(crate) fn with_lanes() -> impl Iterator<Item = (Self, Lanes)> {
+        let styles = |lanes| [Self::Single, Self::Shared, Self::Batch].map(|style| (style, lanes));
+        [Lanes::Partition, Lanes::None].into_iter().flat_map(styles)
+    }
+
+    pub(crate) fn settings(self, mode: InboxMode) -> Settings {
+        settings(if self == Self::Shared { 32 } else { 1 }).inbox_mode(mode).outbox(Outbox::new(["out"]))
+    }
+}
+
 impl Ledger {
+    /// Runs a worker with this handler. See [`run_worker`].
+    pub(crate) async fn run<S: TransactionalStore<Tx: Sql> + Clone>(
+        &self,
+        store: &S,
+        (style, lanes): (Style, Lanes),
+        settings: Settings,
+        ids: &str,
+    ) {
+        let (store, handler) = (store.clone(), self.clone());
+        match style {
+            Style::Batch => {
+                run_worker(&Idempotent::batch_in_tx(store, handler, settings).unwrap(), lanes, ids).await
+            }
+            _ => run_worker(&Idempotent::in_tx(store, handler, settings).unwrap(), lanes, ids).await,
+        }
+    }
+
+    /// Forgets all messages.
+    pub(crate) async fn clear(&self) {
+        self.schema.run("DELETE FROM @.ledger; DELETE FROM @.records; DELETE FROM @.counts; SELECT setval('@.made', 0)").await;
+        self.runs.lock().unwrap().clear();
+    }
+
+    /// Returns the booked IDs in their order, or sorted if `lanes` promises no order.
+    pub(crate) async fn booked(&self, lanes: Lanes) -> String {
+        let commits = self.commits().await.join(" ");
+        let mut ids = Vec::from_iter(commits.split(' '));
+        if lanes == Lanes::None {
+            ids.sort_unstable();
+        }
+        ids.join(" ")
+    }
+
+    /// Commits a serializable transaction that changes the input of `id`, because it finds `id` not yet booked.
+    async fn change_input(&self, id: &str) {
+        let update = format!(
+            "BEGIN ISOLATION LEVEL SERIALIZABLE;
+            UPDATE @.inputs SET value = '+' WHERE value = '' AND NOT EXISTS (SELECT FROM @.ledger WHERE id = '{id}');
+            COMMIT"
+        );
+        self.schema.run(&update).await;
+    }
+
     pub(crate) async fn create() -> Option<Self> {
-        let schema = Schema::create().await?;
+        Some(Self::in_schema(Schema::create().await?).await)
+    }
+
+    pub(crate) async fn in_schema(schema: Schema) -> Self {
         let tables = "CREATE TABLE @.ledger (id text, number serial, tx int8 DEFAULT txid_current());
+            CREATE TABLE @.inputs AS SELECT '' AS value;
             CREATE TABLE @.deferred (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)";
         schema.run(tables).await;
-        Some(Self { schema, runs: Arc::default(), clock: ManualClock::new() })
+        Self { schema, runs: Arc::default(), clock: ManualClock::new() }
     }
 
     pub(crate) fn runs(&self, id: &str) -> usize {
@@ -127,47 +216,24 @@ impl Ledger {
     pub(crate) async fn assert_each_message_is_booked_once<S: TransactionalStore<Tx: Sql> + Clone>(
         &self,
         store: S,
+        mode: InboxMode,
     ) {
         let ids = "a fails b a swallows c deferred ignores deadlock cut d b";
-        // `kind` is the number of messages that share a transaction, or 0 for a batch handler.
-        for (lanes, kind) in
-            [Lanes::Partition, Lanes::None].into_iter().flat_map(|lanes| [1, 32, 0].map(|kind| (lanes, kind)))
-        {
-            self.schema.run("DELETE FROM @.ledger; DELETE FROM @.records").await;
-            self.runs.lock().unwrap().clear();
-            match kind {
-                0 => {
-                    run_worker(
-                        &Idempotent::batch_in_tx(store.clone(), self.clone(), settings(1)).unwrap(),
-                        lanes,
-                        ids,
-                    )
-                    .await
-                }
-                shared => {
-                    run_worker(
-                        &Idempotent::in_tx(store.clone(), self.clone(), settings(shared)).unwrap(),
-                        lanes,
-                        ids,
-                    )
-                    .await
-                }
-            }
-            let commits = self.commits().await.join(" ");
-            let [mut booked, mut wanted] = [&commits, "a fails b swallows c deferred deadlock cut d"]
-                .map(|ids| Vec::from_iter(ids.split(' ')));
+        for (style, lanes) in Style::with_lanes() {
+            self.clear().await;
+            self.run(&store, (style, lanes), style.settings(mode), ids).await;
+            let mut wanted = Vec::from_iter("a fails b swallows c deferred deadlock cut d".split(' '));
             if lanes == Lanes::None {
-                booked.sort_unstable();
                 wanted.sort_unstable();
             }
-            assert_eq!(booked, wanted, "{lanes:?} {kind}");
+            assert_eq!(self.booked(lanes).await, wanted.join(" "), "{mode:?} {style:?} {lanes:?}");
             for id in wanted {
                 let record = store.get(&request(id).key).await.unwrap().unwrap();
                 let is_at_fault = ["fails", "swallows", "deferred"].contains(&id);
                 assert_eq!(
                     (record.phase_name(), record.counters.attempts()),
                     ("completed", is_at_fault.into()),
-                    "{lanes:?} {kind} {id}"
+                    "{mode:?} {style:?} {lanes:?} {id}"
                 );
             }
         }

@@ -98,6 +98,11 @@ impl Schema {
         self.run_as_is(&self.sql(sql)).await;
     }
 
+    /// Returns the one text value that `sql` selects.
+    pub(crate) async fn select_text(&self, sql: &str) -> String {
+        self.client().await.query_one(&self.sql(sql), &[]).await.unwrap().get(0)
+    }
+
     pub(crate) async fn run_as_is(&self, sql: &str) {
         self.client().await.batch_execute(sql).await.unwrap();
     }
