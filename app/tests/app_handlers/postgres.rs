@@ -1,9 +1,14 @@
 //! Transactional handlers with sqlx and tokio-postgres, on a real server.
 
 use anyhow::Context as _;
+use einmal::Run;
+use einmal_app::middleware::{Request, Response, from_fn};
 use einmal_app::postgres::{Inbox, PostgresConfig, PostgresStore, PostgresTx};
 use einmal_app::testing::{Harness, Outcome};
-use einmal_app::{Attempt, Failure, Json, Message, Prepared, ResultExt, Sender, State, handler};
+use einmal_app::{
+    Attempt, Failure, HandlerError, IntoHandler, Json, Message, Prepared, ResultExt, Router, Sender, State,
+    Unknown, handler,
+};
 use einmal_services::{Service, address_or_skip};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor, PgPool, PgTransaction};
@@ -125,5 +130,34 @@ async fn wrapped_tokio_postgres_deadlock_counts_no_attempt() {
     assert!(matches!(test.deliver("a", DEADLOCK).await, Outcome::Unsettled(_)));
     assert_eq!(test.deliver("b", "SELECT 1 / 0").await, Outcome::Retry);
     assert_eq!(test.deliver("c", "SELECT 1").await, Outcome::Handled);
+    database.remove().await;
+}
+
+#[tokio::test]
+async fn single_writes_need_a_transaction_on_every_route_and_none_is_begun_ahead_of_middleware() {
+    async fn write(_: &mut PostgresTx) {}
+    async fn call() {}
+    async fn step() -> anyhow::Result<i64> {
+        Ok(1)
+    }
+    async fn prepared(_: Prepared<i64>, _: &mut PostgresTx) {}
+    async fn pass(request: Request<'_>) -> Result<Response, HandlerError> {
+        request.run().await
+    }
+    /// Returns whether messages get provisional claims, and whether the previous commit may begin a transaction.
+    fn abilities(store: &PostgresStore, handler: impl IntoHandler<PostgresStore>) -> (bool, bool) {
+        let run = handler.into_run(store);
+        (run.lookup_store().is_some(), run.begins_immediately())
+    }
+    let Some(database) = Database::new("single_writes_need_a_transaction").await else { return };
+    let (store, router) = (&database.store, || Router::by_topic().route("a", handler(write)));
+    let layered = || handler(write).with_state(()).layer(from_fn(pass));
+    assert_eq!(abilities(store, router().unknown(Unknown::Skip)), (true, true));
+    assert_eq!(abilities(store, router().fallback(handler(write))), (true, true));
+    assert_eq!(abilities(store, layered()), (true, false));
+    assert_eq!(abilities(store, router().fallback(layered())), (true, false));
+    assert_eq!(abilities(store, router().route("b", handler(call)).unknown(Unknown::Skip)), (false, false));
+    assert_eq!(abilities(store, router().fallback(handler(call))), (false, false));
+    assert_eq!(abilities(store, handler(prepared).prepare(step)), (false, false));
     database.remove().await;
 }

@@ -1,6 +1,8 @@
-//! The inbox that is made from a sqlx pool.
+//! The inbox that is made from a sqlx pool, and the default inbox mode.
 
-use einmal_app::{Plain, Service, store};
+use einmal::{Context, DedupStore, Failure};
+use einmal_app::postgres::{PostgresConfig, PostgresStore, PostgresTx};
+use einmal_app::{InboxMode, Message, Plain, RabbitMq, Service, State, amqp, handler, store};
 use einmal_services::{Service as Server, address_or_skip};
 use sqlx::PgPool;
 use sqlx::postgres::PgConnectOptions;
@@ -34,4 +36,45 @@ async fn inbox_migrates_if_the_role_may_and_otherwise_needs_an_existing_schema()
     running.stop().await.unwrap();
     run(&server, format!("DROP DATABASE {name} WITH (FORCE)")).await;
     run(&server, format!("DROP ROLE \"{role}\"")).await;
+}
+
+#[tokio::test]
+async fn service_stores_no_claim_for_a_new_message_unless_it_is_set_to_claim_first() {
+    async fn produce(context: Context) -> Result<(), Failure> {
+        context.send(Message::to("broker").payload("1"))?;
+        Ok(())
+    }
+    async fn report(
+        context: Context,
+        State(store): State<PostgresStore>,
+        _: &mut PostgresTx,
+    ) -> anyhow::Result<()> {
+        let phase = store.get(context.key()).await?.map_or("absent", |record| record.phase_name());
+        context.send(Message::to("out").payload(phase))?;
+        Ok(())
+    }
+    let Some(url) = address_or_skip(Server::Postgres, "service_stores_no_claim") else { return };
+    let Some(broker) = address_or_skip(Server::RabbitMq, "service_stores_no_claim") else { return };
+    let (pool, rabbitmq) =
+        (PgPool::connect(&url).await.unwrap(), RabbitMq::from_vars([("AMQP_URL", &broker)]).unwrap());
+    for (mode, phase) in [(None, "absent"), (Some(InboxMode::ClaimFirst), "in_progress")] {
+        let (name, sent) = (format!("app_{:08x}", rand::random::<u32>()), Collect::default());
+        let config = PostgresConfig::builder(&url).schema(&name).build().unwrap();
+        let store = PostgresStore::migrate_and_connect(config).await.unwrap();
+        let queue =
+            amqp::AmqpConfig::builder(&broker, &name).declare(amqp::Queues::quorum()).build().unwrap();
+        queue.declare_queues(Some(&amqp::DeadLetterQueue::default())).await.unwrap();
+        let consumer =
+            mode.into_iter().fold(rabbitmq.queue(&name), |consumer, mode| consumer.inbox_mode(mode));
+        let service = Service::new(store.clone())
+            .consume(jobs_with(&store, &["a"]).await, Plain(produce))
+            .destination("broker", rabbitmq.destination(&name).unwrap())
+            .consume(consumer, handler(report).with_state(store))
+            .destination("out", sent.clone());
+        let running = Running::start(service);
+        until("the report", || !sent.messages().is_empty()).await;
+        running.stop().await.unwrap();
+        assert_eq!(&sent.messages()[0].payload().unwrap()[..], phase.as_bytes());
+        sqlx::raw_sql(&format!("DROP SCHEMA {name} CASCADE")).execute(&pool).await.unwrap();
+    }
 }

@@ -134,7 +134,7 @@ impl Broker {
 /// Appends bursts of messages, a fifth of them duplicates, until the fault phase ends.
 pub(crate) async fn produce(world: &Arc<World>) {
     while world.now() < FAULT_PHASE {
-        for _ in 0..world.pick(1..10) {
+        for _ in 0..world.pick(if world.scenario.inbox.is_some() { 1..20 } else { 1..10 }) {
             let mut broker = world.broker.lock().unwrap();
             let count = broker.messages.len();
             let id = if count > 0 && world.chance(20) {

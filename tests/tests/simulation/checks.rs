@@ -5,6 +5,7 @@
 //! - A process does not run a finished handler again, unless the store has refused its outcome.
 //! - The handlers of a lane run in order, and the messages with durable outcomes form a prefix of the lane.
 //! - The outbox delivers the messages of completed operations only, in order, and each under one ID.
+//! - In an inbox, a run can be rolled back, so these rules apply to the committed rows instead of the runs.
 //! - The worker's counters add up: every received delivery has exactly one final result.
 //!
 //! Liveness:
@@ -68,7 +69,10 @@ pub(crate) fn parse_id(payload: &[u8]) -> usize {
 /// Returns the durable outcome of a message.
 fn outcome(world: &World, id: usize) -> Option<Phase> {
     let key = DedupKey::new(Scope::new(SCOPE).unwrap(), MessageId::new(format!("m{id}")).unwrap());
-    let record = tokio::task::unconstrained(world.store.get(&key)).now_or_never().unwrap().unwrap();
+    let record = match world.scenario.inbox {
+        Some(_) => world.database.durable_record(&key),
+        None => tokio::task::unconstrained(world.store.get(&key)).now_or_never().unwrap().unwrap(),
+    };
     record.map(|record| record.phase).filter(|phase| matches!(phase, Phase::Completed(_) | Phase::Failed(_)))
 }
 
@@ -99,6 +103,9 @@ pub(crate) fn on_claim(world: &World, process: Option<&Process>, claim: &Claim) 
 /// Checks that `id` may run now. `batch` lists the messages that the same batch has already finished.
 pub(crate) fn on_handler_start(world: &World, process: &Process, id: usize, batch: &[usize]) {
     world.log(format_args!("{process} runs m{id}"));
+    if world.scenario.inbox.is_some() {
+        return;
+    }
     if outcome(world, id).is_some() {
         world.violation(format!("{process} runs m{id}, whose outcome is durable"));
     }
@@ -125,6 +132,9 @@ pub(crate) fn on_handler_start(world: &World, process: &Process, id: usize, batc
 /// Records that the handler has succeeded or has rejected the message.
 pub(crate) fn on_handler_finish(world: &World, process: &Process, id: usize) {
     world.log(format_args!("{process} finishes m{id}"));
+    if world.scenario.inbox.is_some() {
+        return;
+    }
     let mut history = world.history.lock().unwrap();
     let claim_of = |id: usize| Some((id, *history.started.get(&(process.number, id))?));
     let pending = predecessors(world, id).into_iter().take_while(|id| outcome(world, *id).is_none());
@@ -144,6 +154,8 @@ pub(crate) fn on_dead_letter(world: &World, id: usize) {
 pub(crate) fn on_settle(world: &World, id: usize) {
     let history = world.history.lock().unwrap();
     let is_safe = match outcome(world, id) {
+        // `check_rows` compares the outcomes with the effects.
+        Some(Phase::Completed(_)) if world.scenario.inbox.is_some() => true,
         Some(Phase::Completed(_)) => history.finished.values().flatten().any(|run| run.id == id),
         Some(_) => history.dead_letters.contains(&id),
         None => false,
@@ -163,7 +175,8 @@ pub(crate) fn on_outbox_delivery(world: &World, id: usize, outbox_id: String) {
     if !is_completed(world, id) {
         world.violation(format!("the message of m{id} is delivered without its outcome"));
     }
-    if let Some(previous) = predecessors(world, id).into_iter().find(|id| is_completed(world, *id))
+    if let Some(previous) =
+        predecessors(world, id).into_iter().find(|id| world.scenario.sends(*id) && is_completed(world, *id))
         && !history.delivered.contains_key(&previous)
     {
         world.violation(format!("the message of m{id} is delivered ahead of that of m{previous}"));
@@ -215,11 +228,32 @@ fn relay_issues(process: &Process) -> Vec<String> {
     process.state().relay.as_ref().map_or_else(Vec::new, |relay| relay.component.health().read().reasons)
 }
 
+/// Checks that each of the `count` messages has one row if it was completed and none otherwise, in lane order.
+fn check_rows(world: &World, count: usize) {
+    let rows: Vec<_> = world.database.durable_rows().iter().map(|row| parse_id(row.as_bytes())).collect();
+    for id in 0..count {
+        let found = rows.iter().filter(|row| **row == id).count();
+        if found != usize::from(is_completed(world, id)) {
+            world.violation(format!("m{id} has {found} rows and the outcome {:?}", outcome(world, id)));
+        }
+    }
+    let mut last_in_lane = BTreeMap::new();
+    for id in rows {
+        let lane = world.broker.lock().unwrap().messages[id].lane(world.scenario.lanes);
+        if let Some(last) = lane.and_then(|lane| last_in_lane.insert(lane, id)).filter(|last| *last > id) {
+            world.violation(format!("the row of m{last} was committed ahead of that of m{id}"));
+        }
+    }
+}
+
 pub(crate) fn at_end(world: &World) {
     let count = world.broker.lock().unwrap().messages.len();
+    if world.scenario.inbox.is_some() {
+        check_rows(world, count);
+    }
     let history = world.history.lock().unwrap();
     let is_lost = |id: &usize| {
-        world.scenario.has_outbox && is_completed(world, *id) && !history.delivered.contains_key(id)
+        world.scenario.sends(*id) && is_completed(world, *id) && !history.delivered.contains_key(id)
     };
     (0..count)
         .filter(is_lost)

@@ -28,6 +28,9 @@ pub(crate) async fn inject(world: &Arc<World>) {
 
 async fn one_fault(world: Arc<World>) {
     let world = &world;
+    if world.scenario.inbox.is_some() {
+        crate::inbox::wait_for_handler(world).await;
+    }
     let duration = world.millis(if world.chance(50) { 100..10_000 } else { 10_000..130_000 });
     let slot = world.pick(0..world.scenario.processes);
     let mut affected = world.live_processes();

@@ -2,7 +2,7 @@
 //!
 //! Several simulated processes share one store and one consumer group. Store outages, lost responses, rebalances,
 //! shutdowns, crashes, and slow or failing handlers overlap at random. The `checks` module lists the rules that every
-//! run must meet.
+//! run must meet. Each seed runs twice: with a plain store, and with an inbox whose server also crashes.
 //!
 //! `EINMAL_SIM_SEED` runs one seed and prints its trace. `EINMAL_SIM_SECONDS` runs consecutive seeds for that many
 //! real seconds, starting at `EINMAL_SIM_SEED` or at 0.
@@ -20,7 +20,10 @@
 
 mod broker;
 mod checks;
+#[path = "../worker/common/database.rs"]
+mod database;
 mod faults;
+mod inbox;
 mod jobs;
 mod lane_fairness;
 mod process;
@@ -32,6 +35,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use einmal::{Clock, SystemClock};
+use inbox::Inbox;
 use world::World;
 
 /// Faults and new messages arrive during this simulated time.
@@ -50,11 +54,19 @@ struct Report {
 }
 
 fn simulate(seed: u64) -> Report {
+    let (plain, inbox) = (simulate_with(seed, None), simulate_with(seed, Some(Inbox::from_seed(seed))));
+    Report {
+        trace: [plain.trace, inbox.trace].concat(),
+        violations: [plain.violations, inbox.violations].concat(),
+    }
+}
+
+fn simulate_with(seed: u64, inbox: Option<Inbox>) -> Report {
     let _running = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
-        let world = World::new(seed);
+        let world = World::with_inbox(seed, inbox);
         (0..world.scenario.processes).for_each(|slot| process::start(&world, slot));
         let run = async {
             tokio::join!(broker::produce(&world), faults::inject(&world));
@@ -100,7 +112,7 @@ fn overlapping_faults_break_no_safety_or_liveness_rule() {
             "seed {seed} fails; `cargo xtask simulate --seed {seed}` prints its trace:\n{}",
             report.violations.join("\n")
         );
-        if is_single || SystemClock.monotonic() >= deadline {
+        if is_single || (SystemClock.monotonic() >= deadline && seed - first >= Inbox::VARIANTS) {
             return println!("seeds {first} to {seed} passed");
         }
     }

@@ -22,6 +22,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::broker::{self, Behaviour, DeliverySender};
 use crate::checks::{self, parse_id};
+use crate::database::Client;
+use crate::inbox::{self, Style};
 use crate::store::Connection;
 use crate::world::{SECOND, SimClock, World};
 
@@ -38,6 +40,7 @@ pub(crate) struct Process {
 #[derive(Default)]
 pub(crate) struct ProcessState {
     store: Option<FaultyStore<Connection>>,
+    inbox: Option<Client>,
     pub(crate) worker: Option<Running<Worker>>,
     pub(crate) relay: Option<Running<Relay>>,
     sender: Option<DeliverySender>,
@@ -94,6 +97,8 @@ pub(crate) fn start(world: &Arc<World>, slot: usize) {
             (store.faults(), ProcessState { store: Some(store), ..ProcessState::default() });
         Process { number, faults, clock: world.process_clock(), state: Mutex::new(state) }
     });
+    let network = Arc::new(App { world: Arc::clone(world), process: Arc::clone(&process) });
+    process.state().inbox = world.scenario.inbox.map(|_| world.database.connect(network));
     world.log(format_args!("{process} starts"));
     world.processes().insert(slot, Arc::clone(&process));
     process.start_components(world);
@@ -168,15 +173,15 @@ impl Process {
 
     pub(crate) fn forget_components(&self) {
         let state = &mut *self.state();
-        (state.store, state.worker, state.relay, state.sender) = (None, None, None, None);
+        (state.store, state.inbox, state.worker, state.relay, state.sender) = (None, None, None, None, None);
     }
 }
 
 /// The user's code in a process.
 #[derive(Clone)]
-struct App {
-    world: Arc<World>,
-    process: Arc<Process>,
+pub(crate) struct App {
+    pub(crate) world: Arc<World>,
+    pub(crate) process: Arc<Process>,
 }
 
 impl fmt::Debug for App {
@@ -201,6 +206,7 @@ impl App {
         let policy = Policy::builder()
             .lease(scenario.lease)
             .pipeline(scenario.pipeline)
+            .shared_tx(if scenario.inbox.is_some_and(|inbox| inbox.style == Style::Shared) { 8 } else { 1 })
             .max_attempts(3)
             .backoff(Backoff { max: 4 * SECOND, ..Backoff::default() });
         let mut settings = Settings::new(Scope::new(SCOPE).unwrap())
@@ -214,7 +220,14 @@ impl App {
             self.clone(),
             WorkerConfig { lanes: scenario.lanes, limits: scenario.limits, ..WorkerConfig::default() },
         );
-        if scenario.has_batch_handler {
+        let inbox = scenario.inbox.zip(self.process.state().inbox.clone());
+        if let Some((inbox, store)) = inbox {
+            let settings = settings.inbox_mode(inbox.mode);
+            match scenario.has_batch_handler {
+                true => Worker::new(&Idempotent::batch_in_tx(store, app, settings).unwrap(), config).unwrap(),
+                false => Worker::new(&Idempotent::in_tx(store, app, settings).unwrap(), config).unwrap(),
+            }
+        } else if scenario.has_batch_handler {
             let handler = move |batch| app.clone().handle_batch(batch);
             Worker::new(&Idempotent::batch(store, handler, settings).unwrap(), config).unwrap()
         } else {
@@ -227,7 +240,7 @@ impl App {
     }
 
     /// Stops at the first failure, as a batch handler must to keep a lane's order.
-    async fn handle_batch(self, batch: Vec<Context>) -> Result<einmal::Answers, Failure> {
+    pub(crate) async fn handle_batch(self, batch: Vec<Context>) -> Result<einmal::Answers, Failure> {
         let Self { world, process } = &self;
         process.state().running_handlers += 1;
         let (_run, mut results, mut finished) = (HandlerRun(&self), Vec::new(), Vec::new());
@@ -235,8 +248,12 @@ impl App {
             let id = parse_id(context.payload());
             let message = world.broker.lock().unwrap().messages[id];
             checks::on_handler_start(world, process, id, &finished);
-            sleep(world.millis(if message.behaviour == Behaviour::IsSlow { 1000..25_000 } else { 0..300 }))
-                .await;
+            let is_slow = message.behaviour == Behaviour::IsSlow;
+            sleep(match world.scenario.inbox {
+                Some(_) => inbox::run_time(world, is_slow),
+                None => world.millis(if is_slow { 1000..25_000 } else { 0..300 }),
+            })
+            .await;
             let is_down = world.outages().handlers_fail > 0;
             let result = match message.behaviour {
                 _ if is_down => Err(Failure::retry("a dependency is unavailable")),
@@ -248,7 +265,7 @@ impl App {
                 }
                 _ => {
                     finished.push(id);
-                    if world.scenario.has_outbox {
+                    if world.scenario.sends(id) {
                         let order = message.lane(world.scenario.lanes).unwrap_or(id).to_string();
                         context
                             .send(outbox::Message::to("out").in_order_of(order).payload(id.to_string()))?;

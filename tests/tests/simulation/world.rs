@@ -17,6 +17,8 @@ use tokio::time::{Instant, sleep};
 use crate::Report;
 use crate::broker::Broker;
 use crate::checks::History;
+use crate::database::Database;
+use crate::inbox::{Inbox, Style};
 use crate::process::Process;
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -31,6 +33,14 @@ pub(crate) struct Scenario {
     pub(crate) lease: Duration,
     pub(crate) has_batch_handler: bool,
     pub(crate) has_outbox: bool,
+    pub(crate) inbox: Option<Inbox>,
+}
+
+impl Scenario {
+    /// Returns whether the handler of `id` sends a message. In an inbox most don't, so that they can be deferred.
+    pub(crate) const fn sends(&self, id: usize) -> bool {
+        self.has_outbox && (self.inbox.is_none() || id.is_multiple_of(4))
+    }
 }
 
 /// The number of faults that currently affect each dependency of the processes.
@@ -47,6 +57,8 @@ pub(crate) struct World {
     pub(crate) scenario: Scenario,
     /// The store's server. Faults affect only the connections to it.
     pub(crate) store: MemoryStore,
+    /// Holds the records instead of `store` if the scenario has an inbox.
+    pub(crate) database: Arc<Database>,
     outages: Mutex<Outages>,
     pub(crate) broker: Mutex<Broker>,
     pub(crate) history: Mutex<History>,
@@ -59,29 +71,38 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(seed: u64) -> Arc<Self> {
+        Self::with_inbox(seed, None)
+    }
+
+    pub(crate) fn with_inbox(seed: u64, inbox: Option<Inbox>) -> Arc<Self> {
         let mut random = StdRng::seed_from_u64(seed);
         let mut one_of = |values: &[usize]| values[random.random_range(0..values.len())];
+        let defers = inbox.is_some_and(Inbox::can_defer);
         let scenario = Scenario {
-            processes: one_of(&[1, 2, 2, 3]),
-            lanes: [Lanes::Partition, Lanes::Key, Lanes::None][one_of(&[0, 1, 2])],
+            processes: one_of(if inbox.is_some() { &[2, 2, 3] } else { &[1, 2, 2, 3] }),
+            lanes: [Lanes::Partition, Lanes::Key, Lanes::None]
+                [one_of(if defers { &[0, 0, 1] } else { &[0, 1, 2] })],
             limits: Limits {
                 deliveries: one_of(&[8, 1024]),
                 handlers: one_of(&[2, 64]),
                 ..Limits::default()
             },
-            pipeline: one_of(&[1, 4, 64]),
+            pipeline: one_of(if defers { &[4, 64] } else { &[1, 4, 64] }),
             lease: SECOND * one_of(&[10, 30, 30]) as u32,
-            has_batch_handler: one_of(&[0, 0, 1]) == 1,
+            has_batch_handler: inbox.map_or(one_of(&[0, 0, 1]) == 1, |inbox| inbox.style == Style::Batch),
             has_outbox: one_of(&[0, 1]) == 1,
+            inbox,
         };
         let clock = Arc::new(SimClock {
             start: Instant::now(),
             random: Arc::new(Mutex::new(random)),
             is_stopped: AtomicBool::new(false),
         });
+        let store = MemoryStore::new(MemoryConfig::default(), clock.clone());
         Arc::new(Self {
             scenario,
-            store: MemoryStore::new(MemoryConfig::default(), clock.clone()),
+            database: Database::new(clock.clone(), store.clone()),
+            store,
             outages: Mutex::default(),
             broker: Mutex::default(),
             history: Mutex::default(),
