@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use einmal::claim::{SettleAnswer, SettleRequest, Standing, Transition};
 use einmal::jobs::{Job, Jobs};
+use einmal::store::queue::{QueueChanges, QueueStore};
 use einmal::worker::Lanes;
 use einmal::{DedupStore, DedupStoreExt, Policy, TransactionalStore};
 use einmal_postgres::{Isolation, PostgresStore};
@@ -13,6 +14,7 @@ use crate::common::drivers::{Driver, POOL_SIZE, test_every_driver};
 use crate::common::ledger::{Ledger, MODES, Sql, Style};
 use crate::common::{claim, request};
 use crate::jobs::run_until_empty;
+use crate::queue::{drain, entry, name, take};
 
 test_every_driver!(
     serializable_retries_write_skew_without_counting_an_attempt,
@@ -21,6 +23,7 @@ test_every_driver!(
     renewals_do_not_conflict_with_the_commit,
     handler_that_outlives_its_lease_commits_once,
     jobs_commit_once,
+    finished_entries_are_removed_only_by_a_commit,
 );
 
 const LEVELS: [Isolation; 2] = [Isolation::RepeatableRead, Isolation::Serializable];
@@ -121,6 +124,25 @@ async fn jobs_commit_once<D: Driver>() {
             assert_eq!(ledger.schema.select_text("SELECT max(attempts)::text FROM @.records").await, "1");
         }
     }
+}
+
+async fn finished_entries_are_removed_only_by_a_commit<D: Driver>() {
+    let Some((ledger, store)) = open::<D>(Isolation::Serializable).await else { return };
+    let queue = ledger.schema.store().await;
+    queue.push(vec![entry(1, "dropped"), entry(2, "committed"), entry(u64::MAX, "committed")]).await.unwrap();
+    let taken = take(&queue).await;
+    for id in ["dropped", "committed"] {
+        let held = claim(&store, id).await;
+        let mut tx = store.begin(&held).await.unwrap();
+        for finished in taken.iter().filter(|taken| taken.body == id) {
+            let changes = QueueChanges { entries: [].into(), done: Some((name(), finished.place)) };
+            store.attach(&mut tx, changes).await.unwrap();
+        }
+        if id == "committed" {
+            store.commit(tx, &held, None).await.unwrap();
+        }
+    }
+    assert_eq!(drain(&queue).await, ["dropped"]);
 }
 
 #[cfg(feature = "sqlx-0_8")]
