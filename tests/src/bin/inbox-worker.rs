@@ -79,7 +79,8 @@ impl LedgerHandler {
             .max_crashes(max_crashes)
             .backoff(Backoff { initial: Duration::from_millis(10), ..Backoff::default() })
             .batch(100, Duration::from_millis(50))
-            .shared_tx(if transactions == Transactions::Shared { 32 } else { 1 });
+            // A larger transaction would often exceed its time limit, which suspends single writes.
+            .shared_tx(if transactions == Transactions::Shared { 4 } else { 1 });
         let builder = builder
             .scope(Scope::new(scope.as_str())?)
             .policy(policy.build()?)
