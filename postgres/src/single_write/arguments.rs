@@ -113,6 +113,12 @@ impl FinishArguments {
         if self.completed == 1 && self.keys.is_empty() {
             return (&sql.finish_one, vec![(&self.is_deferred, Type::BOOL)]);
         }
+        if self.keys.is_empty() {
+            return (
+                &sql.finish_unchanged,
+                vec![(&self.is_deferred, Type::BOOL), (&self.completed, Type::INT8)],
+            );
+        }
         let params: Vec<Param<'s>> = vec![
             (&self.is_deferred, Type::BOOL),
             (&self.completed, Type::INT8),

@@ -52,6 +52,10 @@ const AFTER_INSERT: &str =
 /// Keys are counted in a sequence, which takes no lock. That comes last, because a sequence is not rolled back.
 const FINISH_ONE: &str = "SELECT @PREPARE_COMMIT, nextval('@@made')";
 
+/// [`FINISH_ONE`] for `$2` outcomes. Preparing the upsert of [`FINISH_MANY`] would cost more than counting them.
+const FINISH_UNCHANGED: &str =
+    "SELECT count(nextval('@@made')) FROM generate_series(1, (SELECT $2 WHERE @PREPARE_COMMIT IS NOT NULL))";
+
 /// The general form of [`FINISH_ONE`]. `$2` is the number of completed keys. The keys `$3` get the results `$4` and the
 /// additional flags `$5`, and their retention `$6` starts again.
 const FINISH_MANY: &str = "WITH stored AS (
@@ -79,6 +83,7 @@ pub(crate) struct Statements {
     pub(crate) insert_one: String,
     pub(crate) insert_many: String,
     pub(crate) finish_one: String,
+    pub(crate) finish_unchanged: String,
     pub(crate) finish_many: String,
     pub(crate) lock_claims: String,
     /// Returns a row if the key `$1` was completed with the token `$2`.
@@ -113,6 +118,7 @@ impl Statements {
             insert_one: render(INSERT_ONE),
             insert_many: render(INSERT_MANY),
             finish_one: render(FINISH_ONE),
+            finish_unchanged: render(FINISH_UNCHANGED),
             finish_many: render(FINISH_MANY),
             lock_claims: render(LOCK_CLAIMS),
             find_completion: render(
