@@ -87,6 +87,7 @@ fn describe_metrics() {
         (names::RECEIVED, "Deliveries received"),
         (names::ANSWERED, "Deliveries that reached their final result"),
         (names::RUNS, "Handler runs started"),
+        (names::SINGLE_WRITES, "Outcomes that an inbox committed with a single write"),
         (names::TAKEN_OVER, "Claims taken over after another owner's lease expired"),
         (names::LEASE_LOST, "Leases lost while the handler ran or its outcome was stored"),
         (names::WAIT_TIMED_OUT, "Duplicates that timed out waiting for the original"),

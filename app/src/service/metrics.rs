@@ -73,6 +73,7 @@ const CORE: &[(&str, &str)] = &[
     (names::IN_FLIGHT_BYTES, "Size of the deliveries in flight"),
     (names::WAITING, "Deliveries that wait for their backoff or for a running duplicate"),
     (names::RUNS, "Handler runs started"),
+    (names::SINGLE_WRITES, "Outcomes that an inbox committed with a single write"),
     (names::TAKEN_OVER, "Claims taken over after another owner's lease expired"),
     (names::LEASE_LOST, "Leases lost while the handler ran or its outcome was stored"),
     (names::WAIT_TIMED_OUT, "Duplicates that reached the maximum waiting time"),
