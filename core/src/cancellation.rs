@@ -35,6 +35,12 @@ impl Signal {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stop<'a>(pub(crate) &'a CancellationToken, pub(crate) Option<&'a Signal>);
 
+impl PartialEq for Stop<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        self.0 == other.0 && self.1.map(std::ptr::from_ref) == other.1.map(std::ptr::from_ref)
+    }
+}
+
 impl Stop<'_> {
     pub(crate) fn is_requested(self) -> bool {
         self.1.is_some_and(Signal::is_raised) || self.0.is_cancelled()

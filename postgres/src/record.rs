@@ -39,7 +39,8 @@ pub(crate) fn fence_to_sql(fence: Fence) -> i64 {
 
 /// Encodes a fingerprint as it is stored: its version, then its digest.
 pub(crate) fn encode_fingerprint(fingerprint: &Fingerprint) -> Option<Vec<u8>> {
-    postcard::to_stdvec(fingerprint).ok()
+    // A vector that grows byte by byte would be reallocated three times.
+    postcard::to_extend(fingerprint, Vec::with_capacity(size_of::<Fingerprint>())).ok()
 }
 
 pub(crate) fn encode_reason(reason: &FailReason) -> Option<Vec<u8>> {

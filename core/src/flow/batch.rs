@@ -79,11 +79,15 @@ pub(crate) fn awaits_run(claimed: &Claimed) -> bool {
 /// Takes the completion that a batch produced for `claimed`, if it has yet to be stored. `claimed` is left as
 /// `Behind`.
 pub(crate) fn take_completion(claimed: &mut Claimed) -> Option<Completion> {
-    let Ok(Lease { batch_role: BatchRole::Ran(ran), .. }) = claimed else { return None };
-    let (reply, context) = ran.as_ref().as_ref().ok()?.clone();
+    claimed.as_ref().is_ok_and(has_succeeded).then_some(())?;
     let mut lease = std::mem::replace(claimed, Err(Unclaimed::Behind)).ok()?;
-    lease.batch_role = BatchRole::Open;
+    let BatchRole::Ran(ran) = std::mem::take(&mut lease.batch_role) else { return None };
+    let (reply, context) = ran.ok()?;
     Some(Completion::new(lease, reply.into(), Some(context)))
+}
+
+fn has_succeeded(lease: &Lease) -> bool {
+    matches!(&lease.batch_role, BatchRole::Ran(ran) if ran.is_ok())
 }
 
 /// Runs the first of `members` in a batch with as many others as possible. Returns when that member has a result, or
@@ -250,6 +254,7 @@ async fn run_handler(
     let (mut contexts, mut spans, mut stops) =
         (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()), FuturesUnordered::new());
     let span = tracing::error_span!("einmal.batch", scope = %flow.identifier.scope, messages = batch.len());
+    let mut last_stop = None;
     for member in batch {
         let Ok(lease) = member.claimed else { continue };
         late_messages::check_before_run(flow, lease, &member.message.delivery);
@@ -260,7 +265,10 @@ async fn run_handler(
         contexts.push(lease.context(flow, &member.message.delivery));
         spans.push(flow.spans.attempt(lease.claim(), &member.message.delivery));
         span.follows_from(spans.last().and_then(Span::id));
-        stops.push(wait_for_stop(lease, member.stop));
+        // The provisional claims of one lookup can only be lost together, so one of them can wait for the others.
+        if last_stop.replace(member.stop) != Some(member.stop) || !lease.is_provisional() {
+            stops.push(wait_for_stop(lease, member.stop));
+        }
     }
     let Some(first) = contexts.first().map(Context::claim) else { return BatchEnd::Interrupted(None) };
     let (abort_guard, clock, time_limit) = (AbortGuard(&contexts), &*flow.clock, flow.policy.time_limit());
@@ -376,12 +384,12 @@ async fn commit(
     batch: &mut [&mut BatchMember<'_>],
     mut tx: Box<dyn Commit>,
 ) -> Result<(), String> {
-    let has_succeeded = |lease: &Lease| matches!(&lease.batch_role, BatchRole::Ran(ran) if ran.is_ok());
     let leases = batch.iter().filter_map(|member| member.claimed.as_ref().ok());
     let unused: Vec<_> =
         leases.filter(|lease| !has_succeeded(lease)).map(|lease| Arc::clone(&lease.held)).collect();
-    let mut completions: Vec<_> =
-        batch.iter_mut().filter_map(|member| Some((take_completion(member.claimed)?, member))).collect();
+    let mut completions = Vec::with_capacity(batch.len());
+    completions
+        .extend(batch.iter_mut().filter_map(|member| Some((take_completion(member.claimed)?, member))));
     let requests: Vec<_> = completions
         .iter()
         .map(|(completion, _)| completion.lease.request(completion.transition(), None))
