@@ -31,6 +31,9 @@ use crate::policy::OnLate;
 use crate::store::single_write::Finish;
 use crate::unwind::{Caught, drop_caught, panic_text};
 
+/// The cause of a conflict with another transaction, which is routine at a high isolation level.
+const CONFLICT: &str = "a claim, or data that the transaction had read, has changed";
+
 /// How a claim takes part in batches.
 #[derive(Debug, Default)]
 pub(super) enum BatchRole {
@@ -135,7 +138,12 @@ pub(crate) async fn run(
             let (scope, messages) = (&flow.identifier.scope, batch.len());
             let position =
                 batch.first().map(|first| tracing::field::display(first.message.delivery.position()));
-            tracing::warn!(%scope, position, messages, cause, "a batch failed as a whole, and is retried in halves");
+            const EVENT: &str = "a batch failed as a whole, and is retried in halves";
+            if cause == CONFLICT {
+                tracing::debug!(%scope, position, messages, cause, "{EVENT}");
+            } else {
+                tracing::warn!(%scope, position, messages, cause, "{EVENT}");
+            }
             // If a half timed out too, stop bisecting: the remaining halves together could exceed the broker's
             // deadline.
             let stops_bisecting = is_half && flow.clock.monotonic() >= began + flow.policy.time_limit();
@@ -331,6 +339,9 @@ fn applies_to_each_message(failure: &Failure) -> bool {
 }
 
 fn describe_failure(failure: Failure) -> String {
+    if failure.store_error().is_some_and(StoreError::is_conflict) {
+        return CONFLICT.to_owned();
+    }
     let cause = failure.chain().map(|chain| chain.to_string());
     drop_caught(failure.source);
     cause.unwrap_or_else(|| format!("{:?}", failure.kind))
@@ -417,7 +428,7 @@ async fn commit(
     let error = match committed {
         Ok(CommitResult::Committed) => return Ok(()),
         Ok(CommitResult::Conflict) => {
-            return Err("a claim, or data that the transaction had read, has changed".to_owned());
+            return Err(CONFLICT.to_owned());
         }
         Err(Unsettled::OutcomeUnknown(error)) => error,
         Err(_) => None,

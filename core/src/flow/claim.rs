@@ -224,17 +224,12 @@ fn new_lease(
     kind: ClaimKind,
     sent_at: Duration,
 ) -> Lease {
-    let provisional = match kind {
-        ClaimKind::Ordinary => None,
-        ClaimKind::Provisional(provisional) => Some(provisional),
-        ClaimKind::Suspect => {
-            // If the key had a record, that record knows about its interruptions.
-            let had_no_record = claim.fence == claim.generation;
-            claim.interrupted |=
-                subject.message().is_some_and(|message| message.note_interruption(had_no_record));
-            None
-        }
-    };
+    // If the key had a record, that record knows about its interruptions.
+    if matches!(kind, ClaimKind::Suspect) && claim.fence == claim.generation {
+        subject.message().inspect(|message| message.mark_interrupted());
+    }
+    claim.interrupted |= subject.message().is_some_and(Message::was_interrupted);
+    let provisional = if let ClaimKind::Provisional(provisional) = kind { Some(provisional) } else { None };
     Lease::new(&flow.leases, claim, subject.position(), subject.queued().cloned(), provisional, mode, sent_at)
 }
 

@@ -23,6 +23,9 @@ pub(super) async fn store(
     let (claimed, delivery) = match attempt_error {
         // These would only release the claim.
         AttemptError::Stopped(unsettled) if lease.is_provisional() => {
+            if !matches!(unsettled, Unsettled::Cancelled) && lease.held.has_run_provisionally() {
+                message.mark_interrupted();
+            }
             return Disposition::Unsettled(unsettled);
         }
         AttemptError::Ignored if lease.is_provisional() => return Disposition::Settle(Settled::Ignored),

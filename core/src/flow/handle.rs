@@ -171,7 +171,11 @@ async fn run_and_commit(
         true => Err(Unsettled::Cancelled),
     };
     match stored {
-        Ok(CommitResult::Committed) if is_deferred => RunEnd::Handled(Handled::Succeeded(completion)),
+        Ok(CommitResult::Committed) if is_deferred => {
+            // This matters only if the commit is lost, and the message runs again.
+            message.mark_interrupted();
+            RunEnd::Handled(Handled::Succeeded(completion))
+        }
         Ok(CommitResult::Committed) => {
             RunEnd::Handled(Handled::Decided(Disposition::Settle(completion.finish(flow))))
         }

@@ -21,7 +21,7 @@ pub(crate) struct Message {
     observed: AtomicBool,
     /// Whether this process has tried to handle the delivery.
     tried: AtomicBool,
-    /// Whether another worker may have been interrupted while it ran the message under a provisional claim.
+    /// Whether a run under a provisional claim may have been interrupted. The store has no record of that.
     interrupted: AtomicBool,
 }
 
@@ -96,9 +96,12 @@ impl Message {
         self.tried.load(Ordering::Relaxed)
     }
 
-    /// Remembers an interruption that the store has no record of, and returns whether there has been one.
-    pub(super) fn note_interruption(&self, is_interrupted: bool) -> bool {
-        self.interrupted.fetch_or(is_interrupted, Ordering::Relaxed) || is_interrupted
+    pub(super) fn mark_interrupted(&self) {
+        self.interrupted.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn was_interrupted(&self) -> bool {
+        self.interrupted.load(Ordering::Relaxed)
     }
 
     /// Returns `true` on the first call only, so that `Observe` counts a delivery once however often it is retried.

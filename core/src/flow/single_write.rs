@@ -184,7 +184,8 @@ impl SingleWrite {
                 Found::Outcome(outcome) => Some(outcome),
                 Found::Absent if is_new && !is_suspect && !is_suspended => {
                     let (fingerprint, series) = (request.fingerprint, Arc::clone(&series));
-                    *kind = ClaimKind::Provisional(Provisional { fingerprint, series });
+                    *kind =
+                        ClaimKind::Provisional(Provisional { fingerprint, series, has_run: false.into() });
                     Some(ClaimAnswer::Acquired(provisional_claim(request, &response)))
                 }
                 Found::Absent | Found::Other => {

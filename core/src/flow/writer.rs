@@ -180,7 +180,13 @@ impl<'a, E: WriterEntry> Writer<'a, E> {
                 _ if is_strict && earlier_failed => Some(Err(Unsettled::Refused(Refusal::Behind))),
                 _ if is_strict && earlier_waits => None,
                 Some(Ok(SettleAnswer::Applied(standing))) => Some(Ok(standing)),
-                Some(Ok(SettleAnswer::Refused(refusal))) => Some(Err(flow.client.count_refusal(refusal))),
+                Some(Ok(SettleAnswer::Refused(refusal))) => {
+                    if entry.lease().is_provisional() {
+                        let (key, position, _) = entry.lease().log_fields();
+                        tracing::warn!(%key, position, "a deferred commit was lost, as in a server crash, so its lane runs again from here");
+                    }
+                    Some(Err(flow.client.count_refusal(refusal)))
+                }
                 Some(Err(error)) if !entry.wait_limit().retries(&error) => {
                     Some(Err(unknown_result(&entry, Some(error))))
                 }

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ pub(crate) type AnyTx = Box<dyn Any + Send>;
 pub(crate) struct Provisional {
     pub(crate) fingerprint: Option<Fingerprint>,
     pub(crate) series: Arc<Series>,
+    /// Whether a handler was given a transaction under this claim.
+    pub(crate) has_run: AtomicBool,
 }
 
 /// The state that the provisional claims of one lookup share.
@@ -58,6 +61,10 @@ impl HeldClaim {
         self.provisional.as_ref().map(|provisional| &*provisional.series)
     }
 
+    pub(crate) fn has_run_provisionally(&self) -> bool {
+        self.provisional.as_ref().is_some_and(|provisional| provisional.has_run.load(Ordering::Relaxed))
+    }
+
     pub(crate) fn new_key(&self) -> NewKey<'_> {
         let fingerprint = self.provisional.as_ref().and_then(|provisional| provisional.fingerprint.as_ref());
         NewKey { claim: &self.claim, fingerprint }
@@ -77,16 +84,21 @@ pub(super) async fn begin<S: TransactionalStore>(
     contexts: &[Context],
     time_limit: Duration,
 ) -> Result<S::Tx, StoreError> {
+    let hand_out = |tx| {
+        let claims = contexts.iter().filter_map(|context| context.held().provisional.as_ref());
+        claims.for_each(|provisional| provisional.has_run.store(true, Ordering::Relaxed));
+        tx
+    };
     if let [only] = contexts
         && let Some(Ok(tx)) = only.held().take_begun().map(AnyTx::downcast)
     {
-        return Ok(*tx);
+        return Ok(hand_out(*tx));
     }
     let keys: Vec<_> = contexts.iter().map(|context| context.held().new_key()).collect();
     let (may_defer, after) = (series.may_defer && keys.len() == 1, series.handover().last_deferred.clone());
     let begin = Begin { keys: &keys, time_limit, may_defer, after: after.as_ref() };
     let begun = require_single_write(store)?.begin_with_outcomes(begin).await?;
-    begun.ok_or_else(|| {
+    begun.map(hand_out).ok_or_else(|| {
         StoreError::conflict("the key's record has changed since it was looked up, or is locked")
     })
 }

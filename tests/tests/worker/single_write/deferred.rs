@@ -40,7 +40,8 @@ async fn deferred_commits_that_a_crash_loses_run_again_in_order() {
         server.database.crash();
         probe.gates.open(gate);
         process.finish().await;
-        assert_eq!((server.rows().as_str(), probe.runs.count("a")), (ids, 2), "{gate}");
+        assert_eq!(server.rows(), ids, "{gate}");
+        assert_eq!(["a", "a!"].map(|run| probe.runs.count(run)), [1, 1], "{gate}");
     }
 }
 
@@ -55,7 +56,7 @@ async fn handler_does_not_run_on_a_new_connection_ahead_of_a_lost_commit() {
     server.database.crash();
     probe.gates.open("insert b");
     process.finish().await;
-    assert_eq!(probe.runs.lines(), ["a", "a", "b"]);
+    assert_eq!(probe.runs.lines(), ["a", "a!", "b"]);
     assert_eq!(server.rows(), "a b");
 }
 
