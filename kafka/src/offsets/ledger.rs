@@ -230,17 +230,7 @@ impl Ledger {
 
     /// Records that a delivery was dropped without being settled.
     pub(crate) fn dropped(&mut self, ticket: &Ticket, now: Duration, drain_timeout: Duration) {
-        let TopicPartition { topic, partition } = &*ticket.tp;
-        let recalled =
-            self.update_live(ticket, |partition| partition.dropped(ticket.offset, now, drain_timeout));
-        if recalled == Some(true) {
-            tracing::warn!(
-                topic = &**topic,
-                partition,
-                offset = ticket.offset,
-                "a delivery was dropped unsettled; its partition is redelivered from that offset"
-            );
-        }
+        self.update_live(ticket, |partition| partition.dropped(ticket.offset, now, drain_timeout));
     }
 
     /// Moves [recalled](super::partition) deliveries back to their partition's backlog, once their redelivery is due.

@@ -291,8 +291,8 @@ impl Partition {
         }
     }
 
-    /// Records that a delivery was dropped unsettled. Returns true if this starts a recall of the partition.
-    pub(crate) fn dropped(&mut self, offset: i64, now: Duration, drain_timeout: Duration) -> bool {
+    /// Records that a delivery was dropped unsettled, which starts a recall of an open partition.
+    pub(crate) fn dropped(&mut self, offset: i64, now: Duration, drain_timeout: Duration) {
         if self.offloaded.remove(offset) {
             self.first_without_content =
                 Some(self.first_without_content.map_or(offset, |first| first.min(offset)));
@@ -301,14 +301,13 @@ impl Partition {
                 self.in_flight - Amount::of_one(self.held.get(&offset).map_or(0, Delivery::size));
         }
         if self.stage != Stage::Open {
-            return false;
+            return;
         }
         self.round.assignment.closing.cancel();
         self.stage = Stage::Recalling {
             cancel_handlers_at: now + drain_timeout,
             redeliver_at: now + REDELIVERY_DELAY,
         };
-        true
     }
 
     /// Completes a recall once it is due: moves all unsettled messages back to the backlog, and starts a new round.
@@ -320,6 +319,13 @@ impl Partition {
         if self.in_flight.messages > 0 || !self.offloaded.is_empty() || now < redeliver_at {
             return;
         }
+        // This is logged only now, because a worker that shuts down can drop deliveries just before the partition closes.
+        tracing::warn!(
+            topic = &*self.tp.topic,
+            partition = self.tp.partition,
+            offset = self.held.keys().next().copied().into_iter().chain(self.first_without_content).min(),
+            "a delivery was dropped unsettled; its partition is redelivered from that offset"
+        );
         if let Some(offset) = self.first_without_content.take() {
             self.forget_from(offset);
         }
