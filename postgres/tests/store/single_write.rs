@@ -35,6 +35,8 @@ struct Book {
     waiting: CancellationToken,
     resumed: CancellationToken,
     thawed: Arc<Barrier>,
+    /// Whether handlers wait until the worker has recorded its topic. That background write flushes the WAL.
+    awaits_origin: bool,
 }
 
 #[async_trait]
@@ -42,6 +44,8 @@ impl TxHandler<PostgresStore> for Book {
     async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
         let id = context.key().id().as_str();
         self.runs.lock().unwrap().push(id.to_owned());
+        let origins = self.ledger.schema.sql("SELECT FROM @.queue_dead");
+        while self.awaits_origin && tx.query(&origins, &[]).await?.is_empty() {}
         if id.starts_with("waits") {
             self.wait().await;
         } else if id == "freezes" && !self.waiting.is_cancelled() {
@@ -74,7 +78,7 @@ impl Book {
                 FOR EACH ROW EXECUTE FUNCTION @.log_write()";
         schema.run(log).await;
         let (ledger, (runs, waiting, resumed)) = (Ledger::in_schema(schema).await, Default::default());
-        Self { ledger, runs, waiting, resumed, thawed: Arc::new(Barrier::new(2)) }
+        Self { ledger, runs, waiting, resumed, thawed: Arc::new(Barrier::new(2)), awaits_origin: false }
     }
 
     async fn create() -> Option<Self> {
@@ -356,7 +360,8 @@ impl<'a> UnflushedServer<'a> {
 /// directly after the crash, and at the end.
 async fn crash_during(ids: &str, duplicate: Option<&str>) -> Option<[String; 2]> {
     let (_dir, cluster) = dedicated::cluster("single_write")?;
-    let (book, server) = UnflushedServer::start(&cluster).await;
+    let (mut book, server) = UnflushedServer::start(&cluster).await;
+    book.awaits_origin = true;
     // This connects early and runs no worker, so that no startup or maintenance can flush the WAL.
     let second = Idempotent::in_tx(book.ledger.schema.store().await, book.clone(), single_write()).unwrap();
     let crash = book.while_waiting(async {
