@@ -14,6 +14,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::claim::Fence;
@@ -79,6 +80,36 @@ impl DeadLetterReason {
     }
 }
 
+/// The error of one attempt at a message. `Display` prints the error with its causes.
+///
+/// # Examples
+///
+/// ```
+/// fn print_errors(dead_letter: &einmal::DeadLetter) {
+///     for failed in &dead_letter.failed_attempts {
+///         println!("attempt {}: {failed}", failed.attempt);
+///     }
+/// }
+/// ```
+// This is a stored format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FailedAttempt {
+    /// The number of the attempt, from 1.
+    pub attempt: u32,
+    /// When it failed, by the worker's clock.
+    pub at: Timestamp,
+    /// The error and its causes, outermost first. They are shortened above 16 KiB for the last attempt, and above
+    /// 1 KiB for an earlier one.
+    pub chain: Vec<String>,
+}
+
+impl fmt::Display for FailedAttempt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.chain.join(": "))
+    }
+}
+
 /// A message for the dead-letter queue, with the information that is needed to investigate and redrive it.
 ///
 /// # Examples
@@ -106,6 +137,9 @@ pub struct DeadLetter {
     /// The error of the last attempt, with its causes, [shortened](ErrorChain::shortened) if necessary. It is known
     /// only to the process that ran that attempt.
     pub last_error: Option<String>,
+    /// The errors of the attempts that this process ran and still remembers, oldest first: at most the first and the
+    /// last nine. A store retains them, but they are not among the [headers](Self::headers).
+    pub failed_attempts: Vec<FailedAttempt>,
     /// The number of attempts that were made.
     pub attempts: u32,
     /// When the operation was first claimed, in the store's time.
@@ -132,6 +166,7 @@ impl DeadLetter {
             key: Some(key),
             reason,
             last_error: None,
+            failed_attempts: Vec::new(),
             attempts: 0,
             first_at: None,
             last_at: at,
@@ -144,7 +179,17 @@ impl DeadLetter {
     #[must_use]
     pub fn from_message(delivery: Delivery, reason: DeadLetterReason, at: Timestamp) -> Self {
         let id = message_id(&delivery);
-        Self { id, delivery, key: None, reason, last_error: None, attempts: 0, first_at: None, last_at: at }
+        Self {
+            id,
+            delivery,
+            key: None,
+            reason,
+            last_error: None,
+            failed_attempts: Vec::new(),
+            attempts: 0,
+            first_at: None,
+            last_at: at,
+        }
     }
 
     /// The prefix of all headers that Einmal adds. If a redriven message fails again, the headers with this prefix

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use chain::{ELLIPSIS, without_middle};
 pub use chain::{ErrorChain, MAX_REASON_LEN};
 
 /// The class of a store error, which tells the caller what to do.

@@ -32,6 +32,7 @@ pub(crate) mod control;
 mod dead_letters;
 mod deferral;
 pub(crate) mod disposition;
+mod failed_attempts;
 mod failure;
 mod handle;
 mod isolation;

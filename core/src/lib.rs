@@ -87,6 +87,7 @@
 //! |---|---|---|
 //! | `sled` | yes | the embedded store on sled |
 //! | `fjall` | no | the embedded store on fjall |
+//! | `time` | no | `operator::time`, the time parser of the command and the web page |
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -144,7 +145,7 @@ pub use handler::adapt;
 
 pub use clock::{Clock, SystemClock, Timestamp};
 pub use connect::{Password, Tls};
-pub use dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};
+pub use dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters, FailedAttempt};
 pub use error::{ErrorChain, InvalidSetting, MAX_REASON_LEN, StoreError, StoreErrorKind};
 pub use flow::Observed;
 pub use flow::disposition::{Disposition, Later, Settled, Unsettled};

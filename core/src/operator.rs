@@ -22,7 +22,9 @@
 //! characters](is_unseen) visible.
 
 // - `overview`, `workers`, `keys` and `dead_letters` read the store.
+// - `search` finds dead letters in the `index`, for `groups`, `listing` and `selection`.
 // - `selection` picks dead letters, on which `redrive` and `archive` then act.
+// - `grouping` decides which errors have the same cause.
 // - `collect` imports dead letters from a broker.
 // - `audit` records who did what.
 //
@@ -31,6 +33,13 @@ mod archive;
 mod audit;
 mod collect;
 mod dead_letters;
+mod estimate;
+mod groups;
+pub(crate) mod index;
+mod listing;
+mod progress;
+mod search;
+mod grouping;
 mod keys;
 mod markers;
 mod overview;
@@ -38,6 +47,8 @@ pub(crate) mod redrive;
 mod selection;
 
 mod text;
+#[cfg(feature = "time")]
+pub mod time;
 pub(crate) mod workers;
 
 use std::fmt;
@@ -52,10 +63,15 @@ use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 
 pub use audit::{Actor, AuditEntry};
 pub use collect::{Collected, Reading};
-pub use dead_letters::{DeadLetterInfo, DeadLetterKind, Group};
+pub use dead_letters::{DeadLetterInfo, DeadLetterKind};
+pub use estimate::Estimate;
+pub use groups::{Group, GroupSeries};
+pub use listing::{DeadLetterPage, Export};
+pub use progress::{Progress, Task};
+pub use grouping::Variant;
 pub use keys::{Decided, Decision, Key, KeyHistory, KeyPage};
 pub use overview::{Overview, Queue};
-pub use redrive::{Preview, Redrive, RedriveCounts, RedriveOptions, RedriveState, Started};
+pub use redrive::{Preview, Redrivability, Redrive, RedriveCounts, RedriveOptions, RedriveState, Started};
 pub use selection::{Filter, MAX_SELECTION, Selection};
 pub use text::is_unseen;
 pub use workers::Report;
@@ -81,7 +97,7 @@ pub enum OperatorError {
 
 type Result<T, E = OperatorError> = std::result::Result<T, E>;
 
-/// The administration interface of a store. It is cheap to clone.
+/// The administration interface of a store. It is cheap to clone, and clones share a cached index of dead letters.
 ///
 /// A call fails if the store fails, or if one of its steps takes more than 30 seconds.
 ///
@@ -103,6 +119,8 @@ type Result<T, E = OperatorError> = std::result::Result<T, E>;
 #[derive(Clone)]
 pub struct Operator {
     pub(crate) store: TimedStore,
+    index: Arc<index::Index>,
+    reporter: Option<progress::Reporter>,
 }
 
 impl fmt::Debug for Operator {
@@ -118,7 +136,11 @@ impl Operator {
     }
 
     pub(crate) fn from_parts(store: Arc<dyn DedupStore>, clock: Arc<dyn Clock>) -> Self {
-        Self { store: TimedStore::new(store, clock, ADMIN_TIMEOUT) }
+        Self::from_timed(TimedStore::new(store, clock, ADMIN_TIMEOUT))
+    }
+
+    pub(crate) fn from_timed(store: TimedStore) -> Self {
+        Self { store, index: Arc::default(), reporter: None }
     }
 
     /// Sets the clock, for tests.

@@ -9,6 +9,7 @@ mod dead_letter;
 use bytes::Bytes;
 
 use crate::claim::Fence;
+use crate::dead_letter::FailedAttempt;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
@@ -33,6 +34,7 @@ pub(crate) struct DecodedEntry {
     pub(crate) key_and_fingerprint: Option<(DedupKey, Option<Fingerprint>)>,
     /// Present if the entry is a dead letter, or was redriven from one.
     pub(crate) metadata: Option<Metadata>,
+    failed_attempts: Vec<FailedAttempt>,
 }
 
 impl DecodedEntry {
@@ -43,7 +45,7 @@ impl DecodedEntry {
             let (scope, message_id) = (key.scope().clone(), Some(key.id().clone()));
             Some(Metadata { id: None, scope, message_id, is_operation: true, first_at: None, last_at: None })
         })?;
-        Some(StoredDeadLetter { metadata, delivery: self.delivery })
+        Some(StoredDeadLetter { metadata, delivery: self.delivery, failed_attempts: self.failed_attempts })
     }
 
     pub(crate) fn read(queue: &QueueName, body: &[u8]) -> Option<Self> {
@@ -54,6 +56,7 @@ impl DecodedEntry {
                 key_and_fingerprint: Some((stored.key()?, None)),
                 delivery: stored.delivery,
                 metadata: Some(stored.metadata),
+                failed_attempts: stored.failed_attempts,
             });
         }
         let Content { address, key, headers, content_type, payload, .. } = content;
@@ -69,6 +72,6 @@ impl DecodedEntry {
             headers.into_iter().chain(content_type).map(|(name, value)| (name.as_ref().into(), Some(value)));
         let delivery =
             Delivery::new(Position::in_queue(queue.label()), payload).with_headers(headers.collect());
-        Some(Self { delivery, key_and_fingerprint, metadata: None })
+        Some(Self { delivery, key_and_fingerprint, metadata: None, failed_attempts: Vec::new() })
     }
 }

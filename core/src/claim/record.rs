@@ -146,6 +146,12 @@ impl Record {
         self.expires_at.since(self.first_at) >= UNTIL_OUTCOME
     }
 
+    /// Returns whether the key was forced, and has been neither claimed nor accepted since.
+    pub(crate) fn is_forced(&self) -> bool {
+        // A claim leaves a key released only by a transition that sets `ended`.
+        matches!(self.phase, Phase::Released { .. }) && self.ended.is_none() && !self.is_accepted()
+    }
+
     /// Returns whether the record has expired and counts as absent. A record with a live claim never expires.
     #[must_use]
     pub fn is_expired(&self, now: Timestamp) -> bool {

@@ -10,7 +10,7 @@ pub const MAX_REASON_LEN: usize = 512;
 /// The maximum number of causes that are followed, because a `source()` chain can be cyclic.
 const MAX_DEPTH: usize = 256;
 const SEPARATOR: &str = ": ";
-const ELLIPSIS: &str = " … ";
+pub(crate) const ELLIPSIS: &str = " … ";
 
 /// The text of an error with all its causes, outermost first: `charging the card: connection refused`.
 ///
@@ -29,9 +29,8 @@ const ELLIPSIS: &str = " … ";
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct ErrorChain {
-    /// Everything before the root cause.
-    context: String,
-    root: String,
+    /// The error and its causes, outermost first.
+    pub(crate) parts: Vec<String>,
 }
 
 impl ErrorChain {
@@ -43,7 +42,7 @@ impl ErrorChain {
     /// The text of an error that only implements `Display`. It uses the alternate form (`{:#}`), in which `anyhow`
     /// and `eyre` print their causes.
     pub fn from_display(error: &(impl fmt::Display + ?Sized)) -> Self {
-        Self { context: String::new(), root: format!("{error:#}") }
+        Self { parts: vec![format!("{error:#}")] }
     }
 
     /// Appends `error` and its causes.
@@ -56,32 +55,29 @@ impl ErrorChain {
     /// so that both the outermost context and the root cause remain.
     #[must_use]
     pub fn shortened(&self) -> String {
-        if self.context.is_empty() {
-            return without_middle(&self.root, MAX_REASON_LEN);
+        let Some((root, context)) = self.parts.split_last() else { return String::new() };
+        if context.is_empty() {
+            return without_middle(root, MAX_REASON_LEN);
         }
-        let available = MAX_REASON_LEN - SEPARATOR.len();
-        let root = without_middle(&self.root, available - self.context.len().min(available / 3));
-        format!("{}{SEPARATOR}{root}", without_middle(&self.context, available - root.len()))
+        let (context, available) = (context.join(SEPARATOR), MAX_REASON_LEN - SEPARATOR.len());
+        let root = without_middle(root, available - context.len().min(available / 3));
+        format!("{}{SEPARATOR}{root}", without_middle(&context, available - root.len()))
     }
 
     /// Appends `cause`, unless the text already contains it.
     pub(crate) fn then(mut self, cause: String) -> Self {
         let text = cause.trim();
-        if text.is_empty() || has_phrase(&self.root, text) || has_phrase(&self.context, text) {
-            return self;
+        if !text.is_empty() && !has_phrase(&self.parts.join(SEPARATOR), text) {
+            self.parts.retain(|part| !part.is_empty());
+            self.parts.push(cause);
         }
-        if !self.context.is_empty() {
-            self.context.push_str(SEPARATOR);
-        }
-        self.context.push_str(&std::mem::replace(&mut self.root, cause));
         self
     }
 }
 
 impl fmt::Display for ErrorChain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let separator = if self.context.is_empty() { "" } else { SEPARATOR };
-        write!(f, "{}{separator}{}", self.context, self.root)
+        f.write_str(&self.parts.join(SEPARATOR))
     }
 }
 
@@ -94,7 +90,7 @@ fn has_phrase(text: &str, phrase: &str) -> bool {
     })
 }
 
-fn without_middle(text: &str, max_len: usize) -> String {
+pub(crate) fn without_middle(text: &str, max_len: usize) -> String {
     if text.len() <= max_len {
         return text.to_owned();
     }

@@ -22,8 +22,8 @@ use crate::unwind::{Caught, drop_caught, panic_text};
 #[derive(Debug)]
 pub(crate) enum AttemptError {
     /// The handler failed. `failing` says whether the message is retried, `requested_delay` is the retry delay that
-    /// the handler asked for, and `error` is the text of its error.
-    Failed { failing: Failing, requested_delay: Option<Duration>, error: Option<String> },
+    /// the handler asked for, and `error` is its error.
+    Failed { failing: Failing, requested_delay: Option<Duration>, error: Option<ErrorChain> },
     /// The handler ignored the message.
     Ignored,
     /// The message must wait for this long. No attempt is counted.
@@ -136,16 +136,12 @@ pub(super) async fn run(
             tracing::error!(panic = panic_text(&*panic), "the handler panicked");
             let error = format!("the handler panicked: {}", panic_text(&*panic));
             drop_caught(panic);
-            retry_error(flow, claim, None, Some(error))
+            retry_error(flow, claim, None, Some(ErrorChain::from_display(&error)))
         }
         None => {
             tracing::error!(?time_limit, "the handler exceeded its time limit and was cancelled");
-            retry_error(
-                flow,
-                claim,
-                None,
-                Some(format!("the handler exceeded its time limit of {time_limit:?}")),
-            )
+            let error = format!("the handler exceeded its time limit of {time_limit:?}");
+            retry_error(flow, claim, None, Some(ErrorChain::from_display(&error)))
         }
     };
     lease.set_effect_possible(!has_returned);
@@ -195,9 +191,8 @@ pub(super) fn classify_failure(flow: &Flow, lease: &Lease, failure: Failure) -> 
         }
         return AttemptError::Stopped(Unsettled::Store(error.clone()));
     }
-    let chain = failure.chain();
-    let error = chain.as_ref().map(ErrorChain::shortened);
-    let cause = chain.map(|chain| chain.to_string());
+    let error = failure.chain();
+    let cause = error.as_ref().map(ToString::to_string);
     drop_caught(failure.source);
     let reason = match failure.kind {
         FailureKind::Ignore => return AttemptError::Ignored,
@@ -235,8 +230,9 @@ pub(super) fn classify_failure(flow: &Flow, lease: &Lease, failure: Failure) -> 
     };
     match flow.retry_rejected {
         true => {
-            let chain = error.into_iter().fold(ErrorChain::from_display(&reason), ErrorChain::then);
-            retry_error(flow, claim, None, Some(chain.shortened()))
+            let causes = error.into_iter().flat_map(|error| error.parts);
+            let chain = causes.fold(ErrorChain::from_display(&reason), ErrorChain::then);
+            retry_error(flow, claim, None, Some(chain))
         }
         false => AttemptError::Failed { failing: Failing::ForGood(reason), requested_delay: None, error },
     }
@@ -247,7 +243,7 @@ pub(super) fn retry_error(
     flow: &Flow,
     claim: &Claim,
     requested_delay: Option<Duration>,
-    error: Option<String>,
+    error: Option<ErrorChain>,
 ) -> AttemptError {
     let failures = claim.counters.failures.saturating_add(1);
     let delay = requested_delay

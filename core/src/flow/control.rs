@@ -173,7 +173,7 @@ impl Control {
             AttemptError::Unavailable { error, .. } if is_open => _ = counts(error),
             AttemptError::Failed { requested_delay: Some(_), .. } if !is_open => {}
             AttemptError::Failed { failing: Failing::Retry { .. }, requested_delay, error } => {
-                let is_counted = counts(error);
+                let is_counted = counts(&error.as_ref().map(|error| error.shortened()));
                 if !is_counted && lease.is_enforced() {
                     let delay = requested_delay.unwrap_or(MIN_PROBE_INTERVAL);
                     *attempt_error = AttemptError::Postponed(delay.min(lease.claim().rules.max_delay));

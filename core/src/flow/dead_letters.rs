@@ -6,11 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tracing::Instrument;
 
 use super::disposition::{Disposition, Settled, Unsettled};
+use super::failed_attempts::FailedAttempts;
 use super::writer::write_one;
 use super::{Flow, Lease, Message};
 use crate::activity::Wait;
 use crate::claim::{Claim, Fence, Transition};
-use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};
+use crate::clock::Timestamp;
+use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters, FailedAttempt};
 use crate::error::ErrorChain;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
@@ -88,25 +90,47 @@ pub(crate) struct Publisher {
     pub(crate) originals: Originals,
     /// The last handler error of each operation whose dead letter is pending. A key's record has no field for it.
     last_errors: Mutex<HashMap<(DedupKey, Fence), String>>,
+    /// Separate from `last_errors`, so that many retries can't displace the error of a pending dead letter.
+    failed_attempts: Mutex<FailedAttempts>,
 }
 
 impl Publisher {
     pub(crate) fn new(routes: Routes, originals: Originals) -> Self {
-        Self { routes, originals, last_errors: Mutex::default() }
+        Self { routes, originals, last_errors: Mutex::default(), failed_attempts: Mutex::default() }
     }
 
     fn last_errors(&self) -> MutexGuard<'_, HashMap<(DedupKey, Fence), String>> {
         self.last_errors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn failed_attempts(&self) -> MutexGuard<'_, FailedAttempts> {
+        self.failed_attempts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Remembers the `error` of the attempt under `claim`.
+    pub(super) fn note_attempt(&self, claim: &Claim, error: ErrorChain, at: Timestamp) {
+        if !error.parts.is_empty() {
+            let failed = FailedAttempt { attempt: claim.attempt(), at, chain: error.parts };
+            self.failed_attempts().add((claim.key.clone(), claim.generation), failed);
+        }
+    }
+
     /// Caches the handler's `error` for the dead letter of `claim`.
-    pub(super) fn note_error(&self, claim: &Claim, error: Option<String>) {
+    pub(super) fn note_last_attempt(
+        &self,
+        claim: &Claim,
+        reason: &FailReason,
+        error: Option<ErrorChain>,
+        at: Timestamp,
+    ) {
+        let shortened = error.as_ref().map(ErrorChain::shortened);
+        let parts = reason.detail().map(str::to_owned).into_iter().chain(error.unwrap_or_default().parts);
+        self.note_attempt(claim, parts.fold(ErrorChain::default(), ErrorChain::then), at);
         let mut errors = self.last_errors();
         if errors.len() >= MAX_CACHED_ERRORS {
             errors.clear();
         }
-        let error = error.map(|error| ErrorChain::from_display(&error).shortened());
-        errors.extend(error.map(|error| ((claim.key.clone(), claim.generation), error)));
+        errors.extend(shortened.map(|error| ((claim.key.clone(), claim.generation), error)));
     }
 }
 
@@ -129,6 +153,7 @@ pub(super) async fn publish_failed_operation(
     );
     let operation = (key.clone(), *generation);
     dead_letter.last_error = flow.dead_letters.last_errors().get(&operation).cloned();
+    dead_letter.failed_attempts = flow.dead_letters.failed_attempts().get(&operation);
     // The claim's counters include neither the current run nor a run that rejected or parked the message.
     let uncounted = ran || matches!(reason, FailReason::Rejected(_) | FailReason::Parked(_));
     let attempts = counters.attempts().saturating_add(u32::from(uncounted));
@@ -146,6 +171,7 @@ pub(super) async fn publish_failed_operation(
     lease.unstored_transition = Some(Box::new((Arc::clone(flow), Transition::DeadLettered)));
     write_one(flow, lease, Transition::DeadLettered).await?;
     flow.dead_letters.last_errors().remove(&operation);
+    flow.dead_letters.failed_attempts().remove(&operation);
     Ok(Settled::DeadLettered { reason: DeadLetterReason::Failed(reason), ran })
 }
 

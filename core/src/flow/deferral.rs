@@ -8,6 +8,7 @@ use super::attempt::retry_error;
 use super::{AttemptError, Flow, Lease};
 use crate::claim::{Claim, Failing};
 use crate::clock::{Clock, jittered};
+use crate::error::ErrorChain;
 use crate::outcome::FailReason;
 
 const MIN_SNOOZE: Duration = Duration::from_millis(50);
@@ -60,12 +61,13 @@ pub(super) fn age(clock: &dyn Clock, lease: &Lease) -> Duration {
 }
 
 /// The delay follows from the message's age, because a record has no counter for these tries.
-pub(super) fn unavailable(flow: &Flow, lease: &Lease, error: Option<String>) -> AttemptError {
+pub(super) fn unavailable(flow: &Flow, lease: &Lease, error: Option<ErrorChain>) -> AttemptError {
     let (claim, age) = (lease.claim(), age(&*flow.clock, lease));
     if age >= flow.policy.max_age() {
         return too_old(flow, claim, "a dependency was unavailable for longer than `max_age`", error);
     }
     let delay = jittered(&*flow.clock, age.min(MAX_DELAY), 0.5..1.0).max(MIN_DELAY);
+    let error = error.as_ref().map(ErrorChain::shortened);
     flow.outage
         .record(flow.clock.monotonic() + delay + REPORT_MARGIN, error.as_deref().unwrap_or("not given"));
     AttemptError::Unavailable { delay, error }
@@ -80,7 +82,7 @@ pub(super) fn decline(flow: &Flow, lease: &Lease, delay: Duration) {
         .for_each(|entry| entry.ticket.decline(flow.clock.monotonic().saturating_add(delay)));
 }
 
-pub(super) fn snooze(flow: &Flow, lease: &Lease, delay: Duration, error: Option<String>) -> AttemptError {
+pub(super) fn snooze(flow: &Flow, lease: &Lease, delay: Duration, error: Option<ErrorChain>) -> AttemptError {
     let (claim, left) = (lease.claim(), flow.policy.max_age().saturating_sub(age(&*flow.clock, lease)));
     if left.is_zero() {
         return too_old(flow, claim, "snoozed for longer than `max_age`", error);
@@ -89,7 +91,7 @@ pub(super) fn snooze(flow: &Flow, lease: &Lease, delay: Duration, error: Option<
     AttemptError::Postponed(delay.min(left).min(claim.rules.retention / 2).max(MIN_SNOOZE))
 }
 
-fn too_old(flow: &Flow, claim: &Claim, detail: &str, error: Option<String>) -> AttemptError {
+fn too_old(flow: &Flow, claim: &Claim, detail: &str, error: Option<ErrorChain>) -> AttemptError {
     if flow.retry_rejected {
         return retry_error(flow, claim, None, error);
     }

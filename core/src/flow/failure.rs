@@ -10,7 +10,7 @@ use super::unclaimed::dispose;
 use super::writer::write_one;
 use super::{AttemptError, Flow, Lease, Message, Write, dead_letters, modes};
 use crate::claim::{Standing, Transition};
-use crate::error::StoreErrorKind;
+use crate::error::{ErrorChain, StoreErrorKind};
 use crate::message::delivery::Delivery;
 
 /// Records the unsuccessful attempt in the store, and returns what to do with the delivery.
@@ -72,10 +72,13 @@ async fn write(
         }
         AttemptError::Failed { failing, error, .. } => match write(Transition::Fail(failing).into()).await? {
             Standing::Owed(reason) => {
-                flow.dead_letters.note_error(lease.claim(), error);
+                flow.dead_letters.note_last_attempt(lease.claim(), &reason, error, flow.clock.wall());
                 (reason, true)
             }
-            Standing::Released { retry_after, .. } => return later(retry_after),
+            Standing::Released { retry_after, .. } => {
+                flow.dead_letters.note_attempt(lease.claim(), error.unwrap_or_default(), flow.clock.wall());
+                return later(retry_after);
+            }
             _ => return later(Duration::ZERO),
         },
         AttemptError::DeadLetterPending(reason) => (reason, false),
@@ -90,7 +93,7 @@ pub(super) fn from_commit_error(flow: &Flow, lease: &Lease, unsettled: Unsettled
         Unsettled::OutcomeUnknown(Some(error)) if error.kind() == StoreErrorKind::Misuse => {
             let (key, position, attempt) = lease.log_fields();
             tracing::warn!(%key, position, attempt, %error, "the handler's transaction was refused");
-            retry_error(flow, lease.claim(), None, Some(error.to_string()))
+            retry_error(flow, lease.claim(), None, Some(ErrorChain::from_display(&error.to_string())))
         }
         other => AttemptError::Stopped(other),
     }

@@ -229,7 +229,7 @@ impl Lease {
             && self.is_enforced()
             && !self.is_provisional()
         {
-            flow.dead_letters.note_error(self.claim(), error.clone());
+            flow.dead_letters.note_last_attempt(self.claim(), reason, error.clone(), flow.clock.wall());
             self.unstored_transition =
                 Some(Box::new((Arc::clone(flow), Transition::Fail(Failing::ForGood(reason.clone())))));
         }

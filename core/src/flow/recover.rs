@@ -15,6 +15,7 @@ use super::{AttemptError, Flow, Lease, late_messages};
 use crate::cancellation::Stop;
 use crate::claim::{Failing, SettleAnswer, Transition};
 use crate::clock::timeout;
+use crate::error::ErrorChain;
 use crate::handler::{Context, Recovered, Reply, Run};
 use crate::message::delivery::Delivery;
 use crate::outcome::FailReason;
@@ -149,7 +150,7 @@ async fn call_recover(
             };
             drop_caught(other);
             tracing::error!("{problem}");
-            retry_error(flow, claim, None, Some(problem))
+            retry_error(flow, claim, None, Some(ErrorChain::from_display(&problem)))
         }
     };
     Err(match attempt_error {

@@ -1,11 +1,10 @@
 //! Imports ("collects") dead letters from a broker's dead-letter queue into the store, where they can be listed and
 //! redriven like any other. Also removes the duplicates that an import can create.
 
-use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::str::FromStr;
 
 use super::markers::{COLLECTED, marker};
+use super::search::Query;
 use super::{Filter, Operator, Result, join_calls};
 use crate::clock::Timestamp;
 use crate::dead_letter::{DeadLetter, hex};
@@ -82,18 +81,9 @@ impl Operator {
     /// # Errors
     /// When the store fails.
     pub async fn remove_copies(&self) -> Result<u64> {
-        let mut duplicates = BTreeMap::<_, Vec<_>>::new();
-        self.walk(&Filter::default(), |found| {
-            duplicates
-                .entry(found.table.clone())
-                .or_default()
-                .extend(found.is_duplicate.then_some(found.number));
-            ControlFlow::Continue(())
-        })
-        .await?;
         let mut removed = 0;
-        for (queue, numbers) in duplicates {
-            removed += self.store.remove_rows(&queue, &numbers).await?;
+        for matches in self.find_matches(&Query::new(&Filter::default())).await? {
+            removed += self.store.remove_rows(&matches.view.queue, &matches.duplicates).await?;
         }
         Ok(removed)
     }
@@ -152,5 +142,5 @@ fn parse_dead_letter(dead_letter: &Delivery, scope: Option<&Scope>) -> Option<(S
         .with_position(position)
         .with_headers(headers)
         .with_sent_at(time("einmal-sent-at"));
-    Some((StoredDeadLetter { metadata, delivery }, reason.to_owned()))
+    Some((StoredDeadLetter { metadata, delivery, failed_attempts: Vec::new() }, reason.to_owned()))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::{Actor, AuditEntry, DeadLetterInfo, Filter, Operator, Result};
+use super::{Actor, AuditEntry, DeadLetterInfo, DeadLetterKind, Filter, Operator, Redrivability, Result};
 use crate::claim::{
     ClaimAnswer, ClaimRequest, Counters, Failing, ForceAnswer, ForgetAnswer, Phase, Record, Rules,
     SettleAnswer, Stage, Token, Transition,
@@ -17,6 +17,11 @@ use crate::outcome::{FailReason, Failed, StoredResult};
 use crate::policy::Policy;
 use crate::store::queue::UNTIL_OUTCOME;
 use crate::store::{DedupStoreExt, RecordQuery, State};
+
+/// The maximum length of each list in a [`KeyHistory`].
+const MAX_HISTORY: usize = 100;
+/// A longer window would make a forced key look accepted, which blocks its redrive.
+const MAX_FORCE: Duration = Duration::from_secs(UNTIL_OUTCOME.as_secs() / 2);
 
 const REFUSED_CLAIMED: Decided =
     Decided::Refused("it is claimed, and its handler may be running; try again when it has finished");
@@ -125,11 +130,15 @@ pub struct KeyHistory {
     pub key: Option<Key>,
     /// Its dead letters in the store, including archived ones.
     pub letters: Vec<DeadLetterInfo>,
+    /// The ID of its newest dead letter that a redrive would run now, as a value for [`Filter::letter`].
+    pub redrivable: Option<String>,
     /// The operator actions that concerned only this message, newest first.
     pub audit: Vec<AuditEntry>,
 }
 
 /// A change that an operator can make to a key. No change is made while the key has a live claim.
+///
+/// No decision delivers the message. If it has a dead letter, that can still be redriven afterwards.
 ///
 /// # Examples
 ///
@@ -153,7 +162,7 @@ pub struct KeyHistory {
 pub enum Decision {
     /// Removes the record, so that the next delivery is a new operation.
     Forget,
-    /// Lets the message run again if it is delivered within this time, whatever its earlier outcome.
+    /// Lets the message run again if it is delivered or redriven within this time, whatever its earlier outcome.
     Force(Duration),
     /// Marks the message as failed. The next delivery does not run, and is dead-lettered with the reason `parked`.
     Fail,
@@ -220,21 +229,36 @@ impl Operator {
         })
     }
 
-    /// Returns everything that the store knows about `key`. This reads all dead letters.
+    /// Returns everything that the store knows about `key`.
     ///
     /// # Errors
     /// When the store fails.
     pub async fn history(&self, key: &DedupKey) -> Result<KeyHistory> {
-        const MAX_ENTRIES: usize = 100;
+        let letters = self.dead_letters_of(key).await?;
+        let (record, now) =
+            (self.call(self.store.get(key)).await?, self.call(self.store.store_time()).await?);
+        let ready = letters
+            .iter()
+            .filter(|dead_letter| Redrivability::new(dead_letter, record.as_ref()) == Redrivability::Ready);
+        Ok(KeyHistory {
+            redrivable: ready.max_by_key(|dead_letter| dead_letter.at).map(|newest| newest.id.clone()),
+            key: record.map(|record| Key::from_record(key.clone(), &record, now)),
+            letters,
+            audit: self.audit_for(Some(key), MAX_HISTORY).await?,
+        })
+    }
+
+    /// Returns the dead letters that carry `key`, including archived ones.
+    async fn dead_letters_of(&self, key: &DedupKey) -> Result<Vec<DeadLetterInfo>> {
         let (scope, ids) = (Some(key.scope().as_str().to_owned()), vec![key.id().as_str().to_owned()]);
         let filter = Filter { scope, ids, ..Filter::default() };
-        let mut dead_letters = self.dead_letters(&filter, MAX_ENTRIES).await?;
-        dead_letters.extend(self.dead_letters(&Filter { archived: true, ..filter }, MAX_ENTRIES).await?);
-        Ok(KeyHistory {
-            key: self.key(key).await?,
-            letters: dead_letters,
-            audit: self.audit_for(Some(key), MAX_ENTRIES).await?,
-        })
+        let mut dead_letters = self.dead_letters(&filter, MAX_HISTORY).await?;
+        dead_letters.extend(self.dead_letters(&Filter { archived: true, ..filter }, MAX_HISTORY).await?);
+        Ok(dead_letters)
+    }
+
+    async fn has_own_dead_letter(&self, key: &DedupKey) -> Result<bool> {
+        Ok(self.dead_letters_of(key).await?.iter().any(|found| found.kind == DeadLetterKind::Operation))
     }
 
     /// Applies `decision`, and writes it to the audit log.
@@ -251,11 +275,14 @@ impl Operator {
                 ForgetAnswer::RefusedLive => REFUSED_CLAIMED,
                 ForgetAnswer::RefusedOwed => REFUSED_PENDING,
             },
-            Decision::Force(within) => match self.call(self.store.force(key, within)).await? {
+            Decision::Force(within) => match self.call(self.store.force(key, within.min(MAX_FORCE))).await? {
                 ForceAnswer::Forced(_) => Decided::Done,
                 ForceAnswer::Absent => Decided::Absent,
                 ForceAnswer::RefusedLive => REFUSED_CLAIMED,
             },
+            // A claim would make a forced key look as if a delivery were in progress, which blocks its redrive.
+            Decision::Release if record.is_forced() => Decided::Done,
+            Decision::Fail if record.is_forced() && self.has_own_dead_letter(key).await? => REFUSED_FAILED,
             Decision::Fail => {
                 let description = format!("by {}: {}", actor.who, actor.why);
                 let reason = FailReason::Parked(description.trim_end_matches([':', ' ']).replace('\0', " "));

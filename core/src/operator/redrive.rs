@@ -2,6 +2,7 @@
 //! plan, and a worker of the dead letters' scope executes it.
 //!
 //! - `candidate` decides what happens to each dead letter.
+//! - `redrivability` explains that decision to an operator.
 //! - `progress` tracks the counts and the rate limit.
 //! - `execute` is the worker's side.
 //! - `single` redrives one dead letter without a plan.
@@ -12,6 +13,7 @@
 mod candidate;
 mod execute;
 mod progress;
+mod redrivability;
 mod single;
 
 use std::cmp::Reverse;
@@ -27,6 +29,7 @@ use crate::store::system_tables::{REDRIVES_PREFIX, encoding_error, new_row, redr
 use progress::Progress;
 
 pub use candidate::Preview;
+pub use redrivability::Redrivability;
 
 /// The options of a redrive.
 ///
@@ -82,6 +85,8 @@ struct Plan {
     at: Timestamp,
     actor: Actor,
     options: RedriveOptions,
+    /// Absent from the plans of version 0.1.1 and earlier.
+    what: Option<String>,
     /// The row numbers of the dead letters, delta-encoded.
     numbers: Vec<u64>,
 }
@@ -158,6 +163,9 @@ pub struct Redrive {
     /// Who requested the redrive, and why.
     #[serde(flatten)]
     pub actor: Actor,
+    /// The selection and its errors, as the audit log describes them. A selection that spans several queues has a
+    /// redrive for each. It is `None` if an older version started the redrive.
+    pub what: Option<String>,
     /// When it was requested.
     pub at: Timestamp,
     /// Its current state.
@@ -234,6 +242,7 @@ impl Operator {
                 at: self.now(),
                 actor,
                 options,
+                what: Some(selection.description()),
                 numbers: delta_encode(&to_redrive),
             };
             let entry = new_row(
@@ -306,7 +315,8 @@ impl Operator {
     /// # Errors
     /// When the store fails.
     pub async fn stop_redrive(&self, redrive: &Redrive, actor: &Actor) -> Result<bool> {
-        self.record(actor, "stop", format!("redrive {}", redrive.id), None).await?;
+        let what = redrive.what.as_ref().map(|what| format!(" of {what}")).unwrap_or_default();
+        self.record(actor, "stop", format!("redrive {}{what}", redrive.id), None).await?;
         Ok(self.call(self.queue()?.note(redrive.entry, NoteRequest::Cancel)).await?.is_some())
     }
 }
@@ -317,9 +327,9 @@ fn read_redrive(
     state: RedriveState,
     counts: impl FnOnce(usize) -> Option<RedriveCounts>,
 ) -> Option<Redrive> {
-    let Plan { queue, at, actor, numbers, .. } = serde_json::from_slice(&row.body).ok()?;
+    let Plan { queue, at, actor, what, numbers, .. } = serde_json::from_slice(&row.body).ok()?;
     let (id, total) = (short_id(row.id), numbers.len());
-    Some(Redrive { id, queue, actor, at, state, total, counts: counts(total)?, entry: row.id })
+    Some(Redrive { id, queue, actor, what, at, state, total, counts: counts(total)?, entry: row.id })
 }
 
 impl Plan {

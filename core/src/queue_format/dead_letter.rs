@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::entry_id;
-use crate::claim::Fence;
 use crate::clock::Timestamp;
-use crate::dead_letter::{DeadLetter, DeadLetterReason, operation_id};
+use crate::dead_letter::{DeadLetter, DeadLetterReason, FailedAttempt};
 use crate::message::delivery::{Delivery, KeptOriginal, Position};
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::outbox::Content;
 use crate::outcome::truncate_reason;
 use crate::store::queue::{Entry, History, QueueName};
 
-/// The `address` of a dead letter. Its `key` field holds an [`Envelope`].
+/// The `address` of a dead letter. Its `key` field holds an [`Envelope`], followed by the failed attempts if any are
+/// known. Older versions ignore the bytes after the envelope.
 pub(super) const ADDRESS: &str = "einmal:letter";
 
 /// The reason of a dead letter that the broker or another program created.
@@ -55,6 +55,7 @@ struct Envelope {
 pub(crate) struct StoredDeadLetter {
     pub(crate) metadata: Metadata,
     pub(crate) delivery: Delivery,
+    pub(crate) failed_attempts: Vec<FailedAttempt>,
 }
 
 impl StoredDeadLetter {
@@ -69,7 +70,11 @@ impl StoredDeadLetter {
             first_at: dead_letter.first_at,
             last_at: Some(dead_letter.last_at),
         };
-        Self { metadata, delivery: dead_letter.delivery.clone() }
+        Self {
+            metadata,
+            delivery: dead_letter.delivery.clone(),
+            failed_attempts: dead_letter.failed_attempts.clone(),
+        }
     }
 
     /// Returns an ID that all copies of this dead letter share. A dead letter with neither an operation nor an offset
@@ -97,11 +102,6 @@ impl StoredDeadLetter {
         Some(DedupKey::new(self.metadata.scope.clone(), id))
     }
 
-    /// Returns whether this is the dead letter that `key` produced when it failed in `generation`.
-    pub(crate) fn belongs_to(&self, key: &DedupKey, generation: Fence) -> bool {
-        self.metadata.id.as_ref().is_none_or(|id| *id == operation_id(key, generation))
-    }
-
     /// Returns how often the message has been redriven.
     pub(crate) fn redrives(&self) -> u32 {
         let text = self.delivery.header(DeadLetter::REDRIVES).flatten().last();
@@ -125,7 +125,7 @@ impl StoredDeadLetter {
             is_operation: true,
             ..self.metadata.clone()
         };
-        Self { metadata, delivery: self.delivery.clone().with_headers(headers) }
+        Self { metadata, delivery: self.delivery.clone().with_headers(headers), failed_attempts: Vec::new() }
     }
 
     pub(crate) fn entry(&self, queue: &QueueName) -> Option<Entry> {
@@ -143,10 +143,14 @@ impl StoredDeadLetter {
                 .collect(),
             original: delivery.original().map(|KeptOriginal(bytes)| bytes.clone()),
         };
+        let mut key = postcard::to_allocvec(&envelope).ok()?;
+        if !self.failed_attempts.is_empty() {
+            key.extend(postcard::to_allocvec(&self.failed_attempts).ok()?);
+        }
         let headers = delivery.headers().iter();
         let content = Content {
             address: Some(ADDRESS.to_owned()),
-            key: Some(postcard::to_allocvec(&envelope).ok()?.into()),
+            key: Some(key.into()),
             headers: headers
                 .map(|(name, value)| (name.to_string().into(), value.clone().unwrap_or_default()))
                 .collect(),
@@ -159,8 +163,9 @@ impl StoredDeadLetter {
     }
 
     pub(super) fn read(Content { key, headers, payload, .. }: Content) -> Option<Self> {
-        let Envelope { metadata, source, in_log, record_key, sent_at, empty, original } =
-            postcard::from_bytes(&key?).ok()?;
+        let (Envelope { metadata, source, in_log, record_key, sent_at, empty, original }, rest) =
+            postcard::take_from_bytes(key.as_deref()?).ok()?;
+        let failed_attempts = postcard::from_bytes(rest).unwrap_or_default();
         let position = match in_log {
             Some((partition, offset)) => Position::in_log(source, partition, offset),
             None => Position::in_queue(source),
@@ -173,7 +178,7 @@ impl StoredDeadLetter {
             .with_headers(headers.collect())
             .with_sent_at(sent_at);
         let delivery = original.into_iter().map(KeptOriginal).fold(delivery, Delivery::with_original);
-        Some(Self { metadata, delivery })
+        Some(Self { metadata, delivery, failed_attempts })
     }
 }
 
@@ -189,6 +194,7 @@ pub(crate) fn history(attempts: u32, description: Option<&str>) -> History {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::claim::Fence;
     use crate::outcome::FailReason;
 
     /// Dead letters that one version has stored must be redriven by the next.
@@ -203,9 +209,6 @@ mod tests {
         let at = Timestamp::from_micros(4);
         let mut dead_letter =
             DeadLetter::from_operation(delivery, key.clone(), Fence::new(7), FailReason::Attempts, at);
-        assert!(StoredDeadLetter::new(&dead_letter, key.scope()).belongs_to(&key, Fence::new(7)));
-        assert!(!StoredDeadLetter::new(&dead_letter, key.scope()).belongs_to(&key, Fence::new(8)));
-
         dead_letter.id = "L".to_owned();
         let body = StoredDeadLetter::new(&dead_letter, key.scope())
             .entry(&QueueName::new("q").unwrap())
@@ -220,5 +223,14 @@ mod tests {
         assert_eq!((got.payload(), got.key(), got.headers()), (sent.payload(), sent.key(), sent.headers()));
         assert_eq!((got.position(), got.sent_at()), (sent.position(), sent.sent_at()));
         assert_eq!(got.original::<KeptOriginal>().unwrap().0, "o");
+        assert_eq!(read.failed_attempts, []);
+
+        let failed_attempts = vec![FailedAttempt { attempt: 2, at, chain: vec!["e".into(), "c".into()] }];
+        let stored = StoredDeadLetter { failed_attempts, ..read };
+        let content = Content::decode(&stored.entry(&QueueName::new("q").unwrap()).unwrap().body).unwrap();
+        let (old, new) = (Content::decode(golden).unwrap().key.unwrap(), content.key.clone().unwrap());
+        assert_eq!(new, [&old[..], b"\x01\x02\x04\x02\x01e\x01c"].concat());
+        assert!(postcard::from_bytes::<Envelope>(&new).is_ok(), "the released versions decode it this way");
+        assert_eq!(StoredDeadLetter::read(content).unwrap().failed_attempts, stored.failed_attempts);
     }
 }

@@ -90,7 +90,8 @@ impl Backups {
             last_at: None,
         };
         let delivery = (self.flow.dead_letters.originals.to_stored)(delivery.clone());
-        let entry = StoredDeadLetter { metadata, delivery }.entry(&self.flow.queue);
+        let entry =
+            StoredDeadLetter { metadata, delivery, failed_attempts: Vec::new() }.entry(&self.flow.queue);
         let mut entry =
             entry.ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, "the message can't be encoded"))?;
         entry.id = id.0;

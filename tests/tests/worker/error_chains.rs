@@ -6,6 +6,7 @@ use std::{fmt, io};
 use crate::common::inbox::MemoryInbox;
 use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
+use einmal::operator::{Filter, Operator};
 use einmal::relay::Undelivered;
 use einmal::store::queue::{ListKind, QueueName};
 use einmal::worker::{Lanes, Worker};
@@ -91,6 +92,26 @@ async fn stored_dead_letter_of_a_rejection_has_the_reason_and_the_causes() {
     let queue = QueueName::new(format!("consumer:{SCOPE}")).unwrap();
     let page = store.queue().unwrap().list(&queue, ListKind::Dead, None, 10).await.unwrap();
     assert_eq!(page.entries[0].history.last_error, Some(format!("declined: {CHAIN}")));
+}
+
+#[tokio::test]
+async fn stored_dead_letter_has_the_full_chain_and_the_errors_of_earlier_attempts() {
+    let (clock, store) = (ManualClock::new(), MemoryStore::default());
+    let settings = settings(&clock, &MemoryDeadLetters::default()).store_dead_letters();
+    let handler = async |context: Context| -> Result<(), Failure> {
+        Err(match context.attempt() {
+            1 => Failure::retry("HTTP 503"),
+            2 => wrapping_error().into(),
+            _ => Failure::reject("declined").because(anyhow_error().context("ä".repeat(2000))),
+        })
+    };
+    let mut running = start(store.clone(), handler, settings, config(Lanes::None));
+    drive(&clock, running.source.push(delivery(0, "a")).wait()).await;
+    let stored = Operator::new(store).dead_letters(&Filter::default(), 1).await.unwrap().remove(0);
+    let [first, second, last] = &stored.failed_attempts[..] else { panic!("{stored:?}") };
+    assert_eq!([first.attempt, second.attempt, last.attempt, stored.attempts], [1, 2, 3, 3]);
+    assert_eq!([first.to_string(), second.to_string()], ["HTTP 503", CHAIN]);
+    assert_eq!(last.chain, ["declined", &"ä".repeat(2000), "charging the card", "connection refused"]);
 }
 
 #[tokio::test]

@@ -5,29 +5,32 @@ use serde::Serialize;
 
 use super::RedriveOptions;
 use crate::claim::{Fence, Phase, Record};
+use crate::dead_letter::operation_id;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId};
 use crate::message::identify::{Identifier, Identity, MissingIdPolicy};
+use crate::operator::index::NumberedRows;
 use crate::operator::markers::{REDRIVEN_WITH_ID, marker};
-use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result, Selection, join_calls};
+use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result, Selection, Task, join_calls};
 use crate::queue_format::StoredDeadLetter;
-use crate::store::queue::{AcceptRequest, ListKind, Listed, MAX_BYTES, QueueName};
-use crate::store::system_tables::{Rows, encoding_error};
+use crate::store::queue::{AcceptRequest, Listed, MAX_BYTES, QueueName};
+use crate::store::system_tables::encoding_error;
 
 /// What a redrive would do now. The counts add up to the size of the selection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Preview {
-    /// Dead letters that would run, because their ID is still marked as failed by the attempt that produced them.
+    /// Dead letters that would run, because their ID is still marked as failed by the attempt that produced them, or
+    /// was forced and has not been delivered since.
     pub run: u64,
     /// Dead letters that would run although their record has expired, so it is unknown whether they were completed in
     /// the meantime.
     pub run_as_new: u64,
     /// Dead letters that would be removed without a run, because their message was completed in the meantime.
     pub answered: u64,
-    /// Dead letters that would stay, because they were already redriven or forced, and their key is open or has
-    /// failed again.
+    /// Dead letters that would stay, because they were already redriven or delivered again, and their key is open or
+    /// has failed again.
     pub refused: u64,
     /// Dead letters from the broker or another program. Their worker determines their IDs, and runs them unless they
     /// are completed.
@@ -51,6 +54,21 @@ pub(super) enum RedriveDecision {
     Refused,
 }
 
+/// Decides on the dead letter of an operation whose `key` has `record`. The dead letter's `id` encodes the generation
+/// that failed, and is `None` if that is unknown.
+pub(super) fn decide_operation(key: &DedupKey, id: Option<&str>, record: &Record) -> RedriveDecision {
+    match record.phase {
+        Phase::Completed(_) => RedriveDecision::AlreadyCompleted,
+        Phase::Failed(_) if id.is_none_or(|id| id == operation_id(key, record.generation)) => {
+            RedriveDecision::Run(Some(record.generation))
+        }
+        // The broker has settled the message, so the dead letter may be its only copy. If a delivery arrives after
+        // all, the claim lets only one of the two run.
+        _ if record.is_forced() => RedriveDecision::Run(None),
+        _ => RedriveDecision::Refused,
+    }
+}
+
 /// Where the key for a redrive comes from.
 enum KeySource {
     /// It is the key of the operation that failed.
@@ -69,14 +87,14 @@ pub(super) struct Candidate {
     key_source: KeySource,
     stored: StoredDeadLetter,
     /// The reason and error of the earlier failure.
-    cause: String,
+    pub(super) cause: String,
 }
 
 /// Reads the dead letters of one queue as candidates.
 pub(super) struct Candidates<'a> {
     operator: &'a Operator,
     queue: QueueName,
-    rows: Rows<'a>,
+    rows: NumberedRows,
     as_id: Option<MessageId>,
     /// Available only in a worker.
     identifier: Option<&'a Identifier>,
@@ -86,10 +104,11 @@ impl<'a> Candidates<'a> {
     pub(super) fn new(
         operator: &'a Operator,
         queue: &QueueName,
+        numbers: Vec<u64>,
         options: &RedriveOptions,
         identifier: Option<&'a Identifier>,
     ) -> Self {
-        let (rows, as_id) = (operator.store.rows(queue.clone(), ListKind::Dead), options.as_id.clone());
+        let (rows, as_id) = (operator.rows_by_number(queue, numbers), options.as_id.clone());
         Self { operator, queue: queue.clone(), rows, as_id, identifier }
     }
 
@@ -171,10 +190,8 @@ impl Candidate {
             (_, Some(record)) => record,
         };
         match (&self.key_source, &record.phase) {
+            (KeySource::Own, _) => decide_operation(&self.key, self.stored.metadata.id.as_deref(), record),
             (_, Phase::Completed(_)) => RedriveDecision::AlreadyCompleted,
-            (KeySource::Own, Phase::Failed(_)) if self.stored.belongs_to(&self.key, record.generation) => {
-                RedriveDecision::Run(Some(record.generation))
-            }
             // The broker dead-lettered the message during an attempt, or between two attempts. If its claim is still
             // live, the store refuses to accept the key.
             (KeySource::Found(_), Phase::Released { .. } | Phase::InProgress { .. })
@@ -221,14 +238,17 @@ impl Operator {
     /// When the store fails, or the options are invalid for this selection.
     pub async fn preview(&self, selection: &Selection, options: &RedriveOptions) -> Result<Preview> {
         let (claimed_kinds, mut preview) = (options.check(selection)?, Preview::default());
+        let mut checked = 0;
         for (queue, part) in &selection.parts {
-            let (mut candidates, mut remaining) =
-                (Candidates::new(self, queue, options, None), part.dead_letters.iter().peekable());
+            let numbers = part.numbers_of_kind(&claimed_kinds);
+            let mut candidates = Candidates::new(self, queue, numbers, options, None);
+            let mut remaining = part.dead_letters.iter().peekable();
             while remaining.peek().is_some() {
                 let (mut batch, mut bytes) = (Vec::new(), 0);
                 while let Some(&(number, kind)) =
                     remaining.next_if(|_| batch.len() < 512 && bytes < MAX_BYTES)
                 {
+                    checked += 1;
                     let count = match kind {
                         DeadLetterKind::Foreign if options.as_id.is_none() => &mut preview.foreign,
                         _ if claimed_kinds.contains(&kind) => match candidates.read(number).await? {
@@ -249,12 +269,13 @@ impl Operator {
                     self.records(batch.iter().map(|dead_letter| &dead_letter.key).collect()).await?;
                 for (dead_letter, record) in batch.iter().zip(records) {
                     *match dead_letter.decide(record.as_ref()) {
-                        RedriveDecision::Run(Some(_)) => &mut preview.run,
-                        RedriveDecision::Run(None) => &mut preview.run_as_new,
+                        RedriveDecision::Run(_) if record.is_some() => &mut preview.run,
+                        RedriveDecision::Run(_) => &mut preview.run_as_new,
                         RedriveDecision::AlreadyCompleted => &mut preview.answered,
                         RedriveDecision::Refused => &mut preview.refused,
                     } += 1;
                 }
+                self.report_progress(Task::Checking, checked, selection.len() as u64);
             }
         }
         Ok(preview)

@@ -100,10 +100,10 @@ impl Operator {
             );
             return Ok(Some((STOPPED, None)));
         };
-        let (candidates, numbers) = (
-            Candidates::new(self, &queue, &plan.options, Some(identifier)),
-            delta_decode(&plan.numbers).collect(),
-        );
+        let numbers: Vec<_> = delta_decode(&plan.numbers).collect();
+        let first_needed = progress.open.first().map_or(progress.next, |index| *index) as usize;
+        let needed = numbers.get(first_needed..).unwrap_or_default().to_vec();
+        let candidates = Candidates::new(self, &queue, needed, &plan.options, Some(identifier));
         let mut run = Execution {
             operator: self,
             queue,
@@ -339,8 +339,8 @@ impl Execution<'_> {
     }
 }
 
-/// Returns whether a key is open without a queue entry, as after `force`. The dead letter may then be the only copy
-/// of the message.
+/// Returns whether a key is open without a queue entry, as during the retries of another delivery. The dead letter
+/// must then stay, because this redrive will produce no outcome.
 fn is_open_without_entry(record: &Record) -> bool {
     !record.is_accepted() && !matches!(record.phase, Phase::Completed(_) | Phase::Failed(_))
 }

@@ -29,7 +29,8 @@ impl Operator {
         if decision == RedriveDecision::Refused {
             return Ok(false);
         }
-        self.append_audit(actor, "redrive", audit::count_dead_letters(1), Some(&candidate.key)).await?;
+        let what = format!("{} with error {:?}", audit::count_dead_letters(1), candidate.cause);
+        self.append_audit(actor, "redrive", what, Some(&candidate.key)).await?;
         if let RedriveDecision::Run(failed_in) = decision {
             let responses = accept(vec![candidate.request(queue, failed_in)?]).await?;
             if !matches!(responses.first(), Some(AcceptAnswer::Accepted(_))) {

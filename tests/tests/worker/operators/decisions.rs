@@ -1,6 +1,6 @@
 //! Tests of operator decisions on single keys, of the audit log, and of storing and archiving dead letters.
 
-use einmal::operator::{Decided, Decision};
+use einmal::operator::{Decided, Decision, Redrivability};
 use einmal::outbox::{Bound, Outbox};
 use einmal::store::State;
 use einmal::{Idempotent, StoreErrorKind};
@@ -90,6 +90,77 @@ async fn released_key_runs_without_waiting_for_its_backoff() {
     fixture.running().source.push(delivery(0, "later"));
     run_until_idle().await;
     fixture.assert_effects(&["later".into()]);
+}
+
+#[tokio::test]
+async fn no_sequence_of_decisions_strands_a_dead_letter() {
+    let all = [
+        FORCE,
+        Decision::Force(std::time::Duration::MAX),
+        Decision::Forget,
+        Decision::Fail,
+        Decision::Release,
+    ];
+    let (mut fixture, ids) = (Fixture::new(), ids(125));
+    fixture.deliver(&ids).await;
+    for (number, id) in ids.iter().enumerate() {
+        let decisions = [number / 25, number / 5 % 5, number % 5].map(|index| all[index]);
+        for decision in decisions {
+            fixture.decide(id, decision).await;
+        }
+        let history = fixture.operator.history(&key(id)).await.unwrap();
+        assert_eq!(history.redrivable.as_ref(), Some(&history.letters[0].id), "{decisions:?}");
+    }
+    fixture.set_fixed(true);
+    assert_eq!(counts(&fixture.redrive_all().await), [125, 0, 0, 0, 0, 0, 0]);
+    fixture.deliver(&ids).await;
+    fixture.assert_effects(&ids);
+    assert!(fixture.dead_letters().await.is_empty());
+}
+
+#[tokio::test]
+async fn forced_message_with_two_dead_letters_and_a_redelivery_runs_once() {
+    use Redrivability::{Completed, FailedAgain, InProgress, Ready};
+    let mut fixture = Fixture::new();
+    fixture.deliver(["a"]).await;
+    fixture.force_and_deliver("a").await;
+    let (operator, dead_letters) = (fixture.operator.clone(), fixture.dead_letters().await);
+    let state = async |index: usize| operator.redrivability(&dead_letters[index]).await.unwrap();
+    assert_eq!([state(0).await, state(1).await], [FailedAgain, Ready]);
+    fixture.decide("a", FORCE).await;
+    assert_eq!([state(0).await, state(1).await], [Ready, Ready]);
+
+    fixture.set_fixed(true);
+    fixture.gates.close("a");
+    let id = fixture.start_redrive(&fixture.select_all().await, RedriveOptions::default()).await;
+    drive(&fixture.clock, yield_until(|| fixture.deliveries.lock().unwrap().len() == 3)).await;
+    let redelivery = fixture.running().source.push(delivery(9, "a"));
+    advance_time(&fixture.clock, 3 * SECOND).await;
+    assert_eq!(state(1).await, InProgress);
+    fixture.gates.open("a");
+    drive(&fixture.clock, redelivery.wait()).await;
+    assert_eq!(counts(&fixture.wait_for_end(&id).await), [1, 0, 0, 1, 0, 0, 0]);
+    assert_eq!(state(1).await, Completed);
+    assert_eq!(counts(&fixture.redrive_all().await), [0, 1, 0, 0, 0, 0, 0]);
+    fixture.assert_effects(&["a".into()]);
+}
+
+#[tokio::test]
+async fn redrive_of_a_group_is_described_by_its_error() {
+    let mut fixture = Fixture::new();
+    fixture.deliver(["a-1: HTTP 503", "a-2: HTTP 503", "a-3: HTTP 402", "a-4: HTTP 503"]).await;
+    let group = fixture.operator.groups(&Filter::default()).await.unwrap().remove(0).id.unwrap();
+    let filter = Filter { group: Some(group.clone()), ..Filter::default() };
+    let selection = fixture.operator.select(&filter).await.unwrap();
+    fixture.set_fixed(true);
+    let redrive =
+        fixture.wait_for_end(&fixture.start_redrive(&selection, RedriveOptions::default()).await).await;
+    fixture.assert_effects(&[1, 2, 4].map(|number| format!("a-{number}: HTTP 503")));
+    fixture.operator.stop_redrive(&redrive, &ada()).await.unwrap();
+    let audit = fixture.operator.audit(2).await.unwrap();
+    for what in [&redrive.what.unwrap(), &audit[0].what, &audit[1].what] {
+        assert!(what.contains("no rate for #: HTTP 503") && !what.contains(&group), "{what}");
+    }
 }
 
 #[tokio::test]

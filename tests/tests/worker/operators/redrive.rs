@@ -62,18 +62,18 @@ async fn redrive_skips_completed_keys_and_refuses_stale_dead_letters() {
     };
     let (before, preview) =
         (writes(), counting_operator.preview(&selection, &RedriveOptions::default()).await.unwrap());
-    assert_eq!([preview.run, preview.run_as_new, preview.answered, preview.refused], [2, 1, 1, 2]);
+    assert_eq!([preview.run, preview.run_as_new, preview.answered, preview.refused], [3, 1, 1, 1]);
     assert_eq!(writes(), before, "a dry run writes nothing");
 
     let redrive =
         fixture.wait_for_end(&fixture.start_redrive(&selection, RedriveOptions::default()).await).await;
-    assert_eq!(counts(&redrive), [3, 1, 0, 2, 0, 0, 0]);
-    fixture.assert_effects(&["runs", "done", "forgotten"].map(String::from));
+    assert_eq!(counts(&redrive), [4, 1, 0, 1, 0, 0, 0]);
+    fixture.assert_effects(&["runs", "done", "forced", "forgotten"].map(String::from));
     let left: Vec<_> =
         fixture.dead_letters().await.into_iter().map(|dead_letter| dead_letter.key.unwrap()).collect();
     assert_eq!(
         left,
-        ["forced", "anew", "anew"].map(key),
+        ["anew", "anew"].map(key),
         "refused dead letters must remain, as must those created after the selection"
     );
 }
@@ -157,6 +157,7 @@ async fn interrupted_redrive_runs_each_dead_letter_once() {
             fixture.set_fixed(true);
             fixture.force_and_deliver("m-1").await;
             fixture.store.forget(&key("m-2")).await.unwrap();
+            fixture.store.force(&key("m-3"), 3600 * SECOND).await.unwrap();
             let (id, faults) = (
                 fixture.start_redrive(&fixture.select_all().await, RedriveOptions::default()).await,
                 fixture.store.faults(),

@@ -1,0 +1,124 @@
+//! Tests of grouping, mostly on the errors in `errors.txt`.
+
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::error::ErrorChain;
+
+const BASE62: &str = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789";
+
+fn templates() -> impl Iterator<Item = &'static str> {
+    include_str!("errors.txt").lines().filter(|line| !line.starts_with('#'))
+}
+
+/// Returns the values for the placeholders of the templates.
+fn values(seed: usize) -> Vec<(&'static str, String)> {
+    let random = |index: usize| usize::try_from(xxh3_64(format!("{seed} {index}").as_bytes()) >> 32).unwrap();
+    let text =
+        |base: usize| (0..14).map(|index| char::from(BASE62.as_bytes()[random(index) % base])).collect();
+    let (name, day, hex) = (["ada", "Grace Hopper", "Zoë", "r2d2"][seed % 4], seed % 28 + 1, random(0));
+    let (weekday, month) = (["Mon", "Sun"][seed % 2], ["Jan", "May", "Dec"][seed % 3]);
+    vec![
+        ("{n}", [seed, 404, 503, 23_505, random(1) % 65_536][seed % 5].to_string()),
+        ("{letters}", text(52)),
+        ("{base62}", text(62)),
+        ("{hex}", format!("{hex:08x}")),
+        ("{uuid}", format!("{hex:08x}-aaaa-4bbb-8ccc-{:012x}", random(2))),
+        ("{name}", name.to_owned()),
+        ("{email}", format!("{}@{month}.example", name.replace(' ', "."))),
+        ("{amount}", format!("{}{day}{}", ["", "-", "1,0"][seed % 3], ["", ".50"][seed % 2])),
+        ("{ip}", format!("10.0.{day}.{}", seed % 256)),
+        ("{ipv6}", format!("2001:db8::{seed:x}")),
+        ("{time}", format!("2026-12-{day:02}{}", ["T03:00:00.5Z", " 23:59:01+01:00", ""][seed % 3])),
+        ("{date}", format!("{weekday}, {day} {month} 2026 03:{day:02}:00")),
+    ]
+}
+
+fn pattern(template: &str, values: &[(&str, String)]) -> Pattern {
+    Pattern::new(&values.iter().fold(template.to_owned(), |text, (name, value)| text.replace(name, value)))
+}
+
+#[test]
+fn each_cause_forms_exactly_one_group() {
+    let (samples, mut seen, mut wrong) =
+        ((0..200).map(values).collect::<Vec<_>>(), BTreeSet::new(), Vec::new());
+    for template in templates() {
+        let groups: BTreeSet<_> = samples.iter().map(|values| pattern(template, values).group).collect();
+        if groups.len() != 1 || !seen.insert(groups.clone()) {
+            wrong.push((template, groups.into_iter().take(4).collect::<Vec<_>>()));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn changed_rules_have_a_new_version() {
+    let patterns: Vec<_> = templates().map(|template| pattern(template, &values(7))).collect();
+    let texts: String = patterns.into_iter().flat_map(|pattern| [pattern.group, pattern.variant]).collect();
+    assert_eq!(
+        (VERSION, xxh3_64(texts.as_bytes())),
+        (1, 0x2a57_74b5_82fc_9a03),
+        "increase VERSION if a rule has changed"
+    );
+}
+
+#[test]
+fn values_of_individual_messages_create_no_variants() {
+    let template = "order {n} of cus_{letters} ({email}, {uuid}) for ${amount} at {time}: HTTP 503";
+    let expected = "order # of cus_<id> (<email>, #) for $# at <time>: HTTP 503";
+    for seed in 0..1000 {
+        assert_eq!(
+            pattern(template, &values(seed)),
+            Pattern { group: expected.into(), variant: expected.into() }
+        );
+    }
+}
+
+#[test]
+fn doubtful_values_are_variants_of_one_group() {
+    for errors in [
+        ["charging the customer: 503", "charging the customer: 402"],
+        ["declined: 51", "declined: 05"],
+        ["declined: PAY-4012", "declined: PAY-5000"],
+        ["10.0.0.1:443 is down", "10.0.0.2:443 is down"],
+        ["localhost:5432 is down", "localhost:6379 is down"],
+        ["eu-west-1 is down", "us-east-2 is down"],
+        ["unknown variant `refund`", "unknown variant `void`"],
+        ["missing field `address_line1`", "missing field `address_line2`"],
+    ] {
+        let [first, second] = errors.map(Pattern::new);
+        assert_eq!([&first.variant, &second.variant], errors);
+        assert_eq!(first.group_id("s", "r"), second.group_id("s", "r"), "{errors:?}");
+        assert_ne!(first.variant_id("s", "r"), second.variant_id("s", "r"));
+    }
+}
+
+#[test]
+fn truncated_errors_are_grouped_wherever_they_were_cut() {
+    let group = |id: u64, status: u16| {
+        let error = format!("order {id}: {} order {id}: HTTP {status}", "some long context ".repeat(50));
+        Pattern::new(&ErrorChain::from_display(&error).shortened()).group
+    };
+    assert_eq!(group(1, 503), group(1_234_567, 503));
+    assert_ne!(group(1, 503), group(1, 402));
+}
+
+#[test]
+fn released_group_id_masks_every_word_with_a_digit() {
+    let expected = format!("{:08x}", xxh3_64(b"s\0r\0order #: HTTP #") >> 32);
+    assert_eq!(released_group_id("s", "r", "order a-1: HTTP 503"), expected);
+}
+
+#[test]
+fn description_never_presents_one_error_as_all() {
+    assert_eq!(describe([("a", 1), ("a", 2)], 3), r#""a""#);
+    assert_eq!(describe([("a", 1), ("b", 3)], 4), r#""b" (3), "a" (1)"#);
+    assert_eq!(describe([("a", 3)], 10), r#""a" (3) and 7 with other errors"#);
+}
+
+proptest::proptest! {
+    #[test]
+    fn any_text_has_a_pattern(text in "(id|code|Dec|cus_|[-_ .,:@=?()\"'0-9aZä订…]){0,600}") {
+        proptest::prop_assert_eq!(Pattern::new(&text).group.is_empty(), text.is_empty());
+    }
+}

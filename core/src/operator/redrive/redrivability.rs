@@ -1,0 +1,97 @@
+//! Tells an operator whether one dead letter can be redriven, and what to do if it can't.
+
+use serde::Serialize;
+
+use super::candidate::{RedriveDecision, decide_operation};
+use crate::claim::{Phase, Record};
+use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result};
+
+/// Whether a redrive would run a dead letter now.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::operator::{Filter, Operator, OperatorError};
+///
+/// async fn explain(operator: &Operator) -> Result<(), OperatorError> {
+///     for dead_letter in operator.dead_letters(&Filter::default(), 10).await? {
+///         println!("{}", operator.redrivability(&dead_letter).await?.explanation());
+///     }
+///     Ok(())
+/// }
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Redrivability {
+    /// It can be redriven.
+    Ready,
+    /// Its message has been completed since, so a redrive only removes it.
+    Completed,
+    /// Its message was redriven or delivered again, and has no outcome yet.
+    InProgress,
+    /// Its message has failed again, and produced a newer dead letter.
+    FailedAgain,
+    /// The operator must [assign an ID](super::RedriveOptions::as_id).
+    NeedsId,
+    /// It must be restored from the archive first.
+    Archived,
+    /// It can't be decoded.
+    Unreadable,
+}
+
+impl Redrivability {
+    /// Describes the state and the next step, in full sentences.
+    #[must_use]
+    pub const fn explanation(self) -> &'static str {
+        match self {
+            Self::Ready => "A redrive runs this message again.",
+            Self::Completed => {
+                "This message has been completed since. A redrive only removes the dead letter."
+            }
+            Self::InProgress => {
+                "This message was redriven or delivered again, and has no outcome yet. If that delivery is lost, \
+                 force the ID and then redrive this dead letter."
+            }
+            Self::FailedAgain => {
+                "This message has failed again since. Redrive its newer dead letter, or force the ID and then \
+                 redrive this one."
+            }
+            Self::NeedsId => "This message has no ID of its own. Assign an ID to redrive it.",
+            Self::Archived => "This dead letter is in the archive. Restore it to redrive it.",
+            Self::Unreadable => "This dead letter can't be decoded, so it can only be archived.",
+        }
+    }
+
+    /// `record` is the record of the dead letter's key.
+    pub(crate) fn new(dead_letter: &DeadLetterInfo, record: Option<&Record>) -> Self {
+        match (dead_letter.kind, dead_letter.key.as_ref().zip(record)) {
+            _ if dead_letter.is_archived => Self::Archived,
+            (DeadLetterKind::NeedsId, _) => Self::NeedsId,
+            (DeadLetterKind::Unreadable, _) => Self::Unreadable,
+            (DeadLetterKind::Operation, Some((key, record))) => {
+                // A dead letter of an unknown generation is listed under the ID of its queue entry.
+                let id =
+                    Some(&*dead_letter.id).filter(|id| *id != crate::queue_format::entry_id(key).to_string());
+                match decide_operation(key, id, record) {
+                    RedriveDecision::Run(_) => Self::Ready,
+                    RedriveDecision::AlreadyCompleted => Self::Completed,
+                    RedriveDecision::Refused if matches!(record.phase, Phase::Failed(_)) => Self::FailedAgain,
+                    RedriveDecision::Refused => Self::InProgress,
+                }
+            }
+            _ => Self::Ready,
+        }
+    }
+}
+
+impl Operator {
+    /// Returns whether a redrive would run `dead_letter` now.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn redrivability(&self, dead_letter: &DeadLetterInfo) -> Result<Redrivability> {
+        let record = self.records(dead_letter.key.iter().collect()).await?.pop().flatten();
+        Ok(Redrivability::new(dead_letter, record.as_ref()))
+    }
+}
