@@ -3,6 +3,7 @@
 mod accept;
 mod amend;
 pub(crate) mod attach;
+mod by_number;
 mod finish;
 mod pooled;
 mod rows;
@@ -17,8 +18,8 @@ use bytes::Bytes;
 use einmal::claim::{SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind,
-    MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment,
-    Take, TakenBatch, Verdict,
+    Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore,
+    ShardAssignment, Take, TakenBatch, Verdict,
 };
 use einmal::{StoreError, StoreErrorKind};
 use futures_util::future::BoxFuture;
@@ -58,6 +59,7 @@ pub(crate) struct Statements {
     settle: settle::Statements,
     pooled: pooled::Statements,
     amend: amend::Statements,
+    by_number: by_number::Statements,
     accept: String,
     hold: String,
     release: String,
@@ -85,6 +87,7 @@ impl Statements {
             settle: settle::Statements::new(names),
             pooled: pooled::Statements::new(names),
             amend: amend::Statements::new(names),
+            by_number: by_number::Statements::new(names),
             accept: accept::statement(names),
             hold: write("hold", 4) + " ORDER BY place",
             release: write("release", 3),
@@ -384,6 +387,18 @@ impl QueueStore for PostgresStore {
             (&clamp_limit(MAX_BYTES), Type::INT8),
         ];
         rows::page(&self.query_queue(&self.inner.queue.list, &params).await?).ok_or_else(unexpected_response)
+    }
+
+    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Option<Vec<u64>>> {
+        by_number::numbers(self, queue, from).await.map(Some)
+    }
+
+    async fn read_dead_letters(
+        &self,
+        queue: &QueueName,
+        numbers: Vec<u64>,
+    ) -> Result<Option<Vec<Option<Listed>>>> {
+        by_number::read(self, queue, &numbers).await.map(Some)
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {

@@ -25,8 +25,8 @@ use einmal::claim::{Fence, SettleAnswer, SettleRequest, Token};
 use einmal::store::Groups;
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Amendment, Counts, Entry, EntryId, EntryLocation, History,
-    ListKind, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, Shard,
-    ShardAssignment, Take, TakenBatch, Verdict, accept,
+    ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore,
+    Shard, ShardAssignment, Take, TakenBatch, Verdict, accept,
 };
 use einmal::{DedupKey, FailReason, StoreError, StoreErrorKind};
 
@@ -36,8 +36,9 @@ use crate::client::error::{CallError, Cause};
 use crate::client::{Call, Client, MAX_KEYS};
 use crate::record::{self, CallId, micros};
 use crate::scripts::{
-    ACCEPT, ACCEPT_WHEN_FULL, AMEND, DEAD_LETTER, FINISH, FINISH_POOLED, HOLD, JOIN_POOL, LIST, NOTE, PUSH,
-    RELEASE, REMOVE_DEAD_LETTERS, SETTLE_WITH, STATS, Script, TAKE, TAKE_POOLED,
+    ACCEPT, ACCEPT_WHEN_FULL, AMEND, DEAD_LETTER, DEAD_LETTER_NUMBERS, FINISH, FINISH_POOLED, HOLD,
+    JOIN_POOL, LIST, NOTE, PUSH, READ_DEAD_LETTERS, RELEASE, REMOVE_DEAD_LETTERS, SETTLE_WITH, STATS, Script,
+    TAKE, TAKE_POOLED,
 };
 use crate::store::RedisStore;
 
@@ -320,6 +321,23 @@ impl QueueStore for RedisStore {
             text(MAX_BYTES),
         ];
         self.run_script(&LIST, arguments, false, ReplyReader::page).await
+    }
+
+    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> StoreResult<Option<Vec<u64>>> {
+        let arguments = vec![text(queue), bytes(number(from))];
+        self.run_script(&DEAD_LETTER_NUMBERS, arguments, false, ReplyReader::numbers).await.map(Some)
+    }
+
+    async fn read_dead_letters(
+        &self,
+        queue: &QueueName,
+        numbers: Vec<u64>,
+    ) -> StoreResult<Option<Vec<Option<Listed>>>> {
+        let mut arguments = vec![text(queue), text(MAX_BYTES)];
+        arguments.extend(numbers.iter().copied().map(number).map(bytes));
+        self.run_script(&READ_DEAD_LETTERS, arguments, false, |reader| reader.dead_letters(numbers))
+            .await
+            .map(Some)
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> StoreResult<u64> {

@@ -108,11 +108,13 @@ pub(crate) static AMEND: Script = script!(once "formats" "record" "queue/common"
 pub(crate) static NOTE: Script = script!("queue/common" "queue/note");
 pub(crate) static STATS: Script = script!("queue/common" "queue/stats");
 pub(crate) static LIST: Script = script!("queue/common" "queue/list");
+pub(crate) static DEAD_LETTER_NUMBERS: Script = script!("queue/common" "queue/dead_letter_numbers");
+pub(crate) static READ_DEAD_LETTERS: Script = script!("queue/common" "queue/read_dead_letters");
 pub(crate) static REMOVE_DEAD_LETTERS: Script = script!(once "queue/common", "queue/remove_dead_letters");
 
 pub(crate) static MARKER: Script = script!("marker");
 
-pub(crate) static ALL: [&Script; 26] = [
+pub(crate) static ALL: [&Script; 28] = [
     &CLAIM,
     &CLAIM_WHEN_FULL,
     &SETTLE,
@@ -137,6 +139,8 @@ pub(crate) static ALL: [&Script; 26] = [
     &NOTE,
     &STATS,
     &LIST,
+    &DEAD_LETTER_NUMBERS,
+    &READ_DEAD_LETTERS,
     &REMOVE_DEAD_LETTERS,
     &MARKER,
 ];

@@ -94,7 +94,7 @@ impl Jobs {
         let is_own_key = stored.metadata.is_operation && stored.key().as_ref() == Some(key);
         let as_id = (!is_own_key).then(|| key.id().clone());
         (stored.delivery, stored.metadata.scope) = (delivery.clone(), key.scope().clone());
-        let (operator, actor) = (Operator { store: shared.store.clone() }, Actor::new("Jobs::redrive", ""));
+        let (operator, actor) = (Operator::from_timed(shared.store.clone()), Actor::new("Jobs::redrive", ""));
         let accept = |requests| shared.accept(requests);
         Ok(operator.redrive_one((&shared.queue, &job.row), stored, as_id, &actor, accept).await?)
     }

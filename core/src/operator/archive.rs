@@ -7,15 +7,15 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Actor, DeadLetterInfo, Operator, Result, Selection, join_calls};
+use super::{Actor, DeadLetterInfo, Operator, Result, Selection, Task, join_calls};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError};
 use crate::outbox::Content;
 use crate::queue_format::StoredDeadLetter;
-use crate::store::queue::{Entry, ListKind, Listed, MAX_BYTES, QueueName};
+use crate::store::queue::{Entry, Listed, MAX_BYTES, QueueName};
 use crate::store::system_tables::{archive_queue, encoding_error};
 
-/// The number of dead letters that are moved in one step.
+/// The number of dead letters that are moved or deleted in one step.
 const BATCH_SIZE: usize = 256;
 
 /// A row of the archive. This is a stored format.
@@ -72,11 +72,14 @@ impl Operator {
     /// When the store fails, or the selection is not from the archive.
     pub async fn delete(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
         self.begin_action("delete", selection, true, actor).await?;
-        let mut removed = 0;
+        let (mut removed, mut done) = (0, 0);
         for (queue, part) in &selection.parts {
-            let numbers: Vec<_> = part.dead_letters.iter().map(|(number, _)| *number).collect();
             self.store.remove_rows(queue, &part.duplicates).await?;
-            removed += self.store.remove_rows(queue, &numbers).await?;
+            for numbers in part.numbers().chunks(BATCH_SIZE) {
+                removed += self.store.remove_rows(queue, numbers).await?;
+                done += numbers.len() as u64;
+                self.report_progress(Task::Deleting, done, selection.len() as u64);
+            }
         }
         Ok(removed)
     }
@@ -97,7 +100,7 @@ impl Operator {
             )
             .into());
         }
-        let (what, key) = selection.description();
+        let (what, key) = (selection.description(), selection.key());
         if selection.is_empty() { Ok(()) } else { self.record(actor, action, what, key).await }
     }
 
@@ -108,15 +111,16 @@ impl Operator {
         selection: &Selection,
         destination: impl Fn(&QueueName, &Listed) -> Option<(QueueName, Bytes)> + Sync,
     ) -> Result<u64, StoreError> {
-        let mut moved = 0;
+        let (mut moved, mut done) = (0, 0);
         for (from, part) in &selection.parts {
             let (mut rows, mut remaining) =
-                (self.store.rows(from.clone(), ListKind::Dead), part.dead_letters.iter().peekable());
+                (self.rows_by_number(from, part.numbers()), part.dead_letters.iter().peekable());
             while remaining.peek().is_some() {
                 let (mut numbers, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
                 while let Some((number, _)) =
                     remaining.next_if(|_| numbers.len() < BATCH_SIZE && bytes < MAX_BYTES)
                 {
+                    done += 1;
                     let Some(row) = rows.seek(*number).await? else { continue };
                     let (queue, body) = destination(from, &row).ok_or_else(encoding_error)?;
                     let key = Content::decode(&body).and_then(|content| content.ordering_key);
@@ -132,6 +136,7 @@ impl Operator {
                 }
                 join_calls(writes).await?;
                 moved += self.store.remove_rows(from, &numbers).await?;
+                self.report_progress(Task::Moving, done, selection.len() as u64);
             }
             self.store.remove_rows(from, &part.duplicates).await?;
         }

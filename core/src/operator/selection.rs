@@ -1,13 +1,14 @@
 //! Selects the dead letters for an action. The selection is fixed before the operator confirms, so later arrivals are
 //! not affected.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 
 use sha2::{Digest, Sha256};
 
-use super::dead_letters::Match;
-use super::{DeadLetterInfo, DeadLetterKind, Operator, Result};
+use super::search::{Matches, Query};
+use super::{DeadLetterInfo, DeadLetterKind, Group, Operator, Result, grouping};
 use crate::clock::Timestamp;
 use crate::dead_letter::hex;
 use crate::error::InvalidSetting;
@@ -18,6 +19,8 @@ use crate::store::queue::QueueName;
 pub const MAX_SELECTION: usize = 1_000_000;
 
 /// Conditions on dead letters. A dead letter must match all that are set.
+///
+/// `error` and `headers` are not indexed: they read each dead letter that matches the other conditions.
 ///
 /// # Examples
 ///
@@ -42,7 +45,7 @@ pub struct Filter {
     pub reason: Option<String>,
     /// Matches if the [error](DeadLetterInfo::error) contains this text, ignoring case.
     pub error: Option<String>,
-    /// Matches this [group](super::Group::id).
+    /// Matches this [group](Group::id) or [variant](super::Variant::id).
     pub group: Option<String>,
     /// Matches any of these message IDs.
     pub ids: Vec<String>,
@@ -72,7 +75,9 @@ impl Filter {
                 .as_ref()
                 .is_some_and(|error| error.to_lowercase().contains(&text.to_lowercase()))
         };
-        let id = dead_letter.key.as_ref().map_or(&*dead_letter.id, |key| key.id().as_str());
+        let (id, error) = (dead_letter.message_id(), dead_letter.error.as_deref().unwrap_or_default());
+        let is_in_group =
+            |group: &String| grouping::matches(group, &dead_letter.scope, &dead_letter.reason, error);
         self.scope.as_ref().is_none_or(|scope| *scope == dead_letter.scope)
             && self.reason.as_ref().is_none_or(|reason| *reason == dead_letter.reason)
             && self.error.as_ref().is_none_or(has_text)
@@ -81,23 +86,47 @@ impl Filter {
             && self.headers.iter().all(has_header)
             && self.since.is_none_or(|since| since <= dead_letter.at)
             && self.until.is_none_or(|until| dead_letter.at <= until)
-            && self.group.as_ref().is_none_or(|group| *group == dead_letter.group())
+            && self.group.as_ref().is_none_or(is_in_group)
     }
 
     /// Describes the filter for the audit log. Header values are omitted, because they can be as sensitive as
-    /// payloads.
-    fn description(&self) -> String {
+    /// payloads. The errors of the selected `groups` take the place of a group's ID.
+    fn description(&self, groups: &[Group]) -> String {
         let texts = [
             ("scope", &self.scope),
             ("reason", &self.reason),
-            ("error", &self.error),
-            ("group", &self.group),
+            ("search text", &self.error),
             ("dead letter", &self.letter),
         ];
         let texts = texts.into_iter().filter_map(|(name, text)| Some(format!("{name} {:?}", text.as_ref()?)));
         let ids = self.ids.iter().take(10).map(|id| format!("id {id:?}"));
         let headers = self.headers.iter().map(|(name, _)| format!("header {name:?}"));
-        texts.chain(ids).chain(headers).collect::<Vec<_>>().join(", ")
+        self.describe_errors(groups)
+            .into_iter()
+            .chain(texts)
+            .chain(ids)
+            .chain(headers)
+            .collect::<Vec<_>>()
+            .join(", ")
+    }
+
+    fn describe_errors(&self, groups: &[Group]) -> Option<String> {
+        let mut counts = BTreeMap::<&str, u64>::new();
+        for group in groups {
+            let selected = group.variants.iter().find(|variant| self.group.as_ref() == Some(&variant.id));
+            if let Some(error) = selected.map(|variant| &variant.error).or(group.error.as_ref()) {
+                *counts.entry(if error.is_empty() { &group.reason } else { error }).or_default() +=
+                    group.count;
+            }
+        }
+        let mut errors = Vec::from_iter(counts);
+        errors.sort_by_key(|(_, count)| Reverse(*count));
+        let noun = match errors.len() {
+            0 => return None,
+            1 => "error",
+            _ => "errors",
+        };
+        Some(format!("{noun} {}", grouping::describe(errors, groups.iter().map(|group| group.count).sum())))
     }
 }
 
@@ -107,12 +136,15 @@ pub struct Selection {
     /// The selected dead letters of each queue.
     pub(super) parts: BTreeMap<QueueName, Part>,
     pub(super) is_archived: bool,
-    /// The key of the first dead letter.
-    key: Option<DedupKey>,
+    groups: Vec<Group>,
     /// A description of the filter, for the audit log.
     filter: String,
-    len: usize,
+    pub(super) len: usize,
 }
+
+// Only a message could make a group's example unsafe to unwind, and examples have none.
+impl UnwindSafe for Selection {}
+impl RefUnwindSafe for Selection {}
 
 /// The row numbers of one queue's selected dead letters and of their duplicates, each in ascending order.
 #[derive(Clone, Debug, Default)]
@@ -122,6 +154,10 @@ pub(super) struct Part {
 }
 
 impl Part {
+    pub(super) fn numbers(&self) -> Vec<u64> {
+        self.dead_letters.iter().map(|(number, _)| *number).collect()
+    }
+
     pub(super) fn numbers_of_kind(&self, wanted: &[DeadLetterKind]) -> Vec<u64> {
         self.dead_letters
             .iter()
@@ -163,15 +199,22 @@ impl Selection {
         hex(&hash.finalize())
     }
 
-    /// Describes the selection for the audit log, and returns the key if it is a single message.
-    pub(super) fn description(&self) -> (String, Option<&DedupKey>) {
+    /// Returns the groups of the selected dead letters, largest first.
+    #[must_use]
+    pub fn groups(&self) -> &[Group] {
+        &self.groups
+    }
+
+    /// Describes the selection as the audit log does, such as `3 dead letters with error "HTTP 503"`.
+    #[must_use]
+    pub fn description(&self) -> String {
         let dead_letters = super::audit::count_dead_letters(self.len);
-        let description = if self.filter.is_empty() {
-            dead_letters
-        } else {
-            format!("{dead_letters} with {}", self.filter)
-        };
-        (description, self.key.as_ref().filter(|_| self.len == 1))
+        if self.filter.is_empty() { dead_letters } else { format!("{dead_letters} with {}", self.filter) }
+    }
+
+    /// Returns the message's key, if a single dead letter is selected.
+    pub(super) fn key(&self) -> Option<&DedupKey> {
+        self.groups.first().filter(|_| self.len == 1)?.example.key.as_ref()
     }
 }
 
@@ -183,27 +226,34 @@ impl Operator {
     /// # Errors
     /// When the store fails, or more than [`MAX_SELECTION`] dead letters match.
     pub async fn select(&self, filter: &Filter) -> Result<Selection> {
-        let mut selection =
-            Selection { is_archived: filter.archived, filter: filter.description(), ..Selection::default() };
-        self.walk(filter, |Match { dead_letter, table, number, is_duplicate, .. }| {
-            let part = selection.parts.entry(table.clone()).or_default();
-            if is_duplicate {
-                part.duplicates.push(number);
-            } else {
-                part.dead_letters.push((number, dead_letter.kind));
-                selection.key = selection.key.take().or(dead_letter.key);
-                selection.len += 1;
-            }
-            if selection.len > MAX_SELECTION { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })
-        .await?;
-        if selection.len > MAX_SELECTION {
+        self.select_matches(&Query::new(filter)).await
+    }
+
+    /// Selects those matches of `filter` whose complete [ID](DeadLetterInfo::id) is in `ids`. If `ids` is empty, so is
+    /// the selection.
+    ///
+    /// # Errors
+    /// When the store fails, or more than [`MAX_SELECTION`] dead letters match.
+    pub async fn select_ids(&self, filter: &Filter, ids: &[String]) -> Result<Selection> {
+        self.select_matches(&Query::new(filter).with_ids(ids)).await
+    }
+
+    async fn select_matches(&self, query: &Query<'_>) -> Result<Selection> {
+        let (all, groups) = self.find_grouped(query).await?;
+        let len = Matches::total(&all);
+        if len > MAX_SELECTION {
             return Err(InvalidSetting::new(
                 "filter",
                 format!("matches more than {MAX_SELECTION} dead letters: set a limit"),
             )
             .into());
         }
-        Ok(selection)
+        let part = |matches: Matches| {
+            let dead_letters =
+                matches.summaries().map(|(_, summary)| (summary.row.number, summary.label.kind)).collect();
+            (matches.view.queue.clone(), Part { dead_letters, duplicates: matches.duplicates })
+        };
+        let (parts, filter) = (all.into_iter().map(part).collect(), query.filter.description(&groups));
+        Ok(Selection { parts, is_archived: query.filter.archived, groups, filter, len })
     }
 }

@@ -44,6 +44,13 @@ impl KeyCounts {
         self.lock().keys
     }
 
+    /// Returns the scopes that have keys, unless there are more than `max`.
+    #[cfg(any(feature = "sled", feature = "fjall"))]
+    pub(crate) fn scopes(&self, max: usize) -> Option<Vec<Scope>> {
+        let totals = self.lock();
+        (totals.per_scope.len() <= max).then(|| totals.per_scope.keys().cloned().collect())
+    }
+
     /// Returns how many more keys fit before the store or its fullest scope reaches its limit.
     pub(crate) fn keys_left(&self) -> usize {
         let totals = self.lock();

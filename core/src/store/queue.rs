@@ -209,6 +209,40 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         limit: usize,
     ) -> Result<Page, StoreError>;
 
+    /// Returns the lowest numbers of the queue's dead letters that are at least `from`, in ascending order. The store
+    /// chooses how many, but returns none only if there are none. Listing a million should take well under a second.
+    ///
+    /// With this method and [`read_dead_letters`](Self::read_dead_letters), the [operator](crate::operator) indexes
+    /// dead letters. A store that implements them MUST NOT reuse a number within a queue. The default returns `None`,
+    /// and every query then reads all dead letters.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed.
+    async fn dead_letter_numbers(
+        &self,
+        queue: &QueueName,
+        from: u64,
+    ) -> Result<Option<Vec<u64>>, StoreError> {
+        let _ = (queue, from);
+        Ok(None)
+    }
+
+    /// Returns one item for each of these numbers, in order: its dead letter, or `None` if there is none. The result
+    /// ends early with the dead letter that takes its total size past [`MAX_BYTES`].
+    ///
+    /// Returns `None` if the store does not support this call, which is the default.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed.
+    async fn read_dead_letters(
+        &self,
+        queue: &QueueName,
+        numbers: Vec<u64>,
+    ) -> Result<Option<Vec<Option<Listed>>>, StoreError> {
+        let _ = (queue, numbers);
+        Ok(None)
+    }
+
     /// Requeues ("resends") the dead letters with these numbers, and returns how many were found. They move to the
     /// end of the queue in the given order. They keep their IDs, but their history and age are reset.
     ///

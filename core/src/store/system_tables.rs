@@ -12,6 +12,7 @@
 //! | `einmal:reports` | the status of one worker | JSON |
 //! | `einmal:origins` | a topic or queue that feeds a scope | JSON |
 //! | `einmal:archive` | an archived dead letter, with its queue and time | postcard |
+//! | `einmal:index:<queue>` | a segment of the index of a queue's dead letters | see `operator/index/segment.rs` |
 //! | `einmal:redrives:<queue>` | a redrive: one that has ended. A running redrive is a queue entry instead. | JSON; the entry's note holds the progress |
 //!
 //! [`QueueStore::look`](super::queue::QueueStore::look) hides these queues, except within [`with_internal_queues`],
@@ -33,6 +34,7 @@ use crate::message::id::{MAX_LEN, Scope};
 
 const INTERNAL_PREFIX: &str = "einmal:";
 const CONSUMER_PREFIX: &str = "consumer:";
+pub(crate) const INDEX_PREFIX: &str = "einmal:index:";
 pub(crate) const REDRIVES_PREFIX: &str = "einmal:redrives:";
 
 const PAGE_SIZE: usize = 512;
@@ -68,6 +70,11 @@ pub(crate) fn consumer_queue(scope: &Scope) -> QueueName {
 /// Returns the queue that holds the redrives of the dead letters in `queue`.
 pub(crate) fn redrive_queue(queue: &QueueName) -> QueueName {
     prefixed(REDRIVES_PREFIX, queue.as_str())
+}
+
+/// Returns the queue that holds the index of the dead letters in `queue`.
+pub(crate) fn index_queue(queue: &QueueName) -> QueueName {
+    prefixed(INDEX_PREFIX, queue.as_str())
 }
 
 pub(crate) fn archive_queue() -> QueueName {
@@ -168,19 +175,6 @@ impl Rows<'_> {
             (self.buffer, self.after) = (page.entries.into(), page.next.map(Some));
         }
         Ok(self.buffer.pop_front())
-    }
-
-    /// Returns the dead letter `number`, if it exists. Numbers must be requested in ascending order.
-    pub(crate) async fn seek(&mut self, number: u64) -> Result<Option<Listed>, StoreError> {
-        while let Some(row) = self.next().await? {
-            if row.number == number {
-                return Ok(Some(row));
-            } else if row.number > number {
-                self.buffer.push_front(row);
-                break;
-            }
-        }
-        Ok(None)
     }
 
     pub(crate) async fn all(mut self) -> Result<Vec<Listed>, StoreError> {

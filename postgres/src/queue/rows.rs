@@ -88,6 +88,15 @@ fn entry(row: &Row) -> Option<Listed> {
     })
 }
 
+/// Decodes dead letters that were requested by number. A row without a reason stands for one that does not exist.
+pub(super) fn dead_letters(rows: &[Row]) -> Option<Vec<Option<Listed>>> {
+    let decode = |row: &Row| match row.try_get::<_, Option<String>>(7).ok()? {
+        None => Some(None),
+        reason => Some(Some(Listed { reason, ..entry(row)? })),
+    };
+    rows.iter().map(decode).collect()
+}
+
 pub(super) fn taken_batch(rows: &[Row]) -> Option<TakenBatch> {
     let mut taken_batch = TakenBatch { entries: Vec::with_capacity(rows.len()), more: false };
     for row in rows {

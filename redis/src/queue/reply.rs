@@ -44,6 +44,25 @@ impl ReplyReader {
         self.values.len() == 0
     }
 
+    pub(super) fn numbers(mut self) -> Option<Vec<u64>> {
+        self.bytes()?.chunks(8).map(|mut number| read_f64_as_u64(&mut number)).collect()
+    }
+
+    /// Decodes the dead letters that were requested with `numbers`.
+    pub(super) fn dead_letters(mut self, numbers: Vec<u64>) -> Option<Vec<Option<Listed>>> {
+        let (mut found, mut numbers) = (Vec::new(), numbers.into_iter());
+        while !self.is_at_end() {
+            let (number, reason) = (numbers.next()?, self.next::<Option<String>>()?);
+            found.push(if reason.is_some() {
+                let (Row { id, age, history, .. }, body) = (self.row()?, self.bytes()?);
+                Some(Listed { number, id, body, age, history, reason })
+            } else {
+                None
+            });
+        }
+        Some(found)
+    }
+
     pub(super) fn count(&mut self) -> Option<u64> {
         self.next()
     }

@@ -49,6 +49,7 @@ macro_rules! queue_conformance {
             shards::due_flag_reports_available_work,
             dead::dead_letter_retains_the_message_and_unblocks_its_key,
             dead::dead_letters_are_resent_or_discarded,
+            dead::dead_letters_are_listed_and_read_by_number,
             dead::queue_listing_is_paginated,
             accept::accepted_key_has_one_entry,
             accept::accepted_key_does_not_expire,

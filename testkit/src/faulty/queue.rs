@@ -8,8 +8,8 @@ use bytes::Bytes;
 use einmal::claim::{SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind,
-    NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
-    Verdict,
+    Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
+    TakenBatch, Verdict,
 };
 use einmal::{DedupStore, StoreError, StoreErrorKind};
 
@@ -84,6 +84,18 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
         limit: usize,
     ) -> Result<Page> {
         self.call_with_faults(Method::Get, self.inner_queue()?.list(queue, kind, after, limit)).await
+    }
+
+    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Option<Vec<u64>>> {
+        self.call_with_faults(Method::Get, self.inner_queue()?.dead_letter_numbers(queue, from)).await
+    }
+
+    async fn read_dead_letters(
+        &self,
+        queue: &QueueName,
+        numbers: Vec<u64>,
+    ) -> Result<Option<Vec<Option<Listed>>>> {
+        self.call_with_faults(Method::Get, self.inner_queue()?.read_dead_letters(queue, numbers)).await
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {

@@ -37,9 +37,7 @@ impl SharedState {
     fn page(&self, query: &RecordQuery) -> Result<RecordPage, StoreError> {
         self.check_usable()?;
         let (now, mut page) = (self.time.now(), RecordPage::default());
-        if let Some(key) = pagination::exact_key(query) {
-            let record = self.get_for_listing(&key)?.filter(|record| query.matches(&key, record, now));
-            page.records.extend(record.map(|record| (key, record)));
+        if let Some(page) = self.look_up_id(query, now)? {
             return Ok(page);
         }
         let after = match query.after.as_deref().unwrap_or(&[IN_TABLE]) {
@@ -67,6 +65,24 @@ impl SharedState {
         };
         self.add_from_disk(&mut page, query, after.to_vec(), now)?;
         Ok(page)
+    }
+
+    /// Looks up the query's ID in each scope. Returns `None` if it has no ID, or if that would take several pages.
+    fn look_up_id(&self, query: &RecordQuery, now: Timestamp) -> Result<Option<RecordPage>, StoreError> {
+        let Some(id) = &query.id else { return Ok(None) };
+        let scopes = match &query.scope {
+            Some(scope) => Some(vec![scope.clone()]),
+            None => self.counts.scopes(MAX_SCANNED).filter(|_| query.after.is_none()),
+        };
+        let Some(mut scopes) = scopes else { return Ok(None) };
+        scopes.sort_unstable();
+        let mut page = RecordPage::default();
+        for scope in scopes {
+            let key = DedupKey::new(scope, id.clone());
+            let record = self.get_for_listing(&key)?.filter(|record| query.matches(&key, record, now));
+            page.records.extend(record.map(|record| (key, record)));
+        }
+        Ok((page.records.len() <= pagination::limit(query)).then_some(page))
     }
 
     fn add_from_disk(

@@ -23,8 +23,8 @@ use crate::error::StoreError;
 use crate::store::queue::ordered::{self, QueueAccess, Rows};
 use crate::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind,
-    NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
-    Verdict,
+    Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
+    TakenBatch, Verdict,
 };
 
 type Result<T> = std::result::Result<T, StoreError>;
@@ -208,6 +208,20 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
     ) -> Result<Page> {
         let queue = queue.clone();
         self.access(0, move |access| access.list(&queue, list_kind, after, limit)).await
+    }
+
+    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Option<Vec<u64>>> {
+        let queue = queue.clone();
+        self.access(0, move |access| access.dead_letter_numbers(&queue, from)).await.map(Some)
+    }
+
+    async fn read_dead_letters(
+        &self,
+        queue: &QueueName,
+        numbers: Vec<u64>,
+    ) -> Result<Option<Vec<Option<Listed>>>> {
+        let queue = queue.clone();
+        self.access(0, move |access| access.read_dead_letters(&queue, numbers)).await.map(Some)
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {

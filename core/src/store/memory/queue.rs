@@ -16,8 +16,8 @@ use crate::error::StoreError;
 use crate::store::queue::ordered::{self, QueueAccess, Queues};
 use crate::store::queue::{
     self, AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History,
-    ListKind, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
-    TakenBatch, Verdict,
+    ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment,
+    Take, TakenBatch, Verdict,
 };
 
 type Result<T> = std::result::Result<T, StoreError>;
@@ -136,6 +136,18 @@ impl QueueStore for MemoryStore {
         limit: usize,
     ) -> Result<Page> {
         self.access(|access| access.list(queue, list_kind, after, limit))
+    }
+
+    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Option<Vec<u64>>> {
+        self.access(|access| access.dead_letter_numbers(queue, from)).map(Some)
+    }
+
+    async fn read_dead_letters(
+        &self,
+        queue: &QueueName,
+        numbers: Vec<u64>,
+    ) -> Result<Option<Vec<Option<Listed>>>> {
+        self.access(|access| access.read_dead_letters(queue, numbers)).map(Some)
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {

@@ -33,8 +33,8 @@ use self::lists::QueueLists;
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub(crate) use self::recount::recount;
 use super::{
-    AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, MAX_NOTE, NoteRequest, Page,
-    Progress, QueueChanges, QueueName, Shard, ShardAssignment, ShardLease, Take, TakenBatch, Verdict,
+    AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, Listed, MAX_NOTE, NoteRequest,
+    Page, Progress, QueueChanges, QueueName, Shard, ShardAssignment, ShardLease, Take, TakenBatch, Verdict,
 };
 use crate::claim::{Fence, Token};
 use crate::clock::Timestamp;
@@ -74,7 +74,10 @@ impl Queues {
         for (name, counters) in layout::all(rows, &layout::COUNTERS_PREFIX)? {
             let name = std::str::from_utf8(&name).ok().and_then(|name| QueueName::new(name).ok());
             let name = name.ok_or_else(layout::undecodable_error)?;
-            lists.insert(name.clone(), QueueLists::open(rows, &name, layout::decode(&counters)?)?);
+            lists.insert(
+                name.clone(),
+                QueueLists::open(rows, &name, layout::QueueCounters::decode(&counters)?)?,
+            );
         }
         Ok(Self { lists, last_fence, ..Self::default() })
     }
@@ -237,6 +240,20 @@ impl QueueAccess<'_> {
     ) -> Result<Page> {
         let Some(lists) = self.queues.lists.get(queue) else { return Ok(Page::default()) };
         lists.page(self.rows, list_kind, after, limit, self.now)
+    }
+
+    pub(crate) fn dead_letter_numbers(&mut self, queue: &QueueName, from: u64) -> Result<Vec<u64>> {
+        let Some(lists) = self.queues.lists.get_mut(queue) else { return Ok(Vec::new()) };
+        lists.dead_letter_numbers(self.rows, from)
+    }
+
+    pub(crate) fn read_dead_letters(
+        &self,
+        queue: &QueueName,
+        numbers: Vec<u64>,
+    ) -> Result<Vec<Option<Listed>>> {
+        let Some(lists) = self.queues.lists.get(queue) else { return Ok(vec![None; numbers.len()]) };
+        lists.read_dead_letters(self.rows, numbers, self.now)
     }
 
     /// Removes dead letters, and returns how many were found. They are requeued if `requeue` is set, and deleted

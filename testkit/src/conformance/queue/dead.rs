@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use einmal::store::queue::{Entry, History, ListKind};
+use einmal::store::queue::{Entry, History, ListKind, Listed};
 
 use super::{
     Fixture, Harness, MINUTE, body_texts, dead_letter_verdict, entry, history, name, text, wait_verdict,
@@ -67,6 +67,37 @@ pub async fn dead_letters_are_resent_or_discarded<H: Harness>(harness: &H) {
     assert!(again[2].age < 5 * MINUTE);
     let counts = test.counts().await;
     assert_eq!((counts.waiting, counts.bytes, counts.dead.len(), counts.dead_bytes), (3, 20_004, 0, 0));
+}
+
+/// A store that lists the numbers of dead letters returns exactly those that exist, and never reuses one.
+pub async fn dead_letters_are_listed_and_read_by_number<H: Harness>(harness: &H) {
+    let (test, queue) = (Fixture::open(harness).await, name("q"));
+    let Some(none) = test.queue().dead_letter_numbers(&queue, 0).await.unwrap() else { return };
+    assert!(none.is_empty());
+    test.push(["late", "waiting"].map(|text| entry(1, text))).await;
+    let holder = test.holder().await;
+    let taken = holder.take().await;
+    test.queue().bury(entry(2, "removed"), "attempts".to_owned(), history(2)).await.unwrap();
+    let removed = test.list(ListKind::Dead, 10).await[0].number;
+    test.queue().discard(&queue, vec![removed]).await.unwrap();
+    test.queue().bury(entry(2, &"b".repeat(20_000)), "attempts".to_owned(), history(2)).await.unwrap();
+    holder.apply(&taken[..1], dead_letter_verdict("rejected")).await;
+
+    let (mut numbers, mut from) = (Vec::new(), 0);
+    while let Some(&number) = test.queue().dead_letter_numbers(&queue, from).await.unwrap().unwrap().first() {
+        assert!(number >= from);
+        numbers.push(number);
+        from = number + 1;
+    }
+    let dead = test.list(ListKind::Dead, 10).await;
+    assert_eq!(numbers, [dead[0].number, dead[1].number]);
+
+    let wanted = vec![numbers[0], taken[1].place.number, removed, numbers[1], from + 100];
+    let read = test.queue().read_dead_letters(&queue, wanted).await.unwrap().unwrap();
+    let without_age = |row: &Listed| Listed { age: Duration::ZERO, ..row.clone() };
+    let read: Vec<_> = read.iter().map(|row| row.as_ref().map(without_age)).collect();
+    assert_eq!(read, [Some(without_age(&dead[0])), None, None, Some(without_age(&dead[1])), None]);
+    assert_eq!(test.queue().read_dead_letters(&name("other"), numbers).await.unwrap().unwrap(), [None, None]);
 }
 
 /// Paging through a queue returns each entry once, whether it is ready, delayed, blocked or dead-lettered.

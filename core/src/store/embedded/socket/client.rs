@@ -27,8 +27,8 @@ use crate::message::id::DedupKey;
 use crate::store::embedded::open::SOCKET;
 use crate::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Amendment, Counts, Entry, EntryId, EntryLocation, History,
-    ListKind, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
-    TakenBatch, Verdict,
+    ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment,
+    Take, TakenBatch, Verdict,
 };
 use crate::store::{Capabilities, DedupStore, Purged, RecordPage, RecordQuery, Stats};
 
@@ -96,6 +96,17 @@ impl SocketStore {
 
     async fn request<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T> {
         self.pool.run_blocking(move |pool| pool.exchange(&frame(&request)?)).await
+    }
+
+    /// Sends a request that has a fallback. A worker of an earlier version closes the connection instead of responding.
+    async fn request_if_supported<T: DeserializeOwned + Send + 'static>(
+        &self,
+        request: Request,
+    ) -> Result<Option<T>> {
+        match self.request(request).await {
+            Err(error) if error.is_retryable() => Ok(None),
+            response => response,
+        }
     }
 
     /// Sends a batch request with this number of `items`. If the whole request fails, each item gets the error.
@@ -341,6 +352,18 @@ impl QueueStore for SocketStore {
         limit: usize,
     ) -> Result<Page> {
         self.request(Request::List(queue.clone(), list_kind, after, limit)).await
+    }
+
+    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Option<Vec<u64>>> {
+        self.request_if_supported(Request::DeadLetterNumbers(queue.clone(), from)).await
+    }
+
+    async fn read_dead_letters(
+        &self,
+        queue: &QueueName,
+        numbers: Vec<u64>,
+    ) -> Result<Option<Vec<Option<Listed>>>> {
+        self.request_if_supported(Request::ReadDeadLetters(queue.clone(), numbers)).await
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {

@@ -60,6 +60,8 @@ pub(super) enum Request {
     Resend(QueueName, Vec<u64>),
     Discard(QueueName, Vec<u64>),
     Amend(AmendRequest),
+    DeadLetterNumbers(QueueName, u64),
+    ReadDeadLetters(QueueName, Vec<u64>),
 }
 
 /// The return value of the requested method. A [`WireError`] has the same encoding for every `T`.

@@ -194,6 +194,12 @@ async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreE
         Request::List(name, list_kind, after, limit) => {
             single_response(queue.list(&name, list_kind, after, limit).await?)
         }
+        Request::DeadLetterNumbers(name, from) => {
+            single_response(queue.dead_letter_numbers(&name, from).await?)
+        }
+        Request::ReadDeadLetters(name, numbers) => {
+            single_response(queue.read_dead_letters(&name, numbers).await?)
+        }
         Request::Resend(name, numbers) => single_response(queue.resend(&name, numbers).await?),
         Request::Discard(name, numbers) => single_response(queue.discard(&name, numbers).await?),
     }

@@ -10,6 +10,7 @@
 //! | `d` due time, number | a delayed entry |
 //! | `r` number | a ready entry |
 //! | `x` number | a dead letter |
+//! | `m` number / 512 | a raw block of the bitmap of dead letters |
 //! | `p` original entry number, index | a chunk of a long body |
 //! | `w` order | a blocked ordering key |
 
@@ -32,6 +33,7 @@ pub(super) const BLOCKED: u8 = b'a';
 pub(super) const DELAYED: u8 = b'd';
 pub(super) const READY: u8 = b'r';
 pub(super) const DEAD: u8 = b'x';
+pub(super) const DEAD_BITMAP: u8 = b'm';
 pub(super) const BLOCKED_KEY: u8 = b'w';
 const CHUNK: u8 = b'p';
 
@@ -87,6 +89,23 @@ pub(super) struct QueueCounters {
     /// The number of dead letters for each reason.
     pub(super) dead: BTreeMap<String, u64>,
     pub(super) dead_bytes: u64,
+    /// The bitmap of dead letters is valid for the numbers below this. It is stored after the other fields. A version
+    /// that does not maintain the bitmap ignores it there, and drops it when it changes the queue.
+    #[serde(skip)]
+    pub(super) bitmap_end: u64,
+}
+
+impl QueueCounters {
+    pub(super) fn encode(&self) -> Result<Vec<u8>> {
+        let tail = self.bitmap_end.to_be_bytes();
+        encode(self, if self.bitmap_end == 0 { &[] } else { &tail })
+    }
+
+    #[cfg(any(feature = "sled", feature = "fjall"))]
+    pub(super) fn decode(value: &[u8]) -> Result<Self> {
+        let (counters, tail) = split(value)?;
+        Ok(Self { bitmap_end: number(tail), ..counters })
+    }
 }
 
 /// The stored form of an entry. A short body is stored inline, directly after these fields.
@@ -231,7 +250,6 @@ pub(super) fn note_key(id: EntryId) -> Vec<u8> {
 }
 
 /// Returns all rows under `prefix`, with the prefix removed from their keys.
-#[cfg(any(feature = "sled", feature = "fjall"))]
 pub(super) fn all(rows: &dyn Rows, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>> {
     let (mut all, mut after) = (Vec::new(), Bytes::new());
     loop {

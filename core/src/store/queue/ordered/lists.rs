@@ -2,6 +2,7 @@
 //! entries between the lists, and reports on their contents.
 
 mod amend;
+mod numbers;
 mod take;
 
 use std::collections::BTreeMap;
@@ -68,7 +69,7 @@ impl QueueLists {
                 if self.counters.ready == 0 { self.counters.last } else { self.last_seen_number };
             self.counters.ready_floor =
                 self.handed_out.keys().next().map_or(default_floor, |first| first - 1);
-            rows.set(layout::counters_key(queue), Some(layout::encode(&self.counters, &[])?));
+            rows.set(layout::counters_key(queue), Some(self.counters.encode()?));
         }
         Ok(())
     }
@@ -255,6 +256,7 @@ impl QueueLists {
         *self.counters_mut().dead.entry(reason.clone()).or_default() += 1;
         self.counters.dead_bytes += row.len;
         (row.reason, row.history) = (Some(reason), history);
+        self.mark_dead(rows, number, true)?;
         row.put(rows, self.keys.key(DEAD, &[number]))
     }
 
@@ -276,12 +278,13 @@ impl QueueLists {
             }
             *count > 0
         });
+        self.mark_dead(rows, number, false)?;
         let Some(now) = requeue_at else {
             self.keys.remove_body(rows, &row);
             return Ok(true);
         };
-        counters.waiting += 1;
-        counters.bytes += row.len;
+        self.counters.waiting += 1;
+        self.counters.bytes += row.len;
         (row.at, row.history) = (now, History::default());
         let number = self.next_number();
         self.put_ready(rows, number, &row).map(|()| true)

@@ -9,6 +9,7 @@ use super::blocked::BlockedKey;
 use super::layout::{self, BLOCKED, DEAD, DELAYED, KeyBuilder, QueueCounters, READY, Row, Rows};
 use crate::clock::Timestamp;
 use crate::store::queue::QueueName;
+use crate::store::system_tables::INDEX_PREFIX;
 
 /// Rebuilds the counters and the blocked keys from the rows. Removes entries that cannot be read completely, and
 /// returns how many were removed. All blocked keys become due immediately.
@@ -22,6 +23,11 @@ pub(crate) fn recount(rows: &mut dyn Rows) -> Result<u64> {
         after = last.clone();
         for (key, value) in page {
             let parsed = KeyBuilder::parse(&key);
+            // The numbers of lost entries can be assigned again, which would make their summaries wrong.
+            if parsed.as_ref().is_some_and(|(queue, _)| queue.as_str().starts_with(INDEX_PREFIX)) {
+                rows.set(key.to_vec(), None);
+                continue;
+            }
             if key.starts_with(&layout::COUNTERS_PREFIX) || matches!(parsed, Some((_, layout::BLOCKED_KEY))) {
                 rows.set(key.to_vec(), None);
             }

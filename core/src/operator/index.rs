@@ -1,0 +1,135 @@
+//! The index of dead letters, which lets an operator count, group and find them without reading them.
+//!
+//! A dead letter never changes, and its number is never reused. The index is therefore only a cache of one small
+//! summary per number, and does not say which dead letters exist. Every query gets the current numbers from the store,
+//! and reads the dead letters that have no summary yet. Workers of any version can add and remove dead letters in any
+//! order, and a stale or missing index costs time but changes no result.
+//!
+//! - `segment` is the stored format of the summaries.
+//! - `refresh` loads, extends and compacts the index of one queue.
+//! - `view` is the result: the summaries of the dead letters that exist.
+//! - `rows` reads rows by number.
+//! - `upkeep` lets a worker build the index before an operator needs it.
+
+mod refresh;
+mod rows;
+mod segment;
+mod upkeep;
+mod view;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use self::refresh::{Cached, Refresh};
+use super::{Operator, Progress};
+use crate::error::{StoreError, StoreErrorKind};
+use crate::store::queue::Counts;
+use crate::store::system_tables::{INDEX_PREFIX, archive_queue, index_queue, is_internal};
+
+pub(super) use rows::NumberedRows;
+pub(super) use segment::{Summary, hash, id_start_hash, message_hash};
+pub(crate) use upkeep::Upkeep;
+pub(super) use view::View;
+
+/// The size from which [`Freshness::Recent`] applies to a queue, and how long it may reuse a view.
+const LARGE_QUEUE: u64 = 100_000;
+const RECENT: Duration = Duration::from_secs(30);
+
+/// How current a [`View`] has to be.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Freshness {
+    Exact,
+    /// The last view of a large queue is reused while its totals are unchanged. This is for charts, which are polled.
+    Recent,
+}
+
+/// The state that the clones of an [`Operator`] share.
+#[derive(Default)]
+pub(super) struct Index {
+    /// The lock is held during a refresh, so that concurrent queries do not index the same rows.
+    queues: tokio::sync::Mutex<BTreeMap<String, QueueIndex>>,
+    /// Set once the store has refused a write. New segments then stay in memory.
+    is_read_only: AtomicBool,
+    progress: Mutex<Option<Progress>>,
+}
+
+#[derive(Default)]
+struct QueueIndex {
+    cached: Cached,
+    /// The last view, with the statistics and the monotonic time from before it was made.
+    last: Option<(Arc<View>, Counts, Duration)>,
+}
+
+impl Index {
+    fn progress(&self) -> MutexGuard<'_, Option<Progress>> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn may_write(&self) -> bool {
+        !self.is_read_only.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a write succeeded. A query never fails because its index can't be stored.
+    fn check_write<T>(&self, result: Result<T, StoreError>) -> bool {
+        let Err(error) = result else { return true };
+        tracing::debug!(%error, "the index of dead letters could not be stored");
+        self.is_read_only.fetch_or(error.kind() == StoreErrorKind::Misuse, Ordering::Relaxed);
+        false
+    }
+}
+
+impl Operator {
+    /// Returns the progress of indexing, if this operator or a clone has begun it and not finished.
+    ///
+    /// Dead letters are indexed by the first query that needs them. A query that is dropped keeps what it has indexed,
+    /// so a web page can give it a timeout, show this progress, and reload.
+    #[must_use]
+    pub fn indexing(&self) -> Option<Progress> {
+        *self.index.progress()
+    }
+
+    /// Returns a view of the archive, or of each other queue that has dead letters.
+    pub(super) async fn views(
+        &self,
+        archived: bool,
+        freshness: Freshness,
+    ) -> Result<Vec<Arc<View>>, StoreError> {
+        let mut queues = self.index.queues.lock().await;
+        let (now, mut all) = (self.store.clock.monotonic(), self.store.all_counts().await?);
+        all.retain(|counts| counts.dead_letters() > 0);
+        let needed: BTreeSet<_> = all.iter().map(|counts| index_queue(&counts.queue).to_string()).collect();
+        queues.retain(|table, _| needed.contains(table));
+
+        let mut views = Vec::new();
+        for counts in &all {
+            let queue = &counts.queue;
+            let is_orphan = queue.as_str().starts_with(INDEX_PREFIX) && !needed.contains(queue.as_str());
+            if is_orphan && self.index.may_write() {
+                self.index.check_write(self.store.trim(queue.clone(), 0).await);
+            }
+            let is_searched = if archived { *queue == archive_queue() } else { !is_internal(queue) };
+            if !is_searched {
+                continue;
+            }
+            let QueueIndex { cached, last } = queues.entry(index_queue(queue).to_string()).or_default();
+            let recent = last.take().filter(|(_, before, at)| {
+                freshness == Freshness::Recent
+                    && counts.dead_letters() >= LARGE_QUEUE
+                    && (&before.dead, before.dead_bytes) == (&counts.dead, counts.dead_bytes)
+                    && now.saturating_sub(*at) < RECENT
+            });
+            let current = match recent {
+                Some(recent) => recent,
+                None => {
+                    let view = Box::pin(Refresh::new(self, queue, &all, cached).into_view()).await;
+                    *self.index.progress() = None;
+                    (Arc::new(view?), counts.clone(), now)
+                }
+            };
+            views.push(Arc::clone(&last.insert(current).0));
+        }
+        Ok(views)
+    }
+}
