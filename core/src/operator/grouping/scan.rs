@@ -96,7 +96,7 @@ fn delimited_value<'a>(rest: &'a str, context: &Context<'_>) -> Option<(&'a str,
         }
         _ => return None,
     };
-    let is_number = value.contains(|c: char| c.is_ascii_digit()) && value.len() > 3;
+    let is_number = value.contains(|c: char| c.is_ascii_digit()) && value.len() > 3 && !value.contains(' ');
     (!value.is_empty()).then_some((value, if is_number { Class::Varying(VALUE) } else { class }))
 }
 

@@ -129,8 +129,9 @@ impl Context<'_> {
 
     fn expects_value(&self) -> bool {
         let (qualifier, label) = self.label();
-        // In "charging the customer: 503", the colon introduces a cause.
-        let introduces_cause = self.gap == ": " && !label.eq_ignore_ascii_case("id");
+        // In "charging the customer: 503" and `Payment("declined")`, the punctuation introduces a cause.
+        let introduces_cause =
+            (self.gap.starts_with(": ") || self.gap.contains('(')) && !label.eq_ignore_ascii_case("id");
         is_any(label, VALUE_LABELS) && !introduces_cause
             || label.eq_ignore_ascii_case("code") && is_any(qualifier, OTHER_CODES)
     }
@@ -154,7 +155,7 @@ pub(super) fn classify_quoted(context: &Context<'_>) -> Option<Class> {
         return Some(Class::Varying(VALUE));
     }
     let label = context.label().1;
-    (is_any(label, INPUT_LABELS) || label == "uuid").then_some(Class::Doubtful(VALUE))
+    (is_any(label, INPUT_LABELS) || is_any(label, VALUE_LABELS)).then_some(Class::Doubtful(VALUE))
 }
 
 /// Classifies `word`, which is followed by the text `after`.
@@ -207,7 +208,7 @@ fn classify_letters(word: &str, after: &str, context: &Context<'_>) -> Class {
     let is_mixed = count(word, u8::is_ascii_uppercase) > 1 && count(word, u8::is_ascii_lowercase) > 0;
     if is_hex || word.split(['-', '_']).any(looks_random) {
         Class::Varying(NUMBER)
-    } else if is_mixed && context.expects_value() {
+    } else if is_mixed && (context.expects_value() || has_rare_letters(word)) {
         Class::Doubtful(NUMBER)
     } else {
         Class::Text
@@ -226,6 +227,10 @@ fn prefixed_id(word: &str) -> Option<Class> {
     } else if ID_PREFIXES.contains(&prefix) && !id.contains('_') && (id.len() > 10 || !is_lowercase(id))
         || digits > 1
         || is_digits(id)
+        || id.len() >= 12
+            && !id.contains('_')
+            && count(id, u8::is_ascii_uppercase) > 2
+            && count(id, u8::is_ascii_lowercase) > 0
         || id.split('_').any(looks_random)
     {
         Some(Class::Varying(PREFIXED_ID))
@@ -257,6 +262,14 @@ fn looks_random(word: &str) -> bool {
         && (pronounceable * 5 < word.len() * 3 || capitals * 4 > word.len() && capitals > vowels + 1)
 }
 
+/// Recognizes most of the random words that happen to be pronounceable, but also a few names.
+fn has_rare_letters(word: &str) -> bool {
+    let rare =
+        count(word, |byte| b"jqxzJQXZ".contains(byte)) * 2 + count(word, |byte| b"kvwKVW".contains(byte));
+    let mut parts = word.as_bytes().chunk_by(|_, next| next.is_ascii_lowercase());
+    rare * 5 > word.len() && parts.any(|part| part.len() < 3)
+}
+
 fn is_time(word: &str, after: &str, context: &Context<'_>) -> bool {
     let starts_like = |shape: &&str| {
         let digits_as_zero = word.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte });
@@ -279,8 +292,7 @@ fn is_code(word: &str, after: &str, context: &Context<'_>) -> bool {
         && word.get(..2).is_some_and(|class| SQLSTATE_CLASSES.contains(&class))
         && (is_set_apart || word.contains('P') && count(word, u8::is_ascii_digit) == 4);
     let prefix = word.trim_end_matches(|c: char| c.is_ascii_digit());
-    let has_prefix =
-        word.len() - prefix.len() <= 6 && CODE_PREFIXES.contains(&prefix.trim_end_matches(['-', '_']));
+    let has_prefix = word.len() - prefix.len() <= 6 && is_code_prefix(prefix.trim_end_matches(['-', '_']));
     let is_smtp_status = matches!(word.as_bytes(), [b'4' | b'5', b'.', _, b'.', ..]);
     is_labelled && word.len() <= 10
         || is_sqlstate
@@ -288,6 +300,12 @@ fn is_code(word: &str, after: &str, context: &Context<'_>) -> bool {
         || is_smtp_status
         || matches!(word.as_bytes(), [b'3'..=b'5', b'0'..=b'9', b'0'..=b'9'])
             && (is_set_apart || is_described_as_status(after, context))
+}
+
+/// A short prefix must be in capitals, because `e123` could be a hexadecimal ID.
+fn is_code_prefix(prefix: &str) -> bool {
+    CODE_PREFIXES.contains(&prefix)
+        || prefix.len() > 2 && (is_any(prefix, CODE_PREFIXES) || is_any(prefix, CODE_LABELS))
 }
 
 fn is_described_as_status(after: &str, context: &Context<'_>) -> bool {
