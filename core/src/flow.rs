@@ -50,6 +50,7 @@ mod unclaimed;
 pub(crate) mod writer;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use crate::clock::Clock;
 use crate::handler::Recover;
@@ -97,13 +98,16 @@ pub(crate) struct Flow {
     pub(crate) dead_letters: Publisher,
     pub(crate) outbox: Option<Arc<OutboxMonitor>>,
     pub(crate) spans: Spans,
-    /// `None` unless a pause switch, a circuit breaker or a rate limit is set.
+    pub(crate) pause: control::PauseState,
+    /// `None` unless a circuit breaker or a rate limit is set.
     pub(crate) control: Option<Arc<control::Control>>,
     pub(crate) outage: Outage,
     /// `None` if every message gets an ordinary claim.
     pub(crate) single_write: Option<single_write::SingleWrite>,
     /// Counts the runs of the handler.
     pub(crate) runs: Metric,
+    /// The failed runs that no worker has added to its report yet.
+    pub(crate) unreported_failures: AtomicU64,
     pub(crate) handler_seconds: Metric,
 }
 

@@ -73,6 +73,8 @@ struct HealthState {
     issues: BTreeMap<String, Issue>,
     /// The cells of the stores that this component uses.
     included: Vec<HealthCell>,
+    /// See [`HealthCell::set_lag`].
+    lag: (Option<u64>, bool),
 }
 
 impl HealthCell {
@@ -198,6 +200,16 @@ impl HealthCell {
                 .map(|reason| ("fatal".to_owned(), Issue { severity: Severity::Fatal, reason }));
             fatal.into_iter().chain(state.issues.clone()).collect()
         })
+    }
+
+    /// Sets the consumer lag that the worker reports to operators. It is not a health issue. `is_shared` is whether
+    /// other workers count the same messages, as the consumers of one queue do.
+    pub fn set_lag(&self, messages: Option<u64>, is_shared: bool) {
+        self.with_state(|state| state.lag = (messages, is_shared));
+    }
+
+    pub(crate) fn lag(&self) -> (Option<u64>, bool) {
+        self.with_state(|state| state.lag)
     }
 
     fn with_state<T>(&self, access: impl FnOnce(&mut HealthState) -> T) -> T {

@@ -70,6 +70,10 @@ pub const RELAY_FAILED: &str = "einmal_relay_failed_total";
 /// Counter: messages that a relay dead-lettered, by label `reason`: `attempts`, `rejected`, `too_old`.
 #[doc(alias = "RELAY_DEAD_LETTERED")]
 pub const RELAY_BURIED: &str = "einmal_relay_dead_lettered_total";
+/// Gauge: how long a relay has been stalled, in seconds. It equals [`QUEUE_OLDEST`], except for a destination with
+/// [independent addresses](crate::relay::Destination::max_per_address), where it ignores the failures of single
+/// addresses. It is infinite after the relay has stopped.
+pub const RELAY_STALLED: &str = "einmal_relay_stalled_seconds";
 /// Histogram: the time from storing an outgoing message to its confirmation, in seconds.
 pub const RELAY_SECONDS: &str = "einmal_relay_stored_to_confirmed_seconds";
 /// Gauge: messages waiting in a queue.

@@ -26,6 +26,7 @@
 // - `selection` picks dead letters, on which `redrive` and `archive` then act.
 // - `grouping` decides which errors have the same cause.
 // - `collect` imports dead letters from a broker.
+// - `pause` holds back workers, `history` has their past activity, and `queues` has the entries that wait for them.
 // - `audit` records who did what.
 //
 // These modules keep their own state in the store: in its system tables, and as the keys that `markers` describes.
@@ -36,12 +37,15 @@ mod dead_letters;
 mod estimate;
 mod grouping;
 mod groups;
+pub(crate) mod history;
 pub(crate) mod index;
 mod keys;
 mod listing;
 mod markers;
 mod overview;
+pub(crate) mod pause;
 mod progress;
+pub(crate) mod queues;
 pub(crate) mod redrive;
 mod search;
 mod selection;
@@ -67,14 +71,17 @@ pub use dead_letters::{DeadLetterInfo, DeadLetterKind};
 pub use estimate::Estimate;
 pub use grouping::Variant;
 pub use groups::{Group, GroupSeries};
+pub use history::{Activity, ActivityPoint, Period};
 pub use keys::{Decided, Decision, Key, KeyHistory, KeyPage};
 pub use listing::{DeadLetterPage, Export};
 pub use overview::{Overview, Queue};
+pub use pause::Pause;
 pub use progress::{Progress, Task};
+pub use queues::{EntryChange, EntryPage, EntryState, QueueEntry};
 pub use redrive::{Preview, Redrivability, Redrive, RedriveCounts, RedriveOptions, RedriveState, Started};
 pub use selection::{Filter, MAX_SELECTION, Selection};
 pub use text::is_unseen;
-pub use workers::Report;
+pub use workers::{OpenBreaker, Report, WorkerStatus};
 
 // The names under which these types were first released.
 #[doc(hidden)]
@@ -170,7 +177,7 @@ impl Operator {
         self.store.call(call).await
     }
 
-    fn now_minus(&self, age: Duration) -> Timestamp {
+    pub(crate) fn now_minus(&self, age: Duration) -> Timestamp {
         let age = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
         Timestamp::from_micros(self.now().as_micros().saturating_sub(age))
     }

@@ -44,6 +44,7 @@ mod attempt;
 mod chain;
 mod destination;
 mod dispatcher;
+mod indexing;
 mod parking;
 mod pause;
 mod ramp;
@@ -347,6 +348,7 @@ impl Relay {
             biased;
             result = all_dispatchers => result,
             error = self.renew_leases(holder, &lease_senders) => Err(RelayError::Store(error)),
+            never = Box::pin(indexing::run(self)) => match never {},
         };
         if let Err(error) = result {
             self.context.health.fatal(error.to_string());

@@ -6,7 +6,7 @@ use crate::activity::Activity;
 use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
-use crate::flow::control::ControlSettings;
+use crate::flow::control::{ControlSettings, PauseState};
 use crate::flow::single_write::InboxMode;
 use crate::flow::{Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Spans, StoreClient};
 use crate::handler::{Context, Failure, Recover, Recovered};
@@ -239,6 +239,7 @@ impl Settings {
     pub(crate) fn flow(self, store: Arc<dyn DedupStore>) -> Result<Flow, InvalidSetting> {
         self.identify.check()?;
         self.fingerprint.check()?;
+        let pause = PauseState::new(self.control.pause.clone());
         let control = self.control.build(&self.clock)?;
         let (max, store_max) = (self.policy.max_result(), store.capabilities().max_value);
         if max > store_max {
@@ -301,10 +302,12 @@ impl Settings {
             dead_letters: Publisher::new(routes, self.originals),
             outbox,
             spans: self.spans,
+            pause,
             control,
             outage: Outage::default(),
             single_write: None,
             runs: Metric::new(names::RUNS, &scope_label),
+            unreported_failures: 0.into(),
             handler_seconds: Metric::new(names::HANDLER_SECONDS, &scope_label),
         })
     }

@@ -283,10 +283,11 @@ impl Worker {
         &self.shared.health
     }
 
-    /// Returns whether the worker's [`PauseSwitch`] is paused. An adapter can then stop fetching messages.
+    /// Returns whether the worker is paused, by its [`PauseSwitch`] or by an operator. An adapter can then stop
+    /// fetching messages.
     #[must_use]
     pub fn is_paused(&self) -> bool {
-        self.shared.flow.control.as_ref().is_some_and(|control| control.is_paused())
+        self.shared.flow.pause.is_paused()
     }
 
     /// Returns the counts of deliveries by result so far.
@@ -347,16 +348,28 @@ impl Worker {
         let (shared, tasks) = (&self.shared, Tasks::new());
         let (sender, redriven) = redrives.unzip();
         let agent = OperatorAgent::new(shared, sender);
-        tokio::select! {
+        let spawner = tasks.spawner();
+        let process = async {
+            tokio::select! {
+                biased;
+                () = shutdown.cancelled() => shared.closing.raise(),
+                () = tasks.panicked() => shared.closing.raise(),
+                () = shared.closing.raised() => {}
+                () = housekeeping::run_housekeeping(shared) => {}
+                () = agent.serve_redrives() => {}
+                () = async {
+                    Box::pin(agent.read_initial_pause()).await;
+                    intake::run_intake(shared, source, redriven, self.config.lanes, spawner).await;
+                } => {}
+            }
+            tokio::join!(self.drain(&tasks, &shutdown), Box::pin(agent.release_leases())).0
+        };
+        let panicked = tokio::select! {
             biased;
-            () = shutdown.cancelled() => shared.closing.raise(),
-            () = tasks.panicked() => shared.closing.raise(),
-            () = shared.closing.raised() => {}
-            () = housekeeping::run_housekeeping(shared) => {}
-            () = agent.serve() => {}
-            () = intake::run_intake(shared, source, redriven, self.config.lanes, tasks.spawner()) => {}
-        }
-        let (panicked, ()) = tokio::join!(self.drain(&tasks, &shutdown), Box::pin(agent.release_leases()));
+            panicked = process => panicked,
+            // This outlasts the source, whose last deliveries may wait for the end of a pause.
+            () = agent.watch_store() => None,
+        };
         if timeout(&*shared.flow.clock, RELEASE_TIMEOUT, tasks.shutdown()).await.is_none() {
             tracing::error!("a handler blocks its thread and can't be stopped");
         }
@@ -367,6 +380,7 @@ impl Worker {
                  and the handlers run again if the process exits first"
             );
         }
+        Box::pin(agent.save_history()).await;
         self.final_result(panicked)
     }
 

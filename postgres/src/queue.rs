@@ -163,6 +163,22 @@ fn entry_numbers(numbers: &[u64]) -> Vec<i64> {
 }
 
 impl PostgresStore {
+    async fn list_rows(
+        &self,
+        queue: &QueueName,
+        kind: ListKind,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<Vec<Row>> {
+        let params: [Param<'_>; 4] = [
+            (&queue.as_str(), Type::TEXT),
+            (&rows::start(kind, after.as_deref())?, Type::INT8_ARRAY),
+            (&clamp_limit(limit.max(1)), Type::INT8),
+            (&clamp_limit(MAX_BYTES), Type::INT8),
+        ];
+        self.query_queue(&self.inner.queue.list, &params).await
+    }
+
     /// Adds queue entries to your own transaction, for a program that only produces messages. The entries are stored
     /// when you commit. Create them with [`Sender::close`](einmal::outbox::Sender::close).
     ///
@@ -380,13 +396,17 @@ impl QueueStore for PostgresStore {
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {
-        let params: [Param<'_>; 4] = [
-            (&queue.as_str(), Type::TEXT),
-            (&rows::start(kind, after.as_deref())?, Type::INT8_ARRAY),
-            (&clamp_limit(limit.max(1)), Type::INT8),
-            (&clamp_limit(MAX_BYTES), Type::INT8),
-        ];
-        rows::page(&self.query_queue(&self.inner.queue.list, &params).await?).ok_or_else(unexpected_response)
+        rows::page(&self.list_rows(queue, kind, after, limit).await?).ok_or_else(unexpected_response)
+    }
+
+    async fn list_waiting(
+        &self,
+        queue: &QueueName,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<(Page, Vec<Duration>)> {
+        let rows = self.list_rows(queue, ListKind::Waiting, after, limit).await?;
+        rows::waiting_page(&rows).ok_or_else(unexpected_response)
     }
 
     async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Option<Vec<u64>>> {

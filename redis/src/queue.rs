@@ -177,6 +177,11 @@ impl RedisStore {
     }
 }
 
+fn list_arguments(queue: &QueueName, kind: ListKind, after: Option<Bytes>, limit: usize) -> Vec<Bytes> {
+    let list = if kind == ListKind::Dead { "dead" } else { "ages" };
+    vec![text(queue), text(list), after.unwrap_or_default(), text(limit.clamp(1, MAX_KEYS)), text(MAX_BYTES)]
+}
+
 #[async_trait]
 impl QueueStore for RedisStore {
     async fn settle_with(
@@ -312,15 +317,17 @@ impl QueueStore for RedisStore {
         after: Option<Bytes>,
         limit: usize,
     ) -> StoreResult<Page> {
-        let list = if kind == ListKind::Dead { "dead" } else { "ages" };
-        let arguments = vec![
-            text(queue),
-            text(list),
-            after.unwrap_or_default(),
-            text(limit.clamp(1, MAX_KEYS)),
-            text(MAX_BYTES),
-        ];
-        self.run_script(&LIST, arguments, false, ReplyReader::page).await
+        self.run_script(&LIST, list_arguments(queue, kind, after, limit), false, ReplyReader::page).await
+    }
+
+    async fn list_waiting(
+        &self,
+        queue: &QueueName,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> StoreResult<(Page, Vec<Duration>)> {
+        let arguments = list_arguments(queue, ListKind::Waiting, after, limit);
+        self.run_script(&LIST, arguments, false, ReplyReader::page_with_delays).await
     }
 
     async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> StoreResult<Option<Vec<u64>>> {

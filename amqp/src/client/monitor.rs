@@ -87,6 +87,7 @@ impl ConsumerState {
                 self.health.clear(WAITING_ISSUE);
             }
             metrics::gauge!(names::READY, "queue" => Arc::clone(queue)).set(stats.message_count());
+            self.health.set_lag(Some(stats.message_count().into()), true);
             let is_consuming =
                 tag.is_some() && tag == subscription.tag() && !self.stopping.intake.is_cancelled();
             let poll = Poll {

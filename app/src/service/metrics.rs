@@ -97,6 +97,7 @@ const CORE: &[(&str, &str)] = &[
     (names::RELAY_BURIED, "Messages that a relay dead-lettered, by reason"),
     (names::QUEUE_WAITING, "Messages waiting in a queue of the store"),
     (names::QUEUE_BYTES, "Size of the messages waiting in a queue of the store"),
+    (names::RELAY_STALLED, "Time for which a relay has been stalled, ignoring failures of single addresses"),
     (names::QUEUE_OLDEST, "Age of the oldest message waiting in a queue of the store"),
     (names::QUEUE_DEAD, "Dead letters in a queue of the store"),
     (names::QUEUE_FILLED, "Used fraction of the capacity of a queue of accepted work"),

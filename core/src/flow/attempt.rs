@@ -73,11 +73,9 @@ pub(super) async fn attempt(
         true => Box::pin(recover::attempt(flow, handler, lease, delivery, stop)).await,
         false => run(flow, handler, lease, delivery, stop).await,
     };
-    if let Some(control) = &flow.control {
-        match &mut attempt {
-            Ok(_) => control.record_success(flow),
-            Err(attempt_error) => control.record_error(lease, attempt_error),
-        }
+    match &mut attempt {
+        Ok(_) => flow.control.iter().for_each(|control| control.record_success(flow)),
+        Err(attempt_error) => flow.record_error(lease, attempt_error),
     }
     if !lease.runs_in_isolation() {
         lease.permit = None;

@@ -374,7 +374,7 @@ async fn record_results(
             }
             Err(failure) => {
                 let mut attempt_error = span.in_scope(|| classify_failure(flow, lease, failure));
-                flow.control.iter().for_each(|control| control.record_error(lease, &mut attempt_error));
+                flow.record_error(lease, &mut attempt_error);
                 // In a shared transaction, the failure counts only if the other messages' writes are committed.
                 if tx.is_none() {
                     lease.retain_rejection(flow, &attempt_error);

@@ -1,4 +1,4 @@
-//! Flow control: the pause switch, the circuit breaker and the rate limit decide when messages may start.
+//! Flow control: pauses, the circuit breaker and the rate limit decide when messages may start.
 //!
 //! A worker asks for an [`Admission`] before it claims, so a waiting message holds no claim and no run permit. The
 //! admissions of messages that turn out not to run, such as duplicates, are refunded.
@@ -21,6 +21,7 @@ use crate::clock::{Clock, timeout};
 use crate::error::InvalidSetting;
 
 pub use breaker::CircuitBreaker;
+pub(crate) use pause::PauseState;
 pub use pause::PauseSwitch;
 pub use rate::RateLimit;
 
@@ -33,17 +34,16 @@ pub(crate) struct ControlSettings {
 }
 
 impl ControlSettings {
-    /// Returns `None` if nothing is set.
+    /// Returns `None` if neither a breaker nor a rate limit is set.
     pub(crate) fn build(self, clock: &Arc<dyn Clock>) -> Result<Option<Arc<Control>>, InvalidSetting> {
-        let Self { breaker, rate, pause } = self;
-        if breaker.is_none() && rate.is_none() && pause.is_none() {
+        let Self { breaker, rate, .. } = self;
+        if breaker.is_none() && rate.is_none() {
             return Ok(None);
         }
         breaker.iter().try_for_each(CircuitBreaker::check)?;
         rate.iter().try_for_each(RateLimit::check)?;
         Ok(Some(Arc::new(Control {
             clock: Arc::clone(clock),
-            pause,
             state: Mutex::new(State { breaker: breaker.map(Breaker::new), limiter: rate.map(Limiter::new) }),
             turn: tokio::sync::Mutex::default(),
             suspects_turn: tokio::sync::Mutex::default(),
@@ -56,7 +56,6 @@ impl ControlSettings {
 #[derive(Debug)]
 pub(crate) struct Control {
     clock: Arc<dyn Clock>,
-    pause: Option<PauseSwitch>,
     state: Mutex<State>,
     /// Waiters queue up here, so that they take turns and only the first needs a timer.
     turn: tokio::sync::Mutex<()>,
@@ -97,10 +96,6 @@ impl Control {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn is_paused(&self) -> bool {
-        self.pause.as_ref().is_some_and(PauseSwitch::is_paused)
-    }
-
     /// Returns whether a message is waiting for its admission.
     pub(crate) fn has_waiters(&self) -> bool {
         self.has_waiters.load(Ordering::Relaxed)
@@ -108,12 +103,6 @@ impl Control {
 
     pub(crate) fn open_breaker(&self) -> Option<OpenBreaker> {
         self.state().breaker.as_ref()?.describe_open(self.clock.monotonic())
-    }
-
-    pub(crate) async fn resumed(&self) {
-        if let Some(pause) = &self.pause {
-            pause.resumed().await;
-        }
     }
 
     pub(crate) fn is_breaker_open(&self) -> bool {
@@ -135,14 +124,12 @@ impl Control {
     }
 
     /// Waits until one message is admitted, and returns whether it is a probe.
-    async fn wait_for_turn(&self) -> bool {
+    async fn wait_for_turn(&self, pause: &PauseState) -> bool {
         let _turn = self.turn.lock().await;
         self.has_waiters.store(true, Ordering::Relaxed);
         let _waiting = scopeguard::guard((), |()| self.has_waiters.store(false, Ordering::Relaxed));
         loop {
-            if let Some(pause) = &self.pause {
-                pause.resumed().await;
-            }
+            pause.resumed().await;
             match self.try_admit() {
                 Ok(is_probe) => return is_probe,
                 Err(wait) => _ = timeout(&*self.clock, wait, self.changed.notified()).await,
@@ -160,7 +147,7 @@ impl Control {
 
     /// Shows an unsuccessful run to the breaker. If the breaker is open, the failure is replaced by a delay that does
     /// not count as an attempt.
-    pub(super) fn record_error(&self, lease: &Lease, attempt_error: &mut AttemptError) {
+    fn record_error(&self, lease: &Lease, attempt_error: &mut AttemptError) {
         let (key, now, mut state) = (&lease.claim().key, self.clock.monotonic(), self.state());
         let Some(breaker) = &mut state.breaker else { return };
         let (is_open, age) = (breaker.is_open(), deferral::age(&*self.clock, lease));
@@ -189,6 +176,16 @@ impl Control {
     }
 }
 
+impl Flow {
+    /// Counts an unsuccessful run, and shows it to the breaker.
+    pub(super) fn record_error(&self, lease: &Lease, attempt_error: &mut AttemptError) {
+        if matches!(attempt_error, AttemptError::Failed { .. } | AttemptError::Unavailable { .. }) {
+            self.unreported_failures.fetch_add(1, Ordering::Relaxed);
+        }
+        self.control.iter().for_each(|control| control.record_error(lease, attempt_error));
+    }
+}
+
 /// The permission to claim and start messages. Without flow control, it is unlimited.
 #[derive(Debug)]
 pub(crate) struct Admission {
@@ -199,13 +196,19 @@ pub(crate) struct Admission {
 impl Admission {
     /// Waits until one message may start. This is cancel safe.
     pub(crate) async fn acquire(flow: &Flow) -> Self {
-        let Some(control) = &flow.control else { return Self { control: None, is_probe: false } };
-        let may_skip_queue = !control.has_waiters() && !control.is_paused();
+        let Some(control) = &flow.control else {
+            if flow.pause.is_paused() {
+                let _scheduled = flow.client.activity.progressing();
+                Box::pin(flow.pause.resumed()).await;
+            }
+            return Self { control: None, is_probe: false };
+        };
+        let may_skip_queue = !control.has_waiters() && !flow.pause.is_paused();
         let is_probe = match may_skip_queue.then(|| control.try_admit()) {
             Some(Ok(is_probe)) => is_probe,
             _ => {
                 let _scheduled = flow.client.activity.progressing();
-                Box::pin(control.wait_for_turn()).await
+                Box::pin(control.wait_for_turn(&flow.pause)).await
             }
         };
         Self { control: Some(Arc::clone(control)), is_probe }
@@ -249,8 +252,8 @@ impl Admission {
     }
 
     /// Returns whether the worker was paused or its breaker has opened since, so that no further message may start.
-    pub(crate) fn is_revoked(&self) -> bool {
-        let is_revoked = |control: &Arc<Control>| control.is_paused() || control.state().is_open();
-        !self.is_probe && self.control.as_ref().is_some_and(is_revoked)
+    pub(crate) fn is_revoked(&self, flow: &Flow) -> bool {
+        !self.is_probe
+            && (flow.pause.is_paused() || self.control.as_deref().is_some_and(Control::is_breaker_open))
     }
 }

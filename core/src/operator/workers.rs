@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::history::Increment;
 use super::{Operator, Result};
 use crate::claim::Token;
+use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::Scope;
 use crate::store::queue::Counts;
-use crate::store::system_tables::{Table, find};
+use crate::store::system_tables::{Row, Table, find};
 
 /// How often a worker polls the store for operator requests.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,6 +22,8 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_LIFETIME: Duration = Duration::from_secs(30);
 /// A worker whose last report is older than this is considered gone.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
+/// The same, for the reports that busy workers store in the history once a minute.
+const MAX_RECORDED_AGE: Duration = Duration::from_secs(90);
 
 /// Each row is a request for reports.
 const WATCHERS: Table<()> = Table::new("watchers");
@@ -68,9 +72,74 @@ pub struct Report {
     pub duplicates: u64,
     /// The number of dead letters since it started.
     pub dead_lettered: u64,
+    /// The number of failed runs since it started, including those that were retried.
+    #[serde(default)]
+    pub failed_attempts: u64,
+    /// Whether it starts no handlers because an operator has [paused](Operator::pause) its scope.
+    #[serde(default)]
+    pub paused: bool,
+    /// Whether its own [`PauseSwitch`](crate::worker::PauseSwitch) is paused, which an operator can't change.
+    #[serde(default)]
+    pub paused_by_program: bool,
+    /// Whether an operator can pause it. A worker of version 0.1.1 ignores a pause.
+    #[serde(default)]
+    pub obeys_pause: bool,
+    /// Its circuit breaker, while that is open.
+    pub breaker: Option<OpenBreaker>,
+    /// The consumer lag of its Kafka partitions, or the number of ready messages in its RabbitMQ queue.
+    pub lag: Option<u64>,
+    /// Whether `lag` counts messages that the scope's other workers count too. See [`total_lag`](Self::total_lag).
+    #[serde(default)]
+    pub lag_is_shared: bool,
+    /// The age of this report.
+    #[serde(default)]
+    pub age_seconds: f64,
+    /// The activity that is not in the history yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) increment: Option<Increment>,
+}
+
+/// An open [circuit breaker](crate::worker::CircuitBreaker).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct OpenBreaker {
+    /// When it opened.
+    pub since: Timestamp,
+    /// The handler's last error.
+    pub error: String,
+}
+
+/// The workers on a store.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct WorkerStatus {
+    /// Their reports, sorted by scope.
+    pub reports: Vec<Report>,
+    /// Whether all workers have been asked to report. If not, idle workers are missing, and the reports of the others
+    /// are up to 90 seconds old.
+    pub is_live: bool,
+}
+
+/// Returns the last report of each worker, unless it has reached `max_age`.
+fn latest(rows: Vec<Row<Report>>, max_age: Duration) -> Vec<Report> {
+    let by_worker = |row: Row<Report>| {
+        let report = Report { age_seconds: row.age.as_secs_f64(), ..row.value? };
+        Some(((report.scope.clone(), report.worker), report))
+    };
+    let last: BTreeMap<_, _> =
+        rows.into_iter().filter(|row| row.age < max_age).filter_map(by_worker).collect();
+    last.into_values().collect()
 }
 
 impl Report {
+    /// Returns the lag of a scope from the reports of its workers, or `None` if none of them knows its lag.
+    pub fn total_lag<'a>(reports: impl IntoIterator<Item = &'a Self>) -> Option<u64> {
+        let (shared, own): (Vec<&Self>, Vec<_>) =
+            reports.into_iter().partition(|report| report.lag_is_shared);
+        let shared = shared.iter().filter_map(|report| report.lag).max();
+        own.iter().filter_map(|report| report.lag).chain(shared).reduce(u64::saturating_add)
+    }
+
     /// Creates an empty report for a worker in this process.
     pub(crate) fn new(scope: Scope) -> Self {
         Self {
@@ -89,6 +158,15 @@ impl Report {
             done: 0,
             duplicates: 0,
             dead_lettered: 0,
+            failed_attempts: 0,
+            paused: false,
+            paused_by_program: false,
+            obeys_pause: true,
+            breaker: None,
+            lag: None,
+            lag_is_shared: false,
+            age_seconds: 0.0,
+            increment: None,
         }
     }
 }
@@ -98,28 +176,53 @@ impl Operator {
     /// not included.
     ///
     /// This stores a request, to which workers respond once a second for 30 seconds. The first call therefore takes
-    /// two seconds.
+    /// two seconds. If the request can't be stored, as with a read-only user, the list may be incomplete.
     ///
     /// # Errors
-    /// When the store fails or is read-only.
+    /// When the store can't be read.
     pub async fn workers(&self) -> Result<Vec<Report>> {
-        if !self.has_queue() {
-            return Ok(Vec::new());
-        }
-        let (store, watchers) = (&self.store, WATCHERS.read(&self.store).await?);
-        let request_age = watchers.iter().map(|row| row.age).filter(|age| *age < REQUEST_LIFETIME).max();
-        if watchers.iter().all(|row| row.age > REQUEST_LIFETIME / 2) {
-            WATCHERS.append(store, &()).await?;
-            WATCHERS.remove_expired(store, &watchers, REQUEST_LIFETIME).await?;
-        }
-        self.store.clock.sleep((2 * POLL_INTERVAL).saturating_sub(request_age.unwrap_or_default())).await;
+        Ok(self.worker_status().await?.reports)
+    }
 
-        let rows = REPORTS.read(store).await?;
-        REPORTS.remove_expired(store, &rows, MAX_REPORT_AGE).await?;
-        let reports = rows.into_iter().filter(|row| row.age < MAX_REPORT_AGE).filter_map(|row| row.value);
-        let last: BTreeMap<_, _> =
-            reports.map(|report| ((report.scope.clone(), report.worker), report)).collect();
-        Ok(last.into_values().collect())
+    /// Works like [`workers`](Self::workers), and also returns whether the list is complete.
+    ///
+    /// # Errors
+    /// When the store can't be read.
+    pub async fn worker_status(&self) -> Result<WorkerStatus> {
+        if !self.has_queue() {
+            return Ok(WorkerStatus { reports: Vec::new(), is_live: true });
+        }
+        let request_age = self.request_reports().await?;
+        let mut reports = if let Some(age) = request_age {
+            self.store.clock.sleep((2 * POLL_INTERVAL).saturating_sub(age)).await;
+            let rows = REPORTS.read(&self.store).await?;
+            // If this user may not remove rows, the workers do so later.
+            let _ = REPORTS.remove_expired(&self.store, &rows, MAX_REPORT_AGE).await;
+            latest(rows, MAX_REPORT_AGE)
+        } else {
+            latest(self.recorded_reports().await?, MAX_RECORDED_AGE)
+        };
+        reports.iter_mut().for_each(|report| report.increment = None);
+        Ok(WorkerStatus { reports, is_live: request_age.is_some() })
+    }
+
+    /// Stores a request if one is needed. Returns the age of the oldest valid request, if there is any.
+    async fn request_reports(&self) -> Result<Option<Duration>, StoreError> {
+        let (store, watchers) = (&self.store, WATCHERS.read(&self.store).await?);
+        let age = watchers.iter().map(|row| row.age).filter(|age| *age < REQUEST_LIFETIME).max();
+        if watchers.iter().all(|row| row.age > REQUEST_LIFETIME / 2) {
+            if let Err(error) = WATCHERS.append(store, &()).await {
+                tracing::debug!(%error, "workers can't be asked for their reports");
+                return Ok(age);
+            }
+            let _ = WATCHERS.remove_expired(store, &watchers, REQUEST_LIFETIME).await;
+        }
+        Ok(Some(age.unwrap_or_default()))
+    }
+
+    /// Returns the current reports, without requesting any.
+    pub(super) async fn live_reports(&self) -> Result<Vec<Report>, StoreError> {
+        Ok(latest(REPORTS.read(&self.store).await?, MAX_REPORT_AGE))
     }
 
     /// Stores `report` if an operator is watching, and otherwise removes old requests and reports.

@@ -22,6 +22,7 @@ use super::{
 use crate::claim::Token;
 use crate::clock::timeout;
 use crate::error::StoreError;
+use crate::operator::queues::CANCELLED;
 use crate::scheduler::Standing;
 use crate::store::queue::{
     EntryLocation, History, QueueName, Shard, ShardAssignment, ShardLease, Take, TakenBatch, Verdict,
@@ -55,6 +56,10 @@ struct Dispatcher<'a> {
     leases: (Duration, Vec<ShardLease>),
     /// Whether other relays hold all shards of the queue.
     is_standby: bool,
+    /// The number of dead letters that are cancelled messages.
+    cancelled: u64,
+    /// Entries that were read before this time may have been cancelled since, and must be read again.
+    stale_before: Duration,
     window: Window,
     in_flight: FuturesUnordered<BoxFuture<'a, DeliveryResult>>,
     pause: Pause<'a>,
@@ -92,6 +97,8 @@ pub(super) async fn run(
         holder,
         leases: Default::default(),
         is_standby: false,
+        cancelled: 0,
+        stale_before: Duration::ZERO,
         window: Window::new(&target.policy, target.max_per_address),
         in_flight: FuturesUnordered::new(),
         pause: Pause::new(&target.queue, &context.health, clock),
@@ -150,6 +157,10 @@ impl<'a> Dispatcher<'a> {
         if assignment.due || assignment.leases.iter().any(|lease| lease.surplus) {
             self.poll_at = Some(now);
         }
+        let cancelled = assignment.counts.dead.get(CANCELLED).copied().unwrap_or_default();
+        if std::mem::replace(&mut self.cancelled, cancelled) != cancelled {
+            self.stale_before = now;
+        }
         if waiting == 0 {
             self.watchdog.clear_failures();
         }
@@ -163,6 +174,12 @@ impl<'a> Dispatcher<'a> {
         }
         let has_lease = self.usable_shards(now).next().is_some();
         self.watchdog.check(now, has_lease);
+        let stalled_for = match self.target.max_per_address {
+            // The oldest message may only be waiting for its own address.
+            Some(_) => self.watchdog.stalled_for(now, self.pause.until().is_some()),
+            None => assignment.counts.oldest.unwrap_or_default(),
+        };
+        self.watchdog.export_stall(stalled_for.as_secs_f64());
     }
 
     /// Returns the shards whose lease outlasts a delivery that starts now. After a lease has expired, the fencing
@@ -198,6 +215,9 @@ impl<'a> Dispatcher<'a> {
         {
             if !self.usable_shards(now).any(|shard| shard == entry.taken.place.shard) {
                 self.window.finish_head(entry.taken.place, None);
+            } else if entry.taken_at < self.stale_before {
+                self.window.finish_head(entry.taken.place, None);
+                self.poll_at = Some(now);
             } else if entry.age(now) >= target.policy.max_age {
                 self.expire(&entry);
             } else {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::activity::STALL_AFTER;
 use crate::health::HealthCell;
+use crate::names;
 use crate::store::queue::{EntryId, History, QueueName};
 
 /// The number of deliveries that did not count as attempts after which a message is reported in a health issue.
@@ -23,6 +24,8 @@ pub(super) struct Watchdog<'a> {
     /// reported because another relay has presumably taken it over.
     postponed_messages: BTreeMap<EntryId, (String, Duration)>,
     failures: Option<Failures>,
+    /// When the destination was last seen not to be paused.
+    last_available: Duration,
 }
 
 /// The failed attempts since the destination last confirmed a message.
@@ -36,7 +39,14 @@ struct Failures {
 
 impl<'a> Watchdog<'a> {
     pub(super) const fn new(queue: &'a QueueName, health: &'a HealthCell, now: Duration) -> Self {
-        Self { queue, health, last_progress: now, postponed_messages: BTreeMap::new(), failures: None }
+        Self {
+            queue,
+            health,
+            last_progress: now,
+            postponed_messages: BTreeMap::new(),
+            failures: None,
+            last_available: now,
+        }
     }
 
     /// Records that the relay has read the queue, is delivering, is waiting as scheduled, or has nothing to do.
@@ -106,6 +116,18 @@ impl<'a> Watchdog<'a> {
         self.report(stall, retries, failing);
     }
 
+    /// Returns how long the relay has not worked on the queue as a whole. `is_paused` is whether the destination is down.
+    pub(super) fn stalled_for(&mut self, now: Duration, is_paused: bool) -> Duration {
+        if !is_paused {
+            self.last_available = now;
+        }
+        now.saturating_sub(self.last_progress.min(self.last_available))
+    }
+
+    pub(super) fn export_stall(&self, seconds: f64) {
+        metrics::gauge!(names::RELAY_STALLED, "destination" => self.queue.label()).set(seconds);
+    }
+
     fn report(&self, stall: Option<String>, retries: Option<String>, failing: Option<String>) {
         self.health.set_degraded(&format!("failing {}", self.queue), failing);
         self.health.set_degraded(&format!("no progress {}", self.queue), stall);
@@ -116,5 +138,7 @@ impl<'a> Watchdog<'a> {
 impl Drop for Watchdog<'_> {
     fn drop(&mut self) {
         self.report(None, None, None);
+        // The process may keep exporting the gauge, which must not silence an alert.
+        self.export_stall(f64::INFINITY);
     }
 }

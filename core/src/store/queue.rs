@@ -243,6 +243,20 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Works like [`list`](Self::list) for waiting entries, and also returns how much of each entry's
+    /// [delay](Entry::delay) remains. The default returns no delays, so that operators see every entry as due.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed.
+    async fn list_waiting(
+        &self,
+        queue: &QueueName,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<(Page, Vec<Duration>), StoreError> {
+        Ok((self.list(queue, ListKind::Waiting, after, limit).await?, Vec::new()))
+    }
+
     /// Requeues ("resends") the dead letters with these numbers, and returns how many were found. They move to the
     /// end of the queue in the given order. They keep their IDs, but their history and age are reset.
     ///

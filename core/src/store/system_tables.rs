@@ -10,6 +10,8 @@
 //! | `einmal:audit` | an operator's action | JSON |
 //! | `einmal:watchers` | a request for worker reports | JSON `null` |
 //! | `einmal:reports` | the status of one worker | JSON |
+//! | `einmal:history` | what one worker did in about a minute, or the sum of older rows | JSON |
+//! | `einmal:paused:<scope>` | an operator's pause of the scope | JSON |
 //! | `einmal:origins` | a topic or queue that feeds a scope | JSON |
 //! | `einmal:archive` | an archived dead letter, with its queue and time | postcard |
 //! | `einmal:index:<queue>` | a segment of the index of a queue's dead letters | see `operator/index/segment.rs` |
@@ -35,6 +37,7 @@ use crate::message::id::{MAX_LEN, Scope};
 const INTERNAL_PREFIX: &str = "einmal:";
 const CONSUMER_PREFIX: &str = "consumer:";
 pub(crate) const INDEX_PREFIX: &str = "einmal:index:";
+pub(crate) const PAUSE_PREFIX: &str = "einmal:paused:";
 pub(crate) const REDRIVES_PREFIX: &str = "einmal:redrives:";
 
 const PAGE_SIZE: usize = 512;
@@ -75,6 +78,10 @@ pub(crate) fn redrive_queue(queue: &QueueName) -> QueueName {
 /// Returns the queue that holds the index of the dead letters in `queue`.
 pub(crate) fn index_queue(queue: &QueueName) -> QueueName {
     prefixed(INDEX_PREFIX, queue.as_str())
+}
+
+pub(crate) fn pause_queue(scope: &Scope) -> QueueName {
+    prefixed(PAUSE_PREFIX, scope.as_str())
 }
 
 pub(crate) fn archive_queue() -> QueueName {

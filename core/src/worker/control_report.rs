@@ -17,14 +17,19 @@ pub(super) fn update(shared: &Shared) -> bool {
     });
     let has_outage = outage.is_some();
     health.set_degraded(DEPENDENCY_ISSUE, outage);
-    let Some(control) = &flow.control else { return has_outage };
-    let (is_paused, open) = (control.is_paused(), control.open_breaker());
+    let (is_paused, open) =
+        (flow.pause.is_paused(), flow.control.as_ref().and_then(|control| control.open_breaker()));
     let open_since = open.as_ref().map(|open| {
         Duration::from_micros(flow.clock.wall().as_micros()).saturating_sub(open.open_for).as_secs_f64()
     });
     export_gauges(shared, is_paused, open_since);
-    let paused = "the worker is paused, and starts no handler until `PauseSwitch::resume` is called";
-    health.set_degraded(PAUSED_ISSUE, is_paused.then(|| paused.to_owned()));
+    let until = match (flow.pause.by_operator(), flow.pause.by_program()) {
+        (true, true) => "an operator resumes its scope (`einmal resume`) and `PauseSwitch::resume` is called",
+        (true, false) => "an operator resumes its scope (`einmal resume`)",
+        (false, _) => "`PauseSwitch::resume` is called",
+    };
+    let paused = is_paused.then(|| format!("the worker is paused, and starts no handler until {until}"));
+    health.set_degraded(PAUSED_ISSUE, paused);
     let reason = open.map(|open| {
         let attempts = match open.counts_in.is_zero() {
             true => "`max_open` has passed, so failed probes count as attempts".to_owned(),
@@ -48,9 +53,7 @@ pub(super) fn update(shared: &Shared) -> bool {
 /// Withdraws the reports of a worker that stops.
 pub(super) fn clear(shared: &Shared) {
     [PAUSED_ISSUE, BREAKER_ISSUE, DEPENDENCY_ISSUE].into_iter().for_each(|name| shared.health.clear(name));
-    if shared.flow.control.is_some() {
-        export_gauges(shared, false, None);
-    }
+    export_gauges(shared, false, None);
 }
 
 fn export_gauges(shared: &Shared, is_paused: bool, open_since: Option<f64>) {

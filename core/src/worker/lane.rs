@@ -287,7 +287,7 @@ impl Lane<'_> {
                     continue;
                 }
                 Err(_) => {}
-                claimed if admission.is_revoked() && batch::awaits_run(claimed) => break,
+                claimed if admission.is_revoked(flow) && batch::awaits_run(claimed) => break,
                 claimed if in_batches && batch::can_join_batch(claimed) => {
                     self.pipeline.drain_to(0).await.then_some(())?;
                     let members = self.window.iter_mut().zip(self.claims.as_mut_slice());

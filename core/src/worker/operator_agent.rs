@@ -1,23 +1,29 @@
 //! The worker's side of the [operator](crate::operator) tools.
 //!
-//! The agent polls the store once a second and writes nothing unless it is asked to. It reports the worker's status while an
-//! operator watches, executes redrives, and feeds the redriven messages to the worker.
+//! The agent polls the store once a second. It applies an operator's pause, reports the worker's status while an operator
+//! watches, records the history, executes redrives, and feeds the redriven messages to the worker. While the worker is
+//! idle and nobody watches, it writes nothing.
+
+mod status;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 
+use self::status::Status;
 use super::Shared;
 use super::erased::ErasedIncoming;
 use super::queue_source::QueueSource;
 use crate::claim::Token;
 use crate::clock::timeout;
 use crate::error::StoreError;
+use crate::flow::SHORT_TIMEOUT;
+use crate::operator::index::Upkeep;
 use crate::operator::workers::POLL_INTERVAL;
-use crate::operator::{Operator, Report};
+use crate::operator::{Operator, pause};
 use crate::outbox::{Bound, FillLevel};
 use crate::store::queue::Counts;
 use crate::store::system_tables::{find, redrive_queue};
@@ -25,6 +31,9 @@ use crate::store::system_tables::{find, redrive_queue};
 /// The pause after a poll that failed permanently, for example because the database role has no privileges on the queue.
 const POLL_INTERVAL_AFTER_ERROR: Duration = Duration::from_secs(10);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a starting worker waits to learn whether its scope is paused, and how often it asks.
+const INITIAL_READ_TIMEOUT: Duration = Duration::from_secs(5);
+const INITIAL_READ_ATTEMPTS: usize = 3;
 const REDRIVE_ISSUE: &str = "redrive";
 
 /// The work that the last poll found in the store.
@@ -48,6 +57,9 @@ pub(super) struct OperatorAgent<'a> {
     /// Identifies this worker as the holder of shard leases.
     holder: Token,
     pending: watch::Sender<PendingWork>,
+    /// The statistics of all queues at the last poll.
+    counts: watch::Sender<Arc<[Counts]>>,
+    status: Mutex<Status>,
     fill_level: FillLevel,
     /// The channel for redriven messages. `None` for a job worker, which reads its queue anyway.
     redriven: Option<mpsc::Sender<ErasedIncoming>>,
@@ -57,19 +69,57 @@ impl<'a> OperatorAgent<'a> {
     pub(super) fn new(shared: &'a Shared, redriven: Option<mpsc::Sender<ErasedIncoming>>) -> Self {
         let operator = Operator::from_parts(shared.flow.client.store.inner(), Arc::clone(&shared.flow.clock));
         let (pending, fill_level) = (watch::Sender::default(), FillLevel::new(Bound::default()));
-        Self { shared, operator, holder: Token::random(), pending, fill_level, redriven }
+        let (counts, status) = (watch::Sender::default(), Mutex::new(Status::new(shared)));
+        Self { shared, operator, holder: Token::random(), pending, counts, status, fill_level, redriven }
     }
 
-    /// Runs until it is dropped. No error here stops the worker.
-    pub(super) fn serve(&self) -> BoxFuture<'_, ()> {
-        let serve = async move {
+    /// Polls the store, applies pauses and reports the worker's status, until it is dropped.
+    pub(super) fn watch_store(&self) -> BoxFuture<'_, ()> {
+        self.run_forever(async move {
+            tokio::join!(self.report(), self.maintain_index(), self.poll());
+        })
+    }
+
+    /// Executes the redrives that [`watch_store`](Self::watch_store) finds, until it is dropped.
+    pub(super) fn serve_redrives(&self) -> BoxFuture<'_, ()> {
+        self.run_forever(async move {
+            tokio::join!(self.execute_redrives(), self.feed_redriven());
+        })
+    }
+
+    fn run_forever<'b>(&'b self, work: impl Future<Output = ()> + Send + 'b) -> BoxFuture<'b, ()> {
+        let run = async move {
             if self.operator.has_queue() {
-                tokio::join!(self.poll(), self.execute_redrives(), self.feed_redriven());
+                work.await;
             }
             std::future::pending().await
         };
         // The agent shares a task with the intake. `FuturesUnordered` polls it only when it is woken itself.
-        Box::pin(FuturesUnordered::from_iter([serve]).collect())
+        Box::pin(FuturesUnordered::from_iter([run]).collect())
+    }
+
+    /// Finds out whether the scope is paused, before the first delivery. If the store does not say, the worker starts
+    /// anyway, so that its claims report the store's error. The first successful poll then applies the pause.
+    pub(super) async fn read_initial_pause(&self) {
+        let flow = &self.shared.flow;
+        let read = async {
+            for _ in 0..INITIAL_READ_ATTEMPTS {
+                if !self.read_counts().await.is_err_and(|error| error.is_retryable()) {
+                    break;
+                }
+            }
+        };
+        let limit = if flow.mode.get().is_enforced() { INITIAL_READ_TIMEOUT } else { SHORT_TIMEOUT };
+        timeout(&*flow.clock, limit, read).await;
+    }
+
+    /// Stores the activity that is not in the history yet.
+    pub(super) async fn save_history(&self) {
+        let (flow, mut status) = (&self.shared.flow, self.status.lock().await);
+        if flow.mode.get().uses_store() && !flow.client.store.is_unavailable() {
+            status.update(self.shared, &self.operator);
+            timeout(&*flow.clock, RELEASE_TIMEOUT, status.recorder.save_at_shutdown(&self.operator)).await;
+        }
     }
 
     /// Releases the agent's leases, so that the next worker need not wait for them to expire.
@@ -86,63 +136,74 @@ impl<'a> OperatorAgent<'a> {
         timeout(&*self.shared.flow.clock, RELEASE_TIMEOUT, release_leases).await;
     }
 
-    /// Polls the store in a loop: updates `pending`, exports the queue's gauges, and reports the worker's status.
+    /// Reads the statistics of all queues, and pauses or resumes the worker accordingly.
+    async fn read_counts(&self) -> Result<Vec<Counts>, StoreError> {
+        let flow = &self.shared.flow;
+        let counts =
+            if flow.mode.get().uses_store() { self.operator.store.all_counts().await? } else { Vec::new() };
+        flow.pause.set_by_operator(pause::is_paused(&counts, &flow.identifier.scope));
+        Ok(counts)
+    }
+
+    /// Polls the store in a loop. It only reads, so that no slow write delays a pause.
     async fn poll(&self) {
         let flow = &self.shared.flow;
-        let mut report = Report::new(flow.identifier.scope.clone());
-        let (mut previous, mut pause, mut had_counts) = ((flow.clock.monotonic(), 0), POLL_INTERVAL, false);
         loop {
-            flow.clock.sleep(pause).await;
-            self.update_report(&mut report, &mut previous);
-            let poll = async {
-                let mode = flow.mode.get();
-                let all_counts =
-                    if mode.uses_store() { self.operator.store.all_counts().await? } else { Vec::new() };
-                let has_waiting = |queue| {
-                    mode.is_enforced() && find(&all_counts, queue).is_some_and(|counts| counts.waiting > 0)
-                };
-                let (has_redrive, has_entries) =
-                    (has_waiting(&redrive_queue(&flow.queue)), has_waiting(&flow.queue));
-                self.pending.send_replace(PendingWork { has_redrive, has_entries });
-                match find(&all_counts, &flow.queue) {
-                    Some(counts) => counts.export_gauges(),
-                    None if had_counts => Counts::empty(flow.queue.clone()).export_gauges(),
-                    None => {}
-                }
-                had_counts = find(&all_counts, &flow.queue).is_some();
-                self.operator.report_if_watched(&all_counts, &report).await
-            };
-            let result: Result<(), StoreError> = poll.await;
-            pause = match result {
-                Err(error) if !error.is_retryable() => {
+            flow.clock.sleep(POLL_INTERVAL).await;
+            match self.read_counts().await {
+                Ok(all_counts) => self.publish(all_counts),
+                Err(error) if error.is_retryable() => {}
+                Err(error) => {
                     tracing::debug!(%error, "operator requests can't be read from the store");
-                    POLL_INTERVAL_AFTER_ERROR
+                    flow.clock.sleep(POLL_INTERVAL_AFTER_ERROR - POLL_INTERVAL).await;
                 }
-                _ => POLL_INTERVAL,
-            };
+            }
         }
     }
 
-    /// Refreshes `report`. `previous` holds the time of the previous update, and the number of deliveries finished by then.
-    #[allow(clippy::cast_precision_loss, reason = "it is a rate")]
-    fn update_report(&self, report: &mut Report, previous: &mut (Duration, u64)) {
-        let Shared { flow, counters, budget, health, .. } = self.shared;
-        let (now, summary) = (flow.clock.monotonic(), counters.summary(Default::default()));
-        let finished = summary.received - summary.in_flight;
-        let (previous_at, previously_finished) = std::mem::replace(previous, (now, finished));
-        report.per_second = finished.saturating_sub(previously_finished) as f64
-            / now.saturating_sub(previous_at).max(POLL_INTERVAL).as_secs_f64();
-        let health = health.read();
-        (report.mode, report.degraded, report.troubles) =
-            (flow.mode.get().to_string(), health.is_degraded(), health.reasons);
-        (report.in_flight, report.waiting) = (summary.in_flight, budget.usage().2 as u64);
-        report.oldest_seconds = budget.oldest().map(|(since, _)| now.saturating_sub(since).as_secs_f64());
-        (report.done, report.duplicates) = (summary.ran_ok, summary.duplicate);
-        report.dead_lettered = summary.ran_failed
-            + summary.parked
-            + summary.conflict
-            + summary.dead_lettered_without_run
-            + summary.rejected_before_claim;
+    /// Exports the queue's gauges, and passes the result of a poll to the agent's other loops.
+    fn publish(&self, all_counts: Vec<Counts>) {
+        let flow = &self.shared.flow;
+        let has_waiting = |queue| {
+            flow.mode.get().is_enforced() && find(&all_counts, queue).is_some_and(|counts| counts.waiting > 0)
+        };
+        let (has_redrive, has_entries) = (has_waiting(&redrive_queue(&flow.queue)), has_waiting(&flow.queue));
+        self.pending.send_replace(PendingWork { has_redrive, has_entries });
+        let had_counts = find(&self.counts.borrow(), &flow.queue).is_some();
+        match find(&all_counts, &flow.queue) {
+            Some(counts) => counts.export_gauges(),
+            None if had_counts => Counts::empty(flow.queue.clone()).export_gauges(),
+            None => {}
+        }
+        self.counts.send_replace(all_counts.into());
+    }
+
+    async fn report(&self) {
+        let (flow, mut polls, mut status) =
+            (&self.shared.flow, self.counts.subscribe(), self.status.lock().await);
+        while polls.changed().await.is_ok() {
+            let counts = Arc::clone(&polls.borrow_and_update());
+            status.update(self.shared, &self.operator);
+            if !flow.mode.get().uses_store() {
+                continue;
+            }
+            let reported = self.operator.report_if_watched(&counts, &status.recorder.report).await;
+            if let Err(error) = reported.and(status.recorder.save_if_due(&self.operator).await) {
+                tracing::debug!(%error, "the worker's status can't be stored");
+            }
+        }
+    }
+
+    async fn maintain_index(&self) {
+        let (flow, mut polls, mut upkeep) = (&self.shared.flow, self.counts.subscribe(), Upkeep::default());
+        while polls.changed().await.is_ok() {
+            let counts = Arc::clone(&polls.borrow_and_update());
+            if flow.mode.get().uses_store()
+                && let Err(error) = self.operator.maintain_index(&flow.queue, &counts, &mut upkeep).await
+            {
+                tracing::debug!(%error, "the dead letters can't be indexed");
+            }
+        }
     }
 
     async fn execute_redrives(&self) {
@@ -152,7 +213,11 @@ impl<'a> OperatorAgent<'a> {
         while pending.changed().await.is_ok() {
             let has_redrive = pending.borrow_and_update().has_redrive;
             let result = match has_redrive {
-                true => self.operator.execute_redrives(&flow.queue, &flow.identifier, self.holder).await,
+                true => {
+                    self.operator
+                        .execute_redrives(&flow.queue, &flow.identifier, &flow.pause, self.holder)
+                        .await
+                }
                 false => Ok(()),
             };
             let reason = result.err().map(|error| format!("a redrive is waiting for the store: {error}"));

@@ -254,14 +254,14 @@ impl Unordered {
             }
             let open = remaining.iter_mut().filter(|(_, claimed)| flow::batch::can_join_batch(claimed));
             let members: Vec<_> = open.map(|(item, claimed)| item.batch_member(claimed)).collect();
-            if members.is_empty() || admission.is_revoked() {
+            if members.is_empty() || admission.is_revoked(flow) {
                 break;
             }
             flow::batch::run(flow, &**handler, members, Order::Any).await;
         }
         let (mut held_back, mut leases) = (Vec::new(), Vec::new());
         for (mut item, claimed) in remaining {
-            if admission.is_revoked() && flow::batch::awaits_run(&claimed) {
+            if admission.is_revoked(flow) && flow::batch::awaits_run(&claimed) {
                 held_back.push(item);
                 leases.extend(claimed);
                 continue;

@@ -52,7 +52,7 @@ impl ConsumerState {
         let now = now();
         self.membership.observe(statistics.cgrp.as_ref().map_or("init", |group| &group.join_state), now);
         let (mut stalled, mut with_leader, mut all_fetched) = (Vec::new(), Vec::new(), true);
-        let mut blocked = Vec::new();
+        let (mut blocked, mut total_lag) = (Vec::new(), None);
         for partition in self.ledger.iter_mut() {
             let tp = partition.tp.clone();
             let partition_stats = partition_statistics(statistics, &tp);
@@ -64,6 +64,7 @@ impl ConsumerState {
                 let gauge =
                     metrics::gauge!(names::LAG, "group" => group, "topic" => topic, "partition" => number);
                 partition.lag.export(gauge, lag);
+                total_lag = Some(lag.unsigned_abs().saturating_add(total_lag.unwrap_or(0)));
             }
             // Probe only partitions with a leader, because one without would fail the whole request for end offsets.
             if partition_stats.is_some_and(|partition_stats| partition_stats.leader >= 0) {
@@ -88,6 +89,7 @@ impl ConsumerState {
             }
             stalled.extend(problem.map(|problem| (tp, problem)));
         }
+        self.health.set_lag(total_lag, false);
         self.report_open_transactions(&blocked);
         let can_work = match self.ledger.iter().count() {
             0 => self.membership.is_member(now),

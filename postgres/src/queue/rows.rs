@@ -138,6 +138,14 @@ pub(super) fn start(kind: ListKind, after: Option<&[u8]>) -> Result<Vec<i64>, St
     }
 }
 
+/// Also returns the remaining delays, which the server reports as negative ages.
+pub(super) fn waiting_page(rows: &[Row]) -> Option<(Page, Vec<Duration>)> {
+    let page = page(rows)?;
+    let delay = |row: &Row| Some(duration(row.try_get::<_, i64>(3).ok()?.saturating_neg()));
+    let delays = rows.iter().take(page.entries.len()).map(delay).collect::<Option<_>>()?;
+    Some((page, delays))
+}
+
 pub(super) fn page(rows: &[Row]) -> Option<Page> {
     let (mut next, mut rows) = (None, rows);
     if let [.., last, marker] = rows

@@ -24,6 +24,7 @@ struct Row {
     id: EntryId,
     order: u64,
     age: Duration,
+    delay: Duration,
     history: History,
 }
 
@@ -54,7 +55,7 @@ impl ReplyReader {
         while !self.is_at_end() {
             let (number, reason) = (numbers.next()?, self.next::<Option<String>>()?);
             found.push(if reason.is_some() {
-                let (Row { id, age, history, .. }, body) = (self.row()?, self.bytes()?);
+                let (Row { id, age, delay, history, .. }, body) = (self.row()?, self.bytes()?);
                 Some(Listed { number, id, body, age, history, reason })
             } else {
                 None
@@ -84,7 +85,13 @@ impl ReplyReader {
         // Skip the body's length, the note flag, and the body's number.
         array::<17>(row)?;
         let history = if row.is_empty() { History::default() } else { postcard::from_bytes(row).ok()? };
-        Some(Row { id, order, age: Duration::from_micros(self.now.saturating_sub(at)), history })
+        Some(Row {
+            id,
+            order,
+            age: Duration::from_micros(self.now.saturating_sub(at)),
+            delay: Duration::from_micros(at.saturating_sub(self.now)),
+            history,
+        })
     }
 
     pub(super) fn counts(&mut self, queue: QueueName) -> Option<Counts> {
@@ -136,7 +143,7 @@ impl ReplyReader {
     pub(super) fn taken_batch(mut self, find_shard: impl Fn(u32) -> Option<Shard>) -> Option<TakenBatch> {
         let mut taken_batch = TakenBatch { more: self.flag()?, entries: Vec::new() };
         while !self.is_at_end() {
-            let (number, Row { id, order, age, history }, body) =
+            let (number, Row { id, order, age, history, .. }, body) =
                 (read_f64_as_u64(&mut &*self.bytes()?)?, self.row()?, self.bytes()?);
             let shard = find_shard(u32::try_from(order % u64::from(SHARDS)).ok()?)?;
             taken_batch.entries.push(Taken {
@@ -150,8 +157,12 @@ impl ReplyReader {
         Some(taken_batch)
     }
 
-    pub(super) fn page(mut self) -> Option<Page> {
-        let mut page = Page::default();
+    pub(super) fn page(self) -> Option<Page> {
+        self.page_with_delays().map(|(page, _)| page)
+    }
+
+    pub(super) fn page_with_delays(mut self) -> Option<(Page, Vec<Duration>)> {
+        let (mut page, mut delays) = (Page::default(), Vec::new());
         while !self.is_at_end() {
             let (member, Row { id, age, history, .. }, body, reason) =
                 (self.bytes()?, self.row()?, self.bytes()?, self.next()?);
@@ -164,7 +175,8 @@ impl ReplyReader {
                 reason,
             });
             page.next = Some(member);
+            delays.push(delay);
         }
-        Some(page)
+        Some((page, delays))
     }
 }

@@ -59,6 +59,7 @@ macro_rules! queue_conformance {
             accept::concurrent_accepts_of_a_key_create_one_entry,
             accept::notes_live_as_long_as_their_entry,
             amend::cancelled_entry_is_removed_in_any_state,
+            amend::waiting_entries_are_listed_with_their_delays,
             amend::rescheduled_entry_is_due_at_its_new_time,
             amend::only_waiting_work_is_amended,
             pool::members_take_the_oldest_entry_and_hand_it_back,

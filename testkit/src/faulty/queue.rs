@@ -98,6 +98,15 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
         self.call_with_faults(Method::Get, self.inner_queue()?.read_dead_letters(queue, numbers)).await
     }
 
+    async fn list_waiting(
+        &self,
+        queue: &QueueName,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<(Page, Vec<Duration>)> {
+        self.call_with_faults(Method::Get, self.inner_queue()?.list_waiting(queue, after, limit)).await
+    }
+
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
         self.call_with_faults(Method::SettleMany, self.inner_queue()?.resend(queue, numbers)).await
     }

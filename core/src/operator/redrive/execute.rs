@@ -13,6 +13,7 @@ use super::progress::{MAX_IN_FLIGHT, Progress};
 use super::{Plan, delta_decode, plan_key, short_id};
 use crate::claim::{Phase, Record, Token};
 use crate::error::StoreError;
+use crate::flow::control::PauseState;
 use crate::message::id::DedupKey;
 use crate::message::identify::Identifier;
 use crate::operator::Operator;
@@ -42,6 +43,7 @@ impl Operator {
         &self,
         queue: &QueueName,
         identifier: &Identifier,
+        pause: &PauseState,
         holder: Token,
     ) -> Result<(), StoreError> {
         let plans = redrive_queue(queue);
@@ -51,7 +53,7 @@ impl Operator {
             let Some(taken) = self.call(self.queue()?.take(take)).await?.entries.pop() else {
                 return self.release_redrives(queue, holder).await;
             };
-            let Some((reason, counts)) = self.run(&plans, &taken, identifier, holder).await? else {
+            let Some((reason, counts)) = self.run(&plans, &taken, identifier, pause, holder).await? else {
                 return Ok(());
             };
             tracing::info!(
@@ -88,6 +90,7 @@ impl Operator {
         plans: &QueueName,
         taken: &Taken,
         identifier: &Identifier,
+        pause: &PauseState,
         holder: Token,
     ) -> Result<Option<(&'static str, Option<String>)>, StoreError> {
         let note_state =
@@ -121,7 +124,8 @@ impl Operator {
         loop {
             let (now, next) = (self.store.clock.monotonic(), run.progress.next);
             run.count_outcomes().await?;
-            if !is_stopped {
+            // Nothing is enqueued during a pause, so that the redrive can still be stopped without any effect.
+            if !is_stopped && !pause.by_operator() {
                 run.examine_next(now).await?;
             }
             // Check the lease just before saving, so that a worker that has lost the redrive does not overwrite newer

@@ -224,6 +224,16 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
         self.access(0, move |access| access.read_dead_letters(&queue, numbers)).await.map(Some)
     }
 
+    async fn list_waiting(
+        &self,
+        queue: &QueueName,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<(Page, Vec<Duration>)> {
+        let queue = queue.clone();
+        self.access(0, move |access| access.list_waiting(&queue, after, limit)).await
+    }
+
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
         let requeue = true;
         let queue = queue.clone();

@@ -150,6 +150,15 @@ impl QueueStore for MemoryStore {
         self.access(|access| access.read_dead_letters(queue, numbers)).map(Some)
     }
 
+    async fn list_waiting(
+        &self,
+        queue: &QueueName,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<(Page, Vec<Duration>)> {
+        self.access(|access| access.list_waiting(queue, after, limit))
+    }
+
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
         let requeue = true;
         self.access(|access| access.remove_dead_letters(queue, numbers, requeue))

@@ -239,7 +239,17 @@ impl QueueAccess<'_> {
         limit: usize,
     ) -> Result<Page> {
         let Some(lists) = self.queues.lists.get(queue) else { return Ok(Page::default()) };
-        lists.page(self.rows, list_kind, after, limit, self.now)
+        lists.page(self.rows, list_kind, after, limit, self.now).map(|(page, _)| page)
+    }
+
+    pub(crate) fn list_waiting(
+        &self,
+        queue: &QueueName,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<(Page, Vec<Duration>)> {
+        let Some(lists) = self.queues.lists.get(queue) else { return Ok(Default::default()) };
+        lists.page(self.rows, ListKind::Waiting, after, limit, self.now)
     }
 
     pub(crate) fn dead_letter_numbers(&mut self, queue: &QueueName, from: u64) -> Result<Vec<u64>> {

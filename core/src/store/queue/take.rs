@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::{Counts, EntryId, History, QueueName};
 use crate::claim::Fence;
@@ -12,7 +13,7 @@ use crate::claim::Fence;
 pub const MAX_RUN: usize = 32;
 
 /// A partition of a queue, together with the fencing token of its holder.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Shard {
     /// The index of the shard within its queue.
     pub number: u32,
@@ -71,7 +72,7 @@ pub struct TakenBatch {
 }
 
 /// The location of an entry in its queue, and the fencing token under which it was taken.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct EntryLocation {
     /// The shard that contains the entry.
     pub shard: Shard,
@@ -106,7 +107,7 @@ impl fmt::Debug for Taken {
 
 /// The disposition ("verdict") of an entry after a delivery attempt.
 #[doc(alias = "Disposition")]
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
     /// The destination confirmed the entry, so it is removed.
     Done,

@@ -56,7 +56,7 @@ impl<'a> Demand<'a> {
     pub(super) fn need(&self) -> Need {
         let Shared { flow, slots, handlers, batch, .. } = self.shared;
         let (now, control) = (flow.clock.monotonic(), flow.control.as_ref());
-        if control.is_some_and(|control| control.is_paused()) {
+        if flow.pause.is_paused() {
             return Need::Resumption;
         }
         let (unstarted, recent_starts) = self.taken.pace(now);
@@ -88,9 +88,9 @@ impl<'a> Demand<'a> {
         let Shared { flow, slots, .. } = self.shared;
         let max = if let Need::Time(time) = need { time.min(SWEEP_INTERVAL) } else { SWEEP_INTERVAL };
         let is_met = async {
-            match (need, &flow.control) {
-                (Need::Slot, _) => drop(slots.acquire().await),
-                (Need::Resumption, Some(control)) => control.resumed().await,
+            match need {
+                Need::Slot => drop(slots.acquire().await),
+                Need::Resumption => flow.pause.resumed().await,
                 _ => std::future::pending().await,
             }
         };

@@ -106,3 +106,16 @@ pub async fn only_waiting_work_is_amended<H: Harness>(harness: &H) {
     assert_ne!(test.cancel(&entry).await, Some(true));
     assert_eq!((test.phase("a").await, test.holder().await.take().await.len()), ("released", 1));
 }
+
+/// A store that lists delays has one for each entry, which is zero unless the entry is delayed.
+pub async fn waiting_entries_are_listed_with_their_delays<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    let [_, delayed, ..] = test.accept_in_every_state(&test.holder().await).await;
+    let (page, delays) = test.queue().list_waiting(&delayed.queue, None, 100).await.unwrap();
+    assert!(delays.is_empty() || delays.len() == page.entries.len());
+    for (listed, delay) in page.entries.iter().zip(delays) {
+        let expected =
+            if listed.id == delayed.id { 20 * MINUTE..=30 * MINUTE } else { Duration::ZERO..=Duration::ZERO };
+        assert!(expected.contains(&delay), "{}: {delay:?}", text(&listed.body));
+    }
+}

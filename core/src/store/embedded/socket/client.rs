@@ -366,12 +366,31 @@ impl QueueStore for SocketStore {
         self.request_if_supported(Request::ReadDeadLetters(queue.clone(), numbers)).await
     }
 
+    async fn list_waiting(
+        &self,
+        queue: &QueueName,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<(Page, Vec<Duration>)> {
+        match self.request(Request::ListWaiting(queue.clone(), after.clone(), limit)).await {
+            // A worker of an earlier version closes the connection.
+            Err(error) if error.is_retryable() => {
+                Ok((self.list(queue, ListKind::Waiting, after, limit).await?, Vec::new()))
+            }
+            response => response,
+        }
+    }
+
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
         self.request(Request::Resend(queue.clone(), numbers)).await
     }
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
         self.request(Request::Discard(queue.clone(), numbers)).await
+    }
+
+    async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
+        self.request(Request::FinishPooled(queue.clone(), verdicts)).await
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {

@@ -17,7 +17,8 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::store::RecordQuery;
 use crate::store::queue::{
-    AcceptRequest, AmendRequest, Entry, EntryId, History, ListKind, NoteRequest, QueueName,
+    AcceptRequest, AmendRequest, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest, QueueName,
+    Verdict,
 };
 
 /// The protocol version. postcard is not self-describing, so increment this whenever a type in a request or response
@@ -62,6 +63,8 @@ pub(super) enum Request {
     Amend(AmendRequest),
     DeadLetterNumbers(QueueName, u64),
     ReadDeadLetters(QueueName, Vec<u64>),
+    ListWaiting(QueueName, Option<Bytes>, usize),
+    FinishPooled(QueueName, Vec<(EntryLocation, Verdict)>),
 }
 
 /// The return value of the requested method. A [`WireError`] has the same encoding for every `T`.

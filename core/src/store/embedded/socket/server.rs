@@ -200,6 +200,10 @@ async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreE
         Request::ReadDeadLetters(name, numbers) => {
             single_response(queue.read_dead_letters(&name, numbers).await?)
         }
+        Request::ListWaiting(name, after, limit) => {
+            single_response(queue.list_waiting(&name, after, limit).await?)
+        }
+        Request::FinishPooled(name, verdicts) => single_response(queue.finish_pooled(&name, verdicts).await?),
         Request::Resend(name, numbers) => single_response(queue.resend(&name, numbers).await?),
         Request::Discard(name, numbers) => single_response(queue.discard(&name, numbers).await?),
     }

@@ -6,6 +6,7 @@ mod numbers;
 mod take;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -319,7 +320,7 @@ impl QueueLists {
         Ok(Counts { queue, waiting, bytes, oldest, dead: self.counters.dead.clone(), dead_bytes, is_held })
     }
 
-    /// Returns one page of entries. The cursor `after` is the last key of the previous page.
+    /// Returns one page of entries, and their remaining delays. The cursor `after` is the last key of the previous page.
     pub(super) fn page(
         &self,
         rows: &dyn Rows,
@@ -327,9 +328,9 @@ impl QueueLists {
         after: Option<Bytes>,
         limit: usize,
         now: Timestamp,
-    ) -> Result<Page> {
+    ) -> Result<(Page, Vec<Duration>)> {
         let kinds: &[u8] = if list_kind == ListKind::Dead { &[DEAD] } else { &[BLOCKED, DELAYED, READY] };
-        let (mut page, mut bytes) = (Page { entries: Vec::new(), next: after }, 0);
+        let (mut page, mut delays, mut bytes) = (Page { entries: Vec::new(), next: after }, Vec::new(), 0);
         for &kind in kinds {
             let prefix = self.keys.key(kind, &[]);
             let start = self.keys.key(kind, &[if kind == READY { self.counters.ready_floor } else { 0 }]);
@@ -345,9 +346,10 @@ impl QueueLists {
                 }
                 for (key, value) in found {
                     if page.entries.len() >= limit.max(1) || bytes >= MAX_BYTES {
-                        return Ok(page);
+                        return Ok((page, delays));
                     }
                     let row = Row::read(&value)?;
+                    delays.push(row.at.since(now));
                     let (number, body) = (layout::number(&key), self.keys.body(rows, &row)?);
                     bytes += body.len();
                     let Row { id, at, history, reason, .. } = row;
@@ -356,6 +358,6 @@ impl QueueLists {
                 }
             }
         }
-        Ok(Page { next: None, ..page })
+        Ok((Page { next: None, ..page }, delays))
     }
 }

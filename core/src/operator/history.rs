@@ -1,0 +1,256 @@
+//! What the workers of each scope did in the last hour and day, for charts.
+//!
+//! A busy worker appends an [`Increment`] about once a minute, and an idle worker writes nothing. Whichever worker
+//! finds old rows replaces them with a [`Snapshot`]. That needs no lock: a snapshot names the last row that it
+//! includes, and readers use only the snapshot that includes the most rows.
+
+mod recorder;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Operator, Report, Result};
+use crate::clock::Timestamp;
+use crate::error::StoreError;
+use crate::message::id::Scope;
+use crate::store::queue::ListKind;
+use crate::store::system_tables::{Row, Table};
+
+pub(crate) use recorder::Recorder;
+
+/// The table is compacted when its first row has reached this age.
+const COMPACT_AFTER: Duration = Duration::from_secs(600);
+/// Younger rows are not compacted, because a write with a lower number may still commit, or be repeated.
+const MIN_COMPACTED_AGE: Duration = Duration::from_secs(120);
+/// The most scopes in a snapshot. Each takes up to about 6 kB.
+const MAX_SCOPES: usize = 1000;
+
+const HISTORY: Table<HistoryRow> = Table::new("history");
+
+/// The time that a chart covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Period {
+    /// The last hour, in steps of one minute.
+    Hour,
+    /// The last day, in steps of 15 minutes.
+    Day,
+}
+
+impl Period {
+    /// Returns the time that one point covers.
+    #[must_use]
+    pub const fn step(self) -> Duration {
+        Duration::from_secs(60 * self.step_minutes())
+    }
+
+    const fn step_minutes(self) -> u64 {
+        match self {
+            Self::Hour => 1,
+            Self::Day => 15,
+        }
+    }
+
+    const fn minutes(self) -> u64 {
+        match self {
+            Self::Hour => 60,
+            Self::Day => 24 * 60,
+        }
+    }
+
+    const fn step_start(self, minute: u64) -> u64 {
+        minute - minute % self.step_minutes()
+    }
+
+    fn points(self, series: &Series, now: u64) -> Vec<ActivityPoint> {
+        let step = self.step_minutes();
+        let point = |start: u64| {
+            let mut sum = Tally::default();
+            series.range(start..start + step).for_each(|(_, tally)| add(&mut sum, *tally));
+            let [done, duplicates, failed_attempts, dead_lettered] = sum;
+            let at = Timestamp::MIN.after(Duration::from_secs(60 * start));
+            ActivityPoint { at, done, duplicates, failed_attempts, dead_lettered }
+        };
+        let steps_back = (0..self.minutes() / step).rev();
+        steps_back.filter_map(|back| self.step_start(now).checked_sub(back * step)).map(point).collect()
+    }
+}
+
+/// What the workers of one scope did during a [`Period`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Activity {
+    /// The scope.
+    pub scope: Scope,
+    /// One point for each step, oldest first. The last step has not ended yet.
+    pub points: Vec<ActivityPoint>,
+}
+
+/// The counts of one step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ActivityPoint {
+    /// The start of the step.
+    pub at: Timestamp,
+    /// The number of successful runs.
+    pub done: u64,
+    /// The number of duplicates.
+    pub duplicates: u64,
+    /// The number of runs that failed, including those that were retried.
+    pub failed_attempts: u64,
+    /// The number of new dead letters.
+    pub dead_lettered: u64,
+}
+
+/// The counts of an [`ActivityPoint`], in the order of its fields.
+type Tally = [u64; 4];
+/// Counts by the minute since the Unix epoch.
+type Series = BTreeMap<u64, Tally>;
+
+fn add(sum: &mut Tally, tally: Tally) {
+    sum.iter_mut().zip(tally).for_each(|(sum, count)| *sum = sum.saturating_add(count));
+}
+
+const fn to_minute(time: Timestamp) -> u64 {
+    time.since(Timestamp::MIN).as_secs() / 60
+}
+
+/// What one worker did since its previous increment. It keeps its ID and grows until the store has confirmed it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Increment {
+    id: u64,
+    series: Series,
+}
+
+/// The sum of all rows up to the number `last_row`.
+#[derive(Serialize, Deserialize)]
+struct Snapshot {
+    last_row: u64,
+    scopes: Vec<(Scope, Series)>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum HistoryRow {
+    /// The report of a running worker, with its increment.
+    Running(Report),
+    /// The same, for a worker that has shut down.
+    Stopped(Report),
+    Snapshot(Snapshot),
+}
+
+fn latest_snapshot(rows: &[Row<HistoryRow>]) -> Option<&Snapshot> {
+    let snapshots = rows.iter().filter_map(|row| match &row.value {
+        Some(HistoryRow::Snapshot(snapshot)) => Some(snapshot),
+        _ => None,
+    });
+    snapshots.max_by_key(|snapshot| snapshot.last_row)
+}
+
+/// Adds up the latest snapshot, the later rows up to `last_row`, and the increments in `live`.
+fn sum(rows: &[Row<HistoryRow>], last_row: u64, live: &[Report]) -> BTreeMap<Scope, Series> {
+    let snapshot = latest_snapshot(rows);
+    let is_wanted = |number| number <= last_row && snapshot.is_none_or(|snapshot| number > snapshot.last_row);
+    let stored = rows.iter().filter(|row| is_wanted(row.number)).filter_map(|row| match &row.value {
+        Some(HistoryRow::Running(report) | HistoryRow::Stopped(report)) => Some(report),
+        _ => None,
+    });
+    let mut distinct = BTreeMap::new();
+    for report in stored.chain(live) {
+        let Some(Increment { id, series }) = &report.increment else { continue };
+        for (minute, tally) in series {
+            let largest = distinct.entry((&report.scope, *id, *minute)).or_insert(*tally);
+            *largest = (*largest).max(*tally);
+        }
+    }
+    let mut scopes: BTreeMap<_, _> = snapshot.iter().flat_map(|snapshot| snapshot.scopes.clone()).collect();
+    for ((scope, _, minute), tally) in distinct {
+        add(scopes.entry(scope.clone()).or_default().entry(minute).or_default(), tally);
+    }
+    scopes
+}
+
+/// Drops the minutes that no chart shows, and merges those that only the day's chart shows.
+fn downsample(series: Series, now: u64) -> Series {
+    let mut retained = Series::new();
+    for (minute, tally) in series {
+        let distance = now.abs_diff(minute);
+        if distance <= Period::Day.minutes() {
+            let period = if distance <= Period::Hour.minutes() { Period::Hour } else { Period::Day };
+            add(retained.entry(period.step_start(minute)).or_default(), tally);
+        }
+    }
+    retained
+}
+
+impl Operator {
+    /// Returns the activity of each scope whose workers processed messages during `period`, sorted by scope.
+    ///
+    /// Workers record it even if nobody is watching. It is up to a minute behind, unless somebody is calling
+    /// [`workers`](Self::workers). A worker that is killed loses its last minute.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use einmal::operator::{Operator, OperatorError, Period};
+    ///
+    /// # async fn print(operator: Operator) -> Result<(), OperatorError> {
+    /// for activity in operator.activity(Period::Hour).await? {
+    ///     let failed: u64 = activity.points.iter().map(|point| point.failed_attempts).sum();
+    ///     println!("{}: {failed} failed attempts", activity.scope);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn activity(&self, period: Period) -> Result<Vec<Activity>> {
+        // In this order, an increment that is stored in between is not missed.
+        let (live, rows) = (self.live_reports().await?, HISTORY.read(&self.store).await?);
+        let now = to_minute(self.now());
+        let activity = |(scope, series): (Scope, Series)| {
+            let points = period.points(&series, now);
+            series.range(to_minute(points.first()?.at)..).next().map(|_| Activity { scope, points })
+        };
+        Ok(sum(&rows, u64::MAX, &live).into_iter().filter_map(activity).collect())
+    }
+
+    /// Returns the reports that running workers have stored with their increments, oldest first.
+    pub(super) async fn recorded_reports(&self) -> Result<Vec<Row<Report>>, StoreError> {
+        let mut reports = Vec::new();
+        for Row { number, age, value } in HISTORY.read(&self.store).await? {
+            match value {
+                Some(HistoryRow::Running(report)) => reports.push(Row { number, age, value: Some(report) }),
+                Some(HistoryRow::Stopped(stopped)) => {
+                    reports.retain(|row| {
+                        row.value.as_ref().is_some_and(|report| report.worker != stopped.worker)
+                    });
+                }
+                _ => {}
+            }
+        }
+        Ok(reports)
+    }
+
+    async fn compact_history(&self) -> Result<(), StoreError> {
+        let first = self.call(self.queue()?.list(&HISTORY.queue(), ListKind::Dead, None, 1)).await?;
+        if first.entries.iter().all(|row| row.age < COMPACT_AFTER) {
+            return Ok(());
+        }
+        let rows = HISTORY.read(&self.store).await?;
+        let old: Vec<_> =
+            rows.iter().take_while(|row| row.age >= MIN_COMPACTED_AGE).map(|row| row.number).collect();
+        let Some(&last_row) = old.last() else { return Ok(()) };
+        if latest_snapshot(&rows).is_none_or(|snapshot| snapshot.last_row < last_row) {
+            let now = to_minute(self.now());
+            let scopes =
+                sum(&rows, last_row, &[]).into_iter().map(|(scope, series)| (scope, downsample(series, now)));
+            let scopes = scopes.filter(|(_, series)| !series.is_empty()).take(MAX_SCOPES).collect();
+            HISTORY.append(&self.store, &HistoryRow::Snapshot(Snapshot { last_row, scopes })).await?;
+        }
+        HISTORY.remove(&self.store, &old).await
+    }
+}

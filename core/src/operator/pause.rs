@@ -1,0 +1,113 @@
+//! Pausing and resuming the workers of a scope.
+//!
+//! A scope is paused while its own system table has a row. Workers see that in the queue statistics, which they poll
+//! anyway.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Actor, Operator, Result};
+use crate::clock::Timestamp;
+use crate::message::id::Scope;
+use crate::store::queue::{Counts, History, ListKind};
+use crate::store::system_tables::{PAUSE_PREFIX, consumer_queue, encoding_error, find, new_row, pause_queue};
+
+/// A scope that an operator has [paused](Operator::pause).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Pause {
+    /// The scope.
+    pub scope: Scope,
+    /// When it was paused.
+    pub since: Timestamp,
+    /// Who paused it, and why.
+    #[serde(flatten)]
+    pub actor: Actor,
+}
+
+impl Pause {
+    /// Returns whether the jobs and redrives of `queue` wait because of this pause.
+    #[must_use]
+    pub fn holds_queue(&self, queue: &str) -> bool {
+        queue == self.scope.as_str() || queue == consumer_queue(&self.scope).as_str()
+    }
+}
+
+/// Returns whether the statistics of all queues show a pause of `scope`.
+pub(crate) fn is_paused(counts: &[Counts], scope: &Scope) -> bool {
+    find(counts, &pause_queue(scope)).is_some_and(|counts| counts.dead_letters() > 0)
+}
+
+impl Operator {
+    /// Pauses the workers of `scope`, including those that start later. Returns `false` if it was already paused.
+    ///
+    /// Within about a second, they start no more handlers. Running handlers finish, and redrives wait until the scope
+    /// is resumed. [Workers of version 0.1.1](super::Report::obeys_pause) and workers in the mode
+    /// [`Off`](crate::Mode::Off) continue, as do relays, HTTP routes and your own consumer loops.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use einmal::operator::{Actor, Operator};
+    /// use einmal::{MemoryStore, Scope};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let (operator, billing) = (Operator::new(MemoryStore::default()), Scope::new("billing")?);
+    /// operator.pause(&billing, &Actor::new("ada", "the bank is down")).await?;
+    /// assert_eq!(operator.pauses().await?[0].scope, billing);
+    /// operator.resume(&billing, &Actor::new("ada", "the bank is back")).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// When the store fails or has no queue.
+    pub async fn pause(&self, scope: &Scope, actor: &Actor) -> Result<bool> {
+        let queue = self.queue()?;
+        if is_paused(&self.store.all_counts().await?, scope) {
+            return Ok(false);
+        }
+        self.append_audit(actor, "pause", describe(scope), None).await?;
+        let pause = Pause { scope: scope.clone(), since: self.now(), actor: actor.clone() };
+        let row =
+            new_row(pause_queue(scope), serde_json::to_vec(&pause).map_err(|_| encoding_error())?.into());
+        self.call(queue.bury(row, "row".to_owned(), History::default())).await?;
+        Ok(true)
+    }
+
+    /// Ends the [pause](Self::pause) of `scope`. Returns `false` if it was not paused. This does not affect a
+    /// program's own [`PauseSwitch`](crate::worker::PauseSwitch).
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn resume(&self, scope: &Scope, actor: &Actor) -> Result<bool> {
+        // Concurrent pauses leave several rows.
+        let rows = self.store.rows(pause_queue(scope), ListKind::Dead).all().await?;
+        let numbers: Vec<_> = rows.iter().map(|row| row.number).collect();
+        if numbers.is_empty() {
+            return Ok(false);
+        }
+        self.append_audit(actor, "resume", describe(scope), None).await?;
+        self.store.remove_rows(&pause_queue(scope), &numbers).await?;
+        Ok(true)
+    }
+
+    /// Returns the [paused](Self::pause) scopes, sorted by name.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn pauses(&self) -> Result<Vec<Pause>> {
+        let mut pauses = Vec::new();
+        for Counts { queue, .. } in self.store.all_counts().await? {
+            if queue.as_str().starts_with(PAUSE_PREFIX) {
+                let row = self.store.rows(queue, ListKind::Dead).next().await?;
+                pauses.extend(row.and_then(|row| serde_json::from_slice::<Pause>(&row.body).ok()));
+            }
+        }
+        Ok(pauses)
+    }
+}
+
+fn describe(scope: &Scope) -> String {
+    format!("the workers of scope {:?}", scope.as_str())
+}

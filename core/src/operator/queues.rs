@@ -1,0 +1,411 @@
+//! The entries of job queues and outbox queues: listing them, cancelling one, and running one early.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Serialize;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Actor, Operator, Result, join_calls};
+use crate::claim::{Fence, Phase, Record};
+use crate::clock::Timestamp;
+use crate::error::{InvalidSetting, StoreError};
+use crate::message::id::DedupKey;
+use crate::outbox::Content;
+use crate::policy::Policy;
+use crate::queue_format::DecodedEntry;
+use crate::store::queue::{
+    AmendRequest, Amendment, EntryLocation, Listed, NoteRequest, QueueName, Shard, Verdict,
+};
+use crate::store::system_tables::is_internal;
+
+/// The dead-letter reason of an outbox message that an operator has cancelled.
+pub(crate) const CANCELLED: &str = "cancelled";
+
+/// The most pages that one call reads from the store while it searches for entries in a given state.
+const MAX_PAGES: usize = 40;
+const MAX_PAGE_SIZE: usize = 512;
+
+/// The state of an entry in a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EntryState {
+    /// The entry is due, and waits for a worker, a relay or an earlier message of its ordering key.
+    Waiting,
+    /// The entry is delayed, or waits for a retry.
+    Scheduled,
+    /// A handler is running the job. Outbox messages never have this state, because a relay stores only results.
+    Running,
+}
+
+impl EntryState {
+    /// Returns the state's name in lower case.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Scheduled => "scheduled",
+            Self::Running => "running",
+        }
+    }
+}
+
+/// A job, an outbox message or a redriven message in a queue.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct QueueEntry {
+    /// The ID of the job or message.
+    pub id: String,
+    /// An opaque, URL-safe name by which the entry is found faster than by its ID.
+    pub handle: String,
+    /// The key, unless this is an outbox message.
+    pub key: Option<DedupKey>,
+    /// The state.
+    pub state: EntryState,
+    /// When the entry first became due.
+    pub since: Option<Timestamp>,
+    /// When a scheduled entry is due. This is not known for the retry of an outbox message.
+    pub due_at: Option<Timestamp>,
+    /// The number of failed attempts.
+    pub failed_attempts: u32,
+    /// The error of the last attempt, if it is stored.
+    pub last_error: Option<String>,
+    /// The stored size.
+    pub bytes: usize,
+    /// Whether the job has been asked to stop.
+    pub cancel_requested: bool,
+    /// Whether [`Operator::cancel_entry`] applies.
+    pub can_cancel: bool,
+    /// Whether [`Operator::run_entry_now`] applies.
+    pub can_run_now: bool,
+}
+
+/// One page of a queue's entries.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct EntryPage {
+    /// The entries, in the store's order.
+    pub entries: Vec<QueueEntry>,
+    /// The URL-safe cursor of the next page, or `None` on the last page.
+    pub next: Option<String>,
+}
+
+/// The result of cancelling an entry or running it early.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EntryChange {
+    /// The change is stored.
+    Applied,
+    /// The job was asked to stop. A running handler [decides for itself](crate::Context::cancel_requested).
+    Requested,
+    /// The entry is not in the queue.
+    NotFound,
+    /// Nothing was changed, for this reason.
+    Refused(&'static str),
+}
+
+/// An entry as the store lists it.
+struct StoredEntry {
+    listed: Listed,
+    delay: Duration,
+    /// The entry's ID and the cursor of its page.
+    handle: String,
+    key: Option<DedupKey>,
+    is_redriven: bool,
+}
+
+impl StoredEntry {
+    fn id(&self) -> String {
+        self.key.as_ref().map_or_else(|| self.listed.id.to_string(), |key| key.id().as_str().to_owned())
+    }
+
+    /// Derives the order hash in the same way as the entry's producer.
+    fn order(&self) -> u64 {
+        let ordering_key = Content::decode(&self.listed.body).and_then(|content| content.ordering_key);
+        xxh3_64(ordering_key.as_deref().unwrap_or(self.listed.id.as_bytes()))
+    }
+
+    /// Returns why the entry can't be changed. `has_note` is whether it was stored together with its key.
+    const fn refusal(&self, has_note: bool) -> Option<&'static str> {
+        match self.key {
+            // Its dead letter is removed when the key has an outcome, so cancelling would lose the message.
+            _ if self.is_redriven => Some("this message belongs to a redrive; stop the redrive instead"),
+            Some(_) if !has_note => Some("a job that was sent through the outbox can't be changed"),
+            None if !self.delay.is_zero() => {
+                Some("a delayed outbox message can't be changed until it is due")
+            }
+            _ => None,
+        }
+    }
+}
+
+struct Inspected {
+    stored: StoredEntry,
+    entry: QueueEntry,
+    refusal: Option<&'static str>,
+}
+
+impl Operator {
+    /// Returns up to `limit` entries of a [queue](super::Queue), starting at the cursor `after`.
+    ///
+    /// A call reads a limited part of the queue. With a `state`, a page can therefore be short or empty although more
+    /// pages follow.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use einmal::operator::{Actor, EntryState, Operator, OperatorError};
+    ///
+    /// # async fn hurry(operator: Operator, actor: Actor) -> Result<(), OperatorError> {
+    /// for entry in operator.entries("jobs:emails", Some(EntryState::Scheduled), None, 50).await?.entries {
+    ///     operator.run_entry_now("jobs:emails", &entry.handle, &actor).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// When the store fails, or the queue's name or the cursor is invalid.
+    pub async fn entries(
+        &self,
+        queue: &str,
+        state: Option<EntryState>,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<EntryPage> {
+        let invalid = || InvalidSetting::new("after", "must be the `next` value of the previous page");
+        let mut cursor = after.map(|after| from_hex(after).ok_or_else(invalid)).transpose()?;
+        let (queue, limit, mut entries) = (user_queue(queue)?, limit.max(1), Vec::new());
+        let store_time = self.call(self.store.store_time()).await?;
+        for _ in 0..MAX_PAGES {
+            let page = self.read_entries(&queue, &mut cursor, limit - entries.len()).await?;
+            let calls = page.into_iter().map(|stored| self.inspect_entry(stored, store_time)).collect();
+            let page = join_calls(calls).await?.into_iter().map(|inspected| inspected.entry);
+            entries.extend(page.filter(|entry| state.is_none_or(|state| state == entry.state)));
+            if cursor.is_none() || entries.len() >= limit {
+                break;
+            }
+        }
+        // Some stores return a cursor with their last entry.
+        let mut ahead = cursor.clone();
+        if ahead.is_some() && self.read_entries(&queue, &mut ahead, 1).await?.is_empty() {
+            cursor = ahead;
+        }
+        Ok(EntryPage { entries, next: cursor.as_deref().map(to_hex) })
+    }
+
+    /// Returns one entry by its [handle](QueueEntry::handle), or by its ID, which reads the whole queue.
+    ///
+    /// # Errors
+    /// When the store fails, the queue's name is invalid, or jobs of several scopes have this ID.
+    pub async fn entry(&self, queue: &str, entry: &str) -> Result<Option<QueueEntry>> {
+        Ok(self.find_entry(&user_queue(queue)?, entry).await?.map(|inspected| inspected.entry))
+    }
+
+    /// Cancels an [entry](Self::entry), and records that in the audit log.
+    ///
+    /// A job ends as with [`Jobs::cancel`](crate::jobs::Jobs::cancel), and its ID stays in use for the default
+    /// retention. An outbox message becomes a dead letter with the reason `cancelled`. A relay that has already read
+    /// the message can still deliver it for about a second.
+    ///
+    /// # Errors
+    /// See [`entry`](Self::entry).
+    pub async fn cancel_entry(&self, queue: &str, entry: &str, actor: &Actor) -> Result<EntryChange> {
+        let queue = user_queue(queue)?;
+        let stored = match self.find_entry(&queue, entry).await? {
+            None => return Ok(EntryChange::NotFound),
+            Some(Inspected { refusal: Some(reason), .. }) => return Ok(EntryChange::Refused(reason)),
+            Some(inspected) => inspected.stored,
+        };
+        self.audit_entry(actor, "cancel", &queue, &stored).await?;
+        let verdict = Verdict::Bury { reason: CANCELLED.to_owned(), history: stored.listed.history.clone() };
+        let amendment = Amendment::Cancel { retention: Policy::default().rules().retention };
+        let is_applied = self.change_entry(&queue, &stored, amendment, verdict).await? == Some(true);
+        if stored.key.is_none() {
+            // The store does not say whether a verdict has found its entry.
+            let number = stored.listed.number;
+            return Ok(match self.rows_by_number(&queue, vec![number]).seek(number).await? {
+                Some(_) => EntryChange::Applied,
+                None => {
+                    EntryChange::Refused("the message was not cancelled; check whether it has been delivered")
+                }
+            });
+        } else if is_applied {
+            return Ok(EntryChange::Applied);
+        }
+        let note = self.call(self.queue()?.note(stored.listed.id, NoteRequest::Cancel)).await?;
+        Ok(note.map_or(EntryChange::NotFound, |_| EntryChange::Requested))
+    }
+
+    /// Makes a scheduled [entry](Self::entry) due immediately, and records that in the audit log.
+    ///
+    /// # Errors
+    /// See [`entry`](Self::entry).
+    pub async fn run_entry_now(&self, queue: &str, entry: &str, actor: &Actor) -> Result<EntryChange> {
+        const NOT_SCHEDULED: EntryChange = EntryChange::Refused("it is already due or running");
+        let queue = user_queue(queue)?;
+        let stored = match self.find_entry(&queue, entry).await? {
+            None => return Ok(EntryChange::NotFound),
+            Some(Inspected { refusal: Some(reason), .. }) => return Ok(EntryChange::Refused(reason)),
+            Some(inspected) if !inspected.entry.can_run_now => return Ok(NOT_SCHEDULED),
+            Some(inspected) => inspected.stored,
+        };
+        self.audit_entry(actor, "run-now", &queue, &stored).await?;
+        let (delay, history) = (Duration::ZERO, stored.listed.history.clone());
+        let (amendment, verdict) = (Amendment::Reschedule { delay }, Verdict::Wait { delay, history });
+        Ok(match self.change_entry(&queue, &stored, amendment, verdict).await? {
+            Some(true) => EntryChange::Applied,
+            Some(false) => NOT_SCHEDULED,
+            None => EntryChange::Refused("the store can't reschedule jobs; run its migrations"),
+        })
+    }
+
+    async fn audit_entry(
+        &self,
+        actor: &Actor,
+        action: &str,
+        queue: &QueueName,
+        stored: &StoredEntry,
+    ) -> Result<()> {
+        let kind = if stored.key.is_some() { "job" } else { "message" };
+        let what = format!("{kind} {:?} in the queue {:?}", stored.id(), queue.as_str());
+        self.record(actor, action, what, stored.key.as_ref()).await
+    }
+
+    /// Applies `amendment` to a job, or `verdict` to an outbox message.
+    async fn change_entry(
+        &self,
+        queue: &QueueName,
+        stored: &StoredEntry,
+        amendment: Amendment,
+        verdict: Verdict,
+    ) -> Result<Option<bool>, StoreError> {
+        let (Listed { id, number, .. }, order) = (&stored.listed, stored.order());
+        if let Some(key) = stored.key.clone() {
+            let request = AmendRequest { key, queue: queue.clone(), id: *id, order, amendment };
+            return self.call(self.queue()?.amend(request)).await;
+        }
+        // A relay holds the shard, so this needs the call that checks no fencing token.
+        let location =
+            EntryLocation { shard: Shard { number: 0, fence: Fence::default() }, number: *number, order };
+        self.call(self.queue()?.finish_pooled(queue, vec![(location, verdict)])).await.map(|()| Some(true))
+    }
+
+    /// Reads one page, and advances `cursor`, which is `None` at the start and at the end.
+    async fn read_entries(
+        &self,
+        queue: &QueueName,
+        cursor: &mut Option<Bytes>,
+        limit: usize,
+    ) -> Result<Vec<StoredEntry>, StoreError> {
+        let start = to_hex(cursor.as_deref().unwrap_or_default());
+        let (page, delays) =
+            self.call(self.queue()?.list_waiting(queue, cursor.take(), limit.min(MAX_PAGE_SIZE))).await?;
+        *cursor = page.next;
+        let decode = |(index, listed): (usize, Listed)| {
+            let decoded = DecodedEntry::read(queue, &listed.body);
+            StoredEntry {
+                delay: delays.get(index).copied().unwrap_or_default(),
+                handle: format!("{}.{start}", listed.id),
+                is_redriven: decoded.as_ref().is_some_and(|decoded| decoded.metadata.is_some()),
+                key: decoded.and_then(|decoded| decoded.key_and_fingerprint).map(|(key, _)| key),
+                listed,
+            }
+        };
+        Ok(page.entries.into_iter().enumerate().map(decode).collect())
+    }
+
+    async fn find_entry(&self, queue: &QueueName, name: &str) -> Result<Option<Inspected>> {
+        let handle = name
+            .split_once('.')
+            .and_then(|(id, start)| Some((uuid::Uuid::try_parse(id).ok()?, from_hex(start)?)));
+        let (id, start) = handle.unzip();
+        let has_handle =
+            |stored: &StoredEntry| id.is_some_and(|id| id.as_bytes() == stored.listed.id.as_bytes());
+        let (mut found, mut cursor) = (None, None);
+        if let Some(start) = start.filter(|start| !start.is_empty()) {
+            // The cursor is only a hint. If the store fails, the search below reports that.
+            let page = self.read_entries(queue, &mut Some(start), MAX_PAGE_SIZE).await;
+            found = page.unwrap_or_default().into_iter().find(has_handle);
+        }
+        while !found.as_ref().is_some_and(has_handle) {
+            let page = self.read_entries(queue, &mut cursor, MAX_PAGE_SIZE).await?;
+            for stored in page.into_iter().filter(|stored| has_handle(stored) || stored.id() == name) {
+                if found.as_ref().is_some_and(|first| first.key != stored.key) {
+                    return Err(InvalidSetting::new(
+                        "entry",
+                        "matches jobs of several scopes; pass its handle",
+                    )
+                    .into());
+                }
+                found = Some(stored);
+            }
+            if cursor.is_none() {
+                break;
+            }
+        }
+        let Some(stored) = found else { return Ok(None) };
+        Ok(Some(self.inspect_entry(stored, self.call(self.store.store_time()).await?).await?))
+    }
+
+    async fn inspect_entry(
+        &self,
+        stored: StoredEntry,
+        store_time: Timestamp,
+    ) -> Result<Inspected, StoreError> {
+        let Listed { id, body, age, history, .. } = &stored.listed;
+        let (record, note) = match &stored.key {
+            Some(key) => (
+                self.call(self.store.get(key)).await?,
+                self.call(self.queue()?.note(*id, NoteRequest::Read)).await?,
+            ),
+            None => (None, None),
+        };
+        let delay = match &record {
+            // A record's time can be later than `store_time` only because it was read later.
+            Some(Record { phase: Phase::Released { not_before }, first_at, .. }) if not_before > first_at => {
+                not_before.since(store_time).max(stored.delay)
+            }
+            _ => stored.delay,
+        };
+        let awaits_retry = stored.key.is_none() && (history.failures > 0 || history.postponed > 0);
+        let state = match &record {
+            Some(record) if record.is_live(store_time) => EntryState::Running,
+            _ if awaits_retry || !delay.is_zero() => EntryState::Scheduled,
+            _ => EntryState::Waiting,
+        };
+        let (refusal, cancel_requested) =
+            (stored.refusal(note.is_some()), note.is_some_and(|note| note.cancel));
+        let entry = QueueEntry {
+            id: stored.id(),
+            handle: stored.handle.clone(),
+            key: stored.key.clone(),
+            state,
+            since: stored.delay.is_zero().then(|| self.now_minus(*age)),
+            due_at: (!delay.is_zero()).then(|| self.now().after(delay)),
+            failed_attempts: record.map_or(history.failures, |record| record.counters.attempts()),
+            last_error: history.last_error.clone(),
+            bytes: body.len(),
+            cancel_requested,
+            can_cancel: refusal.is_none() && !cancel_requested,
+            can_run_now: refusal.is_none() && state == EntryState::Scheduled,
+        };
+        Ok(Inspected { stored, entry, refusal })
+    }
+}
+
+fn user_queue(name: &str) -> Result<QueueName, InvalidSetting> {
+    let queue = QueueName::new(name).ok().filter(|queue| !is_internal(queue));
+    queue.ok_or_else(|| {
+        InvalidSetting::new("queue", "must be the name of a job queue or an outbox destination")
+    })
+}
+
+fn to_hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+}
+
+fn from_hex(text: &str) -> Option<Bytes> {
+    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
+}
