@@ -55,7 +55,7 @@ impl ReplyReader {
         while !self.is_at_end() {
             let (number, reason) = (numbers.next()?, self.next::<Option<String>>()?);
             found.push(if reason.is_some() {
-                let (Row { id, age, delay, history, .. }, body) = (self.row()?, self.bytes()?);
+                let (Row { id, age, history, .. }, body) = (self.row()?, self.bytes()?);
                 Some(Listed { number, id, body, age, history, reason })
             } else {
                 None
@@ -164,7 +164,7 @@ impl ReplyReader {
     pub(super) fn page_with_delays(mut self) -> Option<(Page, Vec<Duration>)> {
         let (mut page, mut delays) = (Page::default(), Vec::new());
         while !self.is_at_end() {
-            let (member, Row { id, age, history, .. }, body, reason) =
+            let (member, Row { id, age, delay, history, .. }, body, reason) =
                 (self.bytes()?, self.row()?, self.bytes()?, self.next()?);
             page.entries.push(Listed {
                 number: read_f64_as_u64(&mut &member.last_chunk::<8>()?[..])?,
