@@ -3,6 +3,8 @@
 
 pub(crate) mod dead_letters;
 pub(crate) mod decide;
+pub(crate) mod pause;
+pub(crate) mod queue_entry;
 pub(crate) mod stop_redrive;
 
 use axum::http::StatusCode;
@@ -53,7 +55,7 @@ impl Confirmation {
                 }
                 p.buttons {
                     button #confirm .danger[self.is_destructive] .primary[!self.is_destructive] { (self.title) }
-                    a.button href=(self.cancel) { "Cancel" }
+                    a.button href=(self.cancel) { "Go back" }
                 }
             }
         };
@@ -85,9 +87,17 @@ pub(crate) fn notice(query: &Params) -> Markup {
         "archive" => format!("Archived: {dead_letters}."),
         "unarchive" => format!("Restored from the archive: {dead_letters}."),
         "delete" => format!("Deleted: {dead_letters}."),
+        "cancel-requested" => "The running job was asked to stop. It may still finish.".to_owned(),
         "stop" => "The redrive is stopping.".to_owned(),
         "ended" => "The redrive had already ended.".to_owned(),
-        action @ ("forget" | "force" | "fail" | "release") => format!("Done: {action}."),
+        "forget" => "The message is forgotten. Its next delivery runs as a new message.".to_owned(),
+        "force" => "The message runs again when it is next delivered or redriven.".to_owned(),
+        "fail" => "The message is marked as failed. Its next delivery becomes a dead letter.".to_owned(),
+        "release" => "The next delivery of the message runs without waiting.".to_owned(),
+        "pause" => "Paused. Messages that are running will finish.".to_owned(),
+        "resume" => "Resumed.".to_owned(),
+        "cancel" => "The message is cancelled.".to_owned(),
+        "run-now" => "The message is due now.".to_owned(),
         _ => String::new(),
     };
     html! { @if !text.is_empty() { p.notice.good #notice role="status" { (text) } } }

@@ -1,8 +1,13 @@
 //! HTML components shared by several pages.
 
+mod indexing;
+mod pager;
+
 use einmal::DedupKey;
 use maud::{Markup, html};
 
+pub(crate) use self::indexing::with_index_progress;
+pub(crate) use self::pager::Pager;
 use crate::params::Params;
 use crate::text::short_text;
 
@@ -55,4 +60,9 @@ pub(crate) fn message_link(key: &DedupKey) -> Markup {
 /// Renders a text input that is prefilled from the query.
 pub(crate) fn field(query: &Params, name: &str, label: &str, example: &str) -> Markup {
     html! { label { (label) input name=(name) value=[query.get(name)] placeholder=(example) autocapitalize="off"; } }
+}
+
+/// Renders `params` as hidden inputs, because a GET form replaces the query of its URL.
+pub(crate) fn hidden_fields(params: &Params) -> Markup {
+    html! { @for (name, value) in params.pairs() { input type="hidden" name=(name) value=(value); } }
 }

@@ -1,17 +1,16 @@
 //! The dead-letter filter: parses it from a query string, and renders it as a row of small labels (chips) and as a
 //! form.
 
-use std::time::{Duration, UNIX_EPOCH};
-
-use einmal::Timestamp;
-use einmal::operator::{DeadLetterInfo, Filter};
+use einmal::operator::time::{Zone, rfc3339};
+use einmal::operator::{DeadLetterInfo, Filter, Group};
 use maud::{Markup, html};
 
-use crate::components::field;
+use crate::components::{field, hidden_fields};
 use crate::context::RequestContext;
+use crate::pages::dead_letters::group_title;
 use crate::params::Params;
 use crate::problem::Problem;
-use crate::text::{date, rfc3339, short_text};
+use crate::text::{REASONS, ZONE, date, reason_label, short_text};
 
 const FILTER_PARAMS: [&str; 12] = [
     "archived", "scope", "reason", "error", "group", "id", "letter", "header", "value", "since", "until",
@@ -32,7 +31,10 @@ pub(crate) fn for_dead_letter(dead_letter: &DeadLetterInfo) -> Params {
 pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
     let (query, now) = (&context.query, context.operator().now());
     let text = |name| query.get(name).map(str::to_owned);
-    let parse_time = |name| query.get(name).map(|text| parse_time(name, text.trim(), now)).transpose();
+    let time = |name, parse: fn(Zone, &str, _) -> Result<_, _>| {
+        let parsed = query.get(name).map(|text| parse(ZONE, text, now)).transpose();
+        parsed.map_err(|error| Problem::invalid(format!("The time for \"{name}\" is invalid: {error}")))
+    };
     if query.get("value").is_some() {
         // Filtering by a header value would let a user discover that value by guessing.
         context.require_payload_access()?;
@@ -51,8 +53,8 @@ pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
             .map(|name| (name, text("value").map(String::into_bytes)))
             .into_iter()
             .collect(),
-        since: parse_time("since")?,
-        until: parse_time("until")?,
+        since: time("since", Zone::parse)?,
+        until: time("until", Zone::parse_end)?,
         limit: query.number("limit")?,
         archived: query.get("archived").is_some(),
     })
@@ -71,28 +73,20 @@ pub(crate) fn read_pinned(context: &RequestContext) -> Result<(Filter, Params), 
     Ok((Filter { until: Some(until), ..filter }, params))
 }
 
-/// Parses an age such as `2h`, or a date and time in UTC.
-fn parse_time(name: &str, text: &str, now: Timestamp) -> Result<Timestamp, Problem> {
-    let micros = |span: Duration| u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
-    let age = humantime::parse_duration(text).ok().map(|age| now.as_micros().saturating_sub(micros(age)));
-    let date = || {
-        let date = humantime::parse_rfc3339_weak(text.trim_end_matches(" UTC")).ok()?;
-        date.duration_since(UNIX_EPOCH).ok().map(micros)
-    };
-    age.or_else(date).map(Timestamp::from_micros).ok_or_else(|| {
-        Problem::invalid(format!(
-            "{name} must be an age such as 2h, or a time in UTC such as 2026-01-31 03:00:00"
-        ))
-    })
-}
-
-pub(crate) fn chips(filter: &Filter) -> Markup {
+/// Renders the conditions of the filter. `groups` are its matches, whose error is shown in place of a group's ID.
+pub(crate) fn chips(filter: &Filter, groups: &[Group]) -> Markup {
+    let error = filter.group.as_ref().map(|_| match groups {
+        [] => html! { "of a group without matches" },
+        [group, others @ ..] => {
+            html! { (group_title(group)) @if !others.is_empty() { " and similar errors" } }
+        }
+    });
     let header = filter.headers.first();
     let all = [
         ("scope", filter.scope.as_ref().map(short_text)),
-        ("reason", filter.reason.as_ref().map(short_text)),
+        ("reason", filter.reason.as_deref().map(reason_label).map(short_text)),
         ("error contains", filter.error.as_ref().map(short_text)),
-        ("group", filter.group.as_ref().map(short_text)),
+        ("error", error),
         ("ID", filter.ids.first().map(short_text)),
         ("dead letter", filter.letter.as_ref().map(short_text)),
         ("header", header.map(|(name, _)| short_text(name))),
@@ -109,22 +103,21 @@ pub(crate) fn chips(filter: &Filter) -> Markup {
 }
 
 pub(crate) fn form(context: &RequestContext) -> Markup {
-    let query = &context.query;
+    let (query, zone) = (&context.query, ZONE.name(context.operator().now()));
     html! {
         details.card {
             summary { "Filter" }
             form.fields action="letters" {
-                @for name in ["archived", "group", "letter"] {
-                    @if let Some(value) = query.get(name) { input type="hidden" name=(name) value=(value); }
-                }
-                (field(query, "scope", "Scope", ""))
-                (field(query, "reason", "Reason", "such as attempts"))
+                (hidden_fields(&query.only(&["archived", "group", "letter"])))
+                (field(query, "scope", "Scope", "consumer or queue name"))
+                label { "Reason" input name="reason" value=[query.get("reason")] list="reason-codes" autocapitalize="off"; }
+                datalist #reason-codes { @for (code, label, _) in REASONS { option value=(code) { (label) } } }
                 (field(query, "error", "Error contains", ""))
                 (field(query, "id", "Message ID", ""))
                 (field(query, "header", "Has the header", ""))
                 @if context.access.payloads { (field(query, "value", "With the value", "")) }
-                (field(query, "since", "Since", "2h, or a time in UTC"))
-                (field(query, "until", "Until", "2026-01-31 03:00:00"))
+                (field(query, "since", &format!("Since ({zone})"), "2h ago, or 03:00"))
+                (field(query, "until", &format!("Until ({zone})"), "2026-01-31 03:00"))
                 (field(query, "limit", "Only the first", "such as 10"))
                 p.buttons { button { "Apply" } }
             }

@@ -28,6 +28,15 @@ impl Params {
         self.0.iter().find(|(known, _)| known == name).map(|(_, value)| &**value)
     }
 
+    /// Returns every value of a parameter that can be repeated.
+    pub(crate) fn all(&self, name: &str) -> Vec<String> {
+        self.0.iter().filter(|(known, _)| known == name).map(|(_, value)| value.clone()).collect()
+    }
+
+    pub(crate) fn pairs(&self) -> &[(String, String)] {
+        &self.0
+    }
+
     pub(crate) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Problem> {
         let parse = |text: &str| {
             text.trim()
@@ -41,6 +50,12 @@ impl Params {
     pub(crate) fn with(mut self, name: &str, value: impl Into<String>) -> Self {
         self.0.retain(|(known, _)| known != name);
         self.0.extend(Some((name.to_owned(), value.into())).filter(|(_, value)| !value.is_empty()));
+        self
+    }
+
+    /// Adds a parameter once for each of `values`.
+    pub(crate) fn with_all(mut self, name: &str, values: Vec<String>) -> Self {
+        self.0.extend(values.into_iter().map(|value| (name.to_owned(), value)));
         self
     }
 

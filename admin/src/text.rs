@@ -3,11 +3,42 @@
 //! maud escapes markup. This module also escapes invisible and bidirectional control characters, and truncates long
 //! text.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use einmal::Timestamp;
 use einmal::operator::is_unseen;
+use einmal::operator::time::{Zone, rfc3339};
 use maud::{Markup, html};
+
+/// The zone in which times are shown and entered. The server does not know the zone of the browser.
+pub(crate) const ZONE: Zone = Zone::Utc;
+pub(crate) const MAX_PAYLOAD_CHARS: usize = 64 * 1024;
+
+/// The code of each dead-letter reason, with its label and its explanation.
+pub(crate) const REASONS: [(&str, &str, &str); 12] = [
+    ("attempts", "Retries exhausted", "Every attempt failed."),
+    ("crash_loop", "Crashed repeatedly", "The process crashed repeatedly while handling the message."),
+    ("rejected", "Rejected", "The message was rejected permanently, so it was not retried."),
+    ("parked", "Parked for review", "The message was parked for manual review."),
+    ("conflict", "ID reused", "The message ID was reused with different content."),
+    ("bad_id", "No valid ID", "The message has no valid ID."),
+    ("undecodable", "Damaged record", "The store's record of the message cannot be decoded."),
+    ("unreadable", "Unreadable message", "The broker client cannot read the message."),
+    ("tombstone", "No payload", "The message has no payload."),
+    ("foreign", "Dead-lettered elsewhere", "The broker or another program dead-lettered the message."),
+    ("too_old", "Not delivered in time", "The message exceeded the maximum age of its destination."),
+    ("cancelled", "Cancelled", "An operator cancelled the message before it was delivered."),
+];
+
+/// Returns the label of a reason. An unknown code is returned unchanged, so the result is untrusted text.
+pub(crate) fn reason_label(code: &str) -> &str {
+    REASONS.iter().find(|(known, ..)| *known == code).map_or(code, |(_, label, _)| label)
+}
+
+/// Explains a reason in a sentence, which is empty for an unknown code.
+pub(crate) fn explain_reason(code: &str) -> &'static str {
+    REASONS.iter().find(|(known, ..)| *known == code).map_or("", |(.., explanation)| explanation)
+}
 
 /// Renders up to 300 characters of text for a table or heading. That is enough for a whole message ID.
 pub(crate) fn short_text(text: impl AsRef<[u8]>) -> Markup {
@@ -21,7 +52,7 @@ pub(crate) fn long_text(text: impl AsRef<[u8]>) -> Markup {
 
 /// Renders a payload, preserving its line breaks.
 pub(crate) fn payload_block(text: impl AsRef<[u8]>) -> Markup {
-    html! { pre tabindex="0" { (render(text.as_ref(), 64 * 1024, true)) } }
+    html! { pre tabindex="0" { (render(text.as_ref(), MAX_PAYLOAD_CHARS, true)) } }
 }
 
 /// Escapes text for places that allow no markup, such as the page title.
@@ -87,16 +118,9 @@ pub(crate) fn format_seconds(seconds: Option<f64>) -> String {
         .map_or_else(|| "–".to_owned(), format_duration)
 }
 
-/// Formats a time as RFC 3339 with microseconds. It is capped at the year 9999, where that format ends, because a
-/// dead letter's header can hold any time.
-pub(crate) fn rfc3339(at: Timestamp) -> String {
-    let micros = at.as_micros().min(253_402_300_799_999_999);
-    humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(micros)).to_string()
-}
-
 /// Formats a time as `2026-01-31 03:00:00 UTC`.
 pub(crate) fn date(at: Timestamp) -> String {
-    format!("{} UTC", rfc3339(at).split('.').next().unwrap_or_default().replace('T', " "))
+    ZONE.format(at)
 }
 
 /// Renders a relative time, with the date as a tooltip.

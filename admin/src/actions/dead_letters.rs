@@ -1,12 +1,14 @@
 //! The actions on dead letters: redrive, archive, unarchive and delete. An action applies to exactly the dead letters
 //! that the user confirmed. If the selection has changed since the confirmation page, nothing is done.
 
-use einmal::operator::{Filter, Preview, RedriveOptions, Selection};
+use einmal::operator::{Estimate, Filter, RedriveOptions, Selection};
 use maud::{Markup, html};
 
 use super::{Confirmation, redirect_with_notice};
+use crate::components::with_index_progress;
 use crate::context::{PageResult, RequestContext};
 use crate::filter;
+use crate::pages::dead_letters::groups;
 use crate::params::Params;
 use crate::problem::Problem;
 use crate::text::{count, number, short_text};
@@ -21,17 +23,17 @@ pub(crate) enum DeadLetterAction {
 
 impl DeadLetterAction {
     /// Returns the action's name in URLs, and its button label.
-    const fn name_and_label(self) -> (&'static str, &'static str) {
+    pub(crate) const fn name_and_label(self) -> (&'static str, &'static str) {
         match self {
             Self::Redrive => ("redrive", "Redrive"),
             Self::Archive => ("archive", "Archive"),
-            Self::Unarchive => ("unarchive", "Unarchive"),
+            Self::Unarchive => ("unarchive", "Restore"),
             Self::Delete => ("delete", "Delete"),
         }
     }
 
     /// Returns the actions available for the dead letters that a filter selects.
-    fn available_for(params: &Params) -> [Self; 2] {
+    pub(crate) fn available_for(params: &Params) -> [Self; 2] {
         if params.get("archived").is_some() {
             [Self::Unarchive, Self::Delete]
         } else {
@@ -39,15 +41,34 @@ impl DeadLetterAction {
         }
     }
 
-    pub(crate) fn button(self, params: &Params, suffix: &str) -> Markup {
+    /// Returns the link to the action's confirmation page.
+    pub(crate) fn link(self, params: &Params) -> String {
+        params.clone().with("action", self.name_and_label().0).link("move")
+    }
+
+    pub(crate) fn button(self, params: &Params, suffix: &str, is_primary: bool) -> Markup {
         let (name, label) = self.name_and_label();
-        let link = params.clone().with("action", name).link("move");
-        html! { a.button.primary[self == Self::Redrive] id=(name) href=(link) { (label) (suffix) "…" } }
+        html! { a.button.primary[is_primary] id=(name) href=(self.link(params)) { (label) (suffix) "…" } }
     }
 }
 
-pub(crate) fn buttons(params: &Params, suffix: &str) -> Markup {
-    html! { @for action in DeadLetterAction::available_for(params) { (action.button(params, suffix)) } }
+/// Selects the dead letters whose boxes are checked, or all that match the filter if the request has no check boxes.
+async fn select(context: &RequestContext, filter: &Filter) -> Result<Selection, Problem> {
+    let picks = context.query.all("pick");
+    if picks.is_empty() {
+        return match context.query.get("picked") {
+            Some(_) => Err(Problem::invalid("Nothing is selected. Go back and check at least one box.")),
+            None => Ok(context.operator().select(filter).await?),
+        };
+    }
+    let selection = context.operator().select_ids(filter, &picks).await?;
+    // A message without an ID gets the same dead-letter ID in every scope that fails on it.
+    if selection.len() > picks.len() {
+        return Err(Problem::invalid(
+            "A selected message is a dead letter in several scopes. Filter by scope, and select it again.",
+        ));
+    }
+    Ok(selection)
 }
 
 /// A parsed action request, with the dead letters that it currently selects.
@@ -73,7 +94,7 @@ impl ActionRequest {
             max_failed: context.form.number("max_failed")?.unwrap_or(defaults.max_failed),
             as_id: context.id("as_id")?,
         };
-        let selection = context.operator().select(&filter).await?;
+        let selection = select(context, &filter).await?;
         if selection.is_empty() {
             return Err(Problem::missing("No dead letter matches the filter any more. Nothing was done."));
         }
@@ -84,10 +105,12 @@ impl ActionRequest {
         let Self { action, filter, params, options, selection } = self;
         let effect = match action {
             DeadLetterAction::Redrive => {
-                redrive_effect(&context.operator().preview(&selection, &options).await?, &options)
+                let warnings = redrive_warnings(context, &selection).await?;
+                let estimate = context.operator().estimate(&selection, &options).await?;
+                html! { (redrive_effect(&estimate, &options)) (warnings) }
             }
             DeadLetterAction::Archive => {
-                html! { p { "The dead letters move to the archive, and their keys stay failed. This can be undone." } }
+                html! { p { "The dead letters move to the archive and do not run. Nothing is deleted, and you can restore them later." } }
             }
             DeadLetterAction::Unarchive => {
                 html! { p { "The dead letters are restored from the archive. No handler runs." } }
@@ -96,15 +119,27 @@ impl ActionRequest {
                 html! { p.notice.bad { "The dead letters and their payloads are deleted permanently. This cannot be undone." } }
             }
         };
-        let ((name, label), as_id) =
-            (action.name_and_label(), context.query.get("as_id").unwrap_or_default());
+        let ((_, label), as_id) = (action.name_and_label(), context.query.get("as_id").unwrap_or_default());
+        // The list of errors already shows the scope, the reason and the group.
+        let conditions = Filter { scope: None, reason: None, group: None, ..filter };
+        let single = selection.groups().first().filter(|_| selection.len() == 1).map(|group| &group.example);
+        let back = if single.is_some() && conditions.letter.is_some() { "letter" } else { "letters" };
         let confirmation = Confirmation {
             title: format!("{label} {}", count(selection.len() as u64, "dead letter")),
-            effect: html! { (filter::chips(&filter)) (effect) },
+            effect: html! {
+                @if let Some(key) = single.and_then(|single| single.key.as_ref()) {
+                    p { "Message " strong.id { (short_text(key.id().as_str())) } }
+                }
+                h2 { "What failed" }
+                (groups::summary(selection.groups()))
+                @if single.is_none() { (filter::chips(&conditions, &[])) }
+                h2 { "What will happen" }
+                (effect)
+            },
             fields: html! { @if action == DeadLetterAction::Redrive { (redrive_fields(&options)) } },
-            target: params.with("action", name).with("as_id", as_id).link("move"),
+            target: action.link(&params.with("as_id", as_id).with_all("pick", context.query.all("pick"))),
             digest: selection.digest(),
-            cancel: filter::params(&context.query).link("letters"),
+            cancel: filter::params(&context.query).link(back),
             is_destructive: action == DeadLetterAction::Delete,
         };
         Ok(confirmation.page(context))
@@ -113,7 +148,10 @@ impl ActionRequest {
 
 pub(crate) async fn confirm(context: RequestContext) -> PageResult {
     context.actor()?;
-    ActionRequest::read(&context).await?.confirmation(&context).await
+    with_index_progress(context, |context| async move {
+        ActionRequest::read(&context).await?.confirmation(&context).await
+    })
+    .await
 }
 
 pub(crate) async fn execute(context: RequestContext) -> PageResult {
@@ -156,14 +194,35 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
     work.await.map_err(interrupted)?
 }
 
+/// Renders warnings about a selection that has several causes, or whose workers are paused.
+async fn redrive_warnings(context: &RequestContext, selection: &Selection) -> Result<Markup, Problem> {
+    let (groups, mut pauses) = (selection.groups(), context.operator().pauses().await?);
+    pauses.retain(|pause| groups.iter().any(|group| pause.holds_queue(&group.example.queue)));
+    Ok(html! {
+        @if groups.len() > 1 {
+            p.notice.warn {
+                "These dead letters belong to different groups. Unless every cause is fixed, go back and redrive one group."
+            }
+        }
+        @for pause in pauses {
+            p.notice.warn {
+                strong { (short_text(pause.scope.as_str())) }
+                " is paused. The redrive starts when you resume it on the overview."
+            }
+        }
+    })
+}
+
 /// Renders what a redrive would do, as one count for each kind of dead letter.
-fn redrive_effect(preview: &Preview, options: &RedriveOptions) -> Markup {
+fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
+    let preview = &estimate.preview;
+    let runs_nothing = preview.run + preview.run_as_new + preview.foreign + preview.resent == 0;
     let all = [
         ("run", preview.run, "will run again."),
         (
             "new",
             preview.run_as_new,
-            "will run as new messages: the store has no record of their keys, so they may already have been processed.",
+            "will run as new messages: the store has no record of their IDs, so they may already have been processed.",
         ),
         ("answered", preview.answered, "have already been processed. They will be removed without running."),
         (
@@ -172,19 +231,31 @@ fn redrive_effect(preview: &Preview, options: &RedriveOptions) -> Markup {
             "were dead-lettered by the broker. A worker will extract their IDs and run those that are not yet processed.",
         ),
         ("resent", preview.resent, "will be sent to their destination again, without a rate limit."),
-        ("refused", preview.refused, "will be skipped: they were already redriven or forced."),
+        (
+            "refused",
+            preview.refused,
+            "will be skipped: their message is already running again, or has a newer dead letter.",
+        ),
         ("needs-id", preview.needs_id, "will be skipped: they have no ID. Open one to assign an ID."),
         ("unreadable", preview.unreadable, "will be skipped: they cannot be read."),
-        ("gone", preview.gone, "no longer exist."),
+        ("gone", preview.gone, "were redriven or archived by someone else just now."),
     ];
     html! {
         @if let Some(id) = &options.as_id { p { "With the ID " strong.id { (short_text(id.as_str())) } } }
         dl.preview {
             @for (name, dead_letters, text) in all {
-                @if dead_letters > 0 || name == "run" { dt data-count=(name) { (number(dead_letters)) } dd { (text) } }
+                @if dead_letters > 0 || (name == "run" && runs_nothing) {
+                    dt { @if !estimate.is_exact { small { "about " } } span data-count=(name) { (number(dead_letters)) } }
+                    dd { (text) }
+                }
             }
         }
-        p.notice.warn { "Order is not preserved: a dead letter runs after the messages that followed it, and concurrently with new ones." }
+        @if !estimate.is_exact {
+            p.quiet {
+                "This is estimated from a sample of " (number(estimate.checked as u64)) ". The redrive checks every message."
+            }
+        }
+        p { "Order is not preserved: a dead letter runs after the messages that followed it, and concurrently with new ones." }
         p.quiet { "Workers perform the redrive. It starts at 1 message per second, then 10, and speeds up only while messages succeed." }
     }
 }
@@ -197,7 +268,7 @@ fn redrive_fields(options: &RedriveOptions) -> Markup {
                 input type="number" name="rate" min="1" max="10000" value=(options.rate) required;
             }
             label {
-                "Halt above this failure rate (%)"
+                "Stop above this failure rate (%)"
                 input type="number" name="max_failed" min="0" max="100" value=(options.max_failed) required;
             }
         }

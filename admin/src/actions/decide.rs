@@ -22,13 +22,21 @@ const DECISIONS: [(Decision, &str); 4] = [
     (Decision::Forget, "Forget"),
 ];
 
-/// Renders the action buttons for a key. Release and Fail are omitted if the key is completed or failed.
-pub(crate) fn buttons(key: &Key) -> Markup {
+/// Renders the actions for a key. They are collapsed, because an operator usually wants a redrive instead. Release and
+/// Fail are omitted if the key is completed or failed.
+pub(crate) fn card(key: &Key) -> Markup {
     let has_ended = matches!(key.state, State::Completed | State::Failed);
     html! {
-        @for (decision, label) in DECISIONS {
-            @if !(has_ended && matches!(decision, Decision::Release | Decision::Fail)) {
-                a.button id=(decision.name()) href=(link(key, decision)) { (label) "…" }
+        details.card #advanced {
+            summary { "Advanced: change how the next delivery is handled" }
+            p { "None of these actions runs the message. They apply only if it is delivered again." }
+            dl.facts {
+                @for (decision, label) in DECISIONS {
+                    @if !(has_ended && matches!(decision, Decision::Release | Decision::Fail)) {
+                        dt { a.button id=(decision.name()) href=(link(key, decision)) { (label) "…" } }
+                        dd { (decision.effect()) }
+                    }
+                }
             }
         }
     }
@@ -58,7 +66,11 @@ async fn read(context: &RequestContext) -> Result<(Key, Decision, &'static str),
 fn confirmation(context: &RequestContext, key: &Key, decision: Decision, label: &str) -> PageResult {
     let confirmation = Confirmation {
         title: format!("{label} this message"),
-        effect: html! { p.notice.warn { (decision.effect()) } (key_details(key)) },
+        effect: html! {
+            p.notice.warn { (decision.effect()) }
+            @if key.state == State::Failed { p { "This does not run the message. To run it now, go back and choose Redrive." } }
+            (key_details(key))
+        },
         fields: html! {
             @if let Decision::Force(_) = decision {
                 label {

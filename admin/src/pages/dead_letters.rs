@@ -1,31 +1,39 @@
-//! The page that lists dead letters or the archive: groups by reason, and the first dead letters that match the
-//! filter.
+//! The page that lists the dead letters or the archive, in groups and individually.
+
+pub(crate) mod groups;
 
 use einmal::Timestamp;
-use einmal::operator::{DeadLetterInfo, Filter, Group};
+use einmal::operator::{DeadLetterInfo, Filter};
 use maud::{Markup, html};
 
-use crate::actions::dead_letters::buttons;
-use crate::components::{badge, cell, table};
+pub(crate) use self::groups::{group_link, group_title};
+use crate::actions::dead_letters::DeadLetterAction;
+use crate::components::{Pager, badge, cell, hidden_fields, table, with_index_progress};
 use crate::context::{PageResult, RequestContext};
 use crate::filter;
 use crate::params::Params;
-use crate::text::{count, number, relative_time, short_text};
+use crate::text::{date, number, reason_label, relative_time, short_text};
 
-const MAX_DEAD_LETTERS: usize = 50;
-const MAX_GROUPS: usize = 200;
+const PAGE_SIZE: usize = 50;
+const GROUPS_PER_PAGE: usize = 20;
+/// The number of dead letters that the pages about one message ID list.
+pub(crate) const EXCERPT_SIZE: usize = 20;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
-    let (filter, params, now) =
-        (filter::read(&context)?, filter::params(&context.query), context.operator().now());
-    let groups = context.operator().groups(&filter).await?;
-    let total: u64 = groups.iter().map(|group| group.count).sum();
+    with_index_progress(context, render).await
+}
+
+async fn render(context: RequestContext) -> PageResult {
+    let (filter, params) = (filter::read(&context)?, filter::params(&context.query));
+    let pager = Pager::read(&context.query, "page", PAGE_SIZE)?;
+    let group_pager = Pager::read(&context.query, "group_page", GROUPS_PER_PAGE)?;
+    let mut page = context.operator().dead_letter_page(&filter, pager.offset(usize::MAX), PAGE_SIZE).await?;
+    if page.dead_letters.is_empty() && page.total > 0 {
+        page = context.operator().dead_letter_page(&filter, pager.offset(page.total), PAGE_SIZE).await?;
+    }
+    let (groups, total) = (page.groups, page.total as u64);
+
     let is_narrowed = filter != Filter { archived: filter.archived, ..Filter::default() };
-    let dead_letters = if is_narrowed {
-        context.operator().dead_letters(&filter, MAX_DEAD_LETTERS).await?
-    } else {
-        Vec::new()
-    };
     let suffix = if total == 1 { String::new() } else { format!(" all {}", number(total)) };
     let title = if filter.archived { "Archive" } else { "Dead letters" };
     let body = html! {
@@ -34,73 +42,95 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
             @if filter.archived { a href="letters" { "View dead letters" } }
             @else { a href="letters?archived=1" { "View the archive" } }
         }
+        p.quiet {
+            @if filter.archived { "These dead letters were set aside. Restore them before you redrive them." }
+            @else {
+                "These messages failed and are no longer retried. When the cause is fixed, redrive them to run them again. "
+                "Archive those that should not run."
+            }
+        }
         @if is_narrowed {
-            .row { (filter::chips(&filter)) a href=(params.only(&["archived"]).link("letters")) { "Clear the filter" } }
+            .row {
+                (filter::chips(&filter, &groups))
+                a href=(params.only(&["archived"]).link("letters")) { "Clear the filter" }
+            }
         }
         (filter::form(&context))
         section.card #groups {
-            .heading {
-                h2 { "By reason" }
-                @if total > 0 && context.can_operate() {
-                    p.buttons { (buttons(&params, &suffix)) }
-                }
+            h2 { "By error" }
+            @if groups.is_empty() {
+                p.empty { "No dead letters match. Run einmal collect to import dead letters that exist only in a broker." }
             }
-            (self::groups(&groups, &params, now))
-            @if groups.len() > MAX_GROUPS {
-                p.quiet { "Showing only the largest of " (count(groups.len() as u64, "group")) "." }
-            }
+            @for group in group_pager.slice(&groups) { (groups::row(&context, group, groups.len() == 1)) }
+            (group_pager.links(groups.len(), &params, "letters", "groups"))
         }
-        @if !dead_letters.is_empty() {
-            section.card #letters {
-                h2 { "Matching dead letters" }
-                (list(&dead_letters, now))
-                @if total > dead_letters.len() as u64 {
-                    p.quiet { "Showing the first " (dead_letters.len()) " of " (number(total)) ". Filter to see others." }
+        @if !page.dead_letters.is_empty() {
+            form.card #letters action="move" {
+                .heading {
+                    h2 { "Messages" }
+                    @if context.can_operate() {
+                        // These are never highlighted, because they can cover errors that are not fixed yet.
+                        p.buttons {
+                            @for action in DeadLetterAction::available_for(&params) { (action.button(&params, &suffix, false)) }
+                        }
+                    }
                 }
+                @if context.can_operate() { (selection_controls(&params)) }
+                (list(&page.dead_letters, context.operator().now(), context.can_operate()))
+                (pager.links(page.total, &params, "letters", "letters"))
             }
         }
     };
     Ok(context.page(title, "letters", &body))
 }
 
-fn groups(groups: &[Group], params: &Params, now: Timestamp) -> Markup {
-    let rows = groups.iter().take(MAX_GROUPS).map(|group| {
-        let group_params = params.clone().with("scope", &group.scope).with("reason", &group.reason);
-        let link = group_params.with("group", group.id.clone().unwrap_or_default()).link("letters");
-        [
-            html! {
-                a href=(link) { strong { (short_text(&group.reason)) } @match group.error.as_deref() {
-                    Some("") => {}
-                    Some(error) => { ": " (short_text(error)) }
-                    None => ": other errors (opens all with this reason)",
-                } }
-            },
-            short_text(&group.scope),
-            cell(number(group.count)),
-            relative_time(group.first_at, now),
-            relative_time(group.last_at, now),
-            link_to(&group.example),
-        ]
-    });
-    table(
-        ["Reason", "Scope", "#Dead letters", "First", "Last", "Example"],
-        rows,
-        "No dead letters match. Run einmal collect to import dead letters that exist only in a broker.",
-    )
+fn selection_controls(params: &Params) -> Markup {
+    html! {
+        .row {
+            // Without `picked`, a form with no checked box would select everything that matches the filter.
+            (hidden_fields(&params.clone().with("picked", "1")))
+            // `live.js` shows this box, which does nothing without scripts.
+            label.pick hidden { input #pick-all type="checkbox"; "Select this page" }
+            p.buttons {
+                @for (name, label) in DeadLetterAction::available_for(params).map(DeadLetterAction::name_and_label) {
+                    button id={ (name) "-selected" } name="action" value=(name) { (label) " selected…" }
+                }
+            }
+        }
+    }
 }
 
-pub(crate) fn list(dead_letters: &[DeadLetterInfo], now: Timestamp) -> Markup {
+/// Lists the first of a message ID's dead letters. If there are more, it links to the lists that `params` selects.
+pub(crate) fn excerpt(dead_letters: &[DeadLetterInfo], params: &Params, now: Timestamp) -> Markup {
+    html! {
+        (list(dead_letters.get(..EXCERPT_SIZE).unwrap_or(dead_letters), now, false))
+        @if dead_letters.len() > EXCERPT_SIZE {
+            p.buttons {
+                a.button href=(params.link("letters")) { "View all" }
+                a.button href=(params.clone().with("archived", "1").link("letters")) { "View all archived" }
+            }
+        }
+    }
+}
+
+fn list(dead_letters: &[DeadLetterInfo], now: Timestamp, has_check_boxes: bool) -> Markup {
     let rows = dead_letters.iter().map(|dead_letter| {
         [
-            html! { (link_to(dead_letter)) @if dead_letter.is_archived { " " (badge("", "archived")) } },
-            html! { (short_text(&dead_letter.reason)) @if let Some(error) = &dead_letter.error { ": " (short_text(error)) } },
+            html! {
+                @if has_check_boxes {
+                    label.pick { input type="checkbox" name="pick" value=(dead_letter.id); (link_to(dead_letter)) }
+                } @else {
+                    (link_to(dead_letter)) @if dead_letter.is_archived { " " (badge("", "archived")) }
+                }
+            },
+            short_text(dead_letter.error.as_deref().unwrap_or(reason_label(&dead_letter.reason))),
+            short_text(&dead_letter.scope),
             cell(number(dead_letter.attempts)),
-            cell(number(dead_letter.redrives)),
-            relative_time(dead_letter.at, now),
+            html! { (relative_time(dead_letter.at, now)) small { time { (date(dead_letter.at)) } } },
         ]
     });
     table(
-        ["Dead letter", "Reason", "#Attempts", "#Redrives", "Dead-lettered"],
+        ["Message", "Error", "Scope", "#Attempts", "Failed"],
         rows,
         "The store has no dead letters for this message.",
     )

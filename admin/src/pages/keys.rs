@@ -1,4 +1,4 @@
-//! The page that lists keys by state.
+//! The page that lists messages by the state of their keys.
 
 use std::time::Duration;
 
@@ -11,18 +11,18 @@ use maud::{Markup, html};
 use crate::components::{badge, cell, field, message_link, table};
 use crate::context::{PageResult, RequestContext};
 use crate::problem::Problem;
-use crate::text::{number, relative_time, short_text};
+use crate::text::{number, reason_label, relative_time, short_text};
 
 const PAGE_SIZE: usize = 100;
 /// How long to scan a large store before showing the results so far.
-const SEARCH_TIME: Duration = Duration::from_secs(2);
+const SEARCH_TIME: Duration = Duration::from_millis(500);
 
 /// Each state with its name in URLs, its label, and the CSS class of its badge.
 const STATES: [(State, &str, &str, &str); 6] = [
     (State::InProgress, "in_progress", "in progress", "busy"),
     (State::Interrupted, "interrupted", "interrupted", "warn"),
-    (State::Released, "released", "released", "warn"),
-    (State::Owed, "owed", "dead letter pending", "bad"),
+    (State::Released, "released", "waiting to run", "warn"),
+    (State::Owed, "owed", "being dead-lettered", "bad"),
     (State::Failed, "failed", "failed", "bad"),
     (State::Completed, "completed", "completed", "good"),
 ];
@@ -34,7 +34,8 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let query = RecordQuery { scope: context.scope()?, state: Some(*state), ..RecordQuery::default() };
     let (keys, next_page_link) = search_keys(&context, query, "keys").await?;
     let body = html! {
-        h1 { "Keys" }
+        h1 { "Messages" }
+        p.quiet { "Einmal records the state of each message ID, which is how it recognizes duplicates." }
         nav.pills aria-label="States" {
             @for (_, name, text, _) in STATES {
                 a href=(context.query.only(&["scope"]).with("state", name).link("keys"))
@@ -42,16 +43,17 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
             }
         }
         section.card {
+            p { (self::state(*state)) " " (explain_state(*state)) }
             form.fields action="keys" {
                 input type="hidden" name="state" value=(wanted);
                 (field(&context.query, "scope", "Scope", "all"))
                 p.buttons { button { "Apply" } }
             }
-            (list(&keys, if next_page_link.is_some() { "No matches yet." } else { "No key is in this state." }))
-            @if let Some(next_page_link) = next_page_link { (next_page_link) }
+            (list(&keys, if next_page_link.is_some() { "No matches yet." } else { "No message is in this state." }))
+            (page_links(&context, "keys", next_page_link.as_deref(), keys.len()))
         }
     };
-    Ok(context.page("Keys", "keys", &body))
+    Ok(context.page("Messages", "keys", &body))
 }
 
 /// Returns a page of keys, and a link to the next page. It loops because a store may return many empty pages before a
@@ -60,7 +62,7 @@ pub(crate) async fn search_keys(
     context: &RequestContext,
     query: RecordQuery,
     page: &str,
-) -> Result<(Vec<Key>, Option<Markup>), Problem> {
+) -> Result<(Vec<Key>, Option<String>), Problem> {
     let after = context.query.get("after").map(|after| BASE64.decode(after)).transpose();
     let mut after = after.map_err(|_| Problem::invalid("This link is invalid."))?.map(Into::into);
     let (mut keys, end) = (Vec::new(), context.operator().now().after(SEARCH_TIME));
@@ -76,7 +78,35 @@ pub(crate) async fn search_keys(
         }
     }
     let link = after.map(|after| context.query.clone().with("after", BASE64.encode(after)).link(page));
-    Ok((keys, link.map(|link| html! { p.buttons { a.button href=(link) { "Next page" } } })))
+    Ok((keys, link))
+}
+
+/// Renders the links below a page of `len` keys. A store's cursor only moves forward, so there is no previous page.
+pub(crate) fn page_links(context: &RequestContext, page: &str, next: Option<&str>, len: usize) -> Markup {
+    let first = context.query.get("after").map(|_| context.query.clone().with("after", "").link(page));
+    html! {
+        @if first.is_some() || next.is_some() {
+            nav.pager aria-label="Pagination" {
+                @if let Some(first) = first { a.button rel="first" href=(first) { "First" } }
+                @if let Some(next) = next {
+                    a.button href=(next) rel="next" { @if len < PAGE_SIZE { "Keep searching" } @else { "Next" } }
+                }
+            }
+        }
+    }
+}
+
+pub(crate) const fn explain_state(state: State) -> &'static str {
+    match state {
+        State::InProgress => "A worker is handling the message.",
+        State::Interrupted => {
+            "The worker stopped responding. Another worker takes over on the next delivery."
+        }
+        State::Released => "The message is waiting for its next attempt.",
+        State::Owed => "The message failed permanently, and its dead letter is not written yet.",
+        State::Failed => "The message is a dead letter, and is not retried automatically.",
+        State::Completed => "The message was processed, and its duplicates are skipped.",
+    }
 }
 
 pub(crate) fn state(state: State) -> Markup {
@@ -86,14 +116,14 @@ pub(crate) fn state(state: State) -> Markup {
 pub(crate) fn list(keys: &[Key], if_empty: &str) -> Markup {
     let rows = keys.iter().map(|key| {
         let details = html! {
-            @if let Some(owner) = &key.owner { "owner " span.id { (short_text(owner)) } }
+            @if let Some(owner) = &key.owner { "worker " span.id { (short_text(owner)) } }
             @if let Some(until) = key.lease_until {
-                @if until > key.now { ", lease ends " } @else { ", lease ended " } (relative_time(until, key.now))
+                @if until > key.now { ", lock expires " } @else { ", lock expired " } (relative_time(until, key.now))
             }
             @if let Some(from) = key.not_before {
                 "may run again " @if from > key.now { (relative_time(from, key.now)) } @else { "now" }
             }
-            @if let Some(reason) = key.reason { " " (reason) }
+            @if let Some(reason) = key.reason { " " (reason_label(reason)) }
             @if let Some(detail) = &key.detail { ": " (short_text(detail)) }
             @if let (State::Completed, Some(at)) = (key.state, key.ended_at) { "done " (relative_time(at, key.now)) }
         };

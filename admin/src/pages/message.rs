@@ -1,34 +1,70 @@
-//! The page for a single message: the state of its key, its dead letters and its audit entries.
+//! The page for a single message: its state, its error, its dead letters and its audit entries.
 
 use einmal::operator::Key;
+use einmal::store::State;
 use maud::{Markup, html};
 
-use super::{audit, dead_letters, keys};
+use super::{audit, dead_letter, dead_letters, keys};
 use crate::actions::decide;
-use crate::components::{cell, facts};
+use crate::components::{cell, facts, with_index_progress};
 use crate::context::{PageResult, RequestContext};
-use crate::text::{count, long_text, number, relative_time_and_date, short_text};
+use crate::filter;
+use crate::params::Params;
+use crate::text::{count, long_text, number, reason_label, relative_time_and_date, short_text};
+
+const MAX_AUDIT_ENTRIES: usize = 20;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
-    let key = context.key()?;
-    let (history, now) = (context.operator().history(&key).await?, context.operator().now());
+    with_index_progress(context, render).await
+}
+
+async fn render(context: RequestContext) -> PageResult {
+    let (key, operator) = (context.key()?, context.operator());
+    let (history, now, params) = (operator.history(&key).await?, operator.now(), Params::for_key(&key));
+    // The buttons act on the dead letter that a redrive would run, or else on the newest one.
+    let current = history.letters.iter().max_by_key(|dead_letter| {
+        (history.redrivable.as_ref() == Some(&dead_letter.id), !dead_letter.is_archived, dead_letter.at)
+    });
+    let title = html! { "Message " span.id { (short_text(key.id().as_str())) } };
+    let heading = match current {
+        Some(current) => dead_letter::heading(&context, &title, current).await?,
+        None => html! { h1 { (title) } },
+    };
     let body = html! {
-        h1 { "Message " span.id { (short_text(key.id().as_str())) } }
-        section.card #key {
-            .heading {
-                h2 { "Current state" }
-                @if let (Some(key), true) = (&history.key, context.can_operate()) { p.buttons { (decide::buttons(key)) } }
+        (heading)
+        @if current.is_none() && history.key.as_ref().is_some_and(|key| key.state == State::Failed) {
+            p.notice.warn {
+                "This message failed, but its dead letter is not in the store. If the broker's dead-letter queue has it, "
+                "import it with einmal collect. You can then redrive it here."
             }
+        }
+        section.card #key {
+            h2 { "Current state" }
             @match &history.key {
                 Some(key) => (key_details(key)),
                 None => p.empty {
-                    "There is no record of this message in the scope " (short_text(key.scope().as_str()))
-                    ". It never arrived, was forgotten, or its retention has expired."
+                    "There is no record of this message in the scope " (short_text(key.scope().as_str())) ". "
+                    @if current.is_some() { "It was forgotten, or its retention has expired." }
+                    @else { "It never arrived, was forgotten, or its retention has expired." }
                 },
             }
         }
-        section.card { h2 { "Dead letters" } (dead_letters::list(&history.letters, now)) }
-        section.card { h2 { "Operator actions on this message only" } (audit::list(&history.audit, now)) }
+        @if let Some(current) = current {
+            (dead_letter::errors::card(current))
+            section.card {
+                .heading {
+                    h2 { "Dead letters" }
+                    a href={ (filter::for_dead_letter(current).link("letter")) "#content" } { "Headers and payload" }
+                }
+                (dead_letters::excerpt(&history.letters, &params, now))
+            }
+        }
+        section.card {
+            h2 { "Operator actions on this message only" }
+            (audit::list(history.audit.get(..MAX_AUDIT_ENTRIES).unwrap_or(&history.audit), now))
+            @if history.audit.len() > MAX_AUDIT_ENTRIES { p.buttons { a.button href=(params.link("audit")) { "View all" } } }
+        }
+        @if let (Some(key), true) = (&history.key, context.can_operate()) { (decide::card(key)) }
     };
     Ok(context.page("Message", "keys", &body))
 }
@@ -39,19 +75,21 @@ pub(crate) fn key_details(key: &Key) -> Markup {
     facts([
         ("ID", Some(html! { span.id { (short_text(key.key.id().as_str())) } })),
         ("Scope", Some(short_text(key.key.scope().as_str()))),
-        ("State", Some(keys::state(key.state))),
-        ("Reason", key.reason.map(cell)),
+        (
+            "State",
+            Some(html! { (keys::state(key.state)) " " span.quiet { (keys::explain_state(key.state)) } }),
+        ),
+        ("Reason", key.reason.map(reason_label).map(cell)),
         ("Error", key.detail.as_ref().map(long_text)),
-        ("Owner", key.owner.as_ref().map(short_text)),
-        ("Lease expires", time(key.lease_until)),
+        ("Worker", key.owner.as_ref().map(short_text)),
+        ("Locked until", time(key.lease_until)),
         ("May run again", time(key.not_before)),
-        ("Failures", if_any(key.counters.failures)),
+        ("Failed attempts", if_any(key.counters.failures)),
         ("Interruptions", if_any(key.counters.interruptions)),
         ("Crashes", if_any(key.counters.crashes)),
-        ("Result", key.result_bytes.map(|bytes| cell(count(bytes, "byte")))),
+        ("Stored result", key.result_bytes.map(|bytes| cell(count(bytes, "byte")))),
         ("Started", time(Some(key.first_at))),
         ("Ended", time(key.ended_at)),
-        ("Expires", time(key.expires_at)),
-        ("Generation", Some(cell(&key.generation))),
+        ("Record expires", time(key.expires_at)),
     ])
 }

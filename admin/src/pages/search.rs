@@ -9,14 +9,19 @@ use einmal::store::RecordQuery;
 use maud::html;
 
 use super::{dead_letters, keys};
-use crate::components::field;
+use crate::components::{field, with_index_progress};
 use crate::context::{PageResult, RequestContext};
 use crate::params::Params;
 use crate::problem::Problem;
 
-const MAX_DEAD_LETTERS: usize = 50;
+/// One more than is listed, which shows whether there are more.
+const MAX_DEAD_LETTERS: usize = dead_letters::EXCERPT_SIZE + 1;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
+    with_index_progress(context, render).await
+}
+
+async fn render(context: RequestContext) -> PageResult {
     let redirect_to =
         |key: &DedupKey| Ok(Redirect::to(&Params::for_key(key).link("message")).into_response());
     let id = context.id("id")?.ok_or_else(|| Problem::invalid("Enter a message ID."))?;
@@ -38,14 +43,22 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         return redirect_to(key);
     }
     let if_empty = match next_page_link {
+        Some(_) if !found.is_empty() => "Other scopes may have this ID too.",
+        None if !found.is_empty() => "Only dead letters have this ID.",
         Some(_) => "No matches yet. Enter a scope for a direct lookup.",
         None if context.query.get("id").is_some_and(|id| id.trim() != id) => {
-            "No key has this ID. Note that it begins or ends with a space."
+            "No message has this ID. Note that it begins or ends with a space."
         }
-        None => "No key has this ID. The message never arrived, or its retention has expired.",
+        None => "No message has this ID. It never arrived, or its retention has expired.",
     };
     let body = html! {
         h1 { "Search" }
+        @if !found.is_empty() {
+            section.card {
+                h2 { "Dead letters" }
+                (dead_letters::excerpt(&found, &context.query.only(&["id"]), context.operator().now()))
+            }
+        }
         section.card {
             form.fields action="search" {
                 (field(&context.query, "id", "Message ID", ""))
@@ -53,9 +66,8 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
                 p.buttons { button { "Find" } }
             }
             (keys::list(&keys, if_empty))
-            @if let Some(next_page_link) = next_page_link { (next_page_link) }
+            (keys::page_links(&context, "search", next_page_link.as_deref(), keys.len()))
         }
-        @if !found.is_empty() { section.card { h2 { "Dead letters" } (dead_letters::list(&found, context.operator().now())) } }
     };
     Ok(context.page("Search", "", &body))
 }

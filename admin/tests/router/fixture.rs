@@ -17,7 +17,7 @@ pub(crate) const READ_ONLY_TOKEN: &str = "the-token-that-may-look";
 pub(crate) const SECRET: &str = "hush-hush";
 
 pub(crate) struct Fixture {
-    store: MemoryStore,
+    pub(crate) store: MemoryStore,
     pub(crate) operator: Operator,
     pub(crate) faults: Faults,
 }
@@ -45,6 +45,16 @@ impl Fixture {
     }
 
     pub(crate) async fn add_dead_letter(&self, id: &str, reason: &str, extra_fields: &[(&str, &str)]) {
+        self.add_with_payload(id, reason, extra_fields, format!("payload {SECRET}").as_bytes()).await;
+    }
+
+    pub(crate) async fn add_with_payload(
+        &self,
+        id: &str,
+        reason: &str,
+        extra_fields: &[(&str, &str)],
+        payload: &[u8],
+    ) {
         let einmal_headers = [
             ("einmal-scope", "orders"),
             ("einmal-id", id),
@@ -56,8 +66,7 @@ impl Fixture {
             .chain(&[("card", SECRET), ("einmal-last-at", "1000000")])
             .chain(extra_fields);
         let headers = headers.map(|(name, value)| ((*name).into(), Some(value.to_string().into())));
-        let dead_letter =
-            Delivery::new(Position::in_log("dead", 0, 0), Some(format!("payload {SECRET}").into()));
+        let dead_letter = Delivery::new(Position::in_log("dead", 0, 0), Some(payload.to_vec().into()));
         self.operator
             .collect(&[dead_letter.with_headers(headers.collect())], None, Reading::Moves)
             .await
@@ -146,18 +155,52 @@ pub(crate) struct Reply {
     pub(crate) status: u16,
     pub(crate) headers: HeaderMap,
     pub(crate) text: String,
+    pub(crate) bytes: Vec<u8>,
 }
 
 pub(crate) async fn send(router: &Router, request: Builder, body: &str) -> Reply {
     let response = router.clone().oneshot(request.body(Body::from(body.to_owned())).unwrap()).await.unwrap();
     let (head, body) = response.into_parts();
-    let text = String::from_utf8(to_bytes(body, usize::MAX).await.unwrap().into()).unwrap();
-    Reply { status: head.status.as_u16(), headers: head.headers, text }
+    let bytes = to_bytes(body, usize::MAX).await.unwrap().to_vec();
+    let text = String::from_utf8_lossy(&bytes).into_owned();
+    Reply { status: head.status.as_u16(), headers: head.headers, text, bytes }
+}
+
+/// Loads a page that must exist.
+pub(crate) async fn open(router: &Router, path: &str) -> Reply {
+    let page = send(router, get(path), "").await;
+    assert_eq!(page.status, 200, "{path}: {}", page.visible());
+    page
 }
 
 impl Reply {
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
+    }
+
+    /// Returns the HTML after the first occurrence of `marker`.
+    pub(crate) fn after(&self, marker: &str) -> &str {
+        self.text.split_once(marker).unwrap_or_else(|| panic!("{marker} is missing: {}", self.text)).1
+    }
+
+    /// Returns the text that a user sees.
+    pub(crate) fn visible(&self) -> String {
+        let text: String = self.text.split('<').filter_map(|part| Some(part.split_once('>')?.1)).collect();
+        text.replace("&lt;", "<").replace("&gt;", ">").replace("&quot;", "\"").replace("&amp;", "&")
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_shows(&self, texts: &[&str]) {
+        let visible = self.visible();
+        for text in texts {
+            assert!(visible.contains(text), "{text:?} is missing: {visible}");
+        }
+    }
+
+    /// Returns the path of the first link after `marker`.
+    pub(crate) fn link_after(&self, marker: &str) -> String {
+        let (_, rest) = self.after(marker).split_once(r#"href=""#).unwrap();
+        format!("/{}", rest.split(['"', '#']).next().unwrap().replace("&amp;", "&"))
     }
 
     /// Returns the path and body of the POST that confirms this confirmation page.

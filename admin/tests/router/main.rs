@@ -4,5 +4,10 @@
 
 mod access;
 mod actions;
+mod dead_letters;
 mod fixture;
+mod message;
+mod overview;
 mod pages;
+mod queues;
+mod payloads;

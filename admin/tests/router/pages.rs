@@ -33,7 +33,7 @@ async fn search_finds_a_message_by_key_or_dead_letter() {
         let found = send(&router, get(&format!("/search?id={id}&scope=")), "").await;
         assert_eq!(found.header("location"), format!("message?scope=orders&id={id}"));
     }
-    assert!(send(&router, get("/search?id=none"), "").await.text.contains("No key has this ID"));
+    assert!(send(&router, get("/search?id=none"), "").await.text.contains("No message has this ID"));
 }
 
 #[tokio::test]

@@ -1,0 +1,209 @@
+//! Tests of the dead-letter list: groups, paging, check boxes, time filters and indexing.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use einmal::operator::Actor;
+use einmal_testkit::{Fault, Method};
+
+use crate::fixture::{Fixture, as_reader, confirm, get, key, open, send};
+
+/// Adds the dead letters `m<number>`, which failed `number` hours after the epoch. The number replaces `{}` in `error`.
+async fn add(fixture: &Fixture, numbers: Range<u64>, error: &str) {
+    for number in numbers {
+        let (error, at) = (error.replace("{}", &number.to_string()), (number * 3_600_000_000).to_string());
+        let headers = [("einmal-detail", &*error), ("einmal-last-at", &*at)];
+        fixture.add_dead_letter(&format!("m{number}"), "rejected", &headers).await;
+    }
+}
+
+#[tokio::test]
+async fn group_buttons_act_on_one_error_which_the_prompt_and_audit_log_name() {
+    let fixture = Fixture::new().await;
+    add(&fixture, 1..4, "charging cus_Xk{}Qz81LmA: HTTP 503").await;
+    add(&fixture, 4..5, "charging cus_Xk{}Qz81LmA: HTTP 402").await;
+    let router = fixture.router();
+    let list = open(&router, "/letters").await;
+    list.assert_shows(&["3charging cus_<id>: HTTP 503", "1charging cus_<id>: HTTP 402", "Retries exhausted"]);
+    list.assert_shows(&["(1970-01-01 01:00:00 UTC), last seen"]);
+    assert!(list.after("last seen ").starts_with(r#"<time datetime="1970-01-01T03:00:00"#));
+    open(&router, &list.link_after(r#"id="redrive""#)).await.assert_shows(&[
+        "503",
+        "402",
+        "different groups",
+    ]);
+
+    let redrive = list.link_after("redrive-group");
+    let group_id = redrive.split_once("group=").unwrap().1.split('&').next().unwrap();
+    open(&router, &redrive).await.assert_shows(&["Redrive 3 dead letters?"]);
+    confirm(&router, &redrive, "").await;
+    for path in [&redrive, &list.link_after("<h3>"), "/audit"] {
+        let text = open(&router, path).await.visible();
+        assert!(
+            text.contains("HTTP 503") && !text.contains("HTTP 402") && !text.contains(group_id),
+            "{text}"
+        );
+    }
+    confirm(&router, &list.link_after("archive-group"), "").await;
+    assert_eq!(fixture.dead_letter_ids(false).await, ["a", "b", "m4"]);
+}
+
+#[tokio::test]
+async fn group_buttons_never_select_more_than_their_row_shows() {
+    let fixture = Fixture::new().await;
+    add(&fixture, 1..4, "cannot reach 10.0.0.7").await;
+    add(&fixture, 4..6, "cannot reach 10.0.0.8").await;
+    let router = fixture.router();
+    let list = open(&router, "/letters").await;
+    list.assert_shows(&["5cannot reach <", "3cannot reach 10.0.0.7", "2cannot reach 10.0.0.8"]);
+    let prompt = open(&router, &list.link_after("redrive-group")).await;
+    prompt.assert_shows(&["3 × cannot reach 10.0.0.7", "2 × cannot reach 10.0.0.8"]);
+    for path in [&list.link_after(r#"class="variants""#), "/letters?limit=5", "/letters?error=0.7"] {
+        let redrive = open(&router, path).await.link_after("redrive-group");
+        open(&router, &redrive).await.assert_shows(&["Redrive 3 dead letters?"]);
+    }
+}
+
+#[tokio::test]
+async fn catch_all_group_has_no_buttons() {
+    let fixture = Fixture::new().await;
+    for number in 0..15 {
+        add(&fixture, number..number + 1, &format!("HTTP {}", 400 + number)).await;
+    }
+    let list = open(&fixture.router(), "/letters").await;
+    assert!(!list.after("Various other errors").split("</article>").next().unwrap().contains("move?"));
+}
+
+#[tokio::test]
+async fn redrive_prompt_says_that_its_scope_is_paused() {
+    let fixture = Fixture::new().await;
+    assert!(!open(&fixture.router(), "/move?action=redrive").await.text.contains("is paused"));
+    fixture.operator.pause(key("a").scope(), &Actor::new("test", "")).await.unwrap();
+    open(&fixture.router(), "/move?action=redrive").await.assert_shows(&["orders is paused"]);
+}
+
+#[tokio::test]
+async fn paging_shows_every_dead_letter_group_and_audit_entry_once() {
+    let fixture = Fixture::new().await;
+    add(&fixture, 0..101, "timeout").await;
+    for number in 0..101 {
+        let name = format!("item-{number}");
+        fixture.add_dead_letter(&name, "parked", &[("einmal-scope", &name)]).await;
+        fixture.operator.record(&Actor::new("test", ""), "note", name, Some(&key("b"))).await.unwrap();
+    }
+    let router = fixture.router();
+    for (first, marker) in [
+        ("/letters?reason=rejected", r#"name="pick" value=""#),
+        ("/letters?reason=parked", r#"<h3><a href=""#),
+        ("/audit", "item-"),
+        ("/audit?scope=orders&id=b", "item-"),
+    ] {
+        let (mut path, mut items) = (first.to_owned(), Vec::new());
+        loop {
+            let page = open(&router, &path).await;
+            items.extend(
+                page.text.split(marker).skip(1).map(|rest| rest.split('>').next().unwrap().to_owned()),
+            );
+            if page.visible().contains("101–") {
+                break;
+            }
+            assert!(items.len() <= 100, "{path}");
+            path = page.link_after(r#"rel="next""#);
+        }
+        assert_eq!((items.len(), BTreeSet::from_iter(&items).len()), (101, 101), "{first}");
+    }
+    let beyond = open(&router, &format!("/letters?reason=rejected&page={}", usize::MAX)).await;
+    beyond.assert_shows(&["m100", "101–101 of 101"]);
+    assert!(!beyond.text.contains(r#"rel="next""#));
+}
+
+#[tokio::test]
+async fn check_boxes_select_exactly_the_checked_dead_letters() {
+    let fixture = Fixture::new().await;
+    add(&fixture, 1..12, "timeout").await;
+    let router = fixture.router();
+    assert!(open(&router, "/letters").await.text.contains(r#"name="picked" value="1""#));
+    assert!(!send(&router, as_reader(get("/letters")), "").await.text.contains("checkbox"));
+    let none = "/move?picked=1&action=archive";
+    send(&router, get(none), "").await.assert_shows(&["Nothing is selected"]);
+    confirm(&router, &format!("{none}&pick=m1&pick=m3"), "").await;
+    assert_eq!(fixture.dead_letter_ids(true).await, ["old", "m1", "m3"]);
+
+    fixture.add_dead_letter("b", "bad_id", &[("einmal-scope", "billing")]).await;
+    send(&router, get(&format!("{none}&pick=b")), "").await.assert_shows(&["several scopes"]);
+}
+
+#[tokio::test]
+async fn time_filters_accept_what_the_page_and_the_command_print() {
+    let fixture = Fixture::new().await;
+    add(&fixture, 22..26, "timeout").await;
+    for (query, total) in [
+        ("since=1970-01-01+23:00:00+UTC", 3),
+        ("since=1970-01-02+00:00:00+%2B01:00", 3),
+        ("since=1970-01-02", 2),
+        ("until=1970-01-01", 2),
+        ("since=03:00", 0),
+        ("until=2h+ago", 4),
+        ("until=5%C2%A0min+ago", 4),
+    ] {
+        let page = open(&fixture.router(), &format!("/letters?reason=rejected&{query}")).await;
+        assert!(page.text.contains(&format!(r#"id="total">{total}<"#)), "{query}");
+        page.assert_shows(&["Since (UTC)", " UTCClear the filter"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pages_show_progress_while_the_index_is_built() {
+    let fixture = Fixture::new().await;
+    add(&fixture, 0..3000, "timeout").await;
+    let router = fixture.router();
+    // Every read hangs, and is released until the indexing has begun.
+    fixture.faults.seeded(1, 1.0, &[Fault::HangBefore]);
+    let begin = async {
+        while fixture.operator.indexing().is_none() {
+            fixture.faults.release();
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        }
+    };
+    let begin = tokio::time::timeout(std::time::Duration::from_secs(10), begin);
+    tokio::join!(open(&router, "/letters"), begin).1.unwrap();
+    for path in [
+        "/letters",
+        "/letter?letter=m7",
+        "/message?scope=orders&id=m7",
+        "/search?id=m7",
+        "/move?action=redrive",
+    ] {
+        let page = open(&router, path).await;
+        assert!(page.text.contains("<progress") && page.header("refresh") == "1", "{path}");
+    }
+    fixture.faults.clear();
+    fixture.faults.release();
+    open(&router, "/letters").await.assert_shows(&["Dead letters 3,002"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_reads_of_a_page_do_not_grow_with_the_dead_letters() {
+    let mut reads = Vec::new();
+    for total in [2000, 8000] {
+        let fixture = Fixture::new().await;
+        add(&fixture, 0..total, "timeout").await;
+        let (router, last) = (fixture.router(), total - 1);
+        open(&router, "/letters").await;
+        let before = fixture.faults.calls(Method::Get);
+        for path in [
+            "/letters".to_owned(),
+            "/letters?page=1000".to_owned(),
+            "/move?action=archive".to_owned(),
+            format!("/move?action=redrive&pick=m{last}"),
+            format!("/letter?letter=m{last}"),
+            format!("/message?scope=orders&id=m{last}"),
+            format!("/search?id=m{last}"),
+        ] {
+            assert!(send(&router, get(&path), "").await.status < 400, "{path}");
+        }
+        reads.push(fixture.faults.calls(Method::Get) - before);
+        open(&router, "/move?action=redrive").await.assert_shows(&["estimated from a sample"]);
+    }
+    assert!(reads.last() <= reads.first(), "{reads:?}");
+}
