@@ -221,3 +221,32 @@ async fn gauges_show_a_pause_and_when_the_breaker_opened() {
     rig.wait(2 * SECOND).await;
     assert_eq!(gauges(), [0, 0]);
 }
+
+#[tokio::test]
+async fn relay_is_not_stalled_by_one_dead_address() {
+    let (dead_address, outage) =
+        (|| Undelivered::failed("HTTP 503").retry_after(600 * SECOND), || Undelivered::down("no route"));
+    let cases: [(_, fn() -> Undelivered, _); 3] =
+        [(Some(4), dead_address, false), (Some(4), outage, true), (None, dead_address, true)];
+    for (max_per_address, error, is_stalled) in cases {
+        let (recorder, clock) = (DebuggingRecorder::new(), ManualClock::new());
+        let _metrics = metrics::set_default_local_recorder(&recorder);
+        let stalled_for = || {
+            let mut all = recorder.snapshotter().snapshot().into_vec().into_iter();
+            match all.find(|(key, ..)| key.key().name() == names::RELAY_STALLED) {
+                Some((.., DebugValue::Gauge(seconds))) => seconds.0,
+                other => panic!("{other:?}"),
+            }
+        };
+        let (store, mut destination) = (outbox::store(&clock), outbox::ScriptedDestination::new(&clock));
+        destination.max_per_address = max_per_address;
+        destination.respond_with(move |_| Err(error()));
+        outbox::send(&store, &clock, [outbox::message("a")]).await;
+        let relay = outbox::RunningRelay::for_destination(&store, &clock, &destination);
+        outbox::run_for(&clock, 1000 * SECOND).await;
+        assert_eq!(stalled_for() > 900.0, is_stalled, "{max_per_address:?}, {}", error());
+        relay.shutdown.cancel();
+        relay.task.await.unwrap().unwrap();
+        assert!(stalled_for().is_infinite());
+    }
+}

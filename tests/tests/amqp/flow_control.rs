@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use einmal::operator::{Operator, Report};
 use einmal::worker::{CircuitBreaker, Lanes, PauseSwitch};
 use einmal::{Context, Failure, MemoryStore, Policy};
 use einmal_amqp::Queues;
@@ -26,7 +27,8 @@ async fn long_pause_returns_deliveries_once_and_before_the_consumer_timeout() {
     let policy = Policy::builder().time_limit(Duration::from_secs(2)).build().unwrap();
     let builder = queue.worker(queue.config().consumer_timeout(Duration::from_secs(4))).unwrap();
     let builder = builder.policy(policy).lanes(Lanes::Partition).pause_switch(switch.clone());
-    let running = Running::start(builder.build(MemoryStore::default(), runs.counter()).unwrap());
+    let store = MemoryStore::default();
+    let running = Running::start(builder.build(store.clone(), runs.counter()).unwrap());
     queue.until_has_consumer().await.unwrap();
     switch.pause();
     send_messages(&queue).await;
@@ -35,6 +37,13 @@ async fn long_pause_returns_deliveries_once_and_before_the_consumer_timeout() {
     queue.until_count(&queue.name, MESSAGES).await.unwrap();
     running.until_degraded("paused").await.unwrap();
     assert_eq!((queue.consumers().await.unwrap(), runs.ids()), (0, 0));
+    let operator = Operator::new(store);
+    let lag_is_reported = async {
+        while Report::total_lag(&operator.workers().await.unwrap()) != Some(MESSAGES as u64) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), lag_is_reported).await.unwrap();
 
     switch.resume();
     running.until("all messages to run", || Ok(runs.ids() == MESSAGES)).await.unwrap();

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use einmal::operator::{Operator, Report};
 use einmal::worker::{CircuitBreaker, PauseSwitch};
 use einmal::{Context, Failure, MemoryStore, Policy};
 use einmal_kafka::KafkaWorker;
@@ -31,12 +32,20 @@ async fn open_breaker_and_pause_longer_than_the_poll_interval_keep_the_partition
         .dead_letters(None)
         .circuit_breaker(CircuitBreaker::default())
         .pause_switch(switch.clone());
-    let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
+    let store = MemoryStore::default();
+    let running = Running::start(worker.build(store.clone(), handler).unwrap());
     running.until_degraded("circuit breaker").await.unwrap();
     switch.pause();
     // The broker's poll interval runs in real time.
     tokio::time::sleep(Duration::from_secs(8)).await;
     assert!(running.worker().health().read().ready);
+    let operator = Operator::new(store);
+    let lag_is_reported = async {
+        while Report::total_lag(&operator.workers().await.unwrap()) != Some(MESSAGES as u64) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), lag_is_reported).await.unwrap();
 
     is_down.store(false, Ordering::Relaxed);
     switch.resume();

@@ -4,7 +4,11 @@
 
 mod collect;
 mod decisions;
+mod history;
+mod index;
+mod pause;
 mod queries;
+mod queues;
 mod redrive;
 
 use std::sync::Arc;

@@ -72,6 +72,7 @@ type Script = dyn Fn(&str) -> (Duration, Result<(), Undelivered>) + Send;
 pub struct ScriptedDestination {
     clock: ManualClock,
     pub policy: DeliveryPolicy,
+    pub max_per_address: Option<usize>,
     state: Arc<Mutex<DestinationState>>,
 }
 
@@ -86,7 +87,12 @@ struct DestinationState {
 
 impl ScriptedDestination {
     pub fn new(clock: &ManualClock) -> Self {
-        Self { clock: clock.clone(), policy: DeliveryPolicy::default(), state: Arc::default() }
+        Self {
+            clock: clock.clone(),
+            policy: DeliveryPolicy::default(),
+            max_per_address: None,
+            state: Arc::default(),
+        }
     }
 
     pub fn script(&self, script: impl Fn(&str) -> (Duration, Result<(), Undelivered>) + Send + 'static) {
@@ -122,6 +128,10 @@ impl ScriptedDestination {
 impl Destination for ScriptedDestination {
     fn policy(&self) -> DeliveryPolicy {
         self.policy
+    }
+
+    fn max_per_address(&self) -> Option<usize> {
+        self.max_per_address
     }
 
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
