@@ -280,8 +280,11 @@ impl PostgresConfigBuilder {
         self
     }
 
-    /// Lets a read-only role read the queue statistics, for use in operator tools. By default such a role is refused,
-    /// so that a worker detects missing privileges at startup.
+    /// Accepts a role that may only read, and a standby if no host accepts writes, for use in operator tools. By
+    /// default they are refused, so that a worker detects missing privileges at startup.
+    ///
+    /// The role needs `USAGE` on the schema and `SELECT` on its tables and sequences. See
+    /// [`read_only_reason`](crate::PostgresStore::read_only_reason).
     pub const fn allow_read_only(mut self, allow: bool) -> Self {
         self.allow_read_only = allow;
         self

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use deadpool::Runtime;
 use deadpool::managed::{self, PoolError, QueueMode, TimeoutType};
+use einmal::StoreErrorKind;
 use einmal::worker::HealthCell;
 use futures_util::FutureExt;
 use futures_util::future::join;
@@ -50,6 +51,8 @@ pub(crate) struct Connections {
     pub(crate) current_server: CurrentServer,
     /// The check of the schema's SQL sequences. It is `None` until the schema is known to exist.
     pub(crate) sequences: Option<Arc<Sequences>>,
+    /// Set if the store connected with `allow_read_only`, and can't write.
+    pub(crate) read_only_reason: Option<Arc<str>>,
 }
 
 impl std::fmt::Debug for Connections {
@@ -101,6 +104,7 @@ impl Connections {
             isolation: config.isolation,
             current_server,
             sequences: None,
+            read_only_reason: None,
         })
     }
 
@@ -135,6 +139,21 @@ impl Connections {
         let new = tokio::time::timeout(self.timeout, managed::Manager::create(self.handlers.manager())).await;
         *client = new.map_err(|_| CallError::unavailable(CONNECT_TIMED_OUT))??;
         Ok(client)
+    }
+
+    fn call_error(&self, error: tokio_postgres::Error) -> CallError {
+        match &self.read_only_reason {
+            // For any other store this error is a sign of a failover, after which a retry succeeds.
+            Some(reason) if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) => CallError::new(
+                StoreErrorKind::Misuse,
+                Cause::Refused,
+                format!("the store is read-only: {reason}"),
+            ),
+            _ => {
+                self.observe_error(&error);
+                classify(error)
+            }
+        }
     }
 
     /// Replaces the connections that are likely to hit the same error.
@@ -298,7 +317,7 @@ impl Connections {
         call: Pin<&mut impl Future<Output = Result<T, tokio_postgres::Error>>>,
     ) -> Result<T, CallError> {
         match tokio::time::timeout(self.timeout + GRACE, call).await {
-            Ok(response) => response.inspect_err(|error| self.observe_error(error)).map_err(classify),
+            Ok(response) => response.map_err(|error| self.call_error(error)),
             Err(_) => {
                 Err(CallError::unavailable(format!("PostgreSQL did not respond within {:?}", self.timeout)))
             }

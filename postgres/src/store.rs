@@ -37,7 +37,7 @@ use crate::single_key::SingleKey;
 use crate::single_write::claim::TryClaim;
 use crate::single_write::lookup::Lookups;
 use crate::suspects::SuspectKeys;
-use crate::{begin, list, schema};
+use crate::{access, begin, list, schema};
 
 /// A PostgreSQL store that any number of processes can share.
 ///
@@ -180,13 +180,14 @@ impl PostgresStore {
     /// # Errors
     /// Fails if the server is unreachable, or if the schema is missing, too old or too new.
     pub async fn connect(config: PostgresConfig) -> Result<Self, StoreError> {
-        let mut connections = Connections::new(&config).map_err(|failure| failure.error)?;
-        schema::probe(&connections, &config).await.map_err(|failure| failure.error)?;
+        let mut connections = Box::pin(access::connect(&config)).await.map_err(|failure| failure.error)?;
         let local = LocalState::default();
-        connections
-            .watch_sequences(&config, local.health().clone())
-            .await
-            .map_err(|failure| failure.error)?;
+        if connections.read_only_reason.is_none() {
+            connections
+                .watch_sequences(&config, local.health().clone())
+                .await
+                .map_err(|failure| failure.error)?;
+        }
         let monitor = Monitor::new(&config.names, local.health());
         // Operator tools run no handlers.
         if !config.allow_read_only {
@@ -239,6 +240,19 @@ impl PostgresStore {
                 Ok(store)
             }
         }
+    }
+
+    /// Returns why the store can't write, if it connected with
+    /// [`allow_read_only`](crate::PostgresConfigBuilder::allow_read_only) to a standby or as a read-only role.
+    ///
+    /// ```
+    /// # fn example(store: einmal_postgres::PostgresStore) {
+    /// let offers_redrive = store.read_only_reason().is_none();
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn read_only_reason(&self) -> Option<&str> {
+        self.inner.connections.read_only_reason.as_deref()
     }
 
     /// Waits until the store is idle, with no claim or write in flight. This includes calls whose futures were

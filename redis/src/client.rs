@@ -12,6 +12,8 @@
 // The server checks:
 // - `check` validates a new link, and `monitor` repeats those checks periodically.
 // - `settings`, `memory` and `rollback` detect unsafe settings, a server that is filling up, and lost writes.
+// - `access` checks the user's permissions.
+mod access;
 mod cached;
 mod call;
 pub(crate) mod check;
@@ -64,6 +66,8 @@ pub(crate) struct Client {
     pub(crate) is_cluster: bool,
     /// The number of consecutive calls that claimed only keys with an outcome.
     pub(crate) duplicate_streak: AtomicU32,
+    /// Set if the store connected with `allow_read_only`, and the user can't write.
+    pub(crate) read_only_reason: Option<String>,
     topology: Cached<Topology>,
     links: Mutex<BTreeMap<Endpoint, Arc<Cached<Link>>>>,
     markers: Markers,
@@ -93,6 +97,7 @@ impl Client {
             keys,
             is_cluster,
             duplicate_streak: AtomicU32::new(0),
+            read_only_reason: None,
             topology: Cached::new(topology),
             links: Mutex::default(),
             markers: Markers::default(),
@@ -100,9 +105,27 @@ impl Client {
             is_durable: false,
             has_started: false,
         };
-        let guarantees = check::at_start(&client).await.map_err(CallError::into_error)?;
+        let guarantees = match check::at_start(&client).await {
+            Err(denied) if denied.cause == Cause::Denied && client.config.allow_read_only => {
+                (client.read_only_reason, client.links) = (Some(denied.error.to_string()), Mutex::default());
+                check::at_start(&client).await.map_err(|failure| match failure.cause {
+                    // The user may be meant to write, and lack only one permission for that.
+                    Cause::Denied => CallError::misuse(format!(
+                        "reading is refused: {}; writing is refused too: {}",
+                        failure.error, denied.error
+                    )),
+                    _ => failure,
+                })
+            }
+            checked => checked,
+        };
+        let guarantees = guarantees.map_err(CallError::into_error)?;
         (client.has_started, client.is_durable) = (true, guarantees.crash);
         Ok((client, guarantees))
+    }
+
+    const fn is_read_only(&self) -> bool {
+        self.read_only_reason.is_some()
     }
 
     /// Returns the hash slot of `key`, or 0 outside a Cluster. Only keys in the same slot can share a call.
@@ -112,6 +135,9 @@ impl Client {
 
     /// Runs a script on the primary that owns the call's keys.
     pub(crate) async fn call(&self, mut call: Call) -> Result<Reply, CallError> {
+        if let Some(reason) = self.read_only_reason.as_ref().filter(|_| call.is_durable) {
+            return Err(access::write_refused(reason));
+        }
         let slot = call.keys().next().map_or(0, |key| self.slot(key));
         if call.script.has_receipt {
             let ttl = (self.config.timeout * RECEIPT_TIMEOUTS).max(Duration::from_secs(60));
@@ -119,7 +145,12 @@ impl Client {
             call.argument(ttl.as_millis().to_string());
         }
         let call = Arc::new(call);
-        self.send(slot, |link, is_ask_redirect| link.run(Arc::clone(&call), slot, is_ask_redirect)).await
+        let reply =
+            self.send(slot, |link, is_ask_redirect| link.run(Arc::clone(&call), slot, is_ask_redirect)).await;
+        reply.map_err(|failure| match &self.read_only_reason {
+            Some(reason) if access::is_refused_write(&failure) => access::write_refused(reason),
+            _ => failure,
+        })
     }
 
     /// Sends a command to the primary that owns `key`. The command must be safe to send twice.

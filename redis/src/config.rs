@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use einmal::connect::trimmed;
 use einmal::{InvalidSetting, Password, Tls};
 
 use crate::address::Address;
@@ -46,6 +47,7 @@ pub enum Placement {
 pub struct RedisConfig {
     pub(crate) address: Address,
     pub(crate) password: Option<Password>,
+    pub(crate) sentinel_user: Option<String>,
     pub(crate) sentinel_password: Option<Password>,
     pub(crate) connector: Connector,
     pub(crate) prefix: String,
@@ -53,6 +55,7 @@ pub struct RedisConfig {
     pub(crate) wait_for_disk: bool,
     pub(crate) wait_for_replicas: u32,
     pub(crate) must_exist: bool,
+    pub(crate) allow_read_only: bool,
     pub(crate) timeout: Duration,
     pub(crate) max_value: usize,
 }
@@ -70,6 +73,7 @@ impl fmt::Display for RedisConfig {
 pub struct RedisConfigBuilder {
     config: RedisConfig,
     address: Result<Address, InvalidSetting>,
+    user: Option<String>,
     tls: Tls,
 }
 
@@ -93,6 +97,7 @@ impl RedisConfig {
         let config = Self {
             address: Address::default(),
             password: None,
+            sentinel_user: None,
             sentinel_password: None,
             connector: Connector::default(),
             prefix: "einmal".to_owned(),
@@ -100,14 +105,26 @@ impl RedisConfig {
             wait_for_disk: true,
             wait_for_replicas: 0,
             must_exist: false,
+            allow_read_only: false,
             timeout: Duration::from_secs(5),
             max_value: 256 * 1024,
         };
-        RedisConfigBuilder { config, address: Address::read(address.as_ref()), tls: Tls::default() }
+        RedisConfigBuilder {
+            config,
+            address: Address::read(address.as_ref()),
+            user: None,
+            tls: Tls::default(),
+        }
     }
 }
 
 impl RedisConfigBuilder {
+    /// Sets the user name, overriding the one in the address. It needs no escaping.
+    pub fn user(mut self, user: impl AsRef<str>) -> Self {
+        self.user = Some(trimmed(user.as_ref()).to_owned());
+        self
+    }
+
     /// Sets the password, overriding the one in the address. It is fetched for each new connection. The `name` in
     /// `redis://name@host` is then the user.
     pub fn password(mut self, password: impl Into<Password>) -> Self {
@@ -118,6 +135,12 @@ impl RedisConfigBuilder {
     /// Sets the Sentinels' password, if it differs from that of the servers.
     pub fn sentinel_password(mut self, password: impl Into<Password>) -> Self {
         self.config.sentinel_password = Some(password.into());
+        self
+    }
+
+    /// Sets the user to whom [`sentinel_password`](Self::sentinel_password) belongs. The default is Redis's `default`.
+    pub fn sentinel_user(mut self, user: impl AsRef<str>) -> Self {
+        self.config.sentinel_user = Some(trimmed(user.as_ref()).to_owned());
         self
     }
 
@@ -166,6 +189,17 @@ impl RedisConfigBuilder {
         self
     }
 
+    /// Accepts a user who may only read, for use in operator tools. By default such a user is refused, so that a worker
+    /// detects missing permissions at startup.
+    ///
+    /// The user needs `EVAL_RO`, `TIME` and the read commands. All its writes fail, the server's settings are not
+    /// checked, and it can read an outcome that is not yet durable. See
+    /// [`read_only_reason`](crate::RedisStore::read_only_reason).
+    pub const fn allow_read_only(mut self, allow: bool) -> Self {
+        self.config.allow_read_only = allow;
+        self
+    }
+
     /// Sets the timeout for connecting, for a reply, and for the disk sync. It ranges from 100 ms to 1 min, and the
     /// default is 5 s.
     ///
@@ -187,10 +221,14 @@ impl RedisConfigBuilder {
     /// # Errors
     /// Fails if a setting is invalid. The error names the first such setting and the reason.
     pub fn build(self) -> Result<RedisConfig, InvalidSetting> {
-        let Self { mut config, address, tls } = self;
+        let Self { mut config, address, user, tls } = self;
         config.address = address?;
         if config.password.is_some() {
             config.address.remove_password();
+        }
+        config.address.user = user.or(config.address.user);
+        if config.sentinel_user.is_some() && config.sentinel_password.is_none() {
+            return Err(InvalidSetting::new("sentinel_user", "needs a `sentinel_password`"));
         }
         [&config.password, &config.sentinel_password].into_iter().flatten().try_for_each(Password::check)?;
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);

@@ -75,6 +75,19 @@ impl RedisStore {
         let (client, guarantees) = Box::pin(Client::connect(config, local.health().clone())).await?;
         Ok(Self { client: Arc::new(client), guarantees, local })
     }
+
+    /// Returns why the store can't write, if it connected with
+    /// [`allow_read_only`](crate::RedisConfigBuilder::allow_read_only) as a user who lacks a worker's permissions.
+    ///
+    /// ```
+    /// # fn example(store: einmal_redis::RedisStore) {
+    /// let offers_redrive = store.read_only_reason().is_none();
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn read_only_reason(&self) -> Option<&str> {
+        self.client.read_only_reason.as_deref()
+    }
 }
 
 #[async_trait]

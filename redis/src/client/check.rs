@@ -17,11 +17,11 @@ use super::error::{CallError, Cause};
 use super::pipeline::DurabilityWait;
 use super::settings::{Readable, Settings};
 use super::topology::{Topology, replica_error};
-use super::{Call, Client, rollback};
+use super::{Call, Client, access, rollback};
 use crate::address::Endpoint;
 use crate::config::Placement;
 use crate::keys::Keys;
-use crate::scripts::{MARKER, PERMISSIONS, QUEUE_COMMANDS, RECORD_COMMANDS};
+use crate::scripts::MARKER;
 
 /// The kinds of failure that a confirmed write survives.
 #[derive(Clone, Copy, Debug)]
@@ -80,7 +80,16 @@ pub(super) async fn server(
             hello.version
         )));
     }
-    check_permissions(client, connection).await?;
+    access::check_permissions(client, connection).await?;
+    if client.is_read_only() {
+        // The remaining checks protect writes.
+        let wait = DurabilityWait { disk: false, replicas: 0, timeout: config.timeout };
+        return Ok((
+            Guarantees { crash: false, failover: false },
+            wait,
+            Readable { info: false, config: false },
+        ));
+    }
 
     let mut settings =
         Settings::read(connection, Readable { info: true, config: config.wait_for_disk }).await?;
@@ -134,25 +143,6 @@ pub(super) async fn server(
 
 fn is_marker_on(client: &Client, marker: &str, endpoint: &Endpoint, topology: &Topology) -> bool {
     topology.is_primary(endpoint, client.slot(marker.as_bytes()))
-}
-
-async fn check_permissions(client: &Client, connection: &Connection) -> Result<(), CallError> {
-    let (key, has_queue) = (client.keys.named("mark"), client.keys.placement == Placement::OneNode);
-    let mut commands: Vec<_> =
-        RECORD_COMMANDS.iter().chain(QUEUE_COMMANDS.iter().filter(|_| has_queue)).copied().collect();
-    commands.extend(["evalsha 0 0", "script|load 0"]);
-    commands.extend(client.is_cluster.then_some("asking"));
-    commands.extend((client.config.wait_for_replicas > 0).then_some("wait 0 0"));
-    let missing: Vec<String> =
-        connection.query(cmd("EVAL").arg(PERMISSIONS).arg(0).arg(&key).arg(commands)).await?;
-    if missing.is_empty() {
-        return Ok(());
-    }
-    let (endpoint, keys) = (&connection.endpoint, client.keys.named("*"));
-    Err(CallError::misuse(format!(
-        "the user at {endpoint} may not run {} on the keys `~{keys}`: add these permissions",
-        missing.join(", ")
-    )))
 }
 
 /// Handles a missing marker. A server that has lost its data would treat every ID as new.

@@ -125,7 +125,8 @@ impl Connection {
         if let Some(password) = config.sentinel_password.as_ref().filter(|_| refused.is_some() || !has_login)
         {
             // If this password is refused too, the next command reports it.
-            let _ = self.query::<()>(cmd("AUTH").arg(current(password).await?)).await;
+            let _ =
+                self.query::<()>(cmd("AUTH").arg(&config.sentinel_user).arg(current(password).await?)).await;
         }
         let hello = match self.query::<HashMap<String, Value>>(cmd("HELLO").arg(2)).await {
             Ok(mut fields) => {

@@ -63,6 +63,7 @@ impl Link {
                 PipelineTask {
                     connection: connection.clone(),
                     wait,
+                    is_read_only: client.is_read_only(),
                     durable_before: Arc::clone(&durable_before),
                 }
                 .run(calls),
@@ -72,7 +73,9 @@ impl Link {
         let (endpoint, is_closed) = (endpoint.clone(), AtomicBool::new(false));
         let link =
             Self { endpoint, connections: [fast, durable], pipelines, guarantees, wait, readable, is_closed };
-        link.load_scripts().await?;
+        if !client.is_read_only() {
+            link.load_scripts().await?;
+        }
         Ok(link)
     }
 

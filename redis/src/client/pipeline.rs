@@ -83,6 +83,7 @@ pub(super) struct PipelineTask {
     pub(super) connection: Connection,
     /// `None` on the fast connection, whose calls do not wait for durability.
     pub(super) wait: Option<DurabilityWait>,
+    pub(super) is_read_only: bool,
     /// The server's time before which all writes are known to be durable. Both tasks of a link share it.
     pub(super) durable_before: Arc<AtomicU64>,
 }
@@ -115,7 +116,7 @@ impl PipelineTask {
 
     async fn send(&self, runs: Vec<ScriptRun>) {
         let mut commands = Pipeline::new();
-        runs.iter().for_each(|run| run.add_to(&mut commands));
+        runs.iter().for_each(|run| run.add_to(&mut commands, self.is_read_only));
         let wait = self.wait.filter(|wait| !wait.is_none());
         // Read this before the scripts run, so that it cannot be later than their time.
         let before = Some(self.durable_before.load(Ordering::Relaxed)).filter(|before| *before != u64::MAX);

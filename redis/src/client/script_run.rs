@@ -6,7 +6,7 @@ use redis::{Cmd, Pipeline, RedisWrite, Value};
 use tokio::sync::oneshot;
 
 use super::error::CallError;
-use super::{Call, Reply};
+use super::{Call, Reply, access};
 use crate::scripts::{READ, Script};
 
 /// The maximum number of keys in one run. A script blocks the whole server, and Lua accepts about 8,000 arguments.
@@ -65,17 +65,20 @@ impl ScriptRun {
         std::ptr::eq(self.script, &READ)
     }
 
-    pub(super) fn add_to(&self, commands: &mut Pipeline) {
+    pub(super) fn add_to(&self, commands: &mut Pipeline, is_read_only: bool) {
         if self.is_ask_redirect {
             commands.cmd("ASKING");
         }
         let calls = || self.calls.iter().map(|waiting| &*waiting.call);
         let mut command = Cmd::with_capacity(5 + 2 * self.keys, 64 + calls().map(Call::bytes).sum::<usize>());
+        let source = is_read_only.then(|| access::read_only_source(self.script));
+        let (eval, script) =
+            source.as_deref().map_or(("EVALSHA", self.script.hash()), |source| ("EVAL_RO", source));
         if self.is_read() {
-            commands.cmd("EVALSHA").arg(self.script.hash()).arg(0);
+            commands.cmd(eval).arg(script).arg(0);
             command.arg("MGET");
         } else {
-            command.arg("EVALSHA").arg(self.script.hash()).arg(self.keys);
+            command.arg(eval).arg(script).arg(self.keys);
         }
         calls().flat_map(Call::keys).for_each(|key| command.write_arg(key));
         let arguments = calls().flat_map(Call::arguments);

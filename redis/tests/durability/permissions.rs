@@ -18,6 +18,7 @@ use crate::log;
 on_redis_and_valkey!(
     documented_permissions_are_sufficient,
     each_missing_permission_is_named,
+    read_only_user_reads_and_every_write_is_refused,
     store_without_info_or_config_warns_and_is_not_durable,
 );
 
@@ -85,6 +86,30 @@ async fn each_missing_permission_is_named(program: &Path) {
     }
     assert_refused(store(&node, "resetkeys ~einmal:*").await, Misuse, "`~{einmal}:*`");
     assert_eq!(node.query::<u32>("DBSIZE").await, 0);
+}
+
+async fn read_only_user_reads_and_every_write_is_refused(program: &Path) {
+    let node = Node::start(program, &[]);
+    let writer = connect(node.config().allow_read_only(true)).await.unwrap();
+    claim_and_complete(&writer, "a").await;
+    writer.accept(vec![accept_request("b")]).await.unwrap();
+    assert_eq!(writer.read_only_reason(), None);
+
+    for rules in ["%R~{einmal}:* +@read +eval_ro +time", "~* +@all -@write", "%R~* +@all", "~* +@all -zrem"] {
+        let config = user(&node, rules).await;
+        assert_refused(connect(config.clone()).await, Misuse, "permissions");
+        let reader = connect(config.allow_read_only(true)).await.unwrap();
+        assert!(reader.read_only_reason().is_some(), "{rules}");
+        assert_refused(reader.forget(&key("a")).await, Misuse, "read-only: ");
+        let lease = (accept_request("b").entry.queue, Duration::from_secs(60));
+        assert_refused(reader.hold(Token::random(), vec![lease]).await, Misuse, "read-only: ");
+        node.query::<()>("CLIENT KILL USER app").await;
+        assert_eq!(reader.get(&key("a")).await.unwrap(), writer.get(&key("a")).await.unwrap());
+        let counts = reader.look().await.unwrap().remove(0);
+        assert_eq!((counts.waiting, counts.is_held), (1, false));
+    }
+    let incomplete = user(&node, "%R~* +@read +eval_ro").await.allow_read_only(true);
+    assert_refused(connect(incomplete).await, Misuse, "may not run time on the keys `%R~{einmal}:*`");
 }
 
 async fn store_without_info_or_config_warns_and_is_not_durable(program: &Path) {

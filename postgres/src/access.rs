@@ -1,0 +1,50 @@
+//! Connects operator tools whose role or server may only read.
+
+use tokio_postgres::config::TargetSessionAttrs;
+
+use crate::config::PostgresConfig;
+use crate::error::CallError;
+use crate::pool::Connections;
+use crate::schema;
+
+/// Selects the reason why this session can't write, or NULL. A role with any write privilege is not read-only, and the
+/// server's errors name what else it lacks.
+const READ_ONLY_REASON: &str = "SELECT CASE
+    WHEN pg_is_in_recovery() THEN 'the server is a standby: connect to the primary'
+    WHEN NOT has_table_privilege('@@records', 'INSERT, UPDATE, DELETE')
+        AND has_table_privilege(to_regclass('@@queue_dead'), 'INSERT, UPDATE, DELETE') IS NOT TRUE
+        THEN format('the role %s lacks INSERT, UPDATE and DELETE on its tables: use a role that has them', current_user)
+    WHEN current_setting('transaction_read_only') = 'on'
+        THEN 'default_transaction_read_only is on: use a role and a server for which it is off'
+    END";
+
+/// Connects and checks the schema. A session that accepts writes is always preferred.
+pub(crate) async fn connect(config: &PostgresConfig) -> Result<Connections, CallError> {
+    if !config.allow_read_only {
+        return probed(config).await;
+    }
+    let mut connections = match probed(config).await {
+        Err(failure) if may_have_read_only_host(config, &failure) => {
+            let mut config = config.clone();
+            config.server.target_session_attrs(TargetSessionAttrs::Any);
+            probed(&config).await?
+        }
+        connections => connections?,
+    };
+    let rows = connections.query(&config.names.render(READ_ONLY_REASON), &[]).await?;
+    connections.read_only_reason =
+        rows.first().and_then(|row| row.try_get::<_, &str>(0).ok()).map(Into::into);
+    Ok(connections)
+}
+
+async fn probed(config: &PostgresConfig) -> Result<Connections, CallError> {
+    let connections = Connections::new(config)?;
+    schema::probe(&connections, config).await?;
+    Ok(connections)
+}
+
+/// The client reports only the error of the last host that it has tried.
+fn may_have_read_only_host(config: &PostgresConfig, failure: &CallError) -> bool {
+    failure.error.to_string().contains("does not allow writes")
+        || failure.error.is_retryable() && config.server.get_hosts().len() > 1
+}
