@@ -58,12 +58,25 @@ groups:
         annotations:
           summary: "{{ $labels.scope }} can't publish dead letters, and will stop taking messages. Check that their topic or queue exists, and that the worker may write to it."
 
+      # A dead webhook endpoint keeps its messages waiting for days, while the relay delivers all others. A stopped relay
+      # reports infinity, which `< 1e9` leaves out.
       - alert: EinmalQueueIsStuck
-        expr: max by (destination) (einmal_queue_oldest_seconds) > 900
+        expr: >-
+          max by (destination) (einmal_queue_oldest_seconds) > 900
+          unless max by (destination) (einmal_relay_stalled_seconds < 1e9) <= 900
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "A message for {{ $labels.destination }} has waited for over 15 minutes. Check that its relay or worker is running, and that the destination accepts messages."
+          summary: "A message for {{ $labels.destination }} has waited for over 15 minutes. Check that its relay or worker is running and not paused, and that the destination accepts messages."
+
+      - alert: EinmalEndpointIsBehind
+        expr: >-
+          max by (destination) (einmal_queue_oldest_seconds) > 900
+          and max by (destination) (einmal_relay_stalled_seconds < 1e9) <= 900
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The relay of {{ $labels.destination }} is working, but a message has waited for over 15 minutes, because its endpoint is failing or slow. The relay's log names the error."
 
       - alert: EinmalQueueFills
         expr: max by (destination) (einmal_queue_filled_ratio) > 0.5

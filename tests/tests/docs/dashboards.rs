@@ -1,10 +1,12 @@
-//! Checks that the Grafana dashboard and the alerts query only metrics and labels that the crates export.
+//! Checks that the Grafana dashboard and the alerts query only metrics and labels that the crates export, and runs
+//! the tests of the alert rules.
 //!
 //! Prometheus returns no data and no error for an unknown name, so this test reads the exported names from the source
 //! code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::process::Command;
 
 use serde_json::Value;
 
@@ -227,4 +229,17 @@ fn check_detects_misspelled_metrics_labels_and_values() {
     ] {
         assert!(!alert_problems(&exported, &alerts.replace(right, wrong)).is_empty(), "{wrong}");
     }
+}
+
+#[test]
+fn every_alert_rule_has_a_passing_promtool_test() {
+    let ([_, alerts], path) = (read_dashboard_and_alerts(), root().join("dashboards/alerts.test.yml"));
+    let cases = read(&path);
+    let tested: BTreeSet<_> = between(&cases, "alertname=\"", "\"").collect();
+    assert_eq!(tested, between(&alerts, "- alert: ", "\n").collect());
+    let Some(promtool) = einmal_services::which("promtool") else {
+        return einmal_services::skip("docs", "promtool", ": run `cargo xtask setup`");
+    };
+    let output = Command::new(promtool).args(["test", "rules"]).arg(path).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
 }

@@ -65,6 +65,7 @@ const PROGRAMS: &[(&str, &str, &str)] = &[
     ("chromium", "chromium", "chromium"),
     ("chromium", "chromedriver", "chromium-driver"),
     ("faketime", "faketime", "faketime"),
+    ("promtool", "promtool", "prometheus"),
     ("script", "script", "bsdutils"),
     ("loop-devices", "mkfs.ext4", "e2fsprogs"),
     ("loop-devices", "losetup", "mount"),

@@ -1,0 +1,193 @@
+# Tests of the rules in alerts.yml: `promtool test rules alerts.test.yml`. Each check lists all alerts that are firing.
+# There is one sample per minute: `1x9` is ten ones, `0+6x9` counts up by six, and `_x9` is nine missing samples.
+rule_files: [alerts.yml]
+tests:
+  - name: lasting health issues fire by severity, and brief ones do not
+    interval: 1m
+    input_series:
+      - {series: 'einmal_health_issue{issue="store", severity="not_ready"}', values: 1x9 0}
+      - {series: 'einmal_health_issue{issue="lost", severity="fatal"}', values: 1x9 0}
+      - {series: 'einmal_health_issue{issue="memory", severity="degraded"}', values: 1x9 0}
+      - {series: 'einmal_health_issue{issue="brief", severity="not_ready"}', values: 0x3 1x3 0x2}
+    promql_expr_test:
+      - expr: &firing sum without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="EinmalNotReady", severity="critical", issue="store"}', value: 1}
+          - {labels: '{alertname="EinmalNotReady", severity="critical", issue="lost"}', value: 1}
+          - {labels: '{alertname="EinmalDegraded", severity="warning", issue="memory"}', value: 1}
+      - {expr: *firing, eval_time: 10m, exp_samples: []}
+
+  - name: the first and each later loss of Redis data fires, and a gap in the scrapes does not
+    interval: 1m
+    input_series:
+      - {series: 'einmal_redis_data_losses_total{prefix="shop"}', values: _x5 1x19 _x25 1x9 2x20}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="EinmalRedisLostData", severity="critical", prefix="shop"}', value: 1}
+      - {expr: *firing, eval_time: 22m, exp_samples: []}
+      - {expr: *firing, eval_time: 52m, exp_samples: []}
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - {labels: '{alertname="EinmalRedisLostData", severity="critical", prefix="shop"}', value: 1}
+      - {expr: *firing, eval_time: 80m, exp_samples: []}
+
+  - name: the first and each later lost webhook fires, and a gap in the scrapes does not
+    interval: 1m
+    input_series:
+      - {series: 'einmal_http_webhooks_lost_total{scope="github"}', values: _x5 1x19 _x25 1x9 2x20}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="EinmalWebhooksLost", severity="critical", scope="github"}', value: 1}
+      - {expr: *firing, eval_time: 22m, exp_samples: []}
+      - {expr: *firing, eval_time: 52m, exp_samples: []}
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - {labels: '{alertname="EinmalWebhooksLost", severity="critical", scope="github"}', value: 1}
+      - {expr: *firing, eval_time: 80m, exp_samples: []}
+
+  - name: the first and each later offset reset fires, and a gap in the scrapes does not
+    interval: 1m
+    input_series:
+      - {series: 'einmal_kafka_offset_resets_total{instance="a"}', values: _x5 1x19 _x25 1x9 2x20}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="EinmalKafkaOffsetReset", severity="critical", instance="a"}', value: 1}
+      - {expr: *firing, eval_time: 22m, exp_samples: []}
+      - {expr: *firing, eval_time: 52m, exp_samples: []}
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - {labels: '{alertname="EinmalKafkaOffsetReset", severity="critical", instance="a"}', value: 1}
+      - {expr: *firing, eval_time: 80m, exp_samples: []}
+
+  - name: a worker that finishes nothing fires, unless it is paused or idle
+    interval: 1m
+    input_series:
+      - {series: 'einmal_in_flight{scope="stalled"}', values: 3x20}
+      - {series: 'einmal_in_flight{scope="busy"}', values: 3x20}
+      - {series: 'einmal_in_flight{scope="paused"}', values: 3x20}
+      - {series: 'einmal_in_flight{scope="idle"}', values: 0x20}
+      - {series: 'einmal_answered_total{scope="stalled", answer="unsettled"}', values: 0+6x20}
+      - {series: 'einmal_answered_total{scope="busy", answer="ran_ok"}', values: 0+6x20}
+      - {series: 'einmal_paused{scope="paused"}', values: 1x20}
+      - {series: 'einmal_paused{scope="stalled"}', values: 0x20}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m, exp_samples: []}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="EinmalStandsStill", severity="critical", scope="stalled"}', value: 1}
+
+  - name: lasting store errors fire, and one burst does not
+    interval: 1m
+    input_series:
+      - {series: 'einmal_store_errors_total{scope="a", kind="full"}', values: 0+6x10 60x5}
+      - {series: 'einmal_store_errors_total{scope="b", kind="full"}', values: 0 50x15}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="EinmalStoreFails", severity="critical", scope="a", kind="full"}', value: 1}
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+
+  - name: 6% dead letters fire, and 4% do not
+    interval: 1m
+    input_series:
+      - {series: 'einmal_received_total{scope="a"}', values: 0+100x15}
+      - {series: 'einmal_received_total{scope="b"}', values: 0+100x15}
+      - {series: 'einmal_dead_lettered_total{scope="a"}', values: 0+6x15}
+      - {series: 'einmal_dead_lettered_total{scope="b"}', values: 0+4x15}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m, exp_samples: []}
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="EinmalManyDeadLetters", severity="critical", scope="a"}', value: 1}
+
+  - name: lasting errors in publishing dead letters fire, and one burst does not
+    interval: 1m
+    input_series:
+      - {series: 'einmal_dead_letter_errors_total{scope="a"}', values: 0+1x15}
+      - {series: 'einmal_dead_letter_errors_total{scope="b"}', values: 0 9x15}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m, exp_samples: []}
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="EinmalDeadLettersNotConfirmed", severity="critical", scope="a"}', value: 1}
+
+  - name: a queue is stuck if it has no relay, or its relay has stopped, or one of its relays is stalled
+    interval: 1m
+    input_series:
+      - {series: 'einmal_queue_oldest_seconds{destination="jobs"}', values: 0+60x25 0}
+      - {series: 'einmal_queue_oldest_seconds{destination="stopped"}', values: 0+60x25 0}
+      - {series: 'einmal_relay_stalled_seconds{destination="stopped", instance="a"}', values: Inf+0x26}
+      - {series: 'einmal_queue_oldest_seconds{destination="stalled"}', values: 0+60x25 0}
+      - {series: 'einmal_relay_stalled_seconds{destination="stalled", instance="a"}', values: 0x26}
+      - {series: 'einmal_relay_stalled_seconds{destination="stalled", instance="b"}', values: 0+60x25 0}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m, exp_samples: []}
+      - expr: *firing
+        eval_time: 22m
+        exp_samples:
+          - {labels: '{alertname="EinmalQueueIsStuck", severity="critical", destination="jobs"}', value: 1}
+          - {labels: '{alertname="EinmalQueueIsStuck", severity="critical", destination="stopped"}', value: 1}
+          - {labels: '{alertname="EinmalQueueIsStuck", severity="critical", destination="stalled"}', value: 1}
+      - {expr: *firing, eval_time: 26m, exp_samples: []}
+
+  - name: one dead webhook endpoint only warns, even after a day and beside a stopped relay
+    interval: 1m
+    input_series:
+      - {series: 'einmal_queue_oldest_seconds{destination="webhooks"}', values: 0+60x1440}
+      - {series: 'einmal_relay_stalled_seconds{destination="webhooks", instance="a"}', values: 0x1440}
+      - {series: 'einmal_relay_stalled_seconds{destination="webhooks", instance="b"}', values: Inf+0x1440}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m, exp_samples: []}
+      - expr: *firing
+        eval_time: 22m
+        exp_samples:
+          - {labels: '{alertname="EinmalEndpointIsBehind", severity="warning", destination="webhooks"}', value: 1}
+      - expr: *firing
+        eval_time: 1d
+        exp_samples:
+          - {labels: '{alertname="EinmalEndpointIsBehind", severity="warning", destination="webhooks"}', value: 1}
+
+  - name: a queue that is over half full warns
+    interval: 1m
+    input_series:
+      - {series: 'einmal_queue_filled_ratio{destination="a"}', values: 0.6x9}
+      - {series: 'einmal_queue_filled_ratio{destination="b"}', values: 0.4x9}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="EinmalQueueFills", severity="warning", destination="a"}', value: 1}
+
+  - name: a RabbitMQ queue fires only when its last consumer has stopped
+    interval: 1m
+    input_series:
+      - {series: 'einmal_amqp_consuming{queue="q", instance="a"}', values: 0x20}
+      - {series: 'einmal_amqp_consuming{queue="q", instance="b"}', values: 1x9 0x10}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m, exp_samples: []}
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="EinmalRabbitMqNotConsuming", severity="critical", queue="q"}', value: 1}
