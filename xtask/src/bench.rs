@@ -31,6 +31,8 @@ pub(crate) enum Task {
     Redis(BenchArgs),
     /// A worker on the embedded stores, sled and fjall.
     Store(BenchArgs),
+    /// The operator's queries on a million dead letters.
+    DeadLetters(BenchArgs),
 }
 
 #[derive(clap::Args)]
@@ -74,6 +76,16 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         Task::Redis(BenchArgs { args }) => {
             crate::test::fetch_redis_servers()?;
             run_benchmark(root, "redis", &[NO_DEFAULT_FEATURES, "--features=redis"], &[], args)
+        }
+        Task::DeadLetters(BenchArgs { args }) => {
+            crate::test::fetch_redis_servers()?;
+            run_benchmark(
+                root,
+                "dead_letters",
+                &[NO_DEFAULT_FEATURES, "--features=postgres,redis"],
+                &[Postgres],
+                args,
+            )
         }
         Task::Store(BenchArgs { args }) => run_benchmark(root, "store", &[NO_DEFAULT_FEATURES], &[], args),
     }
