@@ -39,6 +39,11 @@ async fn each_record_is_listed_once_and_each_call_scans_a_limited_range() {
     assert_eq!(list(&store, None).await.0, (1..=5000).collect::<Vec<_>>());
     assert_eq!(list(&store, Some(State::Released)).await, (vec![1], 2));
     assert_eq!(list(&store, Some(State::InProgress)).await, (vec![5000], 1));
+
+    // An ID without a scope needs no scan.
+    let by_id = RecordQuery { id: Some(key(7).id().clone()), limit: 10, ..Default::default() };
+    let page = store.list_records(by_id).await.unwrap();
+    assert_eq!((page.records.len(), page.next), (1, None));
 }
 
 #[tokio::test]
