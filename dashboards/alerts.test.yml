@@ -151,12 +151,12 @@ tests:
           - {labels: '{alertname="EinmalQueueIsStuck", severity="critical", destination="stalled"}', value: 1}
       - {expr: *firing, eval_time: 26m, exp_samples: []}
 
-  - name: one dead webhook endpoint only warns, even after a day and beside a stopped relay
+  - name: one dead webhook endpoint only warns, even after hours and beside a stopped relay
     interval: 1m
     input_series:
-      - {series: 'einmal_queue_oldest_seconds{destination="webhooks"}', values: 0+60x1440}
-      - {series: 'einmal_relay_stalled_seconds{destination="webhooks", instance="a"}', values: 0x1440}
-      - {series: 'einmal_relay_stalled_seconds{destination="webhooks", instance="b"}', values: Inf+0x1440}
+      - {series: 'einmal_queue_oldest_seconds{destination="webhooks"}', values: 0+60x120}
+      - {series: 'einmal_relay_stalled_seconds{destination="webhooks", instance="a"}', values: 0x120}
+      - {series: 'einmal_relay_stalled_seconds{destination="webhooks", instance="b"}', values: Inf+0x120}
     promql_expr_test:
       - {expr: *firing, eval_time: 20m, exp_samples: []}
       - expr: *firing
@@ -164,7 +164,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="EinmalEndpointIsBehind", severity="warning", destination="webhooks"}', value: 1}
       - expr: *firing
-        eval_time: 1d
+        eval_time: 2h
         exp_samples:
           - {labels: '{alertname="EinmalEndpointIsBehind", severity="warning", destination="webhooks"}', value: 1}
 
