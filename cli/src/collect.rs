@@ -17,12 +17,14 @@ mod kafka;
 mod rabbitmq;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use einmal::Scope;
 
 use crate::args::GlobalArgs;
-use crate::confirm::{ActorArgs, ConfirmArgs};
+use crate::confirm::ConfirmArgs;
+use crate::credentials::Credentials;
 use crate::exit::Exit;
 use crate::output::errln;
 use crate::store::{Store, may_contain_password};
@@ -33,11 +35,14 @@ use crate::text::count_dead_letters;
 #[derive(clap::Subcommand)]
 pub(crate) enum Broker {
     /// Copy dead letters from a Kafka topic. The store remembers them, so each is imported only once.
-    #[command(allow_missing_positional = true)]
-    Kafka(KafkaArgs),
+    #[command(
+        allow_missing_positional = true,
+        after_help = "Without a terminal, --yes is optional, because the topic is not changed."
+    )]
+    Kafka(Box<KafkaArgs>),
     /// Move dead letters from a RabbitMQ queue. Each is removed from the queue once it is stored.
     #[command(allow_missing_positional = true)]
-    Rabbitmq(RabbitmqArgs),
+    Rabbitmq(Box<RabbitmqArgs>),
 }
 
 #[derive(clap::Args)]
@@ -49,14 +54,17 @@ pub(crate) struct KafkaArgs {
     /// A librdkafka setting. It takes precedence over --config-file.
     #[arg(short = 'X', value_name = "KEY=VALUE")]
     settings: Vec<String>,
-    /// A file with one librdkafka setting per line, which keeps passwords out of the process list.
+    /// A file with one librdkafka setting per line, which keeps passwords out of the process list. Or set
+    /// EINMAL_KAFKA_CONFIG to these lines.
     #[arg(long, value_name = "PATH")]
     config_file: Option<PathBuf>,
     /// The scope for dead letters that name none. Use the worker's scope, which by default is its consumer group.
     #[arg(long)]
     scope: Option<String>,
     #[command(flatten)]
-    audit: ActorArgs,
+    confirmation: ConfirmArgs,
+    #[command(flatten)]
+    login: LoginArgs,
 }
 
 #[derive(clap::Args)]
@@ -76,19 +84,67 @@ pub(crate) struct RabbitmqArgs {
     any_queue: bool,
     #[command(flatten)]
     confirmation: ConfirmArgs,
+    #[command(flatten)]
+    login: LoginArgs,
+    /// The virtual host, instead of the one in the address.
+    #[arg(long, value_name = "NAME")]
+    vhost: Option<String>,
+    /// The timeout for connecting and for each response. Defaults to 10s.
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    connect_timeout: Option<Duration>,
+    /// The name under which the broker lists the connection.
+    #[arg(long, value_name = "NAME")]
+    connection_name: Option<String>,
+}
+
+#[derive(clap::Args)]
+#[command(next_help_heading = "Connection to the broker")]
+struct LoginArgs {
+    /// The user, instead of the one in the address or the settings.
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// The password. Or set EINMAL_KAFKA_PASSWORD or EINMAL_AMQP_PASSWORD.
+    #[arg(long, value_name = "PATH")]
+    password_file: Option<PathBuf>,
+    /// Trust only these root certificates (PEM).
+    #[arg(long, value_name = "PATH")]
+    ca_file: Option<PathBuf>,
+    /// Trust these root certificates (PEM) and the system's.
+    #[arg(long, value_name = "PATH")]
+    extra_ca_file: Option<PathBuf>,
+    /// The client certificate (PEM).
+    #[arg(long, value_name = "PATH")]
+    cert_file: Option<PathBuf>,
+    /// The client certificate's key (PEM). Or set EINMAL_KAFKA_TLS_KEY or EINMAL_AMQP_TLS_KEY to its text.
+    #[arg(long, value_name = "PATH")]
+    key_file: Option<PathBuf>,
+}
+
+impl LoginArgs {
+    fn credentials(&self, variables: &'static str) -> Credentials<'_> {
+        Credentials {
+            flags: "--",
+            variables,
+            password: self.password_file.as_deref(),
+            ca: self.ca_file.as_deref(),
+            extra_ca: self.extra_ca_file.as_deref(),
+            cert: self.cert_file.as_deref(),
+            key: self.key_file.as_deref(),
+        }
+    }
 }
 
 pub(crate) async fn run(global: &GlobalArgs, broker: Broker) -> Result<Exit> {
     match broker {
         #[cfg(feature = "kafka")]
-        Broker::Kafka(args) => Box::pin(kafka::run(global, args)).await,
+        Broker::Kafka(args) => Box::pin(kafka::run(global, &args)).await,
         #[cfg(not(feature = "kafka"))]
         Broker::Kafka(_) => bail!(
             "this program was built without the Kafka client, which needs a C compiler: run `cargo install --path cli --features \
              kafka`, or use `--features kafka-tls` for TLS, SASL and zstd"
         ),
         #[cfg(feature = "rabbitmq")]
-        Broker::Rabbitmq(args) => Box::pin(rabbitmq::run(global, args)).await,
+        Broker::Rabbitmq(args) => Box::pin(rabbitmq::run(global, &args)).await,
         #[cfg(not(feature = "rabbitmq"))]
         Broker::Rabbitmq(_) => bail!("this program was built without the feature `rabbitmq`"),
     }
@@ -105,10 +161,6 @@ async fn remove_copies(store: &Store) -> Result<()> {
 
 fn scope(given: Option<&str>) -> Result<Option<Scope>> {
     given.map(Scope::new).transpose().context("invalid scope")
-}
-
-fn from_environment(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// Rejects a topic or queue name that looks like an address. If the address is the only argument, clap parses it as

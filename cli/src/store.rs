@@ -1,6 +1,7 @@
 //! Opens the store that the command line names, on any backend. It never creates or migrates a store.
 
 mod address;
+mod connection;
 mod directory;
 #[cfg(feature = "postgres")]
 mod postgres;
@@ -12,6 +13,8 @@ use einmal::operator::Operator;
 
 use self::address::Address;
 pub(crate) use self::address::may_contain_password;
+pub(crate) use self::connection::ConnectionArgs;
+use self::connection::{Backend, check_flags};
 pub(crate) use self::directory::has_store;
 use crate::args::GlobalArgs;
 
@@ -30,16 +33,18 @@ pub(crate) struct Store {
     pub(crate) operator: Operator,
     /// The store's name for messages. It contains no password, and is safe to print to a terminal.
     pub(crate) name: String,
+    /// Why the user can't change the store, if that is so.
+    read_only_reason: Option<String>,
     /// Closes the embedded store, if this process has opened its files directly.
     close_files: Option<directory::CloseFuture>,
 }
 
 pub(crate) async fn open(global: &GlobalArgs, mode: OpenMode) -> Result<Store> {
     match Address::resolve(global)? {
-        Address::Directory(_) if global.schema.is_some() || global.prefix.is_some() => {
-            bail!("--schema and --prefix can't be used with an embedded store")
+        Address::Directory(path) => {
+            check_flags(global, Backend::Embedded)?;
+            Box::pin(directory::open(path, global.engine(path), mode)).await
         }
-        Address::Directory(path) => Box::pin(directory::open(path, global.engine(path), mode)).await,
         #[cfg(feature = "postgres")]
         Address::Postgres(address) => Box::pin(postgres::open(address, global)).await,
         #[cfg(feature = "redis")]
@@ -60,7 +65,29 @@ pub(crate) async fn with_store<T>(
 
 impl Store {
     fn new(store: impl einmal::DedupStore, name: &str) -> Self {
-        Self { operator: Operator::new(store), name: crate::text::sanitize(name), close_files: None }
+        Self {
+            operator: Operator::new(store).with_progress(crate::progress::report),
+            name: crate::text::sanitize(name),
+            read_only_reason: None,
+            close_files: None,
+        }
+    }
+
+    #[cfg_attr(not(feature = "serve"), allow(dead_code, reason = "other commands use `require_write`"))]
+    pub(crate) const fn is_read_only(&self) -> bool {
+        self.read_only_reason.is_some()
+    }
+
+    /// Fails if the user may only read. `action` is the subject of the error's sentence.
+    pub(crate) fn require_write(&self, action: &str) -> Result<()> {
+        match &self.read_only_reason {
+            Some(reason) => {
+                bail!(
+                    "nothing was changed: {action} needs write access, but the store is read-only, because {reason}"
+                )
+            }
+            None => Ok(()),
+        }
     }
 
     /// Returns whether this process has the store's files open. In that case, no worker is running or can start.
@@ -84,6 +111,7 @@ impl Store {
         confirmation: &crate::confirm::ConfirmArgs,
         question: &str,
     ) -> Result<bool> {
+        self.require_write("this command")?;
         let releases_files = self.holds_files() && !confirmation.yes;
         if releases_files {
             self.close().await?;

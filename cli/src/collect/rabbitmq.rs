@@ -5,30 +5,30 @@ use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, bail};
 use einmal::operator::OperatorError;
-use einmal_amqp::{AmqpCollector, AmqpConfig, CollectError, Moved, OrderKey};
+use einmal_amqp::{AmqpCollector, AmqpConfig, AmqpConfigBuilder as Builder, CollectError, Moved, OrderKey};
 use serde_json::json;
 
-use super::{RabbitmqArgs, check_name, from_environment, remove_copies, scope};
+use super::{RabbitmqArgs, check_name, remove_copies, scope};
 use crate::args::GlobalArgs;
+use crate::credentials::from_environment;
 use crate::exit::Exit;
 use crate::output::{self, errln, outln};
 use crate::store;
 use crate::text::{count_dead_letters, sanitize};
 
-pub(super) async fn run(global: &GlobalArgs, args: RabbitmqArgs) -> Result<Exit> {
-    let RabbitmqArgs { url, queue, scope: given_scope, order_header, any_queue, confirmation } = args;
-    check_name(&queue, "queue")?;
-    let url = url.or_else(|| from_environment("EINMAL_AMQP_URL"));
-    let url = url.context("no broker was given: name it before the queue, or set EINMAL_AMQP_URL")?;
-    let order_key = order_header.map(OrderKey::Header).unwrap_or_default();
-    let (config, scope) =
-        (AmqpConfig::builder(url, &queue).order_key(order_key).build()?, scope(given_scope.as_deref())?);
+const VARIABLES: &str = "EINMAL_AMQP";
+
+pub(super) async fn run(global: &GlobalArgs, args: &RabbitmqArgs) -> Result<Exit> {
+    let RabbitmqArgs { queue, any_queue, confirmation, .. } = args;
+    check_name(queue, "queue")?;
+    let (config, scope) = (config(args)?, scope(args.scope.as_deref())?);
     store::with_store(global, async |store| {
-        let collector = AmqpCollector::open(config).await?;
+        store.require_write("this command")?;
+        let collector = AmqpCollector::open(config).await.map_err(|error| broker_error(args, error))?;
         if collector.count() == 0 {
             return print_result(global, Moved::default());
         }
-        if !any_queue && (collector.consumers() > 0 || !looks_like_dead_letter_queue(&queue)) {
+        if !any_queue && (collector.consumers() > 0 || !looks_like_dead_letter_queue(queue)) {
             let reason = if collector.consumers() > 0 {
                 "has consumers"
             } else {
@@ -57,7 +57,7 @@ pub(super) async fn run(global: &GlobalArgs, args: RabbitmqArgs) -> Result<Exit>
             collector.broker()
         );
         errln!("This moves {} into {}.", sanitize(&description), store.name);
-        if !store.confirm(global, &confirmation, "Move them?").await? {
+        if !store.confirm(global, confirmation, "Move them?").await? {
             return Ok(Exit::NotDone);
         }
         // Writing the audit entry also proves that the store is writable before any dead letter is consumed.
@@ -72,7 +72,7 @@ pub(super) async fn run(global: &GlobalArgs, args: RabbitmqArgs) -> Result<Exit>
         {
             // Unwrap the store's error, because its type determines the exit code.
             Err(CollectError::Store(error)) => Err(error.into()),
-            Err(error) => Err(error.into()),
+            Err(error) => Err(broker_error(args, error)),
             Ok(moved) => {
                 remove_copies(store).await?;
                 print_result(global, moved)
@@ -80,6 +80,26 @@ pub(super) async fn run(global: &GlobalArgs, args: RabbitmqArgs) -> Result<Exit>
         }
     })
     .await
+}
+
+fn config(args: &RabbitmqArgs) -> Result<AmqpConfig> {
+    let url = args.url.clone().or(from_environment("EINMAL_AMQP_URL")?);
+    let url = url.context("no broker was given: name it before the queue, or set EINMAL_AMQP_URL")?;
+    let order_key = args.order_header.clone().map(OrderKey::Header).unwrap_or_default();
+    let credentials = args.login.credentials(VARIABLES);
+    let config = AmqpConfig::builder(url, &args.queue).order_key(order_key).tls(credentials.tls()?);
+    let config = args.login.user.iter().fold(config, Builder::user);
+    let config = credentials.password()?.into_iter().fold(config, Builder::password);
+    let config = args.vhost.iter().fold(config, Builder::vhost);
+    let config = args.connect_timeout.into_iter().fold(config, Builder::connect_timeout);
+    let config = args.connection_name.iter().fold(config, Builder::connection_name);
+    config.build().map_err(|error| broker_error(args, error))
+}
+
+fn broker_error(args: &RabbitmqArgs, error: impl Into<anyhow::Error>) -> anyhow::Error {
+    let remedies =
+        [("vhost", "--vhost"), ("connect_timeout", "--connect-timeout"), (" within ", "--connect-timeout")];
+    args.login.credentials(VARIABLES).explain(error, "failed to read from RabbitMQ", &remedies)
 }
 
 fn looks_like_dead_letter_queue(queue: &str) -> bool {

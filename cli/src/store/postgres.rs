@@ -1,29 +1,45 @@
 //! Connects to an existing PostgreSQL store, without changing the database.
 
-use anyhow::{Context, Result, bail};
-use einmal_postgres::{PostgresConfig, PostgresStore};
+use anyhow::{Result, bail};
+use einmal_postgres::{PostgresConfig, PostgresConfigBuilder as Builder, PostgresStore};
 
 use super::Store;
+use super::connection::{Backend, check_flags};
 use crate::args::GlobalArgs;
 
 pub(super) async fn open(address: &str, global: &GlobalArgs) -> Result<Store> {
-    // The key limit is a setting of each process, and is not stored. Use a very high one, because the workers' limit
-    // can exceed the default.
-    let mut config = PostgresConfig::builder(address).max_keys(1_000_000_000_000).allow_read_only(true);
-    if let Some(schema) = &global.schema {
-        config = config.schema(schema);
-    }
-    if let Some(prefix) = &global.prefix {
-        config = config.prefix(prefix);
-    }
-    let config = config.build()?;
+    check_flags(global, Backend::Postgres)?;
+    let config = config(address, global)?;
     let name = config.to_string();
-    let store = match PostgresStore::connect(config).await {
+    match PostgresStore::connect(config).await {
+        Ok(store) => Ok(Store {
+            read_only_reason: store.read_only_reason().map(Into::into),
+            ..Store::new(store, &name)
+        }),
         // The store's own error suggests a migration, but an operator has more likely named the wrong store.
         Err(error) if error.to_string().contains("has no tables of Einmal") => {
             bail!("there is no store at {name}: check the database, --schema and --prefix")
         }
-        store => store.with_context(|| format!("failed to open {name}"))?,
-    };
-    Ok(Store::new(store, &name))
+        Err(error) if error.to_string().contains("error 42501") => {
+            bail!(
+                "failed to open {name}: {error}; to read, a role needs USAGE on the schema and SELECT on its tables and sequences"
+            )
+        }
+        Err(error) => Err(global.connection.open_error(&name, error)),
+    }
+}
+
+fn config(address: &str, global: &GlobalArgs) -> Result<PostgresConfig> {
+    let (args, credentials) = (&global.connection, global.connection.credentials());
+    // The key limit is a setting of each process, and is not stored. Use a very high one, because the workers' limit
+    // can exceed the default.
+    let config = PostgresConfig::builder(address).max_keys(1_000_000_000_000).allow_read_only(true);
+    let config = config.pooler(args.pooler).tls(credentials.tls()?);
+    let config = global.schema.iter().fold(config, Builder::schema);
+    let config = global.prefix.iter().fold(config, Builder::prefix);
+    let config = args.store_user.iter().fold(config, Builder::user);
+    let config = credentials.password()?.into_iter().fold(config, Builder::password);
+    let config = args.store_timeout.into_iter().fold(config, Builder::timeout);
+    let config = args.store_connections.into_iter().fold(config, Builder::store_connections);
+    config.build().map_err(|error| args.open_error("the store", error))
 }

@@ -1,37 +1,66 @@
-//! Connects to an existing Redis store. The workers' `placement` and `wait_for_disk` settings are unknown here, so
-//! their possible values are tried in turn.
+//! Connects to an existing Redis store. Unless flags give the workers' `placement` and `wait_for_disk` settings, their
+//! possible values are tried in turn.
 
-use anyhow::{Context, Result, bail};
-use einmal_redis::{Placement, RedisConfig, RedisStore};
+use anyhow::{Result, bail};
+use einmal_redis::{Placement, RedisConfig, RedisConfigBuilder as Builder, RedisStore};
 
 use super::Store;
+use super::connection::{Backend, ConnectionArgs, PlacementArg, check_flags};
 use crate::args::GlobalArgs;
 
 pub(super) async fn open(address: &str, global: &GlobalArgs) -> Result<Store> {
-    if global.schema.is_some() {
-        bail!("--schema is for PostgreSQL; a store on Redis has a --prefix");
+    check_flags(global, Backend::Redis)?;
+    let (args, config) = (&global.connection, config(address, global)?);
+    let connect = async |placement| connect(config.clone().placement(placement), args).await;
+    // A user's key pattern can cover only the store's real placement.
+    let may_be_by_id = |error: &anyhow::Error| {
+        ["there is no store", "on the keys"].iter().any(|phrase| format!("{error:#}").contains(phrase))
+    };
+    match args.placement {
+        Some(PlacementArg::OneNode) => connect(Placement::OneNode).await,
+        Some(PlacementArg::ById) => connect(Placement::ById).await,
+        None => match connect(Placement::OneNode).await {
+            Err(first) if may_be_by_id(&first) => connect(Placement::ById)
+                .await
+                .map_err(|second| if may_be_by_id(&second) { first } else { second }),
+            opened => opened,
+        },
     }
-    let mut config = RedisConfig::builder(address).must_exist(true);
-    if let Some(prefix) = &global.prefix {
-        config = config.prefix(prefix);
-    }
-    let (mut placement, mut wait_for_disk) = (Placement::OneNode, true);
+}
+
+async fn connect(config: Builder, args: &ConnectionArgs) -> Result<Store> {
+    let mut wait_for_disk = args.wait_for_disk;
     loop {
-        let config = config.clone().placement(placement).wait_for_disk(wait_for_disk).build()?;
+        let config = config.clone().wait_for_disk(wait_for_disk.unwrap_or(true)).build();
+        let config = config.map_err(|error| args.open_error("the store", error))?;
         let name = config.to_string();
         // The store's errors name the setting that prevents the connection.
         match RedisStore::connect(config).await {
-            Ok(store) => return Ok(Store::new(store, &name)),
-            Err(error) if wait_for_disk && error.to_string().contains("`wait_for_disk(false)`") => {
-                wait_for_disk = false
+            Ok(store) => {
+                let read_only_reason = store
+                    .read_only_reason()
+                    .map(|reason| format!("this user lacks a worker's permissions ({reason})"));
+                return Ok(Store { read_only_reason, ..Store::new(store, &name) });
             }
-            Err(error) if error.to_string().contains("`must_exist`") => match placement {
-                Placement::OneNode => placement = Placement::ById,
-                Placement::ById => {
-                    bail!("there is no store at {name}: check the database number and --prefix")
-                }
-            },
-            Err(error) => return Err(error).with_context(|| format!("failed to open {name}")),
+            Err(error) if wait_for_disk.is_none() && error.to_string().contains("`wait_for_disk(false)`") => {
+                wait_for_disk = Some(false);
+            }
+            Err(error) if error.to_string().contains("`must_exist`") => {
+                bail!("there is no store at {name}: check the database number, --prefix and --placement")
+            }
+            Err(error) => return Err(args.open_error(&name, error)),
         }
     }
+}
+
+fn config(address: &str, global: &GlobalArgs) -> Result<Builder> {
+    let (args, credentials) = (&global.connection, global.connection.credentials());
+    let config = RedisConfig::builder(address).must_exist(true).allow_read_only(true).tls(credentials.tls()?);
+    let config = global.prefix.iter().fold(config, Builder::prefix);
+    let config = args.store_user.iter().fold(config, Builder::user);
+    let config = credentials.password()?.into_iter().fold(config, Builder::password);
+    let config = args.sentinel_user.iter().fold(config, Builder::sentinel_user);
+    let config = args.sentinel_credentials().password()?.into_iter().fold(config, Builder::sentinel_password);
+    let config = args.store_timeout.into_iter().fold(config, Builder::timeout);
+    Ok(args.wait_for_replicas.into_iter().fold(config, Builder::wait_for_replicas))
 }

@@ -116,6 +116,28 @@ impl Fixture {
         serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     }
 
+    /// Runs `einmal collect` with `source` on a pseudo-terminal. Asserts that it stores the only dead letter after a
+    /// yes but not after a no, and that `--yes` skips the prompt.
+    pub(super) async fn assert_collect_asks_first(&self, source: &str) {
+        if !Command::new("script").arg("--version").output().is_ok_and(|output| output.status.success()) {
+            return einmal_services::skip("operating", "script", ": install util-linux");
+        }
+        for (flag, reply, code, stored) in [("", "n\n", 1, 0), ("", "y\n", 0, 1), ("--yes", "", 0, 1)] {
+            let mut script = Command::new("script");
+            script
+                .args(["-qec", &format!("$E collect {source} {flag}"), "/dev/null"])
+                .env("SHELL", "/bin/sh");
+            script.env("E", env!("CARGO_BIN_EXE_einmal")).env("EINMAL_STORE", self.folder.path());
+            let mut script = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+            let mut input = script.stdin.take().unwrap();
+            input.write_all(reply.as_bytes()).unwrap();
+            let output = script.wait_with_output().unwrap();
+            assert_eq!(output.status.code(), Some(code), "{output:?}");
+            assert_eq!(String::from_utf8_lossy(&output.stdout).contains("[y/N]"), flag.is_empty());
+            assert_eq!(self.stored_dead_letters().await.len(), stored);
+        }
+    }
+
     pub(super) async fn stored_dead_letters(&self) -> Vec<DeadLetterInfo> {
         self.operator.dead_letters(&Filter::default(), usize::MAX).await.unwrap()
     }

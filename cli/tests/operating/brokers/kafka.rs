@@ -223,3 +223,19 @@ async fn collect_finds_version_0_1_0_dead_letter_among_transaction_markers() {
     let dead_letter = &fixture.stored_dead_letters().await[0];
     assert_eq!(json!([dead_letter.scope, dead_letter.reason]), json!(["billing", "foreign"]));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn collect_takes_connection_settings_and_asks_first() {
+    let Some(kafka) = Kafka::new().await else { return };
+    let (fixture, topic) = (&kafka.fixture, &kafka.fixture.name);
+    kafka.send(0..1).await;
+    for (variable, value, message) in [
+        ("EINMAL_KAFKA_PASSWORD", "hunter2", "-X or --config-file): password has no effect"),
+        ("EINMAL_KAFKA_CONFIG", "# secrets\nsasl.passwort=hunter2", "sasl.passwort"),
+        ("EINMAL_KAFKA_TLS_KEY", "hunter2", "--cert-file"),
+    ] {
+        let mut command = fixture.einmal(&["collect", "kafka", &kafka.hosts, topic]);
+        assert_fails(&command.env(variable, value).output().unwrap(), 2, message);
+    }
+    fixture.assert_collect_asks_first(&format!("kafka {} {topic} --scope orders", kafka.hosts)).await;
+}

@@ -284,3 +284,24 @@ async fn store_outage_during_collect_loses_no_dead_letter_of_a_quorum_queue() {
     let groups: Vec<_> = groups.iter().map(|group| json!([group.scope, group.reason, group.count])).collect();
     assert_eq!(groups, [json!([source, "foreign", 5])]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn collect_takes_connection_settings_and_asks_first() {
+    let Some(rabbit) = Rabbit::new().await else { return };
+    let (fixture, queue) = (&rabbit.fixture, rabbit.fixture.dead_letter_queue());
+    let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+    rabbit.declare(&queue, durable, table([])).await;
+    rabbit.send("", &queue, properties(0)).await;
+    for (flag, password, message) in [
+        ("--connection-name=oncall", "", "pass --yes"),
+        ("--yes", "hunter2", "--password-file or EINMAL_AMQP_PASSWORD"),
+        ("--user=nobody", "", "see --user"),
+        ("--vhost=nowhere", "", "--vhost"),
+        ("--connect-timeout=0s", "", "see --connect-timeout"),
+        ("--ca-file=Cargo.toml", "", "tls has"),
+    ] {
+        let mut command = fixture.einmal(&["collect", "rabbitmq", &rabbit.url, &queue, flag]);
+        assert_fails(&command.env("EINMAL_AMQP_PASSWORD", password).output().unwrap(), 2, message);
+    }
+    fixture.assert_collect_asks_first(&format!("rabbitmq '{}' {queue} --scope orders", rabbit.url)).await;
+}

@@ -1,24 +1,44 @@
 //! Tests that the command connects to each kind of store, never creates a store, and never prints a password.
 
+mod read_only;
+mod settings;
+
 use einmal_postgres::{PostgresConfig, PostgresStore};
 use einmal_redis::{RedisConfig, RedisStore};
+use einmal_services::postgres::Cluster;
 use einmal_services::redis::{Flavour, Server};
 
 use super::{TestWorker, assert_contains, expect_exit};
 use crate::harness::{Deployment, StoreKind};
 
+/// Starts a server in the worker's folder, and points the worker's commands at it.
+fn start_postgres(worker: &mut TestWorker) -> Option<Cluster> {
+    let Some(server) = Cluster::make(worker.folder.path()).unwrap() else {
+        einmal_services::skip("operating", "postgres", ": install postgresql");
+        return None;
+    };
+    server.start(&[]).unwrap();
+    worker.address = server.address();
+    Some(server)
+}
+
+fn psql(server: &Cluster, sql: &str) {
+    let output = server.client("psql").args(["-d", &server.address(), "-c", sql]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
 fn list_redrive_and_forget(worker: &mut TestWorker, options: &str) {
     worker.deliver("a-1");
     worker.fix();
     assert_contains(&worker.expect_exit(0, &format!("{options} list failed")), &["a-1"]);
-    assert_contains(&worker.expect_exit(0, &format!("{options} redrive --yes")), &["1 of 1: 1 ran"]);
+    assert_contains(&worker.expect_exit(0, &format!("{options} redrive --yes")), &["1 of 1: 1 succeeded"]);
     assert_contains(&worker.expect_exit(0, &format!("{options} get a-1")), &["completed", "redrive"]);
     worker.expect_exit(0, &format!("{options} forget orders a-1 --yes"));
     assert_eq!(worker.effects(), ["a-1"]);
 }
 
 #[test]
-fn commands_work_on_postgres_with_custom_schema_and_read_only_role() {
+fn commands_work_on_postgres_with_custom_schema() {
     let Some(deployment) = Deployment::new(StoreKind::Postgres) else { return };
     let mut worker = TestWorker::empty();
     let config = PostgresConfig::builder(&deployment.address).schema("shop").build().unwrap();
@@ -28,8 +48,7 @@ fn commands_work_on_postgres_with_custom_schema_and_read_only_role() {
     let server: tokio_postgres::Config = deployment.address.parse().unwrap();
     let (port, database) = (server.get_ports()[0], server.get_dbname().unwrap());
     worker.runtime.block_on(einmal_postgres::migrate(&config)).unwrap();
-    let roles = "CREATE ROLE ada LOGIN SUPERUSER PASSWORD 'hunter2';
-        CREATE ROLE reader LOGIN PASSWORD 'hunter2' IN ROLE pg_read_all_data";
+    let roles = "CREATE ROLE ada LOGIN SUPERUSER PASSWORD 'hunter2'";
     worker.runtime.block_on(client.batch_execute(roles)).unwrap();
     let store = worker.runtime.block_on(PostgresStore::connect(config)).unwrap();
     worker.start_on(store);
@@ -42,18 +61,6 @@ fn commands_work_on_postgres_with_custom_schema_and_read_only_role() {
         worker.runtime.block_on(client.query("SELECT FROM pg_namespace WHERE nspname = 'other'", &[]));
     assert!(created.unwrap().is_empty());
     list_redrive_and_forget(&mut worker, "--schema shop");
-
-    worker.is_fixed.store(false, std::sync::atomic::Ordering::SeqCst);
-    worker.deliver("a-2");
-    worker.address = worker.address.replace("ada", "reader");
-    for line in ["dead-letters", "get a-2", "list failed", "redrive --dry-run", "redrive status", "audit"] {
-        worker.expect_exit(0, &format!("--schema shop {line}"));
-    }
-    assert!(!expect_failure(&worker, "dead-letters --payload --schema shop").contains("PAYLOAD"));
-    assert_contains(
-        &worker.expect_exit(0, "stats --schema shop"),
-        &["dead letters   1", "Worker reports are unavailable"],
-    );
 }
 
 /// Asserts that the command fails with exit code 2 or 4, and returns its output.
@@ -78,6 +85,13 @@ fn commands_work_on_redis_with_custom_prefix_and_no_aof() {
         assert_contains(&worker.expect_exit(2, "dead-letters"), &["there is no store", "prefix einmal"]);
     }
     list_redrive_and_forget(&mut worker, "--prefix shop");
+    assert_contains(
+        &worker.expect_exit(4, "stats --prefix shop --wait-for-disk true"),
+        &["see --wait-for-disk"],
+    );
+    worker.deliver("a-2");
+    worker
+        .expect_exit(4, "forget orders a-2 --yes --prefix shop --wait-for-replicas 1 --store-timeout 200ms");
     server.kill();
     worker.address = worker.address.replace("://", "://ada:hunter2@");
     worker.expect_exit(4, "stats --prefix shop");
