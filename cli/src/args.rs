@@ -6,16 +6,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
+use clap_complete::Shell;
 use einmal::{DedupKey, MessageId, Scope};
 
 use crate::change::{ArchiveArgs, DecisionArgs, KeyOrDirectoryArgs};
 use crate::exit::{self, Exit};
-use crate::output::errln;
+use crate::output::{errln, outln};
 use crate::store::may_contain_password;
 use crate::text::sanitize_with_limit;
 
 /// Inspects an Einmal store and manages its dead letters while workers are running.
+///
+/// In an incident, start with `stats` and `dead-letters`. Fix the cause, and then `redrive --group GROUP`.
 ///
 /// Commands that take a directory as their argument need exclusive access to that embedded store, so stop its worker
 /// first.
@@ -51,6 +55,8 @@ pub(crate) struct GlobalArgs {
     /// Print only JSON on standard output. Times are microseconds since the Unix epoch.
     #[arg(long, global = true)]
     pub(crate) json: bool,
+    #[command(flatten)]
+    pub(crate) connection: crate::store::ConnectionArgs,
 }
 
 #[derive(Subcommand)]
@@ -62,27 +68,38 @@ pub(crate) enum Command {
     },
     /// Show the statistics and refresh them every second. With --json, print one line per second.
     Watch,
-    /// Show one message's state, dead letters and audit log entries.
-    Get(crate::inspect::GetArgs),
+    /// Show one message's state, errors, dead letters and audit log entries.
+    Get(crate::get::GetArgs),
     /// List the message IDs that are in a given state.
     List(crate::inspect::ListArgs),
     /// Show dead letters, grouped by scope, reason and error.
+    #[command(visible_alias = "dlq")]
     DeadLetters(crate::dead_letters::DeadLettersArgs),
     /// Have workers process dead letters again. Messages that were completed in the meantime do not run again.
-    #[command(after_help = exit::HELP)]
+    #[command(visible_aliases = ["retry", "replay"], after_help = exit::HELP)]
     Redrive(Box<crate::redrive::RedriveArgs>),
+    /// Stop the workers of a scope from starting messages, until they are resumed.
+    Pause(crate::pause::PauseArgs),
+    /// Let the paused workers of a scope continue.
+    Resume(crate::pause::PauseArgs),
+    /// List jobs and outbox messages, cancel them, or run them now.
+    #[command(aliases = ["queues", "jobs"])]
+    Queue {
+        #[command(subcommand)]
+        command: Option<crate::queue::Command>,
+    },
     /// Move dead letters to the archive, which hides them from listings and redrives.
     Archive(ArchiveArgs),
     /// Restore dead letters from the archive.
     Unarchive(ArchiveArgs),
     /// Permanently delete archived dead letters.
     Delete(ArchiveArgs),
-    /// Delete the record of a message ID, so that its next delivery is a new operation.
+    /// Delete the record of a message ID, so that its next delivery is new. To run a dead letter, use redrive.
     #[command(
         override_usage = "einmal forget [OPTIONS] <SCOPE> <ID>\n       einmal forget <DIRECTORY> <SCOPE> <ID>"
     )]
     Forget(KeyOrDirectoryArgs),
-    /// Make a message ID run again on its next delivery, as a new generation.
+    /// Let a completed message run again on its next delivery. To run a dead letter, use redrive.
     #[command(
         override_usage = "einmal force [OPTIONS] <SCOPE> <ID>\n       einmal force <DIRECTORY> <SCOPE> <ID>"
     )]
@@ -105,6 +122,12 @@ pub(crate) enum Command {
     /// Serve the admin UI, which offers these commands in a browser.
     #[cfg(feature = "serve")]
     Serve(crate::serve::ServeArgs),
+    /// Print a completion script for a shell.
+    #[command(after_help = "For example, add this line to ~/.bashrc:\n  source <(einmal completions bash)")]
+    Completions {
+        /// The shell.
+        shell: Shell,
+    },
     #[command(flatten)]
     Offline(OfflineCommand),
 }
@@ -222,8 +245,19 @@ impl Args {
                 }
             }
             message.lines().for_each(|line| errln!("{}", sanitize_with_limit(line.as_bytes(), 1_000)));
+            if error.kind() == ErrorKind::InvalidSubcommand && message.contains(" redrive [OPTIONS]") {
+                errln!("To redrive one message, pass --id ID. To redrive a group, pass --group GROUP.");
+            }
             Exit::Failed
         })
+    }
+
+    pub(crate) fn print_completions(shell: Shell) -> Result<Exit> {
+        // The generator panics if its output is a closed pipe.
+        let mut script = Vec::new();
+        clap_complete::generate(shell, &mut Self::command(), "einmal", &mut script);
+        outln!("{}", String::from_utf8_lossy(&script).trim_end());
+        Ok(Exit::Success)
     }
 }
 

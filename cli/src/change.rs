@@ -15,7 +15,7 @@ use crate::exit::Exit;
 use crate::filter::{self, FilterArgs};
 use crate::output::{errln, json, outln};
 use crate::store::{self, Store};
-use crate::{dead_letters, inspect, text};
+use crate::{dead_letters, inspect, redrive, text};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DecisionArgs {
@@ -69,7 +69,18 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
     let key = DedupKey::new(filter::scope(&args.scope)?, filter::id(&args.id)?);
     let (action, key_name) = (decision.name(), text::describe_key(&key));
     let work = async |store: &mut Store| {
-        let Some(current) = store.operator.key(&key).await? else {
+        let history = store.operator.history(&key).await?;
+        let suggest_redrive = || {
+            if let Some(command) =
+                redrive::suggest_command(&key, &history).filter(|_| decision != Decision::Fail)
+            {
+                errln!(
+                    "This message is a dead letter, and {action} does not run it. To run it again, redrive it:\n  {command}"
+                );
+            }
+        };
+        let Some(current) = &history.key else {
+            suggest_redrive();
             return Ok((Some(Decided::Absent), store.name.clone()));
         };
         errln!(
@@ -78,6 +89,7 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
             inspect::state_label(current.state)
         );
         errln!("{}", decision.effect());
+        suggest_redrive();
         if !store.operator.has_queue() {
             errln!("This store has no audit log.");
         }
@@ -127,9 +139,11 @@ pub(crate) async fn move_dead_letters(
     archive_action: ArchiveAction,
 ) -> Result<Exit> {
     let (action, past_tense, effect) = match archive_action {
-        ArchiveAction::Archive => {
-            ("archive", "Archived", "Their keys stay failed. `einmal unarchive` restores them.")
-        }
+        ArchiveAction::Archive => (
+            "archive",
+            "Archived",
+            "They do not run, and are hidden from lists. `einmal unarchive` restores them.",
+        ),
         ArchiveAction::Unarchive => (
             "unarchive",
             "Unarchived",
@@ -152,9 +166,10 @@ pub(crate) async fn move_dead_letters(
             return Ok((0, 0));
         }
         errln!(
-            "Store: {}\nAbout to {action} {}.\n{effect}",
+            "Store: {}\nAbout to {action} {}:\n{}\n{effect}",
             store.name,
-            text::count_dead_letters(selection.len())
+            text::count_dead_letters(selection.len()),
+            dead_letters::describe_errors(&selection)
         );
         let count = match archive_action {
             _ if !store.confirm(global, &args.confirmation, "Continue?").await? => 0,

@@ -1,13 +1,15 @@
-//! The flags that select dead letters, and the parsers for IDs, scopes, headers and times on the command line.
+//! The flags that select dead letters, and the parsers for IDs, scopes and headers on the command line.
 
 use std::ffi::{OsStr, OsString};
 
 use anyhow::{Context, Result, bail};
-use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime};
 use einmal::operator::Filter;
+use einmal::operator::time::Zone;
 use einmal::{Clock, MessageId, Scope, SystemClock, Timestamp};
 
 use crate::exit::NotFound;
+use crate::output::errln;
+use crate::text::local_time;
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Dead-letter filters (all dead letters by default)")]
@@ -21,7 +23,7 @@ pub(crate) struct FilterArgs {
     /// Match errors that contain this text, ignoring case.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = not_empty)]
     error: Option<String>,
-    /// Match this group, as shown by dead-letters.
+    /// Match this group or variant, as shown by dead-letters.
     #[arg(long, value_name = "ID")]
     group: Option<String>,
     /// Match this message ID. Repeat the flag to match any of several.
@@ -33,19 +35,17 @@ pub(crate) struct FilterArgs {
     /// Match this header. Repeat the flag to require several.
     #[arg(long, value_name = "NAME[=VALUE]")]
     header: Vec<OsString>,
-    /// Match dead letters from this time on: an age (2h), a time (2026-03-01T03:00:00+01:00) or a date. Times without
-    /// an offset are local.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_time(text, NaiveTime::MIN))]
+    /// Match dead letters from this time on: 2h ago, 03:00, 2026-12-27, or "2026-12-27 03:00:00 UTC". Times without a
+    /// zone are local.
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| Zone::Local.parse(text, SystemClock.wall()))]
     since: Option<Timestamp>,
     /// Match dead letters up to this time. A date includes the whole day.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_time(text, END_OF_DAY))]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| Zone::Local.parse_end(text, SystemClock.wall()))]
     until: Option<Timestamp>,
     /// Select only the first N matches.
     #[arg(long, value_name = "N")]
     limit: Option<std::num::NonZeroUsize>,
 }
-
-const END_OF_DAY: NaiveTime = NaiveTime::from_hms_micro_opt(23, 59, 59, 999_999).unwrap();
 
 /// Rejects empty text, so that an unset variable in a script does not select every dead letter.
 fn not_empty(text: &str) -> Result<String, &'static str> {
@@ -58,7 +58,11 @@ fn not_empty(text: &str) -> Result<String, &'static str> {
 
 impl FilterArgs {
     /// Builds the filter. If `archived` is set, it matches the dead letters in the archive instead of the others.
+    ///
+    /// Prints how the times were understood, because `03:00` leaves the day and the zone open.
     pub(crate) fn filter(&self, archived: bool) -> Result<Filter> {
+        self.since.inspect(|since| errln!("Since: {}", local_time(*since)));
+        self.until.inspect(|until| errln!("Until: {}", local_time(*until)));
         if self.since.zip(self.until).is_some_and(|(since, until)| since > until) {
             bail!("--since is later than --until");
         }
@@ -96,47 +100,4 @@ fn header(text: &OsStr) -> Result<(String, Option<Vec<u8>>)> {
     let mut parts = text.as_encoded_bytes().splitn(2, |byte| *byte == b'=');
     let name = parts.next().and_then(|name| str::from_utf8(name).ok()).filter(|name| !name.is_empty());
     Ok((name.context("--header needs a non-empty UTF-8 name")?.to_owned(), parts.next().map(<[u8]>::to_vec)))
-}
-
-/// Parses an age, a timestamp or a date. A date without a time means `time_of_day` on that date.
-fn parse_time(text: &str, time_of_day: NaiveTime) -> Result<Timestamp, &'static str> {
-    let text = text.trim();
-    if let Ok(age) = humantime::parse_duration(text.strip_suffix(" ago").unwrap_or(text)) {
-        let age = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
-        return Ok(Timestamp::from_micros(SystemClock.wall().as_micros().saturating_sub(age)));
-    }
-    let text = text.to_uppercase().replacen('T', " ", 1);
-    let instant = ["%F %T%.f", "%F %R"].iter().find_map(|pattern| {
-        if let Ok(instant) = DateTime::parse_from_str(&text, &format!("{pattern}%#z")) {
-            return Some(instant.timestamp_micros());
-        }
-        let local = NaiveDateTime::parse_from_str(&text, pattern);
-        let local =
-            local.or_else(|_| NaiveDate::parse_from_str(&text, "%F").map(|date| date.and_time(time_of_day)));
-        Some(local.ok()?.and_local_timezone(Local).earliest()?.timestamp_micros())
-    });
-    // Rejecting times before 1970 also catches dates in another field order, which parse as the year 1 or 26.
-    let instant = instant.and_then(|instant| u64::try_from(instant).ok());
-    instant.map(Timestamp::from_micros).ok_or(
-        "expected an age such as 2h, a date such as 2026-03-01, or a time such as 2026-03-01T03:00:00+01:00",
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ages_dates_and_timestamps_are_parsed() {
-        let seconds = |text| parse_time(text, NaiveTime::MIN).map(|instant| instant.as_micros() / 1_000_000);
-        for text in ["1970-01-02T00:00:00Z", "1970-01-02t01:00:00.5+01:00", "1970-01-01 18:30-0530"] {
-            assert_eq!(seconds(text), Ok(86_400), "{text}");
-        }
-        assert_eq!(seconds("2026-01-05"), seconds("2026-01-05 00:00"));
-        assert!(parse_time("2026-01-05", END_OF_DAY) > parse_time("2026-01-05 23:59:59", END_OF_DAY));
-        assert!((seconds("1h ago").unwrap() - seconds("2h").unwrap()).abs_diff(3_600) < 5);
-        ["", "2", "01-03-26", "2026-02-30"]
-            .into_iter()
-            .for_each(|text| assert!(seconds(text).is_err(), "{text}"));
-    }
 }

@@ -16,12 +16,17 @@ mod args;
 mod change;
 mod collect;
 mod confirm;
+mod credentials;
 mod dead_letters;
 mod exit;
 mod filter;
+mod get;
 mod inspect;
 mod offline;
 mod output;
+mod pause;
+mod progress;
+mod queue;
 mod redrive;
 #[cfg(feature = "serve")]
 mod serve;
@@ -56,6 +61,7 @@ fn main() -> ExitCode {
         .context("failed to start the Tokio runtime");
     let result = runtime.and_then(|runtime| {
         let result = runtime.block_on(Box::pin(run(&global, command)));
+        progress::clear();
         // Don't let a call to an unresponsive worker delay the exit.
         runtime.shutdown_background();
         result
@@ -70,11 +76,15 @@ async fn run(global: &GlobalArgs, command: Command) -> Result<Exit> {
         Command::Serve(serve) => serve::run(global, serve).await,
         Command::Stats { .. } => stats::stats(global).await,
         Command::Watch => stats::watch(global).await,
-        Command::Get(args) => inspect::get(global, &args).await,
+        Command::Get(args) => get::run(global, &args).await,
         Command::List(args) => inspect::list(global, &args).await,
         Command::Audit(args) => inspect::audit(global, &args).await,
         Command::DeadLetters(args) => dead_letters::run(global, &args).await,
         Command::Redrive(args) => redrive::run(global, &args).await,
+        Command::Pause(args) => pause::pause(global, &args).await,
+        Command::Resume(args) => pause::resume(global, &args).await,
+        Command::Queue { command } => queue::run(global, command.as_ref()).await,
+        Command::Completions { shell } => Args::print_completions(shell),
         Command::Archive(args) => change::move_dead_letters(global, &args, ArchiveAction::Archive).await,
         Command::Unarchive(args) => change::move_dead_letters(global, &args, ArchiveAction::Unarchive).await,
         Command::Delete(args) => change::move_dead_letters(global, &args, ArchiveAction::Delete).await,

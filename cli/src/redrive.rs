@@ -5,24 +5,27 @@ mod follow;
 mod status;
 
 use anyhow::{Result, anyhow};
-use einmal::MessageId;
-use einmal::operator::{OperatorError, Preview, Redrive, RedriveOptions, Started};
+use einmal::operator::{
+    KeyHistory, Operator, OperatorError, Preview, Redrive, RedriveOptions, Selection, Started,
+};
+use einmal::{DedupKey, MessageId};
 use serde::Serialize;
 
-pub(crate) use self::status::table;
+pub(crate) use self::status::{describe, table};
 use crate::args::GlobalArgs;
 use crate::confirm::ConfirmArgs;
+use crate::dead_letters;
 use crate::exit::Exit;
 use crate::filter::FilterArgs;
 use crate::output::{errln, json, outln};
 use crate::store::{self, Store};
-use crate::{dead_letters, text};
+use crate::text::{self, shell_word};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RedriveArgs {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Show what would happen, and change nothing.
+    /// Check every selected dead letter, show what would happen, and change nothing.
     #[arg(long)]
     dry_run: bool,
     /// The maximum runs per second, after a ramp-up of 3 runs at 1 per second and 20 runs at 10 per second.
@@ -97,7 +100,11 @@ pub(crate) async fn run(global: &GlobalArgs, args: &RedriveArgs) -> Result<Exit>
                 match (global.json, args.dry_run) {
                     (true, true) => json(&output.preview)?,
                     (true, false) => json(&output)?,
-                    (false, _) => table(&output.redrives, store.operator.now()).print()?,
+                    (false, _) => {
+                        // The prompt has just named the errors.
+                        output.redrives.iter_mut().for_each(|redrive| redrive.what = None);
+                        table(&output.redrives, store.operator.now()).print()?;
+                    }
                 }
                 Ok(exit)
             }
@@ -118,7 +125,9 @@ async fn redrive(
     if selection.is_empty() {
         return dead_letters::explain_no_match(store, &filter).await.map(|()| Exit::NotDone);
     }
-    output.preview = store.operator.preview(&selection, &options).await.map_err(|error| match error {
+    // Scripts compare the counts in the JSON output, so only a person gets an estimate.
+    let preview = preview(&store.operator, &selection, &options, args.dry_run || global.json).await;
+    let (preview, sample) = preview.map_err(|error| match error {
         OperatorError::Invalid(_) => {
             anyhow!(
                 "--as needs exactly one dead letter that has no ID of its own: select it with --dead-letter"
@@ -126,11 +135,16 @@ async fn redrive(
         }
         error => error.into(),
     })?;
+    output.preview = preview;
     let Preview { run, run_as_new, answered, resent, foreign, .. } = output.preview;
     let preview = format!(
-        "Store: {}\n{} selected:\n{}",
+        "Store: {}\n{} selected:\n{}\nWhat will happen{}:\n{}",
         store.name,
         text::count_dead_letters(selection.len()),
+        dead_letters::describe_errors(&selection),
+        sample
+            .map(|count| format!(" (estimated from {count} of them; --dry-run checks all)"))
+            .unwrap_or_default(),
         describe_preview(&output.preview)
     );
     match (args.dry_run, global.json) {
@@ -143,7 +157,7 @@ async fn redrive(
     for unfinished in store.operator.redrives().await?.iter().filter(overlaps) {
         let (id, scope, who) = (
             &unfinished.id,
-            text::sanitize(status::scope(unfinished)),
+            text::sanitize(text::queue_scope(&unfinished.queue)),
             text::sanitize(&unfinished.actor.who),
         );
         errln!(
@@ -151,11 +165,14 @@ async fn redrive(
              select runs only once."
         );
     }
+    let mut pauses = store.operator.pauses().await?;
+    pauses.retain(|pause| selection.groups().iter().any(|group| pause.holds_queue(&group.example.queue)));
+    pauses.iter().for_each(|pause| errln!("{}", follow::describe_pause(pause)));
     if args.dry_run {
         errln!("Dry run: nothing was changed.");
         return Ok(Exit::Success);
     }
-    if run + run_as_new + foreign + answered + resent == 0 {
+    if run + run_as_new + foreign + answered + resent == 0 && sample.is_none() {
         errln!("None of them can be redriven. Nothing was changed.");
         return Ok(Exit::NotDone);
     }
@@ -175,11 +192,18 @@ async fn redrive(
         errln!("Returned {} to the outbox.", text::count_dead_letters(resent));
     }
     ids.iter().for_each(|id| errln!("Started redrive {id}."));
+    output.redrives = store.operator.redrives().await?;
+    output.redrives.retain(|redrive| ids.contains(&redrive.id));
+    // Following a paused redrive would block the terminal that the operator needs for `resume`.
+    pauses = store.operator.pauses().await?;
+    pauses.retain(|pause| output.redrives.iter().any(|redrive| pause.holds_queue(&redrive.queue)));
     let exit = if args.detach {
-        output.redrives = store.operator.redrives().await?;
-        output.redrives.retain(|redrive| ids.contains(&redrive.id));
         errln!("{}", follow::DETACHED_HINT);
         Exit::Success
+    } else if !pauses.is_empty() {
+        pauses.iter().for_each(|pause| errln!("Next, run `{}`.", crate::pause::resume_command(&pause.scope)));
+        errln!("Then follow the redrive with `einmal redrive status --wait`.");
+        Exit::Partial
     } else {
         follow::follow(global, store, ids, &mut output.redrives).await?
     };
@@ -187,6 +211,31 @@ async fn redrive(
         errln!("Skipped {} (no ID, or unreadable).", text::count_dead_letters(left));
     }
     Ok(if *left > 0 && exit == Exit::Success { Exit::Partial } else { exit })
+}
+
+/// Returns the preview, and the size of the sample if it is an estimate.
+async fn preview(
+    operator: &Operator,
+    selection: &Selection,
+    options: &RedriveOptions,
+    must_be_exact: bool,
+) -> Result<(Preview, Option<usize>), OperatorError> {
+    if must_be_exact {
+        return Ok((operator.preview(selection, options).await?, None));
+    }
+    let estimate = operator.estimate(selection, options).await?;
+    Ok((estimate.preview, (!estimate.is_exact).then_some(estimate.checked)))
+}
+
+/// Returns the command that runs the message with `key` again, if it has a dead letter that can be redriven.
+pub(crate) fn suggest_command(key: &DedupKey, history: &KeyHistory) -> Option<String> {
+    let dead_letter = history.redrivable.as_ref()?;
+    let (flag, value) = if history.letters.len() == 1 {
+        ("--id", key.id().as_str())
+    } else {
+        ("--dead-letter", &**dead_letter)
+    };
+    Some(format!("einmal redrive --scope {} {flag} {}", shell_word(key.scope().as_str()), shell_word(value)))
 }
 
 /// Describes the preview with one line for each category of dead letters. Empty categories are omitted, except for
@@ -198,13 +247,12 @@ fn describe_preview(preview: &Preview) -> String {
         (run, "will run"),
         (
             run_as_new,
-            "will run as new: their records are gone, so it is unknown whether they were completed in the meantime",
+            "will run as new: their IDs are no longer remembered, so it is unknown whether they were completed in the meantime",
         ),
         (answered, "were already completed, and will be removed without running"),
         (
             refused,
-            "will be refused: they were already redriven or forced, or their ID is in use (see `einmal get`; \
-             `einmal forget` frees an ID)",
+            "will be skipped: they are already being processed, have a newer dead letter, or their ID is in use (see `einmal get`)",
         ),
         (
             foreign,
@@ -214,7 +262,7 @@ fn describe_preview(preview: &Preview) -> String {
         (needs_id, "will be skipped: they have no ID of their own (assign one with --dead-letter and --as)"),
         (unreadable, "will be skipped: they can't be read"),
         (resent, "will be resent through the outbox, without a rate limit"),
-        (gone, "were just removed by someone else"),
+        (gone, "were just redriven or archived by someone else"),
     ];
     let shown =
         meanings.iter().enumerate().filter(|(index, (count, _))| *count > 0 || (*index == 0 && resent == 0));

@@ -46,7 +46,7 @@ pub(crate) async fn run(global: &GlobalArgs, serve: ServeArgs) -> Result<Exit> {
     let store = store::open(global, OpenMode::LongRunning).await?;
 
     let admin = serve.host.iter().fold(Admin::new(store.operator.clone(), &store.name), Admin::host);
-    let (admin, role) = match serve.read_only {
+    let (admin, role) = match serve.read_only || store.is_read_only() {
         true => (admin.read_only_token(&token), Role::ReadOnly),
         false => (admin.token(&token), Role::Operate),
     };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use console::{Term, truncate_str};
 use einmal::Timestamp;
-use einmal::operator::{Overview, Queue, Redrive, Report};
+use einmal::operator::{Overview, Pause, Queue, Redrive, Report};
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
@@ -16,7 +16,7 @@ use crate::exit::Exit;
 use crate::output::{json, outln, to_json};
 use crate::store::{self, OpenMode, Store};
 use crate::table::{Table, supports_ansi};
-use crate::{redrive, text};
+use crate::{pause, redrive, text};
 
 #[derive(Serialize)]
 struct Stats {
@@ -24,29 +24,43 @@ struct Stats {
     at: Timestamp,
     #[serde(flatten)]
     overview: Overview,
-    /// The workers' status reports, or `None` if they can't be requested. `workers_error` then has the reason.
-    workers: Option<Vec<Report>>,
-    workers_error: Option<String>,
+    #[serde(flatten)]
+    workers: Workers,
+    pauses: Vec<Pause>,
     /// The redrives that have not ended.
     redrives: Vec<Redrive>,
 }
 
-/// Returns the workers' status reports, or a message that explains why they are unavailable. That must not fail the
-/// command: requesting reports needs write access, and the read-only commands must work without it.
-pub(crate) async fn workers(store: &Store) -> Result<Vec<Report>, String> {
+#[derive(Default, Serialize)]
+pub(crate) struct Workers {
+    /// The workers' status reports, or `None` if they are unavailable.
+    #[serde(rename = "workers")]
+    pub(crate) reports: Option<Vec<Report>>,
+    /// Why the reports are unavailable or incomplete.
+    #[serde(rename = "workers_error")]
+    pub(crate) error: Option<String>,
+}
+
+/// Reads the workers' status reports. A failure does not fail the command, which has other things to show.
+pub(crate) async fn workers(store: &Store) -> Workers {
+    const NOT_LIVE: &str =
+        "Only recently active workers are shown: requesting live reports needs write access.";
+    let unavailable = |reason: &str| Workers {
+        reports: None,
+        error: Some(format!("Worker reports are unavailable: {reason}.")),
+    };
     if store.holds_files() {
-        return Ok(Vec::new());
+        return Workers { reports: Some(Vec::new()), error: None };
     }
     if !store.operator.has_queue() {
-        return Err("Worker reports are unavailable: this store has no queue.".to_owned());
+        return unavailable("this store has no queue");
     }
-    let workers = store.operator.workers().await;
-    workers.map_err(|error| {
-        format!(
-            "Worker reports are unavailable (requesting them needs write access): {}",
-            text::error_chain(&error.into())
-        )
-    })
+    match store.operator.worker_status().await {
+        Ok(status) => {
+            Workers { reports: Some(status.reports), error: (!status.is_live).then(|| NOT_LIVE.to_owned()) }
+        }
+        Err(error) => unavailable(&text::error_chain(&error.into())),
+    }
 }
 
 pub(crate) fn host_and_pid(report: &Report) -> String {
@@ -58,73 +72,101 @@ impl Stats {
         let (workers, overview) = (workers(store).await, store.operator.overview().await?);
         let mut redrives = store.operator.redrives().await?;
         redrives.retain(|redrive| !redrive.state.has_ended());
-        let (address, at, workers_error) =
-            (store.name.clone(), store.operator.now(), workers.as_ref().err().cloned());
-        Ok(Self { address, at, overview, workers: workers.ok(), workers_error, redrives })
+        let (address, at, pauses) =
+            (store.name.clone(), store.operator.now(), store.operator.pauses().await?);
+        Ok(Self { address, at, overview, workers, pauses, redrives })
     }
 
     fn lines(&self) -> Vec<String> {
         let Overview { store, records, bytes_on_disk, queues, archived, .. } = &self.overview;
         let dead_letter_count = |queue: &Queue| queue.dead_letters.values().sum::<u64>();
         let mut lines = vec![format!("store          {} ({store})", self.address)];
-        lines.extend(records.map(|records| format!("records        {records}")));
+        lines.push(format!("time           {}", text::local_time(self.at)));
+        lines.extend(records.map(|records| format!("message IDs    {records}")));
         lines.extend(bytes_on_disk.map(|bytes| format!("bytes on disk  {bytes}")));
         lines.push(format!("dead letters   {}", queues.iter().map(dead_letter_count).sum::<u64>()));
         lines.push(format!("archived       {archived}"));
 
-        let age = |seconds: Option<f64>| {
-            seconds
-                .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
-                .map(text::short_duration)
-                .unwrap_or_default()
+        let describe_pause = |pause: &Pause| {
+            format!("{} To continue, run `{}`.", pause::describe(pause), pause::resume_command(&pause.scope))
         };
-        let queues = queues.iter().map(|queue| {
-            let reasons: Vec<_> =
-                queue.dead_letters.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
-            [queue.name.clone(), queue.waiting.to_string(), age(queue.oldest_seconds), reasons.join(", ")]
-        });
-        let queues = Table::new(["QUEUE", "WAITING", "OLDEST", "DEAD LETTERS"], queues).lines();
-
-        let workers = self.workers.iter().flatten().map(|report| {
-            [
-                report.scope.as_str().to_owned(),
-                host_and_pid(report),
-                format!("{:.0}", report.per_second),
-                report.in_flight.to_string(),
-                report.waiting.to_string(),
-                age(report.oldest_seconds),
-                report.done.to_string(),
-                report.duplicates.to_string(),
-                report.dead_lettered.to_string(),
-                match report.troubles.join("; ") {
-                    issues if issues.is_empty() => "ready".to_owned(),
-                    issues if report.degraded => format!("degraded: {issues}"),
-                    issues => issues,
-                },
-            ]
-        });
-        let headings = [
-            "SCOPE",
-            "WORKER",
-            "PER S",
-            "IN FLIGHT",
-            "WAITING",
-            "OLDEST",
-            "DONE",
-            "DUPLICATES",
-            "DEAD",
-            "STATE",
-        ];
-        let mut workers = Table::new(headings, workers).lines();
+        let pauses = self.pauses.iter().map(describe_pause).collect();
+        let mut workers = worker_table(self.workers.reports.as_deref().unwrap_or_default()).lines();
+        workers.extend(self.workers.error.clone());
         if workers.is_empty() {
-            workers.push(self.workers_error.as_deref().unwrap_or("No worker is reporting.").to_owned());
+            workers.push("No worker is reporting.".to_owned());
         }
-        for part in [queues, workers, redrive::table(&self.redrives, self.at).lines()] {
+        for part in
+            [pauses, queue_table(queues).lines(), workers, redrive::table(&self.redrives, self.at).lines()]
+        {
             lines.extend(part.first().map(|_| String::new()));
             lines.extend(part);
         }
         lines
     }
+}
+
+fn age(seconds: Option<f64>) -> String {
+    seconds
+        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
+        .map(text::short_duration)
+        .unwrap_or_default()
+}
+
+pub(crate) fn queue_table(queues: &[Queue]) -> Table<4> {
+    let cells = |queue: &Queue| {
+        let reasons: Vec<_> =
+            queue.dead_letters.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
+        [queue.name.clone(), queue.waiting.to_string(), age(queue.oldest_seconds), reasons.join(", ")]
+    };
+    Table::new(["QUEUE", "WAITING", "OLDEST", "DEAD LETTERS"], queues.iter().map(cells))
+}
+
+fn worker_state(report: &Report) -> &'static str {
+    match report {
+        Report { paused: true, .. } => "paused",
+        Report { paused_by_program: true, .. } => "paused by its program",
+        Report { breaker: Some(_), .. } => "circuit breaker open",
+        _ if report.troubles.is_empty() => "ready",
+        Report { degraded: true, .. } => "degraded",
+        _ => "not ready",
+    }
+}
+
+fn worker_table(reports: &[Report]) -> Table<12> {
+    let cells = |report: &Report| {
+        // The workers of one RabbitMQ queue all report its depth, so their lags must not be added up.
+        let shared = if report.lag_is_shared { " (shared)" } else { "" };
+        [
+            report.scope.as_str().to_owned(),
+            host_and_pid(report),
+            worker_state(report).to_owned(),
+            format!("{:.0}", report.per_second),
+            report.lag.map(|lag| format!("{lag}{shared}")).unwrap_or_default(),
+            report.in_flight.to_string(),
+            text::blank_if_zero(report.waiting),
+            age(report.oldest_seconds),
+            report.done.to_string(),
+            report.duplicates.to_string(),
+            report.dead_lettered.to_string(),
+            report.troubles.join("; "),
+        ]
+    };
+    let headings = [
+        "SCOPE",
+        "WORKER",
+        "STATE",
+        "PER SECOND",
+        "CONSUMER LAG",
+        "IN FLIGHT",
+        "WAITING",
+        "OLDEST",
+        "COMPLETED",
+        "DUPLICATES",
+        "DEAD LETTERS",
+        "HEALTH ISSUES",
+    ];
+    Table::new(headings, reports.iter().map(cells))
 }
 
 pub(crate) async fn stats(global: &GlobalArgs) -> Result<Exit> {

@@ -2,12 +2,9 @@
 
 use std::io::{self, IsTerminal};
 
-use console::{Color, Term, measure_text_width, pad_str, style, truncate_str};
+use console::{Color, Term, measure_text_width, pad_str, style};
 
 use crate::text::sanitize;
-
-/// The last column is truncated to fit the terminal, but not below this width.
-const MIN_LAST_COLUMN_WIDTH: usize = 24;
 
 /// Returns whether `stream` is a terminal that supports ANSI escape codes.
 pub(crate) fn supports_ansi(stream: &impl IsTerminal) -> bool {
@@ -21,10 +18,10 @@ fn has_colour() -> bool {
 /// Returns the colour for a value in the `STATE` column.
 fn state_colour(state: &str) -> Option<Color> {
     match state {
-        "completed" | "done" | "ready" => Some(Color::Green),
-        "in progress" | "running" => Some(Color::Cyan),
-        "released" | "waiting" | "stopping" | "stopped" | "interrupted" => Some(Color::Yellow),
-        "failed" | "dead letter pending" | "halted" => Some(Color::Red),
+        "done" | "ready" => Some(Color::Green),
+        "running" => Some(Color::Cyan),
+        "scheduled" | "paused" | "degraded" | "waiting" | "stopping" | "stopped" => Some(Color::Yellow),
+        "halted" | "circuit breaker open" | "not ready" => Some(Color::Red),
         _ => None,
     }
 }
@@ -39,14 +36,14 @@ impl<const N: usize> Table<N> {
         Self { headings, rows: rows.into_iter().map(|row| row.map(sanitize)).collect() }
     }
 
-    /// Renders the table for standard output. In a pipe, each row is one line and is not truncated to a width.
+    /// Renders the table for standard output. In a pipe, each row is one line.
     pub(crate) fn lines(&self) -> Vec<String> {
         let width = Term::stdout().size_checked().map(|(_, columns)| columns.into());
         self.render(width.unwrap_or(usize::MAX), has_colour())
     }
 
     pub(crate) fn print(&self) -> io::Result<()> {
-        self.lines().iter().try_for_each(|line| crate::output::line(io::stdout(), format_args!("{line}")))
+        self.lines().iter().try_for_each(|line| crate::output::stdout_line(format_args!("{line}")))
     }
 
     fn render(&self, width: usize, has_colour: bool) -> Vec<String> {
@@ -62,17 +59,17 @@ impl<const N: usize> Table<N> {
         // The width of all columns but the last, with a gap of two spaces after each.
         let leading_width: usize =
             widths.iter().rev().skip(1).filter(|width| **width > 0).map(|width| width + 2).sum();
-        let (available, last) =
-            (width.saturating_sub(leading_width), widths.last().copied().unwrap_or_default());
-        if leading_width.saturating_sub(2) > width || available < last.min(MIN_LAST_COLUMN_WIDTH) {
+        if leading_width.saturating_sub(2) > width {
             return self.render_stacked();
         }
+        // The last column moves below its row instead of being truncated, because an error ends with its root cause.
+        let is_last_below = leading_width + widths.last().copied().unwrap_or_default() > width;
         let line = |cells: &[String; N], is_heading: bool| {
             let mut line = String::new();
             for (index, ((cell, width), heading)) in cells.iter().zip(widths).zip(self.headings).enumerate() {
                 let cell = match index + 1 == N {
                     _ if width == 0 => continue,
-                    true if measure_text_width(cell) > available => truncate_str(cell, available, "…"),
+                    true if is_last_below => continue,
                     true => cell.into(),
                     false => pad_str(cell, width + 2, console::Alignment::Left, None),
                 };
@@ -87,15 +84,33 @@ impl<const N: usize> Table<N> {
             line.trim_end().to_owned()
         };
         let heading = self.rows.first().map(|_| line(&self.headings.map(str::to_owned), true));
-        heading.into_iter().chain(self.rows.iter().map(|row| line(row, false))).collect()
+        let rows = self.rows.iter().flat_map(|row| {
+            let below = row.last().filter(|cell| is_last_below && !cell.is_empty());
+            std::iter::once(line(row, false)).chain(below.map(|cell| format!("    {cell}")))
+        });
+        heading.into_iter().chain(rows).collect()
     }
 
     /// Renders each row as a block of `heading: value` lines. This is used when the columns don't fit, because a
-    /// truncated ID would be useless.
+    /// truncated ID would be useless. An indented row becomes an indented block.
     fn render_stacked(&self) -> Vec<String> {
         let block = |row: &[String; N]| {
             let cells = self.headings.iter().zip(row).filter(|(_, cell)| !cell.is_empty());
-            cells.map(|(heading, cell)| format!("{}: {cell}", heading.to_lowercase())).collect::<Vec<_>>()
+            let indent =
+                if row.iter().find(|cell| !cell.is_empty()).is_some_and(|cell| cell.starts_with("  ")) {
+                    "  "
+                } else {
+                    ""
+                };
+            cells
+                .map(|(heading, cell)| {
+                    format!(
+                        "{indent}{}: {}",
+                        heading.to_lowercase(),
+                        cell.strip_prefix(indent).unwrap_or(cell)
+                    )
+                })
+                .collect::<Vec<_>>()
         };
         self.rows.iter().map(block).collect::<Vec<_>>().join(&String::new())
     }
@@ -106,13 +121,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_is_truncated_or_stacked_to_fit_the_terminal() {
+    fn table_is_wrapped_or_stacked_to_fit_the_terminal() {
         let table =
             Table::new(["ID", "NONE", "ERROR"], [["日本\r".to_owned(), String::new(), "e".repeat(40)]]);
         assert_eq!(
             table.render(33, false),
-            ["ID      ERROR".to_owned(), format!("日本\\r  {}…", "e".repeat(24))]
+            ["ID".to_owned(), "日本\\r".to_owned(), format!("    {}", "e".repeat(40))]
         );
-        assert_eq!(table.render(20, false), ["id: 日本\\r".to_owned(), format!("error: {}", "e".repeat(40))]);
+        assert_eq!(table.render(5, false), ["id: 日本\\r".to_owned(), format!("error: {}", "e".repeat(40))]);
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use einmal::operator::is_unseen;
+use einmal::operator::time::Zone;
 
 /// The maximum number of bytes that are shown of one value. It must exceed 255, so that an ID is never truncated.
 const MAX_SHOWN_BYTES: usize = 600;
@@ -52,6 +53,31 @@ pub(crate) fn short_duration(duration: Duration) -> String {
         seconds @ ..172_800 => format!("{}h", seconds / 3_600),
         seconds => format!("{}d", seconds / 86_400),
     }
+}
+
+/// Formats `at` with the local time zone, in a form that `--since` and the admin page accept.
+pub(crate) fn local_time(at: einmal::Timestamp) -> String {
+    Zone::Local.format(at)
+}
+
+/// Formats a count for a table, which omits a column that is blank in every row.
+pub(crate) fn blank_if_zero(count: impl Into<u64>) -> String {
+    Some(count.into()).filter(|count| *count > 0).map(|count| count.to_string()).unwrap_or_default()
+}
+
+/// Returns a queue's name without the prefix `consumer:`. For a broker's worker, that is its scope.
+pub(crate) fn queue_scope(queue: &str) -> &str {
+    queue.strip_prefix("consumer:").unwrap_or(queue)
+}
+
+/// Quotes untrusted `text` as one argument of a suggested command, which people paste into their shell.
+pub(crate) fn shell_word(text: &str) -> String {
+    if !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/".contains(c)) {
+        return text.to_owned();
+    }
+    // Backslashes go outside the quotes, because fish treats them as escapes inside.
+    let quote = |c| if matches!(c, '\'' | '\\') { format!("'\\{c}'") } else { String::from(c) };
+    format!("'{}'", sanitize(text).chars().map(quote).collect::<String>())
 }
 
 /// Formats `at` relative to `now`: `5m ago` or `in 5m`.

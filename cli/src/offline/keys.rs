@@ -8,10 +8,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context, Result, bail};
 use einmal::claim::{ForceAnswer, ForgetAnswer, Phase, Record};
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
-use einmal::{DedupStore, FailReason, Failed, StoredResult, Timestamp};
+use einmal::{DedupKey, DedupStore, FailReason, Failed, StoredResult, Timestamp};
 
 use crate::args::KeyArgs;
-use crate::output::outln;
+use crate::output::{errln, outln};
+use crate::text::shell_word;
 
 pub(super) fn stats<E: Engine>(directory: &Path) -> Result<ExitCode> {
     with_existing_store::<E, _>(directory, async |store| {
@@ -99,6 +100,7 @@ fn format_time(time: Timestamp) -> String {
 pub(super) fn forget<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitCode> {
     let key = key.key()?;
     with_existing_store::<E, _>(directory, async |store| {
+        suggest_redrive(directory, store, &key).await;
         match store.forget(&key).await? {
             ForgetAnswer::Forgotten => outln!("forgotten: the next delivery of {key} runs"),
             ForgetAnswer::Absent => outln!("there is no record of {key}"),
@@ -112,6 +114,7 @@ pub(super) fn forget<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitC
 pub(super) fn force<E: Engine>(directory: &Path, key: &KeyArgs, retention: Duration) -> Result<ExitCode> {
     let key = key.key()?;
     with_existing_store::<E, _>(directory, async |store| {
+        suggest_redrive(directory, store, &key).await;
         match store.force(&key, retention).await? {
             ForceAnswer::Forced(fence) => {
                 outln!("the next delivery of {key} runs, as generation {}", fence.get());
@@ -121,6 +124,18 @@ pub(super) fn force<E: Engine>(directory: &Path, key: &KeyArgs, retention: Durat
         }
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// Points to `redrive` if `key` has failed. A read error is ignored, because `forget` also removes damaged records.
+async fn suggest_redrive(directory: &Path, store: &impl DedupStore, key: &DedupKey) {
+    if let Ok(Some(Record { phase: Phase::Failed(_), .. })) = store.get(key).await {
+        let [directory, scope, id] =
+            [&*directory.to_string_lossy(), key.scope().as_str(), key.id().as_str()].map(shell_word);
+        errln!(
+            "This does not run the failed message. If the store has its dead letter, redrive it:\n  \
+             einmal --store {directory} redrive --scope {scope} --id {id}"
+        );
+    }
 }
 
 /// Opens the existing store in `directory`, runs `work`, and closes the store.

@@ -11,7 +11,7 @@ use crate::exit::Exit;
 use crate::output::{errln, json};
 use crate::store::Store;
 use crate::table::Table;
-use crate::text::{relative_time, sanitize};
+use crate::text::{blank_if_zero, count_dead_letters, queue_scope, relative_time, sanitize};
 
 const fn state_label(state: RedriveState) -> &'static str {
     match state {
@@ -24,19 +24,18 @@ const fn state_label(state: RedriveState) -> &'static str {
     }
 }
 
-/// Returns the name of the redrive's queue without the prefix `consumer:`. For a broker's worker, that is its scope.
-pub(super) fn scope(redrive: &Redrive) -> &str {
-    redrive.queue.strip_prefix("consumer:").unwrap_or(&redrive.queue)
+/// Names a redrive and its dead letters, for use in a sentence.
+pub(crate) fn describe(redrive: &Redrive) -> String {
+    let what = redrive.what.as_ref().map_or_else(|| count_dead_letters(redrive.total), sanitize);
+    format!("redrive {} of {what}", redrive.id)
 }
 
-pub(crate) fn table(redrives: &[Redrive], now: Timestamp) -> Table<13> {
+pub(crate) fn table(redrives: &[Redrive], now: Timestamp) -> Table<14> {
     let cells = |redrive: &Redrive| {
         let (counts, actor) = (redrive.counts, &redrive.actor);
-        // The table omits a column that is blank in every row.
-        let blank_if_zero = |count: u32| if count > 0 { count.to_string() } else { String::new() };
         [
             redrive.id.clone(),
-            scope(redrive).to_owned(),
+            queue_scope(&redrive.queue).to_owned(),
             state_label(redrive.state).to_owned(),
             redrive.total.to_string(),
             counts.done.to_string(),
@@ -48,6 +47,7 @@ pub(crate) fn table(redrives: &[Redrive], now: Timestamp) -> Table<13> {
             blank_if_zero(counts.left),
             relative_time(redrive.at, now),
             if actor.why.is_empty() { actor.who.clone() } else { format!("{}: {}", actor.who, actor.why) },
+            redrive.what.clone().unwrap_or_default(),
         ]
     };
     let headings = [
@@ -55,15 +55,16 @@ pub(crate) fn table(redrives: &[Redrive], now: Timestamp) -> Table<13> {
         "SCOPE",
         "STATE",
         "TOTAL",
-        "RAN",
-        "ALREADY DONE",
-        "FAILED",
-        "REFUSED",
-        "GONE",
+        "SUCCEEDED",
+        "ALREADY COMPLETED",
+        "FAILED AGAIN",
+        "SKIPPED",
+        "HANDLED ELSEWHERE",
         "IN FLIGHT",
-        "LEFT",
+        "REMAINING",
         "STARTED",
         "BY",
+        "WHAT",
     ];
     Table::new(headings, redrives.iter().map(cells))
 }
@@ -123,9 +124,9 @@ pub(super) async fn stop(
     errln!("Store: {}", store.name);
     for redrive in &unfinished {
         errln!(
-            "About to stop redrive {} of \"{}\", with {} left.",
-            redrive.id,
-            sanitize(scope(redrive)),
+            "About to stop {} in \"{}\", with {} remaining.",
+            describe(redrive),
+            sanitize(queue_scope(&redrive.queue)),
             redrive.counts.left
         );
     }

@@ -2,6 +2,8 @@
 //! the worker and the assertion helpers, and the submodules have the tests.
 
 mod changes;
+mod control;
+mod diagnosis;
 mod output;
 mod stores;
 
@@ -11,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use einmal::jobs::{Job, JobWorker};
 use einmal::worker::{Lanes, Worker, WorkerConfig};
 use einmal::{
     Context, DedupStore, Delivery, Failure, Idempotent, Position, Scope, Settings, SledConfig, SledStore,
@@ -99,6 +102,12 @@ impl TestWorker {
         let stopped = stop.clone();
         let task = self.runtime.spawn(async move { drop(worker.run(source, stopped).await) });
         self.running = Some((controller, stop, task));
+    }
+
+    /// Enqueues `jobs`, and runs their worker until the test ends.
+    fn run_jobs(&self, worker: JobWorker, jobs: impl IntoIterator<Item = Job>) {
+        self.runtime.block_on(worker.jobs().enqueue_all(jobs)).unwrap();
+        self.runtime.spawn(async move { worker.run(CancellationToken::new()).await });
     }
 
     fn stop(&mut self) {

@@ -34,7 +34,10 @@ fn dry_run_writes_nothing_and_predicts_the_redrive() {
     let redrive = &output["redrives"][0];
     assert_eq!([&redrive["done"], &redrive["answered"], &output["started"]["left"]], [2, 1, 1], "{output}");
     assert_contains(&worker.expect_exit(1, "redrive --yes"), &["None of them"]);
-    assert_contains(&worker.expect_exit(0, "redrive --reason bad_id --as -b --yes"), &["1 of 1: 1 ran"]);
+    assert_contains(
+        &worker.expect_exit(0, "redrive --reason bad_id --as -b --yes"),
+        &["1 of 1: 1 succeeded"],
+    );
     assert_eq!(worker.effects(), ["-b", "a-1", "a-2", "a-3"]);
     assert_contains(&worker.expect_exit(0, "redrive status"), &["done", "ada: fixed"]);
     assert_contains(&worker.expect_exit(1, "redrive --yes"), &[".store_dead_letters()", "einmal collect"]);
@@ -82,7 +85,7 @@ fn key_commands_apply_unless_the_handler_is_running() {
     let mut worker = TestWorker::with_dead_letters(&["-a b"]);
     let _open = [worker.push("later"), worker.push("slow")];
     worker.until_listed("released");
-    assert_contains(&worker.expect_exit(0, "list released"), &["MAY RUN", "later", "in 3m"]);
+    assert_contains(&worker.expect_exit(0, "list released"), &["NEXT ATTEMPT", "later", "in 3m"]);
     worker.until_listed("in-progress");
     assert_contains(
         &worker.expect_exit(0, "list in-progress"),

@@ -14,7 +14,14 @@ fn untrusted_text_is_escaped_in_all_output() {
     let mut worker = TestWorker::with_dead_letters(&["evil", "<b>\u{202e}x", "\x1b[2J\r"]);
     worker.deliver(b"a\xff");
     worker.deliver(vec![b'x'; 1 << 20]);
-    for line in ["dead-letters", "dead-letters --list", "dead-letters --payload", "list failed", "get evil"] {
+    for line in [
+        "redrive --dry-run",
+        "dead-letters",
+        "dead-letters --list",
+        "dead-letters --payload",
+        "list failed",
+        "get evil",
+    ] {
         let printed = worker.expect_exit(0, line);
         assert_contains(&printed, &[r"<script>\r\u{1b}[2J\u{9b}\u{202e}"]);
         assert!(
@@ -63,9 +70,19 @@ fn watch_does_not_lock_the_store_and_exits_when_stdout_closes() {
     assert!(watch.wait().unwrap().success());
 }
 
+/// Returns whether [`on_terminal`] can run, and otherwise reports the test as skipped.
+pub(super) fn has_terminal() -> bool {
+    let is_installed =
+        Command::new("script").arg("--version").output().is_ok_and(|output| output.status.success());
+    if !is_installed {
+        einmal_services::skip("operating", "script", ": install util-linux");
+    }
+    is_installed
+}
+
 /// Runs the shell command `line` on a pseudo-terminal, and returns its exit code and output. If the command prompts
 /// for confirmation, `reply` provides the input.
-fn on_terminal(
+pub(super) fn on_terminal(
     worker: &TestWorker,
     line: &str,
     reply: impl FnOnce() -> &'static str,
@@ -86,8 +103,8 @@ fn on_terminal(
 
 #[test]
 fn terminal_gets_prompts_colours_and_tables_that_fit() {
-    if !Command::new("script").arg("--version").output().is_ok_and(|output| output.status.success()) {
-        return einmal_services::skip("operating", "script", ": install util-linux");
+    if !has_terminal() {
+        return;
     }
     let mut worker = TestWorker::with_dead_letters(&["a-1"]);
     let shown = |line: &str| on_terminal(&worker, line, || "").1;
@@ -96,7 +113,10 @@ fn terminal_gets_prompts_colours_and_tables_that_fit() {
         let shown = shown(plain);
         assert!(shown.contains("GROUP") && !shown.contains('\x1b'), "{shown:?}");
     }
-    assert_contains(&shown("stty cols 20 rows 40; $E dead-letters"), &["count: 1\r\n", "example: a-1\r\n"]);
+    assert_contains(
+        &shown("stty cols 20 rows 40; $E dead-letters"),
+        &["count: 1\r\n", "error: no rate for a-1\r\n"],
+    );
     assert_contains(&shown("$E archive <&-"), &["pass --yes"]);
 
     worker.stop();

@@ -1,0 +1,185 @@
+//! Shows individual dead letters. They are printed as they are read, so that an export of any size fits in memory.
+
+use std::io::{self, IsTerminal};
+
+use anyhow::Result;
+use einmal::Delivery;
+use einmal::operator::{DeadLetterInfo, Filter, Task};
+use serde::Serialize;
+
+use super::DeadLettersArgs;
+use crate::args::GlobalArgs;
+use crate::output::{JsonArray, errln, is_stdout_closed, outln};
+use crate::progress;
+use crate::store::Store;
+use crate::table::Table;
+use crate::text::{self, local_time, sanitize, sanitize_with_limit};
+
+/// The number of bytes that text output shows of a payload or a cause. JSON output has all of them.
+const MAX_BYTES_SHOWN: usize = 4_096;
+/// A table needs all of its rows to align them, so a longer list is printed as several tables.
+const MAX_TABLE_ROWS: usize = 1_000;
+
+const HEADINGS: [&str; 8] =
+    ["DEAD LETTER", "SCOPE", "ID", "REASON", "FAILED", "REDRIVES", "ARCHIVED", "ERROR"];
+
+fn cells(dead_letter: &DeadLetterInfo) -> [String; 8] {
+    [
+        short_id(&dead_letter.id),
+        &dead_letter.scope,
+        dead_letter.key.as_ref().map_or("", |key| key.id().as_str()),
+        &dead_letter.reason,
+        &local_time(dead_letter.at),
+        &text::blank_if_zero(dead_letter.redrives),
+        if dead_letter.is_archived { "yes" } else { "" },
+        dead_letter.error.as_deref().unwrap_or_default(),
+    ]
+    .map(str::to_owned)
+}
+
+fn short_id(id: &str) -> &str {
+    id.get(..12).unwrap_or(id)
+}
+
+/// Prints the dead letters that match `filter`, and returns their number.
+pub(super) async fn print(
+    global: &GlobalArgs,
+    args: &DeadLettersArgs,
+    filter: &Filter,
+    store: &Store,
+) -> Result<usize> {
+    let default_limit = (!args.all && filter.limit.is_none()).then_some(if args.payload { 10 } else { 100 });
+    let mut filter = Filter { limit: filter.limit.or(default_limit), ..filter.clone() };
+    if args.payload {
+        filter.limit = Some(record_access(args, &filter, store).await?);
+    }
+    // On a terminal, the rows themselves show the progress, and a progress line would overwrite them.
+    let is_terminal = io::stdout().is_terminal();
+    let operator = store.operator.clone().with_progress(move |progress| {
+        if !(is_terminal && matches!(progress.task, Task::Exporting)) {
+            progress::report(progress);
+        }
+    });
+    let mut export = operator.export(&filter).await?;
+    let (mut array, mut rows, mut count) = (global.json.then(JsonArray::new), Vec::new(), 0);
+    while !is_stdout_closed()
+        && let Some(dead_letter) = export.next().await?
+    {
+        count += 1;
+        match (&mut array, args.payload) {
+            (Some(array), true) => array.push(&DeadLetterWithMessage::new(&dead_letter))?,
+            (Some(array), false) => array.push(&dead_letter)?,
+            (None, true) => print_with_payload(&dead_letter)?,
+            (None, false) => rows.push(cells(&dead_letter)),
+        }
+        if rows.len() == MAX_TABLE_ROWS {
+            Table::new(HEADINGS, rows.drain(..)).print()?;
+        }
+    }
+    array.map_or_else(|| Table::new(HEADINGS, rows).print(), JsonArray::finish)?;
+    if default_limit == Some(count) {
+        errln!("Showing the first {count}. Pass --limit or --all to see more.");
+    }
+    Ok(count)
+}
+
+/// Writes the audit entry that must precede any payload, and returns the number of payloads that it covers.
+async fn record_access(args: &DeadLettersArgs, filter: &Filter, store: &Store) -> Result<usize> {
+    store.require_write("showing payloads, which is audited,")?;
+    let page = store.operator.dead_letter_page(filter, 0, 1).await?;
+    if page.total > 0 {
+        let description = format!("payloads of {}", text::count_dead_letters(page.total));
+        let key = page.dead_letters.first().and_then(|only| only.key.as_ref()).filter(|_| page.total == 1);
+        store.operator.record(&args.audit.actor(), "view", description, key).await?;
+    }
+    Ok(page.total)
+}
+
+/// Prints everything about a dead letter except for its message.
+pub(crate) fn print_details(dead_letter: &DeadLetterInfo) -> Result<()> {
+    let archived = if dead_letter.is_archived { " (archived)" } else { "" };
+    outln!("Dead letter {}{archived}", sanitize(short_id(&dead_letter.id)));
+    field("reason", &dead_letter.reason)?;
+    field("failed", local_time(dead_letter.at))?;
+    field("attempts", text::blank_if_zero(dead_letter.attempts))?;
+    field("redrives", text::blank_if_zero(dead_letter.redrives))?;
+    field("from", dead_letter.position.as_deref().unwrap_or_default())?;
+    if dead_letter.error != dead_letter.failed_attempts.last().map(ToString::to_string) {
+        field("error", dead_letter.error.as_deref().unwrap_or_default())?;
+    }
+    for attempt in dead_letter.failed_attempts.iter().rev() {
+        field(&format!("attempt {}", attempt.attempt), local_time(attempt.at))?;
+        for (index, error) in attempt.chain.iter().enumerate() {
+            field(if index == 0 { "  error" } else { "  caused by" }, error)?;
+        }
+    }
+    field("before redrive", dead_letter.failed_before.as_deref().unwrap_or_default())
+}
+
+/// Prints a labelled value unless it is empty.
+fn field(name: &str, value: impl AsRef<[u8]>) -> Result<()> {
+    if !value.as_ref().is_empty() {
+        outln!("  {name:<17}{}", sanitize_with_limit(value.as_ref(), MAX_BYTES_SHOWN));
+    }
+    Ok(())
+}
+
+fn print_with_payload(dead_letter: &DeadLetterInfo) -> Result<()> {
+    print_details(dead_letter)?;
+    field("scope", &dead_letter.scope)?;
+    field("message ID", dead_letter.key.as_ref().map_or("", |key| key.id().as_str()))?;
+    let Some(delivery) = &dead_letter.delivery else {
+        outln!("  Its message can't be read.\n");
+        return Ok(());
+    };
+    field("key", delivery.key().map(sanitize).unwrap_or_default())?;
+    for (name, value) in delivery.headers() {
+        let value = value.as_ref().map(|value| format!("={}", sanitize(value))).unwrap_or_default();
+        field("header", sanitize(&**name) + &value)?;
+    }
+    match delivery.payload() {
+        None => field("payload", "(none)")?,
+        Some(payload) if payload.is_empty() => field("payload", "(empty)")?,
+        Some(payload) => field("payload", payload)?,
+    }
+    outln!("");
+    Ok(())
+}
+
+/// The JSON form of a dead letter together with its message.
+#[derive(Serialize)]
+struct DeadLetterWithMessage<'a> {
+    #[serde(flatten)]
+    dead_letter: &'a DeadLetterInfo,
+    message_key: Option<Content<'a>>,
+    headers: Vec<(&'a str, Option<Content<'a>>)>,
+    payload: Option<Content<'a>>,
+}
+
+/// Bytes, serialized as `{"text": …}` if they are valid UTF-8, and as `{"hex": …}` otherwise.
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Content<'a> {
+    Text(&'a str),
+    Hex(String),
+}
+
+impl<'a> Content<'a> {
+    fn new(bytes: &'a impl AsRef<[u8]>) -> Self {
+        let hex = |_| Self::Hex(bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect());
+        str::from_utf8(bytes.as_ref()).map_or_else(hex, Self::Text)
+    }
+}
+
+impl<'a> DeadLetterWithMessage<'a> {
+    fn new(dead_letter: &'a DeadLetterInfo) -> Self {
+        let delivery = dead_letter.delivery.as_ref();
+        let headers = delivery.into_iter().flat_map(Delivery::headers);
+        Self {
+            dead_letter,
+            message_key: delivery.and_then(Delivery::key).map(Content::new),
+            headers: headers.map(|(name, value)| (&**name, value.as_ref().map(Content::new))).collect(),
+            payload: delivery.and_then(Delivery::payload).map(Content::new),
+        }
+    }
+}

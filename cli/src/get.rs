@@ -1,0 +1,171 @@
+//! `einmal get`: finds one message, and shows its state, dead letters and audit log entries.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+
+use anyhow::Result;
+use einmal::operator::{Filter, Key, KeyHistory, Operator, Period};
+use einmal::store::RecordQuery;
+use einmal::{DedupKey, MessageId, Scope, Timestamp};
+use serde::Serialize;
+
+use crate::args::GlobalArgs;
+use crate::exit::Exit;
+use crate::inspect::{audit_table, format_next_run, reason, state_label};
+use crate::output::{errln, json, outln};
+use crate::store::{self, Store};
+use crate::text::{self, local_time, relative_time, sanitize};
+use crate::{dead_letters, filter, progress, redrive};
+
+/// The number of pages of records that are scanned even if the ID has already been found in an active scope.
+const MIN_SCANNED_PAGES: usize = 4;
+
+#[derive(Debug, clap::Args)]
+#[command(override_usage = "einmal get [OPTIONS] [SCOPE] <ID>")]
+pub(crate) struct GetArgs {
+    /// The scope. If it is omitted, all scopes are searched.
+    #[arg(value_name = "SCOPE", allow_hyphen_values = true)]
+    first: OsString,
+    /// The message ID.
+    #[arg(allow_hyphen_values = true)]
+    id: Option<OsString>,
+    /// In a large store, search the remaining scopes even if a recently active scope has the ID.
+    #[arg(long, conflicts_with = "id")]
+    all_scopes: bool,
+}
+
+#[derive(Serialize)]
+struct MessageHistory {
+    #[serde(flatten)]
+    dedup_key: DedupKey,
+    #[serde(flatten)]
+    history: KeyHistory,
+}
+
+impl MessageHistory {
+    fn exists(&self) -> bool {
+        self.history.key.is_some() || !self.history.letters.is_empty()
+    }
+}
+
+pub(crate) async fn run(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
+    let scope = args.id.as_ref().map(|_| filter::scope(&args.first)).transpose()?;
+    let id = filter::id(args.id.as_ref().unwrap_or(&args.first))?;
+    let work = async |store: &mut Store| {
+        let keys = match &scope {
+            Some(scope) => [DedupKey::new(scope.clone(), id.clone())].into(),
+            None => find(&store.operator, &id, args.all_scopes).await?,
+        };
+        let mut found = Vec::new();
+        for dedup_key in keys {
+            found.push(MessageHistory { history: store.operator.history(&dedup_key).await?, dedup_key });
+        }
+        found.retain(|found| found.exists() || !found.history.audit.is_empty());
+        if global.json {
+            json(&found)?;
+        } else {
+            for (index, message) in found.iter().enumerate() {
+                outln!("{}{}", if index == 0 { "" } else { "\n" }, text::describe_key(&message.dedup_key));
+                print(&store.operator, message).await?;
+            }
+        }
+        Ok((found.iter().any(MessageHistory::exists), store.name.clone()))
+    };
+    let (false, name) = store::with_store(global, work).await? else { return Ok(Exit::Success) };
+    let in_scope =
+        scope.map(|scope| format!(" in the scope \"{}\"", sanitize(scope.as_str()))).unwrap_or_default();
+    errln!(
+        "There is no record of \"{}\"{in_scope} in {name}: it was never delivered, or its record has expired or was deleted.",
+        sanitize(id.as_str())
+    );
+    if !in_scope.is_empty() {
+        errln!("If the scope may be wrong, leave it out to search all scopes.");
+    }
+    Ok(Exit::NotDone)
+}
+
+/// Returns the keys with `id` in any scope. Dead letters and the audit log are searched too, because they can outlive
+/// the key's record.
+async fn find(operator: &Operator, id: &MessageId, scans_everything: bool) -> Result<BTreeSet<DedupKey>> {
+    let mut found = BTreeSet::new();
+    for archived in [false, true] {
+        let filter = Filter { ids: vec![id.as_str().to_owned()], archived, ..Filter::default() };
+        let dead_letters = operator.dead_letters(&filter, 1_000).await?;
+        found.extend(dead_letters.into_iter().filter_map(|dead_letter| dead_letter.key));
+    }
+    let mut query = RecordQuery { id: Some(id.clone()), limit: 1_000, ..RecordQuery::default() };
+    for pages in 1.. {
+        let page = operator.keys(query.clone()).await?;
+        found.extend(page.keys.into_iter().map(|key| key.key));
+        query.after = page.next;
+        if query.after.is_none() {
+            break;
+        }
+        // Some stores can find an ID without its scope only by reading every record.
+        if pages == MIN_SCANNED_PAGES && !scans_everything {
+            for scope in active_scopes(operator).await? {
+                found.extend(operator.key(&DedupKey::new(scope, id.clone())).await?.map(|key| key.key));
+            }
+            if !found.is_empty() {
+                errln!(
+                    "This store is large, so only recently active scopes were searched. --all-scopes searches all."
+                );
+                break;
+            }
+        }
+        progress::update(format!("Searching all scopes (name the scope for a direct lookup): page {pages}"));
+    }
+    found.extend(operator.audit(usize::MAX).await?.into_iter().filter_map(|entry| entry.key));
+    found.retain(|key| key.id() == id);
+    Ok(found)
+}
+
+/// Returns the scopes that have a queue or dead letters, or that processed messages during the last day.
+async fn active_scopes(operator: &Operator) -> Result<BTreeSet<Scope>> {
+    let (queues, activity) = (operator.overview().await?.queues, operator.activity(Period::Day).await?);
+    let with_queue = queues.iter().filter_map(|queue| Scope::stored(text::queue_scope(&queue.name)));
+    Ok(with_queue.chain(activity.into_iter().map(|activity| activity.scope)).collect())
+}
+
+async fn print(operator: &Operator, MessageHistory { dedup_key, history }: &MessageHistory) -> Result<()> {
+    for (name, value) in history.key.as_ref().map_or(vec![("state", "no record".to_owned())], fields) {
+        outln!("  {name:<17}{}", sanitize(value));
+    }
+    for dead_letter in &history.letters {
+        outln!("");
+        dead_letters::print_details(dead_letter)?;
+        if history.redrivable.as_ref() != Some(&dead_letter.id) {
+            outln!("  {}", operator.redrivability(dead_letter).await?.explanation());
+        }
+    }
+    if !history.audit.is_empty() {
+        outln!("\nAudit log");
+        audit_table(&history.audit).print()?;
+    }
+    if let Some(command) = redrive::suggest_command(dedup_key, history) {
+        errln!("\nTo run it again once the cause is fixed:\n  {command}");
+    }
+    Ok(())
+}
+
+/// Returns the labelled values of a key.
+fn fields(key: &Key) -> Vec<(&'static str, String)> {
+    let at =
+        |at: Option<Timestamp>| at.map(|at| format!("{} ({})", local_time(at), relative_time(at, key.now)));
+    let count = |count: u32| (count > 0).then(|| count.to_string());
+    let fields = [
+        ("state", Some(state_label(key.state).to_owned())),
+        ("reason", reason(key)),
+        ("worker", key.owner.clone()),
+        ("lease expires", at(key.lease_until)),
+        ("next attempt", format_next_run(key)),
+        ("result", key.result_bytes.map(|bytes| format!("{bytes} bytes"))),
+        ("failed attempts", count(key.counters.failures)),
+        ("interruptions", count(key.counters.interruptions)),
+        ("crashes", count(key.counters.crashes)),
+        ("first seen", at(Some(key.first_at))),
+        ("finished", at(key.ended_at)),
+        ("remembered until", at(key.expires_at)),
+    ];
+    fields.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+}

@@ -1,0 +1,94 @@
+//! Tests the commands that show and control running work: `stats`, `pause`, `resume` and `queue`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use einmal::jobs::{Job, Jobs};
+use einmal::worker::CircuitBreaker;
+use einmal::{Context, Failure};
+use serde_json::json;
+
+use super::{TestWorker, assert_contains};
+use crate::harness::until;
+
+#[test]
+fn pause_holds_messages_and_redrives_until_resume() {
+    let mut worker = TestWorker::with_dead_letters(&["a-1"]);
+    worker.fix();
+    until("a report", || worker.json(0, "stats")["workers"] != json!([]));
+    assert_contains(
+        &worker.expect_exit(2, "pause order"),
+        &["no running worker", "scopes: orders", "pass --yes"],
+    );
+    assert_eq!(worker.json(0, "pause orders --yes --who ada --why outage")["changed"], true);
+    assert_eq!(worker.json(0, "pause orders --yes")["changed"], false);
+    until("the worker to pause", || worker.json(0, "stats")["workers"][0]["paused"] == true);
+
+    let held = worker.push("a-2");
+    assert_contains(&worker.expect_exit(3, "redrive --yes"), &["is paused", "einmal resume orders"]);
+    assert_contains(&worker.expect_exit(0, "stats"), &["paused by ada", "(outage)", "einmal resume orders"]);
+    assert_contains(&worker.expect_exit(1, "resume order --yes"), &["\"orders\" was paused"]);
+    assert_contains(&worker.expect_exit(2, "resume orders"), &["will run redrive", "no rate for"]);
+    assert!(worker.effects().is_empty());
+
+    worker.expect_exit(0, "resume orders --yes");
+    worker.expect_exit(0, "redrive status --wait");
+    worker.runtime.block_on(held.wait());
+    assert_eq!(worker.effects(), ["a-1", "a-2"]);
+    let audit = worker.json(0, "audit");
+    let actions: Vec<_> = audit.as_array().unwrap().iter().map(|entry| &entry["action"]).collect();
+    assert_eq!(actions, ["resume", "redrive", "pause"]);
+}
+
+#[test]
+fn stats_show_an_open_circuit_breaker_and_consumer_lag() {
+    let worker = TestWorker::with_dead_letters(&[]);
+    let _entered = worker.runtime.enter();
+    let jobs = Jobs::builder(worker.sled.clone().unwrap(), "mail").build().unwrap();
+    let handler = async |_: Context| Err::<(), _>(Failure::retry("connection refused"));
+    let failing =
+        jobs.worker().circuit_breaker(CircuitBreaker::default().failures(2)).handle(handler).unwrap();
+    failing.health().set_lag(Some(4711), true);
+    worker.run_jobs(failing, ["m-1", "m-2"].map(|id| Job::new(id, "")));
+    let mut shown = String::new();
+    until("the breaker to open", || {
+        shown = worker.expect_exit(0, "stats");
+        shown.contains("connection refused")
+    });
+    assert_contains(&shown, &["circuit breaker open", "LAG", "4711 (shared)"]);
+}
+
+#[test]
+fn queue_entries_are_listed_cancelled_and_run_early() {
+    let worker = TestWorker::with_dead_letters(&[]);
+    let _entered = worker.runtime.enter();
+    let jobs = Jobs::builder(worker.sled.clone().unwrap(), "mail").build().unwrap();
+    let effects = Arc::clone(&worker.effects);
+    let handler = move |context: Context| {
+        effects.lock().unwrap().push(context.key().id().as_str().to_owned());
+        std::future::pending::<Result<(), Failure>>()
+    };
+    let scheduled = ["m-1", "m-2", "m-3"].map(|id| Job::new(id, "hunter2").after(Duration::from_secs(3600)));
+    worker.run_jobs(jobs.worker().handle(handler).unwrap(), scheduled);
+    let ids = |state: &str| {
+        let entries = worker.json(0, &format!("queue list jobs:mail --state {state}"));
+        entries.as_array().unwrap().iter().map(|entry| entry["id"].clone()).collect::<Vec<_>>()
+    };
+    assert_contains(&worker.expect_exit(0, "queue"), &["jobs:mail  3"]);
+    assert_contains(&worker.expect_exit(0, "queue list mail"), &["have entries: jobs:mail"]);
+    assert_contains(
+        &worker.expect_exit(0, "queue list jobs:mail --limit 2"),
+        &["scheduled", "DUE", "first 2"],
+    );
+
+    assert_contains(&worker.expect_exit(2, "queue cancel jobs:mail m-3"), &["can't be undone", "pass --yes"]);
+    assert_eq!(worker.json(0, "queue cancel jobs:mail m-1 --yes")["result"], "done");
+    assert_eq!(worker.json(1, "queue run-now jobs:mail m-1 --yes")["result"], "absent");
+    worker.expect_exit(0, "queue run-now jobs:mail m-2 --yes");
+    until("the job to start", || !worker.effects().is_empty());
+    assert_eq!(worker.effects(), ["m-2"]);
+    assert_eq!([ids("running"), ids("scheduled")], [["m-2"], ["m-3"]]);
+    assert_eq!(worker.json(1, "queue run-now jobs:mail m-2 --yes")["result"], "refused");
+    assert_eq!(worker.json(0, "queue cancel jobs:mail m-2 --yes")["result"], "requested");
+    assert_contains(&worker.expect_exit(0, "audit"), &["cancel", "run-now"]);
+}
