@@ -2,9 +2,9 @@
 "use strict";
 
 const live = document.getElementById("live");
-const pause = document.getElementById("pause");
+const toggle = document.getElementById("auto-refresh");
 const stale = document.getElementById("stale");
-let isPaused = false;
+let isFrozen = false;
 
 // Links with different targets count as different nodes, so that the focus never moves to another target.
 const isSame = (a, b) =>
@@ -17,6 +17,7 @@ function patch(shown, fresh) {
     if (shown.data !== fresh.data) shown.data = fresh.data;
     return;
   }
+  if (shown.nodeName === "DETAILS") fresh.open = shown.open;
   for (const name of shown.getAttributeNames()) if (!fresh.hasAttribute(name)) shown.removeAttribute(name);
   for (const { name, value } of fresh.attributes) if (shown.getAttribute(name) !== value) shown.setAttribute(name, value);
   const [before, after] = [[...shown.childNodes], [...fresh.childNodes]];
@@ -26,12 +27,14 @@ function patch(shown, fresh) {
 
 // Fetches the overview and patches the page. Returns the reason for a failure, or an empty string.
 async function refresh() {
-  const response = await fetch("overview?wait=1", { signal: AbortSignal.timeout(45000) });
+  const query = new URLSearchParams(location.search);
+  query.set("wait", "1");
+  const response = await fetch(`overview?${query}`, { signal: AbortSignal.timeout(45000) });
   if (response.status === 401) return "your session has expired";
   if (response.status === 503) return "the store is unavailable";
   const fresh = new DOMParser().parseFromString(await response.text(), "text/html").getElementById("live");
   if (!fresh) return "the request was refused";
-  if (isPaused) return "";
+  if (isFrozen) return "";
   const focused = document.activeElement;
   patch(live, fresh);
   // If the focused link was replaced because its row moved, focus it again.
@@ -42,20 +45,31 @@ async function refresh() {
 }
 
 async function loop() {
-  if (!isPaused && !document.hidden) {
+  const startedAt = performance.now();
+  if (!isFrozen && !document.hidden) {
     const failure = await refresh().catch(() => "the server is unreachable");
     const message = failure && `These numbers are out of date: ${failure}.`;
     if (stale.textContent !== message) stale.textContent = message;
     live.classList.toggle("old", failure !== "");
   }
-  setTimeout(loop, 1000);
+  // A slow store is polled less often.
+  setTimeout(loop, Math.min(1000 + performance.now() - startedAt, 5000));
 }
 
 if (live) {
-  pause.hidden = false;
-  pause.addEventListener("click", () => {
-    isPaused = !isPaused;
-    pause.textContent = isPaused ? "Resume updates" : "Pause updates";
+  toggle.hidden = false;
+  toggle.addEventListener("click", () => {
+    isFrozen = !isFrozen;
+    toggle.textContent = isFrozen ? "Turn on auto-refresh" : "Turn off auto-refresh";
   });
   loop();
+}
+
+// The check box that selects a whole page of dead letters is hidden without scripts.
+const pickAll = document.getElementById("pick-all");
+if (pickAll) {
+  pickAll.closest("label").hidden = false;
+  pickAll.addEventListener("change", () => {
+    for (const box of pickAll.form.querySelectorAll("[name=pick]")) box.checked = pickAll.checked;
+  });
 }

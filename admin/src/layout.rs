@@ -7,8 +7,13 @@ use crate::access::{Access, Role};
 use crate::admin::Site;
 use crate::text::{plain_text, short_text};
 
-const TABS: [(&str, &str); 4] =
-    [("overview", "Overview"), ("letters", "Dead letters"), ("keys", "Keys"), ("audit", "Audit log")];
+const TABS: [(&str, &str); 5] = [
+    ("overview", "Overview"),
+    ("letters", "Dead letters"),
+    ("queues", "Queues"),
+    ("keys", "Messages"),
+    ("audit", "Audit log"),
+];
 
 pub(crate) struct Layout<'a> {
     site: &'a Site,

@@ -39,10 +39,11 @@
 //
 // - `middleware` checks each request, using `origin` and `tokens`, and creates its `RequestContext`.
 // - `pages` contains the handlers that read the store, and `actions` those that change it.
-// - `layout`, `components` and `text` render the HTML.
+// - `layout`, `components`, `chart` and `text` render the HTML.
 mod access;
 mod actions;
 mod admin;
+mod chart;
 mod components;
 mod context;
 mod filter;

@@ -6,5 +6,7 @@ pub(crate) mod dead_letters;
 pub(crate) mod keys;
 pub(crate) mod message;
 pub(crate) mod overview;
+pub(crate) mod queue;
+pub(crate) mod queues;
 pub(crate) mod redrives;
 pub(crate) mod search;

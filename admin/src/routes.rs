@@ -10,9 +10,12 @@ use axum::middleware::from_fn_with_state;
 use axum::response::Redirect;
 use axum::routing::{MethodRouter, get, post};
 
-use crate::actions::{dead_letters, decide, stop_redrive};
+use crate::actions::{dead_letters, decide, pause, queue_entry, stop_redrive};
 use crate::admin::Site;
 use crate::{login, middleware, pages};
+
+const STYLESHEET: &str =
+    concat!(include_str!("../assets/style.css"), include_str!("../assets/dead_letters.css"));
 
 pub(crate) fn router(site: Site) -> Router {
     let site = Arc::new(site);
@@ -20,21 +23,28 @@ pub(crate) fn router(site: Site) -> Router {
         .route("/overview", get(pages::overview::show))
         .route("/letters", get(pages::dead_letters::show))
         .route("/letter", get(pages::dead_letter::show))
+        .route("/queues", get(pages::queues::show))
+        .route("/queue", get(pages::queue::show))
         .route("/keys", get(pages::keys::show))
         .route("/search", get(pages::search::show))
         .route("/message", get(pages::message::show))
         .route("/audit", get(pages::audit::show))
         .route("/look", post(pages::dead_letter::reveal))
+        .route("/download", post(pages::dead_letter::download))
         // A GET shows the confirmation page, and only a POST performs the action.
         .route("/move", get(dead_letters::confirm).post(dead_letters::execute))
         .route("/decide", get(decide::confirm).post(decide::execute))
+        .route("/pause", get(pause::confirm_pause).post(pause::pause))
+        .route("/resume", get(pause::confirm_resume).post(pause::resume))
+        .route("/cancel", get(queue_entry::confirm_cancel).post(queue_entry::cancel))
+        .route("/run-now", get(queue_entry::confirm_run_now).post(queue_entry::run_now))
         .route("/stop", get(stop_redrive::confirm).post(stop_redrive::execute))
         .route_layer(from_fn_with_state(site.clone(), middleware::authenticate))
         // The routes below need no login.
         .route("/", get(to_overview))
         .route("/login", get(async || Redirect::to("overview")).post(login::log_in))
         .route("/logout", post(login::log_out))
-        .route("/style.css", asset("text/css; charset=utf-8", include_str!("../assets/style.css")))
+        .route("/style.css", asset("text/css; charset=utf-8", STYLESHEET))
         .route("/live.js", asset("text/javascript; charset=utf-8", include_str!("../assets/live.js")))
         .route("/icon.svg", asset("image/svg+xml", include_str!("../assets/icon.svg")))
         .route_layer(from_fn_with_state(site.clone(), middleware::check_origin))

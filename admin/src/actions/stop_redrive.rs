@@ -18,13 +18,14 @@ async fn find(context: &RequestContext) -> Result<Redrive, Problem> {
 pub(crate) async fn confirm(context: RequestContext) -> PageResult {
     context.actor()?;
     let redrive = find(&context).await?;
+    let pauses = context.operator().pauses().await?;
     // The summary needs no stop button on the page that confirms the stop.
     let offers_stop = false;
     let confirmation = Confirmation {
         title: "Stop this redrive".to_owned(),
         effect: html! {
             p { "No further dead letters are redriven. Messages in flight still run, and the rest remain dead letters." }
-            (redrives::summary(&context, &redrive, offers_stop))
+            (redrives::summary(&context, &redrive, &pauses, offers_stop))
         },
         fields: html! {},
         target: Params::new("redrive", &redrive.id).link("stop"),

@@ -2,6 +2,7 @@
 
 mod browser;
 mod escaping;
+mod incident;
 mod server;
 
 use fantoccini::key::Key;
@@ -28,11 +29,10 @@ async fn redrive_started_in_browser_survives_killed_workers() {
     let server = Server::start(&deployment, &[], Some(TOKEN));
     browser.log_in(&server.url, TOKEN).await;
     browser.wait_for_text("#dead", &with_separators(dead_letter_count())).await;
-    browser.wait_for_text("#workers .badge", "ready").await;
+    browser.wait_for_text("#workers .badge", "running").await;
 
-    browser.click("#reasons a").await;
-    browser.wait_for_text("#groups tbody a", "rejected: no tax rate for #").await;
-    browser.take_screenshots("dead-letters").await;
+    browser.click("#errors h3 a").await;
+    browser.wait_for_text("#total", &with_separators(dead_letter_count())).await;
     browser.click("#redrive").await;
     browser
         .wait_for_text("h1", &format!("Redrive {} dead letters?", with_separators(dead_letter_count())))
@@ -41,7 +41,6 @@ async fn redrive_started_in_browser_survives_killed_workers() {
     browser.wait_for_text("[data-count=answered]", &with_separators(half)).await;
     browser.fill("[name=rate]", &(dead_letter_count() / 10).to_string()).await;
     browser.fill("[name=why]", "the tax table is back").await;
-    browser.take_screenshots("confirmation").await;
     assert_eq!(deployment.runs(), half, "nothing may run before the confirmation");
     browser.click("#confirm").await;
     browser.wait_for_text(".redrive .badge", "running").await;
@@ -54,7 +53,6 @@ async fn redrive_started_in_browser_survives_killed_workers() {
         deployment.start_worker();
         browser.wait_for_text("#stale", "").await;
     }
-    browser.take_screenshots("overview").await;
     browser.wait_for_text(".redrive .badge", "done").await;
     for name in ["done", "answered", "failed", "refused", "gone", "under-way", "left"] {
         let count = if matches!(name, "done" | "answered") { half } else { 0 };
@@ -83,7 +81,7 @@ async fn ui_works_by_keyboard_and_keeps_focus_on_refresh() {
     browser.press(&format!("{}{tab}ada{enter}", server.generated_token.as_ref().unwrap())).await;
     browser.wait_for_text("#dead", "4").await;
 
-    browser.tab_to("#reasons a").await;
+    browser.tab_to("#errors h3 a").await;
     let now = browser.evaluate("document.querySelector('#live').textContent").await;
     browser
         .wait_for_script(
@@ -91,7 +89,7 @@ async fn ui_works_by_keyboard_and_keeps_focus_on_refresh() {
             &format!("document.querySelector('#live').textContent != {now}"),
         )
         .await;
-    assert_eq!(browser.evaluate("document.activeElement.matches('#reasons a:focus-visible')").await, true);
+    assert_eq!(browser.evaluate("document.activeElement.matches('#errors h3 a:focus-visible')").await, true);
 
     // The remaining steps must work without JavaScript.
     browser.disable_scripts().await;
@@ -109,7 +107,6 @@ async fn ui_works_by_keyboard_and_keeps_focus_on_refresh() {
     browser.press(&enter.to_string()).await;
     browser.wait_for_text("[data-label=Why]", "not ours").await;
     browser.wait_for_text("[data-label=Who]", "ada (token)").await;
-    browser.take_screenshots("audit").await;
 
     let reader = Server::start(&deployment, &["--read-only"], Some(TOKEN));
     browser.log_in(&format!("{}letter?archived=1&id=order-1", reader.url), TOKEN).await;

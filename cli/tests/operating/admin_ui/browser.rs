@@ -124,7 +124,13 @@ impl Browser {
 
     pub(super) async fn click(&self, selector: &str) {
         self.wait_for_element(selector).await;
+        // A refresh of the overview could move the element between locating it and clicking it.
+        self.evaluate("document.querySelector('#auto-refresh')?.click()").await;
         self.client.find(Locator::Css(selector)).await.unwrap().click().await.unwrap();
+        // This fails if the click has started a navigation, and then the next page refreshes anyway.
+        let unfreeze = "const toggle = document.querySelector('#auto-refresh'); \
+                        if (toggle?.textContent.startsWith('Turn on')) toggle.click()";
+        let _ = self.client.execute(unfreeze, Vec::new()).await;
     }
 
     pub(super) async fn fill(&self, selector: &str, text: &str) {

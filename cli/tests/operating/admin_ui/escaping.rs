@@ -71,8 +71,8 @@ async fn untrusted_text_is_escaped_on_every_page() {
     // Following each link checks that its URL preserves the text.
     for (link, next_selector) in [
         ("nav [href=letters]", "#groups"),
-        ("#groups tbody a", "#letters"),
-        ("#letters a", "#look"),
+        ("#groups h3 a", "#letters"),
+        ("#letters tbody a", "#look"),
         ("#look", "pre"),
     ] {
         browser.click(link).await;
@@ -95,7 +95,21 @@ async fn untrusted_text_is_escaped_on_every_page() {
         (".redrive .button", "#confirm"),
         ("nav [href=audit]", "[data-label=Why]"),
         ("[data-label=What] a", "#key"),
+        ("#advanced summary", "#forget"),
         ("#forget", "#confirm"),
+    ] {
+        browser.click(link).await;
+        assert_escaped(&browser, next_selector).await;
+    }
+    let pause = url::Url::parse_with_params(&format!("{}pause", server.url), [("scope", MARKUP)]).unwrap();
+    browser.open(pause.as_str()).await;
+    assert_escaped(&browser, "#confirm").await;
+    browser.fill("[name=why]", MARKUP).await;
+    for (link, next_selector) in [
+        ("#confirm", "[data-alert=paused]"),
+        ("[data-alert=paused] a", "#confirm"),
+        ("nav [href=queues]", "#queues"),
+        ("#queues a", "#entries"),
     ] {
         browser.click(link).await;
         assert_escaped(&browser, next_selector).await;

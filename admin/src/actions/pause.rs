@@ -1,0 +1,70 @@
+//! The actions that pause and resume the workers of a scope.
+
+use axum::response::Response;
+use einmal::Scope;
+use maud::{Markup, html};
+
+use super::{Confirmation, redirect_with_notice};
+use crate::context::{PageResult, RequestContext};
+use crate::pages::redrives;
+use crate::params::Params;
+use crate::problem::Problem;
+use crate::text::{plain_text, relative_time, short_text};
+
+pub(crate) async fn confirm_pause(context: RequestContext) -> PageResult {
+    context.actor()?;
+    let effect = html! {
+        p { "The workers of this scope finish the messages that are running, and start no others. New messages wait in the broker or in the queue." }
+        p { "Redrives wait too. The pause lasts until somebody resumes the scope, even if the workers restart." }
+    };
+    Ok(confirmation(&context, &scope(&context)?, "Pause", effect))
+}
+
+pub(crate) async fn confirm_resume(context: RequestContext) -> PageResult {
+    context.actor()?;
+    let (operator, scope) = (context.operator(), scope(&context)?);
+    let (pauses, redrives) = tokio::try_join!(operator.pauses(), operator.redrives())?;
+    let pause = pauses.iter().find(|pause| pause.scope == scope);
+    let pause = pause.ok_or_else(|| Problem::missing("This scope is not paused."))?;
+    let effect = html! {
+        p { "The workers of this scope continue with the messages that have been waiting." }
+        p.quiet {
+            "Paused " (relative_time(pause.since, operator.now())) " by " (short_text(&pause.actor.who))
+            @if !pause.actor.why.is_empty() { ": " (short_text(&pause.actor.why)) }
+        }
+        @for redrive in redrives.iter().filter(|one| !one.state.has_ended() && pause.holds_queue(&one.queue)) {
+            p { "This redrive also runs: " (redrives::title(redrive)) }
+        }
+    };
+    Ok(confirmation(&context, &scope, "Resume", effect))
+}
+
+pub(crate) async fn pause(context: RequestContext) -> PageResult {
+    let actor = context.actor()?;
+    context.operator().pause(&scope(&context)?, &actor).await?;
+    Ok(redirect_with_notice("overview", Params::default(), "pause"))
+}
+
+pub(crate) async fn resume(context: RequestContext) -> PageResult {
+    let actor = context.actor()?;
+    context.operator().resume(&scope(&context)?, &actor).await?;
+    Ok(redirect_with_notice("overview", Params::default(), "resume"))
+}
+
+fn scope(context: &RequestContext) -> Result<Scope, Problem> {
+    context.scope()?.ok_or_else(|| Problem::invalid("A scope is required."))
+}
+
+fn confirmation(context: &RequestContext, scope: &Scope, action: &str, effect: Markup) -> Response {
+    let confirmation = Confirmation {
+        title: format!("{action} {}", plain_text(scope.as_str())),
+        effect,
+        fields: html! {},
+        target: Params::new("scope", scope.as_str()).link(&action.to_lowercase()),
+        // No digest is needed, because both actions are idempotent.
+        digest: String::new(),
+        cancel: "overview".to_owned(),
+        is_destructive: false,
+    };
+    confirmation.page(context)
+}

@@ -1,0 +1,97 @@
+//! The actions on a job or an outbox message in a queue: cancel it, or run it now.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use einmal::operator::{EntryChange, QueueEntry};
+use maud::html;
+
+use super::{Confirmation, redirect_with_notice};
+use crate::components::facts;
+use crate::context::{PageResult, RequestContext};
+use crate::pages::queue;
+use crate::problem::Problem;
+use crate::text::short_text;
+
+pub(crate) async fn confirm_cancel(context: RequestContext) -> PageResult {
+    let entry = find(&context).await?;
+    let (title, effect) = match entry.key {
+        Some(_) => (
+            "Cancel this job",
+            "The job is removed without running. If it is already running, it is asked to stop, and may still finish.",
+        ),
+        None => ("Cancel this message", "The message becomes a dead letter, which you can redrive later."),
+    };
+    Ok(confirmation(&context, &entry, "cancel", title, effect))
+}
+
+pub(crate) async fn confirm_run_now(context: RequestContext) -> PageResult {
+    let entry = find(&context).await?;
+    let title = if entry.key.is_some() { "Run this job now" } else { "Send this message now" };
+    Ok(confirmation(&context, &entry, "run-now", title, "The rest of its delay is skipped."))
+}
+
+pub(crate) async fn cancel(context: RequestContext) -> PageResult {
+    let (actor, (queue, entry)) = (context.actor()?, target(&context)?);
+    respond(&context, context.operator().cancel_entry(queue, entry, &actor).await?, "cancel")
+}
+
+pub(crate) async fn run_now(context: RequestContext) -> PageResult {
+    let (actor, (queue, entry)) = (context.actor()?, target(&context)?);
+    respond(&context, context.operator().run_entry_now(queue, entry, &actor).await?, "run-now")
+}
+
+fn target(context: &RequestContext) -> Result<(&str, &str), Problem> {
+    let both = context.query.get("queue").zip(context.query.get("entry"));
+    both.ok_or_else(|| Problem::invalid("A queue and an entry are required."))
+}
+
+fn not_found() -> Problem {
+    Problem::missing(
+        "The message is no longer in the queue: it has finished or was cancelled. Nothing was done.",
+    )
+}
+
+async fn find(context: &RequestContext) -> Result<QueueEntry, Problem> {
+    context.actor()?;
+    let (queue, entry) = target(context)?;
+    context.operator().entry(queue, entry).await?.ok_or_else(not_found)
+}
+
+fn confirmation(
+    context: &RequestContext,
+    entry: &QueueEntry,
+    path: &str,
+    title: &str,
+    effect: &str,
+) -> Response {
+    let list = context.query.only(&queue::PARAMS);
+    let facts = facts([
+        ("Queue", list.get("queue").map(short_text)),
+        ("ID", Some(queue::id(entry))),
+        ("State", Some(queue::state(entry, context.operator().now()))),
+        ("Last error", entry.last_error.as_ref().map(short_text)),
+    ]);
+    let confirmation = Confirmation {
+        title: title.to_owned(),
+        effect: html! { (facts) p { (effect) } },
+        fields: html! {},
+        cancel: list.link("queue"),
+        target: list.with("entry", &entry.handle).link(path),
+        // No digest is needed, because the handle identifies this entry, and the action checks its state.
+        digest: String::new(),
+        is_destructive: path == "cancel",
+    };
+    confirmation.page(context)
+}
+
+fn respond(context: &RequestContext, change: EntryChange, action: &str) -> PageResult {
+    let notice = match change {
+        EntryChange::Applied => action,
+        EntryChange::Requested => "cancel-requested",
+        EntryChange::NotFound => return Err(not_found()),
+        EntryChange::Refused(reason) => {
+            return Err(Problem::new(StatusCode::CONFLICT, "Nothing was done", reason));
+        }
+    };
+    Ok(redirect_with_notice("queue", context.query.only(&queue::PARAMS), notice))
+}

@@ -1,0 +1,103 @@
+//! The alerts at the top of the overview. Each names something that needs attention, and links to the next step.
+
+use std::time::Duration;
+
+use einmal::Timestamp;
+use einmal::operator::{Pause, Queue, Redrive, RedriveState, WorkerStatus};
+use maud::{Markup, html};
+
+use super::workers::by_scope;
+use crate::context::RequestContext;
+use crate::pages::queues::{dead_letter_count, is_unattended};
+use crate::params::Params;
+use crate::text::{count, number, relative_time, short_text};
+
+/// How long after its start the result of the last redrive is shown, if it succeeded and if it did not.
+const SUCCESS_SHOWN_FOR: Duration = Duration::from_secs(3_600);
+const FAILURE_SHOWN_FOR: Duration = Duration::from_secs(86_400);
+
+pub(super) fn pauses(context: &RequestContext, pauses: &[Pause], redrives: &[Redrive]) -> Markup {
+    html! {
+        @for pause in pauses {
+            .notice.warn data-alert="paused" {
+                p {
+                    strong { (short_text(pause.scope.as_str())) " is paused." } " "
+                    @if redrives.iter().any(|one| !one.state.has_ended() && pause.holds_queue(&one.queue)) {
+                        strong { "Its redrive runs when you resume it." } " "
+                    }
+                    "Paused " (relative_time(pause.since, context.operator().now())) " by " (short_text(&pause.actor.who))
+                    @if !pause.actor.why.is_empty() { ": " (short_text(&pause.actor.why)) }
+                }
+                @if context.can_operate() {
+                    a.button href=(Params::new("scope", pause.scope.as_str()).link("resume")) { "Resume…" }
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn workers(status: &WorkerStatus, now: Timestamp) -> Markup {
+    html! {
+        @for (scope, reports) in by_scope(&status.reports) {
+            @if let Some(breaker) = reports.iter().filter_map(|one| one.breaker.as_ref()).min_by_key(|one| one.since) {
+                .notice.bad data-alert="breaker" {
+                    p {
+                        strong { "The circuit breaker of " (short_text(scope.as_str())) " is open." }
+                        " It opened " (relative_time(breaker.since, now))
+                        ", and messages wait until a trial attempt succeeds. Error: " (short_text(&breaker.error))
+                    }
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn queues(queues: &[Queue], pauses: &[Pause]) -> Markup {
+    let dead: u64 = queues.iter().map(dead_letter_count).sum();
+    let unattended = queues.iter().filter(|queue| is_unattended(queue, pauses)).count() as u64;
+    html! {
+        @if dead > 0 {
+            .notice.bad data-alert="dead" {
+                p {
+                    strong { (count(dead, "message")) " failed." }
+                    " Each is stored as a dead letter. When its cause is fixed, a redrive runs it again."
+                }
+                a.button href="letters" { "See the errors" }
+            }
+        }
+        @if unattended > 0 {
+            .notice.warn data-alert="unattended" {
+                p { strong { "Messages are due in " (count(unattended, "queue")) " that no worker or relay reads." } }
+                a.button href="queues" { "See the queues" }
+            }
+        }
+    }
+}
+
+/// Reports the result of the last redrive in one line, because its progress leaves the first screen when it ends.
+pub(super) fn last_redrive(redrives: &[Redrive], now: Timestamp) -> Markup {
+    let last = redrives.iter().max_by_key(|redrive| redrive.at);
+    let Some(Redrive { state, counts, at, total, .. }) = last.filter(|last| last.state.has_ended()) else {
+        return html! {};
+    };
+    let (tone, result, shown_for) = match state {
+        RedriveState::Halted => ("bad", "halted, because too many messages failed again", FAILURE_SHOWN_FOR),
+        RedriveState::Done if counts.failed == 0 && counts.refused == 0 => {
+            ("good", "finished", SUCCESS_SHOWN_FOR)
+        }
+        RedriveState::Done => ("warn", "finished", FAILURE_SHOWN_FOR),
+        _ => ("warn", "was stopped", SUCCESS_SHOWN_FOR),
+    };
+    html! {
+        @if now.since(*at) < shown_for {
+            div class={ "notice " (tone) } data-alert="redrive" {
+                p {
+                    strong { "The last redrive " (result) "." } " "
+                    (number(counts.done.saturating_add(counts.answered))) " of " (count(*total as u64, "message"))
+                    " completed, and " (number(counts.failed)) " failed again. "
+                    a href="#finished" { "Details" }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! The page of one queue: its waiting, scheduled and running messages.
+
+use einmal::Timestamp;
+use einmal::operator::{EntryState, QueueEntry};
+use maud::{Markup, html};
+
+use crate::components::{badge, cell, message_link, table};
+use crate::context::{PageResult, RequestContext};
+use crate::params::Params;
+use crate::problem::Problem;
+use crate::text::{number, relative_time, short_text};
+
+const PAGE_SIZE: usize = 50;
+
+/// The query parameters that identify a page of the list. An action returns to that page.
+pub(crate) const PARAMS: [&str; 3] = ["queue", "state", "after"];
+
+const STATES: [(Option<EntryState>, &str); 4] = [
+    (None, "All"),
+    (Some(EntryState::Waiting), "Waiting"),
+    (Some(EntryState::Scheduled), "Scheduled"),
+    (Some(EntryState::Running), "Running"),
+];
+
+pub(crate) async fn show(context: RequestContext) -> PageResult {
+    let (query, now) = (&context.query, context.operator().now());
+    let queue = query.get("queue").ok_or_else(|| Problem::invalid("The name of a queue is required."))?;
+    let (chosen, _) = STATES
+        .into_iter()
+        .find(|(state, _)| state.map(EntryState::as_str) == query.get("state"))
+        .ok_or_else(|| Problem::invalid("The state must be waiting, scheduled or running."))?;
+    let page = context.operator().entries(queue, chosen, query.get("after"), PAGE_SIZE).await?;
+    let rows = page.entries.iter().map(|entry| {
+        [
+            id(entry),
+            state(entry, now),
+            cell(number(entry.failed_attempts)),
+            entry.last_error.as_ref().map(short_text).unwrap_or_default(),
+            html! { @if context.can_operate() { (buttons(query, entry)) } },
+        ]
+    });
+    let if_empty = match page.next {
+        Some(_) => "No message in this part of the queue matches. Continue on the next page.",
+        None => "No messages.",
+    };
+    let page_link = |after: &str| query.only(&PARAMS).with("after", after).link("queue");
+    let body = html! {
+        h1 { span.quiet { "Queue " } (short_text(queue)) }
+        nav.pills aria-label="States" {
+            @for (state, name) in STATES {
+                a href=(Params::new("queue", queue).with("state", state.map_or("", EntryState::as_str)).link("queue"))
+                    aria-current=[(state == chosen).then_some("page")] { (name) }
+            }
+        }
+        section.card #entries {
+            (table(["ID", "State", "#Failed attempts", "Last error", "#Actions"], rows, if_empty))
+            p.buttons {
+                @if query.get("after").is_some() { a.button href=(page_link("")) { "First page" } }
+                @if let Some(next) = &page.next { a.button rel="next" href=(page_link(next)) { "Next page" } }
+            }
+        }
+        p.quiet { "A waiting message is due. A scheduled message is delayed, or waits for its next attempt." }
+    };
+    Ok(context.page("Queue", "queues", &body))
+}
+
+pub(crate) fn id(entry: &QueueEntry) -> Markup {
+    entry.key.as_ref().map_or_else(|| html! { span.id { (short_text(&entry.id)) } }, message_link)
+}
+
+pub(crate) fn state(entry: &QueueEntry, now: Timestamp) -> Markup {
+    let (tone, due_at) = match entry.state {
+        EntryState::Waiting => ("", entry.since),
+        EntryState::Scheduled => ("", entry.due_at),
+        EntryState::Running => ("busy", None),
+    };
+    html! {
+        (badge(tone, entry.state.as_str()))
+        @if entry.cancel_requested { " " (badge("warn", "asked to stop")) }
+        @if let Some(at) = due_at { " " span.quiet { "due " (relative_time(at, now)) } }
+    }
+}
+
+fn buttons(query: &Params, entry: &QueueEntry) -> Markup {
+    let params = query.only(&PARAMS).with("entry", &entry.handle);
+    html! {
+        @if entry.can_run_now { a.button href=(params.link("run-now")) { "Run now…" } " " }
+        @if entry.can_cancel { a.button href=(params.link("cancel")) { "Cancel…" } }
+    }
+}

@@ -1,0 +1,91 @@
+//! Tests of the overview: its response time, charts and alerts, and pausing a scope. Tokio's clock is simulated.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use einmal::jobs::{Job, Jobs};
+use einmal::operator::Operator;
+use einmal::worker::CircuitBreaker;
+use einmal::{Context, Failure, MemoryStore, Timestamp};
+use einmal_admin::Admin;
+use einmal_testkit::ManualClock;
+
+use crate::fixture::{Fixture, NAME, TOKEN, as_reader, confirm, get, post, send};
+
+fn router(operator: Operator) -> Router {
+    Admin::new(operator, NAME).token(TOKEN).router().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn overview_responds_within_a_second_without_worker_reports() {
+    let router = Fixture::new().await.router();
+    let page =
+        tokio::time::timeout(Duration::from_secs(1), send(&router, get("/overview"), "")).await.unwrap();
+    assert!(page.text.contains("2 messages failed.") && page.text.contains("Loading…"), "{}", page.text);
+}
+
+#[tokio::test(start_paused = true)]
+async fn charts_show_when_each_error_began_and_new_errors_come_first() {
+    let (fixture, clock) = (Fixture::new().await, ManualClock::new());
+    let at = |hour: u64, minute: u64| ((20_000 * 24 + hour) * 60 + minute) * 60_000_000;
+    let (old, new) = ("HTTP 402", "<i>HTTP 503");
+    let all = [vec![(old, at(1, 20)); 4], vec![(new, at(2, 40)); 2], vec![(new, at(3, 0))]].concat();
+    for (id, (error, at)) in all.into_iter().enumerate() {
+        let fields = [("einmal-detail", error), ("einmal-last-at", &at.to_string())];
+        fixture.add_dead_letter(&id.to_string(), "rejected", &fields).await;
+    }
+    clock.set_wall(Timestamp::from_micros(at(3, 0)));
+    let router = router(fixture.operator.with_clock(Arc::new(clock)));
+
+    let hour = send(&router, get("/overview"), "").await.text;
+    assert!(hour.contains("from 02:40 to 03:00 UTC, with a peak of 2 per minute at 02:40"), "{hour}");
+    assert!(hour.find("HTTP 503").unwrap() < hour.find("HTTP 402").unwrap());
+    assert_eq!(hour.matches("<rect").count(), 2);
+    assert!(!hour.contains("<i>") && !hour.contains("style="));
+
+    let day = send(&router, get("/overview?period=day"), "").await.text;
+    assert!(day.contains("01:15 UTC: 4<") && day.contains("02:30 UTC: 2<"), "{day}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_scope_is_shown_without_workers_and_only_operators_resume_it() {
+    let fixture = Fixture::new().await;
+    let router = fixture.router();
+    for (path, is_paused) in [("/pause?scope=orders", true), ("/resume?scope=orders", false)] {
+        let before = fixture.state().await;
+        assert_eq!(send(&router, get(path), "").await.status, 200);
+        for request in [get(path), post(path)] {
+            assert_eq!(send(&router, as_reader(request), "").await.status, 403);
+        }
+        assert_eq!(fixture.state().await, before);
+
+        assert_eq!(confirm(&router, path, "").await.status, 303);
+        let page = send(&router, get("/overview"), "").await.text;
+        for text in ["Its redrive runs when you resume it.", "it is fixed", "resume?scope=orders"] {
+            assert_eq!(page.contains(text), is_paused, "{text}");
+        }
+        assert!(!send(&router, as_reader(get("/overview")), "").await.text.contains("resume?"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unattended_queue_and_open_breaker_raise_alerts() {
+    let store = MemoryStore::default();
+    let (router, jobs) =
+        (router(Operator::new(store.clone())), Jobs::builder(store, "emails").build().unwrap());
+    assert!(!send(&router, get("/overview"), "").await.text.contains("data-alert"));
+    jobs.enqueue_all((0..10).map(|id| Job::new(id.to_string(), ""))).await.unwrap();
+    assert!(send(&router, get("/overview"), "").await.text.contains("1 queue that no worker or relay reads"));
+
+    let handler = |_: Context| async { Err::<(), _>(Failure::retry("<i>connection refused")) };
+    let worker = jobs.worker().circuit_breaker(CircuitBreaker::default()).handle(handler).unwrap();
+    tokio::spawn(async move { worker.run(Default::default()).await });
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let page = send(&router, get("/overview?wait=1"), "").await.text;
+    assert!(
+        page.contains(r#"data-alert="breaker""#) && page.contains("&lt;i&gt;connection refused"),
+        "{page}"
+    );
+    assert!(!page.contains("<i>") && !page.contains("no worker or relay"));
+}

@@ -1,0 +1,79 @@
+//! Tests of the queue pages: states, paging, cancel and run-now.
+
+use std::time::Duration;
+
+use axum::Router;
+use einmal::jobs::{Job, Jobs};
+use einmal::operator::Operator;
+use einmal::{Context, Failure, MemoryStore};
+use einmal_admin::Admin;
+
+use crate::fixture::{NAME, READ_ONLY_TOKEN, TOKEN, as_reader, confirm, get, post, send};
+
+const QUEUE: &str = "/queue?queue=jobs%3Aemails";
+const DAY: Duration = Duration::from_secs(86_400);
+
+async fn setup(all: impl IntoIterator<Item = Job>) -> (Router, Jobs) {
+    let store = MemoryStore::default();
+    let jobs = Jobs::builder(store.clone(), "emails").build().unwrap();
+    jobs.enqueue_all(all).await.unwrap();
+    (
+        Admin::new(Operator::new(store), NAME)
+            .token(TOKEN)
+            .read_only_token(READ_ONLY_TOKEN)
+            .router()
+            .unwrap(),
+        jobs,
+    )
+}
+
+/// Returns the target of the first link with this text.
+fn link(page: &str, text: &str) -> Option<String> {
+    let (before, _) = page.split_once(&format!("\">{text}</a>"))?;
+    Some(format!("/{}", before.rsplit('"').next()?.replace("&amp;", "&")))
+}
+
+#[tokio::test]
+async fn queue_is_paginated_and_filtered_by_state() {
+    let waiting = (0..120).map(|id| Job::new(format!("<i>{id}"), ""));
+    let (router, _) = setup(waiting.chain([Job::new("<i>later", "").after(DAY)])).await;
+    assert!(send(&router, get("/queues"), "").await.text.contains(QUEUE.trim_start_matches('/')));
+    for (state, expected) in [("", 121), ("waiting", 120), ("scheduled", 1), ("running", 0)] {
+        let (mut next, mut found) = (Some(format!("{QUEUE}&state={state}")), 0);
+        while let Some(path) = next {
+            let page = send(&router, get(&path), "").await.text;
+            found += page.matches("&lt;i&gt;").count();
+            next = link(&page, "Next page");
+        }
+        assert_eq!(found, expected, "{state}");
+    }
+    for path in ["/queue", "/cancel", &format!("{QUEUE}&state=x"), &format!("{QUEUE}&after=!")] {
+        assert_eq!(send(&router, get(path), "").await.status, 400, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn cancelled_job_never_runs_and_scheduled_job_runs_now() {
+    let (router, jobs) = setup([Job::new("unwanted", ""), Job::new("urgent", "").after(DAY)]).await;
+    for (state, button) in [("waiting", "Cancel…"), ("scheduled", "Run now…")] {
+        let list = format!("{QUEUE}&state={state}");
+        let path = link(&send(&router, get(&list), "").await.text, button).unwrap();
+        assert_eq!(link(&send(&router, as_reader(get(&list)), "").await.text, button), None);
+        for request in [get(&path), post(&path)] {
+            assert_eq!(send(&router, as_reader(request), "").await.status, 403);
+        }
+        let done = confirm(&router, &path, "").await;
+        let page = send(&router, get(&format!("/{}", done.header("location"))), "").await.text;
+        assert!(page.contains(r#"id="notice""#) && page.contains("No messages."), "{page}");
+    }
+
+    let (sender, runs) = std::sync::mpsc::channel();
+    let handler = move |context: Context| {
+        std::future::ready(sender.send(context.key().id().as_str().to_owned()).map_err(Failure::retry))
+    };
+    let worker = jobs.worker().handle(handler).unwrap();
+    tokio::spawn(async move { worker.run(Default::default()).await });
+    jobs.wait("urgent", Duration::from_secs(120)).await.unwrap();
+    assert_eq!(runs.try_iter().collect::<Vec<_>>(), ["urgent"]);
+    assert_eq!(send(&router, post("/cancel?queue=jobs:emails&entry=urgent"), "").await.status, 404);
+}
