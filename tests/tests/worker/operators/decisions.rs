@@ -192,6 +192,7 @@ async fn unarchive_restores_dead_letters_and_only_archived_ones_can_be_deleted()
             "unarchive 290 dead letters",
             "archive 300 dead letters"
         ]
+        .map(|action| format!("{action} with error \"no rate for #\""))
     );
 }
 
