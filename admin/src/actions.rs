@@ -77,8 +77,7 @@ pub(crate) fn notice(query: &Params) -> Markup {
     let text = match query.get("did").unwrap_or_default() {
         "redrive" => {
             let all = [
-                number("n")
-                    .map(|_| format!("The redrive of {dead_letters} is scheduled. You may close this page.")),
+                number("n").map(|_| format!("The redrive of {dead_letters} is scheduled.")),
                 number("resent").map(|resent| format!("Sent again: {}.", count(resent, "dead letter"))),
                 number("left").map(|left| format!("Not redriven: {}.", count(left, "dead letter"))),
             ];

@@ -25,8 +25,7 @@ async fn group_buttons_act_on_one_error_which_the_prompt_and_audit_log_name() {
     let router = fixture.router();
     let list = open(&router, "/letters").await;
     list.assert_shows(&["3charging cus_<id>: HTTP 503", "1charging cus_<id>: HTTP 402", "Retries exhausted"]);
-    list.assert_shows(&["(1970-01-01 01:00:00 UTC), last seen"]);
-    assert!(list.after("last seen ").starts_with(r#"<time datetime="1970-01-01T03:00:00"#));
+    list.assert_shows(&["(1970-01-01 01:00:00 UTC) Last seen", "(1970-01-01 03:00:00 UTC)"]);
     open(&router, &list.link_after(r#"id="redrive""#)).await.assert_shows(&[
         "503",
         "402",

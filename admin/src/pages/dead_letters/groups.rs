@@ -111,7 +111,13 @@ fn origin(group: &Group) -> Markup {
 }
 
 fn occurrences(first: Timestamp, last: Timestamp, now: Timestamp) -> Markup {
-    html! { small { "First seen " (relative_time(first, now)) " (" time { (date(first)) } "), last seen " (relative_time(last, now)) } }
+    html! {
+        small {
+            @for (label, at) in [("First seen ", first), ("Last seen ", last)] {
+                span.seen { (label) (relative_time(at, now)) span.date { " (" (date(at)) ")" } } " "
+            }
+        }
+    }
 }
 
 /// Renders the errors of a selection with their counts, for a confirmation page.
