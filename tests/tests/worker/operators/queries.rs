@@ -56,8 +56,8 @@ async fn worker_writes_reports_only_while_an_operator_requests_them() {
     fixture.gates.open("a");
     advance_time(&fixture.clock, 40 * SECOND).await;
     let writes = faults.calls(Method::SettleMany);
-    advance_time(&fixture.clock, 10 * SECOND).await;
-    assert_eq!(faults.calls(Method::SettleMany), writes);
+    advance_time(&fixture.clock, 30 * SECOND).await;
+    assert_eq!(faults.calls(Method::SettleMany), writes + 1, "only the history of that minute is written");
     assert_eq!(
         inner_store.queue().unwrap().look().await.unwrap().len(),
         1,

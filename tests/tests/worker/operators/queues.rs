@@ -99,3 +99,27 @@ async fn run_now_ends_the_backoff_of_an_outbox_message_and_keeps_its_order() {
     rig.wait(3 * SECOND).await;
     assert_eq!(destination.confirmed(), ["a-1", "a-2"]);
 }
+
+#[cfg(unix)]
+#[tokio::test]
+async fn outbox_messages_are_listed_and_cancelled_through_the_socket() {
+    use einmal::store::embedded::SocketStore;
+    use einmal::{Idempotent, SledConfig, SledStore};
+
+    let directory = tempfile::tempdir().unwrap();
+    let store = SledStore::open(SledConfig::new(directory.path()).unwrap()).await.unwrap();
+    let idempotent =
+        Idempotent::without_handler(store, outbox::outbox_settings(&ManualClock::new())).unwrap();
+    let work = async |sender: einmal::outbox::Sender| {
+        [message("a"), message("b").after(60 * MINUTE)]
+            .into_iter()
+            .try_for_each(|message| sender.send(message).map(drop))
+    };
+    let _ = idempotent.run_sending(&key("k"), None, work).await.unwrap();
+    let operator = Operator::new(SocketStore::connect(directory.path()).await.unwrap().unwrap());
+    let delayed = all_pages(&operator, "out", EntryState::Scheduled).await.remove(0);
+    assert!(delayed.due_at.is_some() && !delayed.can_cancel);
+    let due = all_pages(&operator, "out", EntryState::Waiting).await.remove(0);
+    assert_eq!(operator.cancel_entry("out", &due.handle, &ada()).await.unwrap(), EntryChange::Applied);
+    assert_eq!(operator.entry("out", &due.handle).await.unwrap(), None);
+}
