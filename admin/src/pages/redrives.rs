@@ -89,7 +89,7 @@ pub(crate) fn summary(
             @if !note.is_empty() { p { (note) } }
             p.quiet {
                 "Redrive " span.id { (redrive.id) } " of " (count(total, "message")) " in " (short_text(&redrive.queue))
-                " · started " (relative_time(redrive.at, context.operator().now())) " by " (short_text(&redrive.actor.who))
+                " · requested " (relative_time(redrive.at, context.operator().now())) " by " (short_text(&redrive.actor.who))
                 @if !redrive.actor.why.is_empty() { ": " (short_text(&redrive.actor.why)) }
             }
         }

@@ -83,9 +83,7 @@ async fn unattended_queue_and_open_breaker_raise_alerts() {
     tokio::spawn(async move { worker.run(Default::default()).await });
     tokio::time::sleep(Duration::from_secs(1)).await;
     let page = send(&router, get("/overview?wait=1"), "").await.text;
-    assert!(
-        page.contains(r#"data-alert="breaker""#) && page.contains("&lt;i&gt;connection refused"),
-        "{page}"
-    );
+    let alert = page.split(r#"data-alert="breaker""#).nth(1).and_then(|rest| rest.split("</p>").next());
+    assert!(alert.is_some_and(|alert| alert.contains("&lt;i&gt;connection refused")), "{page}");
     assert!(!page.contains("<i>") && !page.contains("no worker or relay"));
 }

@@ -106,6 +106,9 @@ fn scope_state(reports: &[Report], is_paused: bool) -> Markup {
         @for ((tone, name), workers) in states {
             @if workers == reports.len() { (badge(tone, name)) } @else { (badge(tone, &format!("{workers} {name}"))) " " }
         }
+        @if reports.iter().any(|report| report.paused && report.in_flight > 0) {
+            small { "Messages in flight wait, unless they had started." }
+        }
         @for mode in modes { small { "Duplicates run again: the mode is " (short_text(mode)) "." } }
         @for issue in issues.into_iter().take(MAX_ISSUES) { small { (short_text(issue)) } }
     }
