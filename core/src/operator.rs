@@ -127,6 +127,7 @@ type Result<T, E = OperatorError> = std::result::Result<T, E>;
 pub struct Operator {
     pub(crate) store: TimedStore,
     index: Arc<index::Index>,
+    snapshot: Option<Arc<index::Snapshot>>,
     reporter: Option<progress::Reporter>,
 }
 
@@ -147,7 +148,7 @@ impl Operator {
     }
 
     pub(crate) fn from_timed(store: TimedStore) -> Self {
-        Self { store, index: Arc::default(), reporter: None }
+        Self { store, index: Arc::default(), snapshot: None, reporter: None }
     }
 
     /// Sets the clock, for tests.

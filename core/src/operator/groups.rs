@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::grouping::{Pattern, Variant};
-use super::index::{Freshness, hash};
+use super::index::hash;
 use super::search::{Matches, Query, Reader};
 use super::{DeadLetterInfo, Filter, Operator, Result};
 use crate::clock::Timestamp;
@@ -192,9 +192,6 @@ impl Operator {
     /// Counts the stored dead letters that match `filter` by group and time, largest group first. There are `buckets`
     /// consecutive periods of the length `step`, and the first begins at `start`.
     ///
-    /// It is cheap enough to poll: a queue with 100,000 dead letters or more is checked only when its totals have
-    /// changed, or after 30 seconds.
-    ///
     /// # Errors
     /// When the store fails.
     pub async fn dead_letter_series(
@@ -209,9 +206,7 @@ impl Operator {
         let end = Timestamp::from_micros(start.as_micros().saturating_add(span));
         let (since, until) = (filter.since.max(Some(start)), Some(end.min(filter.until.unwrap_or(end))));
         let filter = Filter { since, until, ..filter.clone() };
-        let mut query = Query::new(&filter);
-        query.freshness = Freshness::Recent;
-        let (all, groups) = self.find_grouped(&query).await?;
+        let (all, groups) = self.find_grouped(&Query::new(&filter)).await?;
 
         let mut counts = vec![vec![0; buckets]; groups.len()];
         let (mut by_id, mut catch_alls) = (BTreeMap::new(), HashMap::new());

@@ -20,12 +20,12 @@ mod view;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+
+use tokio::sync::OnceCell;
 
 use self::refresh::{Cached, Refresh};
 use super::{Operator, Progress};
 use crate::error::{StoreError, StoreErrorKind};
-use crate::store::queue::Counts;
 use crate::store::system_tables::{INDEX_PREFIX, archive_queue, index_queue, is_internal};
 
 pub(super) use rows::NumberedRows;
@@ -33,33 +33,21 @@ pub(super) use segment::{Summary, hash, id_start_hash, message_hash};
 pub(crate) use upkeep::Upkeep;
 pub(super) use view::View;
 
-/// The size from which [`Freshness::Recent`] applies to a queue, and how long it may reuse a view.
-const LARGE_QUEUE: u64 = 100_000;
-const RECENT: Duration = Duration::from_secs(30);
-
-/// How current a [`View`] has to be.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Freshness {
-    Exact,
-    /// The last view of a large queue is reused while its totals are unchanged. This is for charts, which are polled.
-    Recent,
+/// The views that the queries of an [`Operator::snapshot`] share.
+#[derive(Default)]
+pub(super) struct Snapshot {
+    queues: OnceCell<Vec<Arc<View>>>,
+    archive: OnceCell<Vec<Arc<View>>>,
 }
 
 /// The state that the clones of an [`Operator`] share.
 #[derive(Default)]
 pub(super) struct Index {
     /// The lock is held during a refresh, so that concurrent queries do not index the same rows.
-    queues: tokio::sync::Mutex<BTreeMap<String, QueueIndex>>,
+    queues: tokio::sync::Mutex<BTreeMap<String, Cached>>,
     /// Set once the store has refused a write. New segments then stay in memory.
     is_read_only: AtomicBool,
     progress: Mutex<Option<Progress>>,
-}
-
-#[derive(Default)]
-struct QueueIndex {
-    cached: Cached,
-    /// The last view, with the statistics and the monotonic time from before it was made.
-    last: Option<(Arc<View>, Counts, Duration)>,
 }
 
 impl Index {
@@ -90,14 +78,23 @@ impl Operator {
         *self.index.progress()
     }
 
+    /// Returns an operator that checks only once which dead letters exist, at its first query. Use it for the queries
+    /// of one page or command: their counts then agree, and the check is most of a query's cost.
+    #[must_use]
+    pub fn snapshot(&self) -> Self {
+        Self { snapshot: Some(Arc::default()), ..self.clone() }
+    }
+
     /// Returns a view of the archive, or of each other queue that has dead letters.
-    pub(super) async fn views(
-        &self,
-        archived: bool,
-        freshness: Freshness,
-    ) -> Result<Vec<Arc<View>>, StoreError> {
+    pub(super) async fn views(&self, archived: bool) -> Result<Vec<Arc<View>>, StoreError> {
+        let snapshot = self.snapshot.clone().unwrap_or_default();
+        let views = if archived { &snapshot.archive } else { &snapshot.queues };
+        views.get_or_try_init(|| Box::pin(self.current_views(archived))).await.cloned()
+    }
+
+    async fn current_views(&self, archived: bool) -> Result<Vec<Arc<View>>, StoreError> {
         let mut queues = self.index.queues.lock().await;
-        let (now, mut all) = (self.store.clock.monotonic(), self.store.all_counts().await?);
+        let mut all = self.store.all_counts().await?;
         all.retain(|counts| counts.dead_letters() > 0);
         let needed: BTreeSet<_> = all.iter().map(|counts| index_queue(&counts.queue).to_string()).collect();
         queues.retain(|table, _| needed.contains(table));
@@ -110,26 +107,13 @@ impl Operator {
                 self.index.check_write(self.store.trim(queue.clone(), 0).await);
             }
             let is_searched = if archived { *queue == archive_queue() } else { !is_internal(queue) };
-            if !is_searched {
-                continue;
+            if is_searched {
+                let cached = queues.entry(index_queue(queue).to_string()).or_default();
+                let view = Refresh::new(self, queue, &all, cached).into_view().await;
+                views.push(Arc::new(view.inspect_err(|_| *self.index.progress() = None)?));
             }
-            let QueueIndex { cached, last } = queues.entry(index_queue(queue).to_string()).or_default();
-            let recent = last.take().filter(|(_, before, at)| {
-                freshness == Freshness::Recent
-                    && counts.dead_letters() >= LARGE_QUEUE
-                    && (&before.dead, before.dead_bytes) == (&counts.dead, counts.dead_bytes)
-                    && now.saturating_sub(*at) < RECENT
-            });
-            let current = match recent {
-                Some(recent) => recent,
-                None => {
-                    let view = Box::pin(Refresh::new(self, queue, &all, cached).into_view()).await;
-                    *self.index.progress() = None;
-                    (Arc::new(view?), counts.clone(), now)
-                }
-            };
-            views.push(Arc::clone(&last.insert(current).0));
         }
+        *self.index.progress() = None;
         Ok(views)
     }
 }

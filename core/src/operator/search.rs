@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-use super::index::{Freshness, NumberedRows, Summary, View, hash, id_start_hash, message_hash};
+use super::index::{NumberedRows, Summary, View, hash, id_start_hash, message_hash};
 use super::{DeadLetterInfo, Filter, Operator, Task};
 use crate::error::StoreError;
 
@@ -14,7 +14,6 @@ const RELEASED_GROUP_ID_LEN: usize = 8;
 /// A filter, prepared for comparison with the index.
 pub(super) struct Query<'a> {
     pub(super) filter: &'a Filter,
-    pub(super) freshness: Freshness,
     group: Option<u64>,
     id_start: Option<[u8; 2]>,
     messages: BTreeSet<[u8; 4]>,
@@ -26,7 +25,6 @@ impl<'a> Query<'a> {
     pub(super) fn new(filter: &'a Filter) -> Self {
         Self {
             filter,
-            freshness: Freshness::Exact,
             group: filter.group.as_deref().filter(|id| id.len() != RELEASED_GROUP_ID_LEN).map(hash),
             id_start: filter.letter.as_deref().and_then(id_start_hash),
             messages: filter.ids.iter().map(|id| message_hash(id)).collect(),
@@ -114,7 +112,7 @@ impl Operator {
     /// Returns the matches of each queue that has any, up to the filter's limit.
     pub(super) async fn find_matches(&self, query: &Query<'_>) -> Result<Vec<Matches>, StoreError> {
         let (mut all, mut remaining) = (Vec::new(), query.filter.limit.unwrap_or(usize::MAX));
-        for view in self.views(query.filter.archived, query.freshness).await? {
+        for view in self.views(query.filter.archived).await? {
             let matches = self.find_in_view(view, query, remaining).await?;
             remaining -= matches.positions.len();
             all.extend((!matches.positions.is_empty()).then_some(matches));

@@ -200,6 +200,18 @@ async fn index_drops_damaged_segments_and_shrinks_with_its_queue() {
 }
 
 #[tokio::test]
+async fn queries_of_a_snapshot_share_one_check() {
+    let (incident, all) = (Incident::new(8).await, Filter::default());
+    let operator = incident.operator(Access::Full);
+    let snapshot = operator.snapshot();
+    assert_eq!(snapshot.select(&all).await.unwrap().len(), 8);
+    incident.add(8..9).await;
+    assert_eq!(snapshot.select(&all).await.unwrap().len(), 8);
+    assert_eq!(operator.select(&all).await.unwrap().len(), 9);
+    assert!(snapshot.select(&Filter { archived: true, ..all }).await.unwrap().is_empty());
+}
+
+#[tokio::test]
 async fn dropped_query_keeps_what_it_has_indexed() {
     for access in [Access::Full, Access::ReadOnly] {
         let (incident, all) = (Incident::new(MANY).await, Filter::default());
