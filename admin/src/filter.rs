@@ -42,9 +42,17 @@ pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
             .get("header")
             .ok_or_else(|| Problem::invalid("To filter by a value, also enter the header name."))?;
     }
+    let (since, until) = (time("since", Zone::parse)?, time("until", Zone::parse_end)?);
+    if until.is_some() && since > until {
+        return Err(Problem::invalid("The time for \"since\" is later than the time for \"until\"."));
+    }
+    let reason_code = |reason: String| {
+        let known = REASONS.iter().find(|(_, label, _)| label.eq_ignore_ascii_case(&reason));
+        known.map_or(reason, |(code, ..)| (*code).to_owned())
+    };
     Ok(Filter {
         scope: text("scope"),
-        reason: text("reason"),
+        reason: text("reason").map(reason_code),
         error: text("error"),
         group: text("group"),
         ids: text("id").into_iter().collect(),
@@ -53,8 +61,8 @@ pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
             .map(|name| (name, text("value").map(String::into_bytes)))
             .into_iter()
             .collect(),
-        since: time("since", Zone::parse)?,
-        until: time("until", Zone::parse_end)?,
+        since,
+        until,
         limit: query.number("limit")?,
         archived: query.get("archived").is_some(),
     })

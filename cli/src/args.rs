@@ -79,7 +79,7 @@ pub(crate) enum Command {
     #[command(visible_aliases = ["retry", "replay"], after_help = exit::HELP)]
     Redrive(Box<crate::redrive::RedriveArgs>),
     /// Stop the workers of a scope from starting messages, until they are resumed.
-    Pause(crate::pause::PauseArgs),
+    Pause(crate::pause::PauseOptions),
     /// Let the paused workers of a scope continue.
     Resume(crate::pause::PauseArgs),
     /// List jobs and outbox messages, cancel them, or run them now.

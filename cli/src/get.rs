@@ -52,13 +52,14 @@ pub(crate) async fn run(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
     let scope = args.id.as_ref().map(|_| filter::scope(&args.first)).transpose()?;
     let id = filter::id(args.id.as_ref().unwrap_or(&args.first))?;
     let work = async |store: &mut Store| {
+        let operator = store.operator.snapshot();
         let keys = match &scope {
             Some(scope) => [DedupKey::new(scope.clone(), id.clone())].into(),
-            None => find(&store.operator, &id, args.all_scopes).await?,
+            None => find(&operator, &id, args.all_scopes).await?,
         };
         let mut found = Vec::new();
         for dedup_key in keys {
-            found.push(MessageHistory { history: store.operator.history(&dedup_key).await?, dedup_key });
+            found.push(MessageHistory { history: operator.history(&dedup_key).await?, dedup_key });
         }
         found.retain(|found| found.exists() || !found.history.audit.is_empty());
         if global.json {

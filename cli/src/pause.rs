@@ -24,6 +24,15 @@ pub(crate) struct PauseArgs {
     confirmation: ConfirmArgs,
 }
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct PauseOptions {
+    /// Pause the scope although only workers of other scopes are running.
+    #[arg(long)]
+    without_workers: bool,
+    #[command(flatten)]
+    target: PauseArgs,
+}
+
 /// Says who paused a scope, when and why.
 pub(crate) fn describe(Pause { scope, since, actor, .. }: &Pause) -> String {
     let why = if actor.why.is_empty() { String::new() } else { format!(" ({})", sanitize(&actor.why)) };
@@ -40,7 +49,8 @@ pub(crate) fn resume_command(scope: &Scope) -> String {
     format!("einmal resume {separator}{}", shell_word(scope.as_str()))
 }
 
-pub(crate) async fn pause(global: &GlobalArgs, args: &PauseArgs) -> Result<Exit> {
+pub(crate) async fn pause(global: &GlobalArgs, options: &PauseOptions) -> Result<Exit> {
+    let args = &options.target;
     let scope = filter::scope(&args.scope)?;
     let name = sanitize(scope.as_str());
     let work = async |store: &mut Store| {
@@ -54,7 +64,12 @@ pub(crate) async fn pause(global: &GlobalArgs, args: &PauseArgs) -> Result<Exit>
              redrives wait until you resume, also after a restart.",
             store.name
         );
-        warn_about_workers(store, &scope).await;
+        if warn_about_workers(store, &scope).await && !options.without_workers {
+            errln!(
+                "Nothing was changed. Check the name, or pass --without-workers to pause workers that start later."
+            );
+            return Ok(None);
+        }
         if !store.confirm(global, &args.confirmation, "Pause them?").await? {
             return Ok(None);
         }
@@ -70,7 +85,8 @@ pub(crate) async fn pause(global: &GlobalArgs, args: &PauseArgs) -> Result<Exit>
 }
 
 /// Warns if the pause would not stop what the operator expects: the scope may be misspelled, or its workers too old.
-async fn warn_about_workers(store: &Store, scope: &Scope) {
+/// Returns whether only workers of other scopes are running.
+async fn warn_about_workers(store: &Store, scope: &Scope) -> bool {
     let reports = stats::workers(store).await.reports.unwrap_or_default();
     let scopes: BTreeSet<_> = reports.iter().map(|report| report.scope.as_str()).collect();
     if !scopes.contains(scope.as_str()) {
@@ -85,6 +101,7 @@ async fn warn_about_workers(store: &Store, scope: &Scope) {
             sanitize(stats::host_and_pid(report))
         );
     }
+    !scopes.is_empty() && !scopes.contains(scope.as_str())
 }
 
 pub(crate) async fn resume(global: &GlobalArgs, args: &PauseArgs) -> Result<Exit> {

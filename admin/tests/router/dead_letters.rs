@@ -206,3 +206,11 @@ async fn store_reads_of_a_page_do_not_grow_with_the_dead_letters() {
     }
     assert!(reads.last() <= reads.first(), "{reads:?}");
 }
+
+#[tokio::test]
+async fn filters_accept_the_error_and_the_reason_as_they_are_shown() {
+    let fixture = Fixture::new().await;
+    add(&fixture, 22..26, "no tax rate for region 17").await;
+    let page = open(&fixture.router(), "/letters?reason=Rejected&error=for+region+%23").await;
+    assert!(page.text.contains(r#"id="total">4<"#));
+}

@@ -9,5 +9,5 @@ mod fixture;
 mod message;
 mod overview;
 mod pages;
-mod queues;
 mod payloads;
+mod queues;

@@ -64,6 +64,7 @@ async fn filters_apply_and_invalid_input_gets_400() {
     }
     for path in [
         "/letters?since=soon",
+        "/letters?since=1h&until=2h",
         "/letters?limit=-1",
         "/keys?state=x",
         "/keys?after=!",

@@ -70,10 +70,11 @@ impl Filter {
             values.any(|value| wanted.is_none() || value.map(AsRef::as_ref) == wanted.as_deref())
         };
         let has_text = |text: &String| {
-            dead_letter
-                .error
-                .as_ref()
-                .is_some_and(|error| error.to_lowercase().contains(&text.to_lowercase()))
+            dead_letter.error.as_ref().is_some_and(|error| {
+                let contains = |error: &str| error.to_lowercase().contains(&text.to_lowercase());
+                // The text may have been copied from a group's title, with its placeholders.
+                contains(error) || text.contains(['#', '<']) && contains(&grouping::Pattern::new(error).group)
+            })
         };
         let (id, error) = (dead_letter.message_id(), dead_letter.error.as_deref().unwrap_or_default());
         let is_in_group =

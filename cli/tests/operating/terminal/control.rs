@@ -16,8 +16,9 @@ fn pause_holds_messages_and_redrives_until_resume() {
     let mut worker = TestWorker::with_dead_letters(&["a-1"]);
     worker.fix();
     until("a report", || worker.json(0, "stats")["workers"] != json!([]));
+    assert_contains(&worker.expect_exit(1, "pause order --yes"), &["Nothing was changed", "scopes: orders"]);
     assert_contains(
-        &worker.expect_exit(2, "pause order"),
+        &worker.expect_exit(2, "pause order --without-workers"),
         &["no running worker", "scopes: orders", "pass --yes"],
     );
     assert_eq!(worker.json(0, "pause orders --yes --who ada --why outage")["changed"], true);

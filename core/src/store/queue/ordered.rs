@@ -96,6 +96,7 @@ pub(crate) fn check_note_len(note_request: &NoteRequest) -> Result<()> {
 }
 
 /// Reads the progress note and the cancellation flag of an accepted entry.
+#[cfg(any(feature = "sled", feature = "fjall"))]
 pub(crate) fn progress(rows: &dyn Rows, id: EntryId) -> Result<Option<Progress>> {
     Ok(note::read(rows, id)?.map(|(progress, _)| progress))
 }

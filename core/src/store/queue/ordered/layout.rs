@@ -271,6 +271,7 @@ pub(super) fn encode(value: &impl Serialize, tail: &[u8]) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
+#[cfg(any(feature = "sled", feature = "fjall"))]
 pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T> {
     split(value).map(|(value, _)| value)
 }

@@ -107,7 +107,8 @@ impl QueueLists {
     }
 }
 
-#[cfg(all(test, any(feature = "sled", feature = "fjall")))]
+#[cfg(test)]
+#[cfg(any(feature = "sled", feature = "fjall"))]
 mod tests {
     use std::collections::BTreeMap;
 
