@@ -92,7 +92,10 @@ async fn warn_about_workers(store: &Store, scope: &Scope) -> bool {
     if !scopes.contains(scope.as_str()) {
         errln!("Warning: no running worker reports this scope.");
         if !scopes.is_empty() {
-            errln!("The running workers have these scopes: {}.", sanitize(Vec::from_iter(scopes).join(", ")));
+            errln!(
+                "The running workers have these scopes: {}.",
+                sanitize(Vec::from_iter(scopes.clone()).join(", "))
+            );
         }
     }
     for report in reports.iter().filter(|report| report.scope == *scope && !report.obeys_pause) {
