@@ -199,6 +199,10 @@ impl<'a> CrateVisitor<'a> {
                 self.add(path, &format!("impl {name}"));
             }
         } else if !matches!(name.as_str(), "StructuralPartialEq" | "TrivialClone") {
+            // An unconditional implementation keeps the promise of an automatic one.
+            if AUTO_TRAITS.contains(&name.as_str()) && parameters.is_empty() && bounds.is_empty() {
+                self.add(path, &format!("impl {name}"));
+            }
             let header = format!("impl{parameters} {name} for {target}{bounds}");
             for item in self.items(&inner["items"]) {
                 if let ("assoc_type", alias) = tagged(&item["inner"]) {
