@@ -397,6 +397,9 @@ impl PolicyBuilder {
     /// A transaction takes no further messages after 100 ms. On PostgreSQL each handler has a savepoint, so a failure
     /// rolls back only its own writes. The messages are bisected and run again after a panic, a deadlock or a refused
     /// commit, and on an embedded store after any failure.
+    ///
+    /// With [single writes](crate::InboxMode::SingleWrite), savepoints are set only after a recent failure. Without
+    /// them, a failure rolls back the whole transaction, and its handlers run again.
     pub const fn shared_tx(mut self, max: usize) -> Self {
         self.0.shared_tx = max;
         self

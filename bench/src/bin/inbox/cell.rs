@@ -14,7 +14,7 @@ pub(crate) enum Row {
 }
 
 impl Row {
-    /// Returns the maximum number of messages that a lane takes at once.
+    /// Returns the maximum number of messages that a lane takes at a time.
     pub(crate) const fn size(self) -> usize {
         match self {
             Self::Single | Self::Deferred => 64,
