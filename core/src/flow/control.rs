@@ -158,7 +158,8 @@ impl Control {
             // Such a message backs off by itself. Opening the breaker would only hold up the messages that don't
             // need its dependency.
             AttemptError::Unavailable { error, .. } if is_open => _ = counts(error),
-            AttemptError::Failed { requested_delay: Some(_), .. } if !is_open => {}
+            // For a job, the breaker must open, because only then does this worker hand its jobs to others.
+            AttemptError::Failed { requested_delay: Some(_), .. } if !is_open && !lease.is_queued() => {}
             AttemptError::Failed { failing: Failing::Retry { .. }, requested_delay, error } => {
                 let is_counted = counts(&error.as_ref().map(|error| error.shortened()));
                 if !is_counted && lease.is_enforced() {

@@ -164,7 +164,7 @@ fn paused_limited_or_failing_worker_hoards_no_jobs() {
         simulate(0, async |pool| {
             let (switch, builder) = (PauseSwitch::default(), pool.worker(64));
             switch.pause();
-            let fail = async |_: Context| Err::<(), _>(Failure::retry("connection refused"));
+            let fail = async |_: Context| Err::<(), _>(Failure::retry_after(SECOND));
             match kind {
                 "paused" => pool.start(builder.pause_switch(switch)),
                 "limited" => pool.start(builder.rate_limit(RateLimit::per_second(1))),

@@ -23,7 +23,7 @@ const RESUME_STEPS: u32 = 10;
 /// panics and timeouts are failures. A message that is rejected, parked, ignored, snoozed or waiting for an
 /// [unavailable](crate::Failure::unavailable) dependency is neither a failure nor a success. A single poison message
 /// never opens the breaker, and is dead-lettered as usual. Nor does [`retry_after`](crate::Failure::retry_after) open
-/// it, because the handler has then chosen how long that one message waits.
+/// it for a broker's message, because the handler has then chosen how long that one message waits.
 ///
 /// While the breaker is open, no attempt is counted, and only one message at a time is started as a probe.
 /// Messages that have not failed yet go first, as far as their order allows. After the first success, the worker
