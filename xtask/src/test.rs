@@ -72,6 +72,10 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
 
     let (addresses, runner) = (session.report().addresses(), Runner::find(root));
     let configure = |mut command: Command| {
+        // An address inherited from a developer's shell would let a test pass that fails on a fresh machine.
+        for service in Service::ALL {
+            command.env_remove(service.variable());
+        }
         skips.set_env(&mut command).envs(addresses.iter().copied());
         args.add_to(command)
     };

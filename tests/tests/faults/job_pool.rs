@@ -11,6 +11,7 @@ use einmal::jobs::{Job, Jobs, Status};
 use einmal::{Context, DedupStore, Failure, Policy};
 use einmal_postgres::{PostgresConfig, PostgresStore};
 use einmal_redis::{RedisConfig, RedisStore};
+use einmal_services::redis::{Flavour, Server};
 use einmal_services::wait::{until, until_async};
 use einmal_services::{Service, address_or_skip};
 use einmal_tests::running::WAIT_TIMEOUT;
@@ -34,12 +35,12 @@ macro_rules! on_postgres_and_redis {
         mod $name {
             #[tokio::test(flavor = "multi_thread")]
             async fn postgres() {
-                super::run(super::Service::Postgres, super::$name).await;
+                super::on_postgres(super::$name).await;
             }
 
             #[tokio::test(flavor = "multi_thread")]
             async fn redis() {
-                super::run(super::Service::Redis, super::$name).await;
+                super::on_redis(super::$name).await;
             }
         }
     )+};
@@ -51,19 +52,32 @@ on_postgres_and_redis!(
     killed_workers_lose_no_job,
 );
 
-async fn run(service: Service, test: impl AsyncFnOnce(&Fixture)) {
-    let Some(address) = address_or_skip(service, std::thread::current().name().unwrap()) else { return };
+async fn on_postgres(test: impl AsyncFnOnce(&Fixture)) {
+    let Some(address) = address_or_skip(Service::Postgres, std::thread::current().name().unwrap()) else {
+        return;
+    };
+    let fixture = run(address, test).await;
+    let (client, connection) =
+        tokio_postgres::connect(&fixture.address, tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    // This can lose a deadlock against a last call of a worker, which is no fault of the store.
+    let _ = client.batch_execute(&format!("DROP SCHEMA {} CASCADE", fixture.name)).await;
+}
+
+async fn on_redis(test: impl AsyncFnOnce(&Fixture)) {
+    let Some(program) = Flavour::Redis.program_or_skip() else { return };
+    let folder = einmal_services::server_folder().unwrap();
+    let mut server = Server::new(&program, folder.path(), &[]).unwrap();
+    server.start().unwrap();
+    run(server.address(), test).await;
+}
+
+async fn run(address: String, test: impl AsyncFnOnce(&Fixture)) -> Fixture {
     let name = format!("pool_{:08x}", rand::random::<u32>());
     let (store, (runs, gate, enqueued)) = (open(&name, &address).await, Default::default());
     let fixture = Fixture { name, address, store, runs, gate, enqueued };
     test(&fixture).await;
-    if matches!(service, Service::Postgres) {
-        let (client, connection) =
-            tokio_postgres::connect(&fixture.address, tokio_postgres::NoTls).await.unwrap();
-        tokio::spawn(connection);
-        // This can lose a deadlock against a last call of a worker, which is no fault of the store.
-        let _ = client.batch_execute(&format!("DROP SCHEMA {} CASCADE", fixture.name)).await;
-    }
+    fixture
 }
 
 async fn open(name: &str, address: &str) -> Store {
