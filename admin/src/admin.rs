@@ -5,6 +5,7 @@ use einmal::InvalidSetting;
 use einmal::operator::Operator;
 
 use crate::access::Role;
+use crate::components::Tasks;
 use crate::origin::Hosts;
 use crate::tokens::{Token, Tokens};
 
@@ -44,6 +45,7 @@ pub(crate) struct Site {
     /// `None` if the application's own middleware authenticates requests.
     pub(crate) tokens: Option<Tokens>,
     pub(crate) hosts: Hosts,
+    pub(crate) tasks: Tasks,
 }
 
 impl Admin {
@@ -133,6 +135,12 @@ impl Admin {
             (false, false) => Some(Tokens::new(self.tokens, self.payloads)?),
         };
         let hosts = Hosts::new(&self.hosts)?;
-        Ok(crate::routes::router(Site { operator: self.operator, name: self.name, tokens, hosts }))
+        Ok(crate::routes::router(Site {
+            operator: self.operator,
+            name: self.name,
+            tokens,
+            hosts,
+            tasks: Tasks::default(),
+        }))
     }
 }

@@ -1,13 +1,13 @@
 //! HTML components shared by several pages.
 
-mod indexing;
 mod pager;
+mod progress;
 
 use einmal::DedupKey;
 use maud::{Markup, html};
 
-pub(crate) use self::indexing::with_index_progress;
 pub(crate) use self::pager::Pager;
+pub(crate) use self::progress::{Tasks, with_progress};
 use crate::params::Params;
 use crate::text::short_text;
 

@@ -21,6 +21,8 @@ pub(crate) type PageResult = Result<Response, Problem>;
 #[derive(Clone)]
 pub(crate) struct RequestContext {
     pub(crate) site: Arc<Site>,
+    /// A clone of the site's operator, so that each request can report its own progress.
+    pub(crate) operator: Operator,
     pub(crate) access: Access,
     pub(crate) query: Params,
     pub(crate) form: Params,
@@ -35,8 +37,8 @@ impl<S: Sync> FromRequestParts<S> for RequestContext {
 }
 
 impl RequestContext {
-    pub(crate) fn operator(&self) -> &Operator {
-        &self.site.operator
+    pub(crate) const fn operator(&self) -> &Operator {
+        &self.operator
     }
 
     pub(crate) fn can_operate(&self) -> bool {

@@ -71,7 +71,13 @@ pub(crate) async fn authenticate(State(site): State<Arc<Site>>, request: Request
         Err(problem) => return problem.page(&Layout::authenticated(&site, &access)),
     };
     let query = Params::parse(head.uri.query().unwrap_or_default().as_bytes());
-    head.extensions.insert(RequestContext { site: site.clone(), access: access.clone(), query, form });
+    head.extensions.insert(RequestContext {
+        site: site.clone(),
+        operator: site.operator.clone(),
+        access: access.clone(),
+        query,
+        form,
+    });
     let mut response = next.run(Request::from_parts(head, Body::empty())).await;
     match response.extensions_mut().remove::<Problem>() {
         Some(problem) => problem.page(&Layout::authenticated(&site, &access)),

@@ -5,13 +5,13 @@ use einmal::operator::{Estimate, Filter, RedriveOptions, Selection};
 use maud::{Markup, html};
 
 use super::{Confirmation, redirect_with_notice};
-use crate::components::with_index_progress;
+use crate::components::with_progress;
 use crate::context::{PageResult, RequestContext};
 use crate::filter;
 use crate::pages::dead_letters::groups;
 use crate::params::Params;
 use crate::problem::Problem;
-use crate::text::{count, number, short_text};
+use crate::text::{count, long_text, number, short_text};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeadLetterAction {
@@ -110,7 +110,11 @@ impl ActionRequest {
                 html! { (redrive_effect(&estimate, &options)) (warnings) }
             }
             DeadLetterAction::Archive => {
-                html! { p { "The dead letters move to the archive and do not run. Nothing is deleted, and you can restore them later." } }
+                let redrives = context.operator().describe_pending_redrives(&selection).await?;
+                html! {
+                    p { "The dead letters move to the archive and do not run. Nothing is deleted, and you can restore them later." }
+                    @for redrive in redrives { p.notice.warn { (long_text(redrive)) } }
+                }
             }
             DeadLetterAction::Unarchive => {
                 html! { p { "The dead letters are restored from the archive. No handler runs." } }
@@ -148,50 +152,43 @@ impl ActionRequest {
 
 pub(crate) async fn confirm(context: RequestContext) -> PageResult {
     context.actor()?;
-    with_index_progress(context, |context| async move {
+    with_progress(context, |context| async move {
         ActionRequest::read(&context).await?.confirmation(&context).await
     })
     .await
 }
 
 pub(crate) async fn execute(context: RequestContext) -> PageResult {
+    with_progress(context, perform).await
+}
+
+async fn perform(context: RequestContext) -> PageResult {
     let (actor, request) = (context.actor()?, ActionRequest::read(&context).await?);
     if context.form.get("digest") != Some(&request.selection.digest()) {
         return request.confirmation(&context).await;
     }
-    // Run on a separate task, so that a browser disconnect cannot cancel the action halfway.
-    let operator = context.operator().clone();
-    let work = tokio::spawn(async move {
-        let ActionRequest { action, params, options, selection, .. } = request;
-        let moved = match action {
-            DeadLetterAction::Archive => operator.archive(&selection, &actor).await?,
-            DeadLetterAction::Unarchive => operator.unarchive(&selection, &actor).await?,
-            DeadLetterAction::Delete => operator.delete(&selection, &actor).await?,
-            DeadLetterAction::Redrive => {
-                let started = operator.redrive(&selection, &options, &actor).await?;
-                let planned = (selection.len() as u64).saturating_sub(started.resent + started.left);
-                let counts = Params::new("n", planned.to_string()).with("resent", started.resent.to_string());
-                return Ok(redirect_with_notice(
-                    "overview",
-                    counts.with("left", started.left.to_string()),
-                    "redrive",
-                ));
-            }
-        };
-        Ok(redirect_with_notice(
-            "letters",
-            params.only(&["archived"]).with("n", moved.to_string()),
-            action.name_and_label().0,
-        ))
-    });
-    let interrupted = |_| {
-        Problem::new(
-            axum::http::StatusCode::INTERNAL_SERVER_ERROR,
-            "Interrupted",
-            "The action did not finish.",
-        )
+    let operator = context.operator();
+    let ActionRequest { action, params, options, selection, .. } = request;
+    let moved = match action {
+        DeadLetterAction::Archive => operator.archive(&selection, &actor).await?,
+        DeadLetterAction::Unarchive => operator.unarchive(&selection, &actor).await?,
+        DeadLetterAction::Delete => operator.delete(&selection, &actor).await?,
+        DeadLetterAction::Redrive => {
+            let started = operator.redrive(&selection, &options, &actor).await?;
+            let planned = (selection.len() as u64).saturating_sub(started.resent + started.left);
+            let counts = Params::new("n", planned.to_string()).with("resent", started.resent.to_string());
+            return Ok(redirect_with_notice(
+                "overview",
+                counts.with("left", started.left.to_string()),
+                "redrive",
+            ));
+        }
     };
-    work.await.map_err(interrupted)?
+    Ok(redirect_with_notice(
+        "letters",
+        params.only(&["archived"]).with("n", moved.to_string()),
+        action.name_and_label().0,
+    ))
 }
 
 /// Renders warnings about a selection that has several causes, or whose workers are paused.

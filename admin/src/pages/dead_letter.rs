@@ -10,7 +10,7 @@ use einmal::operator::{Actor, DeadLetterInfo, DeadLetterKind, Redrivability};
 use maud::{Markup, html};
 
 use crate::actions::dead_letters::DeadLetterAction;
-use crate::components::{cell, facts, hidden_fields, message_link, table, with_index_progress};
+use crate::components::{cell, facts, hidden_fields, message_link, table, with_progress};
 use crate::context::{PageResult, RequestContext};
 use crate::filter;
 use crate::params::Params;
@@ -21,8 +21,7 @@ const MAX_HEADERS: usize = 200;
 
 /// Shows the dead letter without its payload and header values.
 pub(crate) async fn show(context: RequestContext) -> PageResult {
-    with_index_progress(context, |context| async move { page(&context, &find(&context).await?, false).await })
-        .await
+    with_progress(context, |context| async move { page(&context, &find(&context).await?, false).await }).await
 }
 
 /// Shows the payload and header values. This is a POST because it writes to the audit log. If that write fails,

@@ -8,7 +8,7 @@ use maud::{Markup, html};
 
 pub(crate) use self::groups::{group_link, group_title};
 use crate::actions::dead_letters::DeadLetterAction;
-use crate::components::{Pager, badge, cell, hidden_fields, table, with_index_progress};
+use crate::components::{Pager, badge, cell, hidden_fields, table, with_progress};
 use crate::context::{PageResult, RequestContext};
 use crate::filter;
 use crate::params::Params;
@@ -16,11 +16,13 @@ use crate::text::{date, number, reason_label, relative_time, short_text};
 
 const PAGE_SIZE: usize = 50;
 const GROUPS_PER_PAGE: usize = 20;
+/// The number of groups of one scope and reason, once the user has split up its catch-all group.
+const MAX_SPLIT_GROUPS: usize = 1000;
 /// The number of dead letters that the pages about one message ID list.
 pub(crate) const EXCERPT_SIZE: usize = 20;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
-    with_index_progress(context, render).await
+    with_progress(context, render).await
 }
 
 async fn render(context: RequestContext) -> PageResult {
@@ -31,6 +33,11 @@ async fn render(context: RequestContext) -> PageResult {
     if page.dead_letters.is_empty() && page.total > 0 {
         page = context.operator().dead_letter_page(&filter, pager.offset(page.total), PAGE_SIZE).await?;
     }
+    let split = context.query.get("split");
+    if split.is_some() {
+        page.groups = context.operator().groups_up_to(&filter, MAX_SPLIT_GROUPS).await?;
+    }
+    let paging = params.clone().with("split", split.unwrap_or_default());
     let (groups, total) = (page.groups, page.total as u64);
 
     let is_narrowed = filter != Filter { archived: filter.archived, ..Filter::default() };
@@ -62,7 +69,7 @@ async fn render(context: RequestContext) -> PageResult {
                 p.empty { "No dead letters match. Run einmal collect to import dead letters that exist only in a broker." }
             }
             @for group in group_pager.slice(&groups) { (groups::row(&context, group, groups.len() == 1)) }
-            (group_pager.links(groups.len(), &params, "letters", "groups"))
+            (group_pager.links(groups.len(), &paging, "letters", "groups"))
         }
         @if !page.dead_letters.is_empty() {
             form.card #letters action="move" {
@@ -77,7 +84,7 @@ async fn render(context: RequestContext) -> PageResult {
                 }
                 @if context.can_operate() { (selection_controls(&params)) }
                 (list(&page.dead_letters, context.operator().now(), context.can_operate()))
-                (pager.links(page.total, &params, "letters", "letters"))
+                (pager.links(page.total, &paging, "letters", "letters"))
             }
         }
     };

@@ -6,7 +6,7 @@ use maud::{Markup, html};
 
 use super::{audit, dead_letter, dead_letters, keys};
 use crate::actions::decide;
-use crate::components::{cell, facts, with_index_progress};
+use crate::components::{cell, facts, with_progress};
 use crate::context::{PageResult, RequestContext};
 use crate::filter;
 use crate::params::Params;
@@ -15,7 +15,7 @@ use crate::text::{count, long_text, number, reason_label, relative_time_and_date
 const MAX_AUDIT_ENTRIES: usize = 20;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
-    with_index_progress(context, render).await
+    with_progress(context, render).await
 }
 
 async fn render(context: RequestContext) -> PageResult {

@@ -9,7 +9,7 @@ use einmal::store::RecordQuery;
 use maud::html;
 
 use super::{dead_letters, keys};
-use crate::components::{field, with_index_progress};
+use crate::components::{field, with_progress};
 use crate::context::{PageResult, RequestContext};
 use crate::params::Params;
 use crate::problem::Problem;
@@ -18,7 +18,7 @@ use crate::problem::Problem;
 const MAX_DEAD_LETTERS: usize = dead_letters::EXCERPT_SIZE + 1;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
-    with_index_progress(context, render).await
+    with_progress(context, render).await
 }
 
 async fn render(context: RequestContext) -> PageResult {
@@ -34,8 +34,11 @@ async fn render(context: RequestContext) -> PageResult {
     found.extend(
         context.operator().dead_letters(&Filter { archived: true, ..filter }, MAX_DEAD_LETTERS).await?,
     );
-    let (keys, next_page_link) =
-        keys::search_keys(&context, RecordQuery { id: Some(id), ..RecordQuery::default() }, "search").await?;
+    let query = RecordQuery { id: Some(id.clone()), ..RecordQuery::default() };
+    let (mut keys, next_page_link) = keys::search_keys(&context, query, "search").await?;
+    if keys.is_empty() && next_page_link.is_some() && context.query.get("after").is_none() {
+        keys = context.operator().keys_in_known_scopes(&id).await?;
+    }
 
     let dead_letter_keys = found.iter().map(|dead_letter| dead_letter.key.as_ref());
     let all: BTreeSet<_> = keys.iter().map(|key| Some(&key.key)).chain(dead_letter_keys).collect();
@@ -45,7 +48,7 @@ async fn render(context: RequestContext) -> PageResult {
     let if_empty = match next_page_link {
         Some(_) if !found.is_empty() => "Other scopes may have this ID too.",
         None if !found.is_empty() => "Only dead letters have this ID.",
-        Some(_) => "No matches yet. Enter a scope for a direct lookup.",
+        Some(_) => "No match so far. Keep searching in rarely used scopes, or enter a scope.",
         None if context.query.get("id").is_some_and(|id| id.trim() != id) => {
             "No message has this ID. Note that it begins or ends with a space."
         }

@@ -64,13 +64,15 @@ async fn group_buttons_never_select_more_than_their_row_shows() {
 }
 
 #[tokio::test]
-async fn catch_all_group_has_no_buttons() {
+async fn catch_all_group_has_no_actions_but_leads_to_rows_that_do() {
     let fixture = Fixture::new().await;
     for number in 0..15 {
         add(&fixture, number..number + 1, &format!("HTTP {}", 400 + number)).await;
     }
     let list = open(&fixture.router(), "/letters").await;
     assert!(!list.after("Various other errors").split("</article>").next().unwrap().contains("move?"));
+    let split = open(&fixture.router(), &list.link_after("split-group")).await;
+    assert_eq!(split.text.matches("redrive-group").count(), 15);
 }
 
 #[tokio::test]
@@ -165,7 +167,7 @@ async fn pages_show_progress_while_the_index_is_built() {
         }
     };
     let begin = tokio::time::timeout(std::time::Duration::from_secs(10), begin);
-    tokio::join!(open(&router, "/letters"), begin).1.unwrap();
+    tokio::join!(send(&router, get("/letters"), ""), begin).1.unwrap();
     for path in [
         "/letters",
         "/letter?letter=m7",
@@ -173,8 +175,9 @@ async fn pages_show_progress_while_the_index_is_built() {
         "/search?id=m7",
         "/move?action=redrive",
     ] {
-        let page = open(&router, path).await;
-        assert!(page.text.contains("<progress") && page.header("refresh") == "1", "{path}");
+        let page = send(&router, get(path), "").await;
+        assert_eq!(page.status, 202);
+        assert!(page.text.contains("<progress") && page.header("refresh").starts_with("1; url=?"), "{path}");
     }
     fixture.faults.clear();
     fixture.faults.release();
@@ -213,4 +216,37 @@ async fn filters_accept_the_error_and_the_reason_as_they_are_shown() {
     add(&fixture, 22..26, "no tax rate for region 17").await;
     let page = open(&fixture.router(), "/letters?reason=Rejected&error=for+region+%23").await;
     assert!(page.text.contains(r#"id="total">4<"#));
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_search_archive_and_delete_show_progress_and_then_their_result() {
+    let fixture = Fixture::new().await;
+    add(&fixture, 0..1100, "timeout").await;
+    let router = fixture.router();
+    let reload = |path: &str, page: &crate::fixture::Reply| {
+        format!("{path}{}", page.header("refresh").strip_prefix("1; url=").unwrap())
+    };
+
+    open(&router, "/letters").await;
+    open(&router, "/letters").await;
+    let before = fixture.faults.calls(Method::Get);
+    open(&router, "/letters?error=timeout").await;
+    fixture.faults.at(Method::Get, fixture.faults.calls(Method::Get) - before - 3, Fault::HangBefore);
+    let searching = send(&router, get("/letters?error=timeout"), "").await;
+    searching.assert_shows(&["Searching dead letters", " of 1,102"]);
+    fixture.faults.release();
+    open(&router, &reload("/letters", &searching)).await.assert_shows(&["Dead letters 1,100"]);
+
+    for (action, write, title) in [("archive", 400, "Moving"), ("delete&archived=1", 4, "Deleting")] {
+        let (path, body) =
+            open(&router, &format!("/move?reason=rejected&action={action}")).await.confirm_request();
+        fixture.faults.at(Method::SettleMany, write, Fault::HangBefore);
+        let next = reload("/move", &send(&router, crate::fixture::post(&path), &body).await);
+        send(&router, get(&next), "").await.assert_shows(&[title, " of 1,100"]);
+        let by_another_user = send(&router, as_reader(get(&next.replace("/move", "/letters"))), "").await;
+        assert_eq!(by_another_user.status, 200);
+        fixture.faults.release();
+        assert!(send(&router, get(&next), "").await.header("location").contains("n=1100"));
+    }
+    assert_eq!(fixture.dead_letter_ids(true).await, ["old"]);
 }

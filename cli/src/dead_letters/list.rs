@@ -86,13 +86,18 @@ pub(super) async fn print(
 /// Writes the audit entry that must precede any payload, and returns the number of payloads that it covers.
 async fn record_access(args: &DeadLettersArgs, filter: &Filter, store: &Store) -> Result<usize> {
     store.require_write("showing payloads, which is audited,")?;
-    let page = store.operator.dead_letter_page(filter, 0, 1).await?;
-    if page.total > 0 {
-        let description = format!("payloads of {}", text::count_dead_letters(page.total));
-        let key = page.dead_letters.first().and_then(|only| only.key.as_ref()).filter(|_| page.total == 1);
-        store.operator.record(&args.audit.actor(), "view", description, key).await?;
+    // Counting with the index would load all of it into memory.
+    let mut export = store.operator.export(filter).await?;
+    let (mut count, mut only_key) = (0, None);
+    while let Some(dead_letter) = export.next().await? {
+        count += 1;
+        only_key = dead_letter.key.filter(|_| count == 1);
     }
-    Ok(page.total)
+    if count > 0 {
+        let description = format!("payloads of {}", text::count_dead_letters(count));
+        store.operator.record(&args.audit.actor(), "view", description, only_key.as_ref()).await?;
+    }
+    Ok(count)
 }
 
 /// Prints everything about a dead letter except for its message.

@@ -150,7 +150,7 @@ fn tally_variants(all: &[Matches]) -> Vec<((u64, u64), Tally)> {
 }
 
 /// Returns the groups to show, largest first.
-fn outlines(all: &[Matches]) -> Vec<Outline> {
+fn outlines(all: &[Matches], per_reason: usize) -> Vec<Outline> {
     let tallies = tally_variants(all);
     let mut groups: Vec<_> = tallies
         .chunk_by(|((one, _), _), ((other, _), _)| one == other)
@@ -165,10 +165,10 @@ fn outlines(all: &[Matches]) -> Vec<Outline> {
         let (queue, position) = total.first;
         let Some(summary) = all.get(queue).and_then(|matches| matches.view.get(position)) else { continue };
         let shown = by_reason.entry((&summary.label.scope, &summary.label.reason)).or_default();
-        if let Some(catch_all) = shown.get_mut(MAX_GROUPS_PER_REASON) {
+        if let Some(catch_all) = shown.get_mut(per_reason) {
             catch_all.total = catch_all.total.merge(total);
         } else {
-            let is_catch_all = shown.len() == MAX_GROUPS_PER_REASON;
+            let is_catch_all = shown.len() == per_reason;
             shown.push(Outline { is_catch_all, total, variants: Vec::new() });
         }
         if let Some(outline) = shown.last_mut() {
@@ -187,6 +187,15 @@ impl Operator {
     /// When the store fails.
     pub async fn groups(&self, filter: &Filter) -> Result<Vec<Group>> {
         Ok(self.find_grouped(&Query::new(filter)).await?.1)
+    }
+
+    /// Works like [`groups`](Self::groups), but the catch-all group of a scope and reason begins after `per_reason`
+    /// groups instead of ten.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn groups_up_to(&self, filter: &Filter, per_reason: usize) -> Result<Vec<Group>> {
+        Ok(self.find_grouped_up_to(&Query::new(filter), per_reason).await?.1)
     }
 
     /// Counts the stored dead letters that match `filter` by group and time, largest group first. There are `buckets`
@@ -233,11 +242,19 @@ impl Operator {
         &self,
         query: &Query<'_>,
     ) -> Result<(Vec<Matches>, Vec<Group>), StoreError> {
+        self.find_grouped_up_to(query, MAX_GROUPS_PER_REASON).await
+    }
+
+    async fn find_grouped_up_to(
+        &self,
+        query: &Query<'_>,
+        per_reason: usize,
+    ) -> Result<(Vec<Matches>, Vec<Group>), StoreError> {
         // A group has no text if it is being removed just now. The search is then repeated, so that the counts add up.
         let mut retries = 0..2;
         loop {
             let all = self.find_matches(query).await?;
-            let outlines = outlines(&all);
+            let outlines = outlines(&all, per_reason);
             let wanted: BTreeSet<_> = outlines.iter().flat_map(Outline::examples).collect();
             let mut examples = BTreeMap::new();
             for (queue, matches) in all.iter().enumerate() {

@@ -9,6 +9,7 @@
 //! - `refresh` loads, extends and compacts the index of one queue.
 //! - `view` is the result: the summaries of the dead letters that exist.
 //! - `rows` reads rows by number.
+//! - `walk` goes through a queue without loading its whole index.
 //! - `upkeep` lets a worker build the index before an operator needs it.
 
 mod refresh;
@@ -16,6 +17,7 @@ mod rows;
 mod segment;
 mod upkeep;
 mod view;
+mod walk;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,12 +28,19 @@ use tokio::sync::OnceCell;
 use self::refresh::{Cached, Refresh};
 use super::{Operator, Progress};
 use crate::error::{StoreError, StoreErrorKind};
+use crate::store::queue::QueueName;
 use crate::store::system_tables::{INDEX_PREFIX, archive_queue, index_queue, is_internal};
 
 pub(super) use rows::NumberedRows;
 pub(super) use segment::{Summary, hash, id_start_hash, message_hash};
 pub(crate) use upkeep::Upkeep;
 pub(super) use view::View;
+pub(super) use walk::{Visited, Walk};
+
+/// Returns whether a query inside or outside the archive covers `queue`.
+pub(super) fn is_searched(queue: &QueueName, archived: bool) -> bool {
+    if archived { *queue == archive_queue() } else { !is_internal(queue) }
+}
 
 /// The views that the queries of an [`Operator::snapshot`] share.
 #[derive(Default)]
@@ -106,8 +115,7 @@ impl Operator {
             if is_orphan && self.index.may_write() {
                 self.index.check_write(self.store.trim(queue.clone(), 0).await);
             }
-            let is_searched = if archived { *queue == archive_queue() } else { !is_internal(queue) };
-            if is_searched {
+            if is_searched(queue, archived) {
                 let cached = queues.entry(index_queue(queue).to_string()).or_default();
                 let view = Refresh::new(self, queue, &all, cached).into_view().await;
                 views.push(Arc::new(view.inspect_err(|_| *self.index.progress() = None)?));

@@ -1,18 +1,21 @@
 //! Inspects individual keys, and applies an operator's [`Decision`] to them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::{Actor, AuditEntry, DeadLetterInfo, DeadLetterKind, Filter, Operator, Redrivability, Result};
+use super::{
+    Actor, AuditEntry, DeadLetterInfo, DeadLetterKind, Filter, Operator, Period, Redrivability, Result,
+};
 use crate::claim::{
     ClaimAnswer, ClaimRequest, Counters, Failing, ForceAnswer, ForgetAnswer, Phase, Record, Rules,
     SettleAnswer, Stage, Token, Transition,
 };
 use crate::clock::Timestamp;
 use crate::error::StoreError;
-use crate::message::id::DedupKey;
+use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::outcome::{FailReason, Failed, StoredResult};
 use crate::policy::Policy;
 use crate::store::queue::UNTIL_OUTCOME;
@@ -20,6 +23,8 @@ use crate::store::{DedupStoreExt, RecordQuery, State};
 
 /// The maximum length of each list in a [`KeyHistory`].
 const MAX_HISTORY: usize = 100;
+/// The number of records that are read to learn their scopes.
+const SCOPE_SAMPLE: usize = 1000;
 /// A longer window would make a forced key look accepted, which blocks its redrive.
 const MAX_FORCE: Duration = Duration::from_secs(UNTIL_OUTCOME.as_secs() / 2);
 
@@ -229,6 +234,26 @@ impl Operator {
         })
     }
 
+    /// Looks up `id` in the scopes that have a queue, were active during the last day, or occur in a sample of the
+    /// records. Its cost does not depend on the number of records, but it can miss a small, idle scope. On Redis,
+    /// [`keys`](Self::keys) has to scan every record to rule that out.
+    ///
+    /// # Errors
+    /// When the store fails or does not support listing.
+    pub async fn keys_in_known_scopes(&self, id: &MessageId) -> Result<Vec<Key>> {
+        let sample = self.keys(RecordQuery { limit: SCOPE_SAMPLE, ..RecordQuery::default() }).await?;
+        let mut scopes: BTreeSet<_> = sample.keys.iter().map(|key| key.key.scope().clone()).collect();
+        scopes.extend(self.activity(Period::Day).await?.into_iter().map(|activity| activity.scope));
+        for queue in self.overview().await?.queues {
+            scopes.extend(Scope::stored(queue.name.strip_prefix("consumer:").unwrap_or(&queue.name)));
+        }
+        let mut found = Vec::new();
+        for scope in scopes {
+            found.extend(self.key(&DedupKey::new(scope, id.clone())).await?);
+        }
+        Ok(found)
+    }
+
     /// Returns everything that the store knows about `key`.
     ///
     /// # Errors
@@ -298,7 +323,7 @@ impl Operator {
 
     /// Claims `key`, marks it as failed if `fail` gives a reason, and releases it. The claim ensures that this can't
     /// interfere with a running handler.
-    async fn claim_and_release(
+    pub(super) async fn claim_and_release(
         &self,
         key: &DedupKey,
         record: &Record,

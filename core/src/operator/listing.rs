@@ -1,10 +1,11 @@
 //! Lists dead letters with their messages: the first few, any page, or all of them as a stream.
 
-use std::collections::VecDeque;
-use std::fmt;
+mod duplicates;
+mod export;
 
+pub use self::export::Export;
 use super::search::{Matches, Query, Reader};
-use super::{DeadLetterInfo, Filter, Group, Operator, Result, Task};
+use super::{DeadLetterInfo, Filter, Group, Operator, Result};
 use crate::message::delivery::Delivery;
 
 /// A list ends with the message that takes it past this size.
@@ -20,52 +21,6 @@ pub struct DeadLetterPage {
     pub total: usize,
     /// The groups of the matches on all pages, largest first.
     pub groups: Vec<Group>,
-}
-
-/// A stream of dead letters, created by [`Operator::export`].
-pub struct Export {
-    operator: Operator,
-    /// A reader for each queue, and the positions that it has yet to read.
-    queues: VecDeque<(Reader, VecDeque<usize>)>,
-    done: usize,
-    total: usize,
-}
-
-impl fmt::Debug for Export {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Export").field("done", &self.done).field("total", &self.total).finish_non_exhaustive()
-    }
-}
-
-impl Export {
-    fn new(operator: Operator, all: Vec<Matches>) -> Self {
-        let total = Matches::total(&all);
-        let open =
-            |Matches { view, positions, .. }| (Reader::new(&operator, &view, &positions), positions.into());
-        let queues = all.into_iter().map(open).collect();
-        Self { operator, queues, done: 0, total }
-    }
-
-    /// Returns the next dead letter, or `None` at the end.
-    ///
-    /// # Errors
-    /// When the store fails. The next call continues with the same dead letter.
-    pub async fn next(&mut self) -> Result<Option<DeadLetterInfo>> {
-        while let Some((reader, positions)) = self.queues.front_mut() {
-            let Some(&position) = positions.front() else {
-                self.queues.pop_front();
-                continue;
-            };
-            let dead_letter = reader.read(position).await?;
-            positions.pop_front();
-            self.done += 1;
-            self.operator.report_step(Task::Exporting, self.done, self.total);
-            if dead_letter.is_some() {
-                return Ok(dead_letter);
-            }
-        }
-        Ok(None)
-    }
 }
 
 impl Operator {
@@ -100,7 +55,8 @@ impl Operator {
         Ok(DeadLetterPage { dead_letters: self.read_list(all).await?, total, groups })
     }
 
-    /// Streams the dead letters that match `filter` now. Besides the index, only one batch of messages is in memory.
+    /// Streams the dead letters that match `filter` in constant memory. Those that are added or removed meanwhile may
+    /// or may not be included.
     ///
     /// ```
     /// # use einmal::operator::{Filter, Operator, OperatorError};
@@ -116,17 +72,21 @@ impl Operator {
     /// # Errors
     /// When the store fails.
     pub async fn export(&self, filter: &Filter) -> Result<Export> {
-        Ok(Export::new(self.clone(), self.find_matches(&Query::new(filter)).await?))
+        Box::pin(Export::start(self, filter)).await
     }
 
     async fn read_list(&self, all: Vec<Matches>) -> Result<Vec<DeadLetterInfo>> {
-        let mut export = Export::new(Self { reporter: None, ..self.clone() }, all);
         let (mut list, mut bytes) = (Vec::new(), 0);
-        while bytes <= MAX_LIST_BYTES
-            && let Some(dead_letter) = export.next().await?
-        {
-            bytes += dead_letter.delivery.as_ref().map_or(0, Delivery::size);
-            list.push(dead_letter);
+        for Matches { view, positions, .. } in all {
+            let mut reader = Reader::new(self, &view, &positions);
+            for position in positions {
+                let Some(dead_letter) = reader.read(position).await? else { continue };
+                bytes += dead_letter.delivery.as_ref().map_or(0, Delivery::size);
+                list.push(dead_letter);
+                if bytes > MAX_LIST_BYTES {
+                    return Ok(list);
+                }
+            }
         }
         Ok(list)
     }

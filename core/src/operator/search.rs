@@ -36,7 +36,7 @@ impl<'a> Query<'a> {
         Self { ids: Some((ids, ids.iter().map(|id| hash(id)).collect())), ..self }
     }
 
-    fn may_match(&self, Summary { row, label, group, variant }: Summary<'_>) -> bool {
+    pub(super) fn may_match(&self, Summary { row, label, group, variant }: Summary<'_>) -> bool {
         self.group.is_none_or(|wanted| wanted == group || wanted == variant)
             && self.id_start.is_none_or(|start| start == row.id_start)
             && (self.messages.is_empty() || self.messages.contains(&row.message))

@@ -51,6 +51,7 @@ pub(super) fn row(context: &RequestContext, group: &Group, is_only: bool) -> Mar
     let (current, now) = (filter::params(&context.query), context.operator().now());
     // The filter may name a variant, and the group's ID would widen it.
     let params = if is_only && current.get("group").is_some() { current } else { narrow(current, group) };
+    let is_split = context.query.get("split").is_some();
     let own = group.id.as_ref().map(|_| limit_to(params.clone(), group.count));
     html! {
         article.group {
@@ -63,8 +64,11 @@ pub(super) fn row(context: &RequestContext, group: &Group, is_only: bool) -> Mar
                     }
                     small { (origin(group)) }
                     (occurrences(group.first_at, group.last_at, now))
-                    // No filter selects exactly the catch-all group, so it has no link and no buttons.
-                    @if own.is_none() { small { "To act on these, filter by their error or select them in the list below." } }
+                    @if own.is_none() && is_split { small { "To act on these, filter by their error or select them in the list below." } }
+                }
+                // No filter selects exactly the catch-all group, so its errors need rows of their own.
+                @if own.is_none() && !is_split {
+                    p.buttons { a.button.split-group href=(params.clone().with("split", "1").link("letters")) { "Show each error" } }
                 }
                 @if let (Some(own), true) = (&own, context.can_operate()) { (buttons(group, own)) }
             }

@@ -9,7 +9,7 @@ use crate::operator::Operator;
 use crate::store::queue::{ListKind, Listed, QueueName};
 use crate::store::timed::TimedStore;
 
-const BATCH_SIZE: usize = 256;
+pub(super) const BATCH_SIZE: usize = 256;
 
 /// A cursor over some of a queue's dead letters.
 pub(in crate::operator) struct NumberedRows {

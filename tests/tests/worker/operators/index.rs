@@ -113,6 +113,12 @@ impl Incident {
         let page = operator.dead_letter_page(&Filter::default(), 0, usize::MAX).await.unwrap();
         assert_eq!(page.total, errors.len());
         assert!(page.dead_letters.iter().map(|dead_letter| &dead_letter.error).eq(&errors));
+        assert!(
+            exported(operator, &Filter::default())
+                .await
+                .iter()
+                .eq(page.dead_letters.iter().map(|one| &one.id))
+        );
         let mut expected = BTreeMap::new();
         for dead_letter in &page.dead_letters {
             let at = dead_letter.at;
@@ -125,6 +131,33 @@ impl Incident {
             .map(|group| (group.id.unwrap(), (group.count, group.first_at, group.last_at)));
         assert_eq!(BTreeMap::from_iter(groups), expected);
     }
+}
+
+async fn exported(operator: &Operator, filter: &Filter) -> Vec<String> {
+    let (mut export, mut ids) = (operator.export(filter).await.unwrap(), Vec::new());
+    while let Some(dead_letter) = export.next().await.unwrap() {
+        ids.push(dead_letter.id);
+    }
+    ids
+}
+
+#[tokio::test]
+async fn export_holds_no_index_and_still_skips_duplicates() {
+    let (incident, all) = (Incident::new(MANY).await, Filter::default());
+    incident.add(3990..4100).await;
+    let operator = incident.operator(Access::ReadOnly);
+    let mut export = incident.reading_at_most(0, operator.export(&all)).await;
+    incident.reading_at_most(256, export.next()).await;
+
+    let expected = Vec::from_iter((0..MANY).map(letter_id));
+    assert_eq!(exported(&incident.operator(Access::Custom), &all).await, expected);
+    incident.count(Access::Full).await;
+    assert_eq!(exported(&operator, &all).await, expected);
+
+    // The five segments are read again, because none was kept. So are the rows that are in none, and the match.
+    incident.reads.store(0, Ordering::SeqCst);
+    assert_eq!(exported(&operator, &Filter { ids: vec!["m-4050".into()], ..all }).await, [letter_id(4050)]);
+    assert_eq!(incident.reads.load(Ordering::SeqCst), 5 + 110 + 1);
 }
 
 #[tokio::test]
