@@ -87,6 +87,9 @@ pub(crate) fn notice(query: &Params) -> Markup {
         "unarchive" => format!("Restored from the archive: {dead_letters}."),
         "delete" => format!("Deleted: {dead_letters}."),
         "cancel-requested" => "The running job was asked to stop. It may still finish.".to_owned(),
+        "cancel-in-flight" => {
+            "The message is now a dead letter. A delivery in flight may still arrive.".to_owned()
+        }
         "stop" => "The redrive is stopping.".to_owned(),
         "ended" => "The redrive had already ended.".to_owned(),
         "forget" => "The message is forgotten. Its next delivery runs as a new message.".to_owned(),

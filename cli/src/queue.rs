@@ -43,7 +43,7 @@ enum StateArg {
     Waiting,
     /// The entry is delayed, or waits for its next attempt.
     Scheduled,
-    /// The job's handler is running.
+    /// The job's handler is running, or the message is being delivered.
     Running,
 }
 
@@ -98,6 +98,7 @@ async fn list_entries(global: &GlobalArgs, store: &Store, queue: &str, args: &Li
         StateArg::Scheduled => EntryState::Scheduled,
         StateArg::Running => EntryState::Running,
     });
+    store.operator.watch_deliveries(queue).await?;
     let (limit, mut entries, mut after) = (args.limit.get(), Vec::new(), None::<String>);
     loop {
         let page =
@@ -146,11 +147,12 @@ async fn change(global: &GlobalArgs, store: &mut Store, args: &EntryArgs, action
     let EntryArgs { queue, id, confirmation } = args;
     let name = format!("\"{}\" in the queue \"{}\"", sanitize(id), sanitize(queue));
     let mut change = EntryChange::NotFound;
-    if let Some(entry) = store.operator.entry(queue, id).await? {
+    let entry = store.operator.entry(queue, id).await?;
+    if let Some(entry) = &entry {
         let verb = if action == Action::Cancel { "cancel" } else { "run" };
         errln!("Store: {}\nAbout to {verb} {name} (state: {}).", store.name, entry.state.as_str());
         entry.last_error.iter().for_each(|error| errln!("Its last error: {}", sanitize(error)));
-        errln!("{}", effect(&entry, action));
+        errln!("{}", effect(entry, action));
         if !store.confirm(global, confirmation, "Continue?").await? {
             return Ok(Exit::NotDone);
         }
@@ -174,6 +176,9 @@ async fn change(global: &GlobalArgs, store: &mut Store, args: &EntryArgs, action
         EntryChange::NotFound => explain_no_match(store, queue).await?,
         EntryChange::Refused(reason) => errln!("Nothing was changed: {reason}."),
         _ if global.json => {}
+        EntryChange::Requested if entry.is_some_and(|entry| entry.key.is_none()) => {
+            outln!("{name} is now a dead letter. A delivery in flight may still arrive.");
+        }
         EntryChange::Requested => outln!("Asked the handler of {name} to stop."),
         EntryChange::Applied if action == Action::Cancel => outln!("Cancelled {name}."),
         EntryChange::Applied => {
@@ -190,7 +195,7 @@ async fn change(global: &GlobalArgs, store: &mut Store, args: &EntryArgs, action
 const fn effect(entry: &QueueEntry, action: Action) -> &'static str {
     match (action, entry.state) {
         (Action::RunNow, _) => "It skips the rest of its delay.",
-        (Action::Cancel, EntryState::Running) => {
+        (Action::Cancel, EntryState::Running) if entry.key.is_some() => {
             "Its handler is asked to stop, and may still complete the job."
         }
         (Action::Cancel, _) if entry.key.is_some() => {

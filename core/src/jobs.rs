@@ -208,7 +208,7 @@ impl Jobs {
     /// outbox must declare this queue's [name](Self::name) as a destination.
     ///
     /// Such a job is deduplicated when it is due to run, not when it is stored. It has no status until then, never
-    /// reports progress, and can't be cancelled.
+    /// reports progress, and can be cancelled only by an [operator](crate::operator::Operator::cancel_entry).
     ///
     /// # Errors
     /// When the job's ID is invalid.

@@ -53,10 +53,12 @@ mod summary;
 mod watchdog;
 mod window;
 
+use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -67,6 +69,8 @@ use crate::clock::{Clock, SystemClock, jittered, timeout};
 use crate::error::{InvalidSetting, StoreError, timeout_error};
 use crate::health::{HealthCell, HealthGauges};
 use crate::mode::ModeSwitch;
+use crate::operator::Operator;
+use crate::operator::queues::deliveries::Attempt;
 use crate::policy::Policy;
 use crate::store::DedupStore;
 use crate::store::local::TrackedStore;
@@ -174,6 +178,7 @@ impl RelayBuilder {
             }
             targets.push(Arc::new(Target {
                 counters: Counters::new(&queue),
+                attempts: watch::Sender::default(),
                 queue,
                 destination,
                 policy,
@@ -251,6 +256,8 @@ struct Target {
     policy: DeliveryPolicy,
     max_per_address: Option<usize>,
     counters: Counters,
+    /// The deliveries that were in flight at the last lease renewal.
+    attempts: watch::Sender<Vec<Attempt>>,
 }
 
 /// The latest response to [`QueueStore::hold`], with the monotonic time at which the request was sent.
@@ -349,6 +356,7 @@ impl Relay {
             result = all_dispatchers => result,
             error = self.renew_leases(holder, &lease_senders) => Err(RelayError::Store(error)),
             never = Box::pin(indexing::run(self)) => match never {},
+            never = Box::pin(self.report_deliveries()) => match never {},
         };
         if let Err(error) = result {
             self.context.health.fatal(error.to_string());
@@ -364,6 +372,16 @@ impl Relay {
             tracing::warn!(%error, "the relay's shards could not be released; the next relay must wait for their leases to expire");
         }
         Ok(self.summary())
+    }
+
+    async fn report_deliveries(&self) -> Infallible {
+        let operator = Operator::from_parts(Arc::clone(&self.context.store), Arc::clone(&self.context.clock));
+        let reports = self
+            .targets
+            .iter()
+            .map(|target| operator.report_deliveries(&target.queue, target.attempts.subscribe()));
+        join_all(reports).await;
+        std::future::pending().await
     }
 
     /// Renews the shard leases and passes them to the dispatchers. Returns only if the store fails permanently.

@@ -4,6 +4,7 @@ mod accept;
 mod amend;
 pub(crate) mod attach;
 mod by_number;
+mod delay;
 mod finish;
 mod pooled;
 mod rows;
@@ -17,9 +18,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::{SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind,
-    Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore,
-    ShardAssignment, Take, TakenBatch, Verdict,
+    AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
+    History, ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName,
+    QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
 use einmal::{StoreError, StoreErrorKind};
 use futures_util::future::BoxFuture;
@@ -61,6 +62,7 @@ pub(crate) struct Statements {
     amend: amend::Statements,
     by_number: by_number::Statements,
     accept: String,
+    end_delay: String,
     hold: String,
     release: String,
     /// The first half of a take, which makes due entries ready and blocks those whose ordering key is waiting.
@@ -89,6 +91,7 @@ impl Statements {
             amend: amend::Statements::new(names),
             by_number: by_number::Statements::new(names),
             accept: accept::statement(names),
+            end_delay: delay::statement(names),
             hold: write("hold", 4) + " ORDER BY place",
             release: write("release", 3),
             move_due: write("move", 5),
@@ -439,6 +442,10 @@ impl QueueStore for PostgresStore {
 
     async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
         pooled::finish(self, queue, &verdicts).await
+    }
+
+    async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
+        delay::end(self, &request).await.map(Some)
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {

@@ -24,9 +24,9 @@ use bytes::{BufMut, Bytes};
 use einmal::claim::{Fence, SettleAnswer, SettleRequest, Token};
 use einmal::store::Groups;
 use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, AmendRequest, Amendment, Counts, Entry, EntryId, EntryLocation, History,
-    ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore,
-    Shard, ShardAssignment, Take, TakenBatch, Verdict, accept,
+    AcceptAnswer, AcceptRequest, AmendRequest, Amendment, Counts, DelayEnd, EndDelayRequest, Entry, EntryId,
+    EntryLocation, History, ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges,
+    QueueName, QueueStore, Shard, ShardAssignment, Take, TakenBatch, Verdict, accept,
 };
 use einmal::{DedupKey, FailReason, StoreError, StoreErrorKind};
 
@@ -36,9 +36,9 @@ use crate::client::error::{CallError, Cause};
 use crate::client::{Call, Client, MAX_KEYS};
 use crate::record::{self, CallId, micros};
 use crate::scripts::{
-    ACCEPT, ACCEPT_WHEN_FULL, AMEND, DEAD_LETTER, DEAD_LETTER_NUMBERS, FINISH, FINISH_POOLED, HOLD,
-    JOIN_POOL, LIST, NOTE, PUSH, READ_DEAD_LETTERS, RELEASE, REMOVE_DEAD_LETTERS, SETTLE_WITH, STATS, Script,
-    TAKE, TAKE_POOLED,
+    ACCEPT, ACCEPT_WHEN_FULL, AMEND, DEAD_LETTER, DEAD_LETTER_NUMBERS, END_DELAY, FINISH, FINISH_POOLED,
+    HOLD, JOIN_POOL, LIST, NOTE, PUSH, READ_DEAD_LETTERS, RELEASE, REMOVE_DEAD_LETTERS, SETTLE_WITH, STATS,
+    Script, TAKE, TAKE_POOLED,
 };
 use crate::store::RedisStore;
 
@@ -381,6 +381,16 @@ impl QueueStore for RedisStore {
         verdicts: Vec<(EntryLocation, Verdict)>,
     ) -> StoreResult<()> {
         self.run_script(&FINISH_POOLED, finish_arguments(queue, &verdicts), true, |_| Some(())).await
+    }
+
+    async fn end_delay(&self, request: EndDelayRequest) -> StoreResult<Option<bool>> {
+        let (end, reason) = match &request.end {
+            DelayEnd::Due => ("due", ""),
+            DelayEnd::Remove => ("remove", ""),
+            DelayEnd::DeadLetter(reason) => ("dead", reason.as_str()),
+        };
+        let arguments = vec![text(&request.queue), bytes(number(request.number)), text(end), text(reason)];
+        self.run_script(&END_DELAY, arguments, true, |mut reader| reader.flag()).await.map(Some)
     }
 
     async fn amend(&self, request: AmendRequest) -> StoreResult<Option<bool>> {

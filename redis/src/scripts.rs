@@ -105,6 +105,7 @@ pub(crate) static JOIN_POOL: Script = script!("queue/common" "queue/join_pool");
 pub(crate) static TAKE_POOLED: Script = script!("queue/common" "queue/consume" "queue/take_pooled");
 pub(crate) static FINISH_POOLED: Script = script!("queue/common" "queue/consume" "queue/finish_pooled");
 pub(crate) static AMEND: Script = script!(once "formats" "record" "queue/common", "queue/amend");
+pub(crate) static END_DELAY: Script = script!(once "queue/common", "queue/end_delay");
 pub(crate) static NOTE: Script = script!("queue/common" "queue/note");
 pub(crate) static STATS: Script = script!("queue/common" "queue/stats");
 pub(crate) static LIST: Script = script!("queue/common" "queue/list");
@@ -114,7 +115,7 @@ pub(crate) static REMOVE_DEAD_LETTERS: Script = script!(once "queue/common", "qu
 
 pub(crate) static MARKER: Script = script!("marker");
 
-pub(crate) static ALL: [&Script; 28] = [
+pub(crate) static ALL: [&Script; 29] = [
     &CLAIM,
     &CLAIM_WHEN_FULL,
     &SETTLE,
@@ -136,6 +137,7 @@ pub(crate) static ALL: [&Script; 28] = [
     &TAKE_POOLED,
     &FINISH_POOLED,
     &AMEND,
+    &END_DELAY,
     &NOTE,
     &STATS,
     &LIST,

@@ -19,7 +19,10 @@ pub(crate) async fn confirm_cancel(context: RequestContext) -> PageResult {
             "Cancel this job",
             "The job is removed without running. If it is already running, it is asked to stop, and may still finish.",
         ),
-        None => ("Cancel this message", "The message becomes a dead letter, which you can redrive later."),
+        None => (
+            "Cancel this message",
+            "The message becomes a dead letter, which you can redrive later. A delivery in flight may still arrive.",
+        ),
     };
     Ok(confirmation(&context, &entry, "cancel", title, effect))
 }
@@ -32,7 +35,14 @@ pub(crate) async fn confirm_run_now(context: RequestContext) -> PageResult {
 
 pub(crate) async fn cancel(context: RequestContext) -> PageResult {
     let (actor, (queue, entry)) = (context.actor()?, target(&context)?);
-    respond(&context, context.operator().cancel_entry(queue, entry, &actor).await?, "cancel")
+    let is_job = find(&context).await?.key.is_some();
+    let change = context.operator().cancel_entry(queue, entry, &actor).await?;
+    let notice = match change {
+        EntryChange::Requested if is_job => "cancel-requested",
+        EntryChange::Requested => "cancel-in-flight",
+        _ => "cancel",
+    };
+    respond(&context, change, notice)
 }
 
 pub(crate) async fn run_now(context: RequestContext) -> PageResult {
@@ -84,14 +94,12 @@ fn confirmation(
     confirmation.page(context)
 }
 
-fn respond(context: &RequestContext, change: EntryChange, action: &str) -> PageResult {
-    let notice = match change {
-        EntryChange::Applied => action,
-        EntryChange::Requested => "cancel-requested",
-        EntryChange::NotFound => return Err(not_found()),
-        EntryChange::Refused(reason) => {
-            return Err(Problem::new(StatusCode::CONFLICT, "Nothing was done", reason));
+fn respond(context: &RequestContext, change: EntryChange, notice: &str) -> PageResult {
+    match change {
+        EntryChange::Applied | EntryChange::Requested => {
+            Ok(redirect_with_notice("queue", context.query.only(&queue::PARAMS), notice))
         }
-    };
-    Ok(redirect_with_notice("queue", context.query.only(&queue::PARAMS), notice))
+        EntryChange::NotFound => Err(not_found()),
+        EntryChange::Refused(reason) => Err(Problem::new(StatusCode::CONFLICT, "Nothing was done", reason)),
+    }
 }

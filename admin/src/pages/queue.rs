@@ -29,6 +29,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         .into_iter()
         .find(|(state, _)| state.map(EntryState::as_str) == query.get("state"))
         .ok_or_else(|| Problem::invalid("The state must be waiting, scheduled or running."))?;
+    context.operator().watch_deliveries(queue).await?;
     let page = context.operator().entries(queue, chosen, query.get("after"), PAGE_SIZE).await?;
     let rows = page.entries.iter().map(|entry| {
         [

@@ -1,14 +1,17 @@
 //! Tests of the queue pages: states, paging, cancel and run-now.
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use axum::Router;
 use einmal::jobs::{Job, Jobs};
-use einmal::operator::Operator;
-use einmal::{Context, Failure, MemoryStore};
+use einmal::operator::{Operator, Reading};
+use einmal::outbox::{Message, Producer};
+use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
+use einmal::{Context, Delivery, Failure, MemoryStore, Position, Scope};
 use einmal_admin::Admin;
 
-use crate::fixture::{NAME, READ_ONLY_TOKEN, TOKEN, as_reader, confirm, get, post, send};
+use crate::fixture::{Fixture, NAME, READ_ONLY_TOKEN, TOKEN, as_reader, confirm, get, post, send};
 
 const QUEUE: &str = "/queue?queue=jobs%3Aemails";
 const DAY: Duration = Duration::from_secs(86_400);
@@ -76,4 +79,70 @@ async fn cancelled_job_never_runs_and_scheduled_job_runs_now() {
     jobs.wait("urgent", Duration::from_secs(120)).await.unwrap();
     assert_eq!(runs.try_iter().collect::<Vec<_>>(), ["urgent"]);
     assert_eq!(send(&router, post("/cancel?queue=jobs:emails&entry=urgent"), "").await.status, 404);
+}
+
+/// Confirms the action behind the first such button on the page `list`, and returns the page that follows.
+async fn click(router: &Router, list: &str, button: &str) -> String {
+    let path = link(&send(router, get(list), "").await.text, button).unwrap();
+    let done = confirm(router, &path, "").await;
+    send(router, get(&format!("/{}", done.header("location"))), "").await.text
+}
+
+#[tokio::test]
+async fn delayed_outbox_messages_and_jobs_are_cancelled_and_run_now() {
+    let fixture = Fixture::new().await;
+    let (router, jobs) = (fixture.router(), Jobs::builder(fixture.store.clone(), "emails").build().unwrap());
+    let producer = Producer::new(fixture.store.clone(), ["out", jobs.name()]).unwrap();
+    for id in ["a", "b"] {
+        producer.send(id, Message::to("out").after(DAY)).await.unwrap();
+        producer.send(id, jobs.message(Job::new(id, "").after(DAY)).unwrap()).await.unwrap();
+    }
+    for list in ["/queue?queue=out", QUEUE] {
+        assert!(click(&router, list, "Cancel…").await.contains("The message is cancelled."));
+        let page = click(&router, list, "Run now…").await;
+        assert_eq!((page.matches("Cancel…").count(), link(&page, "Run now…")), (1, None), "{page}");
+    }
+}
+
+struct Unresponsive;
+
+impl Destination for Unresponsive {
+    fn deliver<'a, 'b, 'call>(
+        &'a self,
+        _: &'b Outgoing,
+    ) -> Pin<Box<dyn Future<Output = Result<(), Undelivered>> + Send + 'call>>
+    where
+        'a: 'call,
+        'b: 'call,
+    {
+        Box::pin(std::future::pending())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_in_flight_is_shown_as_running_and_may_arrive_after_its_cancellation() {
+    let fixture = Fixture::new().await;
+    Producer::new(fixture.store.clone(), ["out"]).unwrap().send("a", Message::to("out")).await.unwrap();
+    let relay = Relay::builder(fixture.store.clone()).destination("out", Unresponsive).build().unwrap();
+    tokio::spawn(async move { relay.run(Default::default()).await });
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let page = click(&fixture.router(), "/queue?queue=out&state=running", "Cancel…").await;
+    assert!(page.contains("may still arrive"), "{page}");
+}
+
+#[tokio::test]
+async fn queue_with_a_hashed_name_belongs_to_its_scope() {
+    let operator = Operator::new(MemoryStore::default());
+    let [own, other] = ['a', 'b'].map(|last| Scope::new(format!("{}{last}", "s".repeat(254))).unwrap());
+    let headers = [
+        ("einmal-scope", own.as_str()),
+        ("einmal-id", "a"),
+        ("einmal-letter-id", "a"),
+        ("einmal-reason", "attempts"),
+    ];
+    let headers = headers.into_iter().map(|(name, value)| (name.into(), Some(value.to_owned().into())));
+    let dead_letter = Delivery::new(Position::in_log("dead", 0, 0), None).with_headers(headers.collect());
+    operator.collect(&[dead_letter], None, Reading::Moves).await.unwrap();
+    let queue = operator.overview().await.unwrap().queues.remove(0);
+    assert!(!queue.name.ends_with(own.as_str()) && queue.belongs_to(&own) && !queue.belongs_to(&other));
 }

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::{Operator, Result};
+use crate::message::id::Scope;
 use crate::store::queue::Counts;
-use crate::store::system_tables::{archive_queue, find, is_internal};
+use crate::store::system_tables::{archive_queue, consumer_queue, find, is_internal};
 
 /// A summary of a store's contents.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -38,6 +39,15 @@ pub struct Queue {
     pub dead_letters: BTreeMap<String, u64>,
     /// Whether a worker or relay is currently reading the queue.
     pub is_held: bool,
+}
+
+impl Queue {
+    /// Returns whether the workers of `scope` use this queue. Comparing names is not enough, because the name of a
+    /// long scope's queue ends with a hash.
+    #[must_use]
+    pub fn belongs_to(&self, scope: &Scope) -> bool {
+        self.name == scope.as_str() || self.name == consumer_queue(scope).as_str()
+    }
 }
 
 impl Operator {

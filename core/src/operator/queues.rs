@@ -1,26 +1,30 @@
-//! The entries of job queues and outbox queues: listing them, cancelling one, and running one early.
+//! The entries of job queues and outbox queues: listing them and finding one.
 
+mod change;
+pub(crate) mod deliveries;
+
+use std::collections::HashSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Actor, Operator, Result, join_calls};
-use crate::claim::{Fence, Phase, Record};
+use self::deliveries::Attempt;
+use super::{Operator, Result, join_calls};
+use crate::claim::{Phase, Record};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError};
 use crate::message::id::DedupKey;
 use crate::outbox::Content;
-use crate::policy::Policy;
 use crate::queue_format::DecodedEntry;
-use crate::store::queue::{
-    AmendRequest, Amendment, EntryLocation, Listed, NoteRequest, QueueName, Shard, Verdict,
-};
+use crate::store::queue::{Listed, NoteRequest, QueueName};
 use crate::store::system_tables::is_internal;
 
 /// The dead-letter reason of an outbox message that an operator has cancelled.
 pub(crate) const CANCELLED: &str = "cancelled";
+
+const UNSTOPPABLE: &str = "the job is running, and a job that was sent through the outbox can't be stopped";
 
 /// The most pages that one call reads from the store while it searches for entries in a given state.
 const MAX_PAGES: usize = 40;
@@ -34,7 +38,7 @@ pub enum EntryState {
     Waiting,
     /// The entry is delayed, or waits for a retry.
     Scheduled,
-    /// A handler is running the job. Outbox messages never have this state, because a relay stores only results.
+    /// A handler is running the job, or a relay [reports](Operator::watch_deliveries) that it is delivering the message.
     Running,
 }
 
@@ -96,7 +100,9 @@ pub struct EntryPage {
 pub enum EntryChange {
     /// The change is stored.
     Applied,
-    /// The job was asked to stop. A running handler [decides for itself](crate::Context::cancel_requested).
+    /// The work may still complete. A job was asked to stop, and its handler
+    /// [decides for itself](crate::Context::cancel_requested). An outbox message is a dead letter now and is not
+    /// retried, but a relay may already be delivering it.
     Requested,
     /// The entry is not in the queue.
     NotFound,
@@ -126,14 +132,11 @@ impl StoredEntry {
     }
 
     /// Returns why the entry can't be changed. `has_note` is whether it was stored together with its key.
-    const fn refusal(&self, has_note: bool) -> Option<&'static str> {
-        match self.key {
+    const fn refusal(&self, has_note: bool, state: EntryState) -> Option<&'static str> {
+        match (&self.key, state) {
             // Its dead letter is removed when the key has an outcome, so cancelling would lose the message.
             _ if self.is_redriven => Some("this message belongs to a redrive; stop the redrive instead"),
-            Some(_) if !has_note => Some("a job that was sent through the outbox can't be changed"),
-            None if !self.delay.is_zero() => {
-                Some("a delayed outbox message can't be changed until it is due")
-            }
+            (Some(_), EntryState::Running) if !has_note => Some(UNSTOPPABLE),
             _ => None,
         }
     }
@@ -142,6 +145,8 @@ impl StoredEntry {
 struct Inspected {
     stored: StoredEntry,
     entry: QueueEntry,
+    record: Option<Record>,
+    has_note: bool,
     refusal: Option<&'static str>,
 }
 
@@ -177,9 +182,11 @@ impl Operator {
         let mut cursor = after.map(|after| from_hex(after).ok_or_else(invalid)).transpose()?;
         let (queue, limit, mut entries) = (user_queue(queue)?, limit.max(1), Vec::new());
         let store_time = self.call(self.store.store_time()).await?;
+        let in_flight = self.deliveries_in_flight(&queue).await?;
         for _ in 0..MAX_PAGES {
             let page = self.read_entries(&queue, &mut cursor, limit - entries.len()).await?;
-            let calls = page.into_iter().map(|stored| self.inspect_entry(stored, store_time)).collect();
+            let calls =
+                page.into_iter().map(|stored| self.inspect_entry(stored, store_time, &in_flight)).collect();
             let page = join_calls(calls).await?.into_iter().map(|inspected| inspected.entry);
             entries.extend(page.filter(|entry| state.is_none_or(|state| state == entry.state)));
             if cursor.is_none() || entries.len() >= limit {
@@ -200,95 +207,6 @@ impl Operator {
     /// When the store fails, the queue's name is invalid, or jobs of several scopes have this ID.
     pub async fn entry(&self, queue: &str, entry: &str) -> Result<Option<QueueEntry>> {
         Ok(self.find_entry(&user_queue(queue)?, entry).await?.map(|inspected| inspected.entry))
-    }
-
-    /// Cancels an [entry](Self::entry), and records that in the audit log.
-    ///
-    /// A job ends as with [`Jobs::cancel`](crate::jobs::Jobs::cancel), and its ID stays in use for the default
-    /// retention. An outbox message becomes a dead letter with the reason `cancelled`. A relay that has already read
-    /// the message can still deliver it for about a second.
-    ///
-    /// # Errors
-    /// See [`entry`](Self::entry).
-    pub async fn cancel_entry(&self, queue: &str, entry: &str, actor: &Actor) -> Result<EntryChange> {
-        let queue = user_queue(queue)?;
-        let stored = match self.find_entry(&queue, entry).await? {
-            None => return Ok(EntryChange::NotFound),
-            Some(Inspected { refusal: Some(reason), .. }) => return Ok(EntryChange::Refused(reason)),
-            Some(inspected) => inspected.stored,
-        };
-        self.audit_entry(actor, "cancel", &queue, &stored).await?;
-        let verdict = Verdict::Bury { reason: CANCELLED.to_owned(), history: stored.listed.history.clone() };
-        let amendment = Amendment::Cancel { retention: Policy::default().rules().retention };
-        let is_applied = self.change_entry(&queue, &stored, amendment, verdict).await? == Some(true);
-        if stored.key.is_none() {
-            // The store does not say whether a verdict has found its entry.
-            let number = stored.listed.number;
-            return Ok(match self.rows_by_number(&queue, vec![number]).seek(number).await? {
-                Some(_) => EntryChange::Applied,
-                None => {
-                    EntryChange::Refused("the message was not cancelled; check whether it has been delivered")
-                }
-            });
-        } else if is_applied {
-            return Ok(EntryChange::Applied);
-        }
-        let note = self.call(self.queue()?.note(stored.listed.id, NoteRequest::Cancel)).await?;
-        Ok(note.map_or(EntryChange::NotFound, |_| EntryChange::Requested))
-    }
-
-    /// Makes a scheduled [entry](Self::entry) due immediately, and records that in the audit log.
-    ///
-    /// # Errors
-    /// See [`entry`](Self::entry).
-    pub async fn run_entry_now(&self, queue: &str, entry: &str, actor: &Actor) -> Result<EntryChange> {
-        const NOT_SCHEDULED: EntryChange = EntryChange::Refused("it is already due or running");
-        let queue = user_queue(queue)?;
-        let stored = match self.find_entry(&queue, entry).await? {
-            None => return Ok(EntryChange::NotFound),
-            Some(Inspected { refusal: Some(reason), .. }) => return Ok(EntryChange::Refused(reason)),
-            Some(inspected) if !inspected.entry.can_run_now => return Ok(NOT_SCHEDULED),
-            Some(inspected) => inspected.stored,
-        };
-        self.audit_entry(actor, "run-now", &queue, &stored).await?;
-        let (delay, history) = (Duration::ZERO, stored.listed.history.clone());
-        let (amendment, verdict) = (Amendment::Reschedule { delay }, Verdict::Wait { delay, history });
-        Ok(match self.change_entry(&queue, &stored, amendment, verdict).await? {
-            Some(true) => EntryChange::Applied,
-            Some(false) => NOT_SCHEDULED,
-            None => EntryChange::Refused("the store can't reschedule jobs; run its migrations"),
-        })
-    }
-
-    async fn audit_entry(
-        &self,
-        actor: &Actor,
-        action: &str,
-        queue: &QueueName,
-        stored: &StoredEntry,
-    ) -> Result<()> {
-        let kind = if stored.key.is_some() { "job" } else { "message" };
-        let what = format!("{kind} {:?} in the queue {:?}", stored.id(), queue.as_str());
-        self.record(actor, action, what, stored.key.as_ref()).await
-    }
-
-    /// Applies `amendment` to a job, or `verdict` to an outbox message.
-    async fn change_entry(
-        &self,
-        queue: &QueueName,
-        stored: &StoredEntry,
-        amendment: Amendment,
-        verdict: Verdict,
-    ) -> Result<Option<bool>, StoreError> {
-        let (Listed { id, number, .. }, order) = (&stored.listed, stored.order());
-        if let Some(key) = stored.key.clone() {
-            let request = AmendRequest { key, queue: queue.clone(), id: *id, order, amendment };
-            return self.call(self.queue()?.amend(request)).await;
-        }
-        // A relay holds the shard, so this needs the call that checks no fencing token.
-        let location =
-            EntryLocation { shard: Shard { number: 0, fence: Fence::default() }, number: *number, order };
-        self.call(self.queue()?.finish_pooled(queue, vec![(location, verdict)])).await.map(|()| Some(true))
     }
 
     /// Reads one page, and advances `cursor`, which is `None` at the start and at the end.
@@ -345,13 +263,15 @@ impl Operator {
             }
         }
         let Some(stored) = found else { return Ok(None) };
-        Ok(Some(self.inspect_entry(stored, self.call(self.store.store_time()).await?).await?))
+        let in_flight = self.deliveries_in_flight(queue).await?;
+        Ok(Some(self.inspect_entry(stored, self.call(self.store.store_time()).await?, &in_flight).await?))
     }
 
     async fn inspect_entry(
         &self,
         stored: StoredEntry,
         store_time: Timestamp,
+        in_flight: &HashSet<Attempt>,
     ) -> Result<Inspected, StoreError> {
         let Listed { id, body, age, history, .. } = &stored.listed;
         let (record, note) = match &stored.key {
@@ -371,11 +291,13 @@ impl Operator {
         let awaits_retry = stored.key.is_none() && (history.failures > 0 || history.postponed > 0);
         let state = match &record {
             Some(record) if record.is_live(store_time) => EntryState::Running,
+            None if in_flight.contains(&Attempt::new(stored.listed.number, history)) => EntryState::Running,
             _ if awaits_retry || !delay.is_zero() => EntryState::Scheduled,
             _ => EntryState::Waiting,
         };
+        let has_note = note.is_some();
         let (refusal, cancel_requested) =
-            (stored.refusal(note.is_some()), note.is_some_and(|note| note.cancel));
+            (stored.refusal(has_note, state), note.is_some_and(|note| note.cancel));
         let entry = QueueEntry {
             id: stored.id(),
             handle: stored.handle.clone(),
@@ -383,14 +305,14 @@ impl Operator {
             state,
             since: stored.delay.is_zero().then(|| self.now_minus(*age)),
             due_at: (!delay.is_zero()).then(|| self.now().after(delay)),
-            failed_attempts: record.map_or(history.failures, |record| record.counters.attempts()),
+            failed_attempts: record.as_ref().map_or(history.failures, |record| record.counters.attempts()),
             last_error: history.last_error.clone(),
             bytes: body.len(),
             cancel_requested,
             can_cancel: refusal.is_none() && !cancel_requested,
             can_run_now: refusal.is_none() && state == EntryState::Scheduled,
         };
-        Ok(Inspected { stored, entry, refusal })
+        Ok(Inspected { stored, entry, record, has_note, refusal })
     }
 }
 

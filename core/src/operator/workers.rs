@@ -21,7 +21,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long workers keep reporting after one request. A watching operator renews its request after half of this time.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(30);
 /// A worker whose last report is older than this is considered gone.
-const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
+pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
 /// The same, for the reports that busy workers store in the history once a minute.
 const MAX_RECORDED_AGE: Duration = Duration::from_secs(90);
 
@@ -207,7 +207,7 @@ impl Operator {
     }
 
     /// Stores a request if one is needed. Returns the age of the oldest valid request, if there is any.
-    async fn request_reports(&self) -> Result<Option<Duration>, StoreError> {
+    pub(super) async fn request_reports(&self) -> Result<Option<Duration>, StoreError> {
         let (store, watchers) = (&self.store, WATCHERS.read(&self.store).await?);
         let age = watchers.iter().map(|row| row.age).filter(|age| *age < REQUEST_LIFETIME).max();
         if watchers.iter().all(|row| row.age > REQUEST_LIFETIME / 2) {
@@ -218,6 +218,10 @@ impl Operator {
             let _ = WATCHERS.remove_expired(store, &watchers, REQUEST_LIFETIME).await;
         }
         Ok(Some(age.unwrap_or_default()))
+    }
+
+    pub(super) async fn is_watched(&self) -> Result<bool, StoreError> {
+        Ok(WATCHERS.read(&self.store).await?.iter().any(|row| row.age < REQUEST_LIFETIME))
     }
 
     /// Returns the current reports, without requesting any.

@@ -2,6 +2,7 @@
 //!
 //! Deliveries run concurrently, but only one store call is in flight at a time.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use crate::claim::Token;
 use crate::clock::timeout;
 use crate::error::StoreError;
 use crate::operator::queues::CANCELLED;
+use crate::operator::queues::deliveries::Attempt;
 use crate::scheduler::Standing;
 use crate::store::queue::{
     EntryLocation, History, QueueName, Shard, ShardAssignment, ShardLease, Take, TakenBatch, Verdict,
@@ -62,6 +64,8 @@ struct Dispatcher<'a> {
     stale_before: Duration,
     window: Window,
     in_flight: FuturesUnordered<BoxFuture<'a, DeliveryResult>>,
+    /// Identifies the deliveries in `in_flight`, for operators.
+    attempts: HashSet<Attempt>,
     pause: Pause<'a>,
     watchdog: Watchdog<'a>,
     /// When the destination last confirmed a delivery.
@@ -101,6 +105,7 @@ pub(super) async fn run(
         stale_before: Duration::ZERO,
         window: Window::new(&target.policy, target.max_per_address),
         in_flight: FuturesUnordered::new(),
+        attempts: HashSet::new(),
         pause: Pause::new(&target.queue, &context.health, clock),
         watchdog: Watchdog::new(&target.queue, &context.health, clock.monotonic()),
         last_confirmed: None,
@@ -153,6 +158,7 @@ impl<'a> Dispatcher<'a> {
             );
         }
         self.is_standby = is_standby;
+        self.target.attempts.send_replace(self.attempts.iter().copied().collect());
         self.leases = (*requested_at, assignment.leases.clone());
         if assignment.due || assignment.leases.iter().any(|lease| lease.surplus) {
             self.poll_at = Some(now);
@@ -222,6 +228,7 @@ impl<'a> Dispatcher<'a> {
                 self.expire(&entry);
             } else {
                 self.window.slots.take(&entry, standing);
+                self.attempts.insert(Attempt::new(entry.taken.place.number, &entry.taken.history));
                 self.in_flight.push(Box::pin(async move {
                     let result = attempt::deliver(context, target, &entry, now).await;
                     DeliveryResult { standing, entry, started_at: now, result }
@@ -255,6 +262,7 @@ impl<'a> Dispatcher<'a> {
         let (now, place) = (self.context.clock.monotonic(), entry.taken.place);
         self.watchdog.record_progress(now);
         self.window.slots.release(&entry, standing);
+        self.attempts.remove(&Attempt::new(place.number, &entry.taken.history));
         self.window.record_delivery(&entry, result.as_ref().err(), started_at, now);
         let Err(undelivered) = result else {
             self.watchdog.clear_failures();

@@ -18,6 +18,7 @@
 
 mod accept;
 mod amend;
+mod delay;
 mod entry;
 mod inspect;
 pub(crate) mod ordered;
@@ -35,6 +36,7 @@ use crate::error::StoreError;
 pub use crate::claim::record::UNTIL_OUTCOME;
 pub use accept::{AcceptAnswer, AcceptRequest, MAX_NOTE, NoteRequest, Progress, accept};
 pub use amend::{AmendRequest, Amendment, amend};
+pub use delay::{DelayEnd, EndDelayRequest};
 pub use entry::{Entry, EntryId, History, MAX_BYTES, QueueChanges, QueueName};
 pub use inspect::{Counts, ListKind, Listed, Page};
 pub use take::{
@@ -325,6 +327,19 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         verdicts: Vec<(EntryLocation, Verdict)>,
     ) -> Result<(), StoreError> {
         self.finish(queue, verdicts).await.map(drop)
+    }
+
+    /// Makes a delayed entry due, removes it or dead-letters it, in one atomic write. An entry counts as delayed until
+    /// a `take` has made it ready, so `Some(true)` means that no consumer has read it.
+    ///
+    /// Returns `Some(false)`, and changes nothing, if no delayed entry has this number or the entry was
+    /// [accepted](Self::accept). Returns `None` if the store does not support this call, which is the default.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed.
+    async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>, StoreError> {
+        let _ = request;
+        Ok(None)
     }
 
     /// Cancels or reschedules an accepted entry, whether it is delayed, ready or blocked, and even if it has been

@@ -5,6 +5,7 @@
 pub mod accept;
 pub mod amend;
 pub mod dead;
+pub mod delay;
 pub mod model;
 pub mod order;
 pub mod outcome;
@@ -62,6 +63,9 @@ macro_rules! queue_conformance {
             amend::waiting_entries_are_listed_with_their_delays,
             amend::rescheduled_entry_is_due_at_its_new_time,
             amend::only_waiting_work_is_amended,
+            delay::only_a_delayed_entry_without_a_key_has_its_delay_ended,
+            delay::operator_cancels_and_hurries_outbox_messages,
+            delay::operator_cancels_and_hurries_jobs,
             pool::members_take_the_oldest_entry_and_hand_it_back,
             pool::concurrent_members_get_different_entries,
             pool::reservations_end_with_the_membership,

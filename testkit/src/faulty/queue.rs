@@ -7,9 +7,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::{SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind,
-    Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
-    TakenBatch, Verdict,
+    AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
+    History, ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore,
+    ShardAssignment, Take, TakenBatch, Verdict,
 };
 use einmal::{DedupStore, StoreError, StoreErrorKind};
 
@@ -125,6 +125,10 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
 
     async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
         self.call_with_faults(Method::SettleMany, self.inner_queue()?.finish_pooled(queue, verdicts)).await
+    }
+
+    async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
+        self.call_with_faults(Method::SettleMany, self.inner_queue()?.end_delay(request)).await
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {

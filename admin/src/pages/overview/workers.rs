@@ -41,9 +41,7 @@ pub(super) fn render(
 ) -> Markup {
     let is_paused = |scope: &Scope| pauses.iter().any(|pause| pause.scope == *scope);
     let dead_letters = |scope: &Scope| -> u64 {
-        let is_own =
-            |queue: &&Queue| queue.name.strip_prefix("consumer:").unwrap_or(&queue.name) == scope.as_str();
-        queues.iter().filter(is_own).map(dead_letter_count).sum()
+        queues.iter().filter(|queue| queue.belongs_to(scope)).map(dead_letter_count).sum()
     };
     let mut scopes: Vec<_> = by_scope(&status.reports).collect();
     scopes.sort_by_key(|(scope, _)| dead_letters(scope) == 0);

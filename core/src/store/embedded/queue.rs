@@ -22,9 +22,9 @@ use crate::claim::{SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
 use crate::store::queue::ordered::{self, QueueAccess, Rows};
 use crate::store::queue::{
-    AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind,
-    Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
-    TakenBatch, Verdict,
+    AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
+    History, ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore,
+    ShardAssignment, Take, TakenBatch, Verdict,
 };
 
 type Result<T> = std::result::Result<T, StoreError>;
@@ -258,6 +258,10 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
     async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
         let queue = queue.clone();
         self.access(0, move |access| access.finish_pooled(&queue, verdicts)).await
+    }
+
+    async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
+        self.access(0, move |access| access.end_delay(request)).await.map(Some)
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {

@@ -15,9 +15,9 @@ use crate::claim::{SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
 use crate::store::queue::ordered::{self, QueueAccess, Queues};
 use crate::store::queue::{
-    self, AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History,
-    ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment,
-    Take, TakenBatch, Verdict,
+    self, AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
+    History, ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore,
+    ShardAssignment, Take, TakenBatch, Verdict,
 };
 
 type Result<T> = std::result::Result<T, StoreError>;
@@ -179,6 +179,10 @@ impl QueueStore for MemoryStore {
 
     async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
         self.access(|access| access.finish_pooled(queue, verdicts))
+    }
+
+    async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
+        self.access(|access| access.end_delay(request)).map(Some)
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {

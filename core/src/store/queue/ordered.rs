@@ -33,8 +33,9 @@ use self::lists::QueueLists;
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub(crate) use self::recount::recount;
 use super::{
-    AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, Listed, MAX_NOTE, NoteRequest,
-    Page, Progress, QueueChanges, QueueName, Shard, ShardAssignment, ShardLease, Take, TakenBatch, Verdict,
+    AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation, History, ListKind, Listed,
+    MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName, Shard, ShardAssignment, ShardLease, Take,
+    TakenBatch, Verdict,
 };
 use crate::claim::{Fence, Token};
 use crate::clock::Timestamp;
@@ -144,6 +145,11 @@ impl QueueAccess<'_> {
     pub(crate) fn amend(&mut self, request: &AmendRequest) -> Result<()> {
         let (now, (lists, rows)) = (self.now, self.lists(&request.queue));
         lists.amend(rows, request, now)
+    }
+
+    pub(crate) fn end_delay(&mut self, request: EndDelayRequest) -> Result<bool> {
+        let (now, (lists, rows)) = (self.now, self.lists(&request.queue));
+        lists.end_delay(rows, request, now)
     }
 
     pub(crate) fn hold(

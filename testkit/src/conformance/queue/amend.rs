@@ -9,7 +9,7 @@ use super::{Fixture, Harness, MINUTE, body_texts, entry, name, text, wait_verdic
 use crate::conformance::fixture::{expect_acquired, expect_failed, expect_not_yet, immediate_release, key};
 
 impl<H: Harness> Fixture<'_, H> {
-    async fn accept_entry(&self, entry: Entry) -> Entry {
+    pub(super) async fn accept_entry(&self, entry: Entry) -> Entry {
         let request = AcceptRequest {
             key: key("scope", text(&entry.body)),
             fingerprint: None,

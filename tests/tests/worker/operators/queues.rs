@@ -74,7 +74,10 @@ async fn outbox_message_that_is_cancelled_during_an_outage_is_not_delivered() {
     let _relay = RunningRelay::for_destination(&store, &rig.clock, &destination);
     rig.wait(5 * SECOND).await;
     for entry in all_pages(&operator, "out", EntryState::Waiting).await.iter().step_by(2) {
-        assert_eq!(operator.cancel_entry("out", &entry.handle, &ada()).await.unwrap(), EntryChange::Applied);
+        assert_eq!(
+            operator.cancel_entry("out", &entry.handle, &ada()).await.unwrap(),
+            EntryChange::Requested
+        );
     }
     rig.wait(2 * SECOND).await;
     destination.respond_with(|_| Ok(()));
@@ -118,8 +121,60 @@ async fn outbox_messages_are_listed_and_cancelled_through_the_socket() {
     let _ = idempotent.run_sending(&key("k"), None, work).await.unwrap();
     let operator = Operator::new(SocketStore::connect(directory.path()).await.unwrap().unwrap());
     let delayed = all_pages(&operator, "out", EntryState::Scheduled).await.remove(0);
-    assert!(delayed.due_at.is_some() && !delayed.can_cancel);
+    assert!(delayed.due_at.is_some());
+    assert_eq!(operator.cancel_entry("out", &delayed.handle, &ada()).await.unwrap(), EntryChange::Applied);
     let due = all_pages(&operator, "out", EntryState::Waiting).await.remove(0);
     assert_eq!(operator.cancel_entry("out", &due.handle, &ada()).await.unwrap(), EntryChange::Applied);
     assert_eq!(operator.entry("out", &due.handle).await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn delivery_is_reported_as_running_only_while_an_operator_watches() {
+    let (rig, store, operator) = setup();
+    let mut destination = ScriptedDestination::new(&rig.clock);
+    destination.policy.time_limit = 2 * MINUTE;
+    destination.script(|_| (MINUTE, Ok(())));
+    send(&store, &rig.clock, ["a-1", "a-2"].map(message)).await;
+    let _relay = RunningRelay::for_destination(&store, &rig.clock, &destination);
+    rig.wait(5 * SECOND).await;
+    assert_eq!(all_pages(&operator, "out", EntryState::Running).await, []);
+    tokio::join!(operator.watch_deliveries("out"), rig.wait(3 * SECOND)).0.unwrap();
+    let running = all_pages(&operator, "out", EntryState::Running).await;
+    assert_eq!(running.len(), 1);
+    rig.wait(30 * SECOND).await;
+    assert_eq!(all_pages(&operator, "out", EntryState::Running).await, []);
+
+    assert_eq!(operator.cancel_entry("out", &running[0].id, &ada()).await.unwrap(), EntryChange::Requested);
+    rig.wait(5 * SECOND).await;
+    assert_eq!(destination.tried(), ["a-1"], "the key's next message waits for the delivery in flight");
+    rig.wait(2 * MINUTE).await;
+    assert_eq!(destination.confirmed(), ["a-1", "a-2"]);
+}
+
+#[tokio::test]
+async fn sent_job_is_changed_during_its_backoff_but_not_while_it_runs() {
+    let ((rig, store, operator), gates) = (setup(), Gates::default());
+    let jobs = Jobs::builder(store.clone(), "q").clock(rig.clock.shared()).build().unwrap();
+    let entries = ["held", "unwanted", "urgent"].map(|id| jobs.entry(Job::new(id, "")).unwrap());
+    einmal::DedupStore::queue(&store).unwrap().push(entries.into()).await.unwrap();
+    gates.close("held");
+    let (calls, queue) = (rig.calls.clone(), jobs.name());
+    let handler = move |context: Context| {
+        let gates = gates.clone();
+        calls.append(context.key().id().as_str());
+        async move {
+            gates.wait(context.key().id().as_str()).await;
+            Err::<(), _>(Failure::retry_after(MINUTE))
+        }
+    };
+    let worker = jobs.worker().handle(handler).unwrap();
+    tokio::spawn(async move { worker.run(CancellationToken::new()).await });
+    rig.wait(3 * SECOND).await;
+    assert!(matches!(operator.cancel_entry(queue, "held", &ada()).await.unwrap(), EntryChange::Refused(_)));
+    assert_eq!(operator.cancel_entry(queue, "unwanted", &ada()).await.unwrap(), EntryChange::Applied);
+    assert_eq!(operator.run_entry_now(queue, "urgent", &ada()).await.unwrap(), EntryChange::Applied);
+    rig.wait(3 * SECOND).await;
+    assert_eq!(rig.calls.lines()[3..], ["urgent"]);
+    rig.wait(2 * MINUTE).await;
+    assert_eq!(rig.calls.lines().iter().filter(|id| *id == "unwanted").count(), 1);
 }

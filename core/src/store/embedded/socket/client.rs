@@ -26,9 +26,9 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::store::embedded::open::SOCKET;
 use crate::store::queue::{
-    AcceptAnswer, AcceptRequest, AmendRequest, Amendment, Counts, Entry, EntryId, EntryLocation, History,
-    ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment,
-    Take, TakenBatch, Verdict,
+    AcceptAnswer, AcceptRequest, AmendRequest, Amendment, Counts, EndDelayRequest, Entry, EntryId,
+    EntryLocation, History, ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName,
+    QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
 use crate::store::{Capabilities, DedupStore, Purged, RecordPage, RecordQuery, Stats};
 
@@ -391,6 +391,10 @@ impl QueueStore for SocketStore {
 
     async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
         self.request(Request::FinishPooled(queue.clone(), verdicts)).await
+    }
+
+    async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
+        self.request_if_supported(Request::EndDelay(request)).await
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {

@@ -17,8 +17,8 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::store::RecordQuery;
 use crate::store::queue::{
-    AcceptRequest, AmendRequest, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest, QueueName,
-    Verdict,
+    AcceptRequest, AmendRequest, EndDelayRequest, Entry, EntryId, EntryLocation, History, ListKind,
+    NoteRequest, QueueName, Verdict,
 };
 
 /// The protocol version. postcard is not self-describing, so increment this whenever a type in a request or response
@@ -65,6 +65,7 @@ pub(super) enum Request {
     ReadDeadLetters(QueueName, Vec<u64>),
     ListWaiting(QueueName, Option<Bytes>, usize),
     FinishPooled(QueueName, Vec<(EntryLocation, Verdict)>),
+    EndDelay(EndDelayRequest),
 }
 
 /// The return value of the requested method. A [`WireError`] has the same encoding for every `T`.

@@ -2,6 +2,7 @@
 //! entries between the lists, and reports on their contents.
 
 mod amend;
+mod delay;
 mod numbers;
 mod take;
 
@@ -113,6 +114,18 @@ impl QueueLists {
         if row.at == now {
             return self.put_ready(rows, number, row);
         }
+        self.put_delayed(rows, number, row)
+    }
+
+    fn remove_delayed(&mut self, rows: &mut dyn Rows, key: Vec<u8>) -> Result<()> {
+        if self.next_due.is_some_and(|[_, next]| next == layout::number(&key)) {
+            self.next_due = self.delayed_after(rows, &key)?;
+        }
+        rows.set(key, None);
+        Ok(())
+    }
+
+    fn put_delayed(&mut self, rows: &mut dyn Rows, number: u64, row: &Row<impl AsRef<[u8]>>) -> Result<()> {
         let at = [row.at.as_micros(), number];
         self.next_due = Some(self.next_due.map_or(at, |next| next.min(at)));
         row.put(rows, self.keys.key(DELAYED, &at))

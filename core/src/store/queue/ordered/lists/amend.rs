@@ -53,12 +53,7 @@ impl QueueLists {
         match list {
             READY => self.remove_ready(rows, number),
             BLOCKED => self.remove_blocked(rows, row.order, number)?,
-            _ => {
-                if self.next_due.is_some_and(|[_, next]| next == number) {
-                    self.next_due = self.delayed_after(rows, &key)?;
-                }
-                rows.set(key, None);
-            }
+            _ => self.remove_delayed(rows, key)?,
         }
         match request.amendment {
             Amendment::Cancel { .. } => {
