@@ -37,6 +37,12 @@ impl Server {
         Ok(Self { cluster, data_dir })
     }
 
+    /// Returns the server's URL.
+    #[must_use]
+    pub fn address(&self) -> String {
+        self.cluster.address()
+    }
+
     /// Opens a new connection.
     pub async fn client(&self) -> Result<Client> {
         let (client, connection) = connect(&self.cluster.address(), NoTls).await?;

@@ -3,8 +3,10 @@
 //! Each query uses a new `Operator`, so it loads the index from the store, as a run of the `einmal` command does. The
 //! embedded stores are reopened after indexing, and queried through their socket. Every result is checked.
 
+use std::ffi::OsStr;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -27,6 +29,9 @@ struct Args {
     /// The number of dead letters.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(10_000..=1_000_000))]
     count: u32,
+    /// A program to run after the queries on each store, with the store's address in `EINMAL_STORE`.
+    #[arg(long, value_name = "PROGRAM")]
+    then: Option<PathBuf>,
     /// The stores to measure.
     #[arg(default_values = ["sled", "fjall", "postgres", "redis"])]
     stores: Vec<Kind>,
@@ -125,7 +130,18 @@ async fn time_queries(store: impl DedupStore + Clone, count: u32) -> Result<()> 
     time_groups("groups after 2,000 were removed and 2,000 added", store.clone(), count).await
 }
 
-async fn measure_embedded<E: Engine>(dir: &Path, count: u32) -> Result<()> {
+async fn run_program(program: Option<&Path>, address: impl AsRef<OsStr>) -> Result<()> {
+    let Some(program) = program else { return Ok(()) };
+    let mut child = Command::new(program).env("EINMAL_STORE", address).spawn()?;
+    ensure!(
+        tokio::task::spawn_blocking(move || child.wait()).await??.success(),
+        "{} failed",
+        program.display()
+    );
+    Ok(())
+}
+
+async fn measure_embedded<E: Engine>(dir: &Path, count: u32, then: Option<&Path>) -> Result<()> {
     let path = dir.join("store");
     let store = EmbeddedStore::<E>::open(EmbeddedConfig::builder(path.clone()).build()?).await?;
     for batch in batches(count) {
@@ -135,10 +151,11 @@ async fn measure_embedded<E: Engine>(dir: &Path, count: u32) -> Result<()> {
     store.close().await?;
     let store = EmbeddedStore::<E>::open(EmbeddedConfig::builder(path.clone()).build()?).await?;
     time_queries(SocketStore::connect(&path).await?.context("the store has no socket")?, count).await?;
+    run_program(then, &path).await?;
     Ok(store.close().await?)
 }
 
-async fn measure_postgres(dir: &Path, count: u32) -> Result<()> {
+async fn measure_postgres(dir: &Path, count: u32, then: Option<&Path>) -> Result<()> {
     let server = postgres::Server::start(dir)?;
     let (store, client) = (server.store().await?, server.client().await?);
     let table = "SELECT oid::regclass::text FROM pg_class WHERE relname LIKE '%queue_dead'";
@@ -161,10 +178,11 @@ async fn measure_postgres(dir: &Path, count: u32) -> Result<()> {
     }
     client.batch_execute(&format!("SELECT {prefix}recount()")).await?;
     time_groups("first use", store.clone(), count).await?;
-    time_queries(store, count).await
+    time_queries(store, count).await?;
+    run_program(then, server.address()).await
 }
 
-async fn measure_redis(dir: &Path, count: u32) -> Result<()> {
+async fn measure_redis(dir: &Path, count: u32, then: Option<&Path>) -> Result<()> {
     let program =
         Flavour::Redis.program().context("Redis is not installed: run `cargo xtask bench dead-letters`")?;
     let mut server = Server::new(&program, dir, &["auto-aof-rewrite-percentage 0"])?;
@@ -174,21 +192,22 @@ async fn measure_redis(dir: &Path, count: u32) -> Result<()> {
         add(store.clone(), batch).await?;
     }
     time_groups("first use", store.clone(), count).await?;
-    time_queries(store, count).await
+    time_queries(store, count).await?;
+    run_program(then, server.address()).await
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let Args { count, stores } = Args::parse();
+    let Args { count, then, stores } = Args::parse();
     std::fs::create_dir_all(scratch_dir())?;
     for kind in stores {
         let dir = tempfile::tempdir_in(scratch_dir())?;
         println!("\n| {kind:?}, {count} dead letters | ms |\n|---|---|");
         match kind {
-            Kind::Sled => Box::pin(measure_embedded::<Sled>(dir.path(), count)).await?,
-            Kind::Fjall => Box::pin(measure_embedded::<Fjall>(dir.path(), count)).await?,
-            Kind::Postgres => Box::pin(measure_postgres(dir.path(), count)).await?,
-            Kind::Redis => Box::pin(measure_redis(dir.path(), count)).await?,
+            Kind::Sled => Box::pin(measure_embedded::<Sled>(dir.path(), count, then.as_deref())).await?,
+            Kind::Fjall => Box::pin(measure_embedded::<Fjall>(dir.path(), count, then.as_deref())).await?,
+            Kind::Postgres => Box::pin(measure_postgres(dir.path(), count, then.as_deref())).await?,
+            Kind::Redis => Box::pin(measure_redis(dir.path(), count, then.as_deref())).await?,
         }
     }
     Ok(())
