@@ -168,6 +168,38 @@ tests:
         exp_samples:
           - {labels: '{alertname="EinmalEndpointIsBehind", severity="warning", destination="webhooks"}', value: 1}
 
+  - name: the failure of all endpoints is critical, but one dead customer is not, even if the others are idle
+    interval: 1m
+    input_series:
+      - {series: 'einmal_relay_sent_total{destination="all-fail"}', values: 0+10x1440 14400x60 14410+10x9}
+      - {series: 'einmal_relay_failed_total{destination="all-fail"}', values: 0x1440 1+1x70}
+      - {series: 'einmal_queue_waiting{destination="all-fail"}', values: 0x1440 10+10x70}
+      - {series: 'einmal_relay_stalled_seconds{destination="all-fail"}', values: 0x1510}
+      - {series: 'einmal_relay_sent_total{destination="all-reject"}', values: 0+10x1440 14400x60 14410+10x9}
+      - {series: 'einmal_relay_failed_total{destination="all-reject"}', values: 0x1440 1+1x70}
+      - {series: 'einmal_queue_waiting{destination="all-reject"}', values: 0x1510}
+      - {series: 'einmal_relay_stalled_seconds{destination="all-reject"}', values: 0x1510}
+      - {series: 'einmal_relay_dead_lettered_total{destination="all-reject"}', values: 0x1440 10+10x70}
+      - {series: 'einmal_relay_sent_total{destination="one-dead"}', values: 0+10x1510}
+      - {series: 'einmal_relay_failed_total{destination="one-dead"}', values: 0x1440 1+1x70}
+      - {series: 'einmal_queue_waiting{destination="one-dead"}', values: 0x1440 10+10x70}
+      - {series: 'einmal_relay_stalled_seconds{destination="one-dead"}', values: 0x1510}
+      - {series: 'einmal_relay_sent_total{destination="one-dead-at-night"}', values: 0+10x1440 14400x60 14410+10x9}
+      - {series: 'einmal_relay_failed_total{destination="one-dead-at-night"}', values: 0x1440 1+1x70}
+      - {series: 'einmal_queue_waiting{destination="one-dead-at-night"}', values: 0x1440 2+2x70}
+      - {series: 'einmal_relay_stalled_seconds{destination="one-dead-at-night"}', values: 0x1510}
+      - {series: 'einmal_relay_sent_total{destination="scheduled"}', values: 0+10x1440 14400x60 14410+10x9}
+      - {series: 'einmal_queue_waiting{destination="scheduled"}', values: 0x1440 10+10x70}
+      - {series: 'einmal_relay_stalled_seconds{destination="scheduled"}', values: 0x1510}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 24h15m, exp_samples: []}
+      - expr: *firing
+        eval_time: 24h22m
+        exp_samples:
+          - {labels: '{alertname="EinmalAllEndpointsFail", severity="critical", destination="all-fail"}', value: 1}
+          - {labels: '{alertname="EinmalAllEndpointsFail", severity="critical", destination="all-reject"}', value: 1}
+      - {expr: *firing, eval_time: 25h5m, exp_samples: []}
+
   - name: a queue that is over half full warns
     interval: 1m
     input_series:

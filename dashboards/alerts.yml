@@ -78,6 +78,22 @@ groups:
         annotations:
           summary: "The relay of {{ $labels.destination }} is working, but a message has waited for over 15 minutes, because its endpoint is failing or slow. The relay's log names the error."
 
+      # No metric names endpoints. Failures without a confirmation could be one dead endpoint on a quiet night, so the
+      # undelivered messages must also exceed half of the usual traffic. A day has 96 periods of 15 minutes.
+      - alert: EinmalAllEndpointsFail
+        expr: >-
+          max by (destination) (delta(einmal_queue_waiting[15m]))
+          + (sum by (destination) (increase(einmal_relay_dead_lettered_total[15m]))
+          or 0 * max by (destination) (einmal_queue_waiting))
+          > clamp_min(0.5 * sum by (destination) (increase(einmal_relay_sent_total[1d])) / 96, 10)
+          and sum by (destination) (increase(einmal_relay_sent_total[15m])) == 0
+          and sum by (destination) (increase(einmal_relay_failed_total[1h])) > 0
+          and max by (destination) (einmal_relay_stalled_seconds < 1e9) <= 900
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No endpoint of {{ $labels.destination }} has confirmed a message for over 15 minutes, while new messages keep failing. Find the error in the relay's log, and check your DNS, proxy, firewall and signing secrets."
+
       - alert: EinmalQueueFills
         expr: max by (destination) (einmal_queue_filled_ratio) > 0.5
         for: 5m

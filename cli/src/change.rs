@@ -15,7 +15,7 @@ use crate::exit::Exit;
 use crate::filter::{self, FilterArgs};
 use crate::output::{errln, json, outln};
 use crate::store::{self, Store};
-use crate::{dead_letters, inspect, redrive, text};
+use crate::{dead_letters, inspect, redrive, scope, text};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DecisionArgs {
@@ -66,9 +66,11 @@ impl KeyOrDirectoryArgs {
 
 /// Runs `forget`, `force`, `fail` or `release`.
 pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decision: Decision) -> Result<Exit> {
-    let key = DedupKey::new(filter::scope(&args.scope)?, filter::id(&args.id)?);
-    let (action, key_name) = (decision.name(), text::describe_key(&key));
+    let mut key = DedupKey::new(filter::scope(&args.scope)?, filter::id(&args.id)?);
+    let action = decision.name();
     let work = async |store: &mut Store| {
+        key = scope::resolve_key(&store.operator, key.clone()).await?;
+        let key_name = text::describe_key(&key);
         let history = store.operator.history(&key).await?;
         let suggest_redrive = || {
             if let Some(command) =
@@ -100,6 +102,7 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
         Ok((decided, store.name.clone()))
     };
     let (Some(decided), name) = store::with_store(global, work).await? else { return Ok(Exit::NotDone) };
+    let key_name = text::describe_key(&key);
     let (result, reason) = match decided {
         Decided::Done => ("done", None),
         Decided::Absent => ("absent", None),
@@ -160,6 +163,7 @@ pub(crate) async fn move_dead_letters(
     // Returns how many dead letters were selected, and how many of those were changed.
     let work = async |store: &mut Store| {
         dead_letters::check_queue(store)?;
+        let filter = scope::resolve_filter(&store.operator, filter).await?;
         let selection = store.operator.select(&filter).await?;
         if selection.is_empty() {
             dead_letters::explain_no_match(store, &filter).await?;
@@ -171,6 +175,9 @@ pub(crate) async fn move_dead_letters(
             text::count_dead_letters(selection.len()),
             dead_letters::describe_errors(&selection)
         );
+        for warning in store.operator.describe_pending_redrives(&selection).await? {
+            errln!("Warning: {}", text::sanitize(warning));
+        }
         let count = match archive_action {
             _ if !store.confirm(global, &args.confirmation, "Continue?").await? => 0,
             ArchiveAction::Archive => store.operator.archive(&selection, &actor).await?,

@@ -13,6 +13,7 @@ use crate::confirm::ActorArgs;
 use crate::exit::Exit;
 use crate::filter::FilterArgs;
 use crate::output::{errln, json};
+use crate::scope;
 use crate::store::{self, Store};
 use crate::text::{queue_scope, sanitize};
 
@@ -83,6 +84,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: &DeadLettersArgs) -> Result<E
     let filter = args.filter.filter(args.archived)?;
     let work = async |store: &mut Store| {
         check_queue(store)?;
+        let filter = scope::resolve_filter(&store.operator, filter).await?;
         let is_empty = if args.list || args.payload || args.all {
             list::print(global, args, &filter, store).await? == 0
         } else {

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use anyhow::Result;
-use einmal::operator::{Filter, Key, KeyHistory, Operator, Period};
+use einmal::operator::{Filter, Key, KeyHistory, Operator, PastRedrive};
 use einmal::store::RecordQuery;
-use einmal::{DedupKey, MessageId, Scope, Timestamp};
+use einmal::{DedupKey, MessageId, Timestamp};
 use serde::Serialize;
 
 use crate::args::GlobalArgs;
@@ -15,9 +15,9 @@ use crate::inspect::{audit_table, format_next_run, reason, state_label};
 use crate::output::{errln, json, outln};
 use crate::store::{self, Store};
 use crate::text::{self, local_time, relative_time, sanitize};
-use crate::{dead_letters, filter, progress, redrive};
+use crate::{dead_letters, filter, progress, redrive, scope};
 
-/// The number of pages of records that are scanned even if the ID has already been found in an active scope.
+/// The number of pages of records that are scanned before the search is limited to the known scopes.
 const MIN_SCANNED_PAGES: usize = 4;
 
 #[derive(Debug, clap::Args)]
@@ -29,7 +29,7 @@ pub(crate) struct GetArgs {
     /// The message ID.
     #[arg(allow_hyphen_values = true)]
     id: Option<OsString>,
-    /// In a large store, search the remaining scopes even if a recently active scope has the ID.
+    /// In a large store, scan every record, so that small and idle scopes are searched too.
     #[arg(long, conflicts_with = "id")]
     all_scopes: bool,
 }
@@ -40,6 +40,7 @@ struct MessageHistory {
     dedup_key: DedupKey,
     #[serde(flatten)]
     history: KeyHistory,
+    past_redrives: Vec<PastRedrive>,
 }
 
 impl MessageHistory {
@@ -53,15 +54,25 @@ pub(crate) async fn run(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
     let id = filter::id(args.id.as_ref().unwrap_or(&args.first))?;
     let work = async |store: &mut Store| {
         let operator = store.operator.snapshot();
-        let keys = match &scope {
-            Some(scope) => [DedupKey::new(scope.clone(), id.clone())].into(),
+        let (keys, is_complete) = match &scope {
+            Some(scope) => (
+                [scope::resolve_key(&operator, DedupKey::new(scope.clone(), id.clone())).await?].into(),
+                true,
+            ),
             None => find(&operator, &id, args.all_scopes).await?,
         };
         let mut found = Vec::new();
         for dedup_key in keys {
-            found.push(MessageHistory { history: operator.history(&dedup_key).await?, dedup_key });
+            let past_redrives = operator.past_redrives(&dedup_key).await?;
+            found.push(MessageHistory {
+                past_redrives,
+                history: operator.history(&dedup_key).await?,
+                dedup_key,
+            });
         }
-        found.retain(|found| found.exists() || !found.history.audit.is_empty());
+        found.retain(|found| {
+            found.exists() || !found.history.audit.is_empty() || !found.past_redrives.is_empty()
+        });
         if global.json {
             json(&found)?;
         } else {
@@ -70,9 +81,13 @@ pub(crate) async fn run(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
                 print(&store.operator, message).await?;
             }
         }
-        Ok((found.iter().any(MessageHistory::exists), store.name.clone()))
+        Ok((found.iter().any(MessageHistory::exists), is_complete, store.name.clone()))
     };
-    let (false, name) = store::with_store(global, work).await? else { return Ok(Exit::Success) };
+    let (false, is_complete, name) = store::with_store(global, work).await? else { return Ok(Exit::Success) };
+    if !is_complete {
+        errln!("Those scopes have no record of \"{}\" in {name}.", sanitize(id.as_str()));
+        return Ok(Exit::NotDone);
+    }
     let in_scope =
         scope.map(|scope| format!(" in the scope \"{}\"", sanitize(scope.as_str()))).unwrap_or_default();
     errln!(
@@ -86,9 +101,13 @@ pub(crate) async fn run(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
 }
 
 /// Returns the keys with `id` in any scope. Dead letters and the audit log are searched too, because they can outlive
-/// the key's record.
-async fn find(operator: &Operator, id: &MessageId, scans_everything: bool) -> Result<BTreeSet<DedupKey>> {
-    let mut found = BTreeSet::new();
+/// the key's record. The flag says whether every scope was searched.
+async fn find(
+    operator: &Operator,
+    id: &MessageId,
+    scans_everything: bool,
+) -> Result<(BTreeSet<DedupKey>, bool)> {
+    let (mut found, mut is_complete) = (BTreeSet::new(), true);
     for archived in [false, true] {
         let filter = Filter { ids: vec![id.as_str().to_owned()], archived, ..Filter::default() };
         let dead_letters = operator.dead_letters(&filter, 1_000).await?;
@@ -104,33 +123,38 @@ async fn find(operator: &Operator, id: &MessageId, scans_everything: bool) -> Re
         }
         // Some stores can find an ID without its scope only by reading every record.
         if pages == MIN_SCANNED_PAGES && !scans_everything {
-            for scope in active_scopes(operator).await? {
-                found.extend(operator.key(&DedupKey::new(scope, id.clone())).await?.map(|key| key.key));
-            }
-            if !found.is_empty() {
-                errln!(
-                    "This store is large, so only recently active scopes were searched. --all-scopes searches all."
-                );
-                break;
-            }
+            found.extend(operator.keys_in_known_scopes(id).await?.into_iter().map(|key| key.key));
+            errln!(
+                "This store is large, so only recently active scopes and those with many records were searched. \
+                 Name the scope, or pass --all-scopes to scan every record."
+            );
+            is_complete = false;
+            break;
         }
         progress::update(format!("Searching all scopes (name the scope for a direct lookup): page {pages}"));
     }
     found.extend(operator.audit(usize::MAX).await?.into_iter().filter_map(|entry| entry.key));
     found.retain(|key| key.id() == id);
-    Ok(found)
+    Ok((found, is_complete))
 }
 
-/// Returns the scopes that have a queue or dead letters, or that processed messages during the last day.
-async fn active_scopes(operator: &Operator) -> Result<BTreeSet<Scope>> {
-    let (queues, activity) = (operator.overview().await?.queues, operator.activity(Period::Day).await?);
-    let with_queue = queues.iter().filter_map(|queue| Scope::stored(text::queue_scope(&queue.name)));
-    Ok(with_queue.chain(activity.into_iter().map(|activity| activity.scope)).collect())
-}
-
-async fn print(operator: &Operator, MessageHistory { dedup_key, history }: &MessageHistory) -> Result<()> {
+async fn print(
+    operator: &Operator,
+    MessageHistory { dedup_key, history, past_redrives }: &MessageHistory,
+) -> Result<()> {
     for (name, value) in history.key.as_ref().map_or(vec![("state", "no record".to_owned())], fields) {
         outln!("  {name:<17}{}", sanitize(value));
+    }
+    for PastRedrive { id, at, actor, failed_at, cause, .. } in past_redrives {
+        let failed_at = failed_at.map(|at| format!("{}, ", local_time(at))).unwrap_or_default();
+        let why = if actor.why.is_empty() { String::new() } else { format!(": {}", sanitize(&actor.why)) };
+        outln!("  failed earlier   {failed_at}{}", sanitize(cause));
+        outln!(
+            "  redriven         {} (redrive {}) by {}{why}",
+            local_time(*at),
+            sanitize(id),
+            sanitize(&actor.who)
+        );
     }
     for dead_letter in &history.letters {
         outln!("");

@@ -111,6 +111,10 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
     };
     let (scope, limit) = (args.scope.as_deref().map(filter::scope).transpose()?, args.limit.get());
     let work = async |store: &mut Store| {
+        let scope = match scope {
+            Some(given) => Some(crate::scope::resolve(&store.operator, given).await?),
+            None => None,
+        };
         let query = RecordQuery { scope, state: Some(state), ..RecordQuery::default() };
         let keys = keys(&store.operator, query, limit.saturating_add(1)).await?;
         // Collecting worker reports takes two seconds, so it is skipped unless a key has a live claim.

@@ -28,6 +28,7 @@ mod pause;
 mod progress;
 mod queue;
 mod redrive;
+mod scope;
 #[cfg(feature = "serve")]
 mod serve;
 mod stats;

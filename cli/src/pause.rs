@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use anyhow::Result;
 use einmal::Scope;
-use einmal::operator::Pause;
+use einmal::operator::{Pause, Report};
 use serde_json::json;
 
 use crate::args::GlobalArgs;
@@ -51,10 +51,11 @@ pub(crate) fn resume_command(scope: &Scope) -> String {
 
 pub(crate) async fn pause(global: &GlobalArgs, options: &PauseOptions) -> Result<Exit> {
     let args = &options.target;
-    let scope = filter::scope(&args.scope)?;
-    let name = sanitize(scope.as_str());
+    let mut scope = filter::scope(&args.scope)?;
     let work = async |store: &mut Store| {
         dead_letters::check_queue(store)?;
+        scope = crate::scope::resolve(&store.operator, scope.clone()).await?;
+        let name = sanitize(scope.as_str());
         if let Some(pause) = store.operator.pauses().await?.iter().find(|pause| pause.scope == scope) {
             errln!("Nothing was changed: {}", describe(pause));
             return Ok(Some(false));
@@ -79,7 +80,7 @@ pub(crate) async fn pause(global: &GlobalArgs, options: &PauseOptions) -> Result
     if global.json {
         json(&json!({ "action": "pause", "scope": scope, "changed": is_changed }))?;
     } else {
-        outln!("\"{name}\" is paused. To continue, run `{}`.", resume_command(&scope));
+        outln!("\"{}\" is paused. To continue, run `{}`.", sanitize(scope.as_str()), resume_command(&scope));
     }
     Ok(Exit::Success)
 }
@@ -98,20 +99,27 @@ async fn warn_about_workers(store: &Store, scope: &Scope) -> bool {
             );
         }
     }
-    for report in reports.iter().filter(|report| report.scope == *scope && !report.obeys_pause) {
-        errln!(
-            "Warning: the worker {} keeps running, because its version can't be paused. Stop or upgrade it.",
-            sanitize(stats::host_and_pid(report))
-        );
-    }
+    warn_about_old_workers(&reports, scope);
     !scopes.is_empty() && !scopes.contains(scope.as_str())
 }
 
+/// Warns about each worker of `scope` that ignores a pause.
+pub(crate) fn warn_about_old_workers(reports: &[Report], scope: &Scope) {
+    for report in reports.iter().filter(|report| report.scope == *scope && !report.obeys_pause) {
+        errln!(
+            "Warning: the worker {} keeps running messages and redrives, because its version can't be paused. Stop \
+             or upgrade it.",
+            sanitize(stats::host_and_pid(report))
+        );
+    }
+}
+
 pub(crate) async fn resume(global: &GlobalArgs, args: &PauseArgs) -> Result<Exit> {
-    let scope = filter::scope(&args.scope)?;
-    let name = sanitize(scope.as_str());
+    let mut scope = filter::scope(&args.scope)?;
     let work = async |store: &mut Store| {
         dead_letters::check_queue(store)?;
+        scope = crate::scope::resolve(&store.operator, scope.clone()).await?;
+        let name = sanitize(scope.as_str());
         let pauses = store.operator.pauses().await?;
         let Some(pause) = pauses.iter().find(|pause| pause.scope == scope) else {
             errln!("Nothing was changed: no operator has paused \"{name}\" in {}.", store.name);
@@ -131,7 +139,7 @@ pub(crate) async fn resume(global: &GlobalArgs, args: &PauseArgs) -> Result<Exit
     if global.json {
         json(&json!({ "action": "resume", "scope": scope, "changed": is_changed }))?;
     } else if is_changed {
-        outln!("Resumed \"{name}\".");
+        outln!("Resumed \"{}\".", sanitize(scope.as_str()));
     }
     Ok(if is_changed { Exit::Success } else { Exit::NotDone })
 }

@@ -119,7 +119,7 @@ async fn redrive(
     store: &mut Store,
     output: &mut RedriveOutput,
 ) -> Result<Exit> {
-    let filter = args.filter.filter(false)?;
+    let filter = crate::scope::resolve_filter(&store.operator, args.filter.filter(false)?).await?;
     let options = RedriveOptions { rate: args.rate, max_failed: args.max_failed, as_id: args.as_id.clone() };
     let selection = store.operator.select(&filter).await?;
     if selection.is_empty() {
@@ -167,7 +167,13 @@ async fn redrive(
     }
     let mut pauses = store.operator.pauses().await?;
     pauses.retain(|pause| selection.groups().iter().any(|group| pause.holds_queue(&group.example.queue)));
-    pauses.iter().for_each(|pause| errln!("{}", follow::describe_pause(pause)));
+    if !pauses.is_empty() {
+        let reports = crate::stats::workers(store).await.reports.unwrap_or_default();
+        for pause in &pauses {
+            errln!("{}", follow::describe_pause(pause));
+            crate::pause::warn_about_old_workers(&reports, &pause.scope);
+        }
+    }
     if args.dry_run {
         errln!("Dry run: nothing was changed.");
         return Ok(Exit::Success);

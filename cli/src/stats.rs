@@ -91,7 +91,8 @@ impl Stats {
             format!("{} To continue, run `{}`.", pause::describe(pause), pause::resume_command(&pause.scope))
         };
         let pauses = self.pauses.iter().map(describe_pause).collect();
-        let mut workers = worker_table(self.workers.reports.as_deref().unwrap_or_default()).lines();
+        let mut workers =
+            worker_table(self.workers.reports.as_deref().unwrap_or_default(), &self.pauses).lines();
         workers.extend(self.workers.error.clone());
         if workers.is_empty() {
             workers.push("No worker is reporting.".to_owned());
@@ -122,25 +123,28 @@ pub(crate) fn queue_table(queues: &[Queue]) -> Table<4> {
     Table::new(["QUEUE", "WAITING", "OLDEST", "DEAD LETTERS"], queues.iter().map(cells))
 }
 
-fn worker_state(report: &Report) -> &'static str {
+fn worker_state(report: &Report, is_scope_paused: bool) -> &'static str {
     match report {
-        Report { paused: true, .. } => "paused",
+        Report { obeys_pause: false, .. } if is_scope_paused => "running: too old to pause",
+        Report { paused: true, .. } if is_scope_paused => "paused",
+        _ if is_scope_paused => "pausing",
+        Report { paused: true, .. } => "resuming",
         Report { paused_by_program: true, .. } => "paused by its program",
         Report { breaker: Some(_), .. } => "circuit breaker open",
-        _ if report.troubles.is_empty() => "ready",
+        _ if report.troubles.is_empty() => "running",
         Report { degraded: true, .. } => "degraded",
         _ => "not ready",
     }
 }
 
-fn worker_table(reports: &[Report]) -> Table<12> {
+fn worker_table(reports: &[Report], pauses: &[Pause]) -> Table<12> {
     let cells = |report: &Report| {
         // The workers of one RabbitMQ queue all report its depth, so their lags must not be added up.
         let shared = if report.lag_is_shared { " (shared)" } else { "" };
         [
             report.scope.as_str().to_owned(),
             host_and_pid(report),
-            worker_state(report).to_owned(),
+            worker_state(report, pauses.iter().any(|pause| pause.scope == report.scope)).to_owned(),
             format!("{:.0}", report.per_second),
             report.lag.map(|lag| format!("{lag}{shared}")).unwrap_or_default(),
             report.in_flight.to_string(),
@@ -159,11 +163,11 @@ fn worker_table(reports: &[Report]) -> Table<12> {
         "PER SECOND",
         "CONSUMER LAG",
         "IN FLIGHT",
-        "WAITING",
+        "AWAITING RETRY",
         "OLDEST",
-        "COMPLETED",
+        "SUCCEEDED",
         "DUPLICATES",
-        "DEAD LETTERS",
+        "DEAD-LETTERED",
         "HEALTH ISSUES",
     ];
     Table::new(headings, reports.iter().map(cells))

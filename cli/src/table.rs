@@ -18,10 +18,10 @@ fn has_colour() -> bool {
 /// Returns the colour for a value in the `STATE` column.
 fn state_colour(state: &str) -> Option<Color> {
     match state {
-        "done" | "ready" => Some(Color::Green),
-        "running" => Some(Color::Cyan),
+        "done" | "running" => Some(Color::Green),
+        "pausing" | "resuming" => Some(Color::Cyan),
         "scheduled" | "paused" | "degraded" | "waiting" | "stopping" | "stopped" => Some(Color::Yellow),
-        "halted" | "circuit breaker open" | "not ready" => Some(Color::Red),
+        "halted" | "circuit breaker open" | "not ready" | "running: too old to pause" => Some(Color::Red),
         _ => None,
     }
 }

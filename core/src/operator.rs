@@ -78,7 +78,9 @@ pub use overview::{Overview, Queue};
 pub use pause::Pause;
 pub use progress::{Progress, Task};
 pub use queues::{EntryChange, EntryPage, EntryState, QueueEntry};
-pub use redrive::{Preview, Redrivability, Redrive, RedriveCounts, RedriveOptions, RedriveState, Started};
+pub use redrive::{
+    PastRedrive, Preview, Redrivability, Redrive, RedriveCounts, RedriveOptions, RedriveState, Started,
+};
 pub use selection::{Filter, MAX_SELECTION, Selection};
 pub use text::is_unseen;
 pub use workers::{OpenBreaker, Report, WorkerStatus};

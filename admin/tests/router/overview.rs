@@ -1,13 +1,14 @@
 //! Tests of the overview: its response time, charts and alerts, and pausing a scope. Tokio's clock is simulated.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
 use einmal::jobs::{Job, Jobs};
-use einmal::operator::Operator;
+use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
 use einmal::worker::CircuitBreaker;
-use einmal::{Context, Failure, MemoryStore, Timestamp};
+use einmal::{Context, Failure, MemoryStore, Scope, Timestamp};
 use einmal_admin::Admin;
 use einmal_testkit::ManualClock;
 
@@ -86,4 +87,55 @@ async fn unattended_queue_and_open_breaker_raise_alerts() {
     let alert = page.split(r#"data-alert="breaker""#).nth(1).and_then(|rest| rest.split("</p>").next());
     assert!(alert.is_some_and(|alert| alert.contains("&lt;i&gt;connection refused")), "{page}");
     assert!(!page.contains("<i>") && !page.contains("no worker or relay"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn finished_redrive_warns_if_its_dead_letters_were_gone() {
+    for is_archived in [false, true] {
+        let (store, actor) = (MemoryStore::default(), Actor::new("ada", ""));
+        let (operator, jobs) =
+            (Operator::new(store.clone()), Jobs::builder(store, "emails").build().unwrap());
+        let is_fixed = AtomicBool::new(false);
+        let handler = move |_: Context| {
+            std::future::ready(
+                is_fixed.swap(true, Ordering::SeqCst).then_some(()).ok_or_else(|| Failure::reject("bug")),
+            )
+        };
+        let worker = jobs.worker().handle(handler).unwrap();
+        jobs.enqueue(Job::new("a", "")).await.unwrap();
+        tokio::spawn(async move { worker.run(Default::default()).await });
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let selection = operator.select(&Filter::default()).await.unwrap();
+        if is_archived {
+            operator.archive(&selection, &actor).await.unwrap();
+        }
+        operator.redrive(&selection, &RedriveOptions::default(), &actor).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(10)).await;
+
+        let page = send(&router(operator), get("/overview"), "").await.text;
+        let (before, after) = page.split_once("The last redrive finished.").unwrap();
+        assert_eq!(after.contains("1 had already been redriven, archived or deleted."), is_archived);
+        let classes = before.rsplit_once("class=").unwrap().1;
+        assert!(classes.contains(if is_archived { "warn" } else { "good" }), "{classes}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_in_flight_are_explained_only_during_a_pause() {
+    for (job_count, is_paused, is_explained) in [(1, true, true), (1, false, false), (0, true, false)] {
+        let store = MemoryStore::default();
+        let (operator, jobs) =
+            (Operator::new(store.clone()), Jobs::builder(store, "emails").build().unwrap());
+        let worker =
+            jobs.worker().handle(|_: Context| std::future::pending::<Result<(), Failure>>()).unwrap();
+        jobs.enqueue_all((0..job_count).map(|id| Job::new(id.to_string(), ""))).await.unwrap();
+        tokio::spawn(async move { worker.run(Default::default()).await });
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        if is_paused {
+            operator.pause(&Scope::new("jobs:emails").unwrap(), &Actor::new("ada", "")).await.unwrap();
+        }
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let page = send(&router(operator), get("/overview?wait=1"), "").await.text;
+        assert_eq!(page.contains("Messages in flight wait"), is_explained, "{page}");
+    }
 }

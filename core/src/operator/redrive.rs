@@ -5,6 +5,7 @@
 //! - `redrivability` explains that decision to an operator.
 //! - `progress` tracks the counts and the rate limit.
 //! - `execute` is the worker's side.
+//! - `log` remembers why redriven messages had failed.
 //! - `single` redrives one dead letter without a plan.
 //!
 //! A plan is stored like a job: as an accepted queue entry, whose note holds the progress. When the redrive ends, the
@@ -12,6 +13,7 @@
 
 mod candidate;
 mod execute;
+mod log;
 mod progress;
 mod redrivability;
 mod single;
@@ -29,6 +31,7 @@ use crate::store::system_tables::{REDRIVES_PREFIX, encoding_error, new_row, redr
 use progress::Progress;
 
 pub use candidate::Preview;
+pub use log::PastRedrive;
 pub use redrivability::Redrivability;
 
 /// The options of a redrive.
@@ -307,6 +310,50 @@ impl Operator {
         }
         all.sort_by_key(|redrive| Reverse(redrive.at));
         Ok(all)
+    }
+
+    /// Returns a warning for each unfinished redrive that is affected by archiving `selection`. If the selection is
+    /// already archived, the warnings say that the redrives of its queues do not run it.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn describe_pending_redrives(&self, selection: &Selection) -> Result<Vec<String>> {
+        let mut warnings = Vec::new();
+        for redrive in self.redrives().await? {
+            if !matches!(redrive.state, RedriveState::Waiting | RedriveState::Running) {
+                continue;
+            }
+            let name = format!("Redrive {}, started by {},", redrive.id, redrive.actor.who);
+            if let count @ 1.. = self.count_pending(&redrive, selection).await? {
+                warnings.push(format!(
+                    "{name} has yet to run {count} of these dead letters. It skips those that you archive."
+                ));
+            } else if selection.is_archived
+                && selection.groups().iter().any(|group| group.example.queue == redrive.queue)
+            {
+                warnings.push(format!("{name} has not ended, but it will not run these dead letters, because they were archived."));
+            }
+        }
+        Ok(warnings)
+    }
+
+    /// Counts the dead letters of `selection` that `redrive` has yet to examine.
+    async fn count_pending(&self, redrive: &Redrive, selection: &Selection) -> Result<usize> {
+        let Some((queue, part)) = selection.parts.iter().find(|(queue, _)| queue.as_str() == redrive.queue)
+        else {
+            return Ok(0);
+        };
+        let rows = self.store.rows(redrive_queue(queue), ListKind::Waiting).all().await?;
+        let row = rows.iter().find(|row| row.id == redrive.entry);
+        let Some(plan) = row.and_then(|row| serde_json::from_slice::<Plan>(&row.body).ok()) else {
+            return Ok(0);
+        };
+        let (selected, examined) =
+            (part.numbers(), redrive.total.saturating_sub(redrive.counts.left as usize));
+        Ok(delta_decode(&plan.numbers)
+            .skip(examined)
+            .filter(|number| selected.binary_search(number).is_ok())
+            .count())
     }
 
     /// Stops `redrive`, so that it enqueues no more dead letters. Messages in flight still run. Returns `false` if it

@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::jobs::{Job, Jobs};
+use einmal::operator::{Actor, Operator};
+use einmal::store::queue::{Entry, EntryId, History, QueueName};
 use einmal::worker::CircuitBreaker;
-use einmal::{Context, Failure};
+use einmal::{Context, DedupStore, Failure, Scope};
 use serde_json::json;
 
 use super::{TestWorker, assert_contains};
@@ -92,4 +94,89 @@ fn queue_entries_are_listed_cancelled_and_run_early() {
     assert_eq!(worker.json(1, "queue run-now jobs:mail m-2 --yes")["result"], "refused");
     assert_eq!(worker.json(0, "queue cancel jobs:mail m-2 --yes")["result"], "requested");
     assert_contains(&worker.expect_exit(0, "audit"), &["cancel", "run-now"]);
+}
+
+#[test]
+fn stats_use_the_labels_of_the_page() {
+    let worker = TestWorker::with_dead_letters(&[]);
+    until("a report", || worker.json(0, "stats")["workers"] != json!([]));
+    assert_contains(&worker.expect_exit(0, "stats"), &[" running ", "SUCCEEDED", "DEAD-LETTERED"]);
+}
+
+#[test]
+fn queue_name_is_accepted_as_a_scope() {
+    let worker = TestWorker::with_dead_letters(&["a-1"]);
+    for line in
+        ["dead-letters --list", "list failed", "redrive --dry-run", "archive --yes", "unarchive --yes"]
+    {
+        assert_contains(&worker.expect_exit(0, &format!("{line} --scope consumer:orders")), &["no rate for"]);
+    }
+    worker.expect_exit(0, "get consumer:orders a-1");
+    worker.expect_exit(0, "force consumer:orders a-1 --yes");
+    for action in ["pause", "resume"] {
+        assert_eq!(worker.json(0, &format!("{action} consumer:orders --yes"))["scope"], "orders");
+    }
+
+    // A scope that really has this name takes precedence.
+    let (operator, scope) =
+        (Operator::new(worker.sled.clone().unwrap()), Scope::new("consumer:orders").unwrap());
+    worker.runtime.block_on(operator.pause(&scope, &Actor::new("ada", ""))).unwrap();
+    worker.expect_exit(1, "archive --yes --scope consumer:orders");
+}
+
+#[test]
+fn get_shows_the_failure_that_a_redrive_resolved() {
+    let mut worker = TestWorker::with_dead_letters(&["a-1", "evil"]);
+    worker.fix();
+    worker.expect_exit(0, "redrive --yes --who ada --why fixed");
+    worker.deliver("a-2");
+    assert_contains(
+        &worker.expect_exit(0, "get a-1"),
+        &["completed", "failed earlier", "rejected: no rate for a-1", "by ada: fixed"],
+    );
+    assert_contains(&worker.expect_exit(0, "get evil"), &["<script>"]);
+    assert_eq!(worker.json(0, "get a-2")[0]["past_redrives"], json!([]));
+}
+
+#[test]
+fn archive_and_delete_warn_about_a_pending_redrive() {
+    let mut worker = TestWorker::with_dead_letters(&["a-1", "a-2", "a-3"]);
+    worker.stop();
+    worker.expect_exit(0, "redrive --id a-1 --id a-2 --yes --detach --who ada");
+    assert!(!worker.expect_exit(2, "archive --id a-3").contains("by ada"));
+    assert_contains(
+        &worker.expect_exit(0, "archive --id a-2 --id a-3 --yes"),
+        &["by ada, has yet to run 1 of"],
+    );
+    assert_contains(&worker.expect_exit(2, "delete"), &["by ada", "will not run these"]);
+    worker.expect_exit(0, "redrive stop --yes");
+    assert!(!worker.expect_exit(2, "archive").contains("by ada"));
+}
+
+#[test]
+fn worker_that_ignores_pauses_is_pointed_out() {
+    let worker = TestWorker::with_dead_letters(&["a-1"]);
+    let mut report = json!(null);
+    until("a report", || {
+        report = worker.json(0, "stats")["workers"][0].clone();
+        report.is_object()
+    });
+    // A report of version 0.1.1 lacks this field.
+    report.as_object_mut().unwrap().remove("obeys_pause").unwrap();
+    report["worker"] = json!(0);
+    let store = worker.sled.clone().unwrap();
+    worker.runtime.spawn(async move {
+        for number in 0u128.. {
+            let (queue, id) =
+                (QueueName::new("einmal:reports").unwrap(), EntryId::from_bytes(number.to_be_bytes()));
+            let row = Entry { queue, id, order: 0, delay: Duration::ZERO, body: report.to_string().into() };
+            store.queue().unwrap().bury(row, "row".to_owned(), History::default()).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    });
+    until("both reports", || worker.json(0, "stats")["workers"][1].is_object());
+    for line in ["pause orders --yes", "redrive --dry-run"] {
+        assert_contains(&worker.expect_exit(0, line), &["keeps running messages and redrives"]);
+    }
+    assert_contains(&worker.expect_exit(0, "stats"), &["running: too old to pause"]);
 }

@@ -162,9 +162,12 @@ fn get_without_a_scope_scans_a_large_store_only_if_it_must() {
     let mut redis = std::net::TcpStream::connect(&*url.socket_addrs(|| None).unwrap()).unwrap();
     redis.write_all(b"EVAL \"for i = 1, 50000 do redis.call('SET', i, '') end\" 0\r\n").unwrap();
     redis.read_exact(&mut [0]).unwrap();
-    for (line, code, stops_early) in
-        [("get order-1", 0, true), ("get order-1 --all-scopes", 0, false), ("get none", 1, false)]
-    {
+    for (line, code, stops_early) in [
+        ("get order-1", 0, true),
+        ("get order-1 --all-scopes", 0, false),
+        ("get none", 1, true),
+        ("get none --all-scopes", 1, false),
+    ] {
         let shown = expect_exit(code, deployment.einmal(&[]).args(line.split(' ')));
         assert_eq!(shown.contains("only recently active scopes"), stops_early, "{line}: {shown}");
     }

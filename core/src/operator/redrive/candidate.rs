@@ -4,6 +4,7 @@
 use serde::Serialize;
 
 use super::RedriveOptions;
+use super::log::LogEntry;
 use crate::claim::{Fence, Phase, Record};
 use crate::dead_letter::operation_id;
 use crate::error::{StoreError, StoreErrorKind};
@@ -169,6 +170,10 @@ impl Candidate {
         let reason = row.reason.clone().unwrap_or_default();
         let cause = row.history.last_error.iter().fold(reason, |reason, error| format!("{reason}: {error}"));
         Ok(Some(Self { key, key_source, stored, cause }))
+    }
+
+    pub(super) fn log_entry(&self) -> LogEntry {
+        LogEntry::new(self.key.clone(), self.stored.metadata.last_at, &self.cause)
     }
 
     pub(super) fn size(&self) -> usize {

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::candidate::{Candidate, Candidates, RedriveDecision};
+use super::log::{LogEntry, LogWriter};
 use super::progress::{MAX_IN_FLIGHT, Progress};
 use super::{Plan, delta_decode, plan_key, short_id};
 use crate::claim::{Phase, Record, Token};
@@ -109,6 +110,7 @@ impl Operator {
         let candidates = Candidates::new(self, &queue, needed, &plan.options, Some(identifier));
         let mut run = Execution {
             operator: self,
+            log: LogWriter::new(short_id(taken.id), plan.at, plan.actor.clone()),
             queue,
             plan,
             numbers,
@@ -147,6 +149,9 @@ impl Operator {
             };
             run.accept().await?;
             run.remove_ended().await?;
+            if run.log.is_due(now) {
+                run.log.flush(self).await;
+            }
 
             let counts = run.progress.counts(run.numbers.len());
             let reason = match counts.under_way {
@@ -165,6 +170,7 @@ impl Operator {
             // Messages still in flight are in their queue, and become new dead letters if they fail.
             run.progress.ended = run.progress.open.clone();
             run.remove_ended().await?;
+            run.log.flush(self).await;
             return Ok(Some((reason, serde_json::to_string(&counts).ok())));
         }
     }
@@ -176,6 +182,7 @@ struct Execution<'a> {
     operator: &'a Operator,
     queue: QueueName,
     plan: Plan,
+    log: LogWriter,
     /// The row numbers of the plan's dead letters.
     numbers: Vec<u64>,
     candidates: Candidates<'a>,
@@ -185,7 +192,7 @@ struct Execution<'a> {
     /// The keys of the open dead letters that the store has accepted.
     keys: BTreeMap<u32, DedupKey>,
     /// The open dead letters that the store has yet to accept.
-    to_accept: Vec<(u32, queue::AcceptRequest)>,
+    to_accept: Vec<(u32, LogEntry, queue::AcceptRequest)>,
     /// The time at which the rate limit allows the next run.
     next_at: Duration,
 }
@@ -210,7 +217,11 @@ impl Execution<'_> {
             let record = self.operator.records(vec![&dead_letter.key]).await?.pop().flatten();
             match dead_letter.decide(record.as_ref()) {
                 RedriveDecision::Run(failed_in) if index >= self.progress.accepted => {
-                    self.to_accept.push((index, dead_letter.request(&self.queue, failed_in)?));
+                    self.to_accept.push((
+                        index,
+                        dead_letter.log_entry(),
+                        dead_letter.request(&self.queue, failed_in)?,
+                    ));
                 }
                 _ if index >= self.progress.accepted
                     && record.as_ref().is_some_and(is_open_without_entry) =>
@@ -287,7 +298,11 @@ impl Execution<'_> {
                     RedriveDecision::Run(failed_in) => {
                         self.next_at += run_interval;
                         self.progress.open.push(index);
-                        self.to_accept.push((index, dead_letter.request(&self.queue, failed_in)?));
+                        self.to_accept.push((
+                            index,
+                            dead_letter.log_entry(),
+                            dead_letter.request(&self.queue, failed_in)?,
+                        ));
                     }
                     RedriveDecision::AlreadyCompleted => {
                         self.progress.answered += 1;
@@ -302,15 +317,18 @@ impl Execution<'_> {
     /// Enqueues the messages in `to_accept`.
     async fn accept(&mut self) -> Result<(), StoreError> {
         let (open, requests): (Vec<_>, Vec<_>) =
-            self.to_accept.drain(..).map(|(index, request)| ((index, request.key.clone()), request)).unzip();
+            self.to_accept.drain(..).map(|(index, entry, request)| ((index, entry), request)).unzip();
         if !requests.is_empty() {
             let responses = self.operator.call(self.operator.queue()?.accept(requests)).await?;
             if responses.len() != open.len() {
                 return Err(crate::store::missing_response());
             }
-            for ((index, key), response) in open.into_iter().zip(responses) {
+            for ((index, entry), response) in open.into_iter().zip(responses) {
                 match response {
-                    AcceptAnswer::Accepted(_) => drop(self.keys.insert(index, key)),
+                    AcceptAnswer::Accepted(_) => {
+                        self.keys.insert(index, entry.key.clone());
+                        self.log.push(entry, self.operator.store.clock.monotonic());
+                    }
                     _ => self.refuse(index),
                 }
             }

@@ -1,0 +1,41 @@
+//! Accepts the name of a consumer's queue, `consumer:NAME`, in place of its scope.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use einmal::operator::{Filter, Operator, Period};
+use einmal::{DedupKey, Scope};
+
+use crate::text::queue_scope;
+
+/// Returns the scopes that have a queue or dead letters, or that processed messages during the last day.
+async fn active(operator: &Operator) -> Result<BTreeSet<Scope>> {
+    let (queues, activity) = (operator.overview().await?.queues, operator.activity(Period::Day).await?);
+    let with_queue = queues.iter().filter_map(|queue| Scope::stored(queue_scope(&queue.name)));
+    Ok(with_queue.chain(activity.into_iter().map(|activity| activity.scope)).collect())
+}
+
+/// Returns the scope that `given` refers to. A scope's own name can start with `consumer:` too, and takes precedence.
+pub(crate) async fn resolve(operator: &Operator, given: Scope) -> Result<Scope> {
+    let Some(short) = Scope::stored(queue_scope(given.as_str())).filter(|short| *short != given) else {
+        return Ok(given);
+    };
+    let mut known = active(operator).await?;
+    known.extend(operator.pauses().await?.into_iter().map(|pause| pause.scope));
+    let archived = operator.groups(&Filter { archived: true, ..Filter::default() }).await?;
+    known.extend(archived.iter().filter_map(|group| Scope::stored(&group.scope)));
+    Ok(if known.contains(&short) && !known.contains(&given) { short } else { given })
+}
+
+pub(crate) async fn resolve_key(operator: &Operator, key: DedupKey) -> Result<DedupKey> {
+    let scope = resolve(operator, key.scope().clone()).await?;
+    let is_literal = scope == *key.scope() || operator.key(&key).await?.is_some();
+    Ok(if is_literal { key } else { DedupKey::new(scope, key.id().clone()) })
+}
+
+pub(crate) async fn resolve_filter(operator: &Operator, mut filter: Filter) -> Result<Filter> {
+    if let Some(given) = filter.scope.as_deref().and_then(Scope::stored) {
+        filter.scope = Some(resolve(operator, given).await?.as_str().to_owned());
+    }
+    Ok(filter)
+}
