@@ -204,7 +204,7 @@ async fn redrive_warnings(context: &RequestContext, selection: &Selection) -> Re
         @for pause in pauses {
             p.notice.warn {
                 strong { (short_text(pause.scope.as_str())) }
-                " is paused. The redrive starts when you resume it on the overview."
+                " is paused. The redrive starts when you resume it on the overview. Workers of version 0.1.1 ignore the pause."
             }
         }
     })
