@@ -15,6 +15,7 @@
 //! | `einmal:paused:<scope>` | an operator's pause of the scope | JSON |
 //! | `einmal:origins` | a topic or queue that feeds a scope | JSON |
 //! | `einmal:archive` | an archived dead letter, with its queue and time | postcard |
+//! | `einmal:redriven` | a batch of redriven messages, with their earlier errors | JSON |
 //! | `einmal:index:<queue>` | a segment of the index of a queue's dead letters | see `operator/index/segment.rs` |
 //! | `einmal:redrives:<queue>` | a redrive: one that has ended. A running redrive is a queue entry instead. | JSON; the entry's note holds the progress |
 //!
