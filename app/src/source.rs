@@ -1,15 +1,13 @@
 //! [`Source`], the trait that lets one [`Consumer`](crate::Consumer) type serve Kafka, RabbitMQ and job queues.
 
-#[cfg(any(feature = "kafka", feature = "amqp"))]
-mod environment;
 mod jobs;
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka;
-#[cfg(feature = "kafka")]
-mod kafka_environment;
 #[cfg(feature = "amqp")]
 pub(crate) mod rabbitmq;
 
+#[cfg(any(feature = "kafka", feature = "amqp"))]
+use einmal::connect::environment;
 use einmal::worker::{Adapter, HealthCell, Lanes, Summary};
 use einmal::{Delivery, InvalidSetting};
 use futures_util::future::BoxFuture;

@@ -13,8 +13,12 @@
 
 #[cfg(feature = "kafka")]
 mod kafka;
+#[cfg(feature = "kafka")]
+pub(crate) mod kafka_connection;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
+#[cfg(feature = "kafka")]
+mod token_command;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -47,22 +51,36 @@ pub(crate) enum Broker {
 
 #[derive(clap::Args)]
 pub(crate) struct KafkaArgs {
-    /// Comma-separated host:port pairs. Defaults to the bootstrap.servers setting, or else EINMAL_KAFKA_BROKERS.
+    /// Comma-separated host:port pairs. Defaults to the bootstrap.servers setting, EINMAL_KAFKA_BROKERS or KAFKA_BROKERS.
     hosts: Option<String>,
     /// The dead-letter topic, such as orders.dead-letter.
     topic: String,
-    /// A librdkafka setting. It takes precedence over --config-file.
+    /// The scope for dead letters that name none. Use the worker's scope, which by default is its consumer group.
+    #[arg(long)]
+    scope: Option<String>,
+    #[command(flatten)]
+    confirmation: ConfirmArgs,
+    #[command(flatten)]
+    connection: KafkaConnectionArgs,
+}
+
+// The flags with which `collect` and `doctor` connect to Kafka.
+#[derive(clap::Args)]
+#[command(next_help_heading = "Connection to the broker")]
+pub(crate) struct KafkaConnectionArgs {
+    /// A librdkafka setting. It takes precedence over --config-file and a service's KAFKA_* variables.
     #[arg(short = 'X', value_name = "KEY=VALUE")]
     settings: Vec<String>,
     /// A file with one librdkafka setting per line, which keeps passwords out of the process list. Or set
     /// EINMAL_KAFKA_CONFIG to these lines.
     #[arg(long, value_name = "PATH")]
     config_file: Option<PathBuf>,
-    /// The scope for dead letters that name none. Use the worker's scope, which by default is its consumer group.
-    #[arg(long)]
-    scope: Option<String>,
-    #[command(flatten)]
-    confirmation: ConfirmArgs,
+    /// An OAUTHBEARER token. Or set KAFKA_SASL_TOKEN_FILE to the path.
+    #[arg(long, value_name = "PATH")]
+    token_file: Option<PathBuf>,
+    /// A shell command that prints an OAUTHBEARER token, such as a signer for Amazon MSK. It runs every minute.
+    #[arg(long, value_name = "COMMAND", conflicts_with = "token_file")]
+    token_command: Option<String>,
     #[command(flatten)]
     login: LoginArgs,
 }

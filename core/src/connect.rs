@@ -2,6 +2,8 @@
 
 #[doc(hidden)]
 pub mod address;
+#[doc(hidden)]
+pub mod environment;
 mod password;
 #[cfg(feature = "rustls")]
 #[doc(hidden)]

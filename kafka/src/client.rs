@@ -16,8 +16,12 @@
 //! | `resets`, `corrupt_batch` | explain offset resets and checksum errors |
 //! | `rotation` | replaces the consumer when its password changes |
 //! | `producer` | publishes dead letters and relayed messages |
+//! | `auxiliary` | creates the clients that join no group |
+//! | `topic_checks`, `access_checks` | check the settings of topics, and the login and ACLs |
 //! | `scan` | reads a dead-letter topic without joining the group |
 
+pub(crate) mod access_checks;
+pub(crate) mod auxiliary;
 pub(crate) mod commit;
 pub(crate) mod consumer;
 pub(crate) mod context;
@@ -35,5 +39,6 @@ pub(crate) mod scan;
 pub(crate) mod session;
 pub(crate) mod start_offset;
 pub(crate) mod state;
+pub(crate) mod topic_checks;
 pub(crate) mod topic_ids;
 pub(crate) mod topics;

@@ -4,7 +4,6 @@ use einmal::Scope;
 use einmal::operator::{Collected, Operator, OperatorError, Reading};
 use tokio::sync::mpsc;
 
-use crate::client::rotation::fetch_password;
 use crate::client::scan;
 use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
@@ -69,15 +68,12 @@ pub async fn collect_dead_letters(
         ))
         .into());
     }
-    let client = match &config.password {
-        Some(password) => config.with_password(&fetch_password(password).await.map_err(setup)?).client,
-        None => config.client.clone(),
-    };
+    let config = config.with_fetched_credentials().await.map_err(setup)?;
     let mut copied = Copied::default();
     for topic in config.topics() {
-        let (client, topic, (sender, mut batches)) =
-            (client.clone(), topic.as_str().into(), mpsc::channel(1));
-        let reading = tokio::task::spawn_blocking(move || scan::run(client, topic, &sender));
+        let (config, topic, (sender, mut batches)) =
+            (config.clone(), topic.as_str().into(), mpsc::channel(1));
+        let reading = tokio::task::spawn_blocking(move || scan::run(config, topic, &sender));
         while let Some(batch) = batches.recv().await {
             for result in operator.collect(&batch, scope, Reading::Copies).await? {
                 match result {

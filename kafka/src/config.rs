@@ -17,7 +17,9 @@ use rdkafka::types::RDKafkaType;
 
 pub use self::normalize::tidy;
 use self::redact::redacted;
+use crate::client::rotation::fetch_password;
 use crate::client::topic_ids::DEBUG_CONTEXT;
+use crate::token::TokenProvider;
 
 /// The settings of a consumer, created with [`KafkaConfig::builder`].
 ///
@@ -39,6 +41,7 @@ pub struct KafkaConfig {
     pub(crate) client: ClientConfig,
     /// The password provider, until its value is written to `client`.
     pub(crate) password: Option<Password>,
+    pub(crate) tokens: Option<TokenProvider>,
     pub(crate) topics: Vec<String>,
     pub(crate) group: String,
     pub(crate) limits: Limits,
@@ -95,6 +98,7 @@ impl KafkaConfig {
             client,
             tls: Tls::default(),
             password: None,
+            tokens: None,
             topics: Vec::new(),
             limits: Limits::default(),
         }
@@ -138,6 +142,8 @@ impl KafkaConfig {
         if let Some(level) = self.client.get("isolation.level") {
             client.set("isolation.level", level);
         }
+        // The blacklist would hide the dead-letter topics.
+        client.remove("topic.blacklist");
         // The consumer logs the same connection errors.
         client.remove("debug").set_log_level(RDKafkaLogLevel::Critical);
         client
@@ -163,6 +169,16 @@ impl KafkaConfig {
         let mut config = Self { password: None, ..self.clone() };
         config.client.set(credentials::PASSWORD_SETTING, password);
         config
+    }
+
+    /// Returns a copy with which a client can log in immediately, or the reason why its password or token is
+    /// unavailable.
+    pub(crate) async fn with_fetched_credentials(&self) -> Result<Self, String> {
+        match (&self.password, &self.tokens) {
+            (Some(password), _) => Ok(self.with_password(&fetch_password(password).await?)),
+            (None, Some(tokens)) => tokens.ready().await.map(|()| self.clone()),
+            (None, None) => Ok(self.clone()),
+        }
     }
 
     /// Returns the settings for an auxiliary client of the same cluster.
@@ -210,6 +226,7 @@ pub struct KafkaConfigBuilder {
     client: ClientConfig,
     tls: Tls,
     password: Option<Password>,
+    tokens: Option<TokenProvider>,
     topics: Vec<String>,
     limits: Limits,
 }
@@ -239,6 +256,12 @@ impl KafkaConfigBuilder {
     /// the password that it was started with.
     pub fn password(mut self, password: impl Into<Password>) -> Self {
         self.password = Some(password.into());
+        self
+    }
+
+    /// Logs in with SASL OAUTHBEARER, using the tokens of `provider`. Set `security.protocol` to `SASL_SSL` too.
+    pub fn token_provider(mut self, provider: TokenProvider) -> Self {
+        self.tokens = Some(provider);
         self
     }
 
@@ -328,21 +351,30 @@ impl KafkaConfigBuilder {
     /// Fails if a setting is missing or out of range, contradicts another, would commit offsets before outcomes are
     /// stored, or needs a feature of this crate that is not enabled. The error names the setting and the feature.
     pub fn build(self) -> Result<KafkaConfig, InvalidSetting> {
-        let Self { mut client, tls, password, topics, limits } = self;
+        let Self { mut client, tls, password, tokens, topics, limits } = self;
         normalize::tidy(&mut client)?;
-        credentials::set(&mut client, &tls, password.as_ref())?;
+        credentials::set(&mut client, &tls, password.as_ref(), tokens.is_some())?;
         check::limits(&limits)?;
         check::topics(&topics)?;
         let group = check::group(&client)?;
         check::brokers(&client)?;
-        features::features(&client)?;
+        features::features(&client, tokens.is_some())?;
         check::force_safe_settings(&mut client)?;
         check::apply_defaults(&mut client);
         check::strategy(&client)?;
         let (session_timeout, max_poll_interval) = check::intervals(&client, &limits)?;
         // This check comes last, because the checks above give clearer errors.
         check::accepted_by_client(&client, RDKafkaType::RD_KAFKA_CONSUMER)?;
-        Ok(KafkaConfig { client, password, topics, group, limits, max_poll_interval, session_timeout })
+        Ok(KafkaConfig {
+            client,
+            password,
+            tokens,
+            topics,
+            group,
+            limits,
+            max_poll_interval,
+            session_timeout,
+        })
     }
 }
 

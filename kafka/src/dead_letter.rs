@@ -1,6 +1,7 @@
 //! Publishes dead letters as records of a Kafka topic.
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -10,16 +11,19 @@ use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
 
-use crate::client::context::{LogContext, code};
+use crate::client::auxiliary::AuxiliaryContext;
+use crate::client::context::code;
 use crate::client::producer::{
-    DELIVERY_TIMEOUT_SETTINGS, Generation, ReplaceableProducer, compaction_hint, idempotent_producer_config,
-    size_setting,
+    COMPRESSION_HINT, DELIVERY_TIMEOUT_SETTINGS, ReplaceableProducer, compaction_hint,
+    idempotent_producer_config, is_compression_refused, size_limit, size_setting,
 };
 use crate::config::check::{TOPIC_NAME_RULE, is_valid_topic_name, millis, within};
+use crate::config::credentials::use_tokens;
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::message::UNREADABLE_HEADER_NAME;
+use crate::token::TokenProvider;
 
-type DeadLetterProducer = FutureProducer<LogContext>;
+type DeadLetterProducer = FutureProducer<AuxiliaryContext>;
 
 /// The delay before a send is retried when the producer's queue is full.
 const QUEUE_FULL_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -93,7 +97,7 @@ impl DeadLetterTopic {
     }
 
     /// Returns whether `topic` is one of the dead-letter topics.
-    fn matches(&self, topic: &str) -> bool {
+    pub(crate) fn matches(&self, topic: &str) -> bool {
         match self {
             Self::Suffix(suffix) => topic.ends_with(suffix.as_str()),
             Self::Fixed(name) => topic == name,
@@ -132,7 +136,13 @@ pub struct KafkaDeadLetters {
     /// The topics that are subscribed by name. `None` if the subscription has no pattern.
     subscribed_by_name: Option<Vec<String>>,
     timeout: Duration,
-    producer: ReplaceableProducer<LogContext>,
+    /// The user's `message.max.bytes`.
+    size_limit: Option<u64>,
+    producer: ReplaceableProducer<AuxiliaryContext>,
+    /// The fallback for a broker that refuses gzip, unless the user chose the codec. It is created on first use.
+    uncompressed: Option<ReplaceableProducer<AuxiliaryContext>>,
+    /// Whether the broker has refused gzip and accepted the fallback.
+    is_gzip_refused: AtomicBool,
 }
 
 impl KafkaDeadLetters {
@@ -142,23 +152,51 @@ impl KafkaDeadLetters {
     /// `delivery.timeout.ms`, which defaults to 30000.
     ///
     /// A dead letter must fit wherever its message did, although it has more headers and is not compressed together
-    /// with a batch. So `message.max.bytes` is set to its maximum, which leaves the size limit to the topic, and
-    /// `compression.type` defaults to `gzip`.
+    /// with a batch. So `message.max.bytes` defaults to its maximum, which leaves the size limit to the topic, and
+    /// `compression.type` defaults to `gzip`, or to `none` once the broker has refused gzip.
     ///
     /// # Errors
     /// Fails if a setting in `client` contradicts these requirements, or if the client can't be created.
     pub fn new(client: &ClientConfig, topic: DeadLetterTopic) -> Result<Self, KafkaError> {
-        Self::with_password(client, None, topic)
+        Self::with_credentials(client, None, None, topic)
     }
 
-    pub(crate) fn with_password(
+    /// Like [`new`](Self::new), but logs in with the OAUTHBEARER tokens of `provider`. A worker's own publisher
+    /// already uses the provider of its [`KafkaConfig`](crate::KafkaConfig).
+    ///
+    /// # Errors
+    /// Fails like [`new`](Self::new), or if `client` selects another way to log in.
+    pub fn with_token_provider(
+        client: &ClientConfig,
+        topic: DeadLetterTopic,
+        provider: TokenProvider,
+    ) -> Result<Self, KafkaError> {
+        let mut client = client.clone();
+        use_tokens(&mut client).map_err(setup_error)?;
+        Self::with_credentials(&client, None, Some(provider), topic)
+    }
+
+    pub(crate) fn with_credentials(
         client: &ClientConfig,
         password: Option<Password>,
+        tokens: Option<TokenProvider>,
         topic: DeadLetterTopic,
     ) -> Result<Self, KafkaError> {
-        let (config, timeout) = producer_settings(client)
-            .map_err(|error| KafkaError::new(KafkaErrorKind::Setup, format!("dead letters: {error}")))?;
-        Ok(Self { topic, subscribed_by_name: None, timeout, producer: create_producer(config, password)? })
+        let (config, timeout) = producer_settings(client, tokens.is_some()).map_err(setup_error)?;
+        let context = AuxiliaryContext::new(tokens.clone());
+        let producer =
+            |config| ReplaceableProducer::new(config, password.clone(), tokens.clone(), context.clone());
+        let uncompressed =
+            has_default_codec(client).then(|| config.clone().set("compression.type", "none").clone());
+        Ok(Self {
+            topic,
+            subscribed_by_name: None,
+            timeout,
+            size_limit: size_limit(client),
+            producer: producer(config).started("dead letters")?,
+            uncompressed: uncompressed.map(producer),
+            is_gzip_refused: AtomicBool::new(false),
+        })
     }
 
     /// Records the worker's subscription, because a pattern in it can match the worker's own dead-letter topics.
@@ -175,14 +213,26 @@ impl KafkaDeadLetters {
             && self.subscribed_by_name.as_ref().is_some_and(|names| !names.iter().any(|name| name == source))
     }
 
-    /// Discards the producer if it has failed permanently or may need a new password. The next publish creates a new
-    /// one.
-    fn discard_if_failed(&self, generation: Generation, used: &DeadLetterProducer, error: &ClientError) {
-        // A refused login appears only as a delivery timeout.
-        let may_be_refused = self.producer.has_password_provider() && code(error) == Code::MessageTimedOut;
-        if may_be_refused || used.client().fatal_error().is_some() {
-            self.producer.take(generation);
+    /// Publishes with one of the producers. An error comes with the client's code, if there is one.
+    async fn publish_with(
+        &self,
+        producers: &ReplaceableProducer<AuxiliaryContext>,
+        dead_letter: &DeadLetter,
+    ) -> Result<(), (Option<Code>, DeadLetterError)> {
+        let unavailable = |reason: String| (None, DeadLetterError::new(reason));
+        let (generation, producer) = producers.get().await.map_err(unavailable)?;
+        let limit = self.timeout + GRACE;
+        let sent = tokio::time::timeout(limit, self.send(&producer, dead_letter)).await;
+        let sent = sent.map_err(|_| unavailable(format!("the broker did not respond within {limit:?}")))?;
+        let Err(error) = sent else { return Ok(()) };
+        // A refused password appears only as a delivery timeout. The next publish creates a new producer.
+        let may_be_refused = producers.has_password_provider() && code(&error) == Code::MessageTimedOut;
+        if may_be_refused || producer.client().fatal_error().is_some() {
+            producers.take(generation);
         }
+        let topic = self.topic.for_source(dead_letter.delivery.position().source());
+        let reason = producers.with_token_failure(problem(&error, &topic, dead_letter, self.size_limit));
+        Err((Some(code(&error)), DeadLetterError::new(reason).with_source(error)))
     }
 
     async fn send(&self, producer: &DeadLetterProducer, dead_letter: &DeadLetter) -> Result<(), ClientError> {
@@ -220,17 +270,17 @@ impl DeadLetters for KafkaDeadLetters {
                 format!("{source} holds dead letters itself: leave it out of the pattern that found it");
             return Err(DeadLetterError::new(problem));
         }
-        let (generation, producer) = self.producer.get().await.map_err(DeadLetterError::new)?;
-        let limit = self.timeout + GRACE;
-        match tokio::time::timeout(limit, self.send(&producer, &dead_letter)).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => {
-                self.discard_if_failed(generation, &producer, &error);
-                let topic = self.topic.for_source(dead_letter.delivery.position().source());
-                Err(DeadLetterError::new(problem(&error, &topic, &dead_letter)).with_source(error))
-            }
-            Err(_) => Err(DeadLetterError::new(format!("the broker did not respond within {limit:?}"))),
+        let fallback = self.uncompressed.as_ref();
+        if let Some(uncompressed) = fallback.filter(|_| self.is_gzip_refused.load(Ordering::Relaxed)) {
+            return self.publish_with(uncompressed, &dead_letter).await.map_err(|(_, error)| error);
         }
+        let Err((code, error)) = self.publish_with(&self.producer, &dead_letter).await else { return Ok(()) };
+        let uncompressed = fallback.filter(|_| code.is_some_and(is_compression_refused)).ok_or(error)?;
+        self.publish_with(uncompressed, &dead_letter).await.map_err(|(_, error)| error)?;
+        if !self.is_gzip_refused.swap(true, Ordering::Relaxed) {
+            tracing::info!("the broker refuses gzip, so dead letters are published uncompressed");
+        }
+        Ok(())
     }
 }
 
@@ -238,8 +288,9 @@ impl Drop for KafkaDeadLetters {
     /// Flushes the records in flight on another thread for a short time, because dropping a producer discards them.
     /// These records belong to calls that were cancelled.
     fn drop(&mut self) {
-        let Some(producer) = self.producer.take_any() else { return };
-        if producer.in_flight_count() > 0 {
+        let producers =
+            self.uncompressed.iter().chain([&self.producer]).filter_map(ReplaceableProducer::take_any);
+        for producer in producers.filter(|producer| producer.in_flight_count() > 0) {
             let flush = move || {
                 let _ = producer.flush(GRACE);
             };
@@ -255,34 +306,47 @@ impl fmt::Debug for KafkaDeadLetters {
 }
 
 /// Describes a failed publish, with the fix if it is known. A retry never helps a dead letter that is too large.
-fn problem(error: &ClientError, topic: &str, dead_letter: &DeadLetter) -> String {
+fn problem(error: &ClientError, topic: &str, dead_letter: &DeadLetter, size_limit: Option<u64>) -> String {
+    if is_compression_refused(code(error)) {
+        return format!("{error} (topic {topic}). {COMPRESSION_HINT}");
+    }
     if let Some(hint) = compaction_hint(code(error), dead_letter.delivery.key().is_some()) {
         return format!("{error} (topic {topic}). {hint}. Set cleanup.policy=delete on that topic");
     }
     let Some(setting) = size_setting(code(error)) else { return format!("{error} (topic {topic})") };
     let (size, position) = (size(dead_letter), dead_letter.delivery.position());
+    if let Some(limit) = size_limit.filter(|limit| size as u64 > *limit) {
+        return format!(
+            "the dead letter of {position} is too large for the client's message.max.bytes of {limit}, which applies \
+             before compression: raise it to {size}, or keep dead letters only in the store"
+        );
+    }
     format!(
         "the dead letter of {position} is too large for the topic {topic}: raise that topic's {setting}, to {size} \
          at most"
     )
 }
 
-fn create_producer(
-    config: ClientConfig,
-    password: Option<Password>,
-) -> Result<ReplaceableProducer<LogContext>, KafkaError> {
-    ReplaceableProducer::new(config, password, LogContext).started("dead letters")
+fn setup_error(error: InvalidSetting) -> KafkaError {
+    KafkaError::new(KafkaErrorKind::Setup, format!("dead letters: {error}"))
 }
 
-fn producer_settings(client: &ClientConfig) -> Result<(ClientConfig, Duration), InvalidSetting> {
-    let mut config = idempotent_producer_config(client)?;
+fn has_default_codec(client: &ClientConfig) -> bool {
+    ["compression.type", "compression.codec"].iter().all(|field| client.get(field).is_none())
+}
+
+fn producer_settings(
+    client: &ClientConfig,
+    has_tokens: bool,
+) -> Result<(ClientConfig, Duration), InvalidSetting> {
+    let mut config = idempotent_producer_config(client, has_tokens)?;
     let field = DELIVERY_TIMEOUT_SETTINGS.into_iter().find(|field| client.get(field).is_some());
     let timeout = millis(client, field.unwrap_or("delivery.timeout.ms"), 30_000)?;
     let allowed = Duration::from_secs(1)..=Duration::from_secs(300);
     within("delivery.timeout.ms", &timeout, allowed)?;
     config.set("delivery.timeout.ms", timeout.as_millis().to_string());
     // gzip is not the fastest codec, but it is the most compact one that every build and every consumer supports.
-    if ["compression.type", "compression.codec"].iter().all(|field| config.get(field).is_none()) {
+    if has_default_codec(client) {
         config.set("compression.type", "gzip");
     }
     Ok((config, timeout))
@@ -329,7 +393,7 @@ mod tests {
     fn rejected_field(field: &str, value: &str) -> &'static str {
         let mut client = ClientConfig::new();
         client.set(field, value);
-        producer_settings(&client).unwrap_err().field()
+        producer_settings(&client, false).unwrap_err().field()
     }
 
     #[test]
@@ -342,22 +406,21 @@ mod tests {
 
         let mut client = ClientConfig::new();
         client.set("group.id", "g").set("session.timeout.ms", "6000").set("message.timeout.ms", "7000");
-        let (config, timeout) = producer_settings(&client).unwrap();
+        let (config, timeout) = producer_settings(&client, false).unwrap();
         assert_eq!(timeout, Duration::from_secs(7));
         assert_eq!((config.get("group.id"), config.get("acks")), (None, Some("all")));
-        assert!(create_producer(config, None).is_ok());
+        assert!(KafkaDeadLetters::new(&client, DeadLetterTopic::default()).is_ok());
     }
 
     #[test]
     fn producer_compresses_and_leaves_the_size_limit_to_the_topic() {
         let mut client = ClientConfig::new();
-        client.set("message.max.bytes", "1500000");
-        let (config, _) = producer_settings(&client).unwrap();
+        let (config, _) = producer_settings(&client, false).unwrap();
         assert_eq!(config.get("message.max.bytes"), Some(MAX_MESSAGE_BYTES));
         assert_eq!(config.get("compression.type"), Some("gzip"));
-        assert!(create_producer(config, None).is_ok());
+        assert!(KafkaDeadLetters::new(&client, DeadLetterTopic::default()).is_ok());
         client.set("compression.codec", "none");
-        let (config, _) = producer_settings(&client).unwrap();
+        let (config, _) = producer_settings(&client, false).unwrap();
         assert_eq!((config.get("compression.codec"), config.get("compression.type")), (Some("none"), None));
     }
 

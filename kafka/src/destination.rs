@@ -24,6 +24,7 @@ use crate::client::producer::{
 use crate::config::check::{self, TOPIC_NAME_RULE, is_valid_topic_name, millis, within};
 use crate::config::redact::redacted;
 use crate::config::{credentials, tidy};
+use crate::token::TokenProvider;
 use crate::worker::KafkaBuildError;
 
 /// A delivery times out this long before the relay's time limit, so that it can still report the cause.
@@ -82,6 +83,7 @@ pub struct KafkaDestinationBuilder {
     topic: String,
     tls: Tls,
     password: Option<Password>,
+    tokens: Option<TokenProvider>,
     policy: DeliveryPolicy,
 }
 
@@ -96,6 +98,12 @@ impl KafkaDestinationBuilder {
     /// the broker refuses the login.
     pub fn password(mut self, password: impl Into<Password>) -> Self {
         self.password = Some(password.into());
+        self
+    }
+
+    /// Logs in with SASL OAUTHBEARER, using the tokens of `provider`. Set `security.protocol` to `SASL_SSL` too.
+    pub fn token_provider(mut self, provider: TokenProvider) -> Self {
+        self.tokens = Some(provider);
         self
     }
 
@@ -119,11 +127,12 @@ impl KafkaDestinationBuilder {
     /// needs a feature of this crate that is not enabled.
     pub fn build(self) -> Result<KafkaDestination, KafkaBuildError> {
         let ProducerSettings { batched, unbatched, unbatched_deadline } = ProducerSettings::new(&self)?;
-        let (Self { topic, password, policy, .. }, errors) = (self, ProducerErrors::new(&batched));
+        let Self { topic, password, tokens, policy, .. } = self;
+        let errors = ProducerErrors::new(&batched, tokens.clone());
         Ok(KafkaDestination {
-            batched: ReplaceableProducer::new(batched, password.clone(), errors.clone())
+            batched: ReplaceableProducer::new(batched, password.clone(), tokens.clone(), errors.clone())
                 .started("a destination")?,
-            unbatched: ReplaceableProducer::new(unbatched, password, errors.clone()),
+            unbatched: ReplaceableProducer::new(unbatched, password, tokens, errors.clone()),
             unbatched_deadline,
             topic,
             policy,
@@ -157,18 +166,19 @@ impl KafkaDestination {
 
     /// Returns a builder that starts from librdkafka's settings. Consumer settings in `client` are ignored.
     ///
-    /// These settings are forced: `acks` is `all`, `enable.idempotence` is true, `delivery.timeout.ms` stays below
-    /// the policy's time limit, and `message.max.bytes` is at its maximum, which leaves the size limit to the topic.
+    /// These settings are forced: `acks` is `all`, `enable.idempotence` is true, and `delivery.timeout.ms` stays below
+    /// the policy's time limit.
     ///
     /// These defaults apply unless you set them: `partitioner` is `murmur2_random` (as in the Java client),
-    /// `allow.auto.create.topics` is false, and `topic.metadata.propagation.max.ms` is 0.
+    /// `allow.auto.create.topics` is false, `topic.metadata.propagation.max.ms` is 0, and `message.max.bytes` is at its
+    /// maximum, which leaves the size limit to the topic.
     ///
     /// `transactional.id`, `delivery.report.only.error` and `enable.gapless.guarantee` are rejected. New partitions
     /// are discovered after `topic.metadata.refresh.interval.ms`, which defaults to 30 s. A producer that fails
     /// permanently is replaced.
     pub fn builder(client: ClientConfig, topic: impl Into<String>) -> KafkaDestinationBuilder {
         let (tls, policy) = (Tls::default(), DeliveryPolicy::default());
-        KafkaDestinationBuilder { client, topic: topic.into(), tls, password: None, policy }
+        KafkaDestinationBuilder { client, topic: topic.into(), tls, password: None, tokens: None, policy }
     }
 
     async fn send(
@@ -180,7 +190,7 @@ impl KafkaDestination {
         let down = |reason: String| SendError::Other(Undelivered::down(reason));
         let (generation, producer) = match timeout_at(deadline, producers.get()).await {
             Ok(created) => created.map_err(down)?,
-            Err(_) => return Err(down("the password function did not return in time".to_owned())),
+            Err(_) => return Err(down("the password or token did not arrive in time".to_owned())),
         };
         let sent = producer.send_result(self.record(message)).map_err(|(error, _)| code(&error));
         // A waiting delivery must not keep a replaced producer alive.
@@ -195,6 +205,9 @@ impl KafkaDestination {
                 Ok(Err(_)) => Code::PurgeQueue,
                 Err(_) => Code::OperationTimedOut,
             },
+            Err(Code::MessageSizeTooLarge) => {
+                return Err(SendError::Other(Undelivered::failed(errors::describe_client_limit(message))));
+            }
             Err(code) => code,
         };
         Err(self.classify(code, message, producers, generation))
@@ -220,7 +233,7 @@ impl KafkaDestination {
             (Code::MessageTimedOut, _)
                 if !(producers.has_password_provider() && self.errors.is_refused()) =>
             {
-                Undelivered::down(self.errors.describe(code, topic))
+                Undelivered::down(producers.with_token_failure(self.errors.describe(code, topic)))
             }
             // Replace the producer. The new one rechecks the topic and its ACLs immediately, and the old one can't
             // send records late.
@@ -229,7 +242,7 @@ impl KafkaDestination {
                 if let Some((code, reason)) = producer.as_ref().and_then(|old| old.client().fatal_error()) {
                     self.errors.fatal(code, &reason);
                 }
-                let reason = self.errors.describe(code, topic);
+                let reason = producers.with_token_failure(self.errors.describe(code, topic));
                 if let Some(producer) = producer {
                     self.errors.set_closed_reason(reason.clone());
                     close_in_background(producer);
@@ -314,7 +327,7 @@ struct ProducerSettings {
 
 impl ProducerSettings {
     fn new(builder: &KafkaDestinationBuilder) -> Result<Self, InvalidSetting> {
-        let KafkaDestinationBuilder { client, topic, tls, password, policy } = builder;
+        let KafkaDestinationBuilder { client, topic, tls, password, tokens, policy } = builder;
         policy.check()?;
         within("time_limit", &policy.time_limit, Duration::from_secs(2)..=Duration::from_secs(600))?;
         if !is_valid_topic_name(topic) {
@@ -325,11 +338,11 @@ impl ProducerSettings {
         }
         let mut client = client.clone();
         tidy(&mut client)?;
-        credentials::set(&mut client, tls, password.as_ref())?;
+        credentials::set(&mut client, tls, password.as_ref(), tokens.is_some())?;
         check::brokers(&client)?;
         reject_incompatible(&client)?;
 
-        let mut batched = idempotent_producer_config(&client)?;
+        let mut batched = idempotent_producer_config(&client, tokens.is_some())?;
         for (field, default) in [
             ("partitioner", "murmur2_random"),
             ("allow.auto.create.topics", "false"),

@@ -67,7 +67,7 @@
 //! | feature | enables | needs |
 //! |---|---|---|
 //! | `tls` | `security.protocol` SSL and SASL_SSL | the system's OpenSSL, with headers |
-//! | `sasl` | SCRAM (PLAIN is always available) | OpenSSL too, for its hash functions |
+//! | `sasl` | SCRAM and [`TokenProvider`] (PLAIN is always available) | OpenSSL too, for its hash functions |
 //! | `zstd` | zstd compression (gzip, snappy and lz4 are always available) | nothing |
 //! | `schema-registry` | `SchemaRegistry`, for JSON Schema, Avro and Protobuf | `tls` for an `https` address |
 //!
@@ -81,11 +81,14 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod check;
 mod client;
 mod collect;
 mod config;
 mod dead_letter;
 mod destination;
+#[doc(hidden)]
+pub mod environment;
 mod error;
 mod message;
 pub mod names;
@@ -93,8 +96,10 @@ mod offsets;
 #[cfg(feature = "schema-registry")]
 mod registry;
 mod source;
+mod token;
 mod worker;
 
+pub use check::check;
 pub use client::consumer::KafkaConsumer;
 pub use collect::{CollectError, Copied, collect_dead_letters, collect_letters};
 pub use config::{KafkaConfig, KafkaConfigBuilder, tidy};
@@ -103,6 +108,7 @@ pub use destination::{KafkaDestination, KafkaDestinationBuilder};
 pub use einmal::{Password, Tls};
 pub use error::{KafkaError, KafkaErrorKind};
 pub use source::{KafkaAck, KafkaSource};
+pub use token::{Token, TokenProvider};
 pub use worker::{KafkaBuildError, KafkaWorker, KafkaWorkerBuilder, KafkaWorkerError};
 #[cfg(feature = "schema-registry")]
 pub use {registry::SchemaRegistry, schema_registry_converter::async_impl::schema_registry::SrSettings};

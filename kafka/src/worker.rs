@@ -143,8 +143,12 @@ impl Adapter for KafkaConfig {
         self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
         if let Some(topic) = &dead_letters {
             topic.check(self.topics())?;
-            let publisher =
-                KafkaDeadLetters::with_password(&self.client, self.password.clone(), topic.clone())?;
+            let publisher = KafkaDeadLetters::with_credentials(
+                &self.client,
+                self.password.clone(),
+                self.tokens.clone(),
+                topic.clone(),
+            )?;
             settings = settings.dead_letters(publisher.with_subscription(self.topics()));
         }
         let worker = Arc::new(worker(settings)?);

@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use einmal::worker::{Adapter, Chosen, Lanes, Worker};
 use einmal::{InvalidSetting, Password, Settings, Tls};
+use einmal_kafka::environment::Connection;
 use einmal_kafka::rdkafka::ClientConfig;
 use einmal_kafka::{
     DeadLetterTopic, KafkaBuildError, KafkaConfig, KafkaConfigBuilder, KafkaDestination,
-    KafkaDestinationBuilder, KafkaWorker,
+    KafkaDestinationBuilder, KafkaWorker, TokenProvider,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::environment::Environment;
-use super::{Source, SpanFields, Started, kafka_environment};
+use super::{Source, SpanFields, Started};
 use crate::consumer::Consumer;
 
 /// Outcomes must outlast the messages, which a topic retains for seven days by default.
@@ -34,6 +35,7 @@ const RETENTION: Duration = Duration::from_secs(8 * 86_400);
 pub struct Kafka {
     client: ClientConfig,
     password: Option<Password>,
+    tokens: Option<TokenProvider>,
     tls: Tls,
 }
 
@@ -48,7 +50,7 @@ impl fmt::Debug for Kafka {
 
 impl From<ClientConfig> for Kafka {
     fn from(client: ClientConfig) -> Self {
-        Self { client, password: None, tls: Tls::default() }
+        Self { client, password: None, tokens: None, tls: Tls::default() }
     }
 }
 
@@ -70,11 +72,12 @@ impl Kafka {
     /// | `KAFKA_SASL_USERNAME` | `KAFKA_USERNAME` | the user |
     /// | `KAFKA_SASL_PASSWORD` | `KAFKA_PASSWORD` | the password |
     /// | `KAFKA_SASL_PASSWORD_FILE` | `KAFKA_PASSWORD_FILE` | a file with the password, read again after a rotation |
+    /// | `KAFKA_SASL_TOKEN_FILE` | | a file with an OAUTHBEARER token, read again every few seconds |
     /// | `KAFKA_SSL_CA_LOCATION` | | a PEM file with the trusted certificates |
     /// | `KAFKA_SSL_CERTIFICATE_LOCATION`, `KAFKA_SSL_KEY_LOCATION`, `KAFKA_SSL_KEY_PASSWORD` | | the client certificate |
     /// | `KAFKA_PROPERTIES_FILE` | `EINMAL_KAFKA_PROPERTIES` | a file of `name=value` librdkafka settings, which the variables above override |
     ///
-    /// TLS and SCRAM need this crate's feature `kafka-tls`.
+    /// TLS, SCRAM and tokens need this crate's feature `kafka-tls`.
     ///
     /// # Errors
     /// Names the variable that is missing, contradicts another, or refers to an unreadable file.
@@ -93,7 +96,8 @@ impl Kafka {
     }
 
     fn from_environment(environment: &Environment) -> Result<Self, InvalidSetting> {
-        kafka_environment::read(environment).map(|(client, password)| Self { password, ..client.into() })
+        let Connection { client, password, tokens } = einmal_kafka::environment::read(environment)?;
+        Ok(Self { password, tokens, ..client.into() })
     }
 
     /// Sets a librdkafka setting for all consumers and destinations that are created afterwards.
@@ -109,6 +113,12 @@ impl Kafka {
     /// Sets the SASL password. Pass a string, or a [`Password`] that is fetched again after a rotation.
     pub fn password(mut self, password: impl Into<Password>) -> Self {
         self.password = Some(password.into());
+        self
+    }
+
+    /// Logs in with SASL OAUTHBEARER, using the tokens of `provider`. Set `security.protocol` to `SASL_SSL` too.
+    pub fn token_provider(mut self, provider: TokenProvider) -> Self {
+        self.tokens = Some(provider);
         self
     }
 
@@ -141,6 +151,7 @@ impl Kafka {
     /// Returns the builder of a [destination](Self::destination), to set its delivery policy.
     pub fn destination_builder(&self, topic: impl Into<String>) -> KafkaDestinationBuilder {
         let builder = KafkaDestination::builder(self.client.clone(), topic).tls(self.tls.clone());
+        let builder = self.tokens.clone().into_iter().fold(builder, KafkaDestinationBuilder::token_provider);
         self.password.clone().into_iter().fold(builder, KafkaDestinationBuilder::password)
     }
 }
@@ -220,9 +231,10 @@ impl Adapter for KafkaTopics {
         mut chosen: Chosen<DeadLetterTopic>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<KafkaWorker, KafkaBuildError> {
-        let Self { kafka: Kafka { client, password, tls }, topics, changes } = self;
+        let Self { kafka: Kafka { client, password, tokens, tls }, topics, changes } = self;
         let config = KafkaConfig::builder(client).topics(topics).tls(tls);
         let config = password.into_iter().fold(config, KafkaConfigBuilder::password);
+        let config = tokens.into_iter().fold(config, KafkaConfigBuilder::token_provider);
         let config = changes.into_iter().fold(config, |config, change| change(config)).build()?;
         chosen.policy = chosen.policy.or_retention(RETENTION);
         chosen.settings = chosen.settings.policy(chosen.policy);

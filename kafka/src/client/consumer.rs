@@ -21,6 +21,7 @@ use crate::error::{KafkaError, KafkaErrorKind};
 use crate::names;
 use crate::offsets::ledger::Ledger;
 use crate::source::{AckSender, Command, DeliveryQueue, KafkaSource};
+use crate::token::TokenProvider;
 
 /// The partitions' backlogs together hold up to this many times as many messages as the delivery queue.
 const BACKLOG_FACTOR: usize = 64;
@@ -86,6 +87,8 @@ impl KafkaConsumer {
         health: HealthCell,
         worker: Option<(Expectations, WorkerConfig)>,
     ) -> Result<(KafkaSource, Self), KafkaError> {
+        // This also tells the provider the runtime, which the client's threads don't know.
+        config.tokens.iter().for_each(TokenProvider::refresh_if_due);
         let (commands, received) = channel();
         let queue = Arc::new(DeliveryQueue::new(config.limits.queue_len, config.limits.queue_bytes));
         let worker_config = worker.as_ref().map(|(_, worker_config)| *worker_config);
@@ -94,7 +97,7 @@ impl KafkaConsumer {
         let ledger = Ledger::new(AckSender::new(commands.clone()), worker_config, waiting);
         let mut state = ConsumerState::new(ledger, queue.clone(), config, received, health.clone());
         let expectations = worker.map(|(expectations, _)| expectations);
-        state.topics = topics::watch(config.without_group(), expectations, config.resets_to_end());
+        state.topics = topics::watch(config.clone(), expectations);
         // Topics that match a pattern are inspected when they are assigned.
         state.inspect_topics(config.topics.iter().filter(|topic| !topic.starts_with('^')));
         let state = Arc::new(Mutex::new(state));

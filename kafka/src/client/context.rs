@@ -5,16 +5,19 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use rdkafka::client::ClientContext;
+use rdkafka::TopicPartitionList;
+use rdkafka::client::{ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel as Level;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
-use rdkafka::{ClientConfig, TopicPartitionList};
 
+use crate::client::health::{TOKEN_ISSUE, is_refusal};
 use crate::client::resets::Reset;
 use crate::client::state::{ConsumerState, lock, now};
 use crate::client::topic_ids;
+use crate::config::KafkaConfig;
 use crate::names;
+use crate::token::{self, TokenProvider};
 
 #[derive(Debug)]
 pub(crate) struct GroupContext {
@@ -26,14 +29,15 @@ pub(crate) struct GroupContext {
     max_level: u8,
     /// Whether this client has been replaced by another one, which now owns the state.
     retired: AtomicBool,
+    tokens: Option<TokenProvider>,
 }
 
 impl GroupContext {
-    /// `client` holds the user's settings.
-    pub(crate) fn new(state: Arc<Mutex<ConsumerState>>, client: &ClientConfig) -> Self {
+    pub(crate) fn new(state: Arc<Mutex<ConsumerState>>, config: &KafkaConfig) -> Self {
+        let (client, tokens) = (&config.client, config.tokens.clone());
         let limit = if client.get("debug").is_some() { Level::Debug } else { Level::Info };
         let max_level = (client.log_level as u8).min(limit as u8);
-        Self { state, callback_count: AtomicU64::new(0), max_level, retired: AtomicBool::new(false) }
+        Self { state, callback_count: AtomicU64::new(0), max_level, retired: AtomicBool::new(false), tokens }
     }
 
     /// Stops this client's callbacks from changing the state.
@@ -74,6 +78,16 @@ pub(crate) fn code(error: &ClientError) -> Code {
 }
 
 impl ClientContext for GroupContext {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn std::error::Error>> {
+        self.callback_count.fetch_add(1, Ordering::Relaxed);
+        let token = token::callback(self.tokens.as_ref());
+        // The last token may still work. If it does not, the refused login fails readiness.
+        self.state().health.set_degraded(TOKEN_ISSUE, self.tokens.as_ref().and_then(TokenProvider::failure));
+        token
+    }
+
     fn log(&self, level: Level, facility: &str, line: &str) {
         self.callback_count.fetch_add(1, Ordering::Relaxed);
         if level as u8 <= self.max_level {
@@ -100,6 +114,9 @@ impl ClientContext for GroupContext {
 
     fn error(&self, error: ClientError, reason: &str) {
         self.callback_count.fetch_add(1, Ordering::Relaxed);
+        if is_refusal(code(&error), reason) {
+            self.tokens.iter().for_each(TokenProvider::refused);
+        }
         if !self.is_retired() {
             self.state().client_health.record_error(code(&error), reason, now());
         }
@@ -142,11 +159,9 @@ impl ConsumerContext for GroupContext {
     }
 }
 
-/// The context of auxiliary clients. It sends their log lines to `tracing`, like those of the consumer.
+/// The context of clients that need no token. It sends their log lines to `tracing`, like those of the consumer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogContext;
-
-impl ConsumerContext for LogContext {}
 
 impl ClientContext for LogContext {
     fn log(&self, level: Level, facility: &str, line: &str) {

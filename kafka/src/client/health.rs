@@ -20,13 +20,15 @@ const ISSUE_TTL: Duration = Duration::from_secs(60);
 // The names of the health issues.
 const CLIENT_ISSUE: &str = "kafka client";
 pub(crate) const SECURITY_ISSUE: &str = "kafka security";
+pub(crate) const TOKEN_ISSUE: &str = "kafka token";
 const UNREADABLE_ISSUE: &str = "kafka unreadable messages";
 pub(crate) const COMMITS_ISSUE: &str = "kafka commits";
 pub(crate) const TRANSACTION_ISSUE: &str = "kafka open transaction";
 /// The names of all health issues that a consumer's poll thread reports.
-pub(crate) const ISSUES: [&str; 8] = [
+pub(crate) const ISSUES: [&str; 9] = [
     CLIENT_ISSUE,
     SECURITY_ISSUE,
+    TOKEN_ISSUE,
     UNREADABLE_ISSUE,
     COMMITS_ISSUE,
     TRANSACTION_ISSUE,

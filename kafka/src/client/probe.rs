@@ -4,17 +4,20 @@
 //! partition. Its connections may also be the ones that hang. Shutdown does not wait for this thread.
 
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
-use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::consumer::Consumer;
 use rdkafka::error::KafkaResult;
-use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+use rdkafka::{Offset, TopicPartitionList};
 
-use crate::client::context::LogContext;
+use crate::client::auxiliary::{self, AuxiliaryConsumer};
+use crate::config::KafkaConfig;
 use crate::source::{Command, Epoch, TopicPartition};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// How often an idle client is polled, which keeps its token current.
+const CALLBACK_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(crate) struct Request {
@@ -34,16 +37,20 @@ pub(crate) struct Response {
 }
 
 /// Serves `requests` until their sender is dropped.
-pub(crate) fn run(
-    config: &ClientConfig,
-    group: &str,
-    requests: &Receiver<Request>,
-    results: &Sender<Command>,
-) {
-    let mut cached: Option<BaseConsumer<LogContext>> = None;
-    while let Ok(request) = requests.recv() {
-        let client = cached.take().or_else(|| config.create_with_context(LogContext).ok());
-        let result = client.as_ref().map(|client| serve(client, group, request));
+pub(crate) fn run(config: &KafkaConfig, requests: &Receiver<Request>, results: &Sender<Command>) {
+    let mut cached: Option<AuxiliaryConsumer> = None;
+    loop {
+        let received = requests.recv_timeout(CALLBACK_INTERVAL);
+        cached.iter().for_each(auxiliary::serve_callbacks);
+        let request = match received {
+            Ok(request) => request,
+            Err(RecvTimeoutError::Timeout) => continue,
+            Err(RecvTimeoutError::Disconnected) => return,
+        };
+        let client = cached
+            .take()
+            .or_else(|| auxiliary::consumer(config.probe_settings(), config.tokens.clone()).ok());
+        let result = client.as_ref().map(|client| serve(client, config.group(), request));
         let response = match result {
             Some(Ok(response)) => {
                 cached = client;
@@ -60,9 +67,7 @@ pub(crate) fn run(
     }
 }
 
-fn serve(client: &BaseConsumer<LogContext>, group: &str, request: Request) -> KafkaResult<Response> {
-    // Log lines and errors accumulate in the client until it is polled.
-    let _ = client.poll(Duration::from_millis(10));
+fn serve(client: &AuxiliaryConsumer, group: &str, request: Request) -> KafkaResult<Response> {
     let mut response = Response::default();
     if request.group_state {
         let groups = client.fetch_group_list(Some(group), TIMEOUT)?;

@@ -13,15 +13,20 @@ use crate::config::check::without_group;
 use crate::config::credentials::PASSWORD_SETTING;
 use crate::config::features::features;
 use crate::error::{KafkaError, KafkaErrorKind};
+use crate::token::TokenProvider;
 
 /// The highest value that librdkafka allows for `message.max.bytes`.
 pub(crate) const MAX_MESSAGE_BYTES: &str = "1000000000";
 /// The two names of librdkafka's delivery timeout.
 pub(crate) const DELIVERY_TIMEOUT_SETTINGS: [&str; 2] = ["message.timeout.ms", "delivery.timeout.ms"];
 
-/// Returns the settings of an idempotent producer for the cluster of `client`. Only the topic limits the record size.
-pub(crate) fn idempotent_producer_config(client: &ClientConfig) -> Result<ClientConfig, InvalidSetting> {
-    features(client)?;
+/// Returns the settings of an idempotent producer for the cluster of `client`. Only the topic limits the record size,
+/// unless the user has set a limit.
+pub(crate) fn idempotent_producer_config(
+    client: &ClientConfig,
+    has_tokens: bool,
+) -> Result<ClientConfig, InvalidSetting> {
+    features(client, has_tokens)?;
     if !is_unset_or(client, "enable.idempotence", &["true", "t", "1"]) {
         return Err(InvalidSetting::new("enable.idempotence", "must be true or left out"));
     }
@@ -32,8 +37,23 @@ pub(crate) fn idempotent_producer_config(client: &ClientConfig) -> Result<Client
     }
     let mut config = without_group(client);
     config.remove("message.timeout.ms").remove("request.required.acks");
-    config.set("enable.idempotence", "true").set("acks", "all").set("message.max.bytes", MAX_MESSAGE_BYTES);
+    config.set("enable.idempotence", "true").set("acks", "all");
+    config.set("message.max.bytes", client.get("message.max.bytes").unwrap_or(MAX_MESSAGE_BYTES));
     Ok(config)
+}
+
+/// Returns the user's `message.max.bytes`, which the client applies to a record before it is compressed.
+pub(crate) fn size_limit(client: &ClientConfig) -> Option<u64> {
+    client.get("message.max.bytes")?.trim().parse().ok()
+}
+
+/// The advice for an error that satisfies [`is_compression_refused`].
+pub(crate) const COMPRESSION_HINT: &str =
+    "The broker may not accept this compression, as on Event Hubs Standard: set compression.type=none";
+
+/// Returns whether `code` is how a broker rejects the codec of a batch.
+pub(crate) const fn is_compression_refused(code: Code) -> bool {
+    matches!(code, Code::UnsupportedForMessageFormat | Code::UnsupportedCompressionType)
 }
 
 /// Returns whether `field` is unset or has one of the `allowed` values.
@@ -67,6 +87,7 @@ pub(crate) struct Generation(u64);
 pub(crate) struct ReplaceableProducer<C: ClientContext + 'static> {
     config: ClientConfig,
     password: Option<Password>,
+    tokens: Option<TokenProvider>,
     context: C,
     slot: Mutex<(Generation, Option<FutureProducer<C>>)>,
     /// Locked while a producer is being created. Holds the time and reason of the last failure.
@@ -74,13 +95,26 @@ pub(crate) struct ReplaceableProducer<C: ClientContext + 'static> {
 }
 
 impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
-    pub(crate) fn new(config: ClientConfig, password: Option<Password>, context: C) -> Self {
-        Self { config, password, context, slot: Mutex::default(), creation: AssertUnwindSafe::default() }
+    pub(crate) fn new(
+        config: ClientConfig,
+        password: Option<Password>,
+        tokens: Option<TokenProvider>,
+        context: C,
+    ) -> Self {
+        Self {
+            config,
+            password,
+            tokens,
+            context,
+            slot: Mutex::default(),
+            creation: AssertUnwindSafe::default(),
+        }
     }
 
-    /// Creates the first producer now, unless its password must be fetched first. `purpose` appears in the error.
+    /// Creates the first producer now, unless its password or token must be fetched first.
+    /// `purpose` appears in the error.
     pub(crate) fn started(self, purpose: &str) -> Result<Self, KafkaError> {
-        if self.password.is_none() {
+        if self.password.is_none() && self.tokens.is_none() {
             let action = format!("the producer for {purpose} could not be created");
             let created = self.config.create_with_context(self.context.clone());
             self.slot().1 = Some(
@@ -92,6 +126,14 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
 
     pub(crate) const fn has_password_provider(&self) -> bool {
         self.password.is_some()
+    }
+
+    /// Returns `reason`, followed by the token provider's failure if there is one.
+    pub(crate) fn with_token_failure(&self, reason: String) -> String {
+        match self.tokens.as_ref().and_then(TokenProvider::failure) {
+            Some(failure) => format!("{reason}; {failure}"),
+            None => reason,
+        }
     }
 
     fn slot(&self) -> MutexGuard<'_, (Generation, Option<FutureProducer<C>>)> {
@@ -128,6 +170,9 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
         let mut config = self.config.clone();
         if let Some(password) = &self.password {
             config.set(PASSWORD_SETTING, crate::client::rotation::fetch_password(password).await?);
+        }
+        if let Some(tokens) = &self.tokens {
+            tokens.ready().await?;
         }
         config.create_with_context(self.context.clone()).map_err(|error| {
             KafkaError::from_client(KafkaErrorKind::Setup, "a producer could not be created", error)

@@ -2,20 +2,20 @@
 //! nothing.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::Delivery;
-use rdkafka::config::RDKafkaLogLevel as Level;
-use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
+use rdkafka::consumer::Consumer;
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
-use rdkafka::{ClientConfig, ClientContext, Message, Offset, TopicPartitionList};
+use rdkafka::{Message, Offset, TopicPartitionList};
 use tokio::sync::mpsc::Sender;
 
-use crate::client::context::{LogContext, code};
+use crate::client::auxiliary::{self, AuxiliaryConsumer};
+use crate::client::context::code;
 use crate::client::state::now;
 use crate::collect::CollectError;
-use crate::error::{KafkaError, KafkaErrorKind};
+use crate::config::KafkaConfig;
 use crate::message::detach;
 
 /// The timeout of metadata and watermark requests.
@@ -27,49 +27,22 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 const BATCH_MESSAGES: usize = 512;
 const BATCH_BYTES: usize = 8 << 20;
 
-/// Remembers the client's last error, because a call that times out does not report the cause.
-#[derive(Default)]
-struct LastErrorContext(Mutex<Option<String>>);
-
-impl LastErrorContext {
-    fn last(&self) -> MutexGuard<'_, Option<String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl ClientContext for LastErrorContext {
-    fn log(&self, level: Level, facility: &str, line: &str) {
-        LogContext.log(level, facility, line);
-    }
-
-    fn error(&self, error: ClientError, reason: &str) {
-        if !matches!(code(&error), Code::AllBrokersDown | Code::PartitionEOF) {
-            *self.last() = Some(reason.to_owned());
-        }
-    }
-}
-
-impl ConsumerContext for LastErrorContext {}
-
 struct Scan {
-    consumer: BaseConsumer<LastErrorContext>,
+    consumer: AuxiliaryConsumer,
     topic: Arc<str>,
 }
 
 /// Sends all messages of `topic` to `batches`. Blocks until that is done or the receiver is dropped.
 pub(crate) fn run(
-    mut client: ClientConfig,
+    config: KafkaConfig,
     topic: Arc<str>,
     batches: &Sender<Vec<Delivery>>,
 ) -> Result<(), CollectError> {
+    let KafkaConfig { mut client, tokens, .. } = config;
     // A log can end in transaction markers or compacted gaps, so only the client can detect its end.
     client.set("enable.partition.eof", "true").set("auto.offset.reset", "earliest");
-    client.set("allow.auto.create.topics", "false").set("statistics.interval.ms", "0");
     client.remove("group.instance.id");
-    let consumer = client.create_with_context(LastErrorContext::default()).map_err(|error| {
-        KafkaError::from_client(KafkaErrorKind::Setup, "the Kafka client could not be created", error)
-    })?;
-    let scan = Scan { consumer, topic };
+    let scan = Scan { consumer: auxiliary::consumer(client, tokens)?, topic };
     scan.read(scan.assign()?, batches)
 }
 
@@ -146,12 +119,8 @@ impl Scan {
     }
 
     fn read_error(&self, problem: &str) -> CollectError {
-        // Each poll delivers at most one error callback.
-        for _ in 0..100 {
-            let _ = self.consumer.poll(Duration::ZERO);
-        }
-        let last_error = self.consumer.context().last().take();
-        let problem = last_error.map_or_else(|| problem.to_owned(), |last| format!("{problem}; {last}"));
+        let last_error = auxiliary::take_last_error(&self.consumer);
+        let problem = last_error.map_or_else(|| problem.to_owned(), |(_, last)| format!("{problem}; {last}"));
         CollectError::Unread { topic: self.topic.to_string(), problem }
     }
 }

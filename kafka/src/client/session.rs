@@ -36,7 +36,7 @@ impl Session {
             |action: &'static str| move |error| KafkaError::from_client(KafkaErrorKind::Setup, action, error);
         let mut consumer: BaseConsumer<GroupContext> = config
             .with_topic_id_log()
-            .create_with_context(GroupContext::new(state.clone(), &config.client))
+            .create_with_context(GroupContext::new(state.clone(), config))
             .map_err(setup("the Kafka client could not be created"))?;
         let wake = commands.clone();
         // librdkafka's own threads call this, so it must not block.
@@ -65,8 +65,8 @@ impl Session {
         let metadata_thread = spawn("einmal-kafka-ask", move || {
             metadata::run(&metadata_client, &metadata_requests, timeout, &responses)
         })?;
-        let (client, group, results) = (config.probe_settings(), config.group.clone(), commands.clone());
-        spawn("einmal-kafka-probe", move || probe::run(&client, &group, &requests, &results))?;
+        let (config, results) = (config.clone(), commands.clone());
+        spawn("einmal-kafka-probe", move || probe::run(&config, &requests, &results))?;
         Ok(Self { consumer, threads: [committer, metadata_thread] })
     }
 

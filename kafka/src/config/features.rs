@@ -9,8 +9,8 @@ use einmal::InvalidSetting;
 use rdkafka::ClientConfig;
 
 /// Rejects settings that need a feature which this build of librdkafka lacks.
-pub(crate) fn features(client: &ClientConfig) -> Result<(), InvalidSetting> {
-    check(client, &built_in())
+pub(crate) fn features(client: &ClientConfig, has_tokens: bool) -> Result<(), InvalidSetting> {
+    check(client, &built_in(), has_tokens)
 }
 
 /// Returns librdkafka's `builtin.features`, or no features if they can't be read.
@@ -22,7 +22,7 @@ fn built_in() -> BTreeSet<String> {
     text.trim_end_matches('\0').split(',').map(|capability_name| capability_name.trim().to_owned()).collect()
 }
 
-fn check(client: &ClientConfig, built_in: &BTreeSet<String>) -> Result<(), InvalidSetting> {
+fn check(client: &ClientConfig, built_in: &BTreeSet<String>, has_tokens: bool) -> Result<(), InvalidSetting> {
     let has = |capability_name: &str| built_in.contains(capability_name);
     let value = |field: &str| client.get(field).unwrap_or_default().to_ascii_lowercase();
     let without = |capability: &str, feature: &str| {
@@ -41,7 +41,7 @@ fn check(client: &ClientConfig, built_in: &BTreeSet<String>) -> Result<(), Inval
         return Err(InvalidSetting::new("client", format!("has `{field}`, which {}", without("TLS", "tls"))));
     }
     if protocol.starts_with("sasl") {
-        check_sasl_mechanism(client, &has)?;
+        check_sasl_mechanism(client, &has, has_tokens)?;
     }
     for field in ["compression.codec", "compression.type"] {
         if value(field) == "zstd" && !has("zstd") {
@@ -51,7 +51,11 @@ fn check(client: &ClientConfig, built_in: &BTreeSet<String>) -> Result<(), Inval
     Ok(())
 }
 
-fn check_sasl_mechanism(client: &ClientConfig, has: &dyn Fn(&str) -> bool) -> Result<(), InvalidSetting> {
+fn check_sasl_mechanism(
+    client: &ClientConfig,
+    has: &dyn Fn(&str) -> bool,
+    has_tokens: bool,
+) -> Result<(), InvalidSetting> {
     const FIELD: &str = "sasl.mechanism";
     let named = client.get(FIELD).or_else(|| client.get("sasl.mechanisms")).map(str::to_ascii_uppercase);
     let problem = match named.as_deref() {
@@ -69,7 +73,7 @@ fn check_sasl_mechanism(client: &ClientConfig, has: &dyn Fn(&str) -> bool) -> Re
         Some("OAUTHBEARER") if !has("sasl_oauthbearer") => {
             "can't be used, because this build has no OAUTHBEARER: turn on the feature `sasl` of einmal-kafka"
         }
-        Some("OAUTHBEARER") => return check_token_source(client, has),
+        Some("OAUTHBEARER") if !has_tokens => return check_token_source(client, has),
         _ => return Ok(()),
     };
     Err(InvalidSetting::new(FIELD, problem))
@@ -89,7 +93,7 @@ fn check_token_source(client: &ClientConfig, has: &dyn Fn(&str) -> bool) -> Resu
         false if ["true", "t", "1"].contains(&unsecure) => Ok(()),
         false => Err(InvalidSetting::new(
             FIELD,
-            "must be oidc: Einmal has no callback that supplies OAUTHBEARER tokens",
+            "must be oidc, unless `token_provider` or KAFKA_SASL_TOKEN_FILE supplies the OAUTHBEARER tokens",
         )),
     }
 }
@@ -108,9 +112,9 @@ mod tests {
             client.set(*field, *value);
         }
         let mut capabilities = BTreeSet::from(ALL.map(str::to_owned));
-        check(&client, &capabilities).unwrap();
+        check(&client, &capabilities, false).unwrap();
         assert!(capabilities.remove(capability_name));
-        check(&client, &capabilities).unwrap_err().to_string()
+        check(&client, &capabilities, false).unwrap_err().to_string()
     }
 
     #[test]
@@ -142,9 +146,9 @@ mod tests {
         let capabilities = BTreeSet::from(ALL.map(str::to_owned));
         let mut client = ClientConfig::new();
         client.set("security.protocol", "sasl_plaintext").set("sasl.mechanism", "OAUTHBEARER");
-        assert_eq!(check(&client, &capabilities).unwrap_err().field(), "sasl.oauthbearer.method");
+        assert_eq!(check(&client, &capabilities, false).unwrap_err().field(), "sasl.oauthbearer.method");
         client.set("enable.sasl.oauthbearer.unsecure.jwt", "true");
-        check(&client, &capabilities).unwrap();
+        check(&client, &capabilities, false).unwrap();
     }
 
     #[test]
@@ -152,10 +156,10 @@ mod tests {
         let mut client = ClientConfig::new();
         client.set("security.protocol", "SASL_PLAINTEXT").set("sasl.mechanism", "PLAIN");
         client.set("sasl.username", "u").set("sasl.password", "p").set("compression.type", "lz4");
-        features(&client).unwrap();
+        features(&client, false).unwrap();
         assert!(client.create::<rdkafka::producer::BaseProducer>().is_ok());
         // The mechanism is ignored without SASL.
         client.set("security.protocol", "plaintext").set("sasl.mechanism", "SCRAM-SHA-512");
-        features(&client).unwrap();
+        features(&client, false).unwrap();
     }
 }

@@ -10,8 +10,14 @@ const BROKER_SETTINGS: [&str; 2] = ["bootstrap.servers", "metadata.broker.list"]
 /// Prefixes of the Java client's settings, each with advice on the librdkafka equivalent. The first match is used.
 const JAVA_SETTINGS: [(&str, &str); 20] = [
     ("sasl.jaas.config", "set `sasl.username` and `sasl.password`"),
-    ("sasl.client.callback", "set `sasl.oauthbearer.method=oidc`, or `sasl.username` and `sasl.password`"),
-    ("sasl.login.", "set `sasl.oauthbearer.method=oidc`, or `sasl.username` and `sasl.password`"),
+    (
+        "sasl.client.callback",
+        "set `token_provider`, `sasl.oauthbearer.method=oidc`, or `sasl.username` and `sasl.password`",
+    ),
+    (
+        "sasl.login.",
+        "set `token_provider`, `sasl.oauthbearer.method=oidc`, or `sasl.username` and `sasl.password`",
+    ),
     ("ssl.truststore.certificates", "set `ssl.ca.pem`"),
     ("ssl.truststore.", "set `ssl.ca.location` to a PEM file, which `keytool -exportcert -rfc` writes"),
     ("ssl.keystore.key", "set `ssl.key.pem`"),
@@ -76,6 +82,11 @@ fn suggested_fix(field: &str, value: &str) -> Option<String> {
     let fix = match name {
         "partition.assignment.strategy" if value.contains("Assignor") => {
             "write range, roundrobin or cooperative-sticky"
+        }
+        "sasl.mechanism" | "sasl.mechanisms" | "sasl.jaas.config"
+            if value.contains("MSK_IAM") || value.contains("msk.auth") =>
+        {
+            "remove it, and set a `token_provider` that calls the MSK IAM signer"
         }
         "auto.offset.reset" if value == "none" => "write `error`",
         "ssl.endpoint.identification.algorithm" if value.is_empty() => "write `none`, or `https`",
@@ -149,6 +160,7 @@ mod tests {
             (servers, "a:9092;b:9092", "between commas"),
             (servers, r#"["a:9092", "b:9092"]"#, "between commas"),
             ("sasl.jaas.config", "PlainLoginModule required password='hush';", "`sasl.username`"),
+            ("sasl.mechanism", "AWS_MSK_IAM", "`token_provider`"),
             ("KAFKA_SASL_JAAS_CONFIG", "hush", "`sasl.username`"),
             ("KAFKA_SASL_PASSWORD", "hush", "`sasl.password`"),
             ("ssl.truststore.location", "trust.jks", "`ssl.ca.location`"),

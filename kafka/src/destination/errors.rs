@@ -6,13 +6,15 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use einmal::relay::Outgoing;
+use rdkafka::client::OAuthToken;
 use rdkafka::config::RDKafkaLogLevel as Level;
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::{ClientConfig, ClientContext};
 
 use crate::client::context::{LogContext, code};
 use crate::client::health::is_refusal;
-use crate::client::producer::{compaction_hint, size_setting};
+use crate::client::producer::{COMPRESSION_HINT, compaction_hint, is_compression_refused, size_setting};
+use crate::token::{self, TokenProvider};
 
 /// The errors that a destination's producers have reported since the last confirmed record.
 #[derive(Clone)]
@@ -20,6 +22,7 @@ pub(super) struct ProducerErrors {
     state: Arc<Mutex<ErrorState>>,
     /// The bootstrap brokers, because the client's errors don't always name them.
     brokers: Arc<str>,
+    tokens: Option<TokenProvider>,
 }
 
 #[derive(Default)]
@@ -32,6 +35,12 @@ struct ErrorState {
 }
 
 impl ClientContext for ProducerErrors {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn std::error::Error>> {
+        token::callback(self.tokens.as_ref())
+    }
+
     fn log(&self, level: Level, facility: &str, line: &str) {
         LogContext.log(level, facility, line);
     }
@@ -46,6 +55,7 @@ impl ClientContext for ProducerErrors {
         state.is_refused = is_refusal(code, reason);
         state.last = Some(match code {
             _ if state.is_refused => {
+                self.tokens.iter().for_each(TokenProvider::refused);
                 format!("authentication or the TLS handshake with the broker failed: {reason}")
             }
             Code::AllBrokersDown => {
@@ -57,10 +67,10 @@ impl ClientContext for ProducerErrors {
 }
 
 impl ProducerErrors {
-    pub(super) fn new(client: &ClientConfig) -> Self {
+    pub(super) fn new(client: &ClientConfig, tokens: Option<TokenProvider>) -> Self {
         let list = client.get("bootstrap.servers").or(client.get("metadata.broker.list")).unwrap_or_default();
         // Remove anything that may be a password.
-        Self { state: Arc::default(), brokers: list.rsplit('@').next().unwrap_or_default().into() }
+        Self { state: Arc::default(), brokers: list.rsplit('@').next().unwrap_or_default().into(), tokens }
     }
 
     fn state(&self) -> MutexGuard<'_, ErrorState> {
@@ -104,6 +114,9 @@ impl ProducerErrors {
                 .closed_reason
                 .clone()
                 .unwrap_or_else(|| "the producer is replaced by a new one".to_owned()),
+            _ if is_compression_refused(code) => {
+                format!("the topic {topic} accepts no records: {code}. {COMPRESSION_HINT}")
+            }
             _ => format!("the topic {topic} accepts no records: {code}"),
         }
     }
@@ -120,6 +133,12 @@ pub(super) fn is_record_error(code: Code) -> bool {
             | Code::InvalidRecord
             | Code::InvalidDifferentRecord
     )
+}
+
+/// Describes a record that the client refused to send because of its size.
+pub(super) fn describe_client_limit(message: &Outgoing) -> String {
+    let bytes = message.payload().map_or(0, |payload| payload.len());
+    format!("the record's payload of {bytes} bytes is too large for the client's message.max.bytes: raise it")
 }
 
 /// Describes why the broker rejected a record that was sent in a batch of its own.

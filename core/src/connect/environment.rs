@@ -3,24 +3,26 @@
 
 use std::collections::HashMap;
 
-use einmal::connect::trimmed;
-use einmal::{InvalidSetting, Password};
+use super::{Password, trimmed};
+use crate::error::InvalidSetting;
 
 /// The spellings of one setting. Errors about a missing setting suggest the first.
-pub(super) type Names = &'static [&'static str];
+pub type Names = &'static [&'static str];
 
 /// A variable that is set, with its value.
-pub(super) type Found<'a> = (&'static str, &'a str);
+pub type Found<'a> = (&'static str, &'a str);
 
-pub(super) struct Environment(HashMap<String, String>);
+#[allow(missing_debug_implementations, reason = "the values can be secrets")]
+#[must_use]
+pub struct Environment(HashMap<String, String>);
 
 impl Environment {
-    pub(super) fn new(variables: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>) -> Self {
+    pub fn new(variables: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>) -> Self {
         Self(variables.into_iter().map(|(name, value)| (name.into(), value.into())).collect())
     }
 
     /// Reads the process's variables. Unlike `std::env::vars`, this does not panic on one that is not UTF-8.
-    pub(super) fn from_process() -> Self {
+    pub fn from_process() -> Self {
         Self::new(
             std::env::vars_os().map(|(name, value)| {
                 (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
@@ -28,9 +30,15 @@ impl Environment {
         )
     }
 
+    /// Hides a variable that the caller interprets itself.
+    pub fn without(mut self, name: &str) -> Self {
+        self.0.remove(name);
+        self
+    }
+
     /// Returns the setting under any of its spellings. An empty variable counts as not set, because templates leave
     /// such variables behind.
-    pub(super) fn get(&self, names: Names) -> Result<Option<Found<'_>>, InvalidSetting> {
+    pub fn get(&self, names: Names) -> Result<Option<Found<'_>>, InvalidSetting> {
         let found = names.iter().filter_map(|name| Some((*name, trimmed(self.0.get(*name)?))));
         let mut found = found.filter(|(_, value)| !value.is_empty());
         let Some((name, value)) = found.next() else { return Ok(None) };
@@ -43,7 +51,7 @@ impl Environment {
     }
 
     /// Returns a password that is given directly, or as a file that is read again at each login.
-    pub(super) fn password(
+    pub fn password(
         &self,
         direct: Names,
         file: Names,
@@ -57,18 +65,20 @@ impl Environment {
     }
 }
 
-pub(super) fn read_file((name, path): Found<'_>) -> Result<String, InvalidSetting> {
+pub fn read_file((name, path): Found<'_>) -> Result<String, InvalidSetting> {
     // The path is not shown, because a secret that was put into the wrong variable would be shown instead.
     std::fs::read_to_string(path)
         .map_err(|error| InvalidSetting::new(name, format!("must name a readable file: {error}")))
 }
 
-pub(super) fn both_set(one: &'static str, other: &str) -> InvalidSetting {
+#[must_use]
+pub fn both_set(one: &'static str, other: &str) -> InvalidSetting {
     InvalidSetting::new(one, format!("and {other} are both set: set only one"))
 }
 
 /// Returns the error for a setting that has no variable. `advice` says why it is needed, or what it contains.
-pub(super) fn missing(names: Names, advice: &str) -> InvalidSetting {
+#[must_use]
+pub fn missing(names: Names, advice: &str) -> InvalidSetting {
     let (name, others) = names.split_first().unwrap_or((&"a variable", &[]));
     let others =
         if others.is_empty() { String::new() } else { format!(" (also read: {})", others.join(", ")) };

@@ -1,10 +1,11 @@
-//! Translates environment variables into librdkafka's settings.
+//! Translates environment variables into librdkafka's settings, for `einmal-app` and the `einmal` command.
 
+use einmal::connect::environment::{Environment, Found, Names, both_set, missing, read_file};
 use einmal::connect::trimmed;
 use einmal::{InvalidSetting, Password};
-use einmal_kafka::rdkafka::ClientConfig;
+use rdkafka::ClientConfig;
 
-use super::environment::{Environment, Found, Names, missing, read_file};
+use crate::token::TokenProvider;
 
 const BROKERS: Names = &["KAFKA_BROKERS", "KAFKA_BOOTSTRAP_SERVERS", "EINMAL_KAFKA_BROKERS"];
 const PROTOCOL: Names = &["KAFKA_SECURITY_PROTOCOL"];
@@ -12,6 +13,7 @@ const MECHANISM: Names = &["KAFKA_SASL_MECHANISM", "KAFKA_SASL_MECHANISMS"];
 const USER: Names = &["KAFKA_SASL_USERNAME", "KAFKA_USERNAME"];
 const PASSWORD: Names = &["KAFKA_SASL_PASSWORD", "KAFKA_PASSWORD"];
 const PASSWORD_FILE: Names = &["KAFKA_SASL_PASSWORD_FILE", "KAFKA_PASSWORD_FILE"];
+const TOKEN_FILE: Names = &["KAFKA_SASL_TOKEN_FILE"];
 const CA: Names = &["KAFKA_SSL_CA_LOCATION"];
 const CERTIFICATE: Names = &["KAFKA_SSL_CERTIFICATE_LOCATION"];
 const KEY: Names = &["KAFKA_SSL_KEY_LOCATION"];
@@ -30,7 +32,30 @@ const SETTINGS: [(&str, Names); 10] = [
     ("ssl.key.password", &["KAFKA_SSL_KEY_PASSWORD"]),
 ];
 
-pub(super) fn read(environment: &Environment) -> Result<(ClientConfig, Option<Password>), InvalidSetting> {
+/// The settings and credentials of a cluster.
+#[derive(Default)]
+#[allow(missing_debug_implementations, reason = "the settings can be secrets")]
+pub struct Connection {
+    pub client: ClientConfig,
+    pub password: Option<Password>,
+    pub tokens: Option<TokenProvider>,
+}
+
+/// Reads the variables, and requires that they are complete.
+pub fn read(environment: &Environment) -> Result<Connection, InvalidSetting> {
+    let mut connection = read_partial(environment)?;
+    let client = &mut connection.client;
+    if client.get("bootstrap.servers").is_none() {
+        return Err(missing(BROKERS, "to the brokers' addresses, such as `localhost:9092`"));
+    }
+    crate::tidy(client)?;
+    check_login(environment, client)?;
+    check_tls(environment, client)?;
+    Ok(connection)
+}
+
+/// Reads the variables for a caller that adds further settings.
+pub fn read_partial(environment: &Environment) -> Result<Connection, InvalidSetting> {
     let mut client = ClientConfig::new();
     if let Some(file) = environment.get(PROPERTIES)? {
         read_properties(file, &mut client)?;
@@ -40,14 +65,23 @@ pub(super) fn read(environment: &Environment) -> Result<(ClientConfig, Option<Pa
             client.set(setting, value);
         }
     }
-    if client.get("bootstrap.servers").is_none() {
-        return Err(missing(BROKERS, "to the brokers' addresses, such as `localhost:9092`"));
+    let (password, tokens) =
+        match (environment.password(PASSWORD, PASSWORD_FILE)?, environment.get(TOKEN_FILE)?) {
+            (Some((password, _)), Some((file, _))) => return Err(both_set(password, file)),
+            (None, Some(file)) => (None, Some(read_file(file).map(|_| TokenProvider::file(file.1))?)),
+            (password, None) => (password.map(|(_, password)| password), None),
+        };
+    Ok(Connection { client, password, tokens })
+}
+
+/// Chooses one name for the settings that have two. With both present, one source would not reliably override another.
+#[must_use]
+pub fn canonical_name(name: &str) -> &str {
+    match name.trim() {
+        "sasl.mechanisms" => "sasl.mechanism",
+        "metadata.broker.list" => "bootstrap.servers",
+        name => name,
     }
-    einmal_kafka::tidy(&mut client)?;
-    let password = environment.password(PASSWORD, PASSWORD_FILE)?;
-    check_login(environment, &client, password.as_ref().map(|(name, _)| *name))?;
-    check_tls(environment, &client)?;
-    Ok((client, password.map(|(_, password)| password)))
 }
 
 fn read_properties(file: Found<'_>, client: &mut ClientConfig) -> Result<(), InvalidSetting> {
@@ -60,13 +94,7 @@ fn read_properties(file: Found<'_>, client: &mut ClientConfig) -> Result<(), Inv
                 format!("names a file whose line {number} is not `name=value`"),
             ));
         };
-        // librdkafka has two names for these settings. With both present, a variable would not reliably override.
-        let name = match name.trim() {
-            "sasl.mechanisms" => "sasl.mechanism",
-            "metadata.broker.list" => "bootstrap.servers",
-            name => name,
-        };
-        client.set(name, value.trim());
+        client.set(canonical_name(name), value.trim());
     }
     Ok(())
 }
@@ -76,11 +104,16 @@ fn protocol(client: &ClientConfig) -> String {
 }
 
 /// Rejects an incomplete login. The protocol is never guessed, because a wrong guess could send a password in clear.
-fn check_login(
-    environment: &Environment,
-    client: &ClientConfig,
-    password: Option<&str>,
-) -> Result<(), InvalidSetting> {
+fn check_login(environment: &Environment, client: &ClientConfig) -> Result<(), InvalidSetting> {
+    if let Some((given, _)) = environment.get(TOKEN_FILE)? {
+        return match protocol(client).starts_with("sasl") {
+            true => Ok(()),
+            false => {
+                Err(missing(PROTOCOL, &format!("to SASL_SSL or SASL_PLAINTEXT, because {given} is set")))
+            }
+        };
+    }
+    let password = environment.get(PASSWORD)?.or(environment.get(PASSWORD_FILE)?).map(|(name, _)| name);
     let Some(given) = environment.get(USER)?.map(|(name, _)| name).or(password) else { return Ok(()) };
     let require = |is_set: bool, names, values: &str| match is_set {
         true => Ok(()),

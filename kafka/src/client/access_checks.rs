@@ -1,0 +1,176 @@
+//! Checks the login, the topics and the ACLs without joining the group. A running worker learns the same from its
+//! client's errors.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use einmal::check::Finding;
+use rdkafka::consumer::Consumer;
+use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
+use rdkafka::metadata::Metadata;
+use rdkafka::{Offset, TopicPartitionList};
+
+use crate::client::auxiliary::{self, AuxiliaryConsumer, look_up_topic, take_last_error};
+use crate::client::context::code;
+use crate::client::health::is_refusal;
+use crate::client::health::topics::{is_pattern, matches};
+use crate::client::state::now;
+use crate::client::topic_checks::REQUEST_TIMEOUT;
+use crate::config::KafkaConfig;
+use crate::dead_letter::DeadLetterTopic;
+
+// The names of the checks.
+pub(crate) const CONNECTION: &str = "connection";
+const TOPIC: &str = "topic";
+const PERMISSIONS: &str = "permissions";
+
+/// The timeouts of successive tries, in seconds. A request that is refused only times out, so the first is short.
+const TRY_SECONDS: [u64; 3] = [1, 3, 6];
+
+/// Adds the findings, and returns the existing topics that a worker would consume. This blocks.
+pub(crate) fn run(
+    config: &KafkaConfig,
+    dead_letters: Option<&DeadLetterTopic>,
+    findings: &mut Vec<Finding>,
+) -> Vec<String> {
+    let (consumer, metadata) = match connect(config) {
+        Ok(connected) => connected,
+        Err(finding) => {
+            findings.push(finding);
+            return Vec::new();
+        }
+    };
+    let brokers = metadata.brokers().len();
+    let plural = if brokers == 1 { "" } else { "s" };
+    findings.push(Finding::passed(CONNECTION, format!("connected to a cluster of {brokers} broker{plural}")));
+    let visible = || metadata.topics().iter().map(|topic| topic.name());
+    let mut topics = BTreeSet::new();
+    for subscribed in config.topics() {
+        let consumed: Vec<_> = visible()
+            .filter(|topic| matches(subscribed, std::iter::once(*topic)))
+            .filter(|topic| {
+                !is_pattern(subscribed) || !dead_letters.is_some_and(|naming| naming.matches(topic))
+            })
+            .collect();
+        findings.push(check_subscription(&consumer, subscribed, &consumed));
+        topics.extend(consumed.into_iter().map(str::to_owned));
+    }
+    let topics = Vec::from_iter(topics);
+    if topics.is_empty() {
+        return topics;
+    }
+    // A client that reads looks up its group, and the first lookup in a cluster creates the offsets topic.
+    let has_offsets_topic = visible().any(|topic| topic == "__consumer_offsets")
+        || consumer
+            .fetch_group_list(Some(config.group()), REQUEST_TIMEOUT)
+            .is_ok_and(|list| !list.groups().is_empty());
+    let result = match has_offsets_topic {
+        true => check_acls(config, &topics, findings),
+        false => {
+            Err(format!("the group {} does not exist yet, or is not visible to this user", config.group()))
+        }
+    };
+    findings.extend(result.err().map(|reason| {
+        let fix = "make sure that the user has READ ACLs on the group and the topics";
+        Finding::unchecked(PERMISSIONS, format!("the ACLs were not checked: {reason}"), fix)
+    }));
+    topics
+}
+
+fn connect(config: &KafkaConfig) -> Result<(AuxiliaryConsumer, Metadata), Finding> {
+    let consumer = auxiliary::consumer(config.probe_settings(), config.tokens.clone())
+        .map_err(|error| Finding::failed(CONNECTION, error.to_string(), ""))?;
+    let mut cause = String::new();
+    for timeout in TRY_SECONDS.map(Duration::from_secs) {
+        if let Ok(metadata) = consumer.fetch_metadata(None, timeout) {
+            return Ok((consumer, metadata));
+        }
+        let Some((code, reason)) = take_last_error(&consumer) else { continue };
+        if is_refusal(code, &reason) {
+            let found = format!("authentication or the TLS handshake with the broker failed: {reason}");
+            return Err(Finding::failed(
+                CONNECTION,
+                found,
+                "check the credentials, sasl.mechanism and the certificates",
+            ));
+        }
+        cause = format!(": {reason}");
+    }
+    Err(Finding::unreachable(
+        format!("no broker responds{cause}"),
+        "check bootstrap.servers and security.protocol",
+    ))
+}
+
+fn check_subscription(consumer: &AuxiliaryConsumer, name: &str, consumed: &[&str]) -> Finding {
+    match (is_pattern(name), consumed.is_empty()) {
+        (true, false) => Finding::passed(TOPIC, format!("{name} matches {}", consumed.join(", "))),
+        (true, true) => Finding::failed(
+            TOPIC,
+            format!("{name} matches no topic that this user can see"),
+            "check the pattern and the ACLs",
+        ),
+        (false, false) => Finding::passed(TOPIC, format!("topic {name} exists")),
+        (false, true) => match look_up_topic(consumer, name, REQUEST_TIMEOUT) {
+            Err(Code::TopicAuthorizationFailed) => denied("topic", name),
+            _ => {
+                Finding::failed(TOPIC, format!("there is no topic {name}"), "create it, or correct its name")
+            }
+        },
+    }
+}
+
+fn denied(kind: &str, name: &str) -> Finding {
+    Finding::failed(
+        PERMISSIONS,
+        format!("this user may not read the {kind} {name}"),
+        format!("grant it a READ ACL on the {kind}"),
+    )
+}
+
+fn check_acls(config: &KafkaConfig, topics: &[String], findings: &mut Vec<Finding>) -> Result<(), String> {
+    let (mut client, group) = (config.probe_settings(), config.group());
+    client.set("group.id", group).set("enable.auto.commit", "false");
+    client.set("enable.partition.eof", "true").set("fetch.wait.max.ms", "10");
+    let consumer = auxiliary::consumer(client, config.tokens.clone()).map_err(|error| error.to_string())?;
+    for topic in topics {
+        findings.push(
+            match may_read(&consumer, topic).map_err(|error| format!("topic {topic}: {error}"))? {
+                true => Finding::passed(PERMISSIONS, format!("this user may read the topic {topic}")),
+                false => denied("topic", topic),
+            },
+        );
+    }
+    let assignment = consumer.assignment().map_err(|error| error.to_string())?;
+    // The client reports a refused group only once, and a poll above may have served that error.
+    let is_denied = || consumer.context().is_group_denied();
+    let offsets = (!is_denied()).then(|| consumer.committed_offsets(assignment, REQUEST_TIMEOUT));
+    auxiliary::serve_callbacks(&consumer);
+    findings.push(match offsets {
+        Some(Ok(_)) => Finding::passed(
+            PERMISSIONS,
+            format!("this user may describe the group {group}; its READ ACL can't be tested without joining"),
+        ),
+        Some(Err(error)) if !is_denied() && code(&error) != Code::GroupAuthorizationFailed => {
+            return Err(format!("group {group}: {error}"));
+        }
+        _ => denied("group", group),
+    });
+    Ok(())
+}
+
+/// Fetches from the end of the first partition, because only a fetch needs the READ ACL.
+fn may_read(consumer: &AuxiliaryConsumer, topic: &str) -> Result<bool, ClientError> {
+    let mut list = TopicPartitionList::new();
+    list.add_partition_offset(topic, 0, Offset::End)?;
+    consumer.assign(&list)?;
+    let deadline = now() + REQUEST_TIMEOUT;
+    while let Some(polled) = deadline.checked_sub(now()).and_then(|left| consumer.poll(left)) {
+        match polled {
+            Ok(_) | Err(ClientError::PartitionEOF(_)) => return Ok(true),
+            Err(error) if code(&error) == Code::TopicAuthorizationFailed => return Ok(false),
+            Err(_) => {}
+        }
+    }
+    Err(ClientError::MessageConsumption(Code::OperationTimedOut))
+}

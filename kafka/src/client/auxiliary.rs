@@ -1,0 +1,108 @@
+//! Clients that join no group: their callbacks, and a consumer for metadata and direct reads.
+
+use std::error::Error;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use rdkafka::client::OAuthToken;
+use rdkafka::config::RDKafkaLogLevel as Level;
+use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
+use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
+use rdkafka::{ClientConfig, ClientContext};
+
+use crate::client::context::{LogContext, code};
+use crate::client::health::is_refusal;
+use crate::error::{KafkaError, KafkaErrorKind};
+use crate::token::{self, TokenProvider};
+
+pub(crate) type AuxiliaryConsumer = BaseConsumer<AuxiliaryContext>;
+
+/// Supplies tokens, and remembers the client's last error, because a call that times out does not report the cause.
+#[derive(Clone)]
+pub(crate) struct AuxiliaryContext {
+    tokens: Option<TokenProvider>,
+    last_error: Arc<Mutex<Option<(Code, String)>>>,
+    is_group_denied: Arc<AtomicBool>,
+}
+
+impl AuxiliaryContext {
+    pub(crate) fn new(tokens: Option<TokenProvider>) -> Self {
+        Self { tokens, last_error: Arc::default(), is_group_denied: Arc::default() }
+    }
+
+    /// Returns whether the broker has refused the client's lookup of its group.
+    pub(crate) fn is_group_denied(&self) -> bool {
+        self.is_group_denied.load(Ordering::Relaxed)
+    }
+
+    fn last_error(&self) -> MutexGuard<'_, Option<(Code, String)>> {
+        self.last_error.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl ClientContext for AuxiliaryContext {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn log(&self, level: Level, facility: &str, line: &str) {
+        LogContext.log(level, facility, line);
+    }
+
+    fn error(&self, error: ClientError, reason: &str) {
+        let code = code(&error);
+        if is_refusal(code, reason) {
+            self.tokens.iter().for_each(TokenProvider::refused);
+        }
+        self.is_group_denied.fetch_or(code == Code::GroupAuthorizationFailed, Ordering::Relaxed);
+        if !matches!(code, Code::AllBrokersDown | Code::PartitionEOF) {
+            *self.last_error() = Some((code, reason.to_owned()));
+        }
+        LogContext.error(error, reason);
+    }
+
+    fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
+        token::callback(self.tokens.as_ref())
+    }
+}
+
+impl ConsumerContext for AuxiliaryContext {}
+
+/// Creates a consumer that never creates a topic.
+pub(crate) fn consumer(
+    mut client: ClientConfig,
+    tokens: Option<TokenProvider>,
+) -> Result<AuxiliaryConsumer, KafkaError> {
+    client.set("allow.auto.create.topics", "false").set("statistics.interval.ms", "0");
+    let consumer = client.create_with_context(AuxiliaryContext::new(tokens)).map_err(|error| {
+        KafkaError::from_client(KafkaErrorKind::Setup, "the Kafka client could not be created", error)
+    })?;
+    // The client does not connect before it has a token.
+    serve_callbacks(&consumer);
+    Ok(consumer)
+}
+
+/// Serves the waiting log lines, errors and requests for a token. It discards any fetched messages.
+pub(crate) fn serve_callbacks(consumer: &AuxiliaryConsumer) {
+    // Each poll serves at most one callback.
+    for _ in 0..100 {
+        let _ = consumer.poll(Duration::ZERO);
+    }
+}
+
+/// Returns the code and text of the last error since the previous call.
+pub(crate) fn take_last_error(consumer: &AuxiliaryConsumer) -> Option<(Code, String)> {
+    serve_callbacks(consumer);
+    consumer.context().last_error().take()
+}
+
+/// Checks that `topic` exists, or returns the error that the broker or the client reports.
+pub(crate) fn look_up_topic(
+    consumer: &AuxiliaryConsumer,
+    topic: &str,
+    timeout: Duration,
+) -> Result<(), Code> {
+    serve_callbacks(consumer);
+    let metadata = consumer.fetch_metadata(Some(topic), timeout).map_err(|error| code(&error))?;
+    let topic = metadata.topics().first().ok_or(Code::UnknownTopicOrPartition)?;
+    topic.error().map_or(Ok(()), |error| Err(error.into()))
+}

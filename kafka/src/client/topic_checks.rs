@@ -1,0 +1,244 @@
+//! Compares topic settings with the worker's expectations, for a starting worker and for [`check`](crate::check()).
+//!
+//! It warns of three risks:
+//!
+//! - A topic retains messages for longer than the store retains outcomes, so a late redelivery would run again.
+//! - A dead-letter topic is missing or has too low a size limit, so a failed message would stay unsettled.
+//! - A dead-letter topic is compacted, so the broker would delete dead letters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use einmal::check::Finding;
+use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, OwnedResourceSpecifier, ResourceSpecifier};
+use rdkafka::error::RDKafkaErrorCode as Code;
+
+use crate::client::auxiliary::{self, AuxiliaryConsumer};
+use crate::client::context::LogContext;
+use crate::client::producer::size_limit;
+use crate::client::topics::Expectations;
+use crate::config::KafkaConfig;
+
+/// The timeout of each request.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How much larger a dead letter can be than its message. Einmal adds headers, and each value has a size limit.
+const HEADER_OVERHEAD: u64 = 16 * 1024;
+
+// The names of the checks.
+const RETENTION: &str = "retention";
+const DEAD_LETTERS: &str = "dead_letters";
+
+/// The settings of a topic, or the reason why they are unknown.
+type Settings<'a> = Result<&'a ConfigResource, &'a str>;
+
+pub(crate) struct TopicChecks<'a> {
+    config: &'a KafkaConfig,
+    expectations: Expectations,
+    /// Several topics can share a dead-letter topic, which is reported only once.
+    checked_dead_letter_topics: BTreeSet<String>,
+}
+
+impl<'a> TopicChecks<'a> {
+    pub(crate) const fn new(config: &'a KafkaConfig, expectations: Expectations) -> Self {
+        Self { config, expectations, checked_dead_letter_topics: BTreeSet::new() }
+    }
+
+    /// Checks `topics` and their dead-letter topics, and reports each finding with its topic. This blocks.
+    pub(crate) fn run(&mut self, topics: &[String], report: &mut dyn FnMut(&str, Finding)) {
+        if topics.is_empty() {
+            return;
+        }
+        let Expectations { outcome_retention, dead_letters } = &self.expectations;
+        let target_of = |topic: &String| dead_letters.as_ref().map(|naming| naming.for_source(topic));
+        let names = topics.iter().cloned().chain(topics.iter().filter_map(target_of)).collect();
+        let described = describe_configs(self.config, &names);
+        let settings = |topic: &str| {
+            let all = described.as_ref().map_err(String::as_str)?;
+            all.get(topic).ok_or("the broker returned no settings, which need a DESCRIBE_CONFIGS ACL")
+        };
+        let mut consumer = None;
+        for topic in topics {
+            report(topic, check_retention(topic, settings(topic), *outcome_retention));
+            let Some(target) = target_of(topic) else { continue };
+            if self.checked_dead_letter_topics.insert(target.clone()) {
+                let finding = match settings(&target) {
+                    Ok(settings) => check_compaction(&target, settings),
+                    Err(reason) => {
+                        let create =
+                            || auxiliary::consumer(self.config.probe_settings(), self.config.tokens.clone());
+                        check_existence(consumer.get_or_insert_with(create).as_ref().ok(), &target, reason)
+                    }
+                };
+                report(&target, finding);
+            }
+            let Some(max) = max_message_bytes(settings(topic)) else { continue };
+            for (name, limit) in [
+                (format!("max.message.bytes of {target}"), max_message_bytes(settings(&target))),
+                ("the client's message.max.bytes".to_owned(), size_limit(&self.config.client)),
+            ] {
+                if let Some(finding) = limit.and_then(|limit| check_size(topic, max, &name, limit)) {
+                    report(topic, finding);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the settings of those `topics` that the broker describes.
+fn describe_configs(
+    config: &KafkaConfig,
+    topics: &BTreeSet<String>,
+) -> Result<BTreeMap<String, ConfigResource>, String> {
+    if config.tokens.is_some() {
+        // rdkafka's admin client never serves its token callback, so it would never connect.
+        return Err("rdkafka's admin client can't use a token provider".to_owned());
+    }
+    // Drop the client's error text, because it can show the value of a setting.
+    let admin: AdminClient<LogContext> = config
+        .without_group()
+        .create_with_context(LogContext)
+        .map_err(|_| "the admin client could not be created")?;
+    let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(|error| error.to_string())?;
+    let resources: Vec<_> = topics.iter().map(|topic| ResourceSpecifier::Topic(topic)).collect();
+    let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
+    let described =
+        runtime.block_on(admin.describe_configs(&resources, &options)).map_err(|error| error.to_string())?;
+    // rdkafka does not pass on the error of a single topic. Such a topic has no entries instead.
+    let by_name = described.into_iter().flatten().filter_map(|settings| match &settings.specifier {
+        OwnedResourceSpecifier::Topic(topic) if !settings.entries.is_empty() => {
+            Some((topic.clone(), settings))
+        }
+        _ => None,
+    });
+    Ok(by_name.collect())
+}
+
+fn setting<'a>(settings: Settings<'a>, name: &str) -> Option<&'a str> {
+    settings.ok()?.get(name)?.value.as_deref()
+}
+
+fn max_message_bytes(settings: Settings<'_>) -> Option<u64> {
+    setting(settings, "max.message.bytes")?.trim().parse().ok()
+}
+
+/// Checks a dead-letter topic whose settings are unknown for `reason`.
+fn check_existence(consumer: Option<&AuxiliaryConsumer>, topic: &str, reason: &str) -> Finding {
+    let risk = "a message that must be dead-lettered stays unsettled and blocks its partition's offset";
+    match consumer.map(|consumer| auxiliary::look_up_topic(consumer, topic, REQUEST_TIMEOUT)) {
+        Some(Err(Code::UnknownTopicOrPartition)) => Finding::warning(
+            DEAD_LETTERS,
+            format!(
+                "the dead-letter topic {topic} does not exist. Unless the broker creates it automatically, {risk}"
+            ),
+            "create the topic",
+        ),
+        Some(Err(Code::TopicAuthorizationFailed)) => Finding::warning(
+            DEAD_LETTERS,
+            format!("the dead-letter topic {topic} is not visible to this user, so {risk}"),
+            "grant the user a WRITE ACL on the topic",
+        ),
+        _ => Finding::unchecked(
+            DEAD_LETTERS,
+            format!("the settings of the dead-letter topic {topic} could not be read: {reason}"),
+            "make sure that it is not compacted, and accepts larger messages than the consumed topics",
+        ),
+    }
+}
+
+fn check_compaction(topic: &str, settings: &ConfigResource) -> Finding {
+    let policy = setting(Ok(settings), "cleanup.policy").unwrap_or_default();
+    if !policy.split(',').any(|part| part.trim() == "compact") {
+        return Finding::passed(
+            DEAD_LETTERS,
+            format!("the dead-letter topic {topic} exists and is not compacted"),
+        );
+    }
+    let found = format!(
+        "the dead-letter topic {topic} is compacted (its cleanup.policy includes compact). Of the dead letters \
+         that share a record key, the broker deletes all but the newest. It refuses a dead letter without a key, \
+         which blocks the source partition"
+    );
+    Finding::warning(DEAD_LETTERS, found, format!("set cleanup.policy=delete on {topic}"))
+}
+
+/// Warns if the setting `name` limits dead letters to less than a message of `max` bytes needs.
+fn check_size(topic: &str, max: u64, name: &str, limit: u64) -> Option<Finding> {
+    let needed = max.saturating_add(HEADER_OVERHEAD);
+    (limit < needed).then(|| {
+        let found = format!(
+            "topic {topic} accepts messages of {max} bytes, but its dead letters may have only {limit}. A dead letter \
+             has additional headers, so that of a large message would not fit and would block its partition's offset"
+        );
+        Finding::warning(DEAD_LETTERS, found, format!("raise {name} to {needed} or more"))
+    })
+}
+
+fn check_retention(topic: &str, settings: Settings<'_>, outcome_retention: Duration) -> Finding {
+    let retention = match retention(setting(settings, "cleanup.policy"), setting(settings, "retention.ms")) {
+        Retention::Unknown => {
+            let reason = settings.err().unwrap_or("the response contains no retention setting");
+            return Finding::unchecked(
+                RETENTION,
+                format!("the retention of topic {topic} could not be read: {reason}"),
+                format!("make sure that it is at most {outcome_retention:?}, the retention of outcomes"),
+            );
+        }
+        Retention::For(time) if time <= outcome_retention => {
+            let found = format!("topic {topic} keeps messages for {time:?}, and no longer than outcomes");
+            return Finding::passed(RETENTION, found);
+        }
+        Retention::For(time) => format!("for {time:?}"),
+        Retention::Forever => "forever".to_owned(),
+    };
+    let found = format!(
+        "topic {topic} keeps messages {retention}, but their outcomes are remembered for {outcome_retention:?}. A \
+         message that is redelivered later, for example after an offset reset, runs again"
+    );
+    Finding::warning(
+        RETENTION,
+        found,
+        "give the worker's policy a longer retention, or the topic a shorter one",
+    )
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Retention {
+    For(Duration),
+    Forever,
+    Unknown,
+}
+
+/// Returns how long a topic with these settings retains messages. A compacted topic retains the last message of each
+/// key forever, unless its `cleanup.policy` also includes `delete`.
+fn retention(cleanup_policy: Option<&str>, retention_ms: Option<&str>) -> Retention {
+    let Some(policy) = cleanup_policy else { return Retention::Unknown };
+    if !policy.split(',').any(|part| part.trim() == "delete") {
+        return Retention::Forever;
+    }
+    match retention_ms.map(|text| text.trim().parse::<i64>()) {
+        // A negative value means no limit.
+        Some(Ok(millis)) => u64::try_from(millis)
+            .map_or(Retention::Forever, |millis| Retention::For(Duration::from_millis(millis))),
+        Some(Err(_)) | None => Retention::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retention_follows_cleanup_policy_and_retention_ms() {
+        let hour = Duration::from_secs(3_600);
+        assert_eq!(retention(Some("delete"), Some("3600000")), Retention::For(hour));
+        assert_eq!(retention(Some("compact, delete"), Some("3600000")), Retention::For(hour));
+        assert_eq!(retention(Some("compact"), Some("3600000")), Retention::Forever);
+        assert_eq!(retention(Some("delete"), Some("-1")), Retention::Forever);
+        // With neither policy, nothing is ever deleted.
+        assert_eq!(retention(Some(""), Some("3600000")), Retention::Forever);
+        assert_eq!(retention(Some("delete"), None), Retention::Unknown);
+        assert_eq!(retention(Some("delete"), Some("soon")), Retention::Unknown);
+        assert_eq!(retention(None, Some("3600000")), Retention::Unknown);
+    }
+}
