@@ -96,6 +96,7 @@
 // Base
 mod activity;
 mod cancellation;
+pub mod check;
 mod clock;
 mod error;
 mod health;

@@ -22,6 +22,7 @@
 // - `disk` and `engine`: the traits that `store/sled` and `store/fjall` implement.
 
 mod accept;
+mod check;
 mod chunks;
 mod config;
 pub(crate) mod disk;
