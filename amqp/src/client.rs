@@ -11,6 +11,7 @@
 //! | `prefetch` | adapts the prefetch count to the consumer timeout |
 //! | `queues` | declares queues |
 //! | `inspect`, `arguments` | read the arguments of queues that Einmal did not declare |
+//! | `check` | reports what a worker would find, without changing anything |
 //! | `origin` | identifies the cluster and vhost of the queue |
 //! | `delivery_limit`, `rescue` | protect messages that approach a quorum queue's delivery limit |
 //! | `publisher` | publishes with publisher confirms |
@@ -23,6 +24,7 @@
 pub(crate) mod arguments;
 pub(crate) mod channel;
 pub(crate) mod channel_error;
+pub(crate) mod check;
 mod close;
 pub(crate) mod connection;
 pub(crate) mod consumer;

@@ -6,14 +6,12 @@
 use einmal::operator::{Collected, Operator, OperatorError, Reading};
 use einmal::{Delivery, Scope};
 use futures_util::{StreamExt, stream};
-use lapin::ErrorKind;
-use lapin::options::QueueDeclareOptions;
-use lapin::types::FieldTable;
 
-use crate::client::connection::{Broker, BrokerError};
+use crate::client::arguments::declare_passively;
+use crate::client::connection::{ACCESS_REFUSED, Broker, BrokerError, NOT_FOUND};
 use crate::client::consumer::BACKOFF;
 use crate::client::dead_letter_reader::DeadLetterReader;
-use crate::config::{AmqpConfig, short_string};
+use crate::config::AmqpConfig;
 use crate::error::AmqpError;
 use crate::message::dead_letter;
 
@@ -77,19 +75,16 @@ impl AmqpCollector {
     pub async fn open(config: AmqpConfig) -> Result<Self, CollectError> {
         let broker = Broker::new(&config);
         let connection = broker.connect("counting").await.map_err(read_error)?;
-        let counts = async {
-            let channel = broker.with_timeout(connection.create_channel()).await?;
-            let (queue, passive) = (short_string(config.queue()), QueueDeclareOptions::default().passive());
-            let queue =
-                broker.with_timeout(channel.queue_declare(queue, passive, FieldTable::default())).await?;
-            broker.with_timeout(channel.close(200, "done".into())).await?;
-            Ok((queue.message_count(), queue.consumer_count()))
-        };
-        let counts = counts.await;
+        let counts = declare_passively(&broker, &connection, config.queue()).await;
         broker.close(connection).await;
         match counts {
-            Ok((count, consumers)) => Ok(Self { config, count, consumers }),
-            Err(error) if is_not_found(&error) => Err(CollectError::NoQueue(config.queue().to_owned())),
+            Ok(queue) => Ok(Self { config, count: queue.message_count(), consumers: queue.consumer_count() }),
+            Err(error) if error.has_code(NOT_FOUND) => Err(CollectError::NoQueue(config.queue().to_owned())),
+            // Without the number of consumers, a queue of live messages could be emptied by mistake.
+            Err(error) if error.has_code(ACCESS_REFUSED) => Err(read_error(BrokerError::Refused(format!(
+                "counting them needs read permission on the queue, and on RabbitMQ 4.2.6 and 4.3.0 also configure \
+                 permission ({error})"
+            )))),
             Err(error) => Err(read_error(error)),
         }
     }
@@ -109,7 +104,7 @@ impl AmqpCollector {
     /// Returns the broker's address without its password.
     #[must_use]
     pub fn broker(&self) -> String {
-        self.config.address.shown(self.config.address.nodes())
+        self.config.broker()
     }
 
     /// Stores the dead letters, and acknowledges each once it is stored. If the store fails during this, the write is
@@ -186,9 +181,4 @@ async fn store(
 
 fn read_error(error: BrokerError) -> CollectError {
     error.into_error("the dead letters can't be read").into()
-}
-
-fn is_not_found(error: &BrokerError) -> bool {
-    let BrokerError::Client(error) = error else { return false };
-    matches!(error.kind(), ErrorKind::ProtocolError(reply) if reply.get_id() == 404)
 }

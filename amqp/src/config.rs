@@ -125,6 +125,12 @@ impl AmqpConfig {
         &self.queue
     }
 
+    /// Returns the broker's address without its password.
+    #[must_use]
+    pub fn broker(&self) -> String {
+        self.address.shown(self.address.nodes())
+    }
+
     /// Checks that a handler that runs for `time_limit` finishes before the broker requeues its message.
     ///
     /// # Errors

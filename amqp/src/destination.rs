@@ -9,11 +9,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
 use einmal::{InvalidSetting, Password, Tls};
+use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{BasicProperties, ErrorKind};
 use tokio::time::timeout;
 
-use crate::client::connection::{Broker, BrokerError};
+use crate::client::connection::{ACCESS_REFUSED, Broker, BrokerError, NOT_FOUND, PRECONDITION_FAILED};
 use crate::client::publisher::{PublishError, Publisher, Route, fits};
 use crate::config::{AmqpConfig, AmqpConfigBuilder, short_string};
 use crate::message::PERSISTENT;
@@ -22,9 +22,6 @@ use crate::message::PERSISTENT;
 const CHANNELS: usize = 128;
 /// The prefix of the headers that carry a CloudEvent's attributes.
 const CLOUD_EVENTS_PREFIX: &str = "cloudEvents_";
-const ACCESS_REFUSED: u16 = 403;
-const NOT_FOUND: u16 = 404;
-const PRECONDITION_FAILED: u16 = 406;
 
 /// Publishes the messages of a [`Relay`](einmal::relay::Relay) to an exchange or a queue. It declares neither.
 ///
@@ -57,6 +54,7 @@ pub struct AmqpDestination {
     exchange: String,
     routing_key: String,
     policy: DeliveryPolicy,
+    delayed_exchange: bool,
 }
 
 /// Builds an [`AmqpDestination`].
@@ -68,6 +66,7 @@ pub struct AmqpDestinationBuilder {
     exchange: Option<String>,
     routing_key: String,
     policy: DeliveryPolicy,
+    delayed_exchange: bool,
 }
 
 impl AmqpDestinationBuilder {
@@ -75,7 +74,7 @@ impl AmqpDestinationBuilder {
         let name = format!("einmal relay to {}", exchange.as_ref().unwrap_or(&routing_key));
         // Only the connection settings are used, so the queue name is a placeholder.
         let broker = AmqpConfig::builder(address, "none").connection_name(name);
-        Self { broker, exchange, routing_key, policy: DeliveryPolicy::default() }
+        Self { broker, exchange, routing_key, policy: DeliveryPolicy::default(), delayed_exchange: false }
     }
 
     /// See [`AmqpConfigBuilder::user`].
@@ -108,13 +107,30 @@ impl AmqpDestinationBuilder {
         Self { policy, ..self }
     }
 
+    /// Sets whether the exchange has the type `x-delayed-message`, from RabbitMQ's delayed-message plugin.
+    ///
+    /// That exchange reports every message with an `x-delay` header as unroutable, although it delivers it later. By
+    /// default such a message is dead-lettered, because each retry could deliver a duplicate. With this setting, it
+    /// counts as delivered when the broker confirms it, and **is lost if no queue is bound when its delay ends**.
+    /// [`Message::after`](einmal::outbox::Message::after) delays a message without that risk.
+    ///
+    /// ```
+    /// use einmal_amqp::AmqpDestination;
+    ///
+    /// let reminders = AmqpDestination::exchange("amqp://localhost", "later", "due").delayed_exchange(true).build()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn delayed_exchange(self, delayed_exchange: bool) -> Self {
+        Self { delayed_exchange, ..self }
+    }
+
     /// Validates the settings and builds the destination. It connects when the first message is delivered.
     ///
     /// # Errors
     /// Fails if a setting is invalid, or needs a feature of this crate that is not enabled. The error never shows the
     /// address.
     pub fn build(self) -> Result<AmqpDestination, InvalidSetting> {
-        let Self { broker, exchange, routing_key, mut policy } = self;
+        let Self { broker, exchange, routing_key, mut policy, delayed_exchange } = self;
         policy.check()?;
         policy.at_once = policy.at_once.min(CHANNELS);
         let (field, name) = exchange.as_ref().map_or(("queue", &routing_key), |name| ("exchange", name));
@@ -130,7 +146,13 @@ impl AmqpDestinationBuilder {
         let hosts = u32::try_from(config.address.nodes().count()).unwrap_or(u32::MAX);
         config.limits.connect = confirm_timeout(&policy).mul_f32(0.9) / hosts;
         let publisher = Publisher::with_channels(Broker::new(&config), policy.at_once);
-        Ok(AmqpDestination { publisher, exchange: exchange.unwrap_or_default(), routing_key, policy })
+        Ok(AmqpDestination {
+            publisher,
+            exchange: exchange.unwrap_or_default(),
+            routing_key,
+            policy,
+            delayed_exchange,
+        })
     }
 }
 
@@ -176,7 +198,7 @@ impl AmqpDestination {
     }
 
     /// Converts the error of a publish with the routing key `key` into the result that the relay acts on.
-    fn classify(&self, error: PublishError, key: &str) -> Undelivered {
+    fn classify(&self, error: PublishError, key: &str, is_delayed: bool) -> Undelivered {
         let exchange = &self.exchange;
         // If only the message's own routing key fails, the destination can still accept other messages.
         let for_key = if key == self.routing_key { Undelivered::down } else { Undelivered::postponed };
@@ -184,6 +206,10 @@ impl AmqpDestination {
             PublishError::Unroutable(_) if exchange.is_empty() => {
                 for_key(format!("there is no queue {key:?}: create it, or correct its name"))
             }
+            PublishError::Unroutable(_) if is_delayed => Undelivered::rejected(format!(
+                "the exchange returned a message with x-delay. An x-delayed-message exchange still delivers it: use \
+                 `Message::after`, or set `delayed_exchange(true)`. Otherwise bind a queue with {key:?} to {exchange:?}"
+            )),
             PublishError::Unroutable(_) => {
                 for_key(format!("no queue is bound with {key:?} to the exchange {exchange:?}: bind one"))
             }
@@ -196,7 +222,7 @@ impl AmqpDestination {
             PublishError::Unwritable => Undelivered::failed(
                 "the message's headers are larger than a frame: send fewer, or raise the broker's frame_max",
             ),
-            PublishError::Broker(error) => match close_reason(&error) {
+            PublishError::Broker(error) => match error.reply() {
                 Some((PRECONDITION_FAILED, reply_text)) if reply_text.contains("message size") => {
                     Undelivered::failed(format!(
                         "the message is too large: raise the broker's max_message_size ({reply_text})"
@@ -223,11 +249,11 @@ impl AmqpDestination {
     }
 }
 
-/// Returns the reply code and text with which the broker closed a channel.
-fn close_reason(error: &BrokerError) -> Option<(u16, &str)> {
-    let BrokerError::Client(error) = error else { return None };
-    let ErrorKind::ProtocolError(close_reason) = error.kind() else { return None };
-    Some((close_reason.get_id(), close_reason.get_message().as_str()))
+/// Returns whether the delayed-message plugin would delay `message`. It accepts 1 to 2³² − 1 milliseconds.
+fn has_plugin_delay(message: &BasicProperties) -> bool {
+    let delay =
+        message.headers().as_ref().and_then(|headers| headers.inner().get("x-delay")?.as_long_string());
+    delay.is_some_and(|delay| delay.to_string().parse::<u32>().is_ok_and(|millis| millis > 0))
 }
 
 fn properties(message: &Outgoing) -> Result<BasicProperties, Undelivered> {
@@ -275,13 +301,15 @@ impl Destination for AmqpDestination {
             return Err(blocked);
         }
         let (properties, confirm_timeout) = (properties(message)?, confirm_timeout(&self.policy));
-        let route = Route { exchange: &self.exchange, key, mandatory: true, confirm_timeout };
+        let is_delayed = !self.exchange.is_empty() && has_plugin_delay(&properties);
+        let mandatory = !(is_delayed && self.delayed_exchange);
+        let route = Route { exchange: &self.exchange, key, mandatory, confirm_timeout };
         let payload = message.payload().map(AsRef::as_ref).unwrap_or_default();
         let fitting = |frame_max| Some(properties).filter(|properties| fits(properties, frame_max));
         let published = timeout(confirm_timeout, self.publisher.publish_by(route, fitting, payload)).await;
         published
             .unwrap_or_else(|_| Err(BrokerError::Timeout(confirm_timeout).into()))
-            .map_err(|error| self.classify(error, key))
+            .map_err(|error| self.classify(error, key, is_delayed))
     }
 }
 

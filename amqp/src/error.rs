@@ -3,6 +3,8 @@
 use std::error::Error;
 use std::fmt;
 
+use einmal::check::Finding;
+
 /// The kind of an [`AmqpError`], which determines what the caller can do about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -46,6 +48,27 @@ impl AmqpError {
         self
     }
 
+    pub(crate) fn stream(queue: &str) -> Self {
+        Self::new(AmqpErrorKind::Stream, format!("the queue {queue:?} is a stream"))
+    }
+
+    pub(crate) fn to_finding(&self, check: &'static str) -> Finding {
+        Finding::failed(check, &self.message, self.fix())
+    }
+
+    const fn fix(&self) -> &'static str {
+        match self.kind {
+            AmqpErrorKind::Queues => "change the settings, or delete the queue",
+            AmqpErrorKind::Stream => "bind a quorum queue to the same exchange, and consume that",
+            AmqpErrorKind::Refused => {
+                "check user, password and vhost, and the user's permissions on the vhost"
+            }
+            AmqpErrorKind::Broker => "try again",
+            AmqpErrorKind::Panicked => "restart the process and report this",
+            AmqpErrorKind::NotClosed => "messages whose acks were not sent will be redelivered",
+        }
+    }
+
     /// Returns the kind of the error.
     #[must_use]
     pub const fn kind(&self) -> AmqpErrorKind {
@@ -61,17 +84,7 @@ impl AmqpError {
 
 impl fmt::Display for AmqpError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)?;
-        f.write_str(match self.kind {
-            AmqpErrorKind::Queues => "; change the settings, or delete the queue",
-            AmqpErrorKind::Stream => "; bind a quorum queue to the same exchange, and consume that",
-            AmqpErrorKind::Refused => {
-                "; check user, password and vhost, and the user's permissions on the vhost"
-            }
-            AmqpErrorKind::Broker => "; try again",
-            AmqpErrorKind::Panicked => "; restart the process and report this",
-            AmqpErrorKind::NotClosed => "; messages whose acks were not sent will be redelivered",
-        })
+        write!(f, "{}; {}", self.message, self.fix())
     }
 }
 

@@ -61,6 +61,7 @@
 //! Before it subscribes, a worker inspects the queues that it does not [declare](AmqpConfigBuilder::declare). It
 //! warns if the dead-letter queue is missing, if the broker drops a message before its attempts are used up, if the
 //! broker deletes the messages that it drops, or if the consumer timeout is shorter than a handler may run.
+//! [`check`] makes the same checks without a worker.
 //!
 //! The worker reads a queue's arguments through declarations that the broker rejects, and these appear in the
 //! broker's log. It can't see RabbitMQ policies, or the default delivery limit of 20 that quorum queues have since
@@ -90,6 +91,7 @@ pub mod names;
 mod source;
 mod worker;
 
+pub use client::check::check;
 pub use client::consumer::AmqpConsumer;
 pub use client::queues::{Delays, Queues};
 pub use collect::{AmqpCollector, CollectError, Moved};

@@ -13,12 +13,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use einmal::Policy;
+use einmal::check::Finding;
 use lapin::options::QueueDeclareOptions;
-use lapin::protocol::{AMQPErrorKind, AMQPSoftError};
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{Connection, ErrorKind};
+use lapin::{Connection, Queue};
 
-use crate::client::connection::{Broker, BrokerError};
+use crate::client::connection::{Broker, BrokerError, NOT_FOUND, PRECONDITION_FAILED};
 use crate::client::delivery_limit::{self, Limit};
 use crate::client::queues::is_at_least;
 use crate::client::subscription::SubscriptionRule;
@@ -56,46 +56,52 @@ impl Expectations {
     }
 
     /// Returns a warning if an ordered message's retries can outlast the broker's `consumer_timeout`.
-    pub(crate) fn check_ordered_backoff(self, consumer_timeout: Duration) -> Option<String> {
+    pub(crate) fn check_ordered_backoff(self, consumer_timeout: Duration) -> Option<Finding> {
         (self.total_backoff >= consumer_timeout).then(|| {
-            format!(
+            let found = format!(
                 "a failing message blocks the ordered messages behind it for up to {:?}, but the broker requeues all \
-                 messages after {consumer_timeout:?}. Raise its consumer_timeout, or shorten the backoff",
+                 messages after {consumer_timeout:?}",
                 self.total_backoff
-            )
+            );
+            Finding::warning("consumer_timeout", found, "raise its consumer_timeout, or shorten the backoff")
         })
     }
 
     /// Returns the warnings for a queue with these arguments.
-    fn check_arguments(self, arguments: &Arguments) -> Vec<String> {
+    pub(crate) fn check_arguments(self, arguments: &Arguments) -> Vec<Finding> {
         let number = |name| number(arguments, name);
         let mut warnings = Vec::new();
         let limit = number("x-delivery-limit");
         if let Some(limit) = limit.filter(|limit| *limit < self.max_attempts.into()) {
-            warnings.push(format!(
+            let found = format!(
                 "the queue drops a message after {limit} returns, but the worker allows {} attempts, including \
-                 crashes. The broker may drop a message that still has attempts left. Raise x-delivery-limit",
+                 crashes. The broker may drop a message that still has attempts left",
                 self.max_attempts
-            ));
+            );
+            warnings.push(Finding::warning("delivery_limit", found, "raise x-delivery-limit"));
         }
         let dropping_arguments =
             ["x-delivery-limit", "x-message-ttl"].into_iter().filter(|name| number(name).is_some());
         let dropping_arguments: Vec<_> = dropping_arguments.chain(drop_head_limits(arguments)).collect();
         if !dropping_arguments.is_empty() && !arguments.contains_key("x-dead-letter-exchange") {
-            warnings.push(format!(
-                "the queue has no dead-letter exchange, so the broker deletes the messages that are dropped by {}. \
-                 Give the queue x-dead-letter-exchange",
+            let found = format!(
+                "the queue has no dead-letter exchange, so the broker deletes the messages that are dropped by {}",
                 dropping_arguments.join(", ")
-            ));
+            );
+            warnings.push(Finding::warning("queue", found, "give the queue x-dead-letter-exchange"));
         }
         let consumer_timeout = number("x-consumer-timeout").map(Duration::from_millis);
         if let Some(consumer_timeout) =
             consumer_timeout.filter(|consumer_timeout| *consumer_timeout <= self.time_limit)
         {
-            warnings.push(format!(
-                "the queue requeues a message after {consumer_timeout:?}, but a handler may run for {:?}. Raise \
-                 x-consumer-timeout, or give the worker's policy a shorter time_limit",
+            let found = format!(
+                "the queue requeues a message after {consumer_timeout:?}, but a handler may run for {:?}",
                 self.time_limit
+            );
+            warnings.push(Finding::warning(
+                "consumer_timeout",
+                found,
+                "raise x-consumer-timeout, or shorten the worker's time_limit",
             ));
         }
         warnings
@@ -123,9 +129,9 @@ pub(crate) async fn read_queue(
     config: &AmqpConfig,
     expectations: Option<Expectations>,
     previous: Option<QueueProperties>,
-) -> (QueueProperties, Vec<String>) {
+) -> (QueueProperties, Vec<Finding>) {
     let queue = &*config.queue;
-    let Some((arguments, is_auto_delete)) = probe(broker, connection, config, queue).await else {
+    let Ok((arguments, is_auto_delete)) = probe(broker, connection, config, queue).await else {
         tracing::debug!(queue, "the queue's arguments could not be read from the broker");
         let (single_active, subscription_rule) = (None, SubscriptionRule::MustNotCancel);
         let properties = match previous {
@@ -199,38 +205,57 @@ fn number(arguments: &Arguments, name: &str) -> Option<u64> {
 
 /// Returns whether the broker reports that `queue` does not exist.
 pub(crate) async fn is_missing(broker: &Broker, connection: &Connection, queue: &str) -> bool {
-    let options = QueueDeclareOptions::default().passive();
-    let refusal = declare(broker, connection, queue, options, FieldTable::default()).await;
-    matches!(refusal, Some(Err((AMQPSoftError::NOTFOUND, _))))
+    declare_passively(broker, connection, queue).await.is_err_and(|error| error.has_code(NOT_FOUND))
+}
+
+pub(crate) async fn declare_passively(
+    broker: &Broker,
+    connection: &Connection,
+    queue: &str,
+) -> Result<Queue, BrokerError> {
+    declare(broker, connection, queue, QueueDeclareOptions::default().passive(), FieldTable::default()).await
+}
+
+/// Adds the argument that prevents a declaration from creating a queue.
+pub(crate) fn with_guard(mut arguments: FieldTable) -> FieldTable {
+    arguments.insert(GUARD.0.into(), AMQPValue::LongString(GUARD.1.into()));
+    arguments
+}
+
+pub(crate) fn is_guard_rejection(reply_text: &str) -> bool {
+    reply_text.contains(&format!("invalid arg '{}'", GUARD.0))
+}
+
+/// The reason why a queue's arguments can't be read.
+pub(crate) enum Unreadable {
+    Stream,
+    /// The broker's errors do not reveal them.
+    Hidden,
 }
 
 /// Finds the queue's arguments by repeated declarations, as the module documentation describes. Returns the arguments
-/// and whether the queue is auto-delete, or `None` if the broker's errors do not reveal them.
+/// and whether the queue is auto-delete.
 pub(crate) async fn probe(
     broker: &Broker,
     connection: &Connection,
     config: &AmqpConfig,
     queue: &str,
-) -> Option<(Arguments, bool)> {
+) -> Result<(Arguments, bool), Unreadable> {
     let mut options = QueueDeclareOptions::durable();
     let mut known: BTreeMap<String, AMQPValue> = BTreeMap::new();
     for _ in 0..MAX_PROBES {
-        let mut table = FieldTable::default();
-        table.insert(GUARD.0.into(), AMQPValue::LongString(GUARD.1.into()));
+        let mut table = with_guard(FieldTable::default());
         for (name, value) in &known {
             table.insert(short_string(name), value.clone());
         }
-        let reply_text = match declare(broker, connection, queue, options, table).await? {
-            Ok(()) => {
-                let arguments = known.into_iter().map(|(name, value)| (name, text(&value)));
-                return Some((arguments.collect(), options.auto_delete));
-            }
-            Err((AMQPSoftError::PRECONDITIONFAILED, reply_text)) => reply_text,
-            Err(_) => return None,
+        let Err(error) = declare(broker, connection, queue, options, table).await else {
+            let arguments = known.into_iter().map(|(name, value)| (name, text(&value)));
+            return Ok((arguments.collect(), options.auto_delete));
         };
-        let (name, value) = parse_mismatch(&reply_text, queue, &config.address.first.vhost)?;
-        match (name, value) {
-            (name, _) if name == GUARD.0 => return None,
+        let Some((PRECONDITION_FAILED, reply_text)) = error.reply() else { break };
+        match parse_mismatch(reply_text, queue, &config.address.first.vhost).ok_or(Unreadable::Hidden)? {
+            ("x-queue-type", Some(kind)) if text(&kind) == "stream" => return Err(Unreadable::Stream),
+            (name, _) if name == GUARD.0 => break,
             ("durable", value) => options.durable = value == Some(AMQPValue::LongString("true".into())),
             ("auto_delete", value) => {
                 options.auto_delete = value == Some(AMQPValue::LongString("true".into()))
@@ -239,33 +264,21 @@ pub(crate) async fn probe(
             (name, None) => drop(known.remove(name)),
         }
     }
-    None
+    Err(Unreadable::Hidden)
 }
 
-/// Declares the queue on a new channel, because a rejection closes the channel. Returns `None` if the broker neither
-/// accepts the declaration nor responds with a channel error.
-async fn declare(
+/// Declares the queue on a new channel, because a rejection closes the channel.
+pub(crate) async fn declare(
     broker: &Broker,
     connection: &Connection,
     queue: &str,
     options: QueueDeclareOptions,
     arguments: FieldTable,
-) -> Option<Result<(), (AMQPSoftError, String)>> {
-    let channel = broker.with_timeout(connection.create_channel()).await.ok()?;
-    match broker.with_timeout(channel.queue_declare(short_string(queue), options, arguments)).await {
-        Ok(_) => {
-            let _ = broker.with_timeout(channel.close(200, "done".into())).await;
-            Some(Ok(()))
-        }
-        Err(BrokerError::Client(error)) => match error.kind() {
-            ErrorKind::ProtocolError(refusal) => match refusal.kind() {
-                AMQPErrorKind::Soft(kind) => Some(Err((kind.clone(), refusal.get_message().to_string()))),
-                AMQPErrorKind::Hard(_) => None,
-            },
-            _ => None,
-        },
-        Err(_) => None,
-    }
+) -> Result<Queue, BrokerError> {
+    let channel = broker.with_timeout(connection.create_channel()).await?;
+    let queue = broker.with_timeout(channel.queue_declare(short_string(queue), options, arguments)).await?;
+    broker.with_timeout(channel.close(200, "done".into())).await?;
+    Ok(queue)
 }
 
 /// Parses the differing argument and the queue's value from an error such as `inequivalent arg 'x-message-ttl' for
@@ -314,7 +327,7 @@ mod tests {
         let warning_for = |seconds| {
             Expectations::from_policy(&Policy::default()).check_ordered_backoff(Duration::from_secs(seconds))
         };
-        assert!(warning_for(10).unwrap().contains("for up to 15s"));
+        assert!(warning_for(10).unwrap().found.contains("for up to 15s"));
         assert_eq!(warning_for(16), None);
     }
 
@@ -382,7 +395,7 @@ mod tests {
             &[("x-consumer-timeout", "60001")],
         ];
         for arguments in good {
-            assert_eq!(warnings(arguments), Vec::<String>::new(), "{arguments:?}");
+            assert_eq!(warnings(arguments), [], "{arguments:?}");
         }
         let bad: [(&[(&str, &str)], &str); 5] = [
             (&[exchange, ("x-delivery-limit", "7")], "after 7 returns"),
@@ -394,7 +407,7 @@ mod tests {
         for (arguments, wanted) in bad {
             let warnings = warnings(arguments);
             assert!(
-                warnings.len() == 1 && warnings.iter().all(|fault| fault.contains(wanted)),
+                warnings.len() == 1 && warnings.iter().all(|fault| fault.found.contains(wanted)),
                 "{warnings:?}"
             );
         }

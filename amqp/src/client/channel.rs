@@ -24,13 +24,13 @@ use crate::client::connection::{Broker, BrokerError};
 use crate::client::consumer::StopTokens;
 use crate::client::delivery_limit::{DeliveryLimit, Risk};
 use crate::client::inspect::Inspection;
-use crate::client::queues::{DeclareError, Delays, supports_delayed_retry};
+use crate::client::queues::DeclareError;
 use crate::client::rescue::{Rescue, backup_id};
 use crate::client::subscription::Subscription;
 use crate::client::wire::Wire;
 use crate::config::AmqpConfig;
 use crate::dead_letter::DeadLetterQueue;
-use crate::error::{AmqpError, AmqpErrorKind};
+use crate::error::AmqpError;
 use crate::message;
 use crate::names;
 use crate::source::{AckContext, AckMailbox, AmqpAck, DeliveryQueue};
@@ -129,10 +129,7 @@ impl ConsumerState {
                 self.broker.close(connection).await;
                 ChannelEnd::Shutdown
             }
-            Err(lost) if lost.is_stream() => {
-                let problem = format!("the queue {:?} is a stream", self.config.queue());
-                ChannelEnd::Fatal(AmqpError::new(AmqpErrorKind::Stream, problem))
-            }
+            Err(lost) if lost.is_stream() => ChannelEnd::Fatal(AmqpError::stream(self.config.queue())),
             Err(lost) => ChannelEnd::Lost(lost),
         }
     }
@@ -140,25 +137,19 @@ impl ConsumerState {
     /// Checks that the broker supports delayed retries, if they are configured. Otherwise it would redeliver requeued
     /// messages immediately, in an endless loop.
     async fn check_delays(&self) -> Result<(), ChannelEnd> {
-        if !self.config.delays.as_ref().is_some_and(Delays::uses_broker_delays) {
+        let Some(delays) = self.config.delays.as_ref().filter(|delays| delays.uses_broker_delays()) else {
             return Ok(());
-        }
-        let version = match Wire::version(&self.broker).await {
-            Ok(version) => version,
-            Err(error) => return Err(ChannelEnd::Lost(error.into())),
         };
-        if supports_delayed_retry(&version) {
-            return Ok(());
-        }
-        let problem =
-            format!("the broker is RabbitMQ {version}, but `Delays::by_the_broker` needs 4.3 or later");
-        Err(ChannelEnd::Fatal(AmqpError::new(AmqpErrorKind::Queues, problem)))
+        let version = Wire::version(&self.broker).await.map_err(|error| ChannelEnd::Lost(error.into()))?;
+        delays.check_version(&version).map_err(ChannelEnd::Fatal)
     }
 
     async fn consume(&self, connection: &Connection) -> Result<(), ChannelError> {
         let queue = &self.config.queue;
         let channel = self.broker.with_timeout(connection.create_channel()).await?;
         let monitor_channel = self.broker.with_timeout(connection.create_channel()).await?;
+        // Ask again on each connection, because the permissions or the broker may have changed.
+        self.inspection().are_stats_refused = false;
         Box::pin(self.inspect(&monitor_channel)).await?;
         // Set the prefetch before subscribing, or the broker would deliver the whole queue.
         let prefetch = self.ack_context.window.start_channel();

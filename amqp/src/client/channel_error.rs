@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use lapin::ErrorKind;
-
 use crate::client::connection::BrokerError;
 use crate::client::unreadable;
 
@@ -49,9 +47,8 @@ impl ChannelError {
     }
 
     fn reply_text(&self) -> Option<&str> {
-        let Self::Broker(BrokerError::Client(error)) = self else { return None };
-        let ErrorKind::ProtocolError(error) = error.kind() else { return None };
-        Some(error.get_message().as_str())
+        let Self::Broker(error) = self else { return None };
+        error.reply().map(|(_, text)| text)
     }
 }
 

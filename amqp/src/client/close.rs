@@ -43,7 +43,9 @@ impl ConsumerState {
             self.broker.with_timeout(channel.basic_qos(1, BasicQosOptions::default())).await?;
         }
         // Dropped channels would close concurrently with the connection, which lapin logs as an error.
-        self.broker.with_timeout(monitor_channel.close(200, "done".into())).await?;
+        if monitor_channel.status().connected() {
+            self.broker.with_timeout(monitor_channel.close(200, "done".into())).await?;
+        }
         self.broker.with_timeout(channel.close(200, "done".into())).await
     }
 }

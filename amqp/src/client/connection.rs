@@ -20,6 +20,10 @@ use crate::config::AmqpConfig;
 use crate::config::address::Address;
 use crate::error::{AmqpError, AmqpErrorKind};
 
+pub(crate) const ACCESS_REFUSED: u16 = 403;
+pub(crate) const NOT_FOUND: u16 = 404;
+pub(crate) const PRECONDITION_FAILED: u16 = 406;
+
 /// The broker's address and credentials, from which connections are opened.
 #[derive(Clone)]
 pub(crate) struct Broker(Arc<BrokerInner>);
@@ -63,9 +67,18 @@ impl BrokerError {
     /// Returns whether the broker refused the login with `ACCESS_REFUSED` (403) or `NOT_ALLOWED` (530). The broker
     /// also uses the latter for a connection limit, which is transient and is not a refusal.
     fn is_refusal(&self) -> bool {
-        let Self::Client(error) = self else { return false };
-        let ErrorKind::ProtocolError(reply) = error.kind() else { return false };
-        matches!(reply.get_id(), 403 | 530) && !reply.get_message().as_str().contains("connection limit")
+        matches!(self.reply(), Some((ACCESS_REFUSED | 530, text)) if !text.contains("connection limit"))
+    }
+
+    /// Returns the reply code and text with which the broker closed the channel or the connection.
+    pub(crate) fn reply(&self) -> Option<(u16, &str)> {
+        let Self::Client(error) = self else { return None };
+        let ErrorKind::ProtocolError(reply) = error.kind() else { return None };
+        Some((reply.get_id(), reply.get_message().as_str()))
+    }
+
+    pub(crate) fn has_code(&self, code: u16) -> bool {
+        self.reply().is_some_and(|(actual, _)| actual == code)
     }
 }
 

@@ -9,6 +9,7 @@
 
 use std::sync::{MutexGuard, PoisonError};
 
+use einmal::check::Finding;
 use lapin::Channel;
 
 use crate::client::arguments::{self, QueueProperties};
@@ -26,13 +27,15 @@ pub(crate) struct Inspection {
     /// The properties of the consumed queue, or `None` before the first inspection.
     properties: Option<QueueProperties>,
     /// The warnings of the last inspection. The next inspection logs only those that are new.
-    warnings: Vec<String>,
+    warnings: Vec<Finding>,
     /// Whether the broker deletes messages from the dead-letter queue, because of a TTL, a length limit or an expiry.
     loses_dead_letters: bool,
+    /// Whether the broker has refused a passive declaration on the current connection.
+    pub(crate) are_stats_refused: bool,
 }
 
 impl ConsumerState {
-    fn inspection(&self) -> MutexGuard<'_, Inspection> {
+    pub(crate) fn inspection(&self) -> MutexGuard<'_, Inspection> {
         self.inspection.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -111,18 +114,15 @@ impl ConsumerState {
                     self.dead_letters.as_ref().map(|dead_letters| dead_letters.for_source(config.queue()))
                 {
                     let arguments = if arguments::is_missing(broker, &connection, &dead_letters).await {
-                        warnings.push(format!(
-                            "the dead-letter queue {dead_letters} does not exist, so a message that must be \
-                             dead-lettered stays unsettled. Create the queue"
-                        ));
+                        warnings.push(missing_dead_letter_queue(&dead_letters));
                         None
                     } else {
-                        arguments::probe(broker, &connection, config, &dead_letters).await
+                        arguments::probe(broker, &connection, config, &dead_letters).await.ok()
                     };
                     let loss =
                         arguments.and_then(|(arguments, _)| dead_letter_loss(&dead_letters, &arguments));
                     self.inspection().loses_dead_letters = loss.is_some();
-                    self.health.set_degraded(DEAD_LETTER_LOSS_ISSUE, loss);
+                    self.health.set_degraded(DEAD_LETTER_LOSS_ISSUE, loss.map(|loss| loss.to_string()));
                 }
                 let (properties, argument_warnings) =
                     arguments::read_queue(broker, &connection, config, self.expectations, previous).await;
@@ -147,7 +147,7 @@ impl ConsumerState {
         );
         let mut inspection = self.inspection();
         for warning in warnings.iter().filter(|warning| !inspection.warnings.contains(warning)) {
-            tracing::warn!(queue = self.config.queue(), "{warning}");
+            einmal::log_finding!(warning, queue = self.config.queue());
         }
         (inspection.properties, inspection.warnings) = (Some(properties), warnings);
         tracing::debug!(queue = self.config.queue(), known = ?properties, "inspected the queue");
@@ -155,8 +155,15 @@ impl ConsumerState {
     }
 }
 
+pub(crate) fn missing_dead_letter_queue(queue: &str) -> Finding {
+    let found = format!(
+        "the dead-letter queue {queue} does not exist, so a message that must be dead-lettered stays unsettled"
+    );
+    Finding::warning("dead_letters", found, "create the queue")
+}
+
 /// Describes how a dead-letter queue with these arguments loses dead letters, if it does.
-fn dead_letter_loss(queue: &str, arguments: &arguments::Arguments) -> Option<String> {
+pub(crate) fn dead_letter_loss(queue: &str, arguments: &arguments::Arguments) -> Option<Finding> {
     let mut causes = Vec::new();
     if !arguments.contains_key("x-dead-letter-exchange") {
         causes.extend(arguments::drop_head_limits(arguments));
@@ -170,9 +177,10 @@ fn dead_letter_loss(queue: &str, arguments: &arguments::Arguments) -> Option<Str
     };
     let names = causes.join(" and ");
     (!causes.is_empty()).then(|| {
-        format!(
-            "the dead-letter queue {queue:?} has {names}, so the broker deletes dead letters without notice. Collect \
-             its dead letters, and declare it again without {names}{alternative}"
-        )
+        let found = format!(
+            "the dead-letter queue {queue:?} has {names}, so the broker deletes dead letters without notice"
+        );
+        let fix = format!("collect its dead letters, and declare it again without {names}{alternative}");
+        Finding::warning("dead_letters", found, fix)
     })
 }

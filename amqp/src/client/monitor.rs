@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::check::Finding;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::FieldTable;
 use lapin::{Channel, Queue};
@@ -10,6 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::channel::{ConsumerState, UNREADABLE_ISSUE};
 use crate::client::channel_error::ChannelError;
+use crate::client::connection::ACCESS_REFUSED;
 use crate::client::publisher::BLOCKED_ISSUE;
 use crate::client::starvation::{Poll, Starvation};
 use crate::client::subscription::Subscription;
@@ -30,12 +32,37 @@ const WAITING_ISSUE: &str = "waiting";
 /// The health issue of a consumer that receives nothing although messages are ready.
 const STARVED_ISSUE: &str = "no deliveries";
 
+/// Describes a refused passive declaration.
+pub(crate) fn refused_stats(queue: &str) -> Finding {
+    Finding::warning(
+        "permissions",
+        format!(
+            "the broker refuses to count the messages of {queue:?}, so the worker can't report its lag or notice a \
+             consumer that receives nothing"
+        ),
+        "on RabbitMQ 4.2.6 and 4.3.0, give the user configure permission on the queue, or upgrade the broker",
+    )
+}
+
 impl ConsumerState {
-    /// Returns the queue's message and consumer counts, using a passive declaration.
-    pub(crate) async fn queue_stats(&self, channel: &Channel) -> Result<Queue, ChannelError> {
+    /// Returns the queue's message and consumer counts, using a passive declaration. Returns `None` if the user lacks
+    /// the permission for that, which consuming does not need. The refusal closes `channel`.
+    pub(crate) async fn queue_stats(&self, channel: &Channel) -> Result<Option<Queue>, ChannelError> {
+        if self.inspection().are_stats_refused {
+            return Ok(None);
+        }
         let options = QueueDeclareOptions::default().passive();
         let stats = channel.queue_declare(short_string(&self.config.queue), options, FieldTable::default());
-        Ok(self.broker.with_timeout(stats).await?)
+        match self.broker.with_timeout(stats).await {
+            Err(error) if error.has_code(ACCESS_REFUSED) => {
+                einmal::log_finding!(refused_stats(self.config.queue()), %error);
+                self.inspection().are_stats_refused = true;
+                self.health.set_lag(None, true);
+                self.health.clear(STARVED_ISSUE);
+                Ok(None)
+            }
+            stats => Ok(Some(stats?)),
+        }
     }
 
     /// Polls the queue until the channel must be replaced: the broker does not respond, it has silently lost the
@@ -71,7 +98,7 @@ impl ConsumerState {
             if !window.has_at_risk() {
                 self.health.clear(DELIVERY_LIMIT_ISSUE);
             }
-            if window.was_crowded() && stats.message_count() > 0 {
+            if window.was_crowded() && stats.as_ref().is_none_or(|stats| stats.message_count() > 0) {
                 let fix = match self.ack_context.requeuer.may_republish() {
                     true => "configure delay queues (`delays`)",
                     false => {
@@ -86,10 +113,16 @@ impl ConsumerState {
             } else {
                 self.health.clear(WAITING_ISSUE);
             }
-            metrics::gauge!(names::READY, "queue" => Arc::clone(queue)).set(stats.message_count());
-            self.health.set_lag(Some(stats.message_count().into()), true);
             let is_consuming =
                 tag.is_some() && tag == subscription.tag() && !self.stopping.intake.is_cancelled();
+            let Some(stats) = stats else {
+                if is_consuming && window.widen() {
+                    return ChannelError::PrefetchIncreased;
+                }
+                continue;
+            };
+            metrics::gauge!(names::READY, "queue" => Arc::clone(queue)).set(stats.message_count());
+            self.health.set_lag(Some(stats.message_count().into()), true);
             let poll = Poll {
                 ready: stats.message_count(),
                 consumers: stats.consumer_count(),

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use einmal::InvalidSetting;
+use lapin::Connection;
 use lapin::options::QueueDeclareOptions;
-use lapin::protocol::{AMQPErrorKind, AMQPSoftError};
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{Connection, ErrorKind};
 
-use crate::client::connection::{Broker, BrokerError};
-use crate::config::{AmqpConfig, short_string};
+use crate::client::arguments;
+use crate::client::connection::{Broker, BrokerError, PRECONDITION_FAILED};
+use crate::config::AmqpConfig;
 use crate::dead_letter::DeadLetterQueue;
 use crate::error::{AmqpError, AmqpErrorKind};
 
@@ -99,14 +99,12 @@ impl Queues {
         arguments
     }
 
-    /// Declares the missing queues. Each gets its own channel, because an error closes the channel.
-    pub(crate) async fn declare(
+    /// Returns the names and arguments of the queues to declare.
+    pub(crate) fn declarations(
         &self,
-        broker: &Broker,
-        connection: &Connection,
         config: &AmqpConfig,
         dead_letters: Option<&DeadLetterQueue>,
-    ) -> Result<(), DeclareError> {
+    ) -> Vec<(String, FieldTable)> {
         let queue = &*config.queue;
         let dead_letters = dead_letters.map(|dead_letters| dead_letters.for_source(queue));
         let mut wanted = Vec::new();
@@ -129,20 +127,25 @@ impl Queues {
         for delay in config.delays.iter().flat_map(|delays| &delays.durations) {
             wanted.push((Delays::queue(queue, *delay), delay_queues.arguments(Some(queue), Some(*delay))));
         }
-        for (name, arguments) in wanted {
-            let channel = broker.with_timeout(connection.create_channel()).await?;
-            let declared =
-                channel.queue_declare(short_string(&name), QueueDeclareOptions::durable(), arguments);
-            match broker.with_timeout(declared).await {
-                Ok(_) => broker.with_timeout(channel.close(200, "done".into())).await?,
+        wanted
+    }
+
+    /// Declares the missing queues.
+    pub(crate) async fn declare(
+        &self,
+        broker: &Broker,
+        connection: &Connection,
+        config: &AmqpConfig,
+        dead_letters: Option<&DeadLetterQueue>,
+    ) -> Result<(), DeclareError> {
+        for (name, table) in self.declarations(config, dead_letters) {
+            match arguments::declare(broker, connection, &name, QueueDeclareOptions::durable(), table).await {
+                Ok(_) => {}
                 // The queue exists with other arguments, and is used as it is.
-                Err(BrokerError::Client(error)) if is_mismatch(&error) && self.only_beside => {}
-                Err(BrokerError::Client(error)) if is_mismatch(&error) => {
-                    let problem = format!(
-                        "the queue {name:?} already exists with different arguments (`Queues::only_beside` uses it as it is): {error}"
-                    );
+                Err(error) if error.has_code(PRECONDITION_FAILED) && self.only_beside => {}
+                Err(error) if error.has_code(PRECONDITION_FAILED) => {
                     return Err(DeclareError::Mismatch(
-                        AmqpError::new(AmqpErrorKind::Queues, problem).with_source(error),
+                        mismatch(&name, &error.to_string()).with_source(error),
                     ));
                 }
                 Err(error) => return Err(error.into()),
@@ -187,9 +190,12 @@ pub(crate) enum DeclareError {
     Broker(#[from] BrokerError),
 }
 
-fn is_mismatch(error: &lapin::Error) -> bool {
-    let ErrorKind::ProtocolError(error) = error.kind() else { return false };
-    matches!(error.kind(), AMQPErrorKind::Soft(AMQPSoftError::PRECONDITIONFAILED))
+pub(crate) fn mismatch(queue: &str, reply_text: &str) -> AmqpError {
+    let problem = format!(
+        "the queue {queue:?} already exists with different arguments (`Queues::only_beside` uses it as it is): \
+         {reply_text}"
+    );
+    AmqpError::new(AmqpErrorKind::Queues, problem)
 }
 
 /// The delays with which messages are retried through the broker. Each delay has its own queue, whose messages return
@@ -280,6 +286,15 @@ impl Delays {
             .try_for_each(|delay| InvalidSetting::unless_within("delays", delay, allowed.clone()))
     }
 
+    pub(crate) fn check_version(&self, version: &str) -> Result<(), AmqpError> {
+        if !self.uses_broker_delays() || supports_delayed_retry(version) {
+            return Ok(());
+        }
+        let problem =
+            format!("the broker is RabbitMQ {version}, but `Delays::by_the_broker` needs 4.3 or later");
+        Err(AmqpError::new(AmqpErrorKind::Queues, problem))
+    }
+
     /// Returns the main queue's arguments for delayed retries.
     fn arguments(&self) -> Vec<(&'static str, AMQPValue)> {
         let Some((shortest, longest)) = self.by_the_broker else { return Vec::new() };
@@ -314,7 +329,7 @@ pub(crate) fn is_at_least(version: &str, (major, minor): (u32, u32)) -> bool {
 }
 
 /// Returns whether this version of RabbitMQ supports delayed retries.
-pub(crate) fn supports_delayed_retry(version: &str) -> bool {
+fn supports_delayed_retry(version: &str) -> bool {
     is_at_least(version, (4, 3))
 }
 

@@ -229,7 +229,9 @@ async fn limit_from_a_policy_and_missing_write_permission_lose_no_message() {
     let setup = format!(
         r#"rabbit_policy:set(<<"/">>, <<"limit">>, <<".*">>, [{{<<"delivery-limit">>, {POLICY_LIMIT}}}], 0, <<"queues">>, <<"test">>),
         rabbit_auth_backend_internal:add_user(<<"reader">>, <<"secret">>, <<"test">>),
-        rabbit_auth_backend_internal:set_permissions(<<"reader">>, <<"/">>, <<"^$">>, <<"^$">>, <<".*">>, <<"test">>)."#
+        rabbit_auth_backend_internal:set_permissions(<<"reader">>, <<"/">>, <<"^$">>, <<"^$">>, <<".*">>, <<"test">>),
+        rabbit_auth_backend_internal:add_user(<<"nobody">>, <<"secret">>, <<"test">>),
+        rabbit_auth_backend_internal:set_permissions(<<"nobody">>, <<"/">>, <<"^$">>, <<"^$">>, <<"^$">>, <<"test">>)."#
     );
     broker.control(&["eval", &setup]).await.unwrap();
     tokio::join!(
@@ -237,6 +239,7 @@ async fn limit_from_a_policy_and_missing_write_permission_lose_no_message() {
         dropped_by_the_broker_can_be_redriven(&broker, "ordered", Lanes::Partition, ("guest", "guest")),
         dropped_by_the_broker_can_be_redriven(&broker, "read-only", Lanes::None, ("reader", "secret")),
         reply_health_issue_clears_when_its_channel_ends(&broker),
+        crate::check::on_rabbitmq_4(&broker),
     );
 }
 

@@ -10,6 +10,7 @@
 mod arguments;
 mod broker_delays;
 mod broker_restart;
+mod check;
 mod conformance;
 mod dead_letters;
 mod delivery_limits;
@@ -17,6 +18,7 @@ mod end_to_end;
 mod existing_queues;
 mod faults;
 mod flow_control;
+mod imitations;
 mod kill;
 mod logging;
 mod login;

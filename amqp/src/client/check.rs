@@ -1,0 +1,291 @@
+//! [`check`], which reports what a worker would find on the broker, without changing anything.
+//!
+//! AMQP has no call that returns a user's permissions. But RabbitMQ checks the permission for a request before it
+//! validates the request, so its response to an invalid request shows whether a valid one is allowed.
+
+use einmal::Policy;
+use einmal::check::Finding;
+use lapin::options::{BasicConsumeOptions, QueueDeclareOptions};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::{BasicProperties, Connection};
+
+use crate::client::arguments::{self, Expectations, Unreadable};
+use crate::client::channel_error::PRIORITY_ARGUMENT;
+use crate::client::connection::{ACCESS_REFUSED, Broker, BrokerError, NOT_FOUND, PRECONDITION_FAILED};
+use crate::client::delivery_limit;
+use crate::client::inspect::{dead_letter_loss, missing_dead_letter_queue};
+use crate::client::monitor::refused_stats;
+use crate::client::publisher::{PublishError, Publisher, Route};
+use crate::client::queues::{Queues, is_at_least, mismatch};
+use crate::client::wire::Wire;
+use crate::config::{AmqpConfig, short_string};
+use crate::dead_letter::DeadLetterQueue;
+use crate::error::AmqpError;
+
+/// A value that is neither a valid priority nor a valid expiration.
+const INVALID: &str = "einmal-check";
+
+/// Checks the login, the permissions and the queues for a worker with these settings.
+///
+/// This creates no queue, and neither takes nor adds a message. It makes requests that the broker rejects, and these
+/// appear in the broker's log. Each response must arrive within the `connect_timeout`.
+///
+/// ```no_run
+/// use einmal::Policy;
+/// use einmal_amqp::{AmqpConfig, DeadLetterQueue};
+///
+/// # async fn example(config: AmqpConfig) {
+/// for finding in einmal_amqp::check(&config, Some(&DeadLetterQueue::default()), &Policy::default()).await {
+///     println!("{:?}: {finding}", finding.severity);
+/// }
+/// # }
+/// ```
+pub async fn check(
+    config: &AmqpConfig,
+    dead_letters: Option<&DeadLetterQueue>,
+    policy: &Policy,
+) -> Vec<Finding> {
+    let settings = config.check_time_limit(policy.time_limit());
+    if let Err(error) = settings.and(dead_letters.map_or(Ok(()), |queue| queue.check(config.queue()))) {
+        return vec![Finding::failed("settings", error.to_string(), "")];
+    }
+    let broker = Broker::new(config);
+    let connection = match broker.connect("checking").await {
+        Ok(connection) => connection,
+        Err(error) => return vec![broker_failure(&error)],
+    };
+    let findings = vec![Finding::passed("connection", "the broker accepts the login")];
+    let mut checker = Checker { broker: &broker, connection: &connection, config, findings };
+    if let Err(error) = Box::pin(checker.run(dead_letters, Expectations::from_policy(policy))).await {
+        checker.findings.push(broker_failure(&error));
+    }
+    let findings = checker.findings;
+    broker.close(connection).await;
+    findings
+}
+
+fn broker_failure(error: &BrokerError) -> Finding {
+    let found = error.to_string();
+    match error {
+        BrokerError::Refused(_) | BrokerError::Password(_) => Finding::failed(
+            "connection",
+            found,
+            "check user, password and vhost, and the user's permissions on the vhost",
+        ),
+        _ if error.reply().is_some() || found.contains("certificate") => {
+            Finding::failed("connection", found, "")
+        }
+        _ => Finding::unreachable(found, "check the host, the port, and whether the broker needs amqps://"),
+    }
+}
+
+struct Checker<'a> {
+    broker: &'a Broker,
+    connection: &'a Connection,
+    config: &'a AmqpConfig,
+    findings: Vec<Finding>,
+}
+
+impl Checker<'_> {
+    async fn run(
+        &mut self,
+        dead_letters: Option<&DeadLetterQueue>,
+        expectations: Expectations,
+    ) -> Result<(), BrokerError> {
+        let (config, version) = (self.config, Wire::version(self.broker).await?);
+        let product = Wire::server_property(self.broker, "product").await?.unwrap_or_default();
+        let found = format!("the broker is {product} {version}");
+        // Another implementation might carry out the requests that RabbitMQ rejects.
+        if !product.contains("RabbitMQ") {
+            let found = format!("{found}, on which Einmal is not tested");
+            self.findings.push(Finding::warning(
+                "version",
+                found,
+                "check its queues and permissions yourself",
+            ));
+            return Ok(());
+        }
+        self.findings.push(
+            match config.delays.iter().try_for_each(|delays| delays.check_version(&version)) {
+                Ok(()) => Finding::passed("version", found),
+                Err(error) => error.to_finding("version"),
+            },
+        );
+        let exists = self.check_read_permission().await?;
+        self.check_write_permission(dead_letters.is_some() || config.replies).await;
+        if let Some(queues) = &config.queues {
+            for (name, arguments) in queues.declarations(config, dead_letters) {
+                let finding = self.declaration(queues, &name, arguments).await?;
+                self.findings.push(finding);
+            }
+        }
+        if !config.queues.as_ref().is_some_and(Queues::declares_main_queue) {
+            self.check_queue(exists, expectations, &version).await?;
+            if let Some(dead_letters) = dead_letters {
+                self.check_dead_letter_queue(&dead_letters.for_source(config.queue())).await;
+            }
+        }
+        if dead_letters.is_none() {
+            let found = "without a dead-letter queue, a message that the client can't parse blocks the queue";
+            self.findings.push(Finding::warning("dead_letters", found, "configure a dead-letter queue"));
+        }
+        self.findings.push(Finding::unchecked(
+            "policies",
+            "AMQP does not show policies",
+            "review the delivery-limit, expires, message-ttl and max-length of those that match these queues",
+        ));
+        Ok(())
+    }
+
+    /// Returns false if the response shows that the queue does not exist.
+    async fn check_read_permission(&mut self) -> Result<bool, BrokerError> {
+        let (queue, mut arguments) = (self.config.queue(), FieldTable::default());
+        arguments.insert(PRIORITY_ARGUMENT.into(), AMQPValue::LongString(INVALID.into()));
+        let channel = self.broker.with_timeout(self.connection.create_channel()).await?;
+        let consume =
+            channel.basic_consume(short_string(queue), "".into(), BasicConsumeOptions::default(), arguments);
+        let rejection = rejection(self.broker.with_timeout(consume).await)?;
+        self.findings.push(match &rejection {
+            Some((ACCESS_REFUSED, text)) => {
+                Finding::failed("permissions", text, format!("give the user read permission on {queue:?}"))
+            }
+            _ => Finding::passed("permissions", format!("the user may consume {queue:?}")),
+        });
+        Ok(!matches!(rejection, Some((NOT_FOUND, _))))
+    }
+
+    async fn check_write_permission(&mut self, is_required: bool) {
+        let publisher = Publisher::new(self.broker.clone());
+        // No queue has an empty name, so even a valid message would reach none.
+        let route =
+            Route { exchange: "", key: "", mandatory: false, confirm_timeout: self.config.limits.connect };
+        let properties = BasicProperties::default().with_expiration(INVALID.into());
+        let rejection = match publisher.publish_by(route, |_| Some(properties), &[]).await {
+            Err(PublishError::Broker(error)) => rejection::<()>(Err(error)),
+            _ => Ok(None),
+        };
+        self.findings.push(match rejection {
+            Ok(Some((ACCESS_REFUSED, text))) => {
+                let finding = if is_required { Finding::failed } else { Finding::warning };
+                finding(
+                    "permissions",
+                    text,
+                    "give the user write permission on amq.default, for dead letters and retries",
+                )
+            }
+            Ok(_) => Finding::passed("permissions", "the user may publish dead letters and retries"),
+            Err(error) => Finding::warning(
+                "permissions",
+                format!("publishing does not work now: {error}"),
+                "check the broker's memory and disk alarms, and its connection limit",
+            ),
+        });
+        publisher.close().await;
+    }
+
+    /// Tries one of the worker's declarations, with the guard that keeps it from creating the queue.
+    async fn declaration(
+        &self,
+        queues: &Queues,
+        name: &str,
+        table: FieldTable,
+    ) -> Result<Finding, BrokerError> {
+        let (options, table) = (QueueDeclareOptions::durable(), arguments::with_guard(table));
+        Ok(match rejection(arguments::declare(self.broker, self.connection, name, options, table).await)? {
+            None => Finding::passed("queue", format!("{name:?} exists as the worker declares it")),
+            Some((ACCESS_REFUSED, text)) => Finding::failed(
+                "permissions",
+                text,
+                format!("give the user configure and read permission on {name:?}, and write on amq.default"),
+            ),
+            Some((_, text)) if text.contains("inequivalent arg") => match queues.declares_main_queue() {
+                true => mismatch(name, &text).to_finding("queue"),
+                false => Finding::passed("queue", format!("{name:?} exists, and is used as it is")),
+            },
+            Some((_, text)) if arguments::is_guard_rejection(&text) => Finding::passed(
+                "queue",
+                format!("{name:?} does not exist yet, and the worker may declare it"),
+            ),
+            Some((_, text)) => Finding::failed("queue", format!("{name:?} can't be declared: {text}"), ""),
+        })
+    }
+
+    /// Checks a consumed queue that the worker does not declare.
+    async fn check_queue(
+        &mut self,
+        may_exist: bool,
+        expectations: Expectations,
+        version: &str,
+    ) -> Result<(), BrokerError> {
+        let queue = self.config.queue();
+        let stats = rejection(arguments::declare_passively(self.broker, self.connection, queue).await)?;
+        if !may_exist || matches!(stats, Some((NOT_FOUND, _))) {
+            let fix = "create it, correct its name or the vhost, or let the worker declare it";
+            self.findings.push(Finding::failed("queue", format!("there is no queue {queue:?}"), fix));
+            return Ok(());
+        }
+        self.findings.extend(stats.map(|_| refused_stats(queue)));
+        let arguments = match arguments::probe(self.broker, self.connection, self.config, queue).await {
+            Ok((arguments, _)) => arguments,
+            Err(reason) => {
+                self.findings.push(match reason {
+                    Unreadable::Stream => AmqpError::stream(queue).to_finding("queue"),
+                    Unreadable::Hidden => unknown_arguments("queue", queue),
+                });
+                return Ok(());
+            }
+        };
+        let mut findings = expectations.check_arguments(&arguments);
+        if findings.is_empty() {
+            findings.push(Finding::passed("queue", format!("{queue:?} has no argument that loses messages")));
+        }
+        let is_quorum = arguments.get("x-queue-type").is_some_and(|kind| kind == "quorum");
+        if is_quorum && is_at_least(version, (4, 0)) && !arguments.contains_key("x-delivery-limit") {
+            let limit = delivery_limit::DEFAULT;
+            findings.push(Finding::unchecked(
+                "delivery_limit",
+                format!(
+                    "unless a policy sets another limit, the queue drops a message after {limit} returns"
+                ),
+                "make sure that the queue has a high delivery-limit and a dead-letter exchange",
+            ));
+        }
+        self.findings.extend(findings);
+        Ok(())
+    }
+
+    async fn check_dead_letter_queue(&mut self, queue: &str) {
+        if arguments::is_missing(self.broker, self.connection, queue).await {
+            self.findings.extend(self.config.queues.is_none().then(|| missing_dead_letter_queue(queue)));
+            return;
+        }
+        let finding = match arguments::probe(self.broker, self.connection, self.config, queue).await {
+            Ok((arguments, _)) => dead_letter_loss(queue, &arguments).unwrap_or_else(|| {
+                Finding::passed("dead_letters", format!("{queue:?} has no argument that loses dead letters"))
+            }),
+            Err(_) => unknown_arguments("dead_letters", queue),
+        };
+        self.findings.push(finding);
+    }
+}
+
+fn unknown_arguments(check: &'static str, queue: &str) -> Finding {
+    Finding::unchecked(
+        check,
+        format!(
+            "the arguments of {queue:?} can't be read, which needs configure permission and a short name"
+        ),
+        "review its delivery limit, TTL, expiry and length limit yourself",
+    )
+}
+
+/// Returns the code and text with which the broker rejected a request. Any other failure remains an error.
+fn rejection<T>(response: Result<T, BrokerError>) -> Result<Option<(u16, String)>, BrokerError> {
+    let Err(error) = response else { return Ok(None) };
+    match error.reply() {
+        Some((code @ (ACCESS_REFUSED | NOT_FOUND | PRECONDITION_FAILED), text)) => {
+            Ok(Some((code, text.to_owned())))
+        }
+        _ => Err(error),
+    }
+}
