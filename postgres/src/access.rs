@@ -1,11 +1,12 @@
-//! Connects operator tools whose role or server may only read.
+//! Opens a store's connections, including those of operator tools whose role or server may only read.
 
 use tokio_postgres::config::TargetSessionAttrs;
 
 use crate::config::PostgresConfig;
 use crate::error::CallError;
 use crate::pool::Connections;
-use crate::schema;
+use crate::pooler;
+use crate::schema::probe;
 
 /// Selects the reason why this session can't write, or NULL. A role with any write privilege is not read-only, and the
 /// server's errors name what else it lacks.
@@ -20,27 +21,29 @@ const READ_ONLY_REASON: &str = "SELECT CASE
 
 /// Connects and checks the schema. A session that accepts writes is always preferred.
 pub(crate) async fn connect(config: &PostgresConfig) -> Result<Connections, CallError> {
-    if !config.allow_read_only {
-        return probed(config).await;
-    }
-    let mut connections = match probed(config).await {
-        Err(failure) if may_have_read_only_host(config, &failure) => {
-            let mut config = config.clone();
-            config.server.target_session_attrs(TargetSessionAttrs::Any);
-            probed(&config).await?
-        }
-        connections => connections?,
+    let mut connections = if config.allow_read_only {
+        connect_to_any_host(config).await?
+    } else {
+        pooler::connect(config).await?
     };
-    let rows = connections.query(&config.names.render(READ_ONLY_REASON), &[]).await?;
-    connections.read_only_reason =
-        rows.first().and_then(|row| row.try_get::<_, &str>(0).ok()).map(Into::into);
+    probe::require(&connections, config).await?;
+    if config.allow_read_only {
+        let reason: Option<String> = connections.value(&config.names.render(READ_ONLY_REASON)).await?;
+        connections.read_only_reason = reason.map(Into::into);
+    }
     Ok(connections)
 }
 
-async fn probed(config: &PostgresConfig) -> Result<Connections, CallError> {
-    let connections = Connections::new(config)?;
-    schema::probe(&connections, config).await?;
-    Ok(connections)
+/// Connects to a host that accepts writes, or to a read-only one if there is none.
+pub(crate) async fn connect_to_any_host(config: &PostgresConfig) -> Result<Connections, CallError> {
+    match pooler::connect(config).await {
+        Err(failure) if may_have_read_only_host(config, &failure) => {
+            let mut config = config.clone();
+            config.server.target_session_attrs(TargetSessionAttrs::Any);
+            pooler::connect(&config).await
+        }
+        connections => connections,
+    }
 }
 
 /// The client reports only the error of the last host that it has tried.

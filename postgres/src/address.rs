@@ -232,7 +232,7 @@ impl ExtraOptions {
                 ("sslcert", _) => extra.certificate = Some(value),
                 ("sslkey", _) => extra.key = Some(value),
                 ("sslaccept", "strict") | ("sslsni", "1") | ("gssencmode", "disable" | "prefer") => {}
-                ("pgbouncer", on) => extra.pooler |= !matches!(on, "false" | "0"),
+                ("pooler" | "pgbouncer", on) => extra.pooler |= !matches!(on, "false" | "0"),
                 ("supa", kind) => extra.pooler |= kind.contains("pooler"),
                 ("schema" | "currentSchema" | "search_path", "public") => {}
                 // Prisma's `schema` is a single case-sensitive name.

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use einmal::check::Finding;
 use einmal::claim::{Claim, SettleRequest, Token, Transition};
 use scopeguard::ScopeGuard;
 use tokio::time::Instant;
@@ -110,18 +111,20 @@ impl TimeLimits {
 
 pub(crate) const COMMIT_AND_BEGIN: &str = "COMMIT; BEGIN ISOLATION LEVEL READ COMMITTED";
 
-/// Warns if handlers' transactions get a weaker isolation level than the user's other transactions.
-pub(crate) async fn warn_of_lower_isolation(connections: &Connections) {
+/// Returns a warning if handlers' transactions get a weaker isolation level than the user's other transactions.
+pub(crate) async fn check_isolation(connections: &Connections) -> Option<Finding> {
     // A failure to connect is ignored here: handlers report it themselves, and the store may have no inbox handlers.
-    let Ok(client) = connections.for_handler().await else { return };
+    let client = connections.for_handler().await.ok()?;
     let default = PooledSession::take(client).server.default_isolation;
-    if Isolation::from_setting(&default) > connections.isolation {
-        tracing::warn!(
-            "default_transaction_isolation is {default}, but a handler's `PostgresTx` runs at {}: set `isolation` in the \
-             store's configuration, or lock the rows that you read and then write, with SELECT … FOR UPDATE",
-            connections.isolation.sql()
-        );
-    }
+    (Isolation::from_setting(&default) > connections.isolation).then(|| {
+        let level = connections.isolation.sql();
+        Finding::warning(
+            "isolation",
+            format!("default_transaction_isolation is {default}, but a handler's `PostgresTx` runs at {level}"),
+            "set `isolation` in the store's configuration, or lock the rows that you read and then write, with \
+             SELECT … FOR UPDATE",
+        )
+    })
 }
 
 /// A transaction that was begun with the previous commit, before its handler asked for it.

@@ -16,7 +16,7 @@ use crate::session::PooledSession;
 
 /// How long a statement may take to finish on its own, in which case its connection is reused.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection that a handler is using. Dropping it stops any statement that is still running.
 pub(crate) type HandlerConnection = ScopeGuard<PooledSession, fn(PooledSession)>;
@@ -26,23 +26,39 @@ pub(crate) type HandlerConnection = ScopeGuard<PooledSession, fn(PooledSession)>
 /// A cancel request is sent only if `is_direct`, which means that there is no pooler. The client disconnects before a
 /// pooler has forwarded the request, and PgBouncer 1.18 then drops either the request or other clients' connections.
 pub(crate) fn cancel_on_drop(client: PooledSession, is_direct: bool) -> HandlerConnection {
-    scopeguard::guard(client, if is_direct { return_to_pool::<true> } else { return_to_pool::<false> })
+    scopeguard::guard(client, if is_direct { return_to_pool } else { roll_back_behind_pooler })
 }
 
-fn return_to_pool<const CANCELS: bool>(client: PooledSession) {
+fn return_to_pool(client: PooledSession) {
     if client.in_flight.swap(0, Ordering::Relaxed) > 0
         && let Ok(runtime) = Handle::try_current()
     {
-        runtime.spawn(close_if_busy(client, CANCELS));
+        runtime.spawn(cancel_if_busy(client));
     }
 }
 
-async fn close_if_busy(client: PooledSession, cancels: bool) {
+async fn cancel_if_busy(client: PooledSession) {
     if timeout(GRACE_PERIOD, client.batch_execute("")).await.is_err() {
         // The connection leaves the pool, because a cancel request can arrive late and hit the next statement.
         let session = PooledSession::take(client);
-        if cancels {
-            let _ = timeout(CANCEL_TIMEOUT, (session.cancel)()).await;
-        }
+        let _ = timeout(CLEANUP_TIMEOUT, (session.cancel)()).await;
+    }
+}
+
+/// Returns the connection only after the response to its `ROLLBACK`, and otherwise closes it. Some poolers reassign the
+/// server connection as soon as a transaction ends, so a `BEGIN` that was pipelined behind the `ROLLBACK` would open a
+/// transaction for another client.
+fn roll_back_behind_pooler(client: PooledSession) {
+    let limit = if client.in_flight.swap(0, Ordering::Relaxed) > 0 { GRACE_PERIOD } else { CLEANUP_TIMEOUT };
+    if !client.needs_rollback.swap(false, Ordering::Relaxed) {
+        return;
+    }
+    let client = scopeguard::guard(client, |client| drop(PooledSession::take(client)));
+    if let Ok(runtime) = Handle::try_current() {
+        runtime.spawn(async move {
+            if matches!(timeout(limit, client.batch_execute("ROLLBACK")).await, Ok(Ok(()))) {
+                drop(ScopeGuard::into_inner(client));
+            }
+        });
     }
 }

@@ -92,7 +92,7 @@ impl PostgresConfig {
     /// | `sslmode=prefer`, or no mode | uses no TLS, unless the address names a certificate |
     /// | `sslrootcert` | names a file with the only roots to trust, or `system` |
     /// | `sslcert`, `sslkey` | name the client certificate and its key |
-    /// | `pgbouncer=true` | turns `pooler` on |
+    /// | `pooler=true`, `pgbouncer=true` | turns `pooler` on |
     /// | `schema`, `currentSchema`, `search_path` | locate your handlers' tables, but not Einmal's |
     /// | `connection_limit`, `pool_timeout` and similar | are ignored, because they configure other clients |
     ///
@@ -275,6 +275,9 @@ impl PostgresConfigBuilder {
     ///
     /// The store then keeps no session state. It uses no named prepared statements, which makes each call somewhat
     /// slower, and the role's own `statement_timeout` applies.
+    ///
+    /// Even with `false`, the store turns this on if its startup options are refused or ignored, as they are by
+    /// PgBouncer, RDS Proxy and Supavisor. You only need to declare a pooler that forwards them.
     pub const fn pooler(mut self, pooler: bool) -> Self {
         self.pooler = pooler;
         self

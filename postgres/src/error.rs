@@ -107,7 +107,40 @@ pub(crate) fn classify(error: tokio_postgres::Error) -> CallError {
 /// Classifies a failure to connect. If the settings have worked before, the server counts as unavailable instead of
 /// misconfigured: a password may be in the middle of a rotation, and no message should fail for that.
 pub(crate) fn connect_error(error: tokio_postgres::Error, has_connected: bool) -> CallError {
-    if has_connected { CallError::unavailable(describe(&error)) } else { classify(error) }
+    if has_connected {
+        return CallError::unavailable(describe(&error));
+    }
+    // Poolers report wrong settings with the same SQLSTATEs as outages. They don't translate their messages.
+    let is_misconfigured = error.as_db_error().is_some_and(|db| {
+        let message = db.message();
+        refuses_options(db.code().code(), message)
+            || requires_tls(message)
+            || message.contains("authentication failed")
+    });
+    if is_misconfigured {
+        let failure = CallError::new(StoreErrorKind::Misuse, Cause::Refused, describe(&error));
+        return CallError { source: Some(error), ..failure };
+    }
+    classify(error)
+}
+
+/// Returns whether an error is a pooler's refusal of startup options.
+pub(crate) fn refuses_options(state: &str, message: &str) -> bool {
+    match state {
+        "08P01" | "XX000" => message.contains("startup parameter"),
+        "0A000" => {
+            message.contains("command-line options")
+                || message.contains("RDS Proxy") && message.contains("option")
+        }
+        _ => false,
+    }
+}
+
+/// Recognizes the messages of PostgreSQL, PgBouncer, Supavisor and Neon, in this order.
+fn requires_tls(message: &str) -> bool {
+    ["no encryption", "SSL required", "SSL connection is required", "connection is insecure"]
+        .iter()
+        .any(|text| message.contains(text))
 }
 
 /// Classifies a handler's failed statement by what is at fault.
@@ -179,12 +212,16 @@ fn describe(error: &tokio_postgres::Error) -> String {
                 "; use that name, or `sslmode=verify-ca` with `sslrootcert`"
             }
             () if text.contains("CaUsedAsEndEntity") => "; the server's own certificate must have `CA:FALSE`",
+            () if text.contains("does not allow writes") => &format!("; {READ_ONLY_REMEDY}"),
             () => "",
         };
         return format!("{prefix}: {text}{remedy}");
     };
     describe_server_error(db.code().code(), db.message())
 }
+
+pub(crate) const READ_ONLY_REMEDY: &str = "unless a failover is in progress, connect to the primary (the writer endpoint), \
+    and check default_transaction_read_only, which some providers turn on when the disk is full";
 
 pub(crate) const IDLE_REMEDY: &str = "set a longer lease, or make slow calls before the first statement (with sqlx or \
     a custom `TxPool`, the time before the first statement counts too)";
@@ -199,10 +236,10 @@ pub(crate) fn describe_server_error(state: &str, message: &str) -> String {
             "; raise the server's transaction_timeout, or make slow calls before the first statement (with sqlx or a \
              custom `TxPool`, the time before the first statement counts too)"
         }
-        "08P01" if message.contains("startup parameter") => {
-            "; behind a pooler add `pgbouncer=true` to the address"
+        _ if refuses_options(state, message) => {
+            "; replace `options` and `schema` in the address with ALTER ROLE … SET, or set `pooler` if it has neither"
         }
-        "28000" if message.contains("no encryption") => "; the server may require `sslmode=require`",
+        "28000" | "08P01" | "XX000" if requires_tls(message) => "; the server may require `sslmode=require`",
         _ => "",
     };
     // Only data exceptions (class 22) quote values in the message itself.

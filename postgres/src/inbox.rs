@@ -126,7 +126,7 @@ impl<P> fmt::Debug for Inbox<P> {
 /// so.
 ///
 /// The store opens four connections of its own, with the pool's address and login. Unlike sqlx, it always verifies
-/// the server's certificate, and it treats `sslmode=prefer` as no TLS. For other settings, or behind PgBouncer, use
+/// the server's certificate, and it treats `sslmode=prefer` as no TLS. For other settings, use
 /// [`Inbox::new`].
 ///
 /// Handlers run at the pool's default [isolation level](crate::Isolation). To raise it, add

@@ -74,7 +74,7 @@
 //!   and then reports the key as in progress.
 //! - Handlers cannot exhaust the connections that claims and renewals use.
 //! - After a failover or switchover, the pool finds the new primary if the address lists all servers.
-//! - PgBouncer's `transaction` mode is supported: see [`PostgresConfigBuilder::pooler`].
+//! - Connection poolers are detected, and work in `transaction` mode too: see [`PostgresConfigBuilder::pooler`].
 //!
 //! # Limitations
 //! A lease that expires after its handler has started counts as an interrupted attempt, because a shared store cannot
@@ -98,6 +98,7 @@ mod begin;
 mod bulk;
 mod cancel;
 mod capacity;
+mod check;
 mod claim;
 mod commit;
 mod config;
@@ -112,6 +113,7 @@ mod list;
 mod monitor;
 mod pipeline;
 mod pool;
+mod pooler;
 mod queue;
 mod record;
 mod schema;
@@ -126,6 +128,7 @@ mod suspects;
 mod tls;
 mod tx;
 
+pub use check::check;
 pub use config::{PostgresConfig, PostgresConfigBuilder};
 pub use einmal::{Password, Tls};
 pub use error::store_error;

@@ -5,6 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use einmal::StoreError;
+use einmal::check::{Finding, Severity};
 use einmal::worker::HealthCell;
 use tokio::time::Instant;
 
@@ -22,13 +23,66 @@ const INTERVAL_DURING_PURGE: Duration = Duration::from_secs(1);
 
 /// Selects `fsync`, `synchronous_standby_names`, and the start time of the oldest slow statement whose commit is
 /// waiting for a standby. Every role can see the wait events of its own sessions.
+///
+/// The last column names a service that makes commits durable without the local disk, so that `fsync` is irrelevant.
 const SERVER_STATE: &str =
     "SELECT current_setting('fsync') = 'off', current_setting('synchronous_standby_names'),
     CASE WHEN current_setting('synchronous_standby_names') <> '' THEN (
         SELECT extract(epoch FROM min(query_start))::text FROM pg_stat_activity
         WHERE datname = current_database() AND wait_event_type = 'IPC' AND wait_event = 'SyncRep'
             AND query_start < now() - interval '2 seconds'
-    ) END";
+    ) END,
+    CASE WHEN current_setting('synchronous_standby_names') = 'walproposer' THEN 'Neon'
+        WHEN to_regprocedure('aurora_version()') IS NOT NULL THEN 'Aurora' END";
+
+/// The result of [`SERVER_STATE`].
+#[derive(Debug, Default)]
+pub(crate) struct ServerState {
+    is_fsync_off: bool,
+    pub(crate) standby_names: String,
+    waiting_commit: Option<String>,
+    pub(crate) storage_service: Option<String>,
+}
+
+impl ServerState {
+    pub(crate) async fn read(connections: &Connections) -> Result<Self, CallError> {
+        let rows = connections.query(SERVER_STATE, &[]).await?;
+        Ok(rows.first().map_or_else(Self::default, |row| Self {
+            is_fsync_off: row.try_get(0).unwrap_or_default(),
+            standby_names: row.try_get(1).unwrap_or_default(),
+            waiting_commit: row.try_get(2).unwrap_or_default(),
+            storage_service: row.try_get(3).unwrap_or_default(),
+        }))
+    }
+
+    pub(crate) fn durability(&self) -> Finding {
+        match &self.storage_service {
+            Some(service) => {
+                Finding::passed("durability", format!("{service}'s storage layer makes commits durable"))
+            }
+            None if self.is_fsync_off => Finding::warning(
+                "durability",
+                "PostgreSQL runs with `fsync = off`, so a power loss or a crash of its machine can lose outcomes, and \
+                 their IDs would run again",
+                "set `fsync = on` unless this is a test server",
+            ),
+            None => Finding::passed("durability", "`fsync` is on"),
+        }
+    }
+
+    pub(crate) fn missing_standby(&self) -> Finding {
+        let found = format!(
+            "PostgreSQL's commits are waiting for a synchronous standby that does not confirm them \
+             (`synchronous_standby_names` is '{}'), so calls time out or report lock timeouts",
+            self.standby_names
+        );
+        let fix = match self.storage_service {
+            Some(_) => "check your provider's status page",
+            None => "check `pg_stat_replication`, and bring the standby back or change that setting",
+        };
+        Finding::failed("replication", found, fix)
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct Monitor {
@@ -73,27 +127,16 @@ impl Monitor {
     }
 
     async fn check_server(&self, connections: &Connections) -> Result<(), CallError> {
-        let rows = connections.query(SERVER_STATE, &[]).await?;
-        let Some(row) = rows.first() else { return Ok(()) };
-        let fsync_problem = row.try_get(0).unwrap_or(false).then(|| {
-            "PostgreSQL runs with `fsync = off`, so a power loss or a crash of its machine can lose outcomes, and their IDs \
-             would run again: set `fsync = on` unless this is a test server"
-                .to_owned()
-        });
+        let server = ServerState::read(connections).await?;
+        let durability = server.durability();
+        let fsync_problem = (durability.severity != Severity::Passed).then(|| durability.to_string());
         self.health.set_degraded(DURABILITY_ISSUE, fsync_problem);
 
         // One check can catch a slow statement in its brief wait for a healthy standby, so a commit is reported only
         // if two consecutive checks find it waiting.
-        let waiting: Option<String> = row.try_get(2).unwrap_or_default();
-        let previous = std::mem::replace(&mut self.state().waiting_commit, waiting.clone());
-        let standby_problem = (waiting.is_some() && waiting == previous).then(|| {
-            let names: &str = row.try_get(1).unwrap_or_default();
-            format!(
-                "PostgreSQL's commits are waiting for a synchronous standby that does not confirm them \
-                 (`synchronous_standby_names` is '{names}'), so calls time out or report lock timeouts: check \
-                 `pg_stat_replication`, and bring the standby back or change that setting"
-            )
-        });
+        let previous = std::mem::replace(&mut self.state().waiting_commit, server.waiting_commit.clone());
+        let standby_problem = (previous.is_some() && previous == server.waiting_commit)
+            .then(|| server.missing_standby().to_string());
         self.health.set_degraded(STANDBY_ISSUE, standby_problem);
         Ok(())
     }

@@ -14,8 +14,9 @@ use einmal::StoreErrorKind;
 use einmal::worker::HealthCell;
 use futures_util::FutureExt;
 use futures_util::future::join;
+use scopeguard::ScopeGuard;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::types::{FromSqlOwned, ToSql, Type};
 use tokio_postgres::{Row, SimpleQueryMessage, Statement};
 
 use crate::config::PostgresConfig;
@@ -115,7 +116,8 @@ impl Connections {
         config: &PostgresConfig,
         health: HealthCell,
     ) -> Result<(), CallError> {
-        let sequences = Arc::new(Sequences::new(config, self.current_server.clone(), health));
+        let config = PostgresConfig { pooler: self.pooler, ..config.clone() };
+        let sequences = Arc::new(Sequences::new(&config, self.current_server.clone(), health));
         drop(Arc::clone(&sequences).check(self.for_store().await?, sequences::MAX_DURATION).await?);
         self.sequences = Some(sequences);
         Ok(())
@@ -176,25 +178,26 @@ impl Connections {
 
     /// Queries the identity of the server that the store's connections currently lead to.
     pub(crate) async fn identify_server(&self) -> Result<String, CallError> {
-        let rows = self.query(&format!("SELECT {IDENTITY}"), &[]).await?;
-        let identity: String = rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or_default();
+        let identity: String = self.value(&format!("SELECT {IDENTITY}")).await?;
         self.current_server.set(&identity.as_str().into());
         Ok(identity)
     }
 
-    /// Returns whether the store's connections have the settings in [`STORE_OPTIONS`]. A pooler may be configured to
-    /// ignore them.
-    pub(crate) async fn has_store_settings(&self) -> Result<bool, CallError> {
-        let sql = "SELECT current_setting('einmal.store', true) = 'on' AND current_setting('lock_timeout') = '100ms'";
-        let rows = self.query(sql, &[]).await?;
-        Ok(rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or(false))
+    /// Returns the one value that `sql` selects, or the default if there is no row.
+    pub(crate) async fn value<T: FromSqlOwned + Default>(&self, sql: &str) -> Result<T, CallError> {
+        Ok(self.query(sql, &[]).await?.first().and_then(|row| row.try_get(0).ok()).unwrap_or_default())
     }
 
     /// Runs one statement on a connection from the store's pool.
     pub(crate) async fn query(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, CallError> {
-        let client = self.for_store().await?;
+        // If this call is cancelled, the next one would be pipelined behind it, and a pooler could lose its response.
+        let client = scopeguard::guard(self.for_store().await?, |client| {
+            if self.pooler {
+                drop(PooledSession::take(client));
+            }
+        });
         let response = self.query_on(&client, sql, params).await;
-        return_to_pool(client, &response);
+        return_to_pool(ScopeGuard::into_inner(client), &response);
         response
     }
 

@@ -1,19 +1,17 @@
-//! Schema migrations, and the startup check that the schema exists and has the right version.
+//! Schema migrations.
 
 pub(crate) mod additive;
 pub(crate) mod fill_factor;
+pub(crate) mod probe;
 
+use einmal::StoreError;
 use einmal::store::queue::MAX_RUN;
-use einmal::{StoreError, StoreErrorKind};
 use tokio_postgres::IsolationLevel;
 use tokio_postgres::types::Type;
 
 use crate::config::PostgresConfig;
-use crate::error::{CallError, Cause, classify};
+use crate::error::{CallError, classify};
 use crate::pool::Connections;
-
-/// The oldest supported server version, in the format of `server_version_num`.
-const OLDEST_SERVER: i32 = 140_000;
 
 /// Serializes migrations. The timeout is off, because a step may scan a large table while other processes wait for
 /// it.
@@ -161,55 +159,4 @@ async fn apply_migrations(config: &PostgresConfig) -> Result<(), CallError> {
         client.batch_execute(&sql).await.map_err(classify)?;
     }
     Ok(())
-}
-
-/// Checks the server version and the schema. The error says what is missing and how to fix it.
-pub(crate) async fn probe(connections: &Connections, config: &PostgresConfig) -> Result<(), CallError> {
-    let misuse = |problem: String| Err(CallError::new(StoreErrorKind::Misuse, Cause::Refused, problem));
-    let names = &config.names;
-    let subject = format!("the schema {:?}", names.schema);
-    let remedy = "call `einmal_postgres::migrate`, or run the SQL of `migrations`";
-    let meta = names.render("@@meta");
-    let rows = connections
-        .query(
-            "SELECT current_setting('server_version_num')::integer, to_regclass($1) IS NOT NULL",
-            &[(&meta, Type::TEXT)],
-        )
-        .await?;
-    let found = rows.first().and_then(|row| Some((row.try_get::<_, i32>(0).ok()?, row.try_get(1).ok()?)));
-    let (server, exists) = found.unwrap_or((0, false));
-    if server < OLDEST_SERVER {
-        return misuse(format!(
-            "PostgreSQL has version {}, but version 14 or later is required",
-            server / 10_000
-        ));
-    }
-    if !exists {
-        // The `einmal` command recognizes this error by its text.
-        return misuse(format!("{subject} has no tables of Einmal: {remedy}"));
-    }
-    let rows = connections.query(&names.render("SELECT version FROM @@meta"), &[]).await?;
-    let version: i32 = rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or(0);
-    let supported = i32::try_from(MIGRATIONS.len()).unwrap_or(i32::MAX);
-    if version < supported {
-        return misuse(format!(
-            "{subject} has version {version}, but this release needs {supported}: {remedy}"
-        ));
-    }
-    if version > supported {
-        return misuse(format!(
-            "{subject} has version {version}, but this release only supports {supported}: upgrade this program"
-        ));
-    }
-    if config.limits.counts_scopes() {
-        let recount = names.render("SELECT @@recount(true)");
-        let rows = connections.query(&names.render("SELECT by_scope FROM @@meta"), &[]).await?;
-        if !rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or(false) {
-            return misuse(format!(
-                "max_keys_per_scope is below max_keys, and {subject} does not count by scope yet: \
-                 call `einmal_postgres::migrate` with this configuration, or run `{recount}`"
-            ));
-        }
-    }
-    additive::log_pending(connections, names).await
 }

@@ -53,6 +53,8 @@ pub(crate) struct Session {
     pub(crate) heartbeat: Heartbeat,
     /// The number of the handler's statements that may still be running.
     pub(crate) in_flight: AtomicUsize,
+    /// Set behind a pooler if the transaction must be rolled back before the connection is reused.
+    pub(crate) needs_rollback: AtomicBool,
     /// Asks the server to cancel the running statement.
     pub(crate) cancel: Box<dyn Fn() -> BoxFuture<'static, Result<(), Error>> + Send + Sync>,
 }
@@ -102,6 +104,7 @@ impl Manager {
                     time_limits: None,
                     heartbeat: Heartbeat::default(),
                     in_flight,
+                    needs_rollback: AtomicBool::new(false),
                     cancel,
                 })
             })

@@ -37,7 +37,7 @@ use crate::single_key::SingleKey;
 use crate::single_write::claim::TryClaim;
 use crate::single_write::lookup::Lookups;
 use crate::suspects::SuspectKeys;
-use crate::{access, begin, list, schema};
+use crate::{access, begin, list, pooler, schema};
 
 /// A PostgreSQL store that any number of processes can share.
 ///
@@ -191,11 +191,13 @@ impl PostgresStore {
         let monitor = Monitor::new(&config.names, local.health());
         // Operator tools run no handlers.
         if !config.allow_read_only {
-            begin::warn_of_lower_isolation(&connections).await;
+            let findings = pooler::findings(&connections, &config).await.map_err(|failure| failure.error)?;
+            for finding in findings.into_iter().chain(begin::check_isolation(&connections).await) {
+                einmal::log_finding!(finding);
+            }
             monitor.check(&connections).await?;
         }
-        let single_key =
-            !config.pooler && connections.has_store_settings().await.map_err(|failure| failure.error)?;
+        let single_key = !connections.pooler;
         // Claims and writes may each use half of the connections, so that neither can starve the other.
         let calls = config.store_connections.div_ceil(2);
         let inner = StoreInner {

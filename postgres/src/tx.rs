@@ -100,7 +100,9 @@ impl fmt::Debug for PostgresTx {
 impl Drop for PostgresTx {
     fn drop(&mut self) {
         self.client.heartbeat.stop();
-        if !self.is_committed {
+        if !self.store.has_session_state() {
+            self.client.needs_rollback.store(!self.is_committed, Ordering::Relaxed);
+        } else if !self.is_committed {
             let _ = self.client.batch_execute("ROLLBACK").now_or_never();
         }
     }

@@ -1,6 +1,7 @@
-//! Connects to an existing PostgreSQL store, without changing the database.
+//! Connects to an existing PostgreSQL store or checks its server, without changing the database.
 
 use anyhow::{Result, bail};
+use einmal::check::Finding;
 use einmal_postgres::{PostgresConfig, PostgresConfigBuilder as Builder, PostgresStore};
 
 use super::Store;
@@ -8,8 +9,12 @@ use super::connection::{Backend, check_flags};
 use crate::args::GlobalArgs;
 
 pub(super) async fn open(address: &str, global: &GlobalArgs) -> Result<Store> {
-    check_flags(global, Backend::Postgres)?;
-    let config = config(address, global)?;
+    // The key limit is a setting of each process, and is not stored. Use a very high one, because the workers' limit
+    // can exceed the default.
+    let config = with_flags(
+        PostgresConfig::builder(address).max_keys(1_000_000_000_000).allow_read_only(true),
+        global,
+    )?;
     let name = config.to_string();
     match PostgresStore::connect(config).await {
         Ok(store) => Ok(Store {
@@ -29,11 +34,15 @@ pub(super) async fn open(address: &str, global: &GlobalArgs) -> Result<Store> {
     }
 }
 
-fn config(address: &str, global: &GlobalArgs) -> Result<PostgresConfig> {
+/// Returns the store's name, and the findings for a worker with these flags.
+pub(super) async fn check(address: &str, global: &GlobalArgs) -> Result<(String, Vec<Finding>)> {
+    let config = with_flags(PostgresConfig::builder(address), global)?;
+    Ok((config.to_string(), einmal_postgres::check(&config).await))
+}
+
+fn with_flags(config: Builder, global: &GlobalArgs) -> Result<PostgresConfig> {
+    check_flags(global, Backend::Postgres)?;
     let (args, credentials) = (&global.connection, global.connection.credentials());
-    // The key limit is a setting of each process, and is not stored. Use a very high one, because the workers' limit
-    // can exceed the default.
-    let config = PostgresConfig::builder(address).max_keys(1_000_000_000_000).allow_read_only(true);
     let config = config.pooler(args.pooler).tls(credentials.tls()?);
     let config = global.schema.iter().fold(config, Builder::schema);
     let config = global.prefix.iter().fold(config, Builder::prefix);

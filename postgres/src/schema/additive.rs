@@ -109,16 +109,19 @@ pub fn additive_migrations(config: &PostgresConfig) -> Vec<AdditiveMigration> {
 }
 
 /// Returns the steps that apply to this schema and have not been applied.
-async fn pending(connections: &Connections, names: &Names) -> Result<Vec<&'static Step>, CallError> {
+pub(crate) async fn pending(
+    connections: &Connections,
+    names: &Names,
+) -> Result<Vec<&'static str>, CallError> {
     let conditions: Vec<_> = STEPS.iter().map(Step::is_pending).collect();
     let rows = connections.query(&names.render(&format!("SELECT {}", conditions.join(", "))), &[]).await?;
     let is_pending = |index: usize| rows.first().is_some_and(|row: &Row| row.try_get(index).unwrap_or(false));
-    Ok(STEPS.iter().enumerate().filter(|(index, _)| is_pending(*index)).map(|(_, step)| step).collect())
+    Ok(STEPS.iter().enumerate().filter(|(index, _)| is_pending(*index)).map(|(_, step)| step.name).collect())
 }
 
 /// Logs the steps that an administrator has yet to apply.
 pub(super) async fn log_pending(connections: &Connections, names: &Names) -> Result<(), CallError> {
-    let steps: Vec<_> = pending(connections, names).await?.iter().map(|step| step.name).collect();
+    let steps = pending(connections, names).await?;
     if !steps.is_empty() {
         tracing::info!(
             schema = names.schema,

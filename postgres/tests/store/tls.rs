@@ -124,3 +124,35 @@ async fn dropped_statement_is_cancelled_over_tls() {
     let store = PostgresStore::connect(config.build().unwrap()).await.unwrap();
     crate::cancellation::assert_dropped_statement_blocks_nobody(&store, &schema).await;
 }
+
+/// These addresses are only parsed.
+#[test]
+fn addresses_in_the_formats_of_providers_consoles_are_accepted() {
+    let dir = TempDir::new().unwrap();
+    let (pem, _) = certificate(&dir, "root");
+    for (user, location, query) in [
+        ("postgres", "db.ref.supabase.co:5432/postgres", ""),
+        ("postgres.ref", "aws-0-region.pooler.supabase.com:5432/postgres", ""),
+        ("postgres.ref", "aws-0-region.pooler.supabase.com:6543/postgres", "?pgbouncer=true"),
+        (
+            "neondb_owner",
+            "ep-name-pooler.region.aws.neon.tech/neondb",
+            "?sslmode=require&channel_binding=require",
+        ),
+        (
+            "neondb_owner",
+            "ep-name.region.aws.neon.tech/neondb",
+            "?sslmode=require&options=endpoint%3Dep-name",
+        ),
+        (
+            "app",
+            "shop.cluster-id.region.rds.amazonaws.com/shop",
+            &format!("?sslmode=verify-full&sslrootcert={pem}"),
+        ),
+        ("app", "shop.proxy-id.region.rds.amazonaws.com/shop", "?sslmode=require&pooler=true"),
+    ] {
+        let config =
+            einmal_postgres::PostgresConfig::new(format!("postgresql://{user}:hush@{location}{query}"));
+        assert!(config.unwrap().to_string().contains(location.split_once('/').unwrap().0), "{location}");
+    }
+}

@@ -3,6 +3,7 @@
 pub(crate) mod database;
 pub(crate) mod dedicated;
 pub(crate) mod drivers;
+pub(crate) mod imitations;
 pub(crate) mod ledger;
 pub(crate) mod pooler;
 pub(crate) mod proxy;

@@ -89,8 +89,15 @@ async fn start<F>(address: &str, new_filter: impl Fn() -> F + Send + 'static) ->
 where
     F: Fn(Direction, &[u8]) -> Action + Send + Sync + 'static,
 {
+    start_with_hook(address, move || Filter(new_filter())).await
+}
+
+pub(super) async fn start_with_hook<H: Hook>(
+    address: &str,
+    new_hook: impl Fn() -> H + Send + 'static,
+) -> PostgresProxy {
     let url = Url::parse(address).unwrap();
     let upstream = format!("{}:{}", url.host, url.port.unwrap_or(5432));
-    let tcp = Proxy::start_with_hook(&upstream, move |_| Filter(new_filter())).await.unwrap();
+    let tcp = Proxy::start_with_hook(&upstream, move |_| new_hook()).await.unwrap();
     PostgresProxy { address: address.replace(&upstream, &tcp.address().to_string()), _tcp: tcp }
 }

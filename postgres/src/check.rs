@@ -1,0 +1,128 @@
+//! The check before a deployment. It runs the store's startup checks without stopping at a failure, and predicts from
+//! the catalog what a worker would only learn by writing.
+
+mod migrations;
+mod privileges;
+
+use einmal::check::Finding;
+use tokio_postgres::config::SslMode;
+
+use crate::config::PostgresConfig;
+use crate::error::{CallError, Cause, READ_ONLY_REMEDY};
+use crate::monitor::ServerState;
+use crate::pool::Connections;
+use crate::schema::probe;
+use crate::{access, begin, pooler};
+
+/// Selects how many connections this role may have. Superusers ignore the limits of roles and databases.
+const CONNECTION_LIMIT: &str = "SELECT CASE WHEN r.rolsuper THEN current_setting('max_connections')::integer ELSE least(
+        current_setting('max_connections')::integer - current_setting('superuser_reserved_connections')::integer,
+        nullif(r.rolconnlimit, -1), nullif(d.datconnlimit, -1)
+    ) END FROM pg_roles r, pg_database d WHERE r.rolname = session_user AND d.datname = current_database()";
+
+/// Checks whether a worker could run with `config`, and returns all findings. It changes nothing on the server.
+///
+/// It covers the connection, a pooler, the server's version, durability and replication, the default isolation level,
+/// the role's privileges, and the schema. A missing schema passes if the role may create it.
+///
+/// ```no_run
+/// # async fn example(config: einmal_postgres::PostgresConfig) {
+/// for finding in einmal_postgres::check(&config).await {
+///     println!("{:?}: {finding}", finding.severity);
+/// }
+/// # }
+/// ```
+pub async fn check(config: &PostgresConfig) -> Vec<Finding> {
+    let mut report = Report::default();
+    if let Err(failure) = Box::pin(run(config, &mut report)).await {
+        report.0.push(Finding::from_store_error("connection", &failure.error));
+    }
+    report.0
+}
+
+#[derive(Default)]
+struct Report(Vec<Finding>);
+
+impl Report {
+    /// Adds the result of one check. It fails if the connection did, because every further check would time out too.
+    fn add(
+        &mut self,
+        check: &'static str,
+        result: Result<impl IntoIterator<Item = Finding>, CallError>,
+    ) -> Result<(), CallError> {
+        match result {
+            Ok(findings) => self.0.extend(findings),
+            Err(failure) if failure.cause == Cause::Connection => return Err(failure),
+            Err(failure) => {
+                self.0.push(Finding::unchecked(
+                    check,
+                    failure.error.to_string(),
+                    "resolve this error, and check again",
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn run(config: &PostgresConfig, report: &mut Report) -> Result<(), CallError> {
+    let connections = &access::connect_to_any_host(config).await?;
+    report.add("connection", connection(connections, config).await.map(Some))?;
+    report.add("pooler", pooler::findings(connections, config).await)?;
+    report.add("version", probe::server_version(connections).await.map(Some))?;
+    report.add("durability", storage(connections).await)?;
+    report.add("permissions", privileges::findings(connections, config).await)?;
+    report.add("schema", migrations::findings(connections, config).await)?;
+    if !connections.pooler {
+        report.add("connection_limit", connection_limit(connections, config).await.map(Some))?;
+    }
+    report.0.extend(begin::check_isolation(connections).await);
+    Ok(())
+}
+
+async fn connection(connections: &Connections, config: &PostgresConfig) -> Result<Finding, CallError> {
+    if connections.value("SELECT current_setting('transaction_read_only') = 'on'").await? {
+        return Ok(Finding::failed("connection", "the server does not allow writes", READ_ONLY_REMEDY));
+    }
+    let role: String = connections.value("SELECT current_user::text").await?;
+    let tls = if config.server.get_ssl_mode() == SslMode::Require { "with" } else { "without" };
+    Ok(Finding::passed("connection", format!("connected as {role}, {tls} TLS")))
+}
+
+async fn connection_limit(connections: &Connections, config: &PostgresConfig) -> Result<Finding, CallError> {
+    let limit: i32 = connections.value(CONNECTION_LIMIT).await?;
+    let (store, handlers) = (config.store_connections, config.tx_connections);
+    let found = format!(
+        "this role may have {limit} connections, and each process opens up to {store}, plus {handlers} for an inbox"
+    );
+    Ok(if usize::try_from(limit).unwrap_or(0) < store + handlers {
+        Finding::warning(
+            "connection_limit",
+            found,
+            "raise the limit, or lower `store_connections` and `tx_connections`",
+        )
+    } else {
+        Finding::passed("connection_limit", found)
+    })
+}
+
+async fn storage(connections: &Connections) -> Result<[Finding; 2], CallError> {
+    let state = ServerState::read(connections).await?;
+    let names = &state.standby_names;
+    let replication = if let Some(service) = &state.storage_service {
+        Finding::passed("replication", format!("{service} replicates each commit in its storage layer"))
+    } else if names.is_empty() {
+        Finding::passed(
+            "replication",
+            "commits wait for no standby, so promoting a streaming replica can lose the latest outcomes",
+        )
+    } else if connections
+        .value("SELECT EXISTS (SELECT FROM pg_stat_replication) OR pg_is_in_recovery()")
+        .await?
+    {
+        Finding::passed("replication", format!("`synchronous_standby_names` is '{names}'"))
+    } else {
+        state.missing_standby()
+    };
+    Ok([state.durability(), replication])
+}

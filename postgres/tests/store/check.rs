@@ -1,0 +1,124 @@
+//! Tests for the check before a deployment.
+
+use einmal::check::{Finding, Severity};
+use einmal::store::queue::QueueStore;
+use einmal::{DedupStore, DedupStoreExt};
+use einmal_postgres::{PostgresConfig, PostgresStore, check, migrate, migrations};
+
+use crate::common::database::Database;
+use crate::common::{claim, connect, connect_error, dedicated, proxy};
+
+/// Returns the severity and the name of each check that did not pass.
+pub(crate) fn problems(findings: &[Finding]) -> Vec<String> {
+    let problems = findings.iter().filter(|finding| finding.severity != Severity::Passed);
+    problems.map(|finding| format!("{:?} {}", finding.severity, finding.check)).collect()
+}
+
+/// Asserts the problems, except for the shared server's `fsync`, and runs the SQL that their fixes quote.
+async fn expect_and_fix(database: &Database, config: &PostgresConfig, expected: &[&str]) {
+    let mut findings = check(config).await;
+    findings.retain(|finding| finding.check != "durability");
+    assert_eq!(problems(&findings), expected, "{findings:#?}");
+    for fix in findings.iter().filter_map(|finding| finding.fix.as_ref()?.split_once("administrator run `")) {
+        database.run(fix.1.split_once('`').unwrap().0).await;
+    }
+}
+
+#[tokio::test]
+async fn missing_schema_passes_only_if_the_role_may_create_it() {
+    let Some(database) = Database::create().await else { return };
+    database.run("CREATE ROLE @ LOGIN; CREATE SCHEMA shop; GRANT USAGE ON SCHEMA shop TO @").await;
+    for schema in ["einmal", "shop"] {
+        let config = database.config().user(&database.name).schema(schema).build().unwrap();
+        expect_and_fix(&database, &config, &["Failed schema"]).await;
+        expect_and_fix(&database, &config, &[]).await;
+        PostgresStore::migrate_and_connect(config.clone()).await.unwrap();
+        expect_and_fix(&database, &config, &[]).await;
+    }
+}
+
+#[tokio::test]
+async fn suggested_grants_are_sufficient_and_cover_only_the_stores_objects() {
+    let Some(database) = Database::create().await else { return };
+    let config = database.config().schema("user").prefix("once_");
+    database
+        .run("CREATE ROLE @ LOGIN; ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
+        .await;
+    migrate(&config.clone().build().unwrap()).await.unwrap();
+    database.run("CREATE TABLE \"user\".once_paid ()").await;
+    let config = config.user(&database.name).build().unwrap();
+    assert!(!format!("{:?}", check(&config).await).contains("once_paid"));
+    expect_and_fix(&database, &config, &["Failed permissions", "Warning permissions", "Unchecked schema"])
+        .await;
+    expect_and_fix(&database, &config, &[]).await;
+
+    let store = PostgresStore::connect(config).await.unwrap();
+    let held = claim(&store, "m").await;
+    store.complete(&held, None).await.unwrap();
+    store.forget(&held.key).await.unwrap();
+    store.purge_expired(10).await.unwrap();
+    store.look().await.unwrap();
+}
+
+#[tokio::test]
+async fn optional_migrations_are_warnings_only_for_a_role_that_may_not_apply_them() {
+    let Some(database) = Database::create().await else { return };
+    let owner = database.config().build().unwrap();
+    database.run(&format!("CREATE SCHEMA einmal; {}", migrations(&owner)[0].sql)).await;
+    expect_and_fix(&database, &owner, &[]).await;
+    expect_and_fix(&database, &database.worker_role().await, &["Warning schema"; 2]).await;
+    migrate(&owner).await.unwrap();
+    database.run("UPDATE einmal.queue_meta SET version = 2").await;
+    expect_and_fix(&database, &owner, &["Failed schema"]).await;
+}
+
+#[tokio::test]
+async fn refused_login_fails_and_a_broken_connection_is_unreachable() {
+    let Some(database) = Database::create().await else { return };
+    expect_and_fix(
+        &database,
+        &database.config().user(&database.name).build().unwrap(),
+        &["Failed connection"],
+    )
+    .await;
+    for marker in [&b"user"[..], b"server_version_num"] {
+        let proxy = proxy::cut_after(&database.address, marker).await;
+        expect_and_fix(&database, &PostgresConfig::new(&proxy.address).unwrap(), &["Unreachable connection"])
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn all_problems_are_reported_and_nothing_is_written() {
+    let Some((_dir, server)) = dedicated::cluster("check") else { return };
+    server
+        .start(&["fsync=off", "autovacuum=off", "synchronous_standby_names=gone", "synchronous_commit=local"])
+        .unwrap();
+    let (admin, owner) = (connect(&server.address()).await, PostgresConfig::new(server.address()).unwrap());
+    let check_without_writing = async |config: &PostgresConfig| {
+        let state = "SELECT concat(pg_current_snapshot(), array_agg(last_value)) FROM pg_sequences";
+        let before: String = admin.query_one(state, &[]).await.unwrap().get(0);
+        let findings = check(config).await;
+        assert_eq!(admin.query_one(state, &[]).await.unwrap().get::<_, String>(0), before);
+        findings
+    };
+    let of_server = ["Warning durability", "Failed replication"];
+    assert_eq!(problems(&check_without_writing(&owner).await), of_server);
+    migrate(&owner).await.unwrap();
+    // A store that connects would advance the sequence `barrier`.
+    admin.batch_execute("UPDATE einmal.meta SET fence = 7").await.unwrap();
+    assert_eq!(problems(&check_without_writing(&owner).await), of_server);
+
+    let faults = "UPDATE einmal.meta SET version = 2; CREATE ROLE app LOGIN CONNECTION LIMIT 9 IN ROLE pg_read_all_data;
+        ALTER ROLE app SET default_transaction_isolation = serializable; ALTER ROLE app SET default_transaction_read_only = on";
+    admin.batch_execute(faults).await.unwrap();
+    let findings =
+        check_without_writing(&PostgresConfig::builder(server.address()).user("app").build().unwrap()).await;
+    assert_eq!(
+        problems(&findings).join(", "),
+        "Failed connection, Warning durability, Failed replication, Failed permissions, Warning permissions, \
+         Failed schema, Warning connection_limit, Warning isolation"
+    );
+    let schema = findings.iter().find(|finding| finding.check == "schema").unwrap();
+    assert!(connect_error(owner).await.contains(&schema.to_string()));
+}
