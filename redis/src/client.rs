@@ -4,7 +4,7 @@
 //! connection, and must not delay claims. Those clients do not guarantee the first, and cannot provide the second.
 
 // The main modules, from routing down to the wire:
-// - `topology` maps each hash slot to its primary.
+// - `topology` maps each hash slot to its primary, and `sentinel` follows the failovers of Sentinels.
 // - `link` holds the two connections to one primary.
 // - `pipeline` is the task that sends the waiting calls of one connection.
 // - `script_run` merges calls of the same script.
@@ -12,21 +12,27 @@
 // The server checks:
 // - `check` validates a new link, and `monitor` repeats those checks periodically.
 // - `settings`, `memory` and `rollback` detect unsafe settings, a server that is filling up, and lost writes.
-// - `access` checks the user's permissions.
+// - `access` checks the user's permissions, and whether the server can run the scripts.
+// - `doctor` runs the same checks without starting a store.
 mod access;
 mod cached;
 mod call;
 pub(crate) mod check;
 mod connection;
+pub(crate) mod doctor;
 pub(crate) mod error;
+mod greeting;
 mod link;
 mod memory;
 pub(crate) mod monitor;
 mod pipeline;
 mod rollback;
 mod script_run;
+mod sentinel;
 mod settings;
 pub(crate) mod stream;
+#[cfg(feature = "tls")]
+mod tls;
 mod topology;
 
 use std::collections::BTreeMap;
@@ -46,6 +52,7 @@ use self::link::Link;
 use self::monitor::Monitor;
 use self::rollback::LastWrites;
 pub(crate) use self::script_run::MAX_KEYS;
+use self::sentinel::Sentinels;
 use self::topology::Topology;
 use crate::address::Endpoint;
 use crate::config::{Placement, RedisConfig};
@@ -69,6 +76,8 @@ pub(crate) struct Client {
     /// Set if the store connected with `allow_read_only`, and the user can't write.
     pub(crate) read_only_reason: Option<String>,
     topology: Cached<Topology>,
+    /// If set, it provides the current topology in place of `topology`.
+    sentinels: Option<Sentinels>,
     links: Mutex<BTreeMap<Endpoint, Arc<Cached<Link>>>>,
     markers: Markers,
     monitor: Monitor,
@@ -79,19 +88,14 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Connects, and determines the durability guarantees of the servers.
-    pub(crate) async fn connect(
-        config: RedisConfig,
-        health: HealthCell,
-    ) -> Result<(Self, Guarantees), StoreError> {
-        let topology = Topology::discover(&config, &[]).await.map_err(CallError::into_error)?;
+    fn new(config: RedisConfig, health: HealthCell, topology: Topology) -> Self {
         let placement = config.placement.unwrap_or(if topology.is_cluster() {
             Placement::ById
         } else {
             Placement::OneNode
         });
         let (keys, is_cluster) = (Keys::new(&config.prefix, placement), topology.is_cluster());
-        let mut client = Self {
+        Self {
             monitor: Monitor::new(health, &config.prefix),
             config,
             keys,
@@ -99,12 +103,23 @@ impl Client {
             duplicate_streak: AtomicU32::new(0),
             read_only_reason: None,
             topology: Cached::new(topology),
+            sentinels: None,
             links: Mutex::default(),
             markers: Markers::default(),
             last_writes: LastWrites::default(),
             is_durable: false,
             has_started: false,
-        };
+        }
+    }
+
+    /// Connects, and determines the durability guarantees of the servers.
+    pub(crate) async fn connect(
+        config: RedisConfig,
+        health: HealthCell,
+    ) -> Result<(Self, Guarantees), StoreError> {
+        let topology = Topology::discover(&config, &[]).await.map_err(CallError::into_error)?;
+        let sentinels = Sentinels::start(&config, &topology);
+        let mut client = Self { sentinels, ..Self::new(config, health, topology) };
         let guarantees = match check::at_start(&client).await {
             Err(denied) if denied.cause == Cause::Denied && client.config.allow_read_only => {
                 (client.read_only_reason, client.links) = (Some(denied.error.to_string()), Mutex::default());
@@ -189,7 +204,7 @@ impl Client {
         self.markers.lost.get().cloned().map_or(Ok(()), Err)?;
         let mut first = None;
         if let Some((topology, link)) = self.cached_route(slot) {
-            match send(Arc::clone(&link), false).await {
+            match self.confirmed(&link, send(Arc::clone(&link), false).await).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => first = Some((topology, failure, Some(link))),
             }
@@ -198,9 +213,20 @@ impl Client {
         Box::pin(self.send_with_retries(slot, send, first)).await
     }
 
+    /// Withholds a response during a Sentinel failover, because the new primary may not have received the write.
+    async fn confirmed<T>(&self, link: &Link, response: Result<T, CallError>) -> Result<T, CallError> {
+        if let Some(sentinels) = &self.sentinels
+            && response.is_ok()
+        {
+            sentinels.confirm(&link.endpoint).await?;
+        }
+        response
+    }
+
     /// Returns the route for the common case, in which the topology is fresh and the link is open.
     fn cached_route(&self, slot: u16) -> Option<(Arc<Topology>, Arc<Link>)> {
-        let topology = self.topology.cached(Topology::is_fresh)?;
+        let topology =
+            self.sentinels.as_ref().map_or_else(|| self.topology.cached(|_| true), Sentinels::settled)?;
         let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         let link = links.get(topology.primary(slot).ok()?)?.cached(Link::is_open)?;
         Some((topology, link))
@@ -228,10 +254,13 @@ impl Client {
                         }
                     };
                     match self.link(endpoint, &topology).await {
-                        Ok(link) => match send(Arc::clone(&link), is_ask_redirect).await {
-                            Ok(response) => return Ok(response),
-                            Err(failure) => (topology, failure, Some(link)),
-                        },
+                        Ok(link) => {
+                            match self.confirmed(&link, send(Arc::clone(&link), is_ask_redirect).await).await
+                            {
+                                Ok(response) => return Ok(response),
+                                Err(failure) => (topology, failure, Some(link)),
+                            }
+                        }
                         Err(failure) => (topology, failure, None),
                     }
                 }
@@ -261,19 +290,9 @@ impl Client {
     }
 
     async fn topology(&self) -> Result<Arc<Topology>, CallError> {
-        let topology = self.cached_topology().await?;
-        let Some(mut guard) = topology.poll_guard().await else { return Ok(Arc::clone(&topology)) };
-        // The previous holder of the guard may have found a newer topology.
-        let last = self.cached_topology().await?;
-        if !Arc::ptr_eq(&last, &topology) {
-            return Ok(last);
+        if let Some(sentinels) = &self.sentinels {
+            return Box::pin(sentinels.topology()).await;
         }
-        Ok(Box::pin(topology.refreshed(&self.config, &mut guard))
-            .await
-            .map_or(last, |refreshed| self.topology.set(refreshed)))
-    }
-
-    async fn cached_topology(&self) -> Result<Arc<Topology>, CallError> {
         let discover = async |last: Option<Arc<Topology>>| {
             Topology::discover(
                 &self.config,

@@ -54,6 +54,8 @@ pub struct RedisConfig {
     pub(crate) placement: Option<Placement>,
     pub(crate) wait_for_disk: bool,
     pub(crate) wait_for_replicas: u32,
+    pub(crate) aof_on_replicas: bool,
+    pub(crate) continue_after_data_loss: bool,
     pub(crate) must_exist: bool,
     pub(crate) allow_read_only: bool,
     pub(crate) timeout: Duration,
@@ -75,6 +77,7 @@ pub struct RedisConfigBuilder {
     address: Result<Address, InvalidSetting>,
     user: Option<String>,
     tls: Tls,
+    tls_server_name: Option<String>,
 }
 
 impl RedisConfig {
@@ -104,6 +107,8 @@ impl RedisConfig {
             placement: None,
             wait_for_disk: true,
             wait_for_replicas: 0,
+            aof_on_replicas: false,
+            continue_after_data_loss: false,
             must_exist: false,
             allow_read_only: false,
             timeout: Duration::from_secs(5),
@@ -114,6 +119,7 @@ impl RedisConfig {
             address: Address::read(address.as_ref()),
             user: None,
             tls: Tls::default(),
+            tls_server_name: None,
         }
     }
 }
@@ -150,6 +156,19 @@ impl RedisConfigBuilder {
         self
     }
 
+    /// Sets the name to verify in the certificate of every server that is reached by its IP address.
+    ///
+    /// By default, a node that a Cluster or a Sentinel announces by IP address is verified against the host names in the
+    /// store's address. A certificate for the IP address itself is accepted either way.
+    ///
+    /// ```
+    /// let config = einmal_redis::RedisConfig::builder("rediss://sentinel.example:26379").tls_server_name("redis.example");
+    /// ```
+    pub fn tls_server_name(mut self, name: impl AsRef<str>) -> Self {
+        self.tls_server_name = Some(trimmed(name.as_ref()).to_owned());
+        self
+    }
+
     /// Sets the prefix of all the store's keys: 1 to 64 ASCII alphanumeric characters, `-`, `_` or `.`. The default
     /// is `einmal`. Stores with different prefixes are independent.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
@@ -179,6 +198,32 @@ impl RedisConfigBuilder {
     /// replica is unavailable.
     pub const fn wait_for_replicas(mut self, replicas: u32) -> Self {
         self.config.wait_for_replicas = replicas;
+        self
+    }
+
+    /// Declares that only the replicas have an append-only file, as on Azure Managed Redis and Redis Enterprise. An
+    /// outcome then waits for the disks of [`wait_for_replicas`](Self::wait_for_replicas) replicas, and not for the
+    /// primary's. The default is `false`.
+    ///
+    /// A primary that crashes must be replaced by a replica. If it restarts as the primary, it empties its replicas.
+    ///
+    /// ```
+    /// let config = einmal_redis::RedisConfig::builder("redis://host").aof_on_replicas(true).wait_for_replicas(1).build()?;
+    /// # Ok::<(), einmal::InvalidSetting>(())
+    /// ```
+    pub const fn aof_on_replicas(mut self, is_on_replicas: bool) -> Self {
+        self.config.aof_on_replicas = is_on_replicas;
+        self
+    }
+
+    /// Sets whether a running store continues on a server that has lost all its data, so that **completed IDs run
+    /// again**. The loss is still logged and counted. With the default, `false`, every call fails from then on.
+    ///
+    /// ```
+    /// let config = einmal_redis::RedisConfig::builder("redis://cache").wait_for_disk(false).continue_after_data_loss(true);
+    /// ```
+    pub const fn continue_after_data_loss(mut self, continues: bool) -> Self {
+        self.config.continue_after_data_loss = continues;
         self
     }
 
@@ -221,7 +266,7 @@ impl RedisConfigBuilder {
     /// # Errors
     /// Fails if a setting is invalid. The error names the first such setting and the reason.
     pub fn build(self) -> Result<RedisConfig, InvalidSetting> {
-        let Self { mut config, address, user, tls } = self;
+        let Self { mut config, address, user, tls, tls_server_name } = self;
         config.address = address?;
         if config.password.is_some() {
             config.address.remove_password();
@@ -244,9 +289,20 @@ impl RedisConfigBuilder {
             Duration::from_millis(100)..=Duration::from_secs(60),
         )?;
         InvalidSetting::unless_within("max_value", &config.max_value, 0..=1 << 20)?;
+        if config.aof_on_replicas && (!config.wait_for_disk || config.wait_for_replicas == 0) {
+            return Err(InvalidSetting::new(
+                "aof_on_replicas",
+                "needs `wait_for_replicas` of at least 1, and `wait_for_disk`",
+            ));
+        }
         tls.check((!config.address.is_tls).then_some("the address does not begin with `rediss://`"))?;
         if config.address.is_tls {
-            config.connector = Connector::encrypted(&tls)?;
+            config.connector = Connector::encrypted(&tls, &config.address.endpoints, tls_server_name)?;
+        } else if tls_server_name.is_some() {
+            return Err(InvalidSetting::new(
+                "tls_server_name",
+                "needs an address that begins with `rediss://`",
+            ));
         }
         Ok(config)
     }

@@ -26,7 +26,8 @@
 //! }
 //! ```
 //!
-//! The store requires Redis 7.2 or Valkey 8, with `appendonly yes` and `maxmemory-policy noeviction`. An outcome is
+//! The store requires Redis 7.2 or Valkey 8, started as
+//! `redis-server --appendonly yes --appendfsync always --maxmemory-policy noeviction`. An outcome is
 //! confirmed only after `WAITAOF` has reported it as durable. `docs/operations/redis.md` in the repository describes
 //! what a crash or a failover can lose under each setting.
 //!
@@ -55,5 +56,6 @@ mod record;
 mod scripts;
 mod store;
 
+pub use client::doctor::check;
 pub use config::{Placement, RedisConfig, RedisConfigBuilder};
 pub use store::RedisStore;

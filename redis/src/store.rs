@@ -25,7 +25,7 @@ use crate::{list, record};
 
 /// A Redis or Valkey store that any number of processes can share.
 ///
-/// Clones share the same connections, of which there are two per primary.
+/// Clones share the same connections, of which there are two per primary and two per Sentinel.
 ///
 /// ```no_run
 /// use einmal_redis::{RedisConfig, RedisStore};
@@ -51,7 +51,7 @@ use crate::{list, record};
 /// `capabilities()` reports `durable` and `durable_in_failover` as they were at startup. After a server restart or
 /// failover, a process rereads the last outcome that it stored, so a process that has stored nothing cannot detect
 /// older data. IDs can run again in the second before a check. If all data is gone, every call fails until the process
-/// restarts. With `wait_for_disk(false)` and no replicas to wait for, the store logs an error and continues instead.
+/// restarts. With `continue_after_data_loss(true)`, the store logs an error and continues instead.
 ///
 /// # Clock changes
 /// If the server's clock steps back, a duplicate can skip its wait for a recent outcome to become durable. A key's

@@ -58,6 +58,15 @@ pub(crate) struct ConnectionArgs {
     /// Redis: how many replicas must confirm a change. Defaults to 0.
     #[arg(long, global = true, value_name = "COUNT")]
     pub(super) wait_for_replicas: Option<u32>,
+    /// Redis: only the replicas have an append-only file. Needs --wait-for-replicas.
+    #[arg(long, global = true)]
+    pub(super) aof_on_replicas: bool,
+    /// Redis: keep running if the server loses all its data.
+    #[arg(long, global = true)]
+    pub(super) continue_after_data_loss: bool,
+    /// Redis: the name in the certificates of servers that are reached by IP address.
+    #[arg(long, global = true, value_name = "NAME")]
+    pub(super) tls_server_name: Option<String>,
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
@@ -74,9 +83,11 @@ pub(super) enum Backend {
 }
 
 /// Phrases in the stores' errors, and the flags that they call for.
-const REMEDIES: [(&str, &str); 7] = [
+const REMEDIES: [(&str, &str); 9] = [
     ("sentinel_password", "--sentinel-user, --sentinel-password-file or EINMAL_SENTINEL_PASSWORD"),
     ("wait_for_disk", "--wait-for-disk"),
+    ("aof_on_replicas", "--aof-on-replicas, --wait-for-replicas"),
+    ("tls_server_name", "--tls-server-name"),
     ("pooler", "--pooler"),
     ("store_connections", "--store-connections"),
     ("timeout", "--store-timeout"),
@@ -129,6 +140,9 @@ pub(super) fn check_flags(global: &GlobalArgs, backend: Backend) -> Result<()> {
         ("--placement", args.placement.is_some(), is_redis),
         ("--wait-for-disk", args.wait_for_disk.is_some(), is_redis),
         ("--wait-for-replicas", args.wait_for_replicas.is_some(), is_redis),
+        ("--aof-on-replicas", args.aof_on_replicas, is_redis),
+        ("--continue-after-data-loss", args.continue_after_data_loss, is_redis),
+        ("--tls-server-name", args.tls_server_name.is_some(), is_redis),
     ];
     let Some((flag, ..)) = flags.into_iter().find(|&(_, is_given, applies)| is_given && !applies) else {
         return Ok(());

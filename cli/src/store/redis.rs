@@ -2,6 +2,7 @@
 //! possible values are tried in turn.
 
 use anyhow::{Result, bail};
+use einmal::check::Finding;
 use einmal_redis::{Placement, RedisConfig, RedisConfigBuilder as Builder, RedisStore};
 
 use super::Store;
@@ -10,7 +11,8 @@ use crate::args::GlobalArgs;
 
 pub(super) async fn open(address: &str, global: &GlobalArgs) -> Result<Store> {
     check_flags(global, Backend::Redis)?;
-    let (args, config) = (&global.connection, config(address, global)?);
+    let (args, config) =
+        (&global.connection, config(address, global)?.must_exist(true).allow_read_only(true));
     let connect = async |placement| connect(config.clone().placement(placement), args).await;
     // A user's key pattern can cover only the store's real placement.
     let may_be_by_id = |error: &anyhow::Error| {
@@ -26,6 +28,20 @@ pub(super) async fn open(address: &str, global: &GlobalArgs) -> Result<Store> {
             opened => opened,
         },
     }
+}
+
+/// Checks the servers with a worker's settings. Returns the store's name and the findings.
+pub(super) async fn check(address: &str, global: &GlobalArgs) -> Result<(String, Vec<Finding>)> {
+    check_flags(global, Backend::Redis)?;
+    let args = &global.connection;
+    let config = args.wait_for_disk.into_iter().fold(config(address, global)?, Builder::wait_for_disk);
+    let config = match args.placement {
+        Some(PlacementArg::OneNode) => config.placement(Placement::OneNode),
+        Some(PlacementArg::ById) => config.placement(Placement::ById),
+        None => config,
+    };
+    let config = config.build().map_err(|error| args.open_error("the store", error))?;
+    Ok((config.to_string(), einmal_redis::check(&config).await))
 }
 
 async fn connect(config: Builder, args: &ConnectionArgs) -> Result<Store> {
@@ -55,7 +71,11 @@ async fn connect(config: Builder, args: &ConnectionArgs) -> Result<Store> {
 
 fn config(address: &str, global: &GlobalArgs) -> Result<Builder> {
     let (args, credentials) = (&global.connection, global.connection.credentials());
-    let config = RedisConfig::builder(address).must_exist(true).allow_read_only(true).tls(credentials.tls()?);
+    let config = RedisConfig::builder(address)
+        .tls(credentials.tls()?)
+        .aof_on_replicas(args.aof_on_replicas)
+        .continue_after_data_loss(args.continue_after_data_loss);
+    let config = args.tls_server_name.iter().fold(config, Builder::tls_server_name);
     let config = global.prefix.iter().fold(config, Builder::prefix);
     let config = args.store_user.iter().fold(config, Builder::user);
     let config = credentials.password()?.into_iter().fold(config, Builder::password);

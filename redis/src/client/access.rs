@@ -1,13 +1,14 @@
-//! The check of a user's permissions, and what differs for a user who may only read.
+//! The check that the server and the user can run the scripts, and what differs for a user who may only read.
 //!
 //! Such a user runs the same scripts as a worker, but through `EVAL_RO`. `EVALSHA` would need write access to its keys.
 
-use einmal::StoreErrorKind;
+use einmal::check::Finding;
 use redis::cmd;
 
 use super::Client;
 use super::connection::Connection;
 use super::error::{CallError, Cause};
+use super::topology::Topology;
 use crate::config::Placement;
 use crate::scripts::{PERMISSIONS, QUEUE_COMMANDS, RECORD_COMMANDS, Script};
 
@@ -15,7 +16,19 @@ use crate::scripts::{PERMISSIONS, QUEUE_COMMANDS, RECORD_COMMANDS, Script};
 const WRITE_COMMANDS: [&str; 10] =
     ["set", "append", "del", "hset", "hdel", "hincrby", "sadd", "zadd", "zrem", "zremrangebyscore"];
 
-pub(super) async fn check_permissions(client: &Client, connection: &Connection) -> Result<(), CallError> {
+/// How many key names are tried to find one that a given Cluster node owns.
+const MAX_KEY_TRIES: usize = 4096;
+pub(super) const SUPPORTED_SERVERS: &str = "use Redis 7.2 or Valkey 8 or later, or another store";
+
+/// The reply of `permissions.lua`.
+type Checked = (Vec<String>, Vec<String>, Vec<String>);
+
+/// Checks the user's permissions, and the server's support for what the scripts use.
+pub(super) async fn check_scripts(
+    client: &Client,
+    connection: &Connection,
+    topology: &Topology,
+) -> Result<Vec<Finding>, CallError> {
     let (key, has_queue) = (client.keys.named("mark"), client.keys.placement == Placement::OneNode);
     let mut commands: Vec<_> =
         RECORD_COMMANDS.iter().chain(QUEUE_COMMANDS.iter().filter(|_| has_queue)).copied().collect();
@@ -28,17 +41,77 @@ pub(super) async fn check_permissions(client: &Client, connection: &Connection) 
         commands.extend((client.config.wait_for_replicas > 0).then_some("wait 0 0"));
         ("EVAL", "")
     };
-    let missing: Vec<String> =
-        connection.query(cmd(eval).arg(PERMISSIONS).arg(0).arg(&key).arg(commands)).await?;
-    if missing.is_empty() {
-        return Ok(());
+    let (endpoint, keys) =
+        (&connection.endpoint, format!("the keys `{key_access}~{}`", client.keys.named("*")));
+    let script = |declared: &[Vec<u8>]| {
+        cmd(eval).arg(PERMISSIONS).arg(declared.len()).arg(declared).arg(&key).arg(&commands).clone()
+    };
+    // Without a key, the script also runs for a user who lacks the key pattern, and on a node that has no slots yet.
+    let mut checked = connection.query::<Checked>(&script(&[])).await;
+    if checked.as_ref().is_err_and(|failure| failure.is_rejection) {
+        let own = client
+            .keys
+            .receipts()
+            .take(MAX_KEY_TRIES)
+            .find(|key| topology.is_primary(endpoint, client.slot(key)));
+        checked = connection.query(&script(&[own.unwrap_or_else(|| key.clone().into_bytes())])).await;
     }
-    let (endpoint, keys) = (&connection.endpoint, client.keys.named("*"));
-    let message = format!(
-        "the user at {endpoint} may not run {} on the keys `{key_access}~{keys}`: add these permissions",
-        missing.join(", ")
-    );
-    Err(CallError::new(Cause::Denied, StoreErrorKind::Misuse, message))
+
+    let unsupported = |reason: String| {
+        Finding::failed(
+            "scripts",
+            format!("the server at {endpoint} is not supported: {reason}"),
+            SUPPORTED_SERVERS,
+        )
+    };
+    let unchecked = |reason: &str| {
+        let found = format!("the permissions of the user at {endpoint} can't be checked: {reason}");
+        Finding::unchecked("permissions", found, "compare them with the list in docs/operations/redis.md")
+    };
+    let (denied, unknown, mut missing) = match checked {
+        Ok(checked) => checked,
+        Err(failure) => {
+            let finding = if failure.is_unsupported()
+                || failure.mentions(&["compiling", "unexpected symbol", "shebang"])
+            {
+                unsupported(format!("it can't run the store's scripts ({})", failure.message()))
+            } else if failure.cause == Cause::Denied {
+                Finding::failed("permissions", failure.message(), format!("permit `{eval}` on {keys}"))
+            } else if failure.is_rejection || matches!(failure.cause, Cause::Ask(_)) {
+                unchecked(&failure.message())
+            } else {
+                return Err(failure);
+            };
+            return Ok(vec![finding]);
+        }
+    };
+    let can_check = unknown.len() < commands.len();
+    if can_check {
+        // The other commands are sent directly, and a proxy in front of the server may implement them.
+        let is_in_scripts = |name: &&String| {
+            RECORD_COMMANDS
+                .iter()
+                .chain(&QUEUE_COMMANDS)
+                .any(|command| command.starts_with(&format!("{name} ")))
+        };
+        missing.extend(unknown.iter().filter(is_in_scripts).map(|name| format!("`{}`", name.to_uppercase())));
+    }
+    let scripts = match missing.is_empty() {
+        true => Finding::passed(
+            "scripts",
+            format!("Redis at {endpoint} has the Lua features that the store uses"),
+        ),
+        false => unsupported(format!("its scripts can't use {}", missing.join(", or "))),
+    };
+    let permissions = if !denied.is_empty() {
+        let found = format!("the user at {endpoint} may not run {} on {keys}", denied.join(", "));
+        Finding::failed("permissions", found, "add these permissions")
+    } else if can_check {
+        Finding::passed("permissions", format!("the user at {endpoint} may run the scripts on {keys}"))
+    } else {
+        unchecked("the server has no `redis.acl_check_cmd`")
+    };
+    Ok(vec![scripts, permissions])
 }
 
 /// Returns the script's source with the flag that `EVAL_RO` requires.

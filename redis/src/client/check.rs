@@ -7,6 +7,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use einmal::StoreErrorKind;
+use einmal::check::{Finding, Severity};
 use einmal::claim::Token;
 use futures_util::future::try_join_all;
 use rand::seq::IndexedRandom;
@@ -16,7 +17,7 @@ use super::connection::{Connection, Hello};
 use super::error::{CallError, Cause};
 use super::pipeline::DurabilityWait;
 use super::settings::{Readable, Settings};
-use super::topology::{Topology, replica_error};
+use super::topology::Topology;
 use super::{Call, Client, access, rollback};
 use crate::address::Endpoint;
 use crate::config::Placement;
@@ -46,18 +47,47 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Logs a warning, unless this client has already logged the same one.
-pub(super) fn warn(client: &Client, problem: String) {
-    if lock(&client.markers.warned).insert(problem.clone()) {
-        tracing::warn!("{problem}");
+/// Logs each warning that this client has not logged before. Returns the text of all failures, if there are any.
+pub(super) fn log_warnings(client: &Client, findings: &[Finding]) -> Option<String> {
+    let mut failures = Vec::new();
+    for finding in findings.iter().filter(|finding| finding.severity != Severity::Passed) {
+        if finding.is_failure() {
+            failures.push(finding.to_string());
+        } else if lock(&client.markers.warned).insert(finding.found.clone()) {
+            einmal::log_finding!(finding);
+        }
+    }
+    (!failures.is_empty()).then(|| failures.join("; "))
+}
+
+/// Logs the warnings, and turns failures into an error that is not retryable.
+fn require(client: &Client, findings: &[Finding]) -> Result<(), CallError> {
+    let Some(message) = log_warnings(client, findings) else { return Ok(()) };
+    let is_denied = findings.iter().all(|finding| !finding.is_failure() || finding.check == "permissions");
+    Err(CallError::new(if is_denied { Cause::Denied } else { Cause::Other }, StoreErrorKind::Misuse, message))
+}
+
+/// Turns the error for a denied, unknown or disabled command into `None`.
+pub(super) fn unless_rejected<T>(response: Result<T, CallError>) -> Result<Option<T>, CallError> {
+    match response {
+        Err(failure) if failure.cause == Cause::Denied || failure.is_rejection => Ok(None),
+        response => response.map(Some),
     }
 }
 
-/// Turns the error for a denied or unknown command into `None`.
-pub(super) fn unless_denied<T>(response: Result<T, CallError>) -> Result<Option<T>, CallError> {
-    match response {
-        Err(CallError { cause: Cause::Denied, .. }) => Ok(None),
-        response => response.map(Some),
+pub(super) fn version(endpoint: &Endpoint, hello: &Hello) -> Finding {
+    let numbers: Vec<u32> = hello.version.split('.').map_while(|part| part.parse().ok()).collect();
+    let found = format!("Redis at {endpoint} has version {}", hello.version);
+    if hello.is_dragonfly {
+        let found = format!("the server at {endpoint} is Dragonfly, which can't run the store's scripts");
+        Finding::failed("version", found, access::SUPPORTED_SERVERS)
+    } else if numbers.is_empty() {
+        let found = format!("Redis at {endpoint} does not report its version");
+        Finding::unchecked("version", found, "make sure that it is Redis 7.2 or Valkey 8 or later")
+    } else if numbers < vec![7, 2] {
+        Finding::failed("version", format!("{found}, but Redis 7.2 or Valkey 8 is required"), "upgrade it")
+    } else {
+        Finding::passed("version", found)
     }
 }
 
@@ -70,20 +100,11 @@ pub(super) async fn server(
     topology: &Topology,
 ) -> Result<(Guarantees, DurabilityWait, Readable), CallError> {
     let (config, endpoint) = (&client.config, &connection.endpoint);
-    if hello.role == "replica" {
-        return Err(replica_error(endpoint));
-    }
-    let version: Vec<u32> = hello.version.split('.').map_while(|part| part.parse().ok()).collect();
-    if !version.is_empty() && version < vec![7, 2] {
-        return Err(CallError::misuse(format!(
-            "Redis at {endpoint} has version {}, but Redis 7.2 or Valkey 8 is required",
-            hello.version
-        )));
-    }
-    access::check_permissions(client, connection).await?;
+    require(client, &[version(endpoint, hello)])?;
+    require(client, &access::check_scripts(client, connection, topology).await?)?;
     if client.is_read_only() {
         // The remaining checks protect writes.
-        let wait = DurabilityWait { disk: false, replicas: 0, timeout: config.timeout };
+        let wait = DurabilityWait { disk: false, local: false, replicas: 0, timeout: config.timeout };
         return Ok((
             Guarantees { crash: false, failover: false },
             wait,
@@ -91,32 +112,8 @@ pub(super) async fn server(
         ));
     }
 
-    let mut settings =
-        Settings::read(connection, Readable { info: true, config: config.wait_for_disk }).await?;
-    let mut wait = DurabilityWait {
-        disk: config.wait_for_disk,
-        replicas: config.wait_for_replicas,
-        timeout: config.timeout,
-    };
-    if wait.disk {
-        // Probe the command: wait for 1 local sync and 0 replicas, for at most 1 ms.
-        match connection.query::<(u32, u32)>(cmd("WAITAOF").arg(&[1, 0, 1])).await {
-            Ok(_) => {}
-            Err(failure) if failure.error.to_string().contains("appendonly") => settings.has_no_aof = true,
-            Err(failure)
-                if failure.cause == Cause::Denied && !failure.error.to_string().contains("NOPERM") =>
-            {
-                warn(
-                    client,
-                    format!(
-                        "Redis at {endpoint} has no `WAITAOF`, so outcomes are confirmed before they are on disk"
-                    ),
-                );
-                wait.disk = false;
-            }
-            Err(failure) => return Err(failure),
-        }
-    }
+    let (settings, wait, probes) = Settings::probe(config, connection).await?;
+    require(client, &probes)?;
     let guarantees = settings.evaluate(client, endpoint, wait)?;
 
     let seen = lock(&client.markers.seen).clone();
@@ -153,14 +150,14 @@ fn handle_missing_marker(
     topology: &Topology,
 ) -> Result<(), CallError> {
     let problem = "Redis has lost this store's data, so completed IDs would run again";
-    if !client.config.wait_for_disk && client.config.wait_for_replicas == 0 {
+    if client.config.continue_after_data_loss {
         client.last_writes.forget(endpoint, topology);
         let mut seen = lock(&client.markers.seen);
         // A new connection and the periodic check can find the same loss.
         if seen.contains_key(marker) {
             seen.retain(|other, _| !is_marker_on(client, other, endpoint, topology));
             let problem = format!(
-                "{problem} (the key {marker} is gone); the store continues, because `wait_for_disk` is off"
+                "{problem} (the key {marker} is gone); the store continues, because `continue_after_data_loss` is on"
             );
             client.monitor.data_lost("all", problem);
         }
@@ -206,38 +203,51 @@ async fn create_marker(client: &Client, marker: &str) -> Result<(), CallError> {
     Ok(())
 }
 
+/// Reads the markers through `read`. Returns what they show about the store, and their values.
+pub(super) async fn read_markers<F: Future<Output = Result<Option<Vec<u8>>, CallError>>>(
+    client: &Client,
+    read: impl Fn(String) -> F,
+) -> Result<(Finding, Vec<Option<Vec<u8>>>), CallError> {
+    let prefix = &client.config.prefix;
+    let mut values = try_join_all(client.keys.markers().into_iter().map(&read)).await?;
+    // A script that touches a missing marker leaves an empty one behind.
+    values.iter_mut().for_each(|value| _ = value.take_if(|value| value.is_empty()));
+    let missing = values.iter().filter(|value| value.is_none()).count();
+    let other = if client.keys.placement == Placement::ById { Placement::OneNode } else { Placement::ById };
+    let other_marker = Keys::new(prefix, other).markers().into_iter().next().unwrap_or_default();
+    let finding = if missing == 0 {
+        Finding::passed("schema", format!("the store {prefix:?} exists"))
+    } else if client.config.must_exist {
+        let found = format!("the store {prefix:?} must exist, but Redis has lost it or never had it");
+        Finding::failed("schema", found, "restore it, or connect once without `must_exist`")
+    } else if missing < values.len() {
+        let found = format!("part of the store is missing ({missing} markers of {prefix:?})");
+        Finding::warning(
+            "schema",
+            found,
+            "unless another process is creating it right now, a node has lost its data",
+        )
+    } else if unless_rejected(read(other_marker).await)?.flatten().is_some() {
+        let found = format!("the store {prefix:?} was created with `Placement::{other:?}`");
+        Finding::failed("schema", found, "set that placement, or use another prefix")
+    } else {
+        Finding::passed(
+            "schema",
+            format!("the store {prefix:?} does not exist yet, and the first worker creates it"),
+        )
+    };
+    Ok((finding, values))
+}
+
 /// Reads or creates the markers at startup, and returns the guarantees that all primaries provide.
 pub(super) async fn at_start(client: &Client) -> Result<Guarantees, CallError> {
     let (links, prefix, markers) =
         (client.links_to_primaries().await?, &client.config.prefix, client.keys.markers());
-    let read =
-        async |marker: &String| client.command::<Option<Vec<u8>>>(marker, cmd("GET").arg(marker)).await;
-    let mut found = try_join_all(markers.iter().map(read)).await?;
-    // A script that touches a missing marker leaves an empty one behind.
-    found.iter_mut().for_each(|value| _ = value.take_if(|value| value.is_empty()));
-    let missing = found.iter().filter(|value| value.is_none()).count();
-    if missing > 0 && client.config.must_exist {
-        return Err(CallError::misuse(format!(
-            "the store {prefix:?} must exist, but Redis has lost it or never had it: restore it, or connect once without `must_exist`"
-        )));
-    }
-    if missing == markers.len() {
-        let other =
-            if client.keys.placement == Placement::ById { Placement::OneNode } else { Placement::ById };
-        for marker in Keys::new(prefix, other).markers().iter().take(1) {
-            if unless_denied(read(marker).await)?.flatten().is_some() {
-                return Err(CallError::misuse(format!(
-                    "the store {prefix:?} was created with `Placement::{other:?}`: set that placement, or use another prefix"
-                )));
-            }
-        }
+    let read = |marker: String| async move { client.command(&marker, cmd("GET").arg(&marker)).await };
+    let (finding, found) = read_markers(client, read).await?;
+    require(client, &[finding])?;
+    if found.iter().all(Option::is_none) {
         tracing::warn!(prefix, placement = ?client.keys.placement, "Redis has no store with this prefix, so a new one is created; if one existed before, its completed IDs will run again");
-    } else if missing > 0 {
-        tracing::warn!(
-            prefix,
-            missing,
-            "part of the store is missing; unless another process is creating it right now, a node has lost its data"
-        );
     }
     let (present, missing): (Vec<_>, Vec<_>) =
         markers.iter().zip(found).partition(|(_, value)| value.is_some());

@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::io;
 use std::io::ErrorKind::{ConnectionReset, InvalidData, UnexpectedEof};
-use std::sync::Arc;
+use std::net::IpAddr;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use einmal::Password;
@@ -15,6 +16,7 @@ use redis::{
 use tokio::task::JoinHandle;
 
 use super::error::{CallError, Cause};
+use super::greeting::{Greeting, Recording};
 use crate::address::Endpoint;
 use crate::config::RedisConfig;
 
@@ -37,14 +39,46 @@ impl Drop for Driver {
 }
 
 /// The server's reply to `HELLO`. The fields are empty behind a proxy that does not support the command.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Hello {
     pub(super) mode: String,
     pub(super) role: String,
     pub(super) version: String,
+    pub(super) is_dragonfly: bool,
+    /// The credentials that the server has accepted.
+    pub(super) login: RedisConnectionInfo,
+}
+
+pub(super) fn replica_error(endpoint: &Endpoint) -> CallError {
+    CallError::unavailable(
+        Cause::Replica,
+        format!("Redis at {endpoint} is a replica: give the address of its primary, or of its Sentinels"),
+    )
 }
 
 impl Connection {
+    /// Opens a connection to the store's database on a primary.
+    pub(super) async fn to_primary(
+        config: &RedisConfig,
+        endpoint: &Endpoint,
+    ) -> Result<(Self, Hello), CallError> {
+        let (connection, hello) = Self::open(config, endpoint).await?;
+        if hello.role == "replica" {
+            return Err(replica_error(endpoint));
+        }
+        if config.address.database > 0 {
+            let invalid = |failure: CallError| match failure.is_rejection {
+                true => CallError::misuse(format!(
+                    "{}; it does not have the database given in the address: by default it has databases 0 to 15, and a Cluster has only 0",
+                    failure.message()
+                )),
+                false => failure,
+            };
+            connection.query::<()>(cmd("SELECT").arg(config.address.database)).await.map_err(invalid)?;
+        }
+        Ok((connection, hello))
+    }
+
     pub(super) async fn open(config: &RedisConfig, endpoint: &Endpoint) -> Result<(Self, Hello), CallError> {
         // Once a server at this address has responded, the scheme cannot be the cause of a failure.
         let has_connected = config.connector.has_connected.load(Ordering::Relaxed);
@@ -53,10 +87,16 @@ impl Connection {
             true => "; a server without TLS needs `redis://`",
             false => "; a server with TLS needs `rediss://`",
         };
+        let greeting = Arc::new(OnceLock::new());
         let connect = async {
             let unreachable = |error: io::Error| {
                 let advice = match (error.kind(), error.to_string()) {
-                    (_, reason) if reason.contains("not valid for name") => String::new(),
+                    (_, reason) if reason.contains("not valid for name") => {
+                        match endpoint.host.parse::<IpAddr>() {
+                            Ok(_) => "; set `tls_server_name` to the name in its certificate".to_owned(),
+                            Err(_) => String::new(),
+                        }
+                    }
                     (_, reason) if reason.contains("peer certificate") => {
                         "; set a trusted root certificate with `tls`".to_owned()
                     }
@@ -69,6 +109,7 @@ impl Connection {
                 )
             };
             let stream = config.connector.connect(endpoint).await.map_err(unreachable)?;
+            let stream = Recording { stream, greeting: Arc::clone(&greeting) };
             let (info, settings) =
                 (RedisConnectionInfo::default().set_skip_set_lib_name(), AsyncConnectionConfig::new());
             let opened =
@@ -94,9 +135,21 @@ impl Connection {
                 Ok((this, hello))
             }
             Err(CallError { cause: cause @ (Cause::Disconnected | Cause::Timeout), error, .. }) => {
+                let reason = match greeting.get() {
+                    Some(Greeting::Refusal { code, message }) if cause == Cause::Disconnected => {
+                        let refusal = CallError::from_server_error(endpoint, code, message);
+                        return Err(match refusal.error.is_retryable() {
+                            true => refusal,
+                            false => CallError::login(refusal.message()),
+                        });
+                    }
+                    Some(Greeting::Failure(reason)) => format!(" ({reason})"),
+                    _ => String::new(),
+                };
                 let more = if has_connected { "" } else { ", and may need a client certificate" };
-                let message =
-                    format!("Redis at {endpoint} accepts the connection but does not respond{hint}{more}");
+                let message = format!(
+                    "Redis at {endpoint} accepts the connection but does not respond{reason}{hint}{more}"
+                );
                 let failure = CallError::unavailable(cause, message);
                 Err(CallError { error: failure.error.with_source(error), ..failure })
             }
@@ -115,30 +168,41 @@ impl Connection {
             None => config.address.password.clone(),
         };
         let has_login = password.is_some() || config.address.user.is_some();
-        let mut refused = None;
+        let (mut login, mut refused) = (RedisConnectionInfo::default(), None);
         if has_login {
-            refused = self
-                .query::<()>(cmd("AUTH").arg(&config.address.user).arg(password.unwrap_or_default()))
-                .await
-                .err();
+            match self.authenticate(config.address.user.as_deref(), &password.unwrap_or_default()).await {
+                Ok(accepted) => login = accepted,
+                Err(failure) => refused = Some(failure),
+            }
         }
         if let Some(password) = config.sentinel_password.as_ref().filter(|_| refused.is_some() || !has_login)
         {
             // If this password is refused too, the next command reports it.
-            let _ =
-                self.query::<()>(cmd("AUTH").arg(&config.sentinel_user).arg(current(password).await?)).await;
+            login = self
+                .authenticate(config.sentinel_user.as_deref(), &current(password).await?)
+                .await
+                .unwrap_or(login);
         }
         let hello = match self.query::<HashMap<String, Value>>(cmd("HELLO").arg(2)).await {
             Ok(mut fields) => {
+                let is_dragonfly = fields.contains_key("dragonfly_version");
                 let mut text = |name| {
                     fields
                         .remove(name)
                         .and_then(|value| String::from_redis_value(value).ok())
                         .unwrap_or_default()
                 };
-                Ok(Hello { mode: text("mode"), role: text("role"), version: text("version") })
+                Ok(Hello {
+                    mode: text("mode"),
+                    role: text("role"),
+                    version: text("version"),
+                    is_dragonfly,
+                    login,
+                })
             }
-            Err(CallError { cause: Cause::Denied, .. }) => Ok(Hello::default()),
+            Err(failure) if failure.cause == Cause::Denied || failure.is_unsupported() => {
+                Ok(Hello::default())
+            }
             Err(failure) if !has_login && failure.error.to_string().contains("NOAUTH") => {
                 Err(CallError::login(format!(
                     "Redis at {} needs a password: write it as `redis://:password@host`; Sentinels with their own password \
@@ -153,17 +217,28 @@ impl Connection {
             (_, Some(failure @ CallError { cause: Cause::Disconnected | Cause::Timeout, .. })) => {
                 Err(failure)
             }
-            // The server sends this error in place of any reply, so the password is not at fault.
-            (_, Some(failure)) if failure.error.to_string().contains("max number of clients") => Err(failure),
+            // A server that refuses the connection sends its reason in place of any reply, so the password is not at fault.
+            (Err(CallError { cause: Cause::Disconnected, .. }), Some(failure))
+                if failure.cause == Cause::Login || !failure.mentions(&["pass", "auth"]) =>
+            {
+                Err(failure)
+            }
             (_, Some(failure)) => {
                 let advice = "in an address write `%` as %25; Sentinels with another password need `sentinel_password`";
-                Err(CallError::login(format!(
-                    "the login is refused: {}; {advice}",
-                    failure.error.to_string().trim_end_matches("; try again")
-                )))
+                Err(CallError::login(format!("the login is refused: {}; {advice}", failure.message())))
             }
             (hello, None) => hello,
         }
+    }
+
+    async fn authenticate(
+        &self,
+        user: Option<&str>,
+        password: &str,
+    ) -> Result<RedisConnectionInfo, CallError> {
+        self.query::<()>(cmd("AUTH").arg(user).arg(password)).await?;
+        let login = RedisConnectionInfo::default().set_password(password);
+        Ok(user.into_iter().fold(login, RedisConnectionInfo::set_username))
     }
 
     pub(super) fn is_open(&self) -> bool {

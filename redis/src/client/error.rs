@@ -38,13 +38,21 @@ pub(crate) struct CallError {
     pub(crate) error: StoreError,
     /// Whether this is the cached failure of an earlier call.
     pub(crate) is_cached: bool,
+    /// Whether the server replied with the generic code `ERR`, which hosted services also use for what they disable.
+    pub(crate) is_rejection: bool,
     /// The new owner of the slot, after a `MOVED` redirect.
     pub(crate) moved_to: Option<Box<Endpoint>>,
 }
 
 impl CallError {
     pub(crate) fn new(cause: Cause, kind: StoreErrorKind, message: impl Into<String>) -> Self {
-        Self { cause, error: StoreError::new(kind, message), is_cached: false, moved_to: None }
+        Self {
+            cause,
+            error: StoreError::new(kind, message),
+            is_cached: false,
+            is_rejection: false,
+            moved_to: None,
+        }
     }
 
     pub(crate) fn unavailable(cause: Cause, message: impl Into<String>) -> Self {
@@ -62,6 +70,31 @@ impl CallError {
 
     pub(crate) fn unexpected_reply() -> Self {
         Self::misuse("Redis returned a reply in an unexpected format")
+    }
+
+    /// Returns the error's text without the advice to retry, for quoting in another message.
+    pub(crate) fn message(&self) -> String {
+        self.error.to_string().trim_end_matches("; try again").to_owned()
+    }
+
+    /// Returns whether the error's text contains one of the lower-case `phrases`.
+    pub(crate) fn mentions(&self, phrases: &[&str]) -> bool {
+        let message = self.message().to_lowercase();
+        // The host's name must not match.
+        let reply = message.split_once(" returned an error: ").map_or(&*message, |(_, reply)| reply);
+        phrases.iter().any(|phrase| reply.contains(phrase))
+    }
+
+    /// Returns whether the server says that it does not offer the command to anyone.
+    pub(crate) fn is_unsupported(&self) -> bool {
+        self.is_rejection
+            && self.mentions(&[
+                "unknown command",
+                "unsupported",
+                "not supported",
+                "not allowed",
+                "command is not available",
+            ])
     }
 
     pub(crate) fn into_error(self) -> StoreError {
@@ -107,6 +140,8 @@ impl CallError {
             "UNDECODABLE" => {
                 (StoreErrorKind::Undecodable, message.trim().parse().map_or(Cause::Other, Cause::Undecodable))
             }
+            // The server is in protected mode.
+            "DENIED" => (StoreErrorKind::Misuse, Cause::Login),
             "NOPERM" => (StoreErrorKind::Misuse, Cause::Denied),
             "ERR" if message.starts_with("unknown command") || message.starts_with("unknown subcommand") => {
                 (StoreErrorKind::Misuse, Cause::Denied)
@@ -117,6 +152,7 @@ impl CallError {
         let moved_to = redirect_target(endpoint, message).filter(|_| code == "MOVED").map(Box::new);
         Self {
             moved_to,
+            is_rejection: code == "ERR",
             ..Self::new(cause, kind, format!("Redis at {endpoint} returned an error: {code} {message}"))
         }
     }

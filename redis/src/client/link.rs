@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use redis::{Cmd, FromRedisValue, Pipeline, cmd};
+use redis::{Cmd, FromRedisValue, Pipeline};
 use tokio::sync::{mpsc, oneshot};
 
 use super::check::{self, Guarantees};
@@ -37,22 +37,7 @@ impl Link {
         endpoint: &Endpoint,
         topology: &Topology,
     ) -> Result<Self, CallError> {
-        let open = async || {
-            let (connection, hello) = Connection::open(&client.config, endpoint).await?;
-            if client.config.address.database > 0 {
-                let invalid = |failure: CallError| match failure.cause {
-                    Cause::Other => CallError::misuse(format!(
-                        "Redis at {endpoint} does not have the database given in the address: by default it has databases 0 to 15, and a Cluster has only 0"
-                    )),
-                    _ => failure,
-                };
-                connection
-                    .query::<()>(cmd("SELECT").arg(client.config.address.database))
-                    .await
-                    .map_err(invalid)?;
-            }
-            Ok((connection, hello))
-        };
+        let open = || Connection::to_primary(&client.config, endpoint);
         let ((fast, hello), (durable, _)) = tokio::try_join!(open(), open())?;
         let (guarantees, wait, readable) = check::server(client, &fast, &hello, topology).await?;
         // If the store waits for nothing, every write is already as durable as it will get.

@@ -4,15 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use einmal::check::Finding;
 use einmal::worker::HealthCell;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::check::{self, lock};
+use super::connection::replica_error;
 use super::error::{CallError, Cause};
 use super::memory::MemoryUse;
 use super::settings::Settings;
-use super::topology::{Topology, replica_error};
+use super::topology::Topology;
 use super::{Client, rollback};
 use crate::address::Endpoint;
 use crate::names;
@@ -106,22 +108,18 @@ impl Monitor {
         if let Some(total) = settings.number("evicted_keys") {
             self.observe_evictions(endpoint, settings.info("run_id").unwrap_or_default(), total);
         }
-        if let Some((used, max)) = settings.number("used_memory").zip(settings.number("maxmemory")) {
-            let used = used.saturating_sub(settings.number("mem_not_counted_for_evict").unwrap_or_default());
-            let problem = self.server(endpoint, |server| server.memory.sample(used, max)).map(|problem| {
-                format!("Redis at {endpoint} {problem}; when it is full, it refuses new IDs: raise `maxmemory`, or shorten the retention")
-            });
-            self.report(Issue::Memory, endpoint, problem);
-        }
+        let shortage =
+            self.server(endpoint, |server| memory_shortage(endpoint, settings, &mut server.memory));
+        self.report(Issue::Memory, endpoint, shortage.map(|finding| finding.to_string()));
     }
 
     fn observe_evictions(&self, endpoint: &Endpoint, run: &str, total: u64) {
         let new = match self.server(endpoint, |server| server.evicted.replace((run.to_owned(), total))) {
-            None if total > 0 => {
-                return tracing::warn!(
-                    "Redis at {endpoint} has evicted {total} keys since it started; IDs among them run again if they are \
-                     redelivered"
-                );
+            None => {
+                if let Some(finding) = past_evictions(endpoint, total) {
+                    einmal::log_finding!(finding);
+                }
+                return;
             }
             // The counter resets when the server restarts, and at `CONFIG RESETSTAT`.
             Some((same, before)) if same == run && before <= total => total - before,
@@ -178,6 +176,26 @@ impl Monitor {
         lock(&self.servers).retain(|endpoint, _| primaries.contains(endpoint));
         Issue::ALL.into_iter().for_each(|issue| self.publish_issue(issue));
     }
+}
+
+/// Adds a sample to `history`, and returns a finding if the server is nearly full or soon will be.
+pub(super) fn memory_shortage(
+    endpoint: &Endpoint,
+    settings: &Settings,
+    history: &mut MemoryUse,
+) -> Option<Finding> {
+    let uncounted = settings.number("mem_not_counted_for_evict").unwrap_or_default();
+    let problem = history
+        .sample(settings.number("used_memory")?.saturating_sub(uncounted), settings.number("maxmemory")?)?;
+    let found = format!("Redis at {endpoint} {problem}, and refuses new IDs when it is full");
+    Some(Finding::warning("memory", found, "raise `maxmemory`, or shorten the retention"))
+}
+
+pub(super) fn past_evictions(endpoint: &Endpoint, total: u64) -> Option<Finding> {
+    let found = format!(
+        "Redis at {endpoint} has evicted {total} keys since it started, and IDs among them run again if they are redelivered"
+    );
+    (total > 0).then(|| Finding::warning("eviction", found, "check for repeated effects"))
 }
 
 /// Checks every primary as a new connection would. A failing server does not keep the others from being checked.

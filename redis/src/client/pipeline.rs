@@ -25,6 +25,8 @@ const MAX_FAST_IN_FLIGHT: usize = 3;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DurabilityWait {
     pub(super) disk: bool,
+    /// Whether the disks to wait for include that of the primary.
+    pub(super) local: bool,
     pub(super) replicas: u32,
     pub(super) timeout: Duration,
 }
@@ -41,7 +43,7 @@ impl DurabilityWait {
     /// the writes, `WAITAOF` sleeps until Redis 7.2's next tick (100 ms). Without a preceding `WAIT`, a replica
     /// reports before its sync, and reports again only a second later.
     async fn wait_on(self, connection: &Connection) -> Result<(), CallError> {
-        let Self { disk, replicas: needed, timeout } = self;
+        let Self { disk, local, replicas: needed, timeout } = self;
         let (endpoint, millis) = (&connection.endpoint, timeout.as_millis().to_string());
         let query = async |command: &Cmd| {
             let mut commands = Pipeline::new();
@@ -53,11 +55,11 @@ impl DurabilityWait {
             replicas = connection.read(query(cmd("WAIT").arg(needed).arg(&millis)).await?)?;
         }
         if disk && replicas >= needed {
-            (synced, replicas) =
-                connection.read(query(cmd("WAITAOF").arg(1).arg(needed).arg(&millis)).await?)?;
+            (synced, replicas) = connection
+                .read(query(cmd("WAITAOF").arg(u8::from(local)).arg(needed).arg(&millis)).await?)?;
         }
         let problem = match synced {
-            0_u32 => format!(
+            0_u32 if local => format!(
                 "Redis at {endpoint} has not synced a write within {timeout:?}: check its disk and its `appendfsync` setting"
             ),
             _ if replicas < needed => {

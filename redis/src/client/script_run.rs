@@ -75,7 +75,8 @@ impl ScriptRun {
         let (eval, script) =
             source.as_deref().map_or(("EVALSHA", self.script.hash()), |source| ("EVAL_RO", source));
         if self.is_read() {
-            commands.cmd(eval).arg(script).arg(0);
+            // The script uses no key, but some hosted services refuse a script without one.
+            commands.cmd(eval).arg(script).arg(1).arg(calls().flat_map(Call::keys).next());
             command.arg("MGET");
         } else {
             command.arg(eval).arg(script).arg(self.keys);

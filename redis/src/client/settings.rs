@@ -3,19 +3,25 @@
 //! A server with an unsafe setting is refused. A setting that cannot be read causes a warning, and the store then
 //! does not report itself as durable.
 
+use std::cmp::Ordering;
 use std::collections::HashMap;
 
+use einmal::check::Finding;
 use redis::cmd;
 
 use super::Client;
-use super::check::{Guarantees, unless_denied, warn};
+use super::check::{Guarantees, log_warnings, unless_rejected};
 use super::connection::Connection;
 use super::error::{CallError, Cause};
 use super::monitor::Issue;
 use super::pipeline::DurabilityWait;
 use crate::address::Endpoint;
+use crate::config::RedisConfig;
 
-const OPT_OUT_ADVICE: &str = "or accept the risk with `wait_for_disk(false)`";
+const COMMAND_LINE: &str =
+    "`redis-server --appendonly yes --appendfsync always --maxmemory-policy noeviction`";
+const OPT_OUT_ADVICE: &str =
+    "to try Einmal without durability, add `wait_for_disk(false)` to `RedisConfig::builder`";
 
 /// Whether a server permits `INFO` and `CONFIG GET`. A denied command is not repeated, because each denial is logged
 /// on the server.
@@ -30,21 +36,71 @@ pub(super) struct Settings {
     info: Option<String>,
     config: Option<HashMap<String, String>>,
     /// `WAITAOF` has failed because the append-only file is off.
-    pub(super) has_no_aof: bool,
+    has_no_aof: bool,
 }
 
 impl Settings {
     pub(super) async fn read(connection: &Connection, readable: Readable) -> Result<Self, CallError> {
         let mut settings = Self { info: None, config: None, has_no_aof: false };
         if readable.info {
-            let sections = ["server", "memory", "persistence", "stats", "replication"];
-            settings.info = unless_denied(connection.query(cmd("INFO").arg(&sections)).await)?;
+            // The default sections have every field that is needed, and some servers accept no list of sections.
+            settings.info = unless_rejected(connection.query(&cmd("INFO")).await)?;
         }
         if readable.config {
             settings.config =
-                unless_denied(connection.query(cmd("CONFIG").arg("GET").arg("*append*")).await)?;
+                unless_rejected(connection.query(cmd("CONFIG").arg("GET").arg("*append*")).await)?;
         }
         Ok(settings)
+    }
+
+    /// Reads the settings on a new connection, and tries the commands that wait for durability. Also returns how writes
+    /// can wait, and a finding for each command that is refused.
+    pub(super) async fn probe(
+        config: &RedisConfig,
+        connection: &Connection,
+    ) -> Result<(Self, DurabilityWait, Vec<Finding>), CallError> {
+        let mut settings =
+            Self::read(connection, Readable { info: true, config: config.wait_for_disk }).await?;
+        let (endpoint, mut findings) = (&connection.endpoint, Vec::new());
+        let mut wait = DurabilityWait {
+            disk: config.wait_for_disk,
+            local: !config.aof_on_replicas,
+            replicas: config.wait_for_replicas,
+            timeout: config.timeout,
+        };
+        // Both probes wait for 0 replicas, and for at most 1 ms.
+        if wait.disk {
+            match connection.query::<(u32, u32)>(cmd("WAITAOF").arg(&[u32::from(wait.local), 0, 1])).await {
+                Ok(_) => {}
+                Err(failure) if failure.mentions(&["appendonly"]) => settings.has_no_aof = true,
+                Err(failure) if failure.is_unsupported() => {
+                    let found = format!(
+                        "Redis at {endpoint} has no `WAITAOF`, so outcomes are confirmed before they are on disk"
+                    );
+                    findings.push(Finding::warning(
+                        "durability",
+                        found,
+                        "check what its provider guarantees",
+                    ));
+                    wait.disk = false;
+                }
+                Err(failure) if failure.cause == Cause::Denied => {
+                    findings.push(Finding::failed("permissions", failure.message(), "add `+waitaof`"))
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        if wait.replicas > 0
+            && connection
+                .query::<u32>(cmd("WAIT").arg(&[0, 1]))
+                .await
+                .is_err_and(|failure| failure.is_unsupported())
+        {
+            let found =
+                format!("Redis at {endpoint} has no `WAIT`, so it can't confirm that replicas have a write");
+            findings.push(Finding::failed("replication", found, "set `wait_for_replicas` to 0"));
+        }
+        Ok((settings, wait, findings))
     }
 
     pub(super) const fn readable(&self) -> Readable {
@@ -72,7 +128,7 @@ impl Settings {
     ) -> Result<Guarantees, CallError> {
         let monitor = &client.monitor;
         monitor.observe(endpoint, self);
-        let refusal = self.refusal(client, wait).map(|problem| format!("Redis at {endpoint} {problem}"));
+        let refusal = log_warnings(client, &self.findings(&client.config, endpoint, wait));
         if monitor.report(Issue::Settings, endpoint, refusal.clone()) && client.has_started {
             tracing::error!(
                 "{}; the store refuses all calls until then",
@@ -84,7 +140,10 @@ impl Settings {
             return Err(CallError::unavailable(Cause::Other, refusal));
         }
 
-        let crash = self.is_durable(client, endpoint) && wait.disk;
+        let crash = wait.disk
+            && wait.local
+            && self.config("appendfsync") == Some("always")
+            && self.info("maxmemory_policy").is_some();
         let weaker = (client.is_durable && !crash).then(|| {
             format!(
                 "Redis at {endpoint} was durable when the store connected, and now a power loss can lose outcomes, whose \
@@ -93,66 +152,121 @@ impl Settings {
         });
         monitor.report(Issue::Durability, endpoint, weaker);
 
-        let (replicas, needed) = (self.number("connected_slaves"), u64::from(wait.replicas));
-        let too_few = replicas.filter(|all| *all < needed).map(|all| {
-            format!(
-                "Redis at {endpoint} has {all} replicas, but `wait_for_replicas` is {needed}: no outcome is confirmed until enough replicas are connected"
-            )
-        });
-        monitor.report(Issue::Replicas, endpoint, too_few);
-        Ok(Guarantees { crash, failover: replicas.is_some_and(|all| needed >= all.max(1)) })
+        let too_few = self.replication(endpoint, wait).filter(Finding::is_failure);
+        monitor.report(Issue::Replicas, endpoint, too_few.map(|finding| finding.to_string()));
+        let failover =
+            self.number("connected_slaves").is_some_and(|all| u64::from(wait.replicas) >= all.max(1));
+        Ok(Guarantees { crash, failover })
     }
 
-    fn refusal(&self, client: &Client, wait: DurabilityWait) -> Option<String> {
-        if let Some(policy) = self.info("maxmemory_policy")
-            && policy != "noeviction"
-            && self.info("maxmemory") != Some("0")
-        {
-            return Some(format!(
-                "evicts keys ({policy}), so evicted IDs would run again: set `maxmemory-policy noeviction`"
-            ));
+    /// Returns the findings on eviction and persistence. A failure among them makes the store refuse the server.
+    pub(super) fn findings(
+        &self,
+        config: &RedisConfig,
+        endpoint: &Endpoint,
+        wait: DurabilityWait,
+    ) -> Vec<Finding> {
+        let mut findings = vec![self.eviction()];
+        if config.wait_for_disk {
+            findings.push(self.persistence(wait));
+            if self.config("no-appendfsync-on-rewrite") == Some("yes") {
+                let found = "has `no-appendfsync-on-rewrite yes`, so no outcome is confirmed while it saves";
+                findings.push(Finding::warning("durability", found, "set it to `no`"));
+            }
         }
+        for finding in &mut findings {
+            finding.found = format!("Redis at {endpoint} {}", finding.found);
+        }
+        findings
+    }
+
+    fn eviction(&self) -> Finding {
+        match self.info("maxmemory_policy") {
+            None => Finding::unchecked(
+                "eviction",
+                "does not report through `INFO` whether it evicts keys",
+                "make sure that it has `maxmemory-policy noeviction`",
+            ),
+            Some(policy) if policy != "noeviction" && self.info("maxmemory") != Some("0") => Finding::failed(
+                "eviction",
+                format!("evicts keys ({policy}), so evicted IDs would run again"),
+                "set `maxmemory-policy noeviction`",
+            ),
+            Some(_) => Finding::passed("eviction", "never evicts keys"),
+        }
+    }
+
+    fn persistence(&self, wait: DurabilityWait) -> Finding {
         let has_no_aof = self.has_no_aof
             || self.info("aof_enabled") == Some("0")
             || self.config("appendonly") == Some("no");
-        if wait.disk && has_no_aof {
-            return Some(format!(
-                "has no append-only file, so IDs that it loses in a restart would run again: set `appendonly yes`, {OPT_OUT_ADVICE}"
-            ));
+        match self.config("appendfsync") {
+            _ if !wait.local => Finding::unchecked(
+                "durability",
+                "persists on its replicas, whose settings can't be read, so the store does not report itself as durable",
+                "make sure that they sync every write, and that a primary that crashes is replaced by a replica",
+            ),
+            _ if has_no_aof && wait.disk => {
+                let replica_advice = match self.number("connected_slaves") {
+                    Some(0) => "",
+                    _ => {
+                        "; if only its replicas have one, set `aof_on_replicas(true)` and `wait_for_replicas(1)`"
+                    }
+                };
+                Finding::failed(
+                    "durability",
+                    "has no append-only file, so IDs that it loses in a restart would run again",
+                    format!(
+                        "set `appendonly yes` and `appendfsync always`, as in {COMMAND_LINE}{replica_advice}; {OPT_OUT_ADVICE}"
+                    ),
+                )
+            }
+            Some("no") => Finding::failed(
+                "durability",
+                "never syncs its append-only file, so a power loss can lose half a minute of writes",
+                format!("set `appendfsync always`, as in {COMMAND_LINE}; {OPT_OUT_ADVICE}"),
+            ),
+            _ if has_no_aof => {
+                Finding::warning("durability", "has no append-only file", "turn it on if you can")
+            }
+            Some("always") => Finding::passed("durability", "syncs every write to its append-only file"),
+            // Valkey, and Redis 7.4 without the fix of redis/redis#13793, then answer `WAITAOF` before the sync.
+            Some("everysec") => Finding::warning(
+                "durability",
+                "syncs once a second: each outcome waits up to two seconds, and some versions reply before the sync, so the \
+                 store does not report itself as durable",
+                "set `appendfsync always`",
+            ),
+            _ => Finding::unchecked(
+                "durability",
+                "does not report its `appendfsync` setting through `CONFIG`, so the store does not report itself as durable",
+                "make sure that it syncs every write",
+            ),
         }
-        (client.config.wait_for_disk && self.config("appendfsync") == Some("no")).then(|| {
-            format!(
-                "never syncs its append-only file, so a power loss can lose half a minute of writes: set `appendfsync always`, {OPT_OUT_ADVICE}"
-            )
-        })
     }
 
-    /// Returns whether the settings are known to be durable. Warns about settings that are not durable, or are slow.
-    fn is_durable(&self, client: &Client, endpoint: &Endpoint) -> bool {
-        let warn = |problem: &str| warn(client, format!("Redis at {endpoint} {problem}"));
-        let shows_eviction = self.info("maxmemory_policy").is_some();
-        if !shows_eviction {
-            warn(
-                "does not report through `INFO` whether it evicts keys; it needs `maxmemory-policy noeviction`",
-            );
+    /// Compares the number of replicas with `wait_for_replicas`. Returns `None` if there is nothing to compare.
+    pub(super) fn replication(&self, endpoint: &Endpoint, wait: DurabilityWait) -> Option<Finding> {
+        let (all, needed) = (self.number("connected_slaves")?, u64::from(wait.replicas));
+        let found = format!("Redis at {endpoint} has {all} replicas");
+        match all.cmp(&needed) {
+            Ordering::Less => Some(Finding::failed(
+                "replication",
+                format!(
+                    "{found}, but `wait_for_replicas` is {needed}: no outcome is confirmed until enough replicas are connected"
+                ),
+                "restore the replicas, or lower the setting",
+            )),
+            Ordering::Greater => Some(Finding::warning(
+                "replication",
+                format!(
+                    "{found}, but `wait_for_replicas` is {needed}, so a failover can lose the latest outcomes"
+                ),
+                format!("set it to {all}, if workers may pause while a replica is unavailable"),
+            )),
+            Ordering::Equal => (all > 0).then(|| {
+                Finding::passed("replication", format!("{found}, and outcomes wait for all of them"))
+            }),
         }
-        if !client.config.wait_for_disk {
-            return false;
-        }
-        if self.config("no-appendfsync-on-rewrite") == Some("yes") {
-            warn("has `no-appendfsync-on-rewrite yes`: no outcome is confirmed while it saves");
-        }
-        match self.config("appendfsync") {
-            // Valkey, and Redis 7.4 without the fix of redis/redis#13793, then answer `WAITAOF` before the sync.
-            Some("everysec") => warn(
-                "syncs once a second: each outcome waits up to two seconds, and some versions reply before the sync, so the \
-                 store does not report itself as durable; set `appendfsync always`",
-            ),
-            None => warn(
-                "does not report its `appendfsync` setting through `CONFIG`, so the store does not report itself as durable",
-            ),
-            Some(_) => return shows_eviction,
-        }
-        false
     }
 }

@@ -18,7 +18,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 pub(crate) struct Connector {
     pub(super) has_connected: Arc<AtomicBool>,
     #[cfg(feature = "tls")]
-    tls: Option<tokio_rustls::TlsConnector>,
+    tls: Option<Arc<super::tls::TlsClient>>,
 }
 
 impl std::fmt::Debug for Connector {
@@ -29,26 +29,31 @@ impl std::fmt::Debug for Connector {
 
 impl Connector {
     pub(super) async fn connect(&self, endpoint: &Endpoint) -> io::Result<Box<dyn Stream>> {
-        let stream = TcpStream::connect((&*endpoint.host, endpoint.port)).await?;
-        stream.set_nodelay(true)?;
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            let name = endpoint.host.clone().try_into().map_err(io::Error::other)?;
-            return Ok(Box::new(tls.connect(name, stream).await?));
+            return Ok(Box::new(Box::pin(tls.connect(endpoint, || tcp(endpoint))).await?));
         }
-        Ok(Box::new(stream))
+        Ok(Box::new(tcp(endpoint).await?))
     }
 
     #[cfg(not(feature = "tls"))]
-    pub(crate) fn encrypted(_: &Tls) -> Result<Self, InvalidSetting> {
+    pub(crate) fn encrypted(_: &Tls, _: &[Endpoint], _: Option<String>) -> Result<Self, InvalidSetting> {
         Err(InvalidSetting::new("address", "asks for TLS, which needs the feature `tls` of einmal-redis"))
     }
 
     #[cfg(feature = "tls")]
-    pub(crate) fn encrypted(tls: &Tls) -> Result<Self, InvalidSetting> {
-        use einmal::connect::rustls_config::{UnusableRoot, client_config};
-
-        let client = client_config(tls, UnusableRoot::Skip)?;
-        Ok(Self { has_connected: Arc::default(), tls: Some(Arc::new(client).into()) })
+    pub(crate) fn encrypted(
+        tls: &Tls,
+        configured: &[Endpoint],
+        server_name: Option<String>,
+    ) -> Result<Self, InvalidSetting> {
+        let client = super::tls::TlsClient::new(tls, configured, server_name)?;
+        Ok(Self { has_connected: Arc::default(), tls: Some(Arc::new(client)) })
     }
+}
+
+async fn tcp(endpoint: &Endpoint) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect((&*endpoint.host, endpoint.port)).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }

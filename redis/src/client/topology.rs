@@ -3,46 +3,20 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::RangeInclusive;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use redis::{FromRedisValue, Value, cmd};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
-use super::connection::Connection;
+use super::connection::{Connection, replica_error};
 use super::error::{CallError, Cause};
 use crate::address::Endpoint;
 use crate::config::RedisConfig;
 
-/// How often the Sentinels are polled. A replaced primary accepts writes for several more seconds, and then loses
-/// them.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Once the last poll is this old, calls wait for a new one.
-const MAX_AGE: Duration = Duration::from_secs(1);
-/// The shortest timeout for a poll of the Sentinels. It applies if the previous poll timed out.
-const MIN_POLL_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// The state of the last poll of the Sentinels.
-#[derive(Debug)]
-pub(super) struct SentinelPoll {
-    at: Mutex<Instant>,
-    /// Whether that poll timed out. The lock is held by the caller that is polling.
-    timed_out: tokio::sync::Mutex<bool>,
-}
-
-type PollGuard<'a> = tokio::sync::MutexGuard<'a, bool>;
-
-impl SentinelPoll {
-    fn now() -> Self {
-        Self { at: Mutex::new(Instant::now()), timed_out: tokio::sync::Mutex::default() }
-    }
-
-    fn age(&self) -> Duration {
-        self.at.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
-    }
-}
+/// How long the other servers in the address have to report that they are primaries too.
+const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub(super) enum Topology {
@@ -50,8 +24,8 @@ pub(super) enum Topology {
     Sentinel {
         primary: Endpoint,
         name: String,
-        sentinel: Connection,
-        last_poll: SentinelPoll,
+        /// The Sentinel that responded first.
+        sentinel: Endpoint,
     },
     /// The ranges are sorted. `nodes` includes the replicas.
     Cluster {
@@ -76,7 +50,7 @@ impl Topology {
                 Ok(Self::Standalone(primary)) => {
                     // With two primaries, processes could choose different ones and repeat each other's work.
                     let mut others = responses.filter_map(|response| std::future::ready(response.ok()));
-                    return match timeout(MIN_POLL_TIMEOUT, others.next()).await {
+                    return match timeout(SECOND_PRIMARY_TIMEOUT, others.next()).await {
                         Ok(Some(Self::Standalone(other))) => Err(CallError::unavailable(
                             Cause::Other,
                             format!(
@@ -87,7 +61,9 @@ impl Topology {
                     };
                 }
                 Ok(topology) => return Ok(topology),
-                Err(failure) if worst.as_ref().is_none_or(|worst: &CallError| worst.error.is_retryable()) => {
+                Err(failure)
+                    if worst.as_ref().is_none_or(|worst| relevance(&failure) >= relevance(worst)) =>
+                {
                     worst = Some(failure)
                 }
                 Err(_) => {}
@@ -103,7 +79,7 @@ impl Topology {
             ("sentinel", _) => {
                 let name = name_of_primary(config, &connection).await?;
                 let primary = primary_of(&connection, &name).await?;
-                Ok(Self::Sentinel { primary, name, sentinel: connection, last_poll: SentinelPoll::now() })
+                Ok(Self::Sentinel { primary, name, sentinel: endpoint.clone() })
             }
             _ if config.address.primary.is_some() => Err(CallError::misuse(format!(
                 "the address has a `master` name, but {endpoint} is not a Sentinel"
@@ -155,57 +131,11 @@ impl Topology {
         let Self::Cluster { nodes, .. } = self else { return Vec::new() };
         rand::seq::IndexedRandom::sample(nodes.as_slice(), &mut rand::rng(), 4).cloned().collect()
     }
-
-    pub(super) fn is_fresh(&self) -> bool {
-        !matches!(self, Self::Sentinel { last_poll, .. } if last_poll.age() >= POLL_INTERVAL)
-    }
-
-    /// Returns the right to poll the Sentinels, if a poll is due. Normally one caller polls while the others
-    /// continue. Once the last result is older than [`MAX_AGE`], all callers wait.
-    pub(super) async fn poll_guard(&self) -> Option<PollGuard<'_>> {
-        let Self::Sentinel { last_poll, .. } = self else { return None };
-        let age = last_poll.age();
-        match age {
-            _ if age < POLL_INTERVAL => None,
-            _ if age < MAX_AGE => last_poll.timed_out.try_lock().ok(),
-            _ => Some(last_poll.timed_out.lock().await),
-        }
-    }
-
-    /// Polls the Sentinels, and returns a new topology if it may have changed. If no Sentinel responds, the current
-    /// topology stays.
-    pub(super) async fn refreshed(&self, config: &RedisConfig, timed_out: &mut bool) -> Option<Self> {
-        let Self::Sentinel { primary, name, sentinel, last_poll } = self else { return None };
-        if last_poll.age() < POLL_INTERVAL {
-            return None;
-        }
-        let poll_timeout =
-            if *timed_out { MIN_POLL_TIMEOUT } else { MIN_POLL_TIMEOUT.max(config.timeout / 5) };
-        // Set this first, so that it stays set if this caller is cancelled.
-        *timed_out = true;
-        let refreshed = match timeout(poll_timeout, primary_of(sentinel, name)).await {
-            Ok(Ok(reported)) => Ok((reported != *primary).then(|| Self::Sentinel {
-                primary: reported,
-                name: name.clone(),
-                sentinel: sentinel.clone(),
-                last_poll: SentinelPoll::now(),
-            })),
-            _ => timeout(poll_timeout, Self::discover(config, &[])).await.map(Result::ok),
-        };
-        *timed_out = refreshed.is_err();
-        let refreshed = refreshed.ok().flatten();
-        if refreshed.is_none() {
-            *last_poll.at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
-        }
-        refreshed
-    }
 }
 
-pub(super) fn replica_error(endpoint: &Endpoint) -> CallError {
-    CallError::unavailable(
-        Cause::Replica,
-        format!("Redis at {endpoint} is a replica: give the address of its primary, or of its Sentinels"),
-    )
+/// Ranks the errors of several servers, so that an unreachable server does not hide what another has explained.
+fn relevance(failure: &CallError) -> (bool, bool) {
+    (!failure.error.is_retryable(), failure.cause == Cause::Other)
 }
 
 async fn name_of_primary(config: &RedisConfig, sentinel: &Connection) -> Result<String, CallError> {
@@ -223,7 +153,7 @@ async fn name_of_primary(config: &RedisConfig, sentinel: &Connection) -> Result<
     }
 }
 
-async fn primary_of(sentinel: &Connection, name: &str) -> Result<Endpoint, CallError> {
+pub(super) async fn primary_of(sentinel: &Connection, name: &str) -> Result<Endpoint, CallError> {
     let found: Option<(String, u16)> =
         sentinel.query(cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(name)).await?;
     let unknown = || {

@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use einmal::check::Severity;
 use einmal::claim::{ClaimRequest, Token};
 use einmal::{DedupKey, MessageId, Policy, Scope};
 use einmal_redis::{RedisConfig, RedisConfigBuilder, RedisStore};
@@ -107,4 +108,13 @@ pub fn request(id: &str) -> ClaimRequest {
         started: true,
         group: None,
     }
+}
+
+/// Returns the name and severity of each check that does not pass.
+pub async fn problems(config: RedisConfigBuilder) -> Vec<(&'static str, Severity)> {
+    let config = config.build().unwrap();
+    let findings = tokio::spawn(async move { einmal_redis::check(&config).await }).await.unwrap();
+    assert_eq!(findings[0].check, "connection");
+    let problems = findings.into_iter().filter(|finding| finding.severity != Severity::Passed);
+    problems.map(|finding| (finding.check, finding.severity)).collect()
 }

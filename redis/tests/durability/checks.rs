@@ -24,7 +24,7 @@ on_redis_and_valkey!(
     must_exist_refuses_a_missing_store,
     server_that_restarts_empty_is_refused,
     flushed_server_is_detected,
-    empty_server_is_only_logged_without_durability_waits,
+    empty_server_is_only_logged_with_continue_after_data_loss,
 );
 
 const DATA_LOSS_MESSAGE: &str = "has lost this store's data";
@@ -158,9 +158,9 @@ async fn flushed_server_is_detected(program: &Path) {
     assert_refused(store.claim(request("a")).await, Poisoned, DATA_LOSS_MESSAGE);
 }
 
-async fn empty_server_is_only_logged_without_durability_waits(program: &Path) {
+async fn empty_server_is_only_logged_with_continue_after_data_loss(program: &Path) {
     let mut node = Node::start(program, &["appendonly no"]);
-    let store = connect(node.config().wait_for_disk(false)).await.unwrap();
+    let store = connect(node.config().wait_for_disk(false).continue_after_data_loss(true)).await.unwrap();
     // A second loss is logged too, once the periodic check has recreated the marker.
     for _ in 0..2 {
         node.server.start().unwrap();

@@ -35,9 +35,11 @@ async fn claim_many_duplicates(store: &RedisStore) {
 async fn reads_by_scripts(node: &Node, store: &RedisStore) -> usize {
     node.query::<()>("CONFIG SET slowlog-log-slower-than 0").await;
     assert!(is_completed(store, "done").await);
-    let log: redis::Value = node.query("SLOWLOG GET -1").await;
-    // A plain read logs the key once. A script logs it twice: as its key, and in its `MGET`.
-    format!("{log:?}").matches(&record_name("done")).count() - 1
+    let log: Vec<(u64, u64, u64, Vec<Vec<u8>>, String, String)> = node.query("SLOWLOG GET -1").await;
+    let commands: Vec<_> = log.into_iter().map(|entry| entry.3).collect();
+    assert!(commands.contains(&vec!["MGET".into(), record_name("done").into()]));
+    // The script of a plain read only returns the time, so it has no arguments after its key.
+    commands.iter().filter(|words| words[0] == b"EVALSHA" && words.len() > 4).count()
 }
 
 async fn read_first_path_still_handles_keys_that_are_not_duplicates(program: &Path) {

@@ -10,7 +10,7 @@ use einmal_services::wait::until_async;
 
 use crate::common::{Node, key, request};
 use crate::helpers::{
-    WAIT_TIMEOUT, assert_refused, claim, claim_and_complete, connect, is_completed, record_name,
+    COMPLETED, WAIT_TIMEOUT, assert_refused, claim, claim_and_complete, connect, is_completed, record_name,
     retry_while_unavailable, spawn_completion,
 };
 
@@ -20,6 +20,7 @@ on_redis_and_valkey!(
     primary_that_restarts_empty_empties_its_replica,
     slow_replica_clock_lowers_only_the_fencing_tokens_of_lost_records,
     durable_in_failover_needs_all_replicas,
+    aof_on_replicas_confirms_only_what_a_replica_has_synced,
     replica_wait_sends_both_wait_and_waitaof,
 );
 
@@ -153,4 +154,29 @@ async fn replica_wait_sends_both_wait_and_waitaof(program: &Path) {
     claim_and_complete(&store, "a").await;
     let calls: String = pair.primary.query("INFO commandstats").await;
     assert!(calls.contains("cmdstat_wait:calls=1,") && calls.contains("cmdstat_waitaof:calls=1,"), "{calls}");
+}
+
+async fn aof_on_replicas_confirms_only_what_a_replica_has_synced(program: &Path) {
+    let mut pair = Pair::new(Node::start(program, &["appendonly no"]), Node::start(program, &[])).await;
+    assert!(pair.config().aof_on_replicas(true).build().is_err());
+    let config = pair.config().wait_for_replicas(1);
+    assert_refused(connect(config.clone()).await, StoreErrorKind::Unavailable, "`aof_on_replicas(true)`");
+    let store = connect(config.aof_on_replicas(true)).await.unwrap();
+    store.purge_expired(1).await.unwrap();
+
+    pair.replica.query::<()>("CONFIG SET appendfsync no").await;
+    let outcome = spawn_completion(&store, &claim(&store, "a").await);
+    until_async("the wait for the replica's disk", WAIT_TIMEOUT, async || {
+        assert!(!outcome.is_finished());
+        let clients: String = pair.primary.query("CLIENT LIST").await;
+        clients.lines().any(|client| client.contains("flags=b") && client.contains("cmd=waitaof"))
+    })
+    .await;
+    pair.replica.query::<()>("CONFIG SET appendfsync always").await;
+    assert_eq!(outcome.await.unwrap(), COMPLETED);
+
+    // Both servers crash, and the replica restarts as a primary.
+    pair.primary.server.kill();
+    pair.replica.server.start().unwrap();
+    assert!(is_completed(&pair.replica.store().await, "a").await);
 }

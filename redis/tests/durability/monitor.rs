@@ -216,7 +216,8 @@ async fn flushed_server_is_counted_and_reported(program: &Path) {
     let recorder = DebuggingRecorder::new();
     let _recording = metrics::set_default_local_recorder(&recorder);
     let node = Node::start(program, &[]);
-    let (strict, lenient) = (node.store().await, connect(node.config().wait_for_disk(false)).await.unwrap());
+    let (strict, lenient) =
+        (node.store().await, connect(node.config().continue_after_data_loss(true)).await.unwrap());
     node.query::<()>("FLUSHALL").await;
     for _ in 0..2 {
         assert_refused(strict.purge_expired(1).await, Poisoned, "has lost this store's data");
@@ -243,7 +244,7 @@ async fn memory_that_will_be_full_within_hours_is_reported_ahead(program: &Path)
 async fn loss_report_and_memory_forecast_clear_by_themselves() {
     let Some(program) = einmal_services::redis::Flavour::Redis.program_or_skip() else { return };
     let node = Node::start(&program, &["maxmemory 100mb"]);
-    let store = connect(node.config().wait_for_disk(false)).await.unwrap();
+    let store = connect(node.config().continue_after_data_loss(true)).await.unwrap();
     node.query::<()>("FLUSHALL").await;
     node.query::<()>("SETRANGE other 2000000 x").await;
     skip_time(21).await;

@@ -102,7 +102,7 @@ impl Hook for RedisHook {
         match direction {
             Direction::ToClient if self.lose_reply.load(Ordering::Relaxed) => return Action::Close,
             Direction::ToClient => {}
-            Direction::ToBroker => match self.action_for(parse_command(frame).unwrap().0).await {
+            Direction::ToBroker => match self.action_for(parse_command(frame).unwrap().0[0]).await {
                 CommandAction::Cut => return Action::Close,
                 CommandAction::LoseReply => self.lose_reply.store(true, Ordering::Relaxed),
                 CommandAction::Forward => {}
@@ -112,15 +112,15 @@ impl Hook for RedisHook {
     }
 }
 
-/// Returns the name and total length of the first command in `buffer`, or `None` if the command is incomplete.
-fn parse_command(buffer: &[u8]) -> Option<(&[u8], usize)> {
-    let (mut rest, mut name) = (buffer, None);
+/// Returns the words and total length of the first command in `buffer`, or `None` if the command is incomplete.
+pub(crate) fn parse_command(buffer: &[u8]) -> Option<(Vec<&[u8]>, usize)> {
+    let (mut rest, mut words) = (buffer, Vec::new());
     for _ in 0..take_length(&mut rest)? {
         let len = take_length(&mut rest)?;
-        name.get_or_insert(rest.get(..len)?);
+        words.push(rest.get(..len)?);
         rest = rest.get(len + 2..)?;
     }
-    Some((name?, buffer.len() - rest.len()))
+    Some((words, buffer.len() - rest.len()))
 }
 
 /// Consumes a RESP header line such as `*3` or `$5`, and returns its number.

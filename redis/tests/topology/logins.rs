@@ -145,9 +145,37 @@ fn max_clients_error_is_not_reported_as_a_refused_login() {
             client.get_connection().is_ok_and(|it| only.set(it).is_ok())
         })
         .await;
-        let error = assert_connect_fails(config(&address), "Redis at").await;
+        let error = assert_connect_fails(config(&address), "max number of clients").await;
         assert!(error.is_retryable() && !error.to_string().contains("login"), "{error}");
     });
+}
+
+/// A real server in protected mode accepts loopback clients, so a listener imitates it.
+#[tokio::test]
+async fn reason_that_a_server_sends_before_it_disconnects_is_quoted() {
+    use tokio::io::AsyncWriteExt;
+
+    for (reason, is_retryable) in [
+        ("DENIED Redis is running in protected mode because no password is set", false),
+        ("ERR max concurrent connections exceeded", true),
+    ] {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let config = config(format!("redis://{}", listener.local_addr().unwrap()));
+        for config in [config.clone(), config.password("hush")] {
+            let refuse = async {
+                listener
+                    .accept()
+                    .await
+                    .unwrap()
+                    .0
+                    .write_all(format!("-{reason}\r\n").as_bytes())
+                    .await
+                    .unwrap();
+            };
+            let (error, ()) = tokio::join!(assert_connect_fails(config, reason), refuse);
+            assert!(error.is_retryable() == is_retryable && !error.to_string().contains("login"), "{error}");
+        }
+    }
 }
 
 #[test]

@@ -8,20 +8,26 @@ use einmal::Tls;
 use einmal_services::free_port;
 use tempfile::TempDir;
 
-use crate::common::Node;
+use crate::common::{Node, problems};
 use crate::helpers::{
     assert_connect_fails, assert_duplicates, claim_and_complete, config, ids, on_redis_and_valkey, open,
-    record_count,
+    record_count, until_reply_contains,
 };
 
-/// A root certificate, and a certificate for 127.0.0.1 that it has signed.
+/// A root certificate, and a certificate that it has signed.
 struct Authority(TempDir);
 
 impl Authority {
     fn new() -> Self {
+        Self::for_name("IP:127.0.0.1")
+    }
+
+    fn for_name(name: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let settings = "[req]\ndistinguished_name = d\n[d]\n[root]\nbasicConstraints = critical, CA:TRUE\n\
-                        [leaf]\nsubjectAltName = IP:127.0.0.1\nbasicConstraints = CA:FALSE\n";
+        let settings = format!(
+            "[req]\ndistinguished_name = d\n[d]\n[root]\nbasicConstraints = critical, CA:TRUE\n\
+                        [leaf]\nsubjectAltName = {name}\nbasicConstraints = CA:FALSE\n"
+        );
         std::fs::write(folder.path().join("conf"), settings).unwrap();
         let new = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -config conf";
         for line in [
@@ -141,5 +147,44 @@ fn sentinels_and_their_primary_are_both_reached_with_tls() {
         )
         .await;
         assert_eq!(record_count(&primary).await, 1);
+    });
+}
+
+#[test]
+fn cluster_node_that_is_announced_by_ip_address_is_verified_against_the_configured_name() {
+    let ours = Authority::for_name("DNS:localhost");
+    on_redis_and_valkey(async |program| {
+        let settings = format!(
+            "tls-auth-clients no\ncluster-enabled yes\ncluster-port {}\ncluster-announce-ip 127.0.0.1",
+            free_port().unwrap()
+        );
+        let (node, port) = ours.server(program, &settings);
+        node.query::<()>("CLUSTER ADDSLOTSRANGE 0 16383").await;
+        until_reply_contains(&node, "CLUSTER INFO", "cluster_state:ok").await;
+        let config = config(format!("rediss://localhost:{port}")).tls(ours.trusted());
+        assert_eq!(problems(config.clone()).await, []);
+        claim_and_complete(&open(config).await, &["m"]).await;
+    });
+}
+
+#[test]
+fn primary_behind_a_sentinel_needs_a_certificate_for_a_configured_name_or_its_ip_address() {
+    let [ours, by_address, other] =
+        ["DNS:localhost", "IP:127.0.0.1", "DNS:other.test"].map(Authority::for_name);
+    on_redis_and_valkey(async |program| {
+        for (authority, is_accepted) in [(&ours, true), (&by_address, true), (&other, false)] {
+            let (_primary, port) = authority.server(program, "tls-auth-clients no");
+            let (_sentinel, port) = ours
+                .server(program, &format!("sentinel monitor mine 127.0.0.1 {port} 1\ntls-auth-clients no"));
+            let roots = Tls::default().trust(ours.text("root.pem") + &authority.text("root.pem"));
+            let mut config = config(format!("rediss://localhost:{port}")).tls(roots);
+            if !is_accepted {
+                assert_connect_fails(config.clone(), "set `tls_server_name`").await;
+                assert_connect_fails(config.clone().tls_server_name("wrong.test"), "not valid for name")
+                    .await;
+                config = config.tls_server_name("other.test");
+            }
+            claim_and_complete(&open(config).await, &["m"]).await;
+        }
     });
 }

@@ -91,6 +91,8 @@ fn redis_is_reached_through_sentinels_with_their_own_user_and_mutual_tls() {
         ("--placement by-id", "there is no store"),
         ("--store-timeout 2m", "timeout must"),
         ("--pooler", "is for PostgreSQL"),
+        ("--continue-after-data-loss --aof-on-replicas", "--wait-for-replicas"),
+        ("--tls-server-name host:1", "must be a host name"),
     ] {
         assert_contains(&expect_exit(2, &mut command(&worker, &format!("{line} {flag}"))), &[error]);
     }
