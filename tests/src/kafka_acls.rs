@@ -31,7 +31,15 @@ impl Resource<'_> {
     /// # Errors
     /// If the broker refuses.
     pub fn allow_only_describe(self, broker: SocketAddr) -> Result<()> {
-        self.send_request(broker, CREATE_ACLS)
+        self.send_request(broker, CREATE_ACLS, EVERYBODY)
+    }
+
+    /// Adds an ACL for another user, which implicitly denies the tests' clients all operations.
+    ///
+    /// # Errors
+    /// If the broker refuses.
+    pub fn hide(self, broker: SocketAddr) -> Result<()> {
+        self.send_request(broker, CREATE_ACLS, "User:other")
     }
 
     /// Deletes the ACL that [`allow_only_describe`](Self::allow_only_describe) added, which gives everyone full
@@ -40,12 +48,12 @@ impl Resource<'_> {
     /// # Errors
     /// If the broker refuses.
     pub fn remove_restriction(self, broker: SocketAddr) -> Result<()> {
-        self.send_request(broker, DELETE_ACLS)
+        self.send_request(broker, DELETE_ACLS, EVERYBODY)
     }
 
     /// Sends `CreateAcls` or `DeleteAcls`. In version 1, the ACL to create and the filter for deletion have the same
     /// fields.
-    fn send_request(self, broker: SocketAddr, request: i16) -> Result<()> {
+    fn send_request(self, broker: SocketAddr, request: i16, principal: &str) -> Result<()> {
         let (kind, name) = match self {
             Self::Topic(name) => (2, name),
             Self::Group(name) => (3, name),
@@ -58,7 +66,7 @@ impl Resource<'_> {
         body.extend([0, 0, 0, 7, 0xff, 0xff, 0, 0, 0, 1, kind]);
         text(&mut body, name)?;
         body.push(PATTERN_LITERAL);
-        text(&mut body, EVERYBODY)?;
+        text(&mut body, principal)?;
         text(&mut body, ANY_HOST)?;
         body.extend([OPERATION_DESCRIBE, PERMISSION_ALLOW]);
         let mut stream = TcpStream::connect(broker)?;

@@ -4,8 +4,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use einmal::{Clock, SystemClock};
 use einmal_services::free_port;
 use rdkafka::ClientConfig;
 
@@ -100,7 +103,13 @@ impl SecureListeners {
             "ssl.truststore.type=PEM".to_owned(),
             format!("ssl.truststore.location={}", path("authority.pem")),
             "listener.name.mutual.ssl.client.auth=required".to_owned(),
-            "listener.name.sasl.sasl.enabled.mechanisms=SCRAM-SHA-512,PLAIN".to_owned(),
+            "listener.name.sasl.sasl.enabled.mechanisms=SCRAM-SHA-512,PLAIN,OAUTHBEARER".to_owned(),
+            // With any limit, a session also ends when its token expires.
+            "listener.name.sasl.oauthbearer.connections.max.reauth.ms=3600000".to_owned(),
+            format!(
+                "listener.name.sasl.oauthbearer.sasl.jaas.config={modules}.oauthbearer.OAuthBearerLoginModule \
+                 required unsecuredLoginStringClaim_sub=\"broker\";"
+            ),
             format!(
                 "listener.name.sasl.scram-sha-512.sasl.jaas.config={modules}.scram.ScramLoginModule required;"
             ),
@@ -130,9 +139,14 @@ impl SecureListeners {
 
     /// Configures `client` for the SASL listener, with the correct password.
     pub fn over_sasl(&self, client: &mut ClientConfig, mechanism: &str) {
-        self.use_listener(client, self.sasl, "sasl_ssl");
+        self.over_sasl_without_login(client);
         client.set("sasl.mechanism", mechanism);
         client.set("sasl.username", USER).set("sasl.password", &self.password);
+    }
+
+    /// Configures `client` for the SASL listener, without a mechanism or credentials.
+    pub fn over_sasl_without_login(&self, client: &mut ClientConfig) {
+        self.use_listener(client, self.sasl, "sasl_ssl");
     }
 
     fn use_listener(&self, client: &mut ClientConfig, port: u16, protocol: &str) {
@@ -150,6 +164,14 @@ impl SecureListeners {
         client.set("ssl.certificate.location", path_string(&self.file(&format!("{name}.pem"))));
         client.set("ssl.key.location", path_string(&self.file(&format!("{name}.key"))));
     }
+}
+
+/// Returns an unsigned JWT, which the SASL listener accepts for `lifetime`.
+#[must_use]
+pub fn unsigned_token(lifetime: Duration) -> String {
+    let expiry = Duration::from_micros(SystemClock.wall().after(lifetime).as_micros()).as_secs_f64();
+    let parts = [r#"{"alg":"none"}"#.to_owned(), format!(r#"{{"sub":"{USER}","exp":{expiry:.3}}}"#)];
+    parts.map(|part| BASE64_URL_SAFE_NO_PAD.encode(part) + ".").concat()
 }
 
 fn path_string(path: &Path) -> String {

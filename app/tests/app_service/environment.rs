@@ -1,9 +1,14 @@
 //! Connection settings from environment variables.
 
-use einmal_app::{Kafka, RabbitMq};
+use einmal::MemoryStore;
+use einmal_app::{Kafka, Plain, RabbitMq, Service};
+
+use crate::common::forward;
 
 const SECRET: &str = "hunter2";
 const BROKERS: (&str, &str) = ("KAFKA_BROKERS", "a:9092");
+/// Any readable file will do, because no client is started.
+const TOKEN: (&str, &str) = ("KAFKA_SASL_TOKEN_FILE", "Cargo.toml");
 
 #[test]
 fn each_spelling_of_the_brokers_is_read_and_an_empty_variable_is_ignored() {
@@ -33,6 +38,9 @@ fn kafka_variable_that_is_missing_or_conflicts_is_named_without_its_value() {
             "KAFKA_SASL_PASSWORD and KAFKA_PASSWORD_FILE are both",
         ),
         (&[BROKERS, ("KAFKA_PASSWORD_FILE", SECRET)], "KAFKA_PASSWORD_FILE must name a readable file"),
+        (&[BROKERS, ("KAFKA_SASL_TOKEN_FILE", SECRET)], "KAFKA_SASL_TOKEN_FILE must name a readable file"),
+        (&[BROKERS, password, TOKEN], "KAFKA_SASL_PASSWORD and KAFKA_SASL_TOKEN_FILE are both"),
+        (&[BROKERS, TOKEN], "KAFKA_SECURITY_PROTOCOL must be set to SASL_SSL"),
         (&[BROKERS, ("KAFKA_SSL_CA_LOCATION", "ca.pem")], "KAFKA_SECURITY_PROTOCOL must be set to SSL"),
     ] {
         let error = Kafka::from_vars(variables.iter().copied()).unwrap_err().to_string();
@@ -43,6 +51,19 @@ fn kafka_variable_that_is_missing_or_conflicts_is_named_without_its_value() {
     assert!(
         !format!("{kafka:?} {:?} {:?}", kafka.topic("t"), kafka.destination_builder("t")).contains(SECRET)
     );
+}
+
+#[tokio::test]
+async fn token_file_reaches_consumers_and_destinations() {
+    // Only a client that was given the token provider objects to another mechanism.
+    let variables = [("KAFKA_BROKERS", ","), TOKEN, ("KAFKA_SECURITY_PROTOCOL", "SASL_PLAINTEXT")];
+    let kafka = Kafka::from_vars(variables).unwrap().set("sasl.mechanism", "PLAIN");
+    let service = Service::new(MemoryStore::default()).consume(kafka.topic("t").group("g"), Plain(forward));
+    for error in
+        [kafka.destination("t").unwrap_err().to_string(), format!("{:?}", service.run().await.unwrap_err())]
+    {
+        assert!(error.contains("token_provider has no effect"), "{error}");
+    }
 }
 
 #[test]

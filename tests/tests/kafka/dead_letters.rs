@@ -179,7 +179,9 @@ async fn dead_letter_of_a_large_compressed_message_is_compressed_to_fit() {
     let record: FutureRecord<'_, [u8], [u8]> = FutureRecord::to(&topic.name).payload(&payload);
     producer.send(record, WAIT_TIMEOUT).await.unwrap();
 
-    let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap());
+    let mut member = topic.member();
+    member.remove("message.max.bytes");
+    let worker = KafkaWorker::builder(topic.config(member).build().unwrap());
     let handler = |_: Context| std::future::ready(Ok::<(), Failure>(()));
     let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
     running.until_committed(&topic, &[1]).await.unwrap();

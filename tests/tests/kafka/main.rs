@@ -9,8 +9,10 @@
 
 mod acls;
 mod backpressure;
+mod check;
 mod commits;
 mod conformance;
+mod consumer_protocol;
 mod crash_loop;
 mod dead_letters;
 mod fairness;
@@ -23,6 +25,7 @@ mod lag;
 mod lanes;
 mod logging;
 mod observe;
+mod producer_limits;
 mod recreated;
 #[cfg(feature = "secure")]
 mod registry;
@@ -31,6 +34,8 @@ mod static_membership;
 mod stuck;
 #[path = "../broker_support/mod.rs"]
 mod support;
+#[cfg(feature = "secure")]
+mod tokens;
 mod topics;
 #[cfg(feature = "secure")]
 mod zstd;

@@ -12,7 +12,7 @@ use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::mocking::MockCluster;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
-const RETENTION_WARNING: &str = "runs again. Give the worker's policy";
+const RETENTION_WARNING: &str = "runs again; give the worker's policy";
 
 fn start_worker(config: KafkaConfig) -> Running {
     let policy = Policy::builder().retention(Duration::from_secs(3_600)).build().unwrap();
@@ -112,7 +112,7 @@ async fn dead_letter_topic_with_too_small_a_message_limit_logs_a_warning() {
     let handler = |_: Context| std::future::ready(Ok::<(), Failure>(()));
     let worker = KafkaWorker::builder(config.build().unwrap()).build(MemoryStore::default(), handler);
     let worker = Running::start(worker.unwrap());
-    let warnings = |topic: &Topic| logs.lines(&["WARN", "Raise max.message.bytes of", &topic.name]);
+    let warnings = |topic: &Topic| logs.lines(&["WARN", "raise max.message.bytes of", &topic.name]);
     until("the warning", || Ok(!warnings(&large).is_empty())).await.unwrap();
     // The dead-letter topics are checked in one request, after the source topics.
     until("a log line for both topics", || {
@@ -180,7 +180,7 @@ async fn worker_keeps_running_if_the_broker_reports_no_topic_settings() {
     client.set("bootstrap.servers", mock.bootstrap_servers()).set("group.id", "g");
     let worker = start_worker(KafkaConfig::builder(client).topics([&name]).build().unwrap());
     until("the log line", || {
-        Ok(!logs.lines(&["INFO", "retention of these topics could not be read", &name]).is_empty())
+        Ok(!logs.lines(&["INFO", "the retention of topic", "could not be read", &name]).is_empty())
     })
     .await
     .unwrap();
