@@ -87,7 +87,8 @@ pub(crate) struct KafkaConnectionArgs {
 
 #[derive(clap::Args)]
 pub(crate) struct RabbitmqArgs {
-    /// amqp://… or amqps://…. Defaults to EINMAL_AMQP_URL, which keeps the password out of the process list.
+    /// amqp://… or amqps://…. Defaults to EINMAL_AMQP_URL, or else AMQP_URL and the RABBITMQ_* variables, which keep
+    /// the password out of the process list.
     url: Option<String>,
     /// The dead-letter queue, such as orders.dead-letter.
     queue: String,
@@ -117,10 +118,10 @@ pub(crate) struct RabbitmqArgs {
 
 #[derive(clap::Args)]
 #[command(next_help_heading = "Connection to the broker")]
-struct LoginArgs {
+pub(crate) struct LoginArgs {
     /// The user, instead of the one in the address or the settings.
     #[arg(long, value_name = "NAME")]
-    user: Option<String>,
+    pub(crate) user: Option<String>,
     /// The password. Or set EINMAL_KAFKA_PASSWORD or EINMAL_AMQP_PASSWORD.
     #[arg(long, value_name = "PATH")]
     password_file: Option<PathBuf>,
@@ -139,7 +140,7 @@ struct LoginArgs {
 }
 
 impl LoginArgs {
-    fn credentials(&self, variables: &'static str) -> Credentials<'_> {
+    pub(crate) fn credentials(&self, variables: &'static str) -> Credentials<'_> {
         Credentials {
             flags: "--",
             variables,

@@ -18,6 +18,7 @@ mod collect;
 mod confirm;
 mod credentials;
 mod dead_letters;
+mod doctor;
 mod exit;
 mod filter;
 mod get;
@@ -27,6 +28,8 @@ mod output;
 mod pause;
 mod progress;
 mod queue;
+#[cfg(feature = "rabbitmq")]
+mod rabbitmq;
 mod redrive;
 mod scope;
 #[cfg(feature = "serve")]
@@ -72,6 +75,7 @@ fn main() -> ExitCode {
 
 async fn run(global: &GlobalArgs, command: Command) -> Result<Exit> {
     match command {
+        Command::Doctor(args) => doctor::run(global, &args).await,
         Command::Collect(broker) => collect::run(global, broker).await,
         #[cfg(feature = "serve")]
         Command::Serve(serve) => serve::run(global, serve).await,

@@ -3,6 +3,7 @@
 mod address;
 mod connection;
 mod directory;
+mod directory_check;
 #[cfg(feature = "postgres")]
 mod postgres;
 #[cfg(feature = "redis")]
@@ -12,7 +13,7 @@ use anyhow::{Result, bail};
 use einmal::operator::Operator;
 
 use self::address::Address;
-pub(crate) use self::address::may_contain_password;
+pub(crate) use self::address::{is_given, may_contain_password};
 pub(crate) use self::connection::ConnectionArgs;
 use self::connection::{Backend, check_flags};
 pub(crate) use self::directory::has_store;
@@ -49,6 +50,20 @@ pub(crate) async fn open(global: &GlobalArgs, mode: OpenMode) -> Result<Store> {
         Address::Postgres(address) => Box::pin(postgres::open(address, global)).await,
         #[cfg(feature = "redis")]
         Address::Redis(address) => Box::pin(redis::open(address, global)).await,
+    }
+}
+
+/// Makes the checks of a starting worker, without creating or changing the store.
+pub(crate) async fn check(global: &GlobalArgs) -> Result<crate::doctor::Checked> {
+    match Address::resolve(global)? {
+        Address::Directory(path) => {
+            check_flags(global, Backend::Embedded)?;
+            directory_check::check(path, global.engine(path)).await
+        }
+        #[cfg(feature = "postgres")]
+        Address::Postgres(address) => Box::pin(postgres::check(address, global)).await,
+        #[cfg(feature = "redis")]
+        Address::Redis(address) => Box::pin(redis::check(address, global)).await,
     }
 }
 

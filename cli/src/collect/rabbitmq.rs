@@ -3,7 +3,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use einmal::operator::OperatorError;
 use einmal_amqp::{AmqpCollector, AmqpConfig, AmqpConfigBuilder as Builder, CollectError, Moved, OrderKey};
 use serde_json::json;
@@ -13,10 +13,9 @@ use crate::args::GlobalArgs;
 use crate::credentials::from_environment;
 use crate::exit::Exit;
 use crate::output::{self, errln, outln};
+use crate::rabbitmq::VARIABLES;
 use crate::store;
 use crate::text::{count_dead_letters, sanitize};
-
-const VARIABLES: &str = "EINMAL_AMQP";
 
 pub(super) async fn run(global: &GlobalArgs, args: &RabbitmqArgs) -> Result<Exit> {
     let RabbitmqArgs { queue, any_queue, confirmation, .. } = args;
@@ -84,12 +83,8 @@ pub(super) async fn run(global: &GlobalArgs, args: &RabbitmqArgs) -> Result<Exit
 
 fn config(args: &RabbitmqArgs) -> Result<AmqpConfig> {
     let url = args.url.clone().or(from_environment("EINMAL_AMQP_URL")?);
-    let url = url.context("no broker was given: name it before the queue, or set EINMAL_AMQP_URL")?;
     let order_key = args.order_header.clone().map(OrderKey::Header).unwrap_or_default();
-    let credentials = args.login.credentials(VARIABLES);
-    let config = AmqpConfig::builder(url, &args.queue).order_key(order_key).tls(credentials.tls()?);
-    let config = args.login.user.iter().fold(config, Builder::user);
-    let config = credentials.password()?.into_iter().fold(config, Builder::password);
+    let config = crate::rabbitmq::config(url, &args.queue, &args.login)?.order_key(order_key);
     let config = args.vhost.iter().fold(config, Builder::vhost);
     let config = args.connect_timeout.into_iter().fold(config, Builder::connect_timeout);
     let config = args.connection_name.iter().fold(config, Builder::connection_name);

@@ -85,6 +85,11 @@ impl Address {
     }
 }
 
+/// Returns whether a flag or the environment names a store.
+pub(crate) fn is_given(global: &GlobalArgs) -> bool {
+    global.store_file.is_some() || raw_address(global).is_ok()
+}
+
 /// Returns the unparsed address from `--store`, `--store-file` or `EINMAL_STORE`.
 fn raw_address(global: &GlobalArgs) -> Result<OsString> {
     match (&global.store, &global.store_file) {

@@ -13,6 +13,7 @@
 mod admin_ui;
 #[cfg(any(feature = "kafka", feature = "rabbitmq"))]
 mod brokers;
+mod doctor;
 mod harness;
 mod redrive_with_crashes;
 mod terminal;

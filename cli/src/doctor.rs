@@ -1,0 +1,117 @@
+//! `einmal doctor`: makes the checks of a starting worker on a store and a broker, without changing either. The checks
+//! themselves are in the crates of the stores and the adapters.
+
+mod broker;
+#[cfg(feature = "kafka")]
+mod kafka;
+#[cfg(feature = "rabbitmq")]
+mod rabbitmq;
+mod report;
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use einmal::check::Finding;
+use einmal::{Policy, PolicyBuilder};
+
+use self::broker::Broker;
+use self::report::Target;
+use crate::args::GlobalArgs;
+use crate::exit::Exit;
+use crate::output::errln;
+use crate::store;
+
+pub(crate) const HELP: &str = "\
+Use the worker's credentials, because their permissions are checked:
+  einmal doctor --store postgres://app@db/shop rabbitmq payments --declare
+
+Exit codes:
+  0  no check failed
+  1  a check failed, or gave a warning with --strict
+  2  invalid usage
+  4  a server is unreachable, and no other check failed";
+
+/// The name of a store or a broker, without any password, and its findings.
+pub(crate) type Checked = (String, Vec<Finding>);
+
+#[derive(clap::Args)]
+#[command(subcommand_value_name = "BROKER", subcommand_help_heading = "Brokers")]
+pub(crate) struct DoctorArgs {
+    #[command(subcommand)]
+    broker: Option<Broker>,
+    /// Fail on warnings too.
+    #[arg(long, global = true)]
+    strict: bool,
+    /// The time limit for all checks together.
+    #[arg(long, global = true, value_name = "DURATION", default_value = "30s")]
+    #[arg(value_parser = humantime::parse_duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    worker: WorkerArgs,
+}
+
+#[derive(clap::Args)]
+#[command(next_help_heading = "The worker's policy, if it differs from a Service's defaults")]
+struct WorkerArgs {
+    /// How long outcomes are retained.
+    #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    retention: Option<Duration>,
+    /// How often a message may fail.
+    #[arg(long, global = true, value_name = "COUNT")]
+    max_attempts: Option<u32>,
+    /// How long a handler may run.
+    #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    time_limit: Option<Duration>,
+}
+
+impl WorkerArgs {
+    fn policy(&self) -> Result<Policy> {
+        let policy = self.retention.into_iter().fold(Policy::builder(), PolicyBuilder::retention);
+        let policy = self.max_attempts.into_iter().fold(policy, PolicyBuilder::max_attempts);
+        Ok(self.time_limit.into_iter().fold(policy, PolicyBuilder::time_limit).build()?)
+    }
+
+    #[cfg(feature = "kafka")]
+    fn retention_or(&self, default: Duration) -> Result<Duration> {
+        Ok(self.policy()?.or_retention(default).rules().retention)
+    }
+}
+
+pub(crate) async fn run(global: &GlobalArgs, args: &DoctorArgs) -> Result<Exit> {
+    // Refuse an invalid policy even if no check reads it.
+    args.worker.policy()?;
+    let store = store::is_given(global).then(|| Box::pin(store::check(global)));
+    let broker = args.broker.as_ref().map(|broker| Box::pin(broker.check(&args.worker)));
+    match (&store, &broker) {
+        (None, None) => {
+            bail!("there is nothing to check: pass --store or set EINMAL_STORE, or name a broker")
+        }
+        (None, Some(_)) => errln!("No store was given, so only the broker is checked."),
+        (Some(_), None) => errln!("No broker was given, so only the store is checked."),
+        (Some(_), Some(_)) => {}
+    }
+    let (store, broker) =
+        tokio::try_join!(check("store", store, args.timeout), check("broker", broker, args.timeout))?;
+    let targets: Vec<_> = store.into_iter().chain(broker).collect();
+    let exit = report::exit(&targets, args.strict);
+    if global.json {
+        crate::output::json(&serde_json::json!({ "ok": exit == Exit::Success, "targets": targets }))?;
+    } else {
+        report::print(&targets)?;
+    }
+    Ok(exit)
+}
+
+async fn check(
+    kind: &'static str,
+    checks: Option<impl Future<Output = Result<Checked>>>,
+    limit: Duration,
+) -> Result<Option<Target>> {
+    let Some(checks) = checks else { return Ok(None) };
+    let (name, findings) = tokio::time::timeout(limit, checks).await.unwrap_or_else(|_| {
+        let found = format!("the checks did not finish within {limit:?}");
+        let fix = "check the address and the network, or raise --timeout";
+        Ok(("(no response)".to_owned(), vec![Finding::unreachable(found, fix)]))
+    })?;
+    Ok(Some(Target { kind, name, findings }))
+}

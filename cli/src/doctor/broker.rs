@@ -1,0 +1,38 @@
+//! The brokers that `einmal doctor` can check. Each has a module beside this one, with `Args` and `check`.
+
+#![allow(unused_variables, clippy::unused_async, reason = "a build can have no broker")]
+
+use anyhow::Result;
+
+use super::{Checked, WorkerArgs};
+
+#[derive(clap::Subcommand)]
+pub(super) enum Broker {
+    /// Check Kafka topics, their retention, the dead-letter topic and the ACLs.
+    #[cfg(feature = "kafka")]
+    Kafka(Box<super::kafka::Args>),
+    #[cfg(not(feature = "kafka"))]
+    #[command(about = "Not in this build: install with --features kafka")]
+    Kafka {
+        #[arg(hide = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
+    /// Check a RabbitMQ queue, its dead-letter queue and the user's permissions.
+    #[cfg(feature = "rabbitmq")]
+    Rabbitmq(Box<super::rabbitmq::Args>),
+}
+
+impl Broker {
+    pub(super) async fn check(&self, worker: &WorkerArgs) -> Result<Checked> {
+        match self {
+            #[cfg(feature = "kafka")]
+            Self::Kafka(args) => super::kafka::check(args, worker).await,
+            #[cfg(not(feature = "kafka"))]
+            Self::Kafka { arguments } => anyhow::bail!(
+                "this program was built without the Kafka client: run `cargo install --path cli --features kafka-tls`"
+            ),
+            #[cfg(feature = "rabbitmq")]
+            Self::Rabbitmq(args) => super::rabbitmq::check(args, worker).await,
+        }
+    }
+}

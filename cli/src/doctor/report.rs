@@ -1,0 +1,64 @@
+//! Prints the findings of `einmal doctor`, and derives its exit code.
+
+use anyhow::Result;
+use console::style;
+use einmal::check::{Finding, Severity};
+
+use crate::exit::Exit;
+use crate::output::outln;
+use crate::text::{sanitize, sanitize_with_limit};
+
+/// A store or a broker that was checked.
+#[derive(serde::Serialize)]
+pub(super) struct Target {
+    pub(super) kind: &'static str,
+    pub(super) name: String,
+    pub(super) findings: Vec<Finding>,
+}
+
+fn findings(targets: &[Target]) -> impl Iterator<Item = &Finding> {
+    targets.iter().flat_map(|target| &target.findings)
+}
+
+fn count(targets: &[Target], severity: Severity) -> usize {
+    findings(targets).filter(|finding| finding.severity == severity).count()
+}
+
+/// A failure takes precedence over an unreachable server, so that a pipeline retries only when that can help.
+pub(super) fn exit(targets: &[Target], is_strict: bool) -> Exit {
+    let has = |severity| count(targets, severity) > 0;
+    if has(Severity::Failed) || is_strict && has(Severity::Warning) {
+        Exit::NotDone
+    } else if has(Severity::Unreachable) {
+        Exit::Unavailable
+    } else {
+        Exit::Success
+    }
+}
+
+pub(super) fn print(targets: &[Target]) -> Result<()> {
+    // Findings quote the servers' responses.
+    let shown = |text: &str| sanitize_with_limit(text.as_bytes(), 4_000);
+    let width = findings(targets).map(|finding| finding.check.len()).max().unwrap_or_default();
+    for target in targets {
+        outln!("{}: {}", target.kind, sanitize(&target.name));
+        for finding in &target.findings {
+            let label = match finding.severity {
+                Severity::Passed => style("passed").green(),
+                Severity::Unchecked => style("unchecked"),
+                Severity::Warning => style("WARNING").yellow(),
+                _ => style("FAILED").red(),
+            };
+            outln!("  {label:9}  {:width$}  {}", finding.check, shown(&finding.found));
+            if let Some(fix) = &finding.fix {
+                outln!("  {:9}  {:width$}  fix: {}", "", "", shown(fix));
+            }
+        }
+        outln!("");
+    }
+    let [passed, unchecked, warned] =
+        [Severity::Passed, Severity::Unchecked, Severity::Warning].map(|severity| count(targets, severity));
+    let failed = findings(targets).filter(|finding| finding.is_failure()).count();
+    outln!("{passed} passed, {unchecked} unchecked, {warned} with a warning, {failed} failed.");
+    Ok(())
+}

@@ -1,0 +1,148 @@
+//! Tests `einmal doctor`: its output and exit codes, and that it changes nothing. The tests of each store and adapter
+//! cover the single checks.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::SystemTime;
+
+use einmal::{SledConfig, SledStore};
+use serde_json::Value;
+
+use crate::harness::{Deployment, StoreKind};
+
+const SECRET: &str = "hunter2";
+
+/// Runs the command with only these variables, checks its exit code and that it shows no secret, and returns its
+/// standard output.
+#[track_caller]
+fn doctor(arguments: &[&str], variables: &[(&str, &str)], code: i32) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_einmal"));
+    let output =
+        command.arg("doctor").args(arguments).env_clear().envs(variables.iter().copied()).output().unwrap();
+    let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {stdout}{stderr}");
+    assert!(!stdout.contains(SECRET) && !stderr.contains(SECRET), "{stdout}{stderr}");
+    stdout
+}
+
+fn snapshot(directory: &Path) -> BTreeMap<PathBuf, (SystemTime, Option<Vec<u8>>)> {
+    let mut files = BTreeMap::new();
+    for path in fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path()) {
+        files.extend(snapshot(&path));
+        files.insert(path.clone(), (path.metadata().unwrap().modified().unwrap(), fs::read(&path).ok()));
+    }
+    files
+}
+
+#[test]
+fn embedded_store_is_unchanged_and_can_be_checked_while_a_worker_runs() {
+    for kind in [StoreKind::Sled, StoreKind::Fjall] {
+        let mut deployment = Deployment::new(kind).unwrap();
+        let address = deployment.address.clone();
+        let (path, run) = (Path::new(&address), || doctor(&["--store", &address, "--strict"], &[], 0));
+        assert!(run().contains("no store yet") && !path.exists());
+        deployment.start_worker();
+        assert!(run().contains("a worker has the store open"));
+        deployment.kill_workers();
+        let before = snapshot(path);
+        assert!(run().contains("einmal verify"));
+        assert!(before == snapshot(path), "the files have changed");
+    }
+}
+
+#[tokio::test]
+async fn directory_fails_the_check_exactly_if_a_worker_refuses_it() {
+    let cases = [
+        ("lost+found", 0),
+        ("einmal.creating", 0),
+        ("einmal.unfinished", 1),
+        ("einmal.started", 1),
+        ("notes", 1),
+    ];
+    for (file, code) in cases {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join(file), "").unwrap();
+        doctor(&[], &[("EINMAL_STORE", folder.path().to_str().unwrap())], code);
+        doctor(&["--store", folder.path().join(file).to_str().unwrap()], &[], 1);
+        assert_eq!(
+            SledStore::open(SledConfig::new(folder.path()).unwrap()).await.is_ok(),
+            code == 0,
+            "{file}"
+        );
+    }
+    doctor(&[], &[], 2);
+}
+
+#[cfg(all(feature = "postgres", feature = "redis"))]
+#[test]
+fn shared_store_passes_and_is_not_created() {
+    for kind in [StoreKind::Postgres, StoreKind::Redis] {
+        let Some(mut deployment) = Deployment::new(kind) else { continue };
+        assert!(doctor(&["--store", &deployment.address], &[], 0).contains("durability"));
+        let stats = deployment.einmal(&["stats"]).output().unwrap();
+        assert!(String::from_utf8_lossy(&stats.stderr).contains("there is no store"), "{stats:?}");
+        deployment.start_worker();
+        doctor(&["--store", &deployment.address], &[], 0);
+    }
+}
+
+#[cfg(all(feature = "postgres", feature = "redis", feature = "rabbitmq"))]
+#[test]
+fn silent_and_stopped_servers_are_unreachable() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    for port in [listener.local_addr().unwrap().port(), einmal_services::free_port().unwrap()] {
+        let url = |scheme| format!("{scheme}://app:{SECRET}@127.0.0.1:{port}");
+        for store in [url("postgres"), url("redis")] {
+            let arguments =
+                ["--store", &store, "rabbitmq", &url("amqp"), "orders", "--json", "--timeout", "500ms"];
+            let report: Value = serde_json::from_str(&doctor(&arguments, &[], 4)).unwrap();
+            assert_eq!(report["ok"], false);
+            for (index, kind) in ["store", "broker"].into_iter().enumerate() {
+                assert_eq!(report["targets"][index]["kind"], kind);
+                assert_eq!(report["targets"][index]["findings"][0]["severity"], "unreachable");
+            }
+        }
+        doctor(&["rabbitmq", &url("amqp")], &[("AMQP_URL", &url("amqp"))], 2);
+    }
+}
+
+#[cfg(feature = "rabbitmq")]
+#[tokio::test]
+async fn rabbitmq_is_checked_with_the_variables_of_a_service() {
+    use einmal_amqp::lapin::options::{QueueDeclareOptions, QueueDeleteOptions};
+    use einmal_amqp::lapin::types::FieldTable;
+    use einmal_services::{Service, address_or_skip};
+
+    let Some(url) = address_or_skip(Service::RabbitMq, "operating::doctor") else { return };
+    let queue = &*format!("doctor-{}", std::process::id());
+    let (right, wrong) = ([("CLOUDAMQP_URL", &*url)], [("AMQP_URL", &*url), ("RABBITMQ_PASSWORD", SECRET)]);
+    doctor(&["rabbitmq", queue, "--declare", "--strict"], &right, 0);
+    assert!(doctor(&["rabbitmq", queue], &right, 1).contains("fix: create it"));
+    assert!(doctor(&["rabbitmq", queue, "--declare"], &wrong, 1).contains("ACCESS_REFUSED"));
+    doctor(&["rabbitmq", &url, queue, "--declare"], &wrong, 0);
+
+    let connection = einmal_amqp::AmqpConfig::builder(&url, queue).build().unwrap().connect().await.unwrap();
+    let channel = connection.create_channel().await.unwrap();
+    channel.queue_declare(queue.into(), QueueDeclareOptions::durable(), FieldTable::default()).await.unwrap();
+    assert!(doctor(&["rabbitmq", queue], &right, 0).contains("1 with a warning"));
+    doctor(&["rabbitmq", queue, "--strict"], &right, 1);
+    doctor(&["rabbitmq", queue, "--declare"], &right, 1);
+    doctor(&["rabbitmq", queue, "--declare", "--only-beside", "--strict"], &right, 0);
+    channel.queue_delete(queue.into(), QueueDeleteOptions::default()).await.unwrap();
+}
+
+#[cfg(feature = "kafka")]
+#[test]
+fn missing_kafka_topic_fails_and_is_not_created() {
+    use einmal_services::{Service, address_or_skip};
+
+    let Some(hosts) = address_or_skip(Service::Kafka, "operating::doctor") else { return };
+    let topic = &*format!("doctor-{}", std::process::id());
+    let variables = [("KAFKA_BROKERS", &*hosts), ("KAFKA_GROUP_ID", topic)];
+    for _ in 0..2 {
+        assert!(doctor(&["kafka", "--topic", topic], &variables, 1).contains("there is no topic"));
+    }
+    doctor(&["kafka", &format!("app:{SECRET}@{hosts}"), "--topic", topic, "--group", topic], &[], 2);
+}
