@@ -78,6 +78,7 @@ pages! {
     reference_metrics: "../../docs/reference/metrics.md",
     reference_dead_letter_headers: "../../docs/reference/dead-letter-headers.md",
     reference_webhook_providers: "../../docs/reference/webhook-providers.md",
+    reference_managed_services: "../../docs/reference/managed-services.md",
     reference_performance: "../../docs/reference/performance.md",
     reference_glossary: "../../docs/reference/glossary.md",
     reference_upgrading: "../../docs/reference/upgrading.md",
