@@ -10,7 +10,9 @@
 //! | `commit`, `metadata`, `probe`, `topics` | are the helper threads |
 //! | `monitor` | derives consumer lag and health issues from the client's statistics |
 //! | `health` | turns the client's errors into health issues |
-//! | `membership` | detects a consumer that can't join its group |
+//! | `membership` | detects a consumer that can't join its group, or whose session has expired |
+//! | `fatal` | decides whether a new client can recover from a fatal error |
+//! | `subscription` | hides the differences between the group protocols in patterns and missing topics |
 //! | `topic_ids` | detects a topic that was deleted and recreated |
 //! | `start_offset` | validates the committed offset of a newly assigned partition |
 //! | `resets`, `corrupt_batch` | explain offset resets and checksum errors |
@@ -26,6 +28,7 @@ pub(crate) mod commit;
 pub(crate) mod consumer;
 pub(crate) mod context;
 pub(crate) mod corrupt_batch;
+pub(crate) mod fatal;
 pub(crate) mod health;
 pub(crate) mod membership;
 pub(crate) mod metadata;
@@ -39,6 +42,7 @@ pub(crate) mod scan;
 pub(crate) mod session;
 pub(crate) mod start_offset;
 pub(crate) mod state;
+pub(crate) mod subscription;
 pub(crate) mod topic_checks;
 pub(crate) mod topic_ids;
 pub(crate) mod topics;

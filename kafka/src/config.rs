@@ -4,6 +4,7 @@ pub(crate) mod check;
 pub(crate) mod credentials;
 pub(crate) mod features;
 mod normalize;
+pub(crate) mod protocol;
 pub(crate) mod redact;
 
 use std::fmt;
@@ -18,7 +19,7 @@ use rdkafka::types::RDKafkaType;
 pub use self::normalize::tidy;
 use self::redact::redacted;
 use crate::client::rotation::fetch_password;
-use crate::client::topic_ids::DEBUG_CONTEXT;
+use crate::client::{membership, topic_ids};
 use crate::token::TokenProvider;
 
 /// The settings of a consumer, created with [`KafkaConfig::builder`].
@@ -60,6 +61,7 @@ pub(crate) struct Limits {
     pub(crate) queue_bytes: usize,
     pub(crate) pause_after: Duration,
     pub(crate) max_span: usize,
+    pub(crate) broker_session_timeout: Option<Duration>,
 }
 
 impl Default for Limits {
@@ -73,6 +75,7 @@ impl Default for Limits {
             queue_bytes: 16 * 1024 * 1024,
             pause_after: Duration::from_millis(500),
             max_span: 10_000,
+            broker_session_timeout: None,
         }
     }
 }
@@ -93,6 +96,9 @@ impl KafkaConfig {
     /// group, so there is no rebalance if it is back within `session.timeout.ms`. Its partitions are not consumed in
     /// the meantime. A second member with the same ID fences the first, which stops with a fatal error, so give each
     /// replica its own ID.
+    ///
+    /// `group.protocol=consumer` selects the group protocol of Kafka 4 (KIP-848). There, the second member with an ID
+    /// waits until the first has left.
     pub fn builder(client: ClientConfig) -> KafkaConfigBuilder {
         KafkaConfigBuilder {
             client,
@@ -126,13 +132,14 @@ impl KafkaConfig {
         self.client.get("auto.offset.reset").is_some_and(|reset| reset.eq_ignore_ascii_case("error"))
     }
 
-    /// Returns the client's settings, extended so that it logs topic IDs.
-    pub(crate) fn with_topic_id_log(&self) -> ClientConfig {
-        let contexts = self.client.get("debug").filter(|existing| !existing.trim().is_empty());
-        let contexts = contexts
-            .map_or_else(|| DEBUG_CONTEXT.to_owned(), |existing| format!("{existing},{DEBUG_CONTEXT}"));
+    /// Returns the client's settings, extended so that it logs topic IDs and the heartbeats of the consumer protocol.
+    pub(crate) fn with_debug_log(&self) -> ClientConfig {
+        let existing = self.client.get("debug").filter(|existing| !existing.trim().is_empty());
+        let heartbeats = protocol::is_consumer(&self.client).then_some(membership::DEBUG_CONTEXT);
+        let contexts: Vec<_> =
+            existing.into_iter().chain([topic_ids::DEBUG_CONTEXT]).chain(heartbeats).collect();
         let mut client = self.client.clone();
-        client.set("debug", contexts).set_log_level(RDKafkaLogLevel::Debug);
+        client.set("debug", contexts.join(",")).set_log_level(RDKafkaLogLevel::Debug);
         client
     }
 
@@ -282,6 +289,23 @@ impl KafkaConfigBuilder {
         self
     }
 
+    /// Tells a consumer with `group.protocol=consumer` the session timeout that the broker applies to its group. The
+    /// default is 45 s, like the broker's.
+    ///
+    /// After this long without a successful heartbeat, the consumer treats its partitions as lost and rejoins.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(builder: einmal_kafka::KafkaConfigBuilder) {
+    /// // The group has `consumer.session.timeout.ms=60000`.
+    /// let builder = builder.broker_session_timeout(Duration::from_secs(60));
+    /// # }
+    /// ```
+    pub const fn broker_session_timeout(mut self, timeout: Duration) -> Self {
+        self.limits.broker_session_timeout = Some(timeout);
+        self
+    }
+
     /// Sets the timeout for closing, which covers the final commit and leaving the group. The default is 20 s, and
     /// the range is 1 s to 10 min.
     #[doc(alias = "close_timeout")]
@@ -361,6 +385,7 @@ impl KafkaConfigBuilder {
         features::features(&client, tokens.is_some())?;
         check::force_safe_settings(&mut client)?;
         check::apply_defaults(&mut client);
+        protocol::check_settings(&mut client, &limits)?;
         check::strategy(&client)?;
         let (session_timeout, max_poll_interval) = check::intervals(&client, &limits)?;
         // This check comes last, because the checks above give clearer errors.

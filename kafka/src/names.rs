@@ -6,7 +6,8 @@ pub const ASSIGNED: &str = "einmal_kafka_assigned_partitions";
 /// `topic` and `partition`. It is 0 when only transaction markers, aborted records or compacted gaps remain, and after
 /// the partition is revoked.
 pub const LAG: &str = "einmal_kafka_consumer_lag";
-/// Counter: replacements of the consumer's client, by label `reason`: `topic_recreated` or `join_lost`.
+/// Counter: replacements of the consumer's client, by label `reason`: `topic_recreated`, `join_lost`,
+/// `join_refused`, `session_lost` or `fenced`.
 pub const CLIENT_RESTARTS: &str = "einmal_kafka_client_restarts_total";
 /// Counter: commits of a partition's offset, by label `result`: `ok`, `error`, or `lost` if the member no longer
 /// owned the partition, which is normal in a rebalance.

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use einmal::{Clock, SystemClock};
 use einmal_kafka::{KafkaConfig, KafkaConfigBuilder};
 use einmal_services::{Service, address_or_skip};
-use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
+use rdkafka::admin::{AdminClient, AdminOptions, AlterConfig, NewTopic, ResourceSpecifier, TopicReplication};
 use rdkafka::client::{ClientContext, DefaultClientContext};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
@@ -26,6 +26,27 @@ pub use crate::running::{WAIT_TIMEOUT, until};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The environment variable that makes the members of test groups use the consumer protocol, if it is `consumer`.
+pub const GROUP_PROTOCOL_VARIABLE: &str = "EINMAL_TEST_GROUP_PROTOCOL";
+
+/// Returns whether [`GROUP_PROTOCOL_VARIABLE`] selects the consumer protocol.
+#[must_use]
+pub fn consumer_protocol_is_selected() -> bool {
+    std::env::var(GROUP_PROTOCOL_VARIABLE).is_ok_and(|protocol| protocol == "consumer")
+}
+
+/// The broker's session timeout for a test group that uses the consumer protocol.
+pub const CONSUMER_SESSION_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// Selects the consumer protocol, and removes the settings of the classic one.
+pub fn set_consumer_protocol(client: &mut ClientConfig) {
+    client.set("group.protocol", "consumer");
+    client
+        .remove("session.timeout.ms")
+        .remove("heartbeat.interval.ms")
+        .remove("partition.assignment.strategy");
+}
+
 /// A topic, and the consumer group of the same name that reads it.
 #[allow(missing_debug_implementations, reason = "the client does not implement Debug")]
 pub struct Topic {
@@ -36,6 +57,7 @@ pub struct Topic {
     /// The number of partitions that the topic was created with.
     pub partitions: usize,
     observer: BaseConsumer,
+    pub(crate) consumer_protocol: bool,
 }
 
 impl Topic {
@@ -67,9 +89,28 @@ impl Topic {
             .with_env_filter(EnvFilter::from_default_env())
             .try_init();
         let observer = client(&brokers).set("group.id", &name).set("enable.auto.commit", "false").create()?;
-        let topic = Self { brokers, name, partitions, observer };
+        let mut topic = Self { brokers, name, partitions, observer, consumer_protocol: false };
         topic.make(settings).await?;
+        if consumer_protocol_is_selected() {
+            topic.use_consumer_protocol().await?;
+        }
         Ok(topic)
+    }
+
+    /// Makes later members use the consumer protocol (KIP-848), and gives the group short timeouts on the broker.
+    ///
+    /// # Errors
+    /// If the broker refuses the settings.
+    pub async fn use_consumer_protocol(&mut self) -> Result<()> {
+        self.consumer_protocol = true;
+        let session = CONSUMER_SESSION_TIMEOUT.as_millis().to_string();
+        let settings = AlterConfig::new(ResourceSpecifier::Group(&self.name))
+            .set("consumer.session.timeout.ms", &session)
+            .set("consumer.assignment.interval.ms", "0")
+            .set("consumer.heartbeat.interval.ms", "500");
+        let results = self.admin()?.alter_configs([&settings], &options()).await?;
+        ensure!(results.iter().all(Result::is_ok), "could not configure the group: {results:?}");
+        Ok(())
     }
 
     /// Creates the topic on the broker. It retries while a topic of the same name is still being deleted.
@@ -161,11 +202,17 @@ impl Topic {
         client.set("heartbeat.interval.ms", "500");
         // Frequent refreshes let it notice new and deleted topics and partitions quickly.
         client.set("topic.metadata.refresh.interval.ms", "500");
+        if self.consumer_protocol {
+            set_consumer_protocol(&mut client);
+        }
         client
     }
 
     /// Returns the configuration of a consumer that subscribes to this topic.
-    pub fn config(&self, client: ClientConfig) -> KafkaConfigBuilder {
+    pub fn config(&self, mut client: ClientConfig) -> KafkaConfigBuilder {
+        if self.consumer_protocol {
+            set_consumer_protocol(&mut client);
+        }
         KafkaConfig::builder(client).topics([&self.name]).drain(Duration::from_secs(3))
     }
 

@@ -5,16 +5,21 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use anyhow::{Context, Result};
 use einmal_services::proxy::{Action, Direction, Hook, Proxy};
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::types::RDKafkaApiKey as Api;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::kafka::{Topic, WAIT_TIMEOUT};
+
+/// The API key of `ConsumerGroupHeartbeat`, which rdkafka does not list.
+const CONSUMER_GROUP_HEARTBEAT: i16 = 68;
 
 /// The API keys of the requests whose responses are lost or delayed.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +35,7 @@ struct ProxyState {
     broker_port: u16,
     rules: watch::Sender<Rules>,
     lost: AtomicUsize,
+    first_join: OnceLock<Vec<u8>>,
 }
 
 /// A running proxy. Dropping it closes its connections.
@@ -55,6 +61,7 @@ impl KafkaProxy {
             broker_port,
             rules: watch::Sender::default(),
             lost: 0.into(),
+            first_join: OnceLock::new(),
         });
         let hook_state = Arc::clone(&state);
         let new_hook = move |address: SocketAddr| KafkaHook {
@@ -83,6 +90,27 @@ impl KafkaProxy {
     /// Delays the responses to these requests, and all later ones on their connection. Replaces the previous rule.
     pub fn delay(&self, apis: &[Api]) {
         self.state.rules.send_replace(Rules { delay: api_keys(apis), ..Rules::default() });
+    }
+
+    /// Like [`delay`](Self::delay), for the heartbeats of the consumer protocol.
+    pub fn delay_consumer_heartbeats(&self) {
+        self.state.rules.send_replace(Rules { delay: vec![CONSUMER_GROUP_HEARTBEAT], ..Rules::default() });
+    }
+
+    /// Closes all open connections.
+    pub fn cut(&self) {
+        self.proxy.cut();
+    }
+
+    /// Sends the first `JoinGroup` request again, as if the network had delayed it, and waits for the response.
+    ///
+    /// # Errors
+    /// If there was no such request, or the broker does not respond.
+    pub async fn replay_first_join(&self) -> Result<()> {
+        let mut connection = TcpStream::connect(self.proxy.address()).await?;
+        connection.write_all(self.state.first_join.get().context("no member has joined")?).await?;
+        tokio::time::timeout(WAIT_TIMEOUT, connection.read_u32()).await??;
+        Ok(())
     }
 
     /// Forwards all responses again, including the delayed ones.
@@ -131,6 +159,9 @@ impl KafkaHook {
 
     /// Records a request, which starts with its length, API key, API version and correlation ID.
     fn on_request(&self, frame: &[u8]) -> Option<Action> {
+        if field(frame, 4)? == (Api::JoinGroup as i16).to_be_bytes() {
+            self.state.first_join.get_or_init(|| frame.to_vec());
+        }
         self.requests().insert(field(frame, 8)?, i16::from_be_bytes(field(frame, 4)?));
         Some(Action::Forward)
     }

@@ -21,6 +21,8 @@ const PARTITIONS: usize = 6;
 const TOTAL_MEMBERS: usize = 20;
 const MESSAGES: usize = 10_000;
 const MAX_MEMBERS: usize = 3;
+/// Used in place of an assignment strategy, which the broker chooses under this protocol.
+const CONSUMER_PROTOCOL: &str = "consumer protocol";
 
 /// A handler that writes a row in the outcome's transaction.
 struct RowHandler {
@@ -88,7 +90,10 @@ fn check_committed_offsets(topic: &Topic, store: &SledStore, last_committed: &mu
 /// group is too large. Every `crash_every`-th new member is instead dropped with work in flight, which simulates a
 /// crash.
 async fn churn_members(test: &str, strategy: &str, crash_every: usize) {
-    let Some(topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
+    let Some(mut topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
+    if strategy == CONSUMER_PROTOCOL {
+        topic.use_consumer_protocol().await.unwrap();
+    }
     let directory = tempfile::tempdir().unwrap();
     let store = SledStore::open(SledConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
     let runs = Runs::default();
@@ -96,7 +101,9 @@ async fn churn_members(test: &str, strategy: &str, crash_every: usize) {
     let lease = Duration::from_secs(if crash_every > TOTAL_MEMBERS { 30 } else { 5 });
     let (mut last_committed, mut produced, mut crashes, mut interrupted) = (vec![0; PARTITIONS], 0, 0, 0);
     let mut members = VecDeque::new();
-    for nth in 1..=TOTAL_MEMBERS {
+    // Each handover takes several heartbeats under the consumer protocol.
+    let total_members = if strategy == CONSUMER_PROTOCOL { 7 } else { TOTAL_MEMBERS };
+    for nth in 1..=total_members {
         let member = join(&topic, strategy, lease, &store, &runs);
         let settled = member.running.until("a settle by the newest member", || {
             topic.produce(produced..produced + 120)?;
@@ -155,7 +162,7 @@ async fn churn_members(test: &str, strategy: &str, crash_every: usize) {
     );
     store.close().await.unwrap();
     println!(
-        "{strategy}: {TOTAL_MEMBERS} members settled something, {crashes} died and left {interrupted} deliveries; \
+        "{strategy}: {total_members} members settled something, {crashes} died and left {interrupted} deliveries; \
          {total} messages, {} IDs, {again} repeated runs",
         runs.ids()
     );
@@ -183,4 +190,10 @@ async fn member_crashes_in_an_eager_group_apply_each_effect_once() {
 async fn member_crashes_in_a_cooperative_group_apply_each_effect_once() {
     let test = "member_crashes_in_a_cooperative_group_apply_each_effect_once";
     churn_members(test, "cooperative-sticky", 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_churn_and_crashes_under_the_consumer_protocol_apply_each_effect_once() {
+    let test = "member_churn_and_crashes_under_the_consumer_protocol_apply_each_effect_once";
+    churn_members(test, CONSUMER_PROTOCOL, 3).await;
 }

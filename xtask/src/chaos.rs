@@ -13,7 +13,13 @@ use crate::services::{Provider, Session};
 #[derive(Subcommand)]
 pub(crate) enum Task {
     /// Run a worker against a dedicated Kafka broker, started from locally installed programs.
-    Kafka(RunArgs),
+    Kafka {
+        /// Use `group.protocol=consumer` (KIP-848).
+        #[arg(long)]
+        consumer_protocol: bool,
+        #[command(flatten)]
+        run: RunArgs,
+    },
     /// Run a worker against a dedicated RabbitMQ broker, started from locally installed programs.
     Amqp {
         /// The queue type.
@@ -91,7 +97,10 @@ pub(crate) struct RunArgs {
 
 pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
     match task {
-        Task::Kafka(run) => run_broker(root, Service::Kafka, "kafka", run),
+        Task::Kafka { consumer_protocol: true, run } => {
+            run_broker(root, Service::Kafka, "kafka-consumer-protocol", run)
+        }
+        Task::Kafka { consumer_protocol: false, run } => run_broker(root, Service::Kafka, "kafka", run),
         Task::Amqp { queue: Queue::Quorum, run } => run_broker(root, Service::RabbitMq, "quorum", run),
         Task::Amqp { queue: Queue::Classic, run } => run_broker(root, Service::RabbitMq, "classic", run),
         Task::Postgres(run) => {

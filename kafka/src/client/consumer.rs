@@ -205,7 +205,7 @@ impl PollThread {
             && let Some(restart) = Poller::new(&current.consumer, self.config.is_static()).run()?
         {
             metrics::counter!(names::CLIENT_RESTARTS, "reason" => restart.label()).increment(1);
-            session.take().map_or(Ok(()), Session::retire)?;
+            session.take().map_or(Ok(()), |old| old.retire(restart))?;
             if lock(&self.state).close_by.is_none() {
                 *session = Some(Session::start(&self.config, &self.state, &self.commands)?);
             }

@@ -12,10 +12,11 @@ use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 
 use crate::client::health::{TOKEN_ISSUE, is_refusal};
+use crate::client::membership::GroupEvent;
 use crate::client::resets::Reset;
-use crate::client::state::{ConsumerState, lock, now};
+use crate::client::state::{ConsumerState, RestartReason, lock, now};
 use crate::client::topic_ids;
-use crate::config::KafkaConfig;
+use crate::config::{KafkaConfig, protocol};
 use crate::names;
 use crate::token::{self, TokenProvider};
 
@@ -29,6 +30,9 @@ pub(crate) struct GroupContext {
     max_level: u8,
     /// Whether this client has been replaced by another one, which now owns the state.
     retired: AtomicBool,
+    is_consumer_protocol: bool,
+    /// See [`is_starved`](Self::is_starved).
+    starved: AtomicBool,
     tokens: Option<TokenProvider>,
 }
 
@@ -37,7 +41,15 @@ impl GroupContext {
         let (client, tokens) = (&config.client, config.tokens.clone());
         let limit = if client.get("debug").is_some() { Level::Debug } else { Level::Info };
         let max_level = (client.log_level as u8).min(limit as u8);
-        Self { state, callback_count: AtomicU64::new(0), max_level, retired: AtomicBool::new(false), tokens }
+        Self {
+            state,
+            callback_count: AtomicU64::new(0),
+            max_level,
+            retired: AtomicBool::new(false),
+            is_consumer_protocol: protocol::is_consumer(&config.client),
+            starved: AtomicBool::new(false),
+            tokens,
+        }
     }
 
     /// Stops this client's callbacks from changing the state.
@@ -47,6 +59,12 @@ impl GroupContext {
 
     fn is_retired(&self) -> bool {
         self.retired.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether the client has exceeded `max.poll.interval.ms` under the consumer protocol. From then on, each
+    /// poll queues a debug line ahead of all other events, so a revocation is never served.
+    pub(crate) fn is_starved(&self) -> bool {
+        self.starved.load(Ordering::SeqCst)
     }
 
     /// Returns the number of log, statistics and error callbacks so far. These events share a queue with the
@@ -64,6 +82,10 @@ impl GroupContext {
         let partitions = partition_list(list);
         let lost = consumer.assignment_lost();
         tracing::info!(partitions = ?partitions, lost, "partitions are revoked");
+        // Being fenced also loses the partitions, but it is not evidence of an earlier fault.
+        if lost && consumer.client().fatal_error().is_none() {
+            self.state().membership.interrupted();
+        }
         self.state().revoke(&partitions, lost);
         metrics::counter!(names::REBALANCES, "kind" => if lost { "lost" } else { "revoked" }).increment(1);
     }
@@ -93,13 +115,22 @@ impl ClientContext for GroupContext {
         if level as u8 <= self.max_level {
             log_line(level, facility, line);
         }
+        let starves = self.is_consumer_protocol && facility == "MAXPOLL";
+        self.starved.fetch_or(starves, Ordering::SeqCst);
         if self.is_retired() {
             return;
         }
-        if let Some((topic, id)) = topic_ids::parse(facility, line) {
+        if starves {
+            let mut state = self.state();
+            let all = state.ledger.all();
+            state.revoke(&all, /* lost */ true);
+            state.restart = Some(RestartReason::SessionLost);
+        } else if let Some((topic, id)) = topic_ids::parse(facility, line) {
             self.state().observe_topic_id(topic, id);
         } else if let Some(reset) = Reset::parse(facility, line).filter(|_| !matches!(level, Level::Debug)) {
             self.state().reset(reset);
+        } else if let Some(event) = GroupEvent::parse(facility, line) {
+            self.state().membership.observe_event(event, now());
         }
     }
 
@@ -117,7 +148,8 @@ impl ClientContext for GroupContext {
         if is_refusal(code(&error), reason) {
             self.tokens.iter().for_each(TokenProvider::refused);
         }
-        if !self.is_retired() {
+        // The text of `FencedInstanceId` blames another consumer, which may not exist. `fatal` explains it instead.
+        if !self.is_retired() && code(&error) != Code::FencedInstanceId {
             self.state().client_health.record_error(code(&error), reason, now());
         }
     }

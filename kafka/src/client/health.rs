@@ -158,6 +158,11 @@ impl ClientHealth {
         self.topics.due(now)
     }
 
+    /// Records a missing topic that the client has not reported.
+    pub(crate) fn observe_topic_missing(&mut self, topic: &str, code: Code, now: Duration) {
+        self.topics.observe_missing(topic, code, now);
+    }
+
     /// Records that a missing topic exists now.
     pub(crate) fn observe_topic_exists(&mut self, topic: &str, now: Duration) {
         self.topics.observe_exists(topic, now);
@@ -248,6 +253,10 @@ const fn advice(code: Code) -> &'static str {
         Code::AutoOffsetReset => {
             ". The group has no valid offset there, and auto.offset.reset is error: stop its members, set an offset, and \
              start them again"
+        }
+        Code::UnreleasedInstanceId => {
+            ". The consumer waits until its group.instance.id is free. After a crash or a network fault, that takes \
+             one session timeout. If it takes longer, check that each replica has its own ID"
         }
         Code::GroupAuthorizationFailed => ". The client's principal needs a READ ACL on the group",
         Code::TopicAuthorizationFailed => ". The client's principal needs a READ ACL on the topic",

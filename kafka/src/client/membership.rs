@@ -3,6 +3,9 @@
 //! librdkafka waits up to `max.poll.interval.ms` for that response, because a rebalance may take that long. Only the
 //! coordinator can tell a slow rebalance from a lost response: it holds the response back only while the group
 //! prepares a rebalance.
+//!
+//! Under the consumer protocol, librdkafka has no session timeout, and a member without partitions never leaves the
+//! join state `init`. Only the heartbeats in its log show that it is a member.
 
 use std::time::Duration;
 
@@ -17,13 +20,44 @@ const MARGIN: Duration = Duration::from_secs(5);
 /// statistics, the issue appears within a minute.
 const MAX_WAIT: Duration = Duration::from_secs(50);
 
-// Two of librdkafka's join states.
+/// The `debug` context in which librdkafka logs heartbeats.
+pub(crate) const DEBUG_CONTEXT: &str = "cgrp";
+
+/// How long after a rejoin a request from before the interruption may still reach the coordinator.
+const STALE_REQUEST_WINDOW: Duration = Duration::from_secs(60);
+
+// Three of librdkafka's join states.
+const INIT: &str = "init";
 const STEADY: &str = "steady";
 const WAIT_JOIN: &str = "wait-join";
 
 /// How many times in a row the coordinator must report that no rebalance is being prepared, before the `JoinGroup`
 /// response counts as lost. A single report could coincide with the end of a rebalance.
 const CONFIRMATIONS: u8 = 2;
+
+/// An event that librdkafka reports only in its log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum GroupEvent {
+    /// A heartbeat of the consumer protocol succeeded.
+    Heartbeat,
+    /// The client has exceeded its session timeout or its poll interval, and has discarded its member ID.
+    TimedOut,
+    /// An established connection to the coordinator broke.
+    Disconnected,
+}
+
+impl GroupEvent {
+    pub(crate) fn parse(facility: &str, line: &str) -> Option<Self> {
+        match facility {
+            "HEARTBEAT" if line.contains("Heartbeat response received for member") => Some(Self::Heartbeat),
+            "SESSTMOUT" | "MAXPOLL" => Some(Self::TimedOut),
+            "FAIL" if line.contains("GroupCoordinator") && line.contains("in state UP") => {
+                Some(Self::Disconnected)
+            }
+            _ => None,
+        }
+    }
+}
 
 /// Tracks whether the consumer is in its group, and for how long it has not been.
 #[derive(Debug)]
@@ -40,6 +74,11 @@ pub(crate) struct Membership {
     rebalancing: bool,
     /// How often in a row the coordinator had no rebalance in preparation while the client waited for its response.
     confirmations: u8,
+    session_timeout: Duration,
+    /// The current client's last successful heartbeat under the consumer protocol.
+    last_heartbeat: Option<Duration>,
+    /// Until when the coordinator may receive a request that was sent with an earlier member ID, or without one.
+    stale_requests_until: Duration,
 }
 
 impl Membership {
@@ -51,13 +90,17 @@ impl Membership {
             outside_since: Some(now),
             was_member: false,
             client_created_at: now,
-            join_state: "init".to_owned(),
+            join_state: INIT.to_owned(),
             rebalancing: false,
             confirmations: 0,
+            session_timeout,
+            last_heartbeat: None,
+            stale_requests_until: Duration::ZERO,
         }
     }
 
-    pub(crate) fn joined(&mut self) {
+    pub(crate) fn joined(&mut self, now: Duration) {
+        self.stale_requests_until = self.stale_requests_until.min(now + STALE_REQUEST_WINDOW);
         (self.outside_since, self.was_member) = (None, true);
         (self.rebalancing, self.confirmations) = (false, 0);
         STEADY.clone_into(&mut self.join_state);
@@ -66,8 +109,8 @@ impl Membership {
 
     /// Records the join state from the client's statistics.
     pub(crate) fn observe(&mut self, join_state: &str, now: Duration) {
-        if join_state == STEADY {
-            return self.joined();
+        if join_state == STEADY || (join_state == INIT && self.has_heartbeat()) {
+            return self.joined(now);
         }
         self.outside_since.get_or_insert(now);
         join_state.clone_into(&mut self.join_state);
@@ -85,8 +128,42 @@ impl Membership {
         self.rebalancing = rebalancing || (self.rebalancing && self.confirmations < CONFIRMATIONS);
     }
 
-    pub(crate) const fn client_replaced(&mut self, now: Duration) {
-        (self.client_created_at, self.confirmations) = (now, 0);
+    pub(crate) const fn observe_event(&mut self, event: GroupEvent, now: Duration) {
+        match event {
+            GroupEvent::Heartbeat => self.last_heartbeat = Some(now),
+            // A member reconnects with the same member ID.
+            GroupEvent::Disconnected if self.is_steady() => {}
+            GroupEvent::Disconnected | GroupEvent::TimedOut => self.interrupted(),
+        }
+    }
+
+    /// Records that the consumer must join again, while earlier requests may still be in flight.
+    pub(crate) const fn interrupted(&mut self) {
+        self.stale_requests_until = Duration::MAX;
+    }
+
+    /// Whether the coordinator may have mistaken an earlier request of this static member for another consumer's
+    /// (confluentinc/librdkafka#3437).
+    pub(crate) fn may_have_fenced_itself(&self, now: Duration) -> bool {
+        now < self.stale_requests_until
+    }
+
+    /// Whether the current client has joined under the consumer protocol.
+    pub(crate) const fn has_heartbeat(&self) -> bool {
+        self.last_heartbeat.is_some()
+    }
+
+    /// Whether the coordinator may have reassigned the partitions without the client noticing.
+    pub(crate) fn session_is_lost(&self, now: Duration) -> bool {
+        self.last_heartbeat.is_some_and(|last| now.saturating_sub(last) >= self.session_timeout)
+    }
+
+    pub(crate) fn client_replaced(&mut self, now: Duration) {
+        (self.client_created_at, self.confirmations, self.stale_requests_until) = (now, 0, Duration::ZERO);
+        let last_contact = self.last_heartbeat.take().unwrap_or(now);
+        if self.is_steady() {
+            self.observe(INIT, last_contact);
+        }
     }
 
     fn outside_for(&self, now: Duration) -> Duration {
@@ -165,9 +242,34 @@ mod tests {
             assert!(health.read().reasons.is_empty());
             membership.report(false, 50 * SECOND);
             assert!(!health.read().ready);
-            membership.joined();
+            membership.joined(50 * SECOND);
             assert!(health.read().reasons.is_empty());
         }
+    }
+
+    #[test]
+    fn missing_heartbeats_end_the_session_once_and_are_reported_within_a_minute() {
+        let (health, mut membership) = joining(45 * SECOND);
+        membership.observe_event(GroupEvent::Heartbeat, 100 * SECOND);
+        membership.observe(INIT, 101 * SECOND);
+        assert!(membership.is_steady());
+        assert!(!membership.session_is_lost(144 * SECOND) && membership.session_is_lost(145 * SECOND));
+        membership.client_replaced(145 * SECOND);
+        membership.report(false, 150 * SECOND);
+        assert!(!health.read().ready && !membership.session_is_lost(500 * SECOND));
+    }
+
+    #[test]
+    fn member_may_have_fenced_itself_only_until_a_minute_after_an_interrupted_session() {
+        let (_, mut membership) = joining(45 * SECOND);
+        membership.joined(SECOND);
+        membership.observe_event(GroupEvent::Disconnected, SECOND);
+        assert!(!membership.may_have_fenced_itself(SECOND));
+        membership.observe_event(GroupEvent::TimedOut, 50 * SECOND);
+        membership.joined(500 * SECOND);
+        membership.joined(550 * SECOND);
+        assert!(membership.may_have_fenced_itself(559 * SECOND));
+        assert!(!membership.may_have_fenced_itself(560 * SECOND));
     }
 
     #[test]

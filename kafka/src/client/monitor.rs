@@ -9,6 +9,7 @@ use crate::client::health::{COMMITS_ISSUE, TRANSACTION_ISSUE, report};
 use crate::client::metadata::MetadataRequest;
 use crate::client::probe::{Request, Response};
 use crate::client::state::{ConsumerState, RestartReason, now};
+use crate::client::subscription::is_assigned;
 use crate::names;
 use crate::offsets::partition::{Partition, StartCheck};
 
@@ -27,6 +28,13 @@ impl ConsumerState {
                 "the JoinGroup response was lost; the consumer rejoins its group with a new client"
             );
             self.restart = Some(RestartReason::JoinLost);
+        }
+        if self.restart.is_none() && !self.stopping && self.membership.session_is_lost(now) {
+            tracing::warn!(
+                "no heartbeat has succeeded within broker_session_timeout; the consumer gives up its partitions and \
+                 rejoins its group with a new client"
+            );
+            self.restart = Some(RestartReason::SessionLost);
         }
         self.request_metadata(now);
     }
@@ -97,7 +105,12 @@ impl ConsumerState {
         };
         self.client_health.set_can_work(can_work);
         self.client_health.observe_statistics(self.membership.is_steady(), stalled, all_fetched, now);
-        self.probe(Request { partitions: with_leader, group_state: self.membership.needs_group_state(now) });
+        let topics = if self.probing { Vec::new() } else { self.subscription.due(&self.ledger, now) };
+        self.probe(Request {
+            partitions: with_leader,
+            topics,
+            group_state: self.membership.needs_group_state(now),
+        });
     }
 
     /// Reports the partitions that an open transaction blocks. The issue never fails readiness, because no other
@@ -116,7 +129,8 @@ impl ConsumerState {
 
     /// Sends `request` to the probe thread, unless the request is empty or another one is in flight.
     fn probe(&mut self, request: Request) {
-        let is_due = !self.probing && (request.group_state || !request.partitions.is_empty());
+        let is_due = !self.probing
+            && (request.group_state || !request.partitions.is_empty() || !request.topics.is_empty());
         if let Some(prober) = self.prober.as_ref().filter(|_| is_due) {
             self.probing = prober.send(request).is_ok();
         }
@@ -128,6 +142,9 @@ impl ConsumerState {
             if let Some(partition) = self.ledger.live(&tp, epoch) {
                 partition.lag.probed_end = Some(end);
             }
+        }
+        for (topic, code) in response.missing.iter().filter(|(topic, _)| !is_assigned(topic, &self.ledger)) {
+            self.client_health.observe_topic_missing(topic, *code, now());
         }
         if let Some(rebalancing) = response.rebalancing {
             self.membership.observe_coordinator(rebalancing);

@@ -66,6 +66,19 @@ impl<'a> Poller<'a> {
 
     /// Runs until the consumer is closed, the client fails permanently, or the client must be replaced.
     pub(crate) fn run(&mut self) -> Result<Option<RestartReason>, KafkaError> {
+        let result = self.run_until_error();
+        let fatal = self.consumer.client().fatal_error().filter(|_| result.is_err());
+        let Some((code, reason)) = fatal else { return result };
+        // The events that explain the error may still be queued. Any messages are dropped, and will be redelivered.
+        for _ in 0..MAX_POLLS_PER_TURN {
+            let _ = self.consumer.poll(Duration::ZERO);
+        }
+        let restart = self.consumer.context().state().recover(code, &reason)?;
+        self.leave(restart);
+        Ok(Some(restart))
+    }
+
+    fn run_until_error(&mut self) -> Result<Option<RestartReason>, KafkaError> {
         let mut wait = Duration::ZERO;
         loop {
             let (close_by, restart) = {
@@ -307,21 +320,19 @@ impl<'a> Poller<'a> {
         self.consumer.context().state().check_health();
         match self.consumer.client().fatal_error() {
             None => Ok(()),
-            Some((code, reason)) => Err(KafkaError::new(
-                KafkaErrorKind::Fatal,
-                format!("the Kafka client has failed permanently ({code}): {reason}"),
-            )),
+            Some((_, reason)) => Err(KafkaError::new(KafkaErrorKind::Fatal, reason)),
         }
     }
 
     /// Gives up all partitions before the client is replaced.
     fn leave(&self, restart: RestartReason) {
+        let lost = restart != RestartReason::TopicRecreated;
         {
             let mut state = self.consumer.context().state();
             let all = state.ledger.all();
-            state.revoke(&all, restart == RestartReason::JoinLost);
+            state.revoke(&all, lost);
         }
-        if restart == RestartReason::JoinLost {
+        if lost {
             return;
         }
         // A static member leaves too, because only a rebalance assigns the new topic's additional partitions.

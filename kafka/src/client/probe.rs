@@ -8,10 +8,12 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
 use rdkafka::consumer::Consumer;
-use rdkafka::error::KafkaResult;
+use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
 
 use crate::client::auxiliary::{self, AuxiliaryConsumer};
+use crate::client::health::topics::is_pattern;
+use crate::client::subscription;
 use crate::config::KafkaConfig;
 use crate::source::{Command, Epoch, TopicPartition};
 
@@ -23,6 +25,8 @@ const CALLBACK_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct Request {
     /// The partitions whose end offsets to read.
     pub(crate) partitions: Vec<(Arc<TopicPartition>, Epoch)>,
+    /// The subscribed names and patterns to check for.
+    pub(crate) topics: Vec<String>,
     /// Whether to read the state of the group too.
     pub(crate) group_state: bool,
 }
@@ -32,6 +36,8 @@ pub(crate) struct Request {
 pub(crate) struct Response {
     /// The end offset of each partition. With `read_committed`, this is the last stable offset.
     pub(crate) ends: Vec<(Arc<TopicPartition>, Epoch, i64)>,
+    /// The names and patterns that match no readable topic.
+    pub(crate) missing: Vec<(String, Code)>,
     /// Whether the coordinator is preparing a rebalance.
     pub(crate) rebalancing: Option<bool>,
 }
@@ -73,6 +79,10 @@ fn serve(client: &AuxiliaryConsumer, group: &str, request: Request) -> KafkaResu
         let groups = client.fetch_group_list(Some(group), TIMEOUT)?;
         response.rebalancing =
             Some(groups.groups().iter().any(|group| group.state() == "PreparingRebalance"));
+    }
+    for topic in request.topics {
+        let metadata = client.fetch_metadata((!is_pattern(&topic)).then_some(&topic), TIMEOUT)?;
+        response.missing.extend(subscription::error_in(&metadata, &topic).map(|code| (topic, code)));
     }
     if request.partitions.is_empty() {
         return Ok(response);

@@ -6,11 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use rdkafka::TopicPartitionList;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 
 use crate::client::context::GroupContext;
-use crate::client::state::{ConsumerState, SETTLE_POLL_INTERVAL, now};
-use crate::client::{commit, metadata, probe};
+use crate::client::state::{ConsumerState, RestartReason, SETTLE_POLL_INTERVAL, now};
+use crate::client::{commit, metadata, probe, subscription};
 use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::source::Command;
@@ -18,6 +19,8 @@ use crate::source::Command;
 /// How long a new session waits for the old client to close. With an unresponsive broker, closing can take much
 /// longer.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay before a consumer that the coordinator has refused tries again.
+const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) struct Session {
     pub(crate) consumer: Arc<BaseConsumer<GroupContext>>,
@@ -35,7 +38,7 @@ impl Session {
         let setup =
             |action: &'static str| move |error| KafkaError::from_client(KafkaErrorKind::Setup, action, error);
         let mut consumer: BaseConsumer<GroupContext> = config
-            .with_topic_id_log()
+            .with_debug_log()
             .create_with_context(GroupContext::new(state.clone(), config))
             .map_err(setup("the Kafka client could not be created"))?;
         let wake = commands.clone();
@@ -43,11 +46,12 @@ impl Session {
         consumer.set_nonempty_callback(move || {
             let _ = wake.send(Command::Poll);
         });
-        let topics: Vec<&str> = config.topics.iter().map(String::as_str).collect();
+        let topics = subscription::for_client(config);
+        let topics: Vec<&str> = topics.iter().map(String::as_str).collect();
         consumer.subscribe(&topics).map_err(setup("the Kafka client could not subscribe"))?;
         tracing::info!(
             ?topics,
-            "waiting for partitions; if a member was killed, this takes until its session.timeout.ms (45 s by default) expires"
+            "waiting for partitions; if a member was killed, this takes until its session timeout (45 s by default) expires"
         );
 
         let consumer = Arc::new(consumer);
@@ -71,17 +75,23 @@ impl Session {
     }
 
     /// Closes this session in the background, and waits up to [`CLOSE_TIMEOUT`] for that to finish.
-    pub(crate) fn retire(self) -> Result<(), KafkaError> {
+    pub(crate) fn retire(self, restart: RestartReason) -> Result<(), KafkaError> {
         let context = self.consumer.context().clone();
         context.retire();
         context.state().end_session();
         let closing = spawn("einmal-kafka-close", move || self.close())?;
         let deadline = now() + CLOSE_TIMEOUT;
+        let retry_at =
+            now() + if restart == RestartReason::JoinRefused { REFUSED_RETRY_DELAY } else { Duration::ZERO };
         let mut state = context.state();
-        while !closing.is_finished() && now() < deadline && state.close_by.is_none() {
+        let until = || if closing.is_finished() { retry_at } else { deadline };
+        while now() < until() && state.close_by.is_none() {
             state.process_commands(SETTLE_POLL_INTERVAL);
         }
         state.membership.client_replaced(now());
+        if restart == RestartReason::JoinLost {
+            state.membership.interrupted();
+        }
         Ok(())
     }
 
@@ -93,7 +103,23 @@ impl Session {
         }
         // Dropping the client leaves the group and runs callbacks. Offsets are only ever committed explicitly, so the
         // client can't commit the messages that it discards here.
-        let _ = catch_unwind(AssertUnwindSafe(move || drop(consumer)));
+        let _ = catch_unwind(AssertUnwindSafe(move || {
+            close_if_starved(&consumer);
+            drop(consumer);
+        }));
+    }
+}
+
+/// Closes a [starved](GroupContext::is_starved) client, whose drop would wait forever for the revocation.
+fn close_if_starved(consumer: &BaseConsumer<GroupContext>) {
+    // The poll interval may have expired while the helper threads were finishing.
+    let _ = consumer.poll(SETTLE_POLL_INTERVAL);
+    if consumer.context().is_starved() && consumer.close_queue().is_ok() {
+        while !consumer.closed() {
+            // A closing client gives up all partitions, whichever are listed.
+            let _ = consumer.incremental_unassign(&TopicPartitionList::new());
+            std::thread::sleep(SETTLE_POLL_INTERVAL);
+        }
     }
 }
 

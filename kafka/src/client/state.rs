@@ -18,6 +18,7 @@ use crate::client::membership::Membership;
 use crate::client::metadata::{self, MetadataRequest};
 use crate::client::probe;
 use crate::client::resets::Reset;
+use crate::client::subscription::SubscriptionCheck;
 use crate::client::topic_ids::TopicIds;
 use crate::client::topics::TopicEvent;
 use crate::config::{KafkaConfig, Limits};
@@ -38,7 +39,7 @@ pub(crate) const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a revocation waits for the final commit.
 const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause after each attempt at the final commit that fails with `RebalanceInProgress`.
+/// The pause after each attempt at the final commit that a rebalance rejects.
 const FINAL_COMMIT_RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(50), Duration::from_millis(200), Duration::ZERO];
 
@@ -47,6 +48,9 @@ const FINAL_COMMIT_RETRY_DELAYS: [Duration; 3] =
 pub(crate) enum RestartReason {
     TopicRecreated,
     JoinLost,
+    JoinRefused,
+    SessionLost,
+    Fenced,
 }
 
 impl RestartReason {
@@ -54,6 +58,9 @@ impl RestartReason {
         match self {
             Self::TopicRecreated => "topic_recreated",
             Self::JoinLost => "join_lost",
+            Self::JoinRefused => "join_refused",
+            Self::SessionLost => "session_lost",
+            Self::Fenced => "fenced",
         }
     }
 }
@@ -81,6 +88,7 @@ pub(crate) struct ConsumerState {
     /// A broker that takes longer to respond to a fetch counts as unresponsive.
     pub(crate) fetch_timeout: Duration,
     pub(crate) membership: Membership,
+    pub(crate) subscription: SubscriptionCheck,
     pub(crate) topic_ids: TopicIds,
     /// Set when the client must be replaced.
     pub(crate) restart: Option<RestartReason>,
@@ -100,7 +108,7 @@ pub(crate) struct ConsumerState {
     pub(crate) prober: Option<Sender<probe::Request>>,
     /// Whether a probe request is in flight.
     pub(crate) probing: bool,
-    /// Whether a commit failed with `RebalanceInProgress`.
+    /// Whether a commit failed with `RebalanceInProgress` or `StaleMemberEpoch`.
     commit_hit_rebalance: bool,
 }
 
@@ -122,6 +130,7 @@ impl ConsumerState {
             group: config.group.as_str().into(),
             fetch_timeout: metadata::response_timeout(&config.client),
             membership: Membership::new(health.clone(), &config.group, config.session_timeout, now()),
+            subscription: SubscriptionCheck::new(config),
             topic_ids: TopicIds::new(config.requires_committed_offset()),
             restart: None,
             health,
@@ -232,7 +241,7 @@ impl ConsumerState {
         for (topic, number) in partitions {
             self.ledger.assign(topic, *number, StartCheck::Unchecked { retry_at: Duration::ZERO });
         }
-        self.membership.joined();
+        self.membership.joined(now());
         self.client_health.assigned(partitions.iter().map(|(topic, _)| topic));
         self.inspect_topics(partitions.iter().map(|(topic, _)| topic));
         self.update_assigned_gauge();
@@ -284,7 +293,7 @@ impl ConsumerState {
                 self.process_commands(left);
             }
             // A rebalancing group accepts commits again once all members know their assignment. The group waits for
-            // this member, so the partitions have no new owner yet.
+            // this member, so the partitions have no new owner yet. A stale epoch is updated by the next heartbeat.
             if !self.commit_hit_rebalance {
                 return;
             }
@@ -308,7 +317,8 @@ impl ConsumerState {
     fn committed(&mut self, tp: &TopicPartition, epoch: Epoch, next: NextOffset, error: Option<Code>) {
         let lost = error.is_some_and(is_ownership_lost);
         let retry_at = now() + if lost { COMMIT_RETRY_DELAY_IF_LOST } else { COMMIT_RETRY_DELAY };
-        self.commit_hit_rebalance |= error == Some(Code::RebalanceInProgress);
+        self.commit_hit_rebalance |=
+            matches!(error, Some(Code::RebalanceInProgress | Code::StaleMemberEpoch));
         self.topic_ids.accepts_metadata &= error != Some(Code::OffsetMetadataTooLarge);
         self.ledger.committed(tp, epoch, next, error.is_none(), retry_at);
         let result = if error.is_none() {

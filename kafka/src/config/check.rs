@@ -10,9 +10,8 @@ use rdkafka::client::Client;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::KafkaError as ClientError;
 use rdkafka::types::RDKafkaType;
-use rdkafka::util::get_rdkafka_version;
 
-use super::Limits;
+use super::{Limits, protocol};
 use crate::client::context::LogContext;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -89,8 +88,7 @@ fn is_off(value: &str) -> bool {
 }
 
 /// Turns off the settings that would commit unsettled offsets, and `enable.partition.eof`. A setting that the user
-/// turned on is rejected instead of overridden, because the user expects it to take effect. Also rejects the new
-/// consumer group protocol if librdkafka is too old for it.
+/// turned on is rejected instead of overridden, because the user expects it to take effect.
 pub(super) fn force_safe_settings(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
     for field in ["enable.auto.commit", "auto.commit.enable", "enable.auto.offset.store"] {
         if client.get(field).is_some_and(|value| !is_off(value)) {
@@ -106,17 +104,6 @@ pub(super) fn force_safe_settings(client: &mut ClientConfig) -> Result<(), Inval
     // This is an alias of `enable.auto.commit` for clients without a group.
     client.remove("auto.commit.enable");
     client.set("enable.auto.commit", "false").set("enable.auto.offset.store", "false");
-
-    let (version, name) = get_rdkafka_version();
-    let new_protocol = client.get("group.protocol").is_some_and(|p| p.eq_ignore_ascii_case("consumer"));
-    // The version is encoded as `0xMMmmrrpp`, so this is the final release 2.15.0.
-    if new_protocol && version < 0x020f_00ff {
-        let problem = format!(
-            "must be classic: the consumer protocol needs librdkafka 2.15, and this is {name}, which fails \
-             permanently when a member rejoins"
-        );
-        return Err(InvalidSetting::new("group.protocol", problem));
-    }
     Ok(())
 }
 
@@ -197,14 +184,14 @@ pub(super) fn intervals(
     client: &ClientConfig,
     limits: &Limits,
 ) -> Result<(Duration, Duration), InvalidSetting> {
-    let session = millis(client, "session.timeout.ms", 45_000)?;
+    let (session_field, session) = protocol::session_timeout(client, limits)?;
     let max_poll = millis(client, "max.poll.interval.ms", 600_000)?;
-    if session >= max_poll {
+    if session >= max_poll && !protocol::is_consumer(client) {
         let problem = format!("must be below max.poll.interval.ms of {max_poll:?}, and is {session:?}");
         return Err(InvalidSetting::new("session.timeout.ms", problem));
     }
     if limits.drain >= session {
-        let problem = format!("must be below session.timeout.ms of {session:?}, and is {:?}", limits.drain);
+        let problem = format!("must be below {session_field} of {session:?}, and is {:?}", limits.drain);
         return Err(InvalidSetting::new("drain", problem));
     }
     Ok((session, max_poll))
@@ -260,7 +247,7 @@ pub(crate) fn without_group(client: &ClientConfig) -> ClientConfig {
 }
 
 /// The settings that apply only to a consumer. A client without a group would log a warning for each.
-const CONSUMER_SETTINGS: [&str; 25] = [
+const CONSUMER_SETTINGS: [&str; 26] = [
     "allow.auto.create.topics",
     "auto.commit.interval.ms",
     "auto.offset.reset",
@@ -277,6 +264,7 @@ const CONSUMER_SETTINGS: [&str; 25] = [
     "group.id",
     "group.instance.id",
     "group.protocol",
+    "group.remote.assignor",
     "heartbeat.interval.ms",
     "isolation.level",
     "max.partition.fetch.bytes",
@@ -376,7 +364,6 @@ mod tests {
         for invalid in [" ", ",", " , "] {
             assert_eq!(rejected(&[("bootstrap.servers", invalid)]), "bootstrap.servers");
         }
-        assert_eq!(rejected(&[("group.protocol", "Consumer")]), "group.protocol");
         let strategy = "partition.assignment.strategy";
         assert_eq!(rejected(&[(strategy, "cooperative-sticky, range")]), strategy);
         assert!(build(&[(strategy, "range,roundrobin")]).is_ok());

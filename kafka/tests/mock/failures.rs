@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use einmal::worker::{Ack, Source};
-use einmal_kafka::KafkaErrorKind;
+use einmal_kafka::{KafkaConfig, KafkaErrorKind};
 use rdkafka::types::{RDKafkaApiKey as Api, RDKafkaRespErr as Resp};
 
-use crate::support::{Cluster, TIMEOUT, offset, until};
+use crate::support::{Cluster, TIMEOUT, TOPIC, offset, until};
 
 #[tokio::test]
 async fn failed_commits_are_retried_and_reported_until_one_succeeds() {
@@ -163,4 +163,22 @@ async fn idle_member_is_ready_again_when_its_broker_is_back() {
     cluster.mock.broker_up(-1).unwrap();
     until("the consumer to become ready again", || member.health.read().ready).await;
     member.close().await;
+}
+
+#[tokio::test]
+async fn final_commit_with_a_stale_member_epoch_is_retried() {
+    let cluster = Cluster::new(2);
+    (0..2).for_each(|partition| cluster.produce(partition, 0..1));
+    let mut client = cluster.client();
+    client.set("group.id", "stale").set("group.protocol", "consumer");
+    let config = KafkaConfig::builder(client).topics([TOPIC]);
+    let mut member = cluster.start(config.clone());
+    let mut taken = member.take(2).await;
+    let _second = cluster.start(config);
+    let revoked = || taken.iter().position(|incoming| incoming.assignment.closing.is_cancelled());
+    until("the revocation", || revoked().is_some()).await;
+    let moved = taken.remove(revoked().unwrap());
+    cluster.mock.request_errors(Api::OffsetCommit, &[Resp::RD_KAFKA_RESP_ERR_STALE_MEMBER_EPOCH]);
+    moved.ack.settle();
+    until("the final commit", || cluster.committed("stale", 2).into_values().eq([1])).await;
 }

@@ -23,6 +23,8 @@ const NO_REDIS: &str = "no Redis: set EINMAL_REDIS_SERVER, or run `cargo xtask t
 enum Target {
     /// Kafka.
     Kafka,
+    /// Kafka, with `group.protocol=consumer`.
+    KafkaConsumerProtocol,
     /// RabbitMQ, with a quorum queue.
     Quorum,
     /// RabbitMQ, with a classic queue.
@@ -91,6 +93,9 @@ async fn main() -> Result<ExitCode> {
             return print_report(&report, report.ok);
         }
         Target::Kafka => run(settings, Kafka::start().await?.context(NO_BROKER)?).await,
+        Target::KafkaConsumerProtocol => {
+            run(settings, Kafka::start().await?.context(NO_BROKER)?.with_consumer_protocol().await?).await
+        }
         Target::Quorum => run(settings, RabbitMq::start(Queues::quorum()).await?.context(NO_BROKER)?).await,
         Target::Classic => run(settings, RabbitMq::start(Queues::classic()).await?.context(NO_BROKER)?).await,
     };

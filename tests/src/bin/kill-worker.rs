@@ -30,6 +30,7 @@ use einmal::{
 };
 use einmal_amqp::{AmqpConfig, AmqpConsumer, AmqpDeadLetters, DeadLetterQueue};
 use einmal_kafka::{DeadLetterTopic, KafkaConfig, KafkaConsumer, KafkaDeadLetters};
+use einmal_tests::kafka::{CONSUMER_SESSION_TIMEOUT, consumer_protocol_is_selected, set_consumer_protocol};
 use einmal_tests::kill_points::{KillPoint, Killer};
 use einmal_tests::kill_test::SCOPE;
 use einmal_tests::log_broker::{FileDeadLetters, LogBroker, ObservedSource, is_rejected};
@@ -193,7 +194,13 @@ impl WorkerSetup {
             // A static member can rejoin without waiting for its previous session to expire.
             client.set("group.instance.id", "worker");
         }
-        let config = KafkaConfig::builder(client).topics([topic]).drain(Duration::from_secs(2)).build()?;
+        let builder = if consumer_protocol_is_selected() {
+            set_consumer_protocol(&mut client);
+            KafkaConfig::builder(client).broker_session_timeout(CONSUMER_SESSION_TIMEOUT)
+        } else {
+            KafkaConfig::builder(client)
+        };
+        let config = builder.topics([topic]).drain(Duration::from_secs(2)).build()?;
         let (source, consumer) = KafkaConsumer::start(&config, health)?;
         self.run(worker, source, consumer).await
     }

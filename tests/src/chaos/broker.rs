@@ -14,6 +14,11 @@ pub trait Broker: Send {
     /// Returns the `SOURCE` argument for the worker program.
     fn source(&self) -> String;
 
+    /// Returns an environment variable for the worker program, if it needs one.
+    fn worker_variable(&self) -> Option<(&'static str, &'static str)> {
+        None
+    }
+
     /// Starts a producer that keeps sending at this rate, despite faults.
     ///
     /// # Errors

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use super::broker::Broker;
 use super::ledger::Ledger;
 use super::producer::Producer;
-use crate::kafka::{Topic, WAIT_TIMEOUT, send};
+use crate::kafka::{GROUP_PROTOCOL_VARIABLE, Topic, WAIT_TIMEOUT, send};
 use crate::kafka_broker::DedicatedBroker;
 use einmal_services::proxy::Proxy;
 
@@ -36,6 +36,15 @@ impl Kafka {
         let topic = Topic::create(broker.proxy.address().to_string(), "chaos", PARTITIONS, &[]).await?;
         topic.dead_letters().await?;
         Ok(Some(Self { broker, topic }))
+    }
+
+    /// Makes the worker use the consumer group protocol (KIP-848).
+    ///
+    /// # Errors
+    /// If the broker refuses the group's settings.
+    pub async fn with_consumer_protocol(mut self) -> Result<Self> {
+        self.topic.use_consumer_protocol().await?;
+        Ok(self)
     }
 }
 
@@ -63,6 +72,10 @@ pub(super) fn produce(topic: &Topic, per_second: usize) -> Result<Producer> {
 impl Broker for Kafka {
     fn source(&self) -> String {
         format!("{}/{}", self.topic.brokers, self.topic.name)
+    }
+
+    fn worker_variable(&self) -> Option<(&'static str, &'static str)> {
+        self.topic.consumer_protocol.then_some((GROUP_PROTOCOL_VARIABLE, "consumer"))
     }
 
     fn produce(&self, per_second: usize) -> Result<Producer> {

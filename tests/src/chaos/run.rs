@@ -157,6 +157,7 @@ fn spawn(settings: &Settings, broker: &impl Broker, dir: &WorkerDir, random: &mu
         .arg(&dir.0)
         .arg(broker.source())
         .args([lanes, "strict"])
+        .envs(broker.worker_variable())
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .env("RUST_LOG", std::env::var("RUST_LOG").as_deref().unwrap_or("warn,einmal_kafka=info"))

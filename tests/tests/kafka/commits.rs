@@ -176,12 +176,12 @@ async fn timed_out_commit_never_overwrites_a_later_one() {
 
 /// Lets a second member join and leave three times, and checks that no message runs twice. Each member has its own
 /// store, so a processed message that is redelivered to the other member would run again.
-async fn hand_over_partitions(test: &str, strategy: &str) {
+async fn hand_over_partitions(test: &str, strategy: &str, [first_protocol, later_protocol]: [&str; 2]) {
     const PARTITIONS: usize = 4;
-    let Some(topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
+    let Some(mut topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
     let (runs, active_handlers, finished) =
         (Runs::default(), Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let join = || {
+    let join = |topic: &Topic| {
         let (runs, active_handlers, finished) =
             (runs.clone(), Arc::clone(&active_handlers), Arc::clone(&finished));
         let handler = move |context: Context| {
@@ -207,16 +207,22 @@ async fn hand_over_partitions(test: &str, strategy: &str) {
             .unwrap();
         Running::start(worker)
     };
+    if first_protocol == "consumer" {
+        topic.use_consumer_protocol().await.unwrap();
+    }
+    let first = join(&topic);
+    if later_protocol == "consumer" {
+        topic.use_consumer_protocol().await.unwrap();
+    }
     let mut produced = 0;
     let mut produce = |count| {
         produced += count;
         topic.produce(produced - count..produced).map(|()| produced)
     };
-    let first = join();
     produce(200).unwrap();
     first.until("work", || Ok(finished.load(Ordering::SeqCst) > 20)).await.unwrap();
     for _ in 0..3 {
-        let second = join();
+        let second = join(&topic);
         let has_work = second.until("the second member to get work", || {
             // Keep producing, so that handlers are running when a partition is revoked.
             produce(4)?;
@@ -236,11 +242,23 @@ async fn hand_over_partitions(test: &str, strategy: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn eager_rebalance_commits_finished_work_before_the_handover() {
     let test = "eager_rebalance_commits_finished_work_before_the_handover";
-    hand_over_partitions(test, "range").await;
+    hand_over_partitions(test, "range", ["classic"; 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cooperative_rebalance_commits_finished_work_before_the_handover() {
     let test = "cooperative_rebalance_commits_finished_work_before_the_handover";
-    hand_over_partitions(test, "cooperative-sticky").await;
+    hand_over_partitions(test, "cooperative-sticky", ["classic"; 2]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_protocol_commits_finished_work_before_the_handover() {
+    let test = "consumer_protocol_commits_finished_work_before_the_handover";
+    hand_over_partitions(test, "cooperative-sticky", ["consumer"; 2]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn group_with_both_protocols_commits_finished_work_before_the_handover() {
+    let test = "group_with_both_protocols_commits_finished_work_before_the_handover";
+    hand_over_partitions(test, "range", ["classic", "consumer"]).await;
 }

@@ -1,9 +1,12 @@
-//! Checks that a graceful shutdown leaves the group for a dynamic member, but not for a static one.
+//! Tests the restart and the fencing of static members under the classic group protocol.
 
-use einmal::worker::{HealthCell, Source};
+use einmal::worker::{Ack, HealthCell, Source};
 use einmal_kafka::{KafkaConsumer, KafkaWorker};
-use einmal_tests::kafka::{Topic, WAIT_TIMEOUT};
-use einmal_tests::kafka_worker::Running;
+use einmal_tests::kafka::{Topic, WAIT_TIMEOUT, until};
+use einmal_tests::kafka_proxy::KafkaProxy;
+use einmal_tests::kafka_worker::{Running, ids_of};
+use rdkafka::types::RDKafkaApiKey as Api;
+use tokio::time::timeout;
 
 /// The session timeout is longer than any wait in this test. So a partition moves only if its owner leaves the group.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -25,7 +28,7 @@ async fn static_member_restarts_without_a_rebalance_and_dynamic_member_leaves_im
     let held = loop {
         topic.produce(produced..produced + 2).unwrap();
         produced += 2;
-        let next = tokio::time::timeout(std::time::Duration::from_secs(1), source.next());
+        let next = timeout(std::time::Duration::from_secs(1), source.next());
         if let Ok(next) = next.await {
             break next.unwrap();
         }
@@ -51,7 +54,60 @@ async fn static_member_restarts_without_a_rebalance_and_dynamic_member_leaves_im
 
     // When the dynamic member leaves, the static one gets both partitions.
     drop((held, source));
-    tokio::time::timeout(WAIT_TIMEOUT, second.close()).await.unwrap().unwrap();
+    timeout(WAIT_TIMEOUT, second.close()).await.unwrap().unwrap();
     restarted.until_committed(&topic, &[(produced + 20) / 2; 2]).await.unwrap();
     restarted.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn static_member_rejoins_if_its_own_request_fences_it_and_stops_if_another_consumer_does() {
+    let test = "static_member_rejoins_if_its_own_request_fences_it_and_stops_if_another_consumer_does";
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let proxy = KafkaProxy::start(&topic).await.unwrap();
+    let config = topic.config(proxy.member(&topic).set("group.instance.id", "same").clone()).build().unwrap();
+    proxy.lose(&[Api::JoinGroup]);
+    let (first, runs) = Running::counting(KafkaWorker::builder(config.clone())).unwrap();
+    first.until("the lost response", || Ok(proxy.lost() > 0)).await.unwrap();
+    proxy.resume();
+    proxy.cut();
+    topic.produce(0..5).unwrap();
+    first.until_committed(&topic, &[5]).await.unwrap();
+
+    proxy.replay_first_join().await.unwrap();
+    topic.produce(5..10).unwrap();
+    first.until_committed(&topic, &[10]).await.unwrap();
+    assert_eq!(runs.once().unwrap(), ids_of(0..10));
+    first.until_healthy().await.unwrap();
+
+    let (second, _) = Running::counting(KafkaWorker::builder(config)).unwrap();
+    let error = format!("{:#}", first.end().await.unwrap_err());
+    assert!(error.contains("each replica has its own ID") && !error.contains("by other consumer"), "{error}");
+    topic.produce(10..15).unwrap();
+    second.until_committed(&topic, &[15]).await.unwrap();
+    second.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn static_member_that_is_fenced_after_a_session_timeout_rejoins() {
+    let test = "static_member_that_is_fenced_after_a_session_timeout_rejoins";
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let proxy = KafkaProxy::start(&topic).await.unwrap();
+    let mut client = proxy.member(&topic);
+    client.set("group.instance.id", "only").set("session.timeout.ms", "3500");
+    let (mut source, consumer) =
+        KafkaConsumer::start(&topic.config(client).build().unwrap(), HealthCell::default()).unwrap();
+    let mut next = async || timeout(WAIT_TIMEOUT, source.next()).await.unwrap().unwrap();
+    topic.produce(0..1).unwrap();
+    let held = next().await;
+    proxy.delay(&[Api::Heartbeat]);
+    timeout(WAIT_TIMEOUT, held.assignment.closing.cancelled()).await.unwrap();
+    drop(held);
+    proxy.resume();
+
+    let held = next().await;
+    proxy.replay_first_join().await.unwrap();
+    held.ack.settle();
+    next().await.ack.settle();
+    until("the commit", || Ok(topic.committed()? == [1])).await.unwrap();
+    consumer.close().await.unwrap();
 }

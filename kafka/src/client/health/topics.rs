@@ -73,11 +73,17 @@ impl TopicHealth {
             tracing::info!(topic, "a topic that matched a pattern was deleted");
             return true;
         }
-        tracing::error!(%code, topic, "a topic can't be read");
-        self.missing.insert(topic.to_owned(), MissingTopic { reason: code.to_string(), found_at: None });
+        self.observe_missing(topic, code, now);
+        true
+    }
+
+    pub(super) fn observe_missing(&mut self, topic: &str, code: Code, now: Duration) {
+        let missing = MissingTopic { reason: code.to_string(), found_at: None };
+        if self.missing.insert(topic.to_owned(), missing).is_none() {
+            tracing::error!(%code, topic, "a topic can't be read");
+        }
         self.next_check = now + CHECK_INTERVAL;
         self.update_health();
-        true
     }
 
     fn update_health(&self) {
