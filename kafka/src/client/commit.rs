@@ -190,7 +190,7 @@ mod tests {
             received,
             HealthCell::default(),
         );
-        let context = GroupContext::new(Arc::new(Mutex::new(state)), &config.client);
+        let context = GroupContext::new(Arc::new(Mutex::new(state)), &config);
         let consumer: BaseConsumer<GroupContext> = config.client.create_with_context(context).unwrap();
         committer.send(CommitJob::Commit(vec![due(0, true), due(1, false)])).unwrap();
         drop(committer);
