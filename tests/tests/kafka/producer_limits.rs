@@ -73,7 +73,14 @@ async fn dead_letters_are_published_uncompressed_once_gzip_is_refused() {
             Ok(traffic().0 == count)
         };
         worker.until("the dead letter", has_arrived).await.unwrap();
-        assert!(traffic().1 > count * PAYLOAD_BYTES as i64, "dead letter {count} was compressed");
+        // The client reads the byte count before the message count, so only the next report is sure to have both.
+        *reader.context().0.lock().unwrap() = (0, 0);
+        worker.until("the next statistics", has_arrived).await.unwrap();
+        assert!(
+            traffic().1 > count * PAYLOAD_BYTES as i64,
+            "dead letter {count} was compressed: {:?}",
+            traffic()
+        );
         produce(&client).await;
     }
     worker.stop().await.unwrap();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use einmal::{Context, Failure, MemoryStore, SledConfig, SledStore};
+use einmal::{Clock, Context, Failure, MemoryStore, SledConfig, SledStore, SystemClock};
 use einmal_kafka::{KafkaDestination, KafkaWorker, Token, TokenProvider};
 use einmal_services::{Service, address_or_skip, skip};
 use einmal_tests::kafka::Topic;
@@ -40,7 +40,12 @@ impl Issuer {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+/// Keeps a scenario's blocking requests off the runtime's threads, which must serve the broker's proxy.
+fn on_own_thread(scenario: impl Future<Output = ()> + Send + 'static) -> tokio::task::JoinHandle<()> {
+    tokio::task::spawn_blocking(|| tokio::runtime::Handle::current().block_on(scenario))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_are_refreshed_and_a_failing_provider_loses_nothing() {
     if address_or_skip(Service::Kafka, TEST).is_none() {
         return;
@@ -59,10 +64,10 @@ async fn tokens_are_refreshed_and_a_failing_provider_loses_nothing() {
     };
     // The scenarios mostly wait, so they share the broker and run concurrently.
     for scenario in [
-        tokio::spawn(outage_while_running(topic("running").await, topic("relayed").await.0)),
-        tokio::spawn(outage_at_start(topic("starting").await)),
-        tokio::spawn(revoked_token(topic("revoked").await)),
-        tokio::spawn(command(topic("command").await)),
+        on_own_thread(outage_while_running(topic("running").await, topic("relayed").await.0)),
+        on_own_thread(outage_at_start(topic("starting").await)),
+        on_own_thread(revoked_token(topic("revoked").await)),
+        on_own_thread(command(topic("command").await)),
     ] {
         scenario.await.unwrap();
     }
@@ -87,8 +92,10 @@ async fn outage_while_running((topic, client): (Topic, ClientConfig), relayed: T
     worker.until_committed(&topic, &[10]).await.unwrap();
 
     issuer.is_down.store(true, Ordering::SeqCst);
+    let last_expiry = SystemClock.wall().after(LIFETIME);
     let names_outage = || Ok(worker.worker().health().read().reasons.concat().contains(OUTAGE));
     worker.until("the failed refresh", names_outage).await.unwrap();
+    worker.until("the last token to expire", || Ok(SystemClock.wall() > last_expiry)).await.unwrap();
     // This proves that the broker enforces the expiry, so whatever succeeds below has a new token.
     worker.until_not_ready("invalid_token").await.unwrap();
     topic.produce(10..20).unwrap();
@@ -164,7 +171,7 @@ async fn command((topic, client): (Topic, ClientConfig)) {
             );
         }
         command.env_remove("EINMAL_KAFKA_BROKERS").env("KAFKA_SASL_TOKEN_FILE", "expired");
-        let output = tokio::task::block_in_place(|| command.output()).unwrap();
+        let output = command.output().unwrap();
         let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(output.status.code() == Some(code) && printed.contains(expected), "{flag}: {printed}");
         assert!(!printed.contains("eyJ"), "a token was shown: {printed}");
