@@ -1,0 +1,1 @@
+//! Einmal for NATS JetStream.

@@ -1,0 +1,1 @@
+//! Einmal for Amazon SQS.
