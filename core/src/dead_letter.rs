@@ -305,6 +305,7 @@ pub struct DeadLetterError {
     message: String,
     /// The dead letter's reason. It is set only if the error is that no destination is configured.
     without_destination: Option<Box<DeadLetterReason>>,
+    pub(crate) is_too_large: bool,
     #[source]
     source: Option<Arc<dyn Error + Send + Sync>>,
 }
@@ -313,7 +314,14 @@ impl DeadLetterError {
     /// Creates an error with the given message.
     #[must_use]
     pub fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), without_destination: None, source: None }
+        Self { message: message.into(), without_destination: None, is_too_large: false, source: None }
+    }
+
+    /// Creates the error for a dead letter that exceeds the broker's size limit. Retrying would block its message
+    /// forever, so the dead letter goes to the store instead, if the store has a queue.
+    #[must_use]
+    pub fn too_large(message: impl Into<String>) -> Self {
+        Self { is_too_large: true, ..Self::new(message) }
     }
 
     pub(crate) fn no_destination(reason: DeadLetterReason) -> Self {

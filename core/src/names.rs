@@ -87,3 +87,13 @@ pub const QUEUE_DEAD: &str = "einmal_queue_dead_letters";
 /// Gauge: the used fraction of the capacity of a queue of accepted work. It ranges from 0 to 1, or up to 2 with a
 /// reserve.
 pub const QUEUE_FILLED: &str = "einmal_queue_filled_ratio";
+/// Gauge: 1 while a [pull worker](crate::worker::pull) is subscribed, and 0 otherwise. All `PULL_` metrics have the
+/// labels `broker` and `queue`.
+pub const PULL_CONSUMING: &str = "einmal_pull_consuming";
+/// Gauge: messages in the broker's queue that wait for a consumer.
+pub const PULL_READY: &str = "einmal_pull_queue_ready";
+/// Counter: calls to the broker, by label `call`: `subscribe`, `fetch`, `extend`, `ack`, `requeue` or `lag`. The label
+/// `result` is `ok`, or that of the first failed entry: `expired` or `error`.
+pub const PULL_CALLS: &str = "einmal_pull_calls_total";
+/// Counter: deliveries whose acknowledgement deadline passed while the worker held them.
+pub const PULL_EXPIRED: &str = "einmal_pull_expired_total";

@@ -23,6 +23,7 @@ mod offload;
 mod operator_agent;
 mod ordering;
 mod pipeline;
+pub mod pull;
 pub(crate) mod queue_source;
 #[doc(hidden)]
 pub mod quota;

@@ -201,9 +201,14 @@ async fn publish(flow: &Flow, route: &Route, dead_letter: DeadLetter) -> Result<
         match route {
             Route::Nowhere => Err(DeadLetterError::no_destination(dead_letter.reason)),
             Route::Store => send_to_store(flow, dead_letter).await,
-            Route::Destination(destination) => send_to(&**destination, dead_letter).await,
-            Route::DestinationThenStore(destination) => {
-                send_to(&**destination, dead_letter.clone()).await?;
+            Route::Destination(destination) | Route::DestinationThenStore(destination) => {
+                match send_to(&**destination, dead_letter.clone()).await {
+                    Err(error) if error.is_too_large && flow.client.store.queue().is_some() => {
+                        tracing::warn!(key, %position, "the dead letter is too large for the broker, so it goes to the store");
+                    }
+                    Ok(()) if matches!(route, Route::DestinationThenStore(_)) => {}
+                    result => return result,
+                }
                 send_to_store(flow, dead_letter).await
             }
         }

@@ -94,8 +94,8 @@ pub enum MissingIdPolicy {
 #[derive(Clone, Debug)]
 pub struct Identify {
     sources: Vec<IdSource>,
-    /// A source that is tried only in the [second pass](search).
-    fallback: Option<IdSource>,
+    /// Sources that are tried only in the [second pass](search).
+    fallback: Vec<IdSource>,
     missing: MissingIdPolicy,
     per_topic: bool,
     shared_across_origins: bool,
@@ -112,7 +112,7 @@ pub struct Identify {
 ///    can mean anything. If it identifies a customer instead of a message, that customer's second message is reported
 ///    as a conflict, so the mistake is visible. Celery puts its task ID in this header. A retry of a Celery task is a
 ///    separate operation with the ID `<id>#retry-1`.
-/// 5. The header `NServiceBus.MessageId`, unless the policy for missing IDs is to use the position.
+/// 5. The headers `NServiceBus.MessageId` and `Nats-Msg-Id`, unless the policy for missing IDs is to use the position.
 ///
 /// A record's key is never used, because its purpose is ordering. Its position is not used, because it changes when a
 /// producer resends. The header `idempotency-key` is not used, because services copy a request's key to every message
@@ -130,7 +130,7 @@ impl Default for Identify {
             IdSource::mass_transit(),
             IdSource::debezium_outbox(),
         ]);
-        Self { fallback: Some(IdSource::header("NServiceBus.MessageId")), ..defaults }
+        Self { fallback: ["NServiceBus.MessageId", "Nats-Msg-Id"].map(IdSource::header).into(), ..defaults }
     }
 }
 
@@ -140,7 +140,7 @@ impl Identify {
     pub fn new(sources: impl IntoIterator<Item = IdSource>) -> Self {
         Self {
             sources: sources.into_iter().collect(),
-            fallback: None,
+            fallback: Vec::new(),
             missing: MissingIdPolicy::default(),
             per_topic: false,
             shared_across_origins: false,

@@ -41,6 +41,10 @@ impl Usage {
         self.deliveries.len().saturating_sub(self.offloaded)
     }
 
+    fn is_open(&self, limits: Limits) -> bool {
+        self.blocked_count(BlockCause::Waiting) < limits.waiting && self.blocked_count(BlockCause::Store) == 0
+    }
+
     fn blocked_count(&self, cause: BlockCause) -> usize {
         self.holds.get(&cause).copied().unwrap_or_default()
     }
@@ -132,13 +136,16 @@ impl Budget {
         self.used.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns false while a delivery waits for the store, or too many wait for anything else.
+    pub(super) fn is_open(&self) -> bool {
+        self.lock().is_open(self.limits)
+    }
+
     /// Returns how much more the intake may take now.
     pub(super) fn capacity(&self) -> Amount {
         let mut used = self.lock();
         let limit = Amount { messages: self.limits.deliveries, bytes: self.limits.bytes };
-        let is_open = used.blocked_count(BlockCause::Waiting) < self.limits.waiting
-            && used.blocked_count(BlockCause::Store) == 0;
-        let capacity = if is_open {
+        let capacity = if used.is_open(self.limits) {
             limit - Amount { messages: used.loaded_count(), bytes: used.bytes }
         } else {
             Amount::default()

@@ -104,6 +104,7 @@ fn second_pass_runs_only_if_the_first_finds_no_id() {
         (&with_bom, &[("content-type", b"application/cloudevents+json")], "ce:4:shop:7"),
         ("\u{feff}{\"messageId\":\"m\"}", &[ENVELOPE], "m"),
         ("", &[("NServiceBus.MessageId", b"n")], "n"),
+        ("", &[("Nats-Msg-Id", b"n")], "n"),
         ("", &[("message-id", b"\xa1\x03abc")], "abc"),
         ("", &[("message-id", b"\xb1\0\0\0\x03abc")], "abc"),
         ("", &[("id", b"\x81\0\0\0\0\0\0\x01\0")], "256"),

@@ -1,0 +1,196 @@
+//! The task that sends acknowledgements, extensions and requeues in batches, and reports their failures.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use super::client::{CALL_TIMEOUT, EntryResults, PullError, PullErrorKind, Receipt, per_entry, with_timeout};
+use super::held::{Batch, Grant, Sweep};
+use super::source::Consumer;
+use crate::clock::timeout;
+use crate::names;
+
+const ACKS_ISSUE: &str = "acknowledgements";
+const DEADLINES_ISSUE: &str = "deadlines";
+const DELIVERIES_ISSUE: &str = "deliveries";
+/// How long a failed acknowledgement is reported if no other follows.
+const ACKS_ISSUE_DURATION: Duration = Duration::from_secs(60);
+/// The maximum number of concurrent calls of each kind, so that no kind delays another.
+const MAX_CALLS: usize = 16;
+const MAX_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// At shutdown, the time for the last acknowledgements, and again for the requeues. With the default drain period,
+/// both fit into the 30 s that orchestrators usually allow.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Runs until the worker has ended and its messages are acknowledged or requeued.
+pub(super) async fn run(consumer: Arc<Consumer>) {
+    let is_flushed = tokio::select! {
+        biased;
+        () = send_due_calls(&consumer) => true,
+        () = async {
+            consumer.drained.raised().await;
+            consumer.clock().sleep(CLOSE_TIMEOUT).await;
+        } => false,
+    };
+    consumer.held().requeue_all();
+    let close = async {
+        // One call at a time, which preserves the order.
+        let next_batch = || consumer.held().take_requeues(consumer.now());
+        while let Some(batch) = next_batch() {
+            requeue(&consumer, batch).await;
+        }
+        consumer.client.close().await;
+    };
+    if timeout(consumer.clock(), CLOSE_TIMEOUT, close).await.is_none() || !is_flushed {
+        tracing::warn!(
+            queue = %consumer.queue,
+            "the broker did not confirm the last calls in time; their messages are redelivered after their deadlines"
+        );
+    }
+    [ACKS_ISSUE, DEADLINES_ISSUE, DELIVERIES_ISSUE]
+        .into_iter()
+        .for_each(|issue| consumer.shared.health.clear(issue));
+}
+
+async fn send_due_calls(consumer: &Consumer) {
+    let (mut acks, mut extensions, mut requeues) =
+        (FuturesUnordered::new(), FuturesUnordered::new(), FuturesUnordered::new());
+    let (mut swept_at, mut ack_failed_at) = (consumer.now(), None);
+    loop {
+        let (now, is_drained) = (consumer.now(), consumer.drained.is_raised());
+        let interval = (consumer.held().subscription.deadline / 10).min(MAX_SWEEP_INTERVAL);
+        let is_sweep_due = now >= swept_at + interval;
+        if is_sweep_due {
+            swept_at = now;
+            let sweep = consumer.held().sweep(now);
+            report(consumer, sweep);
+            if ack_failed_at.take_if(|at| now >= *at + ACKS_ISSUE_DURATION).is_some() {
+                consumer.shared.health.clear(ACKS_ISSUE);
+            }
+        }
+        {
+            let mut held = consumer.held();
+            let (max_batch, deadline) = (held.subscription.max_batch, held.subscription.deadline);
+            // A batch fills while the previous call is in flight, so batching needs no linger time.
+            while acks.len() < MAX_CALLS
+                && let count @ 1.. = held.acks.len().min(max_batch)
+                && (count == max_batch || acks.is_empty() || is_sweep_due)
+            {
+                acks.push(ack(consumer, held.acks.drain(..count).collect()));
+            }
+            if consumer.fetches_ended.is_raised() {
+                held.requeue_dropped();
+            }
+            while requeues.len() < MAX_CALLS
+                && let Some(batch) = held.take_requeues(now)
+            {
+                requeues.push(requeue(consumer, batch));
+            }
+            let is_done = is_drained && acks.is_empty() && requeues.is_empty() && held.unsent_acks() == 0;
+            if is_done && extensions.is_empty() {
+                return;
+            }
+            while !is_done
+                && extensions.len() < MAX_CALLS
+                && let Some(batch) = held.take_extensions(now)
+            {
+                extensions.push(extend(consumer, batch, deadline));
+            }
+        }
+        tokio::select! {
+            biased;
+            Some(()) = extensions.next() => {}
+            Some(()) = requeues.next() => consumer.capacity_freed.notify_one(),
+            Some(error) = acks.next() => {
+                let queue = &consumer.queue;
+                let reason = error.map(|error| format!("messages of {queue:?} can't be acknowledged: {error}"));
+                ack_failed_at = reason.as_ref().map(|_| now);
+                consumer.shared.health.set_degraded(ACKS_ISSUE, reason);
+                consumer.capacity_freed.notify_one();
+            }
+            () = consumer.drained.raised(), if !is_drained => {}
+            _ = timeout(consumer.clock(), swept_at + interval - now, consumer.call_due.notified()) => {}
+        }
+        tokio::task::coop::consume_budget().await;
+    }
+}
+
+fn report(consumer: &Consumer, Sweep { expired, newly_expired, on_last_delivery, extension_error }: Sweep) {
+    let (health, queue) = (&consumer.shared.health, &consumer.queue);
+    metrics::counter!(names::PULL_EXPIRED, consumer.labels()).increment(newly_expired);
+    let deadlines = match extension_error {
+        Some(error) => Some(format!("deadlines of {queue:?} can't be extended, so messages may be redelivered: {error}")),
+        None => (expired > 0).then(|| {
+            format!(
+                "the deadlines of {expired} messages of {queue:?} have passed, so they are redelivered: they were held \
+                 for as long as the broker allows, or the deadline is too short for the pauses of this process"
+            )
+        }),
+    };
+    health.set_degraded(DEADLINES_ISSUE, deadlines);
+    let deliveries = (on_last_delivery > 0).then(|| {
+        format!(
+            "{on_last_delivery} messages of {queue:?} have reached the broker's delivery limit, and are not \
+             redelivered if this worker stops before it has finished them; raise or remove the limit"
+        )
+    });
+    health.set_degraded(DELIVERIES_ISSUE, deliveries);
+}
+
+/// Makes a call with `count` entries. Its timeout leaves time for another attempt before the deadline.
+async fn call(
+    consumer: &Consumer,
+    name: &'static str,
+    count: usize,
+    time_left: Duration,
+    request: impl Future<Output = EntryResults>,
+) -> Vec<Result<(), PullError>> {
+    let limit =
+        (consumer.held().subscription.deadline / 4).clamp(MIN_CALL_TIMEOUT, CALL_TIMEOUT).min(time_left);
+    let results = per_entry(with_timeout(consumer.clock(), limit, request).await, count);
+    consumer.count_call(name, results.iter().find_map(|result| result.as_ref().err()));
+    results
+}
+
+/// Returns an entry's error, if any. A failed entry is retried until its deadline, and is then left to be redelivered.
+async fn ack(consumer: &Consumer, batch: Vec<Grant>) -> Option<PullError> {
+    let receipts: Vec<_> = batch.iter().map(|grant| Arc::clone(&grant.receipt)).collect();
+    let results = call(consumer, "ack", batch.len(), Duration::MAX, consumer.client.ack(&receipts)).await;
+    let mut last_error = None;
+    for (grant, result) in batch.into_iter().zip(results) {
+        if let Some(error) = result.err().filter(|error| error.kind() != PullErrorKind::Expired) {
+            last_error = Some(error);
+            if consumer.now() < grant.expires_at {
+                consumer.held().failed_acks.push(grant);
+            }
+        }
+    }
+    last_error
+}
+
+async fn extend(
+    consumer: &Consumer,
+    Batch { entries, time_left }: Batch<(u64, Receipt)>,
+    deadline: Duration,
+) {
+    let receipts: Vec<_> = entries.iter().map(|(_, receipt)| Arc::clone(receipt)).collect();
+    let sent_at = consumer.now();
+    let results =
+        call(consumer, "extend", entries.len(), time_left, consumer.client.extend(&receipts, deadline)).await;
+    let mut held = consumer.held();
+    for (entry, result) in entries.into_iter().zip(results) {
+        held.record_extension(entry, result, deadline, sent_at);
+    }
+}
+
+/// A requeue is never retried. If only its response was lost, another worker may have the message by now.
+async fn requeue(consumer: &Consumer, Batch { entries, time_left }: Batch<(Receipt, Duration)>) {
+    let results =
+        call(consumer, "requeue", entries.len(), time_left, consumer.client.requeue(&entries)).await;
+    if let Some(error) = results.into_iter().find_map(Result::err) {
+        tracing::warn!(queue = %consumer.queue, %error, "a requeue failed; the message is redelivered after its deadline");
+    }
+}

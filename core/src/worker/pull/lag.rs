@@ -1,0 +1,55 @@
+//! Reports the queue's lag, and a worker that receives nothing although messages are ready.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use super::client::{CALL_TIMEOUT, SHORT_WAIT, with_timeout};
+use super::source::Consumer;
+use crate::names;
+
+const LAG_ISSUE: &str = "lag";
+const STARVED_ISSUE: &str = "no deliveries";
+const STARVED_AFTER: Duration = Duration::from_secs(40);
+
+/// Runs while the worker is subscribed. Dropping it withdraws its reports.
+#[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
+pub(super) async fn monitor(consumer: &Consumer, interval: Duration) -> Infallible {
+    let (health, queue) = (&consumer.shared.health, &consumer.queue);
+    scopeguard::defer! {
+        metrics::gauge!(names::PULL_CONSUMING, consumer.labels()).set(0);
+        health.set_lag(None, true);
+        [LAG_ISSUE, STARVED_ISSUE].into_iter().for_each(|issue| health.clear(issue));
+    }
+    let (mut last_ready, mut last_progress) = (0, consumer.now());
+    loop {
+        metrics::gauge!(names::PULL_CONSUMING, consumer.labels()).set(1);
+        let result = with_timeout(consumer.clock(), CALL_TIMEOUT, consumer.client.lag()).await;
+        let error = result.as_ref().err();
+        consumer.count_call("lag", error);
+        health.set_degraded(
+            LAG_ISSUE,
+            error.map(|error| format!("the lag of {queue:?} can't be read: {error}")),
+        );
+        let lag = result.ok().flatten();
+        health.set_lag(lag, true);
+        if let Some(lag) = lag {
+            metrics::gauge!(names::PULL_READY, consumer.labels()).set(lag as f64);
+        }
+        let (ready, now) = (lag.unwrap_or_default(), consumer.now());
+        // It is normal to receive nothing while other workers take the messages.
+        if last_ready == 0 || ready < last_ready {
+            last_progress = now;
+        }
+        last_ready = ready;
+        let waited = now.saturating_sub(consumer.empty_since().unwrap_or(now).max(last_progress));
+        let reason = (waited >= STARVED_AFTER).then(|| {
+            format!(
+                "{queue:?} has {ready} messages ready, and this worker has received none for {} s: the broker's limit \
+                 of unacknowledged messages may be reached, or they wait behind earlier messages of their group",
+                waited.as_secs()
+            )
+        });
+        health.set_degraded(STARVED_ISSUE, reason);
+        consumer.clock().sleep(interval.max(SHORT_WAIT)).await;
+    }
+}

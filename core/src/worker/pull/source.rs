@@ -1,0 +1,165 @@
+//! The state that the tasks of a pull worker share, and the [`Source`] and [`Ack`] through which the worker uses it.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use metrics::Label;
+use tokio::sync::{Notify, mpsc};
+
+use super::client::{PullClient, PullError, PullErrorKind, Pulled};
+use super::held::Held;
+use crate::cancellation::Signal;
+use crate::clock::Clock;
+use crate::names;
+use crate::worker::{Ack, Assignment, Incoming, Shared, Source, Worker, WorkerConfig};
+
+pub(super) struct Consumer {
+    pub(super) shared: Arc<Shared>,
+    pub(super) config: WorkerConfig,
+    pub(super) client: Arc<dyn PullClient>,
+    pub(super) queue: Arc<str>,
+    held: Mutex<Held>,
+    /// Since when every fetch has returned nothing.
+    empty_since: Mutex<Option<Duration>>,
+    pub(super) capacity_freed: Notify,
+    pub(super) call_due: Notify,
+    /// Raised when the worker first asks for a delivery. By then it knows whether an operator has paused it.
+    pub(super) started: Signal,
+    /// Raised when the last fetch has ended, so that requeued messages don't come back to this worker.
+    pub(super) fetches_ended: Signal,
+    /// Raised when the last handler has ended too.
+    pub(super) drained: Signal,
+}
+
+impl Consumer {
+    pub(super) fn new(worker: &Worker, client: Arc<dyn PullClient>) -> Self {
+        Self {
+            shared: Arc::clone(&worker.shared),
+            config: worker.config,
+            queue: client.queue().into(),
+            client,
+            held: Mutex::new(Held::new()),
+            empty_since: Mutex::default(),
+            capacity_freed: Notify::new(),
+            call_due: Notify::new(),
+            started: Signal::default(),
+            fetches_ended: Signal::default(),
+            drained: Signal::default(),
+        }
+    }
+
+    pub(super) fn held(&self) -> MutexGuard<'_, Held> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn empty_since(&self) -> MutexGuard<'_, Option<Duration>> {
+        self.empty_since.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn clock(&self) -> &dyn Clock {
+        &*self.shared.flow.clock
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.clock().monotonic()
+    }
+
+    pub(super) fn labels(&self) -> Vec<Label> {
+        vec![Label::new("broker", self.client.broker()), Label::new("queue", Arc::clone(&self.queue))]
+    }
+
+    pub(super) fn count_call(&self, call: &'static str, error: Option<&PullError>) {
+        let result = match error.map(PullError::kind) {
+            None => "ok",
+            Some(PullErrorKind::Expired) => "expired",
+            Some(_) => "error",
+        };
+        let mut labels = self.labels();
+        labels.extend([Label::new("call", call), Label::new("result", result)]);
+        metrics::counter!(names::PULL_CALLS, labels).increment(1);
+    }
+}
+
+/// The channel needs no limit, because no more is fetched than the worker's limits allow.
+pub(super) fn channel(consumer: &Arc<Consumer>) -> (Sender, PullSource) {
+    let (sender, receiver) = mpsc::unbounded_channel();
+    (
+        Sender { consumer: Arc::clone(consumer), assignment: Assignment::default(), sender },
+        PullSource { consumer: Arc::clone(consumer), receiver },
+    )
+}
+
+pub(super) struct Sender {
+    consumer: Arc<Consumer>,
+    assignment: Assignment,
+    sender: mpsc::UnboundedSender<Incoming<PullAck>>,
+}
+
+impl Sender {
+    /// Registers messages whose deadlines began at the time `at`, and passes the new ones to the worker.
+    pub(super) fn send(&self, messages: Vec<Pulled>, at: Duration) {
+        let (lanes, mut held) = (self.consumer.config.lanes, self.consumer.held());
+        let register = |pulled: Pulled| {
+            Some((held.receive(&pulled, lanes.lane_id(&pulled.delivery), at)?, pulled.delivery))
+        };
+        let new: Vec<_> = messages.into_iter().filter_map(register).collect();
+        // If the worker has ended, the ack is dropped here, which takes the lock.
+        drop(held);
+        for (number, delivery) in new {
+            let ack = PullAck { consumer: Arc::clone(&self.consumer), number: Some(number) };
+            let _ = self.sender.send(Incoming { delivery, assignment: self.assignment.clone(), ack });
+        }
+    }
+}
+
+pub(super) struct PullSource {
+    consumer: Arc<Consumer>,
+    receiver: mpsc::UnboundedReceiver<Incoming<PullAck>>,
+}
+
+#[async_trait]
+impl Source for PullSource {
+    type Ack = PullAck;
+
+    async fn next(&mut self) -> Option<Incoming<PullAck>> {
+        if !self.consumer.started.is_raised() {
+            self.consumer.started.raise();
+        }
+        self.receiver.recv().await
+    }
+}
+
+pub(super) struct PullAck {
+    consumer: Arc<Consumer>,
+    /// `None` once the message is settled or requeued.
+    number: Option<u64>,
+}
+
+#[async_trait]
+impl Ack for PullAck {
+    fn settle(mut self) {
+        if let Some(number) = self.number.take() {
+            let now = self.consumer.now();
+            self.consumer.held().settle(number, now);
+            self.consumer.capacity_freed.notify_one();
+        }
+    }
+
+    /// This needs no confirmation: if the requeue is lost, the broker redelivers the message at its deadline.
+    async fn return_later(&mut self, delay: Duration) -> bool {
+        let Self { consumer, number } = self;
+        let at = consumer.now().saturating_add(delay);
+        delay > consumer.shared.flow.policy.max_wait()
+            && number.take_if(|number| consumer.held().try_requeue(*number, at)).is_some()
+    }
+}
+
+impl Drop for PullAck {
+    fn drop(&mut self) {
+        if let Some(number) = self.number {
+            self.consumer.held().record_dropped(number);
+        }
+        self.consumer.call_due.notify_one();
+    }
+}
