@@ -120,7 +120,8 @@ async fn send_due_calls(consumer: &Consumer) {
 
 fn report(consumer: &Consumer, Sweep { expired, newly_expired, on_last_delivery, extension_error }: Sweep) {
     let (health, queue) = (&consumer.shared.health, &consumer.queue);
-    metrics::counter!(names::PULL_EXPIRED, consumer.labels()).increment(newly_expired);
+    metrics::counter!(names::PULL_EXPIRED, "broker" => consumer.client.broker(), "queue" => queue.clone())
+        .increment(newly_expired);
     let deadlines = match extension_error {
         Some(error) => Some(format!("deadlines of {queue:?} can't be extended, so messages may be redelivered: {error}")),
         None => (expired > 0).then(|| {

@@ -15,7 +15,6 @@ use super::demand::Demand;
 use super::lag;
 use super::source::{Consumer, Sender};
 use crate::clock::{jittered, timeout};
-use crate::names;
 use crate::worker::Lanes;
 
 const BROKER_ISSUE: &str = "broker";
@@ -62,7 +61,7 @@ impl Fetcher<'_> {
     async fn run(&mut self) -> Result<(), PullError> {
         let consumer = self.consumer;
         let (queue, closing) = (&consumer.queue, consumer.shared.closing.token());
-        metrics::gauge!(names::PULL_CONSUMING, consumer.labels()).set(0);
+        consumer.set_consuming(false);
         while let Some(subscribed) = closing.run_until_cancelled(self.subscribe()).await {
             let result = match subscribed {
                 Ok(subscription) => tokio::select! {

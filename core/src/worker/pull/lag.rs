@@ -16,13 +16,13 @@ const STARVED_AFTER: Duration = Duration::from_secs(40);
 pub(super) async fn monitor(consumer: &Consumer, interval: Duration) -> Infallible {
     let (health, queue) = (&consumer.shared.health, &consumer.queue);
     scopeguard::defer! {
-        metrics::gauge!(names::PULL_CONSUMING, consumer.labels()).set(0);
+        consumer.set_consuming(false);
         health.set_lag(None, true);
         [LAG_ISSUE, STARVED_ISSUE].into_iter().for_each(|issue| health.clear(issue));
     }
     let (mut last_ready, mut last_progress) = (0, consumer.now());
     loop {
-        metrics::gauge!(names::PULL_CONSUMING, consumer.labels()).set(1);
+        consumer.set_consuming(true);
         let result = with_timeout(consumer.clock(), CALL_TIMEOUT, consumer.client.lag()).await;
         let error = result.as_ref().err();
         consumer.count_call("lag", error);
@@ -33,7 +33,7 @@ pub(super) async fn monitor(consumer: &Consumer, interval: Duration) -> Infallib
         let lag = result.ok().flatten();
         health.set_lag(lag, true);
         if let Some(lag) = lag {
-            metrics::gauge!(names::PULL_READY, consumer.labels()).set(lag as f64);
+            metrics::gauge!(names::PULL_READY, "broker" => consumer.client.broker(), "queue" => queue.clone()).set(lag as f64);
         }
         let (ready, now) = (lag.unwrap_or_default(), consumer.now());
         // It is normal to receive nothing while other workers take the messages.

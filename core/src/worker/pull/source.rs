@@ -4,7 +4,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use metrics::Label;
 use tokio::sync::{Notify, mpsc};
 
 use super::client::{PullClient, PullError, PullErrorKind, Pulled};
@@ -65,8 +64,8 @@ impl Consumer {
         self.clock().monotonic()
     }
 
-    pub(super) fn labels(&self) -> Vec<Label> {
-        vec![Label::new("broker", self.client.broker()), Label::new("queue", Arc::clone(&self.queue))]
+    pub(super) fn set_consuming(&self, is_consuming: bool) {
+        metrics::gauge!(names::PULL_CONSUMING, "broker" => self.client.broker(), "queue" => self.queue.clone()).set(u8::from(is_consuming));
     }
 
     pub(super) fn count_call(&self, call: &'static str, error: Option<&PullError>) {
@@ -75,9 +74,8 @@ impl Consumer {
             Some(PullErrorKind::Expired) => "expired",
             Some(_) => "error",
         };
-        let mut labels = self.labels();
-        labels.extend([Label::new("call", call), Label::new("result", result)]);
-        metrics::counter!(names::PULL_CALLS, labels).increment(1);
+        let (broker, queue) = (self.client.broker(), self.queue.clone());
+        metrics::counter!(names::PULL_CALLS, "broker" => broker, "queue" => queue, "call" => call, "result" => result).increment(1);
     }
 }
 
