@@ -4,6 +4,7 @@
 #   export EINMAL_AMQP_URL=amqp://guest:guest@127.0.0.1:5672/%2f
 #   export EINMAL_POSTGRES_URL=postgres://einmal@127.0.0.1:5432/postgres
 #   export EINMAL_REDIS_URL=redis://127.0.0.1:6379/0
+#   export EINMAL_SQS_URL=http://127.0.0.1:9324
 #
 # `cargo xtask services up` needs neither this file nor Docker. A test checks that the images and settings here match
 # services/src/images.rs. Do not use these settings in production.
@@ -79,6 +80,16 @@ services:
       - "127.0.0.1:6379:6379"
     healthcheck:
       test: ["CMD", "redis-cli", "ping"]
+      interval: 2s
+      timeout: 5s
+      retries: 30
+
+  sqs:
+    image: softwaremill/elasticmq-native:1.6.14
+    ports:
+      - "127.0.0.1:9324:9324"
+    healthcheck:
+      test: ["CMD", "wget", "-q", "-O", "/dev/null", "http://127.0.0.1:9324/?Action=ListQueues"]
       interval: 2s
       timeout: 5s
       retries: 30

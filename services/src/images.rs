@@ -6,6 +6,9 @@ use crate::Service;
 /// The version of Apache Kafka, both for the image and for the download from Maven.
 pub const KAFKA_VERSION: &str = "4.3.1";
 
+/// The version of ElasticMQ, both for the image and for the download from Maven.
+pub const ELASTICMQ_VERSION: &str = "1.6.14";
+
 /// A container image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Image {
@@ -22,7 +25,7 @@ pub struct Image {
 }
 
 /// One image for each service.
-pub const IMAGES: [Image; 4] = [
+pub const IMAGES: [Image; 5] = [
     Image {
         service: Service::Kafka,
         name: "apache/kafka",
@@ -51,6 +54,13 @@ pub const IMAGES: [Image; 4] = [
         tag: "8.0",
         port: 6379,
         ready: ("Ready to accept connections", 1),
+    },
+    Image {
+        service: Service::Sqs,
+        name: "softwaremill/elasticmq-native",
+        tag: ELASTICMQ_VERSION,
+        port: 9324,
+        ready: ("Started SQS rest server", 1),
     },
 ];
 

@@ -1,4 +1,4 @@
-//! Support for tests that need Kafka, RabbitMQ, PostgreSQL or Redis.
+//! Support for tests that need Kafka, RabbitMQ, NATS, SQS, PostgreSQL or Redis.
 //!
 //! `cargo xtask services` finds or starts the shared servers, and tests read their addresses from the environment
 //! with [`address_or_skip`]. A test that needs to stop or kill a server starts its own, with the module [`postgres`],
@@ -7,6 +7,7 @@
 
 mod folder;
 pub mod images;
+pub mod nats;
 mod ports;
 pub mod postgres;
 pub mod probe;
@@ -16,6 +17,8 @@ pub mod proxy;
 pub mod rabbitmq;
 pub mod redis;
 mod skip;
+#[cfg(feature = "sqs")]
+pub mod sqs;
 mod url;
 pub mod wait;
 
@@ -28,7 +31,7 @@ pub use programs::which;
 pub use skip::{SkipAllowlist, address_or_skip, skip};
 pub use url::{Url, redact_url};
 
-/// JVM options for a test Kafka. They turn off the optimizing compiler and bytecode verification, which only slow
+/// JVM options for a test server. They turn off the optimizing compiler and bytecode verification, which only slow
 /// down a short-lived process.
 pub const SHORT_LIVED_JVM_OPTIONS: [&str; 3] =
     ["-XX:TieredStopAtLevel=1", "-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote"];
@@ -44,11 +47,13 @@ pub enum Service {
     Postgres,
     /// Redis.
     Redis,
+    /// ElasticMQ, an imitation of Amazon SQS.
+    Sqs,
 }
 
 impl Service {
     /// All services, in the order in which `cargo xtask services` lists them.
-    pub const ALL: [Self; 4] = [Self::Kafka, Self::RabbitMq, Self::Postgres, Self::Redis];
+    pub const ALL: [Self; 5] = [Self::Kafka, Self::RabbitMq, Self::Postgres, Self::Redis, Self::Sqs];
 
     /// Returns the name that is used on the command line and in files.
     #[must_use]
@@ -58,6 +63,7 @@ impl Service {
             Self::RabbitMq => "rabbitmq",
             Self::Postgres => "postgres",
             Self::Redis => "redis",
+            Self::Sqs => "sqs",
         }
     }
 
@@ -69,6 +75,7 @@ impl Service {
             Self::RabbitMq => "EINMAL_AMQP_URL",
             Self::Postgres => "EINMAL_POSTGRES_URL",
             Self::Redis => "EINMAL_REDIS_URL",
+            Self::Sqs => "EINMAL_SQS_URL",
         }
     }
 
@@ -87,6 +94,7 @@ impl Service {
             Self::RabbitMq => format!("amqp://guest:guest@{host}:{port}/%2f"),
             Self::Postgres => format!("postgres://einmal@{host}:{port}/postgres"),
             Self::Redis => format!("redis://{host}:{port}/0"),
+            Self::Sqs => format!("http://{host}:{port}"),
         }
     }
 }
@@ -123,7 +131,7 @@ mod tests {
     #[test]
     fn generated_addresses_are_valid_urls() {
         assert_eq!(Service::Kafka.address_at("127.0.0.1", 1), "127.0.0.1:1");
-        for service in [Service::RabbitMq, Service::Postgres, Service::Redis] {
+        for service in [Service::RabbitMq, Service::Postgres, Service::Redis, Service::Sqs] {
             let address = service.address_at("127.0.0.1", 17);
             let url = Url::parse(&address).unwrap();
             assert_eq!((url.host.as_str(), url.port), ("127.0.0.1", Some(17)), "{address}");

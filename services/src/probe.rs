@@ -19,7 +19,7 @@ const MAX_MESSAGE_LEN: usize = 1 << 20;
 
 /// Probes `service` once, and returns its version as text for people to read.
 ///
-/// Kafka does not report its version, so the text gives the number of brokers instead.
+/// Kafka and SQS do not report a version, so the text gives the number of brokers or queues instead.
 ///
 /// # Errors
 /// If the server does not respond, is not ready, or speaks another protocol. The error contains no password.
@@ -36,6 +36,7 @@ pub fn server_version(service: Service, address: &str) -> Result<String> {
         (Service::Postgres, "postgres" | "postgresql") => postgres(&url),
         (Service::Redis, "redis") => redis(&url),
         (Service::Redis, "rediss") => tls(6379),
+        (Service::Sqs, "http") => sqs(&url),
         _ => Err(invalid(&format!("{}:// is not a valid scheme for {service}", url.scheme))),
     }
 }
@@ -161,6 +162,17 @@ fn redis_reply(stream: &mut impl BufRead) -> Result<String> {
 
 fn redis_version(info: &str) -> &str {
     info.lines().find_map(|line| line.strip_prefix("redis_version:")).map_or("unknown", str::trim)
+}
+
+/// Lists the queues. The request is unsigned, which only an imitation accepts.
+fn sqs(url: &Url) -> Result<String> {
+    let (mut stream, mut response) = (connect(url, 80)?, String::new());
+    stream.write_all(b"GET /?Action=ListQueues HTTP/1.0\r\nHost: localhost\r\n\r\n")?;
+    stream.take(MAX_MESSAGE_LEN as u64).read_to_string(&mut response)?;
+    if !response.contains("<ListQueuesResponse") {
+        return Err(invalid("the response is not a list of SQS queues"));
+    }
+    Ok(format!("{} queue(s)", response.matches("<QueueUrl>").count()))
 }
 
 fn connect(url: &Url, default_port: u16) -> Result<TcpStream> {

@@ -28,7 +28,7 @@ const STEPS: &[Step] = &[
     ("format", format),
     ("format of the benchmarks", bench::format),
     ("file length", length::run),
-    ("core's dependency graph", graph::run),
+    ("the dependencies of core and the quickstart", graph::run),
     ("core's layers", layers::run),
     ("the adapters' features", features::run),
     ("build profiles", profiles::run),

@@ -24,7 +24,7 @@ use einmal_services::{Service, SkipAllowlist, probe, redact_url};
 use crate::consent;
 pub(crate) use install::is_root;
 use process::Process;
-pub(crate) use programs::{has_kafka_jars, missing as missing_packages};
+pub(crate) use programs::{ALL_JARS, Jars, missing as missing_packages};
 pub(crate) use report::{Availability, Report, RunningService, are_required};
 pub(crate) use session::Session;
 use state::{Entry, Host, Lock, ServiceRegistry};
@@ -37,7 +37,7 @@ pub(crate) enum Task {
     Status,
     /// Stop the services that `up` started.
     Down {
-        /// Stop only these services: kafka, rabbitmq, postgres, redis.
+        /// Stop only these services: kafka, rabbitmq, postgres, redis, sqs.
         #[arg(long, value_delimiter = ',')]
         only: Vec<Service>,
     },
@@ -45,7 +45,7 @@ pub(crate) enum Task {
 
 #[derive(clap::Args)]
 pub(crate) struct UpArgs {
-    /// Start only these services: kafka, rabbitmq, postgres, redis.
+    /// Start only these services: kafka, rabbitmq, postgres, redis, sqs.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Service>,
     /// How to start the services whose address is not set in the environment.
@@ -108,10 +108,10 @@ pub(crate) fn install_packages(root: &Path, packages: &[&str]) -> Result<()> {
     install::install(root, &mut state, packages)
 }
 
-/// Downloads Kafka with Maven.
-pub(crate) fn fetch_kafka(root: &Path) -> Result<()> {
+/// Downloads a server with Maven.
+pub(crate) fn fetch_jars(root: &Path, jars: &Jars) -> Result<()> {
     let _lock = Lock::take(root)?;
-    programs::fetch_kafka(root)
+    programs::fetch_jars(root, jars)
 }
 
 fn selected_or_all(only: &[Service]) -> Vec<Service> {

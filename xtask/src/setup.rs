@@ -12,7 +12,7 @@ use einmal_services::{SkipAllowlist, which};
 
 use crate::command::{conda_forge, run as run_command, succeeds};
 use crate::consent;
-use crate::services::{fetch_kafka, install_packages, interrupt, is_root};
+use crate::services::{fetch_jars, install_packages, interrupt, is_root};
 use needs::{Need, Source};
 
 const NO_INSTALL_HINT: &str =
@@ -70,7 +70,7 @@ fn install(root: &Path, needs: &[Need]) -> Result<()> {
         interrupt::check()?;
         let installed = match &need.source {
             Source::Debian(_) => Ok(()),
-            Source::Maven => fetch_kafka(root),
+            Source::Maven(jars) => fetch_jars(root, jars),
             Source::CondaForge(package, folder) => install_from_conda_forge(package, folder),
         };
         // The caller checks afterwards whether the tests can run without this program.

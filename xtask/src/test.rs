@@ -41,7 +41,8 @@ pub(crate) struct Args {
 }
 
 /// The services that the tests use. They are found, or else installed and started, before the tests run.
-const NEEDED_SERVICES: &[Service] = &[Service::Kafka, Service::RabbitMq, Service::Postgres];
+pub(crate) const NEEDED_SERVICES: &[Service] =
+    &[Service::Kafka, Service::RabbitMq, Service::Postgres, Service::Sqs];
 
 /// All optional features of the clients. Some of them build C libraries.
 pub(crate) const ALL_CLIENT_FEATURES: &str =

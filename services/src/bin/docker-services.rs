@@ -120,7 +120,7 @@ fn environment(service: Service, port: u16) -> Vec<(String, String)> {
             ("POSTGRES_DB", "postgres"),
             ("POSTGRES_HOST_AUTH_METHOD", "trust"),
         ],
-        Service::RabbitMq | Service::Redis => Vec::new(),
+        Service::RabbitMq | Service::Redis | Service::Sqs => Vec::new(),
     };
     pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }

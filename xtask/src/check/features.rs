@@ -18,7 +18,7 @@ const C_LIBRARIES: [&str; 7] =
 
 /// Each row has a package, a crate that the package always depends on, a list of features, and the C libraries that
 /// those features must pull in.
-const EXPECTED_C_LIBRARIES: [(&str, &str, &str, &[&str]); 13] = [
+const EXPECTED_C_LIBRARIES: [(&str, &str, &str, &[&str]); 16] = [
     ("einmal-kafka", "rdkafka-sys", "", &[]),
     ("einmal-kafka", "rdkafka-sys", "tls", &["openssl-sys"]),
     ("einmal-kafka", "rdkafka-sys", "sasl", &["openssl-sys"]),
@@ -26,6 +26,9 @@ const EXPECTED_C_LIBRARIES: [(&str, &str, &str, &[&str]); 13] = [
     ("einmal-kafka", "rdkafka-sys", "tls,sasl,zstd", &["openssl-sys", "zstd-sys"]),
     ("einmal-amqp", "lapin", "", &[]),
     ("einmal-amqp", "lapin", "tls", &["ring"]),
+    ("einmal-nats", "async-nats", "", &["ring"]),
+    ("einmal-sqs", "aws-sdk-sqs", "", &[]),
+    ("einmal-sqs", "aws-sdk-sqs", "from-env", &["ring"]),
     ("einmal-http", "http", "webhook", &[]),
     ("einmal-http", "http", "webhook-keys", &["ring"]),
     ("einmal-redis", "redis", "", &[]),

@@ -1,4 +1,5 @@
-//! Checks that `core` does not depend on any broker client, HTTP crate or SQL crate.
+//! Checks that `core` does not depend on any broker client, HTTP crate or SQL crate, and that the quickstart builds no
+//! client that it does not use.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -87,6 +88,15 @@ pub(super) fn run(root: &Path) -> Result<()> {
     let found = forbidden(&names);
     if !found.is_empty() {
         bail!("core depends on {}", found.join(", "));
+    }
+    check_quickstart(root)
+}
+
+fn check_quickstart(root: &Path) -> Result<()> {
+    let tree =
+        capture(cargo(root).args(["tree", "-p", "einmal-examples", "-e", "normal", "--prefix", "none"]))?;
+    if let Some(client) = ["async-nats", "aws-sdk-sqs"].into_iter().find(|name| names(&tree).contains(name)) {
+        bail!("the quickstart depends on {client}, which slows down its first build");
     }
     Ok(())
 }

@@ -1,5 +1,7 @@
 //! Starts services from locally installed programs, in a temporary directory and on free loopback ports.
 
+mod elasticmq;
+mod jvm;
 mod kafka;
 mod postgres;
 mod rabbitmq;
@@ -20,6 +22,10 @@ use einmal_services::{Service, free_port, probe, which};
 use super::interrupt;
 use super::process::{MARKER_VARIABLE, Process};
 use super::state::{ServiceRegistry, folder};
+pub(crate) use jvm::Jars;
+
+/// The servers that Maven downloads. Tests also start their own Kafka brokers from these jars.
+pub(crate) const ALL_JARS: [Jars; 2] = [kafka::JARS, elasticmq::JARS];
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a starting service is probed. The limit is high, because a broker starts slowly while the machine is
@@ -48,26 +54,22 @@ struct SpawnedService {
 /// Returns the Debian packages that the service needs and that are not installed.
 pub(crate) fn missing(root: &Path, service: Service) -> Vec<&'static str> {
     match service {
-        Service::Kafka => kafka::missing(root),
+        Service::Kafka => kafka::JARS.missing(root),
         Service::RabbitMq => rabbitmq::missing(),
         Service::Postgres => postgres::missing(),
         Service::Redis => redis::missing(),
+        Service::Sqs => elasticmq::JARS.missing(root),
     }
 }
 
-/// Returns whether Kafka has been downloaded. Tests start their own brokers from these jars.
-pub(crate) fn has_kafka_jars(root: &Path) -> bool {
-    kafka::classpath(&kafka::cache(root)).is_some()
-}
-
-pub(super) fn fetch_kafka(root: &Path) -> Result<()> {
+pub(super) fn fetch_jars(root: &Path, jars: &Jars) -> Result<()> {
     let log = folder(root).join("logs").join("maven.log");
     File::create(&log).with_context(|| log.display().to_string())?;
     let dir = tempfile::tempdir()?;
     let launcher = Launcher { root, dir: dir.path().to_owned(), log, may_download: true, is_for_tests: true };
-    kafka::resolve(&launcher)
+    jars.resolve(&launcher)
         .map(drop)
-        .with_context(|| format!("Maven did not fetch Kafka{}", tail(&launcher.log)))
+        .with_context(|| format!("Maven did not fetch {}{}", jars.name, tail(&launcher.log)))
 }
 
 /// Starts a service, waits until it responds, and records its version. The processes are recorded in the state file
@@ -91,6 +93,7 @@ pub(super) fn start(
         Service::RabbitMq => rabbitmq::start(&launcher),
         Service::Postgres => postgres::start(&launcher),
         Service::Redis => redis::start(&launcher),
+        Service::Sqs => elasticmq::start(&launcher),
     }
     .map_err(|error| error.context(launcher.failure_message(service)))?;
     {

@@ -4,13 +4,13 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use einmal_services::images::KAFKA_VERSION;
 use einmal_services::rabbitmq::{Release, V4_PACKAGE};
 use einmal_services::redis::Flavour;
-use einmal_services::{Service, which};
+use einmal_services::{nats, which};
 
 use crate::command::succeeds;
-use crate::services::{has_kafka_jars, missing_packages};
+use crate::services::{ALL_JARS, Jars, missing_packages};
+use crate::test::NEEDED_SERVICES;
 use crate::test::runner::{NEXTEST, nextest};
 
 /// A missing requirement of the tests.
@@ -28,8 +28,7 @@ pub(super) enum Source {
     Debian(&'static str),
     /// A package, and the folder to install it into.
     CondaForge(&'static str, PathBuf),
-    /// Kafka's jars.
-    Maven,
+    Maven(Jars),
 }
 
 impl Source {
@@ -37,7 +36,7 @@ impl Source {
         match self {
             Self::Debian(_) => which("apt-get").is_some(),
             Self::CondaForge(..) => which("micromamba").is_some(),
-            Self::Maven => which("mvn").or_else(|| which("apt-get")).is_some(),
+            Self::Maven(_) => which("mvn").or_else(|| which("apt-get")).is_some(),
         }
     }
 }
@@ -49,7 +48,9 @@ impl fmt::Display for Source {
             Self::CondaForge(package, folder) => {
                 write!(f, "with micromamba, into {}: {package}", folder.display())
             }
-            Self::Maven => write!(f, "with Maven, into its local repository: Kafka {KAFKA_VERSION}"),
+            Self::Maven(jars) => {
+                write!(f, "with Maven, into its local repository: {} {}", jars.name, jars.version)
+            }
         }
     }
 }
@@ -88,12 +89,15 @@ pub(super) fn missing(root: &Path, postgres_18: Option<&Path>) -> Vec<Need> {
             needs.push(required(package, Source::Debian(package)));
         }
     }
-    for service in [Service::Kafka, Service::RabbitMq, Service::Postgres] {
+    for &service in NEEDED_SERVICES {
         let packages = missing_packages(root, service).into_iter();
         needs.extend(packages.map(|package| required(service.name(), Source::Debian(package))));
     }
-    if !has_kafka_jars(root) {
-        needs.push(required(Service::Kafka.name(), Source::Maven));
+    if nats::program().is_none() {
+        needs.push(required("nats-server", Source::Debian("nats-server")));
+    }
+    for jars in ALL_JARS.into_iter().filter(|jars| !jars.are_downloaded(root)) {
+        needs.push(required(jars.service.name(), Source::Maven(jars)));
     }
     if !Release::Four.is_installed() {
         needs.push(required("rabbitmq-4", Source::CondaForge(V4_PACKAGE, Release::v4_dir())));

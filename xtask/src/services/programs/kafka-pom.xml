@@ -9,7 +9,7 @@
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka_2.13</artifactId>
-      <version>@KAFKA_VERSION@</version>
+      <version>@VERSION@</version>
     </dependency>
     <!-- Kafka depends on log4j, but not on the SLF4J binding for it. The version must match that of its log4j. -->
     <dependency>
