@@ -1,4 +1,4 @@
-//! Runs a Kafka or RabbitMQ worker inside the test process, and waits for conditions on it.
+//! Runs a broker's worker inside the test process, and waits for conditions on it.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use async_trait::async_trait;
+use einmal::worker::pull::{PullAdapter, PullWorker, PullWorkerError};
 use einmal::worker::{HealthCell, Summary};
 use einmal::{Clock, Context, Failure, SystemClock};
 use einmal_amqp::{AmqpWorker, AmqpWorkerError};
@@ -120,7 +121,7 @@ impl Runs {
     }
 }
 
-/// The methods that the Kafka and RabbitMQ workers have in common.
+/// The methods that all brokers' workers have in common.
 #[async_trait]
 pub trait BrokerWorker: Debug + Send + Sync + 'static {
     /// The error that ends the worker.
@@ -135,9 +136,9 @@ pub trait BrokerWorker: Debug + Send + Sync + 'static {
 }
 
 macro_rules! impl_broker_worker {
-    ($worker:ty, $error:ty) => {
+    ($worker:ty, $error:ty $(, $($generics:tt)+)?) => {
         #[async_trait]
-        impl BrokerWorker for $worker {
+        impl$(<$($generics)+>)? BrokerWorker for $worker {
             type Error = $error;
 
             async fn run(&self, shutdown: CancellationToken) -> Result<Summary, $error> {
@@ -157,6 +158,7 @@ macro_rules! impl_broker_worker {
 
 impl_broker_worker!(KafkaWorker, KafkaWorkerError);
 impl_broker_worker!(AmqpWorker, AmqpWorkerError);
+impl_broker_worker!(PullWorker<A>, PullWorkerError, A: PullAdapter + Send + Sync + 'static);
 
 /// A worker that runs in a background task.
 #[derive(Debug)]
