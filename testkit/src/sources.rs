@@ -42,6 +42,12 @@ pub trait Broker: Sized {
     /// How long the broker's message counts may lag behind its actual state.
     const LAG: Duration = Duration::from_secs(120);
 
+    /// Whether the broker accepts only text as a payload.
+    const TEXT_ONLY: bool = false;
+
+    /// The number of messages in the largest case. Lower it for a slow broker.
+    const BACKLOG: usize = 5000;
+
     /// Creates an empty queue or topic. Return `None` to skip the case. `case` is the case's name, which is stable
     /// across versions. [`test_name`](crate::conformance::test_name) converts it to the name of the test.
     fn create(case: &str) -> impl Future<Output = Option<Self>>;
@@ -66,7 +72,8 @@ pub trait Broker: Sized {
 }
 
 /// Generates a test for each [case](crate::sources::cases) of the source suite. The argument is a type that
-/// implements [`Broker`](crate::sources::Broker), as in `source_conformance!(MyQueue);`.
+/// implements [`Broker`](crate::sources::Broker), as in `source_conformance!(MyQueue);`. To select cases, list
+/// them after a semicolon: `source_conformance!(MyQueue; counters_add_up lane_runs_in_source_order);`.
 #[macro_export]
 macro_rules! source_conformance {
     ($broker:ty) => {

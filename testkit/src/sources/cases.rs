@@ -24,11 +24,14 @@ fn ids_around(id: &str, before: usize, after: usize) -> Vec<String> {
 
 /// Each ID runs once and every message is settled, when three in ten messages are duplicates.
 pub async fn duplicates_run_once_and_are_all_settled<B: Broker>(case: &str) {
+    let tens = B::BACKLOG.min(1000) as u64 / 10;
     for lanes in ALL_LANE_MODES {
-        let ids = (0..1000).map(|number| format!("m{}", if number % 10 < 7 { number } else { number - 7 }));
+        let ids =
+            (0..10 * tens).map(|number| format!("m{}", if number % 10 < 7 { number } else { number - 7 }));
         let Some(test) = Fixture::<B>::new(case, lanes, ids).await else { return };
-        let summary = test.process_all(1000).await;
-        assert_eq!((test.runs().len(), summary.ran_ok, summary.duplicate), (700, 700, 300), "{lanes:?}");
+        let summary = test.process_all(10 * tens).await;
+        let counts = (test.runs().len() as u64, summary.ran_ok, summary.duplicate);
+        assert_eq!(counts, (7 * tens, 7 * tens, 3 * tens), "{lanes:?}");
     }
 }
 
@@ -83,6 +86,13 @@ pub async fn time_in_a_local_buffer_does_not_consume_the_lease<B: Broker>(case: 
     }
 }
 
+/// A handler takes three times as long as the broker's acknowledgement deadline, and its message runs and is settled
+/// once. This case runs only if it is selected, and [`Broker::create`] must set a deadline of one second for it.
+pub async fn handler_that_outlasts_the_deadline_is_delivered_once<B: Broker>(case: &str) {
+    let Some(test) = Fixture::<B>::new(case, Lanes::None, ["slow"]).await else { return };
+    assert_eq!((test.process_all(1).await.ran_ok, test.runs().len()), (1, 1));
+}
+
 /// A message whose handler requested a delayed retry runs when it is redelivered, even to another worker.
 pub async fn delayed_retry_runs_on_redelivery<B: Broker>(case: &str) {
     for lanes in ORDERED_AND_UNORDERED {
@@ -96,7 +106,11 @@ pub async fn delayed_retry_runs_on_redelivery<B: Broker>(case: &str) {
 /// The dead letter of a rejected message contains every byte of its payload.
 pub async fn rejected_payload_is_dead_lettered_unchanged<B: Broker>(case: &str) {
     let Some(test) = Fixture::<B>::new(case, Lanes::Partition, ["before"]).await else { return };
-    let payload: Vec<u8> = (0..=255).cycle().take(1000).collect();
+    let payload: Vec<u8> = if B::TEXT_ONLY {
+        "<ü & \"🙂\">\t\n".repeat(60).into()
+    } else {
+        (0..=255).cycle().take(1000).collect()
+    };
     test.broker
         .publish(&[Message { payload: payload.clone(), ..message("rejected") }, message("after")])
         .await;
@@ -117,16 +131,19 @@ pub async fn oversized_result_is_dropped_and_its_message_does_not_run_again<B: B
     }
 }
 
-/// While the handler for one key is stuck, the worker processes 5,000 messages with other keys. That is far more than
-/// can be in flight together.
+/// While the handler for one key is stuck, the worker processes [`Broker::BACKLOG`] messages with other keys. By
+/// default, that is far more than can be in flight together.
 pub async fn slow_key_does_not_block_other_keys<B: Broker>(case: &str) {
     for lanes in [Lanes::Key, Lanes::None] {
-        let Some(test) = Fixture::<B>::new(case, lanes, ids_around("stuck", 0, 5000)).await else { return };
+        let Some(test) = Fixture::<B>::new(case, lanes, ids_around("stuck", 0, B::BACKLOG)).await else {
+            return;
+        };
         let while_running = async |summary: &dyn Fn() -> Summary| {
-            until("all other messages", || summary().ran_ok == 5000).await;
+            until("all other messages", || summary().ran_ok == B::BACKLOG as u64).await;
             test.unblock_stuck.cancel();
         };
-        assert_eq!((test.run_worker(0, while_running).await.ran_ok, test.runs().len()), (5001, 5001));
+        assert_eq!(test.run_worker(0, while_running).await.ran_ok, B::BACKLOG as u64 + 1);
+        assert_eq!(test.runs().len(), B::BACKLOG + 1);
     }
 }
 
@@ -141,7 +158,10 @@ pub async fn counters_add_up<B: Broker>(case: &str) {
             // originals conflicts.
             until("all messages and their duplicates", || finished_count(summary()) == 600).await;
             let other = |number| Message { payload: b"second".to_vec(), ..message(format!("done{number}")) };
-            let more: Vec<_> = (0..50).flat_map(|number| [other(number), Message::default()]).collect();
+            let without_id = |number| {
+                if B::TEXT_ONLY { Message { id: None, ..other(number) } } else { Message::default() }
+            };
+            let more: Vec<_> = (0..50).flat_map(|number| [other(number), without_id(number)]).collect();
             test.broker.publish(&more).await;
             until("all deliveries to finish", || finished_count(summary()) == 700).await;
         };

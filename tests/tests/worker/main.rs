@@ -45,6 +45,7 @@ mod outbox;
 mod pause_and_rate;
 mod payload_json;
 mod producer;
+mod pull;
 mod recover;
 mod relay;
 mod relay_faults;
