@@ -1,0 +1,103 @@
+//! [`SqsDestination`], through which a relay sends outbox messages to a queue.
+
+use async_trait::async_trait;
+use aws_sdk_sqs::Client;
+use einmal::InvalidSetting;
+use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
+
+use crate::client::error::ErrorKind;
+use crate::client::queue::{Queue, is_queue_name};
+use crate::message::encoding::encode;
+use crate::message::header;
+
+/// Each delivery in flight needs its own HTTP connection, and so a file descriptor.
+const MAX_CONCURRENCY: usize = 128;
+
+/// Sends the messages of a [`Relay`](einmal::relay::Relay) to a queue.
+///
+/// ```
+/// use einmal::relay::Relay;
+/// use einmal_sqs::{SqsDestination, aws_sdk_sqs::Client};
+///
+/// fn relay(client: Client, store: einmal::MemoryStore) -> anyhow::Result<Relay> {
+///     let invoices = SqsDestination::queue(client, "invoices.fifo").build()?;
+///     Ok(Relay::builder(store).destination("invoices", invoices).build()?)
+/// }
+/// ```
+///
+/// A message has the attributes `message-id` and `content-type`, then `ce_…` for a CloudEvent, and then its headers.
+/// Payloads and headers that SQS does not allow are encoded, and [`delivery_from`](crate::delivery_from) decodes them.
+///
+/// On a FIFO queue, the deduplication ID is the message's ID, and the group is its [key](Outgoing::key), or else its
+/// ID. A key that is not a valid group ID is replaced by its hash.
+///
+/// A message's own [address](Outgoing::address) is the name of another queue in the same account and region.
+#[derive(Clone, Debug)]
+pub struct SqsDestination {
+    queue: Queue,
+    policy: DeliveryPolicy,
+}
+
+impl SqsDestination {
+    /// Returns a builder for a destination that sends to the queue with this name or URL.
+    pub fn queue(client: Client, queue: impl Into<String>) -> SqsDestinationBuilder {
+        SqsDestinationBuilder(Self {
+            queue: Queue::new(client, &queue.into()),
+            policy: DeliveryPolicy::default(),
+        })
+    }
+}
+
+/// Builds an [`SqsDestination`].
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct SqsDestinationBuilder(SqsDestination);
+
+impl SqsDestinationBuilder {
+    /// Sets the delivery policy. Its concurrency (`at_once`) is capped at 128.
+    pub fn policy(self, policy: DeliveryPolicy) -> Self {
+        Self(SqsDestination { policy, ..self.0 })
+    }
+
+    /// Validates the settings, without sending a request.
+    ///
+    /// # Errors
+    /// Fails if the queue's name or the policy is invalid.
+    pub fn build(self) -> Result<SqsDestination, InvalidSetting> {
+        self.0.queue.validate("queue")?;
+        self.0.policy.check()?;
+        Ok(self.0)
+    }
+}
+
+#[async_trait]
+impl Destination for SqsDestination {
+    fn policy(&self) -> DeliveryPolicy {
+        DeliveryPolicy { at_once: self.policy.at_once.min(MAX_CONCURRENCY), ..self.policy }
+    }
+
+    async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
+        let queue = match message.address() {
+            None => self.queue.clone(),
+            Some(name) if is_queue_name(name) => self.queue.sibling(name).await.map_err(Undelivered::down)?,
+            Some(_) => return Err(Undelivered::rejected("the message's address is not a valid queue name")),
+        };
+        let id = message.id().to_string();
+        let mut headers = vec![header(Outgoing::ID_HEADER, id.clone())];
+        headers.extend(message.content_type().map(|value| header("content-type", value.to_owned())));
+        headers.extend(
+            message.cloud_event().into_iter().map(|(name, value)| header(format!("ce_{name}"), value)),
+        );
+        headers.extend(message.headers().map(|(name, value)| header(name, value.clone())));
+
+        let group = message.key().map_or(id.as_bytes(), AsRef::as_ref);
+        let sent = queue.send(encode(message.payload(), headers, Vec::new(), None), group, &id).await;
+        sent.map_err(|error| match error.kind {
+            ErrorKind::InvalidMessage => Undelivered::failed(error),
+            ErrorKind::NoQueue | ErrorKind::Denied if queue.name != self.queue.name => {
+                Undelivered::postponed(error)
+            }
+            _ => Undelivered::down(error),
+        })
+    }
+}
