@@ -231,7 +231,19 @@ impl KafkaDeadLetters {
             producers.take(generation);
         }
         let topic = self.topic.for_source(dead_letter.delivery.position().source());
-        let reason = producers.with_token_failure(problem(&error, &topic, dead_letter, self.size_limit));
+        if code(&error) == Code::MessageSizeTooLarge
+            && let size = size(dead_letter)
+            && let Some(limit) = self.size_limit.filter(|limit| size as u64 > *limit)
+        {
+            // Unlike a topic's limit, this one can't be raised while the worker waits.
+            let problem = format!(
+                "the dead letter of {} is too large for the client's message.max.bytes of {limit}, which applies \
+                 before compression: raise it to {size}",
+                dead_letter.delivery.position()
+            );
+            return Err((None, DeadLetterError::too_large(problem)));
+        }
+        let reason = producers.with_token_failure(problem(&error, &topic, dead_letter));
         Err((Some(code(&error)), DeadLetterError::new(reason).with_source(error)))
     }
 
@@ -306,7 +318,7 @@ impl fmt::Debug for KafkaDeadLetters {
 }
 
 /// Describes a failed publish, with the fix if it is known. A retry never helps a dead letter that is too large.
-fn problem(error: &ClientError, topic: &str, dead_letter: &DeadLetter, size_limit: Option<u64>) -> String {
+fn problem(error: &ClientError, topic: &str, dead_letter: &DeadLetter) -> String {
     if is_compression_refused(code(error)) {
         return format!("{error} (topic {topic}). {COMPRESSION_HINT}");
     }
@@ -315,12 +327,6 @@ fn problem(error: &ClientError, topic: &str, dead_letter: &DeadLetter, size_limi
     }
     let Some(setting) = size_setting(code(error)) else { return format!("{error} (topic {topic})") };
     let (size, position) = (size(dead_letter), dead_letter.delivery.position());
-    if let Some(limit) = size_limit.filter(|limit| size as u64 > *limit) {
-        return format!(
-            "the dead letter of {position} is too large for the client's message.max.bytes of {limit}, which applies \
-             before compression: raise it to {size}, or keep dead letters only in the store"
-        );
-    }
     format!(
         "the dead letter of {position} is too large for the topic {topic}: raise that topic's {setting}, to {size} \
          at most"

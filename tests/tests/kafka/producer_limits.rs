@@ -1,6 +1,7 @@
 //! Dead letters and destinations under the limits of Event Hubs Standard: no compression, and a size limit that the
 //! client must enforce. The mock cluster stores batches as it receives them, and has no size limit.
 
+use einmal::operator::{Filter, Operator};
 use einmal::store::queue::ListKind;
 use einmal::{Context, Failure, MemoryStore};
 use einmal_kafka::{KafkaConfig, KafkaDestination, KafkaWorker};
@@ -35,9 +36,13 @@ async fn produce(client: &ClientConfig) {
 }
 
 fn worker(client: &ClientConfig) -> Running {
+    worker_on(MemoryStore::default(), client)
+}
+
+fn worker_on(store: MemoryStore, client: &ClientConfig) -> Running {
     let config = KafkaConfig::builder(client.clone()).topics(["orders"]).build().unwrap();
     let handler = |_: Context| std::future::ready(Ok::<(), Failure>(()));
-    Running::start(KafkaWorker::builder(config).build(MemoryStore::default(), handler).unwrap())
+    Running::start(KafkaWorker::builder(config).build(store, handler).unwrap())
 }
 
 fn relay(client: ClientConfig) -> TestRelay {
@@ -100,9 +105,17 @@ async fn refused_codec_that_the_user_chose_is_reported_with_its_fix() {
 #[tokio::test]
 async fn record_above_the_users_message_max_bytes_is_not_sent() {
     let (_mock, mut client) = cluster().await;
-    let (worker, relay) = (worker(client.set("message.max.bytes", "50000")), relay(client));
+    let store = MemoryStore::default();
+    let (worker, relay) = (worker_on(store.clone(), client.set("message.max.bytes", "50000")), relay(client));
     let ids = relay.send([message().payload(vec![0; PAYLOAD_BYTES])]).await;
     relay.until_error(ListKind::Dead, &ids[0], "the client's message.max.bytes").await;
-    worker.until_degraded("the client's message.max.bytes of 50000").await.unwrap();
-    worker.abandon().await;
+
+    // The dead letter goes to the store, so that it does not block its partition.
+    let is_settled = || {
+        let summary = worker.worker().summary();
+        Ok((summary.received, summary.in_flight) == (1, 0))
+    };
+    worker.until("the message to be settled", is_settled).await.unwrap();
+    worker.stop().await.unwrap();
+    assert_eq!(Operator::new(store).dead_letters(&Filter::default(), 2).await.unwrap().len(), 1);
 }
