@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use einmal::Timestamp;
 use einmal::operator::Key;
 use einmal::store::{RecordQuery, State};
 use maud::{Markup, html};
@@ -32,7 +33,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let state = STATES.iter().find(|(_, name, ..)| *name == wanted);
     let (state, ..) = state.ok_or_else(|| Problem::invalid("There is no such state."))?;
     let query = RecordQuery { scope: context.scope()?, state: Some(*state), ..RecordQuery::default() };
-    let (keys, next_page_link) = search_keys(&context, query, "keys").await?;
+    let (keys, next_page_link) = search_keys(&context, query, "keys", context.operator().now()).await?;
     let body = html! {
         h1 { "Messages" }
         p.quiet { "Einmal records the state of each message ID, which is how it recognizes duplicates." }
@@ -62,10 +63,11 @@ pub(crate) async fn search_keys(
     context: &RequestContext,
     query: RecordQuery,
     page: &str,
+    began: Timestamp,
 ) -> Result<(Vec<Key>, Option<String>), Problem> {
     let after = context.query.get("after").map(|after| BASE64.decode(after)).transpose();
     let mut after = after.map_err(|_| Problem::invalid("This link is invalid."))?.map(Into::into);
-    let (mut keys, end) = (Vec::new(), context.operator().now().after(SEARCH_TIME));
+    let (mut keys, end) = (Vec::new(), began.after(SEARCH_TIME));
     loop {
         let found = context
             .operator()

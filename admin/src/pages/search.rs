@@ -28,6 +28,8 @@ async fn render(context: RequestContext) -> PageResult {
     if let Some(scope) = context.scope()? {
         return redirect_to(&DedupKey::new(scope, id));
     }
+    // Both searches share one time limit, so that the page responds within a second.
+    let began = context.operator().now();
     // Search dead letters too, because they outlive their keys.
     let filter = Filter { ids: vec![id.as_str().to_owned()], ..Filter::default() };
     let mut found = context.operator().dead_letters(&filter, MAX_DEAD_LETTERS).await?;
@@ -35,7 +37,7 @@ async fn render(context: RequestContext) -> PageResult {
         context.operator().dead_letters(&Filter { archived: true, ..filter }, MAX_DEAD_LETTERS).await?,
     );
     let query = RecordQuery { id: Some(id.clone()), ..RecordQuery::default() };
-    let (mut keys, next_page_link) = keys::search_keys(&context, query, "search").await?;
+    let (mut keys, next_page_link) = keys::search_keys(&context, query, "search", began).await?;
     if keys.is_empty() && next_page_link.is_some() && context.query.get("after").is_none() {
         keys = context.operator().keys_in_known_scopes(&id).await?;
     }
