@@ -1,0 +1,150 @@
+//! JetStream's requests. The client's own types are not used, because they reject settings of newer servers.
+
+use std::time::Duration;
+
+use async_nats::HeaderMap;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::{Content, Error, Result, Session, TIMEOUT};
+use crate::NatsConfig;
+
+/// The error codes for a missing consumer, message and stream.
+const NOT_FOUND: [u32; 3] = [10014, 10037, 10059];
+/// The error codes for an oversized message and for oversized headers.
+const TOO_LARGE: [u32; 2] = [10054, 10097];
+
+#[derive(Debug, Default, Deserialize)]
+pub(crate) struct Consumer {
+    pub(crate) created: String,
+    pub(crate) config: ConsumerConfig,
+    pub(crate) delivered: Sequences,
+    pub(crate) ack_floor: Sequences,
+    pub(crate) num_pending: u64,
+    pub(crate) num_ack_pending: u64,
+}
+
+#[derive(Debug, Default, Deserialize)]
+pub(crate) struct Sequences {
+    pub(crate) consumer_seq: u64,
+    pub(crate) stream_seq: u64,
+}
+
+/// Times are in nanoseconds. A limit that is not positive means no limit.
+#[derive(Debug, Default, Deserialize, PartialEq)]
+#[serde(default)]
+pub(crate) struct ConsumerConfig {
+    pub(crate) deliver_subject: String,
+    pub(crate) ack_policy: String,
+    pub(crate) ack_wait: u64,
+    pub(crate) backoff: Vec<u64>,
+    pub(crate) max_deliver: i64,
+    pub(crate) max_ack_pending: i64,
+    pub(crate) max_batch: i64,
+    pub(crate) max_bytes: i64,
+    pub(crate) max_expires: i64,
+    pub(crate) inactive_threshold: i64,
+    pub(crate) headers_only: bool,
+    pub(crate) priority_groups: Vec<String>,
+    filter_subject: Option<String>,
+    filter_subjects: Vec<String>,
+}
+
+impl ConsumerConfig {
+    /// Returns the shortest time after which the server redelivers. `BackOff` replaces `AckWait`.
+    pub(crate) fn deadline(&self) -> Duration {
+        Duration::from_nanos(self.backoff.iter().copied().min().unwrap_or(self.ack_wait))
+    }
+
+    pub(crate) fn filters(&self) -> Vec<&str> {
+        let all: Vec<_> =
+            self.filter_subject.iter().chain(&self.filter_subjects).map(String::as_str).collect();
+        if all.is_empty() { vec![">"] } else { all }
+    }
+}
+
+impl Session {
+    /// Calls JetStream's API. Returns `None` if the stream, consumer or message does not exist.
+    pub(crate) async fn call<T: DeserializeOwned>(&self, path: &str, body: Value) -> Result<Option<T>> {
+        let (subject, body) = (format!("{}.{path}", self.api_prefix), body.to_string().into());
+        match parse(&subject, &self.request(&subject, (HeaderMap::new(), body), TIMEOUT).await?) {
+            Err(Error::Api(code, _)) if NOT_FOUND.contains(&code) => Ok(None),
+            Err(Error::Api(code, text)) => Err(Error::Api(code, format!("{path} failed: {text}"))),
+            response => T::deserialize(response?).map(Some).map_err(|_| Error::NoResponse(subject)),
+        }
+    }
+
+    /// Publishes a message, and waits until a stream has stored it. A reply from an ordinary subscriber is an error.
+    pub(crate) async fn publish(&self, subject: &str, message: Content, timeout: Duration) -> Result<()> {
+        let ack = parse(subject, &self.request(subject, message, timeout).await?)?;
+        ack.get("stream").and(ack.get("seq")).map(drop).ok_or_else(|| Error::NoResponse(subject.into()))
+    }
+
+    pub(crate) async fn consumer(&self, config: &NatsConfig) -> Result<Option<Consumer>> {
+        self.call(&format!("CONSUMER.INFO.{}", config.queue), json!({})).await
+    }
+
+    pub(crate) async fn stream(&self, name: &str) -> Result<Option<Value>> {
+        self.call(&format!("STREAM.INFO.{name}"), json!({})).await
+    }
+
+    /// Returns the name of the stream that stores `subject`.
+    pub(crate) async fn stream_for(&self, subject: &str) -> Result<Option<String>> {
+        let names = self.call::<Value>("STREAM.NAMES", json!({ "subject": subject })).await?;
+        Ok(names.and_then(|names| Some(names.pointer("/streams/0")?.as_str()?.to_owned())))
+    }
+
+    async fn create_stream(&self, name: &str, subjects: &[String], replicas: u64) -> Result<Option<Value>> {
+        let settings =
+            json!({ "name": name, "subjects": subjects, "storage": "file", "num_replicas": replicas });
+        self.call(&format!("STREAM.CREATE.{name}"), settings).await
+    }
+
+    /// Creates the streams and the consumer that are missing.
+    pub(crate) async fn declare(&self, config: &NatsConfig, dead_letters: Option<&str>) -> Result<()> {
+        let NatsConfig { stream, consumer, queue, .. } = config;
+        let info = match (self.stream(stream).await?, &config.stream_subjects) {
+            (None, Some(subjects)) => self.create_stream(stream, subjects, 1).await?,
+            (info, _) => info,
+        };
+        let Some(info) = info else { return Ok(()) };
+        if let Some(subject) = dead_letters
+            && self.stream_for(subject).await?.is_none()
+        {
+            let replicas = info.pointer("/config/num_replicas").and_then(Value::as_u64).unwrap_or(1);
+            self.create_stream(&format!("{stream}-{consumer}-dead-letter"), &[subject.into()], replicas)
+                .await?;
+        }
+        if self.consumer(config).await?.is_none() {
+            let settings = json!({
+                "durable_name": consumer,
+                "ack_policy": "explicit",
+                "ack_wait": config.ack_wait.map(|wait| wait.as_nanos()),
+                "filter_subject": config.filter,
+                // The default of 1,000 is shared by all workers, and by all messages that wait for a retry.
+                "max_ack_pending": 20_000,
+            });
+            let body = json!({ "stream_name": stream, "config": settings });
+            self.call::<Value>(&format!("CONSUMER.DURABLE.CREATE.{queue}"), body).await?;
+            tracing::info!(stream, consumer, "created the consumer at the stream's first message");
+        }
+        Ok(())
+    }
+}
+
+fn parse(subject: &str, response: &[u8]) -> Result<Value> {
+    #[derive(Deserialize)]
+    struct ApiError {
+        #[serde(default)]
+        err_code: u32,
+        description: String,
+    }
+    let foreign = |_| Error::NoResponse(subject.into());
+    let response: Value = serde_json::from_slice(response).map_err(foreign)?;
+    match response.get("error").map(ApiError::deserialize).transpose().map_err(foreign)? {
+        None => Ok(response),
+        Some(error) if TOO_LARGE.contains(&error.err_code) => Err(Error::TooLarge),
+        Some(error) => Err(Error::Api(error.err_code, error.description)),
+    }
+}

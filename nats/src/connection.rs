@@ -1,0 +1,152 @@
+//! [`NatsConnection`]: the addresses, login and certificates with which to reach a server.
+
+use std::fmt;
+
+use async_nats::{ConnectOptions, ServerAddr};
+use einmal::connect::rustls_config::{UnusableRoot, client_config};
+use einmal::connect::{address, unquoted};
+use einmal::{InvalidSetting, Password, Tls};
+use percent_encoding::percent_decode_str;
+
+/// The settings of a connection. An address converts into this type. Secrets are read again at each login, and
+/// `Debug` does not show them.
+///
+/// ```
+/// use einmal_nats::{NatsConnection, Password};
+///
+/// let nats = NatsConnection::new("tls://nats-1,tls://nats-2").credentials(Password::file("billing.creds"));
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct NatsConnection {
+    servers: Result<Vec<ServerAddr>, InvalidSetting>,
+    login: Option<(Login, Password)>,
+    tls: Option<Tls>,
+    pub(crate) domain: Option<String>,
+    options: Box<ConnectOptions>,
+}
+
+#[derive(Clone)]
+enum Login {
+    User(String),
+    Token,
+    Nkey,
+    Credentials,
+}
+
+impl NatsConnection {
+    /// Takes `nats://` or `tls://` URLs, separated by commas. A URL may contain `user:password@` or `token@`.
+    pub fn new(address: impl AsRef<str>) -> Self {
+        let mut login = None;
+        let servers =
+            unquoted(address.as_ref()).split(',').map(|url| parse(url.trim(), &mut login)).collect();
+        Self { servers, login, tls: None, domain: None, options: ConnectOptions::new().name("einmal").into() }
+    }
+
+    /// Logs in with a user and a password. Each kind of login replaces any other.
+    pub fn login(self, user: impl Into<String>, password: impl Into<Password>) -> Self {
+        Self { login: Some((Login::User(user.into()), password.into())), ..self }
+    }
+
+    /// Logs in with a token.
+    pub fn token(self, token: impl Into<Password>) -> Self {
+        Self { login: Some((Login::Token, token.into())), ..self }
+    }
+
+    /// Logs in with the seed of an NKey.
+    pub fn nkey(self, seed: impl Into<Password>) -> Self {
+        Self { login: Some((Login::Nkey, seed.into())), ..self }
+    }
+
+    /// Logs in with the content of a `.creds` file. Use [`Password::file`] to name the file.
+    pub fn credentials(self, credentials: impl Into<Password>) -> Self {
+        Self { login: Some((Login::Credentials, credentials.into())), ..self }
+    }
+
+    /// Requires TLS with these certificates, whatever the address's scheme.
+    pub fn tls(self, tls: Tls) -> Self {
+        Self { tls: Some(tls), ..self }
+    }
+
+    /// Selects a JetStream domain, for example the hub's from a leaf node.
+    pub fn domain(self, domain: impl Into<String>) -> Self {
+        Self { domain: Some(domain.into()), ..self }
+    }
+
+    /// Sets other options, such as `tls_first`. Einmal replaces those for certificates, reconnects, pings and events.
+    pub fn options(self, options: ConnectOptions) -> Self {
+        Self { options: options.into(), ..self }
+    }
+
+    /// Returns the address without its secrets.
+    #[must_use]
+    pub fn address(&self) -> String {
+        self.servers().iter().map(ServerAddr::as_url_str).collect::<Vec<_>>().join(",")
+    }
+
+    pub(crate) fn servers(&self) -> &[ServerAddr] {
+        self.servers.as_deref().unwrap_or_default()
+    }
+
+    /// Validates the settings, and loads the certificates.
+    pub(crate) fn checked(mut self) -> Result<Self, InvalidSetting> {
+        self.servers.as_ref().map_err(Clone::clone)?;
+        self.login.iter().try_for_each(|(_, secret)| secret.check())?;
+        self.domain.iter().try_for_each(|domain| crate::subject::check_name("domain", domain))?;
+        if self.tls.is_some() || self.servers().iter().any(ServerAddr::tls_required) {
+            let tls = self.tls.clone().unwrap_or_default();
+            tls.check(None)?;
+            *self.options =
+                self.options.require_tls(true).tls_client_config(client_config(&tls, UnusableRoot::Skip)?);
+        }
+        Ok(self)
+    }
+
+    /// Returns the client's options with the current secret.
+    pub(crate) async fn current_options(&self) -> Result<ConnectOptions, async_nats::Error> {
+        let options = (*self.options).clone();
+        let Some((login, secret)) = &self.login else { return Ok(options) };
+        let secret = secret.get().await?;
+        Ok(match login {
+            Login::User(user) => options.user_and_password(user.clone(), secret),
+            Login::Token => options.token(secret),
+            Login::Nkey => options.nkey(secret),
+            // The parser needs the line break that `Password` has trimmed.
+            Login::Credentials => options.credentials(&format!("{secret}\n"))?,
+        })
+    }
+}
+
+/// Moves the URL's secrets to `login`, because the client would ignore them and write them to its log.
+fn parse(text: &str, login: &mut Option<(Login, Password)>) -> Result<ServerAddr, InvalidSetting> {
+    let invalid = || {
+        InvalidSetting::new("address", "must be nats:// or tls:// URLs, with any password percent-encoded")
+    };
+    let server: ServerAddr = text.parse().map_err(|_| invalid())?;
+    let url = server.clone().into_inner();
+    if server.is_websocket() || server.host().is_empty() || url.path().len() > 1 || text.contains(['?', '#'])
+    {
+        return Err(invalid());
+    }
+    address::check_name(server.host())?;
+    let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    match (server.username().map(decode), server.password().map(decode)) {
+        (Some(user), Some(password)) => *login = Some((Login::User(user), password.into())),
+        (Some(token), None) | (None, Some(token)) => *login = Some((Login::Token, token.into())),
+        (None, None) => {}
+    }
+    let shown = address::shown(server.scheme(), [(server.host(), server.port())], "");
+    shown.trim_end_matches('/').parse().map_err(|_| invalid())
+}
+
+impl<T: AsRef<str>> From<T> for NatsConnection {
+    fn from(address: T) -> Self {
+        Self::new(address)
+    }
+}
+
+impl fmt::Debug for NatsConnection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "NatsConnection({})", self.address())
+    }
+}

@@ -1,0 +1,100 @@
+//! [`NatsDestination`], through which a relay publishes outbox messages to a stream.
+
+use async_nats::HeaderMap;
+use async_trait::async_trait;
+use einmal::InvalidSetting;
+use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+
+use crate::client::{Connector, Error};
+use crate::message::header;
+use crate::{NatsConnection, subject};
+
+/// The characters that the CloudEvents binding for NATS escapes.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
+/// The error codes for a `Nats-Expected-…`, `Nats-Rollup` or `Nats-TTL` header that the stream refuses.
+const BAD_HEADER: [u32; 6] = [10060, 10070, 10071, 10111, 10165, 10166];
+
+/// Publishes the messages of a [`Relay`](einmal::relay::Relay) with their ID in `Nats-Msg-Id` and `message-id`. A
+/// message counts as delivered when a stream has acknowledged it.
+///
+/// ```
+/// let invoices = einmal_nats::NatsDestination::subject("nats://localhost", "invoices.made").build()?;
+/// # Ok::<(), einmal::InvalidSetting>(())
+/// ```
+#[derive(Debug)]
+pub struct NatsDestination {
+    connector: Connector,
+    subject: String,
+    policy: DeliveryPolicy,
+}
+
+impl NatsDestination {
+    /// Returns a builder. `subject` is used for messages without their own [address](Outgoing::address).
+    pub fn subject(nats: impl Into<NatsConnection>, subject: impl Into<String>) -> NatsDestinationBuilder {
+        NatsDestinationBuilder(nats.into(), subject.into(), DeliveryPolicy::default())
+    }
+}
+
+/// Builds a [`NatsDestination`].
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct NatsDestinationBuilder(NatsConnection, String, DeliveryPolicy);
+
+impl NatsDestinationBuilder {
+    /// Sets the delivery policy.
+    pub fn policy(self, policy: DeliveryPolicy) -> Self {
+        Self(self.0, self.1, policy)
+    }
+
+    /// Builds the destination, which connects when the first message is delivered.
+    ///
+    /// # Errors
+    /// Fails if a setting is invalid.
+    pub fn build(self) -> Result<NatsDestination, InvalidSetting> {
+        let Self(connection, subject, policy) = self;
+        subject::check("subject", &subject)?;
+        policy.check()?;
+        Ok(NatsDestination { connector: Connector::new(connection.checked()?), subject, policy })
+    }
+}
+
+#[async_trait]
+impl Destination for NatsDestination {
+    fn policy(&self) -> DeliveryPolicy {
+        self.policy
+    }
+
+    async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
+        let subject = message.address().unwrap_or(&self.subject);
+        subject::check("the message's address", subject).map_err(Undelivered::rejected)?;
+        let invalid = "a NATS header needs an ASCII name without spaces or `:`, and one line of UTF-8";
+        let headers = headers(message).ok_or_else(|| Undelivered::rejected(invalid))?;
+        let session = self.connector.session().await.map_err(Undelivered::down)?;
+        // Stop before the relay does, so that the error names the cause.
+        let timeout = self.policy.time_limit.mul_f32(0.9);
+        let payload = message.payload().cloned().unwrap_or_default();
+        session.publish(subject, (headers, payload), timeout).await.map_err(|error| match error {
+            Error::TooLarge => Undelivered::failed(error),
+            Error::Api(code, _) if BAD_HEADER.contains(&code) => Undelivered::failed(error),
+            Error::Unavailable(_) => Undelivered::down(error),
+            _ if subject == self.subject => Undelivered::down(error),
+            _ => Undelivered::postponed(error),
+        })
+    }
+}
+
+fn headers(message: &Outgoing) -> Option<HeaderMap> {
+    let mut headers = HeaderMap::new();
+    let content_type = message.content_type().map(|value| ("content-type", value.as_bytes()));
+    for (name, value) in message.headers().map(|(name, value)| (name, &**value)).chain(content_type) {
+        header(name, value).map(|(name, value)| headers.append(name, value))?;
+    }
+    for (name, value) in message.cloud_event() {
+        let value = utf8_percent_encode(&value, ESCAPED).to_string();
+        header(&format!("ce-{name}"), value.as_bytes()).map(|(name, value)| headers.insert(name, value))?;
+    }
+    headers.insert("Nats-Msg-Id", message.id().to_string());
+    headers.insert(Outgoing::ID_HEADER, message.id().to_string());
+    Some(headers)
+}

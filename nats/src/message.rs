@@ -1,0 +1,59 @@
+//! Converts between NATS messages and Einmal's headers.
+
+use async_nats::{HeaderName, HeaderValue, Message};
+use bytes::Bytes;
+use einmal::Header;
+
+/// A header that the worker adds to each delivery, with the value `<stream>.<sequence>.<time stored>`. As a message ID,
+/// it recognizes redeliveries, but not a message that was published twice.
+pub const POSITION_HEADER: &str = "stream-position";
+
+/// A message of a stream.
+pub(crate) struct Received {
+    pub(crate) subject: Bytes,
+    pub(crate) headers: Vec<Header>,
+    pub(crate) payload: Bytes,
+    pub(crate) reply: String,
+    pub(crate) sequence: u64,
+    /// When the stream stored the message, usually in nanoseconds. Sequence numbers alone can be reused.
+    pub(crate) time: String,
+    /// The number of deliveries, including this one.
+    pub(crate) count: u32,
+}
+
+impl Received {
+    /// Returns `None` for a status message.
+    pub(crate) fn new(message: &Message) -> Option<Self> {
+        let reply = message.reply.as_deref()?;
+        // The longer form starts with the domain and the account.
+        let tokens: Vec<_> = reply.strip_prefix("$JS.ACK.")?.split('.').collect();
+        let ([_, _, count, sequence, _, time, _] | [_, _, _, _, count, sequence, _, time, _, ..]) = *tokens
+        else {
+            return None;
+        };
+        let mut headers: Vec<Header> = Vec::new();
+        for (name, values) in message.headers.iter().flat_map(|headers| headers.iter()) {
+            let name: &str = name.as_ref();
+            headers.extend(
+                values.iter().map(|value| (name.into(), Some(Bytes::copy_from_slice(value.as_ref())))),
+            );
+        }
+        // The client's map has a random order.
+        headers.sort_by(|a, b| a.0.cmp(&b.0));
+        Some(Self {
+            subject: Bytes::copy_from_slice(message.subject.as_bytes()),
+            headers,
+            // A slice would retain the client's whole read buffer while the message waits.
+            payload: Bytes::copy_from_slice(&message.payload),
+            reply: reply.into(),
+            sequence: sequence.parse().ok()?,
+            time: time.into(),
+            count: count.parse().unwrap_or(u32::MAX),
+        })
+    }
+}
+
+/// Returns `None` if NATS can't carry this header.
+pub(crate) fn header(name: &str, value: &[u8]) -> Option<(HeaderName, HeaderValue)> {
+    Some((name.parse().ok()?, str::from_utf8(value).ok()?.parse().ok()?))
+}

@@ -1,0 +1,255 @@
+//! The calls with which Einmal's pull source reads and acknowledges a consumer's messages.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use async_nats::HeaderMap;
+use async_trait::async_trait;
+use bytes::Bytes;
+use einmal::worker::pull::{EntryResults, PullClient, PullError, Pulled, Receipt, Subscription};
+use einmal::{Delivery, Origin, Policy, Position, Timestamp};
+use futures_util::StreamExt;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+
+use crate::client::api::Consumer;
+use crate::client::{Connector, Error, Session, TIMEOUT, unreadable};
+use crate::message::{POSITION_HEADER, Received};
+use crate::{NatsConfig, check, dead_letter};
+
+/// Withdrawing a pull request would lose the messages that are on their way, so requests are short and expire instead.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+/// At `MaxAckPending`, the server ends an incomplete batch only when the request expires.
+const BATCH_WAIT: Duration = Duration::from_millis(10);
+
+pub(crate) struct Source {
+    pub(crate) connector: Arc<Connector>,
+    config: NatsConfig,
+    dead_letters: Option<String>,
+    /// `None` for a collector of dead letters.
+    policy: Option<Policy>,
+
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    consumer: Consumer,
+    /// Counts the consumers of this name, and starts each receipt. If the stream was replaced, an old receipt would
+    /// acknowledge another message.
+    generation: u64,
+    /// The session of the last reply, if that succeeded. Otherwise the consumer may have been replaced since.
+    replied_on: Weak<Session>,
+    has_new_settings: bool,
+    was_disconnected: bool,
+    last_received: u64,
+}
+
+impl Source {
+    pub(crate) fn new(config: NatsConfig, dead_letters: Option<String>, policy: Option<Policy>) -> Self {
+        let connector = Arc::new(Connector::new(config.connection.clone()));
+        Self { connector, config, dead_letters, policy, state: Mutex::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn read_consumer(&self, session: &Session) -> Result<Consumer, PullError> {
+        let missing = || PullError::unavailable(check::missing_consumer(&self.config).to_string());
+        session.consumer(&self.config).await?.ok_or_else(missing)
+    }
+
+    fn update(&self, consumer: Consumer) -> MutexGuard<'_, State> {
+        let mut state = self.state();
+        state.generation += u64::from(state.consumer.created != consumer.created);
+        state.has_new_settings |= state.consumer.config != consumer.config;
+        state.consumer = consumer;
+        state
+    }
+
+    /// Takes the messages that are ready, or else waits for a single message.
+    async fn pull(&self, session: &Session, max: usize, batch: &mut Vec<Received>) -> Result<(), Error> {
+        self.request(session, max, BATCH_WAIT, batch).await?;
+        if batch.is_empty() { self.request(session, 1, MAX_WAIT, batch).await } else { Ok(()) }
+    }
+
+    /// Sends one pull request. With `no_wait` and `expires`, the server waits for the first message but not for more.
+    async fn request(
+        &self,
+        session: &Session,
+        max: usize,
+        wait: Duration,
+        batch: &mut Vec<Received>,
+    ) -> Result<(), Error> {
+        let request = {
+            let limits = &self.state().consumer.config;
+            let max_bytes = at_most(session.client.max_payload() + (8 << 20), limits.max_bytes);
+            let expires = at_most(wait.as_nanos(), limits.max_expires);
+            json!({ "batch": max, "max_bytes": max_bytes, "expires": expires, "no_wait": true }).to_string()
+        };
+        let subject = format!("{}.CONSUMER.MSG.NEXT.{}", session.api_prefix, self.config.queue);
+        let receive = async {
+            let (client, inbox) = (&session.client, session.client.new_inbox());
+            let mut replies = client.subscribe(inbox.clone()).await.map_err(|_| Error::lost())?;
+            client
+                .publish_with_reply(subject.clone(), inbox, request.into())
+                .await
+                .map_err(|_| Error::lost())?;
+            while batch.len() < max {
+                let reply = replies.next().await.ok_or_else(Error::lost)?;
+                match (Received::new(&reply), reply.status.map_or(0, u16::from), reply.description) {
+                    (Some(message), ..) => batch.push(message),
+                    (None, 404 | 408, _) => break,
+                    (None, code, Some(text)) => return Err(Error::Api(code.into(), text)),
+                    (None, _, None) => return Err(Error::NoResponse(subject.clone())),
+                }
+            }
+            Ok(())
+        };
+        session.guard(&subject, wait + TIMEOUT, receive).await
+    }
+
+    async fn find_unreadable(&self, session: &Session, max: usize) -> Vec<Received> {
+        let (mut found, last_received, queue) = (BTreeMap::new(), self.state().last_received, self.queue());
+        let search = unreadable::find(session, &self.config, last_received, &mut found);
+        if let Err(error) = session.guard(&session.api_prefix, TIMEOUT, search).await {
+            tracing::warn!(queue, %error, "can't check whether an unreadable message broke the connection");
+        }
+        for sequence in found.keys() {
+            tracing::warn!(queue, sequence, "a malformed header or subject broke the connection");
+        }
+        found.into_values().take(max).collect()
+    }
+
+    fn pulled(&self, mut message: Received, generation: u64, origin: &Origin) -> Pulled {
+        let id = format!("{}.{}.{}", self.config.stream, message.sequence, message.time);
+        if self.policy.is_some() {
+            message.headers.retain(|(name, _)| !name.eq_ignore_ascii_case(POSITION_HEADER));
+            message.headers.push((POSITION_HEADER.into(), Some(id.clone().into())));
+        } else {
+            dead_letter::restore(&mut message);
+        }
+        let delivery = Delivery::new(Position::in_queue(self.queue()), Some(message.payload))
+            .with_key(Some(message.subject))
+            .with_headers(message.headers)
+            .with_sent_at(message.time.parse().ok().map(|nanos: u64| Timestamp::from_micros(nanos / 1000)))
+            .with_origin(origin.clone());
+        Pulled::new(id, format!("{generation} {}", message.reply), delivery, Some(message.count))
+    }
+
+    /// Sends one reply for each receipt. The server handles them in order, so only the last needs a confirmation.
+    async fn reply(&self, entries: Vec<(&Receipt, Bytes)>) -> EntryResults {
+        let session = self.connector.session().await?;
+        if self.state().replied_on.as_ptr() != Arc::as_ptr(&session) {
+            drop(self.update(self.read_consumer(&session).await?));
+        }
+        let (current, mut replies) = (format!("{} ", self.state().generation), Vec::new());
+        let results = entries.into_iter().map(|(receipt, body)| {
+            let subject =
+                receipt.strip_prefix(&current).ok_or_else(|| PullError::expired("the consumer was replaced"));
+            subject.map(|subject| replies.push((subject.to_owned(), body)))
+        });
+        let results = results.collect();
+        if let Some((last, last_body)) = replies.pop() {
+            for (subject, body) in replies {
+                session.client.publish(subject, body).await.map_err(|_| Error::lost())?;
+            }
+            let result = session.request(&last, (HeaderMap::new(), last_body), TIMEOUT).await;
+            self.state().replied_on = if result.is_ok() { Arc::downgrade(&session) } else { Weak::new() };
+            result?;
+        }
+        Ok(results)
+    }
+}
+
+/// Applies one of the consumer's limits, if it is set.
+fn at_most<T: Ord + Copy + TryFrom<i64>>(wanted: T, limit: i64) -> T {
+    T::try_from(limit).ok().filter(|_| limit > 0).map_or(wanted, |limit| limit.min(wanted))
+}
+
+#[async_trait]
+impl PullClient for Source {
+    fn broker(&self) -> &'static str {
+        "nats"
+    }
+
+    fn queue(&self) -> &str {
+        &self.config.queue
+    }
+
+    async fn subscribe(&self) -> Result<Subscription, PullError> {
+        let (config, dead_letters) = (&self.config, self.dead_letters.as_deref());
+        let refusal_is_fatal = config.fails_on_refusal && self.state().generation == 0;
+        let session = self.connector.session().await.map_err(|error| match error {
+            Error::Refused(_) if refusal_is_fatal => PullError::fatal(error.to_string()),
+            error => error.into(),
+        })?;
+        if config.declares {
+            session.declare(config, dead_letters).await?;
+        }
+        let consumer = self.read_consumer(&session).await?;
+        let settings = &consumer.config;
+        let mut subscription = Subscription::new(settings.deadline());
+        subscription.max_wait = MAX_WAIT;
+        subscription.max_batch =
+            [settings.max_batch, settings.max_ack_pending].into_iter().fold(256, at_most);
+        subscription.max_deliveries = u32::try_from(settings.max_deliver).ok().filter(|max| *max > 0);
+        subscription.findings = check::consumer(config, settings, &self.policy.unwrap_or_default());
+        subscription
+            .findings
+            .extend(check::streams(&session, config, &settings.filters(), dead_letters).await?);
+        self.update(consumer).has_new_settings = false;
+        Ok(subscription)
+    }
+
+    async fn fetch(&self, max: usize, _: Duration, _: &CancellationToken) -> Result<Vec<Pulled>, PullError> {
+        if self.state().has_new_settings {
+            return Err(PullError::unavailable("the consumer's settings have changed"));
+        }
+        let (session, mut batch) = (self.connector.session().await?, Vec::new());
+        let generation = self.state().generation;
+        if std::mem::take(&mut self.state().was_disconnected) {
+            batch = self.find_unreadable(&session, max).await;
+        } else if let Err(error) = self.pull(&session, max, &mut batch).await {
+            self.state().was_disconnected = matches!(error, Error::Unavailable(_));
+            if batch.is_empty() {
+                return Err(error.into());
+            }
+        }
+        batch.last().inspect(|last| self.state().last_received = last.sequence);
+        // The creation time identifies a consumer that workers reach through different addresses.
+        let origin =
+            Origin::new("NATS consumer", [self.config.broker(), self.state().consumer.created.clone()]);
+        Ok(batch.into_iter().map(|message| self.pulled(message, generation, &origin)).collect())
+    }
+
+    async fn extend(&self, receipts: &[Receipt], _: Duration) -> EntryResults {
+        self.reply(receipts.iter().map(|receipt| (receipt, "+WPI".into())).collect()).await
+    }
+
+    async fn ack(&self, receipts: &[Receipt]) -> EntryResults {
+        self.reply(receipts.iter().map(|receipt| (receipt, "+ACK".into())).collect()).await
+    }
+
+    async fn requeue(&self, entries: &[(Receipt, Duration)]) -> EntryResults {
+        let nak = |delay: Duration| match delay.as_nanos() {
+            0 => "-NAK".into(),
+            nanos => format!(r#"-NAK {{"delay":{nanos}}}"#).into(),
+        };
+        self.reply(entries.iter().map(|(receipt, delay)| (receipt, nak(*delay))).collect()).await
+    }
+
+    async fn lag(&self) -> Result<Option<u64>, PullError> {
+        let consumer = self.read_consumer(&*self.connector.session().await?).await?;
+        // A collector also takes the dead letters that an interrupted collector has left.
+        let lag = consumer.num_pending + if self.policy.is_none() { consumer.num_ack_pending } else { 0 };
+        drop(self.update(consumer));
+        Ok(Some(lag))
+    }
+
+    async fn close(&self) {
+        self.connector.close().await;
+    }
+}

@@ -1,0 +1,81 @@
+//! Crashes of the server and of a worker, and consumers that disappear.
+
+use einmal_tests::running::Runs;
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use crate::fixture::{Nats, SECOND, gated, start, until_healthy};
+
+#[tokio::test]
+async fn server_restart_loses_no_message_and_repeats_no_run() {
+    let Some(mut nats) = Nats::start("").await else { return };
+    nats.send_numbered(0..500).await;
+    let (gate, runs) = (CancellationToken::new(), Runs::default());
+    let running = start(nats.config().declare().ack_wait(2 * SECOND), gated(&gate, &runs));
+    running.until("running handlers", || Ok(runs.ids() > 0)).await.unwrap();
+    nats.server.kill();
+    gate.cancel();
+    running.until_not_ready(&nats.server.address()).await.unwrap();
+    nats.restart().await;
+    nats.send_numbered(500..600).await;
+    nats.until_settled().await;
+    assert_eq!(runs.once().unwrap().len(), 600);
+    until_healthy(&running).await;
+}
+
+#[tokio::test]
+async fn messages_of_a_crashed_worker_go_to_the_next_worker() {
+    let Some(nats) = Nats::start("").await else { return };
+    nats.send_numbered(0..5).await;
+    let (config, runs) = (nats.config().declare().ack_wait(SECOND), Runs::default());
+    let first = start(config.clone(), gated(&CancellationToken::new(), &runs));
+    first.until("running handlers", || Ok(runs.ids() == 5)).await.unwrap();
+    first.abandon().await;
+    let _second = start(config, runs.counter());
+    nats.until_settled().await;
+    assert_eq!(runs.again(), 5);
+}
+
+#[tokio::test]
+async fn deleted_consumer_is_declared_again_or_fails_readiness_until_it_returns() {
+    let case = async |declares| {
+        let Some(nats) = Nats::start("").await else { return };
+        nats.create_consumer(json!({})).await;
+        nats.send_numbered(0..5).await;
+        let runs = Runs::default();
+        let running = start(if declares { nats.config().declare() } else { nats.config() }, runs.counter());
+        nats.until_settled().await;
+        nats.delete_consumer().await;
+        nats.send_numbered(5..10).await;
+        if !declares {
+            running.until_not_ready(r#"with a consumer "billing""#).await.unwrap();
+            nats.create_consumer(json!({})).await;
+        }
+        nats.until_settled().await;
+        assert_eq!(runs.once().unwrap().len(), 10);
+        until_healthy(&running).await;
+    };
+    tokio::join!(case(true), case(false));
+}
+
+#[tokio::test]
+async fn receipt_from_a_replaced_stream_does_not_acknowledge_another_message() {
+    let Some(nats) = Nats::start("").await else { return };
+    nats.send_numbered(0..1).await;
+    let (gate, runs) = (CancellationToken::new(), Runs::default());
+    let running = start(nats.config().declare(), gated(&gate, &runs));
+    running.until("the handler", || Ok(runs.ids() == 1)).await.unwrap();
+    nats.change("STREAM.DELETE.orders", Value::Null).await;
+    running.until_not_ready("there is no stream").await.unwrap();
+    // The worker stops fetching, and waits for its handler.
+    let replace = async {
+        nats.create_stream("orders", "orders.>", json!({})).await;
+        nats.send_numbered(1..2).await;
+        let other = start(nats.config().declare(), gated(&CancellationToken::new(), &runs));
+        other.until("the new message", || Ok(runs.ids() == 2)).await.unwrap();
+        gate.cancel();
+        other
+    };
+    let (summary, _other) = tokio::join!(running.stop(), replace);
+    assert_eq!((summary.unwrap().ran_ok, nats.pending().await), (1, Some(1)));
+}

@@ -1,0 +1,20 @@
+//! Integration tests of the NATS adapter. Each test starts its own server.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "tests report errors by panicking"
+)]
+
+#[allow(dead_code, reason = "other test programs use the rest")]
+#[path = "../../../tests/tests/broker_support/mod.rs"]
+mod broker_support;
+mod conformance;
+mod dead_letters;
+mod faults;
+mod fixture;
+mod login;
+mod relay;
+mod settings;
+mod workers;

@@ -1,0 +1,75 @@
+//! The relay's destination.
+
+use einmal::store::queue::ListKind;
+use einmal_nats::NatsDestination;
+use futures_util::StreamExt;
+use serde_json::json;
+
+use crate::broker_support::relay::{TestRelay, assert_in_order, message, numbered, single_attempt};
+use crate::fixture::{Nats, header};
+
+fn relay_to(nats: &Nats, subject: &str) -> TestRelay {
+    TestRelay::start(
+        NatsDestination::subject(nats.server.address(), subject).policy(single_attempt()).build().unwrap(),
+    )
+}
+
+#[tokio::test]
+async fn messages_arrive_in_key_order_across_a_server_restart() {
+    let Some(mut nats) = Nats::start("").await else { return };
+    let relay = relay_to(&nats, "orders.a");
+    relay.send(numbered(0..200, 5)).await;
+    relay.until_sent(20, 0).await;
+    nats.server.kill();
+    relay.send(numbered(200..300, 5)).await;
+    relay.until_health_issue("can't connect").await;
+    nats.restart().await;
+    relay.until_sent(300, 0).await;
+    let read = nats.read("orders").await;
+    assert_in_order(
+        read.iter().map(|read| (header(read, "Nats-Msg-Id").into(), read.payload.to_vec())),
+        300,
+        5,
+    );
+    relay.until_healthy().await;
+}
+
+#[tokio::test]
+async fn bad_messages_are_dead_lettered_and_a_missing_stream_delays_only_its_messages() {
+    let Some(nats) = Nats::start("max_payload: 4096").await else { return };
+    let relay = relay_to(&nats, "orders.a");
+    for (bad, cause) in [
+        (message().payload(vec![0; 4096]), "too large"),
+        (message().header("binary", [255]), "header"),
+        (message().header("Nats-Expected-Stream", "other"), "expected stream"),
+        (message().address("orders.*"), "wildcards"),
+    ] {
+        relay.until_error(ListKind::Dead, &relay.send([bad]).await[0], cause).await;
+    }
+    let late = relay.send([message().address("late")]).await;
+    relay.until_error(ListKind::Waiting, &late[0], "\"late\"").await;
+    let ids = relay
+        .send([message().header("tenant", "7").content_type("text/plain").cloud_event("/ü", "made")])
+        .await;
+    relay.until_sent(1, 4).await;
+    let read = nats.read("orders").await;
+    let values = ["Nats-Msg-Id", "tenant", "content-type", "ce-source"].map(|name| header(&read[0], name));
+    assert_eq!(values, [&ids[0], "7", "text/plain", "/%C3%BC"]);
+    nats.create_stream("late", "late", json!({})).await;
+    relay.until_sent(2, 4).await;
+}
+
+#[tokio::test]
+async fn reply_from_an_ordinary_subscriber_is_not_a_confirmation() {
+    let Some(nats) = Nats::start("").await else { return };
+    let mut requests = nats.client.subscribe("plain").await.unwrap();
+    let relay = relay_to(&nats, "plain");
+    relay.send([message()]).await;
+    for _ in 0..2 {
+        let request = tokio::select! {
+            request = requests.next() => request.unwrap(),
+            () = relay.until_sent(1, 0) => panic!("no stream has the message"),
+        };
+        nats.client.publish(request.reply.unwrap(), "{}".into()).await.unwrap();
+    }
+}
