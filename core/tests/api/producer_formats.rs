@@ -98,7 +98,7 @@ fn guid_formats_are_one_id_only_when_normalized() {
 #[test]
 fn second_pass_runs_only_if_the_first_finds_no_id() {
     let with_bom = format!("\u{feff}{EVENT}");
-    let table: [(&str, Headers<'_>, &str); 15] = [
+    let table: [(&str, Headers<'_>, &str); 16] = [
         (EVENT, &[], "ce:4:shop:7"),
         (EVENT, &[("content-type", b"text/plain")], "ce:4:shop:7"),
         (&with_bom, &[("content-type", b"application/cloudevents+json")], "ce:4:shop:7"),
