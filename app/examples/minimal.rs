@@ -1,7 +1,7 @@
 //! Books each payment once and sends its receipt. It needs no server but the broker: set `KAFKA_BROKERS`.
 
 use einmal_app::einmal::SledTx;
-use einmal_app::{Json, Kafka, Message, Sender, Service, handler, store};
+use einmal_app::{Json, Message, Sender, Service, handler, store};
 
 #[derive(serde::Deserialize)]
 struct Payment {
@@ -18,10 +18,10 @@ async fn record(Json(payment): Json<Payment>, out: Sender, tx: &mut SledTx) -> a
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let kafka = Kafka::from_env()?;
+    let broker = einmal_app::Kafka::from_env()?;
     Service::new(store::sled("ledger-store").await?)
-        .consume(kafka.topic("payments").group("ledger").id_at("/id"), handler(record))
-        .destination("receipts", kafka.destination("receipts")?)
+        .consume(broker.subscribe("payments", "ledger").id_at("/id"), handler(record))
+        .destination("receipts", broker.destination("receipts")?)
         .serve_ops("0.0.0.0:9464")
         .run()
         .await

@@ -14,8 +14,8 @@ use crate::source::Source;
 
 type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
 
-/// What a [`Service`](crate::Service) consumes, and how. Get one from `Kafka::topic`, `RabbitMq::queue` or
-/// [`Consumer::jobs`], and pass it to [`Service::consume`](crate::Service::consume).
+/// What a [`Service`](crate::Service) consumes, and how. Get one from `Kafka::topic`, `RabbitMq::queue`,
+/// `Nats::consumer`, `Sqs::queue` or [`Consumer::jobs`], and pass it to [`Service::consume`](crate::Service::consume).
 ///
 /// ```
 /// use einmal_app::{Kafka, Lanes, RateLimit};
@@ -30,18 +30,19 @@ type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
 /// ```
 ///
 /// # Defaults
-/// | setting | Kafka | RabbitMQ | jobs |
-/// |---|---|---|---|
-/// | [order](Self::lanes) | by partition | none | none |
-/// | [scope](Self::scope) | the group | the queue | the queue |
-/// | [message ID](Self::id_at) | [well-known headers](Identify::default) | the same, or `message_id` | the job's ID |
-/// | [retention](Self::policy) of outcomes | 8 days | 1 day | 1 day |
+/// | setting | Kafka | RabbitMQ | NATS | SQS | jobs |
+/// |---|---|---|---|---|---|
+/// | [order](Self::lanes) | by partition | none | none | FIFO: by group | none |
+/// | [scope](Self::scope) | the group | the queue | `<stream>.<consumer>` | the queue | the queue |
+/// | [message ID](Self::id_at) | [well-known headers](Identify::default) | the same, or `message_id` | the same, or `Nats-Msg-Id` | the same, in attributes | the job's ID |
+/// | [retention](Self::policy) of outcomes | 8 days | 1 day | 8 days | 5 days | 1 day |
 ///
 /// Up to 64 handlers run concurrently, a message gets five attempts, and the
 /// [circuit breaker](Self::circuit_breaker) is on.
 ///
 /// Dead letters are stored in the store, with their payloads, where the admin page and the `einmal` command can
-/// redrive them. To publish them to the broker as well, see `dead_letter_topic` and `dead_letter_queue`.
+/// redrive them. To publish them to the broker as well, see `dead_letter_topic`, `dead_letter_queue` and
+/// `dead_letter_subject`.
 #[must_use = "a consumer does nothing until it is passed to `Service::consume`"]
 pub struct Consumer<K: Source> {
     pub(crate) source: K,

@@ -16,7 +16,7 @@
 //!
 //! ```no_run
 //! use einmal_app::einmal::SledTx;
-//! use einmal_app::{Json, Kafka, Message, Sender, Service, handler, store};
+//! use einmal_app::{Json, Message, Sender, Service, handler, store};
 //!
 //! #[derive(serde::Deserialize)]
 //! struct Payment {
@@ -33,10 +33,10 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> anyhow::Result<()> {
-//!     let kafka = Kafka::from_env()?;
+//!     let broker = einmal_app::Kafka::from_env()?;
 //!     Service::new(store::sled("ledger-store").await?)
-//!         .consume(kafka.topic("payments").group("ledger").id_at("/id"), handler(record))
-//!         .destination("receipts", kafka.destination("receipts")?)
+//!         .consume(broker.subscribe("payments", "ledger").id_at("/id"), handler(record))
+//!         .destination("receipts", broker.destination("receipts")?)
 //!         .serve_ops("0.0.0.0:9464")
 //!         .run()
 //!         .await
@@ -60,6 +60,8 @@
 //! |---|---|---|
 //! | Kafka | `Kafka::from_env()?.topic("payments").group("ledger")` | `kafka.destination("receipts")?` |
 //! | RabbitMQ | `RabbitMq::from_env()?.queue("payments").declare()` | `rabbitmq.destination("receipts")?` |
+//! | NATS JetStream | `Nats::from_env()?.consumer("payments", "ledger").declare()` | `nats.destination("receipts")?` |
+//! | Amazon SQS | `Sqs::from_env().await?.queue("payments")` | `sqs.destination("receipts")?` |
 //! | jobs in the store | `Consumer::jobs(&jobs)` | none; send [`Jobs::message`] |
 //! | webhooks | none; call `Service::webhook` | |
 //!
@@ -68,6 +70,21 @@
 //! the [`testing`] harness runs one without a broker.
 //!
 //! **The [`Service`]** runs any number of consumers, and your own axum router or [tasks](Service::task) next to them.
+//!
+//! # Changing the broker
+//!
+//! Every broker has `subscribe` and `destination`, so the program above needs only another feature and another line:
+//!
+//! | `let broker = einmal_app::…` | `payments` is a | `ledger` is also the | `receipts` is a |
+//! |---|---|---|---|
+//! | `Kafka::from_env()?` | topic | consumer group | topic |
+//! | `RabbitMq::from_env()?` | queue | | queue |
+//! | `Nats::from_env()?` | stream | durable consumer | subject of a stream |
+//! | `Sqs::from_env().await?` | queue | | queue |
+//!
+//! `ledger` is always the [scope](Consumer::scope), so the store still recognizes the IDs that it saw on the previous
+//! broker. The [default order and retention](Consumer#defaults) differ. A queue divides its messages among all of its
+//! consumers, whatever their names, so each service needs a queue of its own.
 //!
 //! # When a handler fails
 //!
@@ -117,6 +134,7 @@
 //! If the program has no `tracing` subscriber when the service starts, a plain one is installed. It writes to
 //! standard error at the level `info`, or as `RUST_LOG` says. With your own subscriber and RabbitMQ, add the filter
 //! `lapin=off`: that library logs an error for each queue argument that Einmal probes.
+//! For NATS, add `async_nats=off`, and for SQS, `aws_=warn`: these libraries log payloads at the level `trace`.
 //!
 //! # Features
 //!
@@ -125,17 +143,21 @@
 //! | `sled` (default), `fjall` | the embedded stores |
 //! | `postgres`, `postgres-tls` | the PostgreSQL store |
 //! | `sqlx` | `store::inbox`, for a pool of sqlx 0.8 |
+//! | `redis`, `redis-tls` | the Redis store |
 //! | `kafka`, `kafka-tls`, `kafka-zstd` | `Kafka`; it builds librdkafka, which needs a C compiler, and OpenSSL for TLS or SCRAM |
+//! | `schema-registry` | decoding of Kafka's schema registry format |
 //! | `amqp`, `amqp-tls` | `RabbitMq` |
+//! | `nats`, `sqs` | `Nats` and `Sqs`, both with TLS |
 //! | `http` | `Service::serve`, for your axum router |
 //! | `webhook` | `Service::webhook` and `Service::accept_webhook` |
+//! | `webhook-destination` | a destination that sends webhooks |
 //! | `ops` | `Service::serve_ops`: `/live`, `/ready` and `/metrics` |
 //! | `admin` | `Service::admin`, the admin page |
 //! | `opentelemetry` | `Service::continue_traces` |
 //! | `logs` (default) | the plain `tracing` subscriber |
 //!
-//! The underlying crates are re-exported as [`einmal`], `kafka`, `amqp`, `postgres`, `webhook` and `admin`, so your
-//! `Cargo.toml` needs none of them.
+//! The underlying crates are re-exported as [`einmal`], `kafka`, `amqp`, `nats`, `sqs`, `postgres`, `redis`, `webhook`
+//! and `admin`, so your `Cargo.toml` needs none of them.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -173,6 +195,8 @@ pub use einmal_admin as admin;
 pub use einmal_http::webhook;
 #[cfg(feature = "postgres")]
 pub use einmal_postgres as postgres;
+#[cfg(feature = "redis")]
+pub use einmal_redis as redis;
 pub use service::Service;
 pub use source::Source;
 pub use tokio_util::sync::CancellationToken;
@@ -187,4 +211,14 @@ pub use {
 pub use {
     einmal_kafka as kafka,
     source::kafka::{Kafka, KafkaTopics},
+};
+#[cfg(feature = "nats")]
+pub use {
+    einmal_nats as nats,
+    source::nats::{Nats, NatsStream},
+};
+#[cfg(feature = "sqs")]
+pub use {
+    einmal_sqs as sqs,
+    source::sqs::{Sqs, SqsQueue},
 };

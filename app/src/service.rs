@@ -116,7 +116,7 @@ impl<S: DedupStore + Clone> Service<S> {
         }
     }
 
-    /// Runs `handler` once for each message ID of a Kafka topic, a RabbitMQ queue or a job queue.
+    /// Runs `handler` once for each message ID of a broker's topic, stream or queue, or of a job queue.
     ///
     /// Pass a [`Consumer`], or a [`Jobs`](einmal::jobs::Jobs) queue to run it with the defaults. Each consumer of a
     /// service needs a [scope](Consumer::scope) of its own.

@@ -1,10 +1,16 @@
-//! [`Source`], the trait that lets one [`Consumer`](crate::Consumer) type serve Kafka, RabbitMQ and job queues.
+//! [`Source`], the trait that lets one [`Consumer`](crate::Consumer) type serve all brokers and job queues.
 
 mod jobs;
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka;
+#[cfg(feature = "nats")]
+pub(crate) mod nats;
 #[cfg(feature = "amqp")]
 pub(crate) mod rabbitmq;
+#[cfg(feature = "sqs")]
+pub(crate) mod sqs;
+#[cfg(any(feature = "amqp", feature = "nats"))]
+mod tls;
 
 #[cfg(any(feature = "kafka", feature = "amqp"))]
 use einmal::connect::environment;
@@ -18,7 +24,7 @@ use tracing::Span;
 pub(crate) type Started = (HealthCell, BoxFuture<'static, anyhow::Result<Summary>>);
 pub(crate) type SpanFields = Box<dyn Fn(&Span, &Delivery) + Send + Sync>;
 
-/// Where the messages of a [`Consumer`](crate::Consumer) come from: Kafka topics, a RabbitMQ queue or a job queue.
+/// Where the messages of a [`Consumer`](crate::Consumer) come from: a broker's topics, stream or queue, or a job queue.
 ///
 /// Use it as a bound, for a function that configures any consumer. Its methods are not public API. To run a worker
 /// of another adapter, use [`Service::task`](crate::Service::task).

@@ -6,8 +6,9 @@
 //! | `fjall(path)` | `fjall` | a directory; it is faster and smaller than sled | one |
 //! | `postgres(url)` | `postgres` | PostgreSQL; handlers write through a `PostgresTx` | any number |
 //! | `inbox(pool)` | `sqlx` | PostgreSQL; handlers write through a transaction of your sqlx pool | any number |
+//! | `redis(url)` | `redis` | Redis or Valkey; it has no transaction for handlers | any number |
 //!
-//! For other settings, or for another store such as Redis, open the store yourself and pass it to
+//! For other settings, or for another store, open the store yourself and pass it to
 //! [`Service::new`](crate::Service::new).
 
 use einmal::{DedupStore, StoreError};
@@ -54,6 +55,15 @@ pub async fn fjall(path: impl AsRef<std::path::Path>) -> anyhow::Result<einmal::
 pub async fn postgres(url: impl Into<String>) -> anyhow::Result<einmal_postgres::PostgresStore> {
     Ok(einmal_postgres::PostgresStore::migrate_and_connect(einmal_postgres::PostgresConfig::new(url)?)
         .await?)
+}
+
+/// Connects to the Redis or Valkey server at `url`.
+///
+/// # Errors
+/// Fails if the address is invalid, the server is unreachable, or its settings would lose outcomes.
+#[cfg(feature = "redis")]
+pub async fn redis(url: impl AsRef<str>) -> anyhow::Result<einmal_redis::RedisStore> {
+    Ok(einmal_redis::RedisStore::connect(einmal_redis::RedisConfig::new(url)?).await?)
 }
 
 /// Finishes the pending writes of a store that this crate knows. `DedupStore` has no such method, and requiring a

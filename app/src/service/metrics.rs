@@ -101,6 +101,10 @@ const CORE: &[(&str, &str)] = &[
     (names::QUEUE_OLDEST, "Age of the oldest message waiting in a queue of the store"),
     (names::QUEUE_DEAD, "Dead letters in a queue of the store"),
     (names::QUEUE_FILLED, "Used fraction of the capacity of a queue of accepted work"),
+    (names::PULL_CONSUMING, "1 while a NATS or SQS consumer is subscribed"),
+    (names::PULL_READY, "Messages in NATS or SQS that have not been delivered to any worker"),
+    (names::PULL_CALLS, "Calls to NATS or SQS, by call and result"),
+    (names::PULL_EXPIRED, "Deliveries whose acknowledgement deadline passed while the worker held them"),
 ];
 
 #[cfg(feature = "kafka")]

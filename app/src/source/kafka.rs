@@ -133,6 +133,11 @@ impl Kafka {
         self.topics([topic])
     }
 
+    /// Creates a consumer of `topic` in the group `name`. [Every broker has this method](crate#changing-the-broker).
+    pub fn subscribe(&self, topic: impl Into<String>, name: &str) -> Consumer<KafkaTopics> {
+        self.topic(topic).group(name)
+    }
+
     /// Creates one consumer of several topics. A name that starts with `^` is a regular expression.
     pub fn topics(&self, topics: impl IntoIterator<Item = impl Into<String>>) -> Consumer<KafkaTopics> {
         let topics = topics.into_iter().map(Into::into).collect();

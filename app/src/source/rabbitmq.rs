@@ -12,13 +12,13 @@ use einmal_amqp::{
 use tokio_util::sync::CancellationToken;
 
 use super::environment::{Environment, Names, both_set, missing, read_file};
+use super::tls::read_tls;
 use super::{Source, SpanFields, Started, system_field};
 use crate::consumer::Consumer;
 
 const URL: Names = &["AMQP_URL", "RABBITMQ_URL", "CLOUDAMQP_URL", "EINMAL_AMQP_URL"];
 const URL_FILE: Names = &["AMQP_URL_FILE", "RABBITMQ_URL_FILE", "EINMAL_AMQP_URL_FILE"];
-const CERTIFICATE: Names = &["RABBITMQ_SSL_CERTFILE"];
-const KEY: Names = &["RABBITMQ_SSL_KEYFILE"];
+const TLS: [Names; 3] = [&["RABBITMQ_SSL_CACERTFILE"], &["RABBITMQ_SSL_CERTFILE"], &["RABBITMQ_SSL_KEYFILE"]];
 
 /// The connection settings of a RabbitMQ broker. It creates consumers and destinations, and does not connect itself.
 ///
@@ -97,7 +97,7 @@ impl RabbitMq {
             user: text(&["RABBITMQ_USERNAME", "RABBITMQ_USER"])?,
             password: password.map(|(_, password)| password),
             vhost: text(&["RABBITMQ_VHOST", "RABBITMQ_VIRTUAL_HOST"])?,
-            tls: read_tls(environment)?,
+            tls: read_tls(environment, TLS)?.unwrap_or_default(),
         })
     }
 
@@ -114,11 +114,11 @@ impl RabbitMq {
         self
     }
 
-    /// Creates a consumer of a queue. Unless you [`declare`](Consumer::declare) the queue, the consumer waits until
+    /// Creates a consumer of a queue. Unless you `declare` the queue, the consumer waits until
     /// it exists.
     ///
     /// A message whose properties the client library can't parse can't be stored as a dead letter. It needs a
-    /// [dead-letter queue](Consumer::dead_letter_queue), and stays in its queue without one.
+    /// `dead_letter_queue`, and stays in its queue without one.
     pub fn queue(&self, queue: impl Into<String>) -> Consumer<RabbitMqQueue> {
         let queue = queue.into();
         let config = AmqpConfig::builder(&self.url, &queue).tls(self.tls.clone());
@@ -126,6 +126,12 @@ impl RabbitMq {
         let config = self.vhost.iter().fold(config, AmqpConfigBuilder::vhost);
         let config = self.password.clone().into_iter().fold(config, AmqpConfigBuilder::password);
         Consumer::new(RabbitMqQueue { queue, config })
+    }
+
+    /// Creates a consumer of [`queue`](Self::queue) with the [scope](Consumer::scope) `name`.
+    /// [Every broker has this method](crate#changing-the-broker).
+    pub fn subscribe(&self, queue: impl Into<String>, name: &str) -> Consumer<RabbitMqQueue> {
+        self.queue(queue).scope(name)
     }
 
     /// Creates a destination that publishes to `queue`, for [`Service::destination`](crate::Service::destination).
@@ -190,17 +196,6 @@ fn read_url(environment: &Environment) -> Result<String, InvalidSetting> {
     }
 }
 
-fn read_tls(environment: &Environment) -> Result<Tls, InvalidSetting> {
-    let authorities = environment.get(&["RABBITMQ_SSL_CACERTFILE"])?.map(read_file).transpose()?;
-    let tls = authorities.into_iter().fold(Tls::default(), Tls::trust_also);
-    match (environment.get(CERTIFICATE)?, environment.get(KEY)?) {
-        (Some(certificate), Some(key)) => Ok(tls.identity(read_file(certificate)?, read_file(key)?)),
-        (Some((given, _)), None) => Err(missing(KEY, &format!("because {given} is set"))),
-        (None, Some((given, _))) => Err(missing(CERTIFICATE, &format!("because {given} is set"))),
-        (None, None) => Ok(tls),
-    }
-}
-
 /// A RabbitMQ queue as the [`Source`] of a [`Consumer`]. See [`RabbitMq::queue`].
 #[derive(Debug)]
 pub struct RabbitMqQueue {
@@ -215,14 +210,14 @@ impl Consumer<RabbitMqQueue> {
         self.declare_as(Queues::quorum())
     }
 
-    /// Like [`declare`](Self::declare), with another kind of queue.
+    /// Like `declare`, with another kind of queue.
     pub fn declare_as(mut self, queues: Queues) -> Self {
         // The broker needs the dead-letter queue for the messages that it drops itself.
         self.dead_letters.get_or_insert_default();
         self.configure_client(|config| config.declare(queues))
     }
 
-    /// Also publishes dead letters to `queue`, which must exist or be [declared](Self::declare).
+    /// Also publishes dead letters to `queue`, which must exist or be declared.
     pub fn dead_letter_queue(mut self, queue: impl Into<String>) -> Self {
         self.dead_letters = Some(DeadLetterQueue::Fixed(queue.into()));
         self

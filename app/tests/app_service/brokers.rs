@@ -17,7 +17,7 @@ const IS_CHILD: &str = "EINMAL_TEST_FIRST_RUN";
 
 /// Runs the current test again in a child process, to read what the service's own subscriber logs. Returns `false`
 /// in that child.
-fn checked_in_child() -> bool {
+pub(crate) fn checked_in_child() -> bool {
     if std::env::var_os(IS_CHILD).is_some() {
         return false;
     }
@@ -40,7 +40,7 @@ async fn dead_letters(store: &SledStore) -> u64 {
 
 /// Sends two payments, a duplicate and a message without an ID through the broker, and consumes them in the same
 /// service.
-async fn first_run<K: Source>(consumer: Consumer<K>, broker: impl Destination) {
+pub(crate) async fn first_run<K: Source>(consumer: Consumer<K>, broker: impl Destination) {
     let (folder, sent) = (tempfile::tempdir().unwrap(), Collect::default());
     let store = store::sled(folder.path()).await.unwrap();
     let produce = async |context: Context| {
@@ -63,7 +63,7 @@ async fn first_run<K: Source>(consumer: Consumer<K>, broker: impl Destination) {
     assert_eq!(sent.messages().len(), 2);
 }
 
-fn unique_name() -> String {
+pub(crate) fn unique_name() -> String {
     format!("service-{:08x}", rand::random::<u32>())
 }
 
@@ -92,7 +92,8 @@ async fn first_run_on_rabbitmq(declares: bool) {
     // The queue must exist before the relay publishes to it.
     let config = amqp::AmqpConfig::builder(&url, &name).declare(amqp::Queues::quorum()).build().unwrap();
     config.declare_queues(Some(&amqp::DeadLetterQueue::default())).await.unwrap();
-    let consumer = if declares { rabbitmq.queue(&name).declare() } else { rabbitmq.queue(&name) };
+    let consumer =
+        if declares { rabbitmq.queue(&name).declare() } else { rabbitmq.subscribe(&name, "ledger") };
     first_run(consumer, rabbitmq.destination(&name).unwrap()).await;
 }
 

@@ -1,7 +1,7 @@
 //! Connection settings from environment variables.
 
 use einmal::MemoryStore;
-use einmal_app::{Kafka, Plain, RabbitMq, Service};
+use einmal_app::{Kafka, Nats, Plain, RabbitMq, Service};
 
 use crate::common::forward;
 
@@ -94,4 +94,23 @@ fn rabbitmq_variable_that_is_missing_or_conflicts_is_named_without_its_value() {
     assert!(!format!("{:?}", RabbitMq::from_vars([url]).unwrap()).contains(SECRET));
     let in_kubernetes = RabbitMq::from_vars([host, ("RABBITMQ_PORT", "tcp://10.0.0.1:5672")]).unwrap();
     assert!(in_kubernetes.destination("orders").is_ok());
+}
+
+#[test]
+fn nats_variable_that_is_missing_or_conflicts_is_named_without_its_value() {
+    let (url, token) = (("NATS_URL", "nats://app:hunter2@a"), ("NATS_TOKEN", SECRET));
+    for (variables, expected) in [
+        (&[][..], "NATS_URL must be set to the server's address"),
+        (&[url, ("NATS_URL_FILE", "x")], "NATS_URL and NATS_URL_FILE are both set"),
+        (&[url, ("NATS_USER", "app")], "NATS_PASSWORD must be set because NATS_USER"),
+        (&[url, ("NATS_PASSWORD", SECRET)], "NATS_USER must be set because NATS_PASSWORD"),
+        (&[url, token, ("NATS_CREDS", "Cargo.toml")], "NATS_TOKEN and NATS_CREDS are both set"),
+        (&[url, ("NATS_NKEY", SECRET)], "NATS_NKEY must name a readable file"),
+        (&[url, ("NATS_CERT", "c.pem")], "NATS_KEY must be set because NATS_CERT"),
+    ] {
+        let error = Nats::from_vars(variables.iter().copied()).unwrap_err().to_string();
+        assert!(error.starts_with(expected) && !error.contains(SECRET), "{error}");
+    }
+    let nats = Nats::from_vars([url, token]).unwrap();
+    assert!(!format!("{nats:?} {:?}", nats.destination_builder("s")).contains(SECRET));
 }

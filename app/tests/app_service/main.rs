@@ -12,5 +12,6 @@ mod common;
 mod environment;
 mod http;
 mod postgres;
+mod pull;
 mod runner;
 mod traces;
