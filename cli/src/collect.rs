@@ -2,12 +2,12 @@
 //! helpers, and each broker has a submodule.
 
 #![cfg_attr(
-    not(all(feature = "kafka", feature = "rabbitmq")),
+    not(all(feature = "kafka", feature = "rabbitmq", feature = "sqs")),
     allow(
         dead_code,
         unused_variables,
         clippy::unused_async,
-        reason = "the help lists both brokers in every build"
+        reason = "the help lists these brokers in every build"
     )
 )]
 
@@ -15,10 +15,15 @@
 mod kafka;
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka_connection;
+#[cfg(feature = "nats")]
+mod nats;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
+#[cfg(feature = "sqs")]
+mod sqs;
 #[cfg(feature = "kafka")]
 mod token_command;
+mod transfer;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -47,6 +52,18 @@ pub(crate) enum Broker {
     /// Move dead letters from a RabbitMQ queue. Each is removed from the queue once it is stored.
     #[command(allow_missing_positional = true)]
     Rabbitmq(Box<RabbitmqArgs>),
+    /// Import dead letters from a NATS subject. A durable consumer remembers them, so each is imported only once.
+    #[cfg(feature = "nats")]
+    Nats(Box<nats::Args>),
+    /// Move dead letters from an SQS queue. Each is deleted from the queue once it is stored.
+    #[cfg(feature = "sqs")]
+    Sqs(Box<sqs::Args>),
+    #[cfg(not(feature = "sqs"))]
+    #[command(about = "Not in this build: install with --features sqs")]
+    Sqs {
+        #[arg(hide = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
 }
 
 #[derive(clap::Args)]
@@ -122,7 +139,7 @@ pub(crate) struct LoginArgs {
     /// The user, instead of the one in the address or the settings.
     #[arg(long, value_name = "NAME")]
     pub(crate) user: Option<String>,
-    /// The password. Or set EINMAL_KAFKA_PASSWORD or EINMAL_AMQP_PASSWORD.
+    /// The password. Or set EINMAL_KAFKA_PASSWORD, EINMAL_AMQP_PASSWORD or EINMAL_NATS_PASSWORD.
     #[arg(long, value_name = "PATH")]
     password_file: Option<PathBuf>,
     /// Trust only these root certificates (PEM).
@@ -134,7 +151,8 @@ pub(crate) struct LoginArgs {
     /// The client certificate (PEM).
     #[arg(long, value_name = "PATH")]
     cert_file: Option<PathBuf>,
-    /// The client certificate's key (PEM). Or set EINMAL_KAFKA_TLS_KEY or EINMAL_AMQP_TLS_KEY to its text.
+    /// The client certificate's key (PEM). Or set EINMAL_KAFKA_TLS_KEY, EINMAL_AMQP_TLS_KEY or EINMAL_NATS_TLS_KEY to
+    /// its text.
     #[arg(long, value_name = "PATH")]
     key_file: Option<PathBuf>,
 }
@@ -166,6 +184,14 @@ pub(crate) async fn run(global: &GlobalArgs, broker: Broker) -> Result<Exit> {
         Broker::Rabbitmq(args) => Box::pin(rabbitmq::run(global, &args)).await,
         #[cfg(not(feature = "rabbitmq"))]
         Broker::Rabbitmq(_) => bail!("this program was built without the feature `rabbitmq`"),
+        #[cfg(feature = "nats")]
+        Broker::Nats(args) => Box::pin(nats::run(global, &args)).await,
+        #[cfg(feature = "sqs")]
+        Broker::Sqs(args) => Box::pin(sqs::run(global, &args)).await,
+        #[cfg(not(feature = "sqs"))]
+        Broker::Sqs { .. } => {
+            bail!("this program was built without SQS: run `cargo install --path cli --features sqs`")
+        }
     }
 }
 

@@ -88,7 +88,7 @@ impl Credentials<'_> {
         }
     }
 
-    fn read(&self, flag: &str, path: Option<&Path>) -> Result<Option<String>> {
+    pub(crate) fn read(&self, flag: &str, path: Option<&Path>) -> Result<Option<String>> {
         let text = path.map(std::fs::read_to_string).transpose();
         text.with_context(|| format!("{}{flag}-file must name a readable text file", self.flags))
     }

@@ -58,9 +58,9 @@ pub(crate) async fn explain_no_match(store: &Store, filter: &Filter) -> Result<(
         (true, 0, _) => errln!("The archive of {name} is empty."),
         (true, all, _) => errln!("No dead letter matches. The archive of {name} has {all}."),
         (false, 0, 0) => errln!(
-            "There are no dead letters in {name}.\nA Kafka or RabbitMQ worker stores them only in a `Service`, or if its settings \
+            "There are no dead letters in {name}.\nA broker's worker stores them only in a `Service`, or if its settings \
              include `.store_dead_letters()`. \
-             Run `einmal collect` to import dead letters from a topic or queue."
+             Run `einmal collect` to import dead letters from a topic, subject or queue."
         ),
         (false, archived, 0) => errln!("There are no dead letters in {name}. Its archive has {archived}."),
         (false, archived, all) => {

@@ -4,9 +4,13 @@
 mod broker;
 #[cfg(feature = "kafka")]
 mod kafka;
+#[cfg(feature = "nats")]
+mod nats;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
 mod report;
+#[cfg(feature = "sqs")]
+mod sqs;
 
 use std::time::Duration;
 

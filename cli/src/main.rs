@@ -23,6 +23,8 @@ mod exit;
 mod filter;
 mod get;
 mod inspect;
+#[cfg(feature = "nats")]
+mod nats;
 mod offline;
 mod output;
 mod pause;

@@ -139,7 +139,7 @@ fn worker_state(report: &Report, is_scope_paused: bool) -> &'static str {
 
 fn worker_table(reports: &[Report], pauses: &[Pause]) -> Table<12> {
     let cells = |report: &Report| {
-        // The workers of one RabbitMQ queue all report its depth, so their lags must not be added up.
+        // The workers of one queue all report its depth, so their lags must not be added up.
         let shared = if report.lag_is_shared { " (shared)" } else { "" };
         [
             report.scope.as_str().to_owned(),

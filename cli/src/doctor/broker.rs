@@ -20,6 +20,18 @@ pub(super) enum Broker {
     /// Check a RabbitMQ queue, its dead-letter queue and the user's permissions.
     #[cfg(feature = "rabbitmq")]
     Rabbitmq(Box<super::rabbitmq::Args>),
+    /// Check a NATS JetStream consumer, its stream and the dead-letter subject.
+    #[cfg(feature = "nats")]
+    Nats(Box<super::nats::Args>),
+    /// Check an SQS queue's visibility timeout, retention, redrive policy and dead-letter queue.
+    #[cfg(feature = "sqs")]
+    Sqs(Box<super::sqs::Args>),
+    #[cfg(not(feature = "sqs"))]
+    #[command(about = "Not in this build: install with --features sqs")]
+    Sqs {
+        #[arg(hide = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
 }
 
 impl Broker {
@@ -33,6 +45,14 @@ impl Broker {
             ),
             #[cfg(feature = "rabbitmq")]
             Self::Rabbitmq(args) => super::rabbitmq::check(args, worker).await,
+            #[cfg(feature = "nats")]
+            Self::Nats(args) => super::nats::check(args, worker).await,
+            #[cfg(feature = "sqs")]
+            Self::Sqs(args) => super::sqs::check(args, worker).await,
+            #[cfg(not(feature = "sqs"))]
+            Self::Sqs { arguments } => anyhow::bail!(
+                "this program was built without SQS: run `cargo install --path cli --features sqs`"
+            ),
         }
     }
 }

@@ -12,12 +12,12 @@ use serde_json::Value;
 
 use crate::harness::{Deployment, StoreKind};
 
-const SECRET: &str = "hunter2";
+pub(crate) const SECRET: &str = "hunter2";
 
 /// Runs the command with only these variables, checks its exit code and that it shows no secret, and returns its
 /// standard output.
 #[track_caller]
-fn doctor(arguments: &[&str], variables: &[(&str, &str)], code: i32) -> String {
+pub(crate) fn doctor(arguments: &[&str], variables: &[(&str, &str)], code: i32) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_einmal"));
     let output =
         command.arg("doctor").args(arguments).env_clear().envs(variables.iter().copied()).output().unwrap();
@@ -119,7 +119,8 @@ async fn rabbitmq_is_checked_with_the_variables_of_a_service() {
     let queue = &*format!("doctor-{}", std::process::id());
     let (right, wrong) = ([("CLOUDAMQP_URL", &*url)], [("AMQP_URL", &*url), ("RABBITMQ_PASSWORD", SECRET)]);
     doctor(&["rabbitmq", queue, "--declare", "--strict"], &right, 0);
-    assert!(doctor(&["rabbitmq", queue], &right, 1).contains("fix: create it"));
+    let report = doctor(&["rabbitmq", queue], &right, 1);
+    assert!(report.contains("fix: create it") && report.contains("this command: --declare"), "{report}");
     assert!(doctor(&["rabbitmq", queue, "--declare"], &wrong, 1).contains("ACCESS_REFUSED"));
     doctor(&["rabbitmq", &url, queue, "--declare"], &wrong, 0);
 
@@ -145,4 +146,17 @@ fn missing_kafka_topic_fails_and_is_not_created() {
         assert!(doctor(&["kafka", "--topic", topic], &variables, 1).contains("there is no topic"));
     }
     doctor(&["kafka", &format!("app:{SECRET}@{hosts}"), "--topic", topic, "--group", topic], &[], 2);
+}
+
+#[cfg(feature = "redis")]
+#[test]
+fn fix_that_names_a_setting_also_names_its_flag() {
+    use einmal_services::redis::{Flavour, Server};
+
+    let Some(program) = Flavour::Redis.program_or_skip() else { return };
+    let folder = tempfile::tempdir().unwrap();
+    let mut server = Server::new(&program, folder.path(), &["appendonly no"]).unwrap();
+    server.start().unwrap();
+    assert!(doctor(&["--store", &server.address()], &[], 1).contains("this command: --wait-for-disk"));
+    doctor(&["--store", &server.address(), "--wait-for-disk", "false"], &[], 0);
 }

@@ -13,6 +13,7 @@ use einmal_services::wait;
 use tempfile::TempDir;
 
 pub(crate) const SCOPE: &str = "orders";
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(240);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StoreKind {
@@ -36,7 +37,7 @@ pub(crate) struct Deployment {
 /// Blocks until `condition` holds. The timeout is far longer than any passing test needs.
 #[track_caller]
 pub(crate) fn until(description: &str, condition: impl FnMut() -> bool) {
-    wait::until_blocking(description, Duration::from_secs(240), condition);
+    wait::until_blocking(description, TIMEOUT, condition);
 }
 
 /// Returns the number of dead letters for the tests that redrive many of them.

@@ -11,7 +11,6 @@
 
 #[cfg(feature = "serve")]
 mod admin_ui;
-#[cfg(any(feature = "kafka", feature = "rabbitmq"))]
 mod brokers;
 mod doctor;
 mod harness;

@@ -1,4 +1,4 @@
-//! The fixture that the Kafka and RabbitMQ tests share: a sled store that `einmal` can reach, a handler with a
+//! The fixture that the tests of all brokers share: a sled store that `einmal` can reach, a handler with a
 //! fixable bug, and helpers that redrive dead letters and check the result.
 
 use std::collections::BTreeMap;
@@ -160,6 +160,15 @@ impl Fixture {
         self.operator.redrive(&all, &RedriveOptions::default(), &Actor::new("ada", "")).await.unwrap();
         let redrives = || Self::block_on(self.operator.redrives()).unwrap();
         until("the redrive to end", || redrives().iter().all(|redrive| redrive.state.has_ended()));
+    }
+
+    /// Fixes the handler, runs `einmal redrive`, and asserts that each of `count` dead letters has one effect.
+    pub(super) async fn fix_and_redrive(&self, count: usize) {
+        assert_eq!(self.stored_dead_letters().await.len(), count);
+        self.handler.fix();
+        let output = self.einmal(&["redrive", "--yes"]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        (0..count).for_each(|number| drop(self.handler.only_delivery(number)));
     }
 
     /// Applies `force` to the even-numbered IDs among `count` failed messages, so that they run on their next
