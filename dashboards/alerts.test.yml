@@ -223,3 +223,29 @@ tests:
         eval_time: 16m
         exp_samples:
           - {labels: '{alertname="EinmalRabbitMqNotConsuming", severity="critical", queue="q"}', value: 1}
+
+  - name: a NATS or SQS queue fires only when its last worker has stopped
+    interval: 1m
+    input_series:
+      - {series: 'einmal_pull_consuming{broker="nats", queue="q", instance="a"}', values: 0x20}
+      - {series: 'einmal_pull_consuming{broker="nats", queue="q", instance="b"}', values: 1x9 0x10}
+      - {series: 'einmal_pull_consuming{broker="sqs", queue="q", instance="b"}', values: 1x20}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m, exp_samples: []}
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="EinmalNotConsuming", severity="critical", broker="nats", queue="q"}', value: 1}
+
+  - name: repeatedly missed deadlines fire, and those of one outage do not
+    interval: 1m
+    input_series:
+      - {series: 'einmal_pull_expired_total{broker="sqs", queue="often"}', values: 0+1x14 14x10}
+      - {series: 'einmal_pull_expired_total{broker="sqs", queue="once"}', values: 0x8 500x16}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: []}
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="EinmalMissesDeadlines", severity="warning", broker="sqs", queue="often"}', value: 1}
+      - {expr: *firing, eval_time: 21m, exp_samples: []}

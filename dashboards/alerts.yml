@@ -123,3 +123,18 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No worker is consuming {{ $labels.queue }}. Check a worker's health endpoint, the broker, the queue and the user's permissions."
+
+      - alert: EinmalNotConsuming
+        expr: max by (broker, queue) (einmal_pull_consuming) == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No worker is consuming {{ $labels.queue }} on {{ $labels.broker }}. Check a worker's health endpoint, the broker, the queue or consumer, and the permissions."
+
+      # One outage misses the deadlines of all held messages together, so only repeated misses fire.
+      - alert: EinmalMissesDeadlines
+        expr: sum by (broker, queue) (rate(einmal_pull_expired_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Workers of {{ $labels.queue }} keep missing acknowledgement deadlines, so {{ $labels.broker }} redelivers messages and may reach its delivery limit. Check the permission to extend them, or raise AckWait or the visibility timeout."
