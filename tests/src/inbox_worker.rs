@@ -12,6 +12,9 @@ use tokio_postgres::{Client, NoTls};
 /// The crash limit of a worker that has a [poison message](Config::poison).
 pub const MAX_CRASHES: u32 = 2;
 
+/// If a message ID starts with this, its handler inserts its row and then waits for the advisory lock `hashtext(id)`.
+pub const GATED_PREFIX: &str = "gated-";
+
 /// A serializable [`einmal::InboxMode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the variants are those of `InboxMode`")]
@@ -38,6 +41,8 @@ pub enum Transactions {
 pub enum Source {
     Kafka { brokers: String, topic: String, group: String, instance: usize },
     RabbitMq { address: String, queue: String },
+    Nats { address: String, stream: String, consumer: String },
+    Sqs { endpoint: String, queue: String },
 }
 
 /// One consumer in a worker process.
@@ -51,7 +56,7 @@ pub struct Consumer {
     pub mode: Mode,
     /// The kind of transaction.
     pub transactions: Transactions,
-    /// Whether each partition is a lane.
+    /// Whether each partition, subject or message group is a lane.
     pub is_ordered: bool,
     /// Whether the isolation level is `SERIALIZABLE`.
     pub is_serializable: bool,

@@ -140,8 +140,17 @@ impl Topic {
     /// # Errors
     /// If the broker refuses.
     pub async fn recreate(&self) -> Result<()> {
-        self.admin()?.delete_topics(&[&self.name], &options()).await?;
-        self.make(&[]).await
+        let admin = self.admin()?;
+        admin.delete_topics(&[&self.name], &options()).await?;
+        self.make(&[]).await?;
+        // The broker learns of both changes after the controller has confirmed them. All topics are listed, because
+        // a request for this one could create it.
+        until("the partitions of the new topic", || {
+            let metadata = admin.inner().fetch_metadata(None, WAIT_TIMEOUT)?;
+            let topic = metadata.topics().iter().find(|topic| topic.name() == self.name);
+            Ok(topic.is_some_and(|topic| topic.partitions().len() == self.partitions))
+        })
+        .await
     }
 
     /// Creates the dead-letter topic if it does not exist, and returns its name.

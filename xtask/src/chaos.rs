@@ -28,6 +28,10 @@ pub(crate) enum Task {
         #[command(flatten)]
         run: RunArgs,
     },
+    /// Run workers with a PostgreSQL inbox against a dedicated NATS server.
+    Nats(RunArgs),
+    /// Run workers with a PostgreSQL inbox against a standard and a FIFO queue on ElasticMQ, which imitates SQS.
+    Sqs(RunArgs),
     /// Run workers that share a dedicated PostgreSQL server, in all inbox modes concurrently.
     Postgres(RunArgs),
     /// Run workers that share a dedicated Redis, which is killed and failed over.
@@ -103,6 +107,11 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         Task::Kafka { consumer_protocol: false, run } => run_broker(root, Service::Kafka, "kafka", run),
         Task::Amqp { queue: Queue::Quorum, run } => run_broker(root, Service::RabbitMq, "quorum", run),
         Task::Amqp { queue: Queue::Classic, run } => run_broker(root, Service::RabbitMq, "classic", run),
+        Task::Nats(run) => run_command(&mut chaos(root, "nats", run)?),
+        Task::Sqs(run) => {
+            let mut session = Session::begin(root, &[Service::Sqs], Provider::Any)?;
+            run_command(chaos(root, "sqs", run)?.envs(session.report().addresses())).and(session.end())
+        }
         Task::Postgres(run) => {
             let mut session = Session::begin(root, &[Service::Kafka, Service::Postgres], Provider::Any)?;
             run_command(chaos(root, "postgres", run)?.envs(session.report().addresses())).and(session.end())

@@ -1,5 +1,5 @@
-//! The program behind `cargo xtask chaos kafka`, `amqp`, `postgres`, `redis` and `chain`. It injects random faults
-//! into workers and their servers, and then prints a JSON report of lost and duplicated effects.
+//! The program behind `cargo xtask chaos`, except for `power`. It injects random faults into workers and their
+//! servers, and then prints a JSON report of lost and duplicated effects.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -11,11 +11,14 @@ use einmal_services::Service;
 use einmal_services::redis::Flavour;
 use einmal_tests::chaos::amqp::RabbitMq;
 use einmal_tests::chaos::kafka::Kafka;
+use einmal_tests::chaos::pull::nats::Nats;
+use einmal_tests::chaos::pull::sqs::Sqs;
 use einmal_tests::chaos::run::{Settings, run};
-use einmal_tests::chaos::{chain, inbox, redis};
+use einmal_tests::chaos::{chain, inbox, pull, redis};
 use tracing_subscriber::EnvFilter;
 
 const NO_BROKER: &str = "no broker is available: run `cargo xtask services up --from programs`";
+const NO_NATS: &str = "no nats-server: set EINMAL_NATS_SERVER, or run `cargo xtask setup`";
 const NO_REDIS: &str = "no Redis: set EINMAL_REDIS_SERVER, or run `cargo xtask test` with micromamba";
 
 /// The system under test.
@@ -29,6 +32,10 @@ enum Target {
     Quorum,
     /// RabbitMQ, with a classic queue.
     Classic,
+    /// NATS JetStream, with the PostgreSQL inbox.
+    Nats,
+    /// A standard and a FIFO queue on the ElasticMQ at `EINMAL_SQS_URL`, with the PostgreSQL inbox.
+    Sqs,
     /// The PostgreSQL inbox, consuming from the Kafka at `EINMAL_KAFKA_BROKERS`.
     Postgres,
     /// The Redis store, consuming from the Kafka at `EINMAL_KAFKA_BROKERS`.
@@ -86,6 +93,14 @@ async fn main() -> Result<ExitCode> {
             let report = redis::run(settings, &program, broker.address().context(NO_BROKER)?).await?;
             return print_report(&report, report.ok);
         }
+        Target::Nats => {
+            let program = einmal_services::nats::program().context(NO_NATS)?;
+            return run_pull(settings, &[Nats::start(&program).await?]).await;
+        }
+        Target::Sqs => {
+            let endpoint = Service::Sqs.address().context(NO_BROKER)?;
+            return run_pull(settings, &Sqs::standard_and_fifo(&endpoint).await?).await;
+        }
         Target::Chain => {
             let report = chain::run(settings.worker.with_file_name("outbox-worker"), args.inputs, seed)
                 .await?
@@ -101,6 +116,12 @@ async fn main() -> Result<ExitCode> {
     };
     let report = report.with_context(|| format!("chaos with seed {seed}"))?;
     print_report(&report, report.is_ok())
+}
+
+async fn run_pull(settings: Settings, queues: &[impl pull::Queue]) -> Result<ExitCode> {
+    let settings = Settings { worker: settings.worker.with_file_name("inbox-worker"), ..settings };
+    let reports = pull::run(settings, queues).await?.context("no PostgreSQL: run `cargo xtask setup`")?;
+    print_report(&reports, reports.values().all(|report| report.ok))
 }
 
 fn print_report(report: &impl serde::Serialize, is_ok: bool) -> Result<ExitCode> {

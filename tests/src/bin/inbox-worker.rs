@@ -1,4 +1,5 @@
-//! The worker process for the fault tests of the PostgreSQL inbox. It exits when its standard input is closed.
+//! The worker process for the fault tests of the PostgreSQL inbox. It exits when its standard input is closed,
+//! and shuts down gracefully on SIGTERM.
 //!
 //! Its argument is a [`Config`] as JSON. The handler inserts a row for each message. For some messages, the first
 //! attempt fails after the insert.
@@ -14,11 +15,16 @@ use einmal::{
 };
 use einmal_amqp::{AmqpConfig, AmqpWorker};
 use einmal_kafka::{KafkaConfig, KafkaWorker};
+use einmal_nats::{NatsConfig, NatsWorker};
 use einmal_postgres::{Isolation, PostgresConfig, PostgresStore, PostgresTx};
-use einmal_tests::inbox_worker::{Config, Consumer, Crash, MAX_CRASHES, Mode, Source, Transactions};
+use einmal_sqs::{SqsConfig, SqsWorker};
+use einmal_tests::inbox_worker::{
+    Config, Consumer, Crash, GATED_PREFIX, MAX_CRASHES, Mode, Source, Transactions,
+};
 use einmal_tests::worker_files::Lines;
 use futures_util::future::try_join_all;
 use rdkafka::ClientConfig;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
@@ -52,6 +58,9 @@ impl LedgerHandler {
         tokio::time::sleep(Duration::from_millis(5)).await;
         let sql = INSERT.replace('@', &self.config.schema);
         let rows = tx.query(&sql, &[scope, &format!("{mode:?}"), &ids, &keys, &interrupted]).await?;
+        for id in ids.iter().filter(|id| id.starts_with(GATED_PREFIX)) {
+            tx.query("SELECT pg_advisory_xact_lock_shared(hashtext($1))", &[id]).await?;
+        }
         if let Some((poison, log)) = &self.config.poison
             && let Some((context, row)) =
                 batch.iter().zip(rows).find(|(context, _)| context.key().id().as_str() == poison)
@@ -84,7 +93,11 @@ impl LedgerHandler {
         let builder = builder
             .scope(Scope::new(scope.as_str())?)
             .policy(policy.build()?)
-            .lanes(if is_ordered { Lanes::Partition } else { Lanes::None })
+            .lanes(match self.consumer.source {
+                _ if !is_ordered => Lanes::None,
+                Source::Kafka { .. } | Source::RabbitMq { .. } => Lanes::Partition,
+                Source::Nats { .. } | Source::Sqs { .. } => Lanes::Key,
+            })
             .inbox_mode(match mode {
                 Mode::ClaimFirst => InboxMode::ClaimFirst,
                 Mode::SingleWrite => InboxMode::SingleWrite,
@@ -113,7 +126,7 @@ impl BatchTxHandler<PostgresStore> for LedgerHandler {
     }
 }
 
-async fn consume(config: &Arc<Config>, consumer: &Consumer) -> Result<()> {
+async fn consume(config: &Arc<Config>, consumer: &Consumer, shutdown: CancellationToken) -> Result<()> {
     let store_config = PostgresConfig::builder(&config.postgres)
         .schema(&config.schema)
         .isolation(if consumer.is_serializable { Isolation::Serializable } else { Isolation::ReadCommitted })
@@ -133,11 +146,20 @@ async fn consume(config: &Arc<Config>, consumer: &Consumer) -> Result<()> {
             client.set("bootstrap.servers", brokers).set("group.id", group);
             client.set("group.instance.id", instance.to_string());
             let builder = KafkaWorker::builder(KafkaConfig::builder(client).topics([topic]).build()?);
-            handler.build(builder, store)?.run(CancellationToken::new()).await?;
+            handler.build(builder, store)?.run(shutdown).await?;
         }
         Source::RabbitMq { address, queue } => {
             let builder = AmqpWorker::builder(AmqpConfig::builder(address, queue).build()?);
-            handler.build(builder, store)?.run(CancellationToken::new()).await?;
+            handler.build(builder, store)?.run(shutdown).await?;
+        }
+        Source::Nats { address, stream, consumer } => {
+            let builder = NatsWorker::builder(NatsConfig::builder(address, stream, consumer).build()?);
+            handler.build(builder, store)?.run(shutdown).await?;
+        }
+        Source::Sqs { endpoint, queue } => {
+            let config = SqsConfig::builder(einmal_services::sqs::client(endpoint), queue);
+            let builder = SqsWorker::builder(config.wait_time(Duration::from_secs(1)).build()?);
+            handler.build(builder, store)?.run(shutdown).await?;
         }
     }
     Ok(())
@@ -152,6 +174,10 @@ async fn main() -> Result<()> {
     let config = std::env::args().nth(1).context("usage: inbox-worker CONFIG")?;
     let config = Arc::new(serde_json::from_str::<Config>(&config)?);
     std::thread::spawn(|| std::process::exit(std::io::stdin().read_line(&mut String::new()).is_err().into()));
-    try_join_all(config.consumers.iter().map(|consumer| consume(&config, consumer))).await?;
+    let (mut terminate, shutdown) = (signal(SignalKind::terminate())?, CancellationToken::new());
+    let stop = shutdown.clone();
+    tokio::spawn(async move { terminate.recv().await.inspect(|()| stop.cancel()) });
+    try_join_all(config.consumers.iter().map(|consumer| consume(&config, consumer, shutdown.clone())))
+        .await?;
     Ok(())
 }

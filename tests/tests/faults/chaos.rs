@@ -8,8 +8,11 @@ use einmal_services::{Service, address_or_skip, skip};
 use einmal_tests::chaos::amqp::RabbitMq;
 use einmal_tests::chaos::broker::Broker;
 use einmal_tests::chaos::kafka::Kafka;
+use einmal_tests::chaos::pull;
 use einmal_tests::chaos::run::{Settings, run};
 use einmal_tests::kafka_broker::NO_DEDICATED_BROKER;
+
+const NO_POSTGRES: &str = ": this test starts its own server, so install the PostgreSQL programs";
 
 async fn run_for_two_minutes(broker: impl Broker) {
     let worker = env!("CARGO_BIN_EXE_kill-worker").into();
@@ -53,11 +56,7 @@ async fn postgres_and_worker_faults_lose_and_duplicate_nothing() {
     };
     match einmal_tests::chaos::inbox::run(settings, brokers).await.unwrap() {
         Some(report) => assert!(report.ok, "{report:#?}"),
-        None => skip(
-            test,
-            Service::Postgres,
-            ": this test starts its own server, so install the PostgreSQL programs",
-        ),
+        None => skip(test, Service::Postgres, NO_POSTGRES),
     }
 }
 
@@ -95,4 +94,26 @@ async fn redis_faults_on_kafka_lose_nothing_and_rerun_no_settled_message() {
 async fn redis_faults_on_rabbitmq_lose_nothing_and_rerun_no_settled_message() {
     let test = "redis_faults_on_rabbitmq_lose_nothing_and_rerun_no_settled_message";
     run_redis_faults(Service::RabbitMq, test).await;
+}
+
+async fn run_each_fault_once(queues: &[impl pull::Queue], test: &str) {
+    let worker = env!("CARGO_BIN_EXE_inbox-worker").into();
+    match pull::run(Settings { time: Duration::ZERO, seed: 7, rate: 30, worker }, queues).await.unwrap() {
+        Some(reports) => assert!(reports.values().all(|report| report.ok), "{reports:#?}"),
+        None => skip(test, Service::Postgres, NO_POSTGRES),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn faults_on_nats_lose_and_duplicate_nothing() {
+    let test = "faults_on_nats_lose_and_duplicate_nothing";
+    let Some(program) = einmal_services::nats::program_or_skip() else { return };
+    run_each_fault_once(&[pull::nats::Nats::start(&program).await.unwrap()], test).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn faults_on_sqs_lose_and_duplicate_nothing_and_keep_fifo_groups_in_order() {
+    let test = "faults_on_sqs_lose_and_duplicate_nothing_and_keep_fifo_groups_in_order";
+    let Some(endpoint) = address_or_skip(Service::Sqs, test) else { return };
+    run_each_fault_once(&pull::sqs::Sqs::standard_and_fifo(&endpoint).await.unwrap(), test).await;
 }
