@@ -8,6 +8,20 @@ use crate::exit::Exit;
 use crate::output::outln;
 use crate::text::{sanitize, sanitize_with_limit};
 
+/// The findings name a worker's settings, which this command can't see. These phrases call for a flag.
+const FLAGS: [(&str, &str); 10] = [
+    ("`wait_for_disk", "--wait-for-disk"),
+    ("`aof_on_replicas", "--aof-on-replicas"),
+    ("`wait_for_replicas", "--wait-for-replicas"),
+    ("`sentinel_password", "--sentinel-password-file"),
+    ("`tls_server_name", "--tls-server-name"),
+    ("`placement", "--placement"),
+    ("`pooler", "--pooler"),
+    ("policy a longer retention", "--retention"),
+    ("vhost, or let the worker declare it", "--declare"),
+    ("can't parse blocks the queue", "--dead-letter-queue"),
+];
+
 /// A store or a broker that was checked.
 #[derive(serde::Serialize)]
 pub(super) struct Target {
@@ -36,6 +50,11 @@ pub(super) fn exit(targets: &[Target], is_strict: bool) -> Exit {
     }
 }
 
+fn flags(finding: &Finding) -> Vec<&'static str> {
+    let text = finding.to_string();
+    FLAGS.into_iter().filter(|(phrase, _)| text.contains(phrase)).map(|(_, flag)| flag).collect()
+}
+
 pub(super) fn print(targets: &[Target]) -> Result<()> {
     // Findings quote the servers' responses.
     let shown = |text: &str| sanitize_with_limit(text.as_bytes(), 4_000);
@@ -52,6 +71,10 @@ pub(super) fn print(targets: &[Target]) -> Result<()> {
             outln!("  {label:9}  {:width$}  {}", finding.check, shown(&finding.found));
             if let Some(fix) = &finding.fix {
                 outln!("  {:9}  {:width$}  fix: {}", "", "", shown(fix));
+            }
+            let flags = flags(finding);
+            if finding.severity != Severity::Passed && !flags.is_empty() {
+                outln!("  {:9}  {:width$}  for this command: {}", "", "", flags.join(", "));
             }
         }
         outln!("");
