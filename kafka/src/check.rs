@@ -5,6 +5,7 @@ use std::time::Duration;
 use einmal::check::Finding;
 
 use crate::client::access_checks::{self, CONNECTION};
+use crate::client::health::topics::is_pattern;
 use crate::client::topic_checks::TopicChecks;
 use crate::client::topics::Expectations;
 use crate::config::KafkaConfig;
@@ -39,9 +40,25 @@ pub async fn check(
     };
     let checking = tokio::task::spawn_blocking(move || {
         let mut findings = Vec::new();
-        let topics = access_checks::run(&config, dead_letters.as_ref(), &mut findings);
-        TopicChecks::new(&config, Expectations { outcome_retention: retention, dead_letters })
-            .run(&topics, &mut |_, finding| findings.push(finding));
+        let Some(existing) = access_checks::run(&config, dead_letters.as_ref(), &mut findings) else {
+            return findings;
+        };
+        // A missing topic has been reported, but its dead-letter topic can still be checked.
+        let missing: Vec<_> = config
+            .topics()
+            .iter()
+            .filter(|topic| !is_pattern(topic) && !existing.contains(topic))
+            .cloned()
+            .collect();
+        let topics = [existing.as_slice(), &missing].concat();
+        TopicChecks::new(&config, Expectations { outcome_retention: retention, dead_letters }).run(
+            &topics,
+            &mut |topic, finding| {
+                if !missing.iter().any(|name| name == topic) {
+                    findings.push(finding);
+                }
+            },
+        );
         findings
     });
     checking.await.unwrap_or_else(|error| failed(error.to_string()))

@@ -27,17 +27,18 @@ const PERMISSIONS: &str = "permissions";
 /// The timeouts of successive tries, in seconds. A request that is refused only times out, so the first is short.
 const TRY_SECONDS: [u64; 3] = [1, 3, 6];
 
-/// Adds the findings, and returns the existing topics that a worker would consume. This blocks.
+/// Adds the findings, and returns the existing topics that a worker would consume, or `None` without a connection.
+/// This blocks.
 pub(crate) fn run(
     config: &KafkaConfig,
     dead_letters: Option<&DeadLetterTopic>,
     findings: &mut Vec<Finding>,
-) -> Vec<String> {
+) -> Option<Vec<String>> {
     let (consumer, metadata) = match connect(config) {
         Ok(connected) => connected,
         Err(finding) => {
             findings.push(finding);
-            return Vec::new();
+            return None;
         }
     };
     let brokers = metadata.brokers().len();
@@ -57,7 +58,7 @@ pub(crate) fn run(
     }
     let topics = Vec::from_iter(topics);
     if topics.is_empty() {
-        return topics;
+        return Some(topics);
     }
     // A client that reads looks up its group, and the first lookup in a cluster creates the offsets topic.
     let has_offsets_topic = visible().any(|topic| topic == "__consumer_offsets")
@@ -74,7 +75,7 @@ pub(crate) fn run(
         let fix = "make sure that the user has READ ACLs on the group and the topics";
         Finding::unchecked(PERMISSIONS, format!("the ACLs were not checked: {reason}"), fix)
     }));
-    topics
+    Some(topics)
 }
 
 fn connect(config: &KafkaConfig) -> Result<(AuxiliaryConsumer, Metadata), Finding> {

@@ -112,8 +112,9 @@ impl ClientHealth {
             self.has_connection_issue = true;
             return self.health.fail_readiness(SECURITY_ISSUE, message);
         }
+        let advice = advice(code);
         if self.should_log(code, now) {
-            tracing::warn!(%code, reason, "the Kafka client reports an error");
+            tracing::warn!(%code, reason, "the Kafka client reports an error{advice}");
         }
         // These errors concern a single broker, which the client keeps retrying. `AllBrokersDown` is reported
         // separately.
@@ -122,7 +123,6 @@ impl ClientHealth {
             return;
         }
         if code != Code::AllBrokersDown {
-            let advice = advice(code);
             return self
                 .partitions
                 .record_error(format!("the Kafka client reports {code}: {reason}{advice}"), now);

@@ -73,13 +73,14 @@ impl<'a> TopicChecks<'a> {
                 report(&target, finding);
             }
             let Some(max) = max_message_bytes(settings(topic)) else { continue };
-            for (name, limit) in [
-                (format!("max.message.bytes of {target}"), max_message_bytes(settings(&target))),
-                ("the client's message.max.bytes".to_owned(), size_limit(&self.config.client)),
-            ] {
-                if let Some(finding) = limit.and_then(|limit| check_size(topic, max, &name, limit)) {
-                    report(topic, finding);
-                }
+            for finding in check_size(
+                topic,
+                max,
+                &target,
+                max_message_bytes(settings(&target)),
+                size_limit(&self.config.client),
+            ) {
+                report(topic, finding);
             }
         }
     }
@@ -162,37 +163,71 @@ fn check_compaction(topic: &str, settings: &ConfigResource) -> Finding {
     Finding::warning(DEAD_LETTERS, found, format!("set cleanup.policy=delete on {topic}"))
 }
 
-/// Warns if the setting `name` limits dead letters to less than a message of `max` bytes needs.
-fn check_size(topic: &str, max: u64, name: &str, limit: u64) -> Option<Finding> {
+/// Warns if the dead-letter topic `target` or the client limits dead letters to less than a message of `max` bytes
+/// needs.
+fn check_size(
+    topic: &str,
+    max: u64,
+    target: &str,
+    target_limit: Option<u64>,
+    client_limit: Option<u64>,
+) -> Vec<Finding> {
     let needed = max.saturating_add(HEADER_OVERHEAD);
-    (limit < needed).then(|| {
+    let warning = |limit: u64, effect: &str, fix: String| {
         let found = format!(
-            "topic {topic} accepts messages of {max} bytes, but its dead letters may have only {limit}. A dead letter \
-             has additional headers, so that of a large message would not fit and would block its partition's offset"
+            "topic {topic} accepts messages of {max} bytes, but its dead letters, which have additional headers, may \
+             have only {limit}. A larger one {effect}"
         );
-        Finding::warning(DEAD_LETTERS, found, format!("raise {name} to {needed} or more"))
-    })
+        Finding::warning(DEAD_LETTERS, found, fix)
+    };
+    let mut findings = Vec::new();
+    // What the client refuses never reaches the topic.
+    let sent = client_limit.map_or(needed, |limit| limit.min(needed));
+    if let Some(limit) = target_limit.filter(|limit| *limit < sent) {
+        let fix = format!("raise max.message.bytes of {target} to {sent} or more");
+        findings.push(warning(limit, "blocks its partition's offset", fix));
+    }
+    if sent < needed {
+        let effect = "goes to the store instead, or blocks its partition's offset if the store has no queue";
+        let fix = format!(
+            "look for dead letters in the store too, or, if the broker allows it, raise the client's \
+             message.max.bytes to {needed}"
+        );
+        findings.push(warning(sent, effect, fix));
+    }
+    findings
+}
+
+/// Formats a duration in the largest unit that divides it, such as `8d`.
+fn in_units(time: Duration) -> String {
+    let millis = time.as_millis();
+    [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min")]
+        .into_iter()
+        .find(|(unit, _)| millis >= *unit && millis.is_multiple_of(*unit))
+        .map_or_else(|| format!("{time:?}"), |(unit, name)| format!("{}{name}", millis / unit))
 }
 
 fn check_retention(topic: &str, settings: Settings<'_>, outcome_retention: Duration) -> Finding {
+    let outcomes = in_units(outcome_retention);
     let retention = match retention(setting(settings, "cleanup.policy"), setting(settings, "retention.ms")) {
         Retention::Unknown => {
             let reason = settings.err().unwrap_or("the response contains no retention setting");
             return Finding::unchecked(
                 RETENTION,
                 format!("the retention of topic {topic} could not be read: {reason}"),
-                format!("make sure that it is at most {outcome_retention:?}, the retention of outcomes"),
+                format!("make sure that it is at most {outcomes}, the retention of outcomes"),
             );
         }
         Retention::For(time) if time <= outcome_retention => {
-            let found = format!("topic {topic} keeps messages for {time:?}, and no longer than outcomes");
+            let found =
+                format!("topic {topic} keeps messages for {}, and no longer than outcomes", in_units(time));
             return Finding::passed(RETENTION, found);
         }
-        Retention::For(time) => format!("for {time:?}"),
+        Retention::For(time) => format!("for {}", in_units(time)),
         Retention::Forever => "forever".to_owned(),
     };
     let found = format!(
-        "topic {topic} keeps messages {retention}, but their outcomes are remembered for {outcome_retention:?}. A \
+        "topic {topic} keeps messages {retention}, but their outcomes are remembered for {outcomes}. A \
          message that is redelivered later, for example after an offset reset, runs again"
     );
     Finding::warning(

@@ -11,6 +11,7 @@ use super::{Limits, check};
 const DEFAULT_SESSION_MILLIS: u64 = 45_000;
 
 const STRATEGY: &str = "partition.assignment.strategy";
+const ASSIGNOR: &str = "group.remote.assignor";
 
 /// The settings of the classic protocol, each with its replacement.
 const CLASSIC_SETTINGS: [(&str, &str); 3] = [
@@ -38,6 +39,11 @@ pub(super) fn check_settings(client: &mut ClientConfig, limits: &Limits) -> Resu
     // The consumer protocol is cooperative and sticky anyway.
     if client.get(STRATEGY).is_some_and(|strategy| strategy.trim() == "cooperative-sticky") {
         client.remove(STRATEGY);
+    }
+    // Other names are left to the broker, which can have custom assignors.
+    if client.get(ASSIGNOR).is_some_and(|name| matches!(name.trim(), "cooperative-sticky" | "roundrobin")) {
+        let problem = "names a strategy of the classic protocol: leave it out, or set it to uniform or range";
+        return Err(InvalidSetting::new(ASSIGNOR, problem));
     }
     match CLASSIC_SETTINGS.into_iter().find(|(field, _)| client.get(field).is_some()) {
         Some((field, fix)) => {

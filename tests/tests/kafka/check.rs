@@ -15,7 +15,7 @@ use rdkafka::admin::{AdminClient, NewTopic, TopicReplication};
 fn config(brokers: String, topics: &[&str]) -> KafkaConfig {
     let mut client = ClientConfig::new();
     client.set("bootstrap.servers", brokers).set("group.id", "billing").set("group.instance.id", "replica-1");
-    client.set("allow.auto.create.topics", "true").set("message.max.bytes", "500000");
+    client.set("allow.auto.create.topics", "true").set("message.max.bytes", "1050000");
     KafkaConfig::builder(client).topics(topics.iter().copied()).build().unwrap()
 }
 
@@ -62,10 +62,11 @@ async fn check_reports_each_problem_and_creates_no_topic_or_group() {
         (Passed, "1 broker"),
         (Failed, "there is no topic typo"),
         (Failed, "^none matches no topic"),
-        (Warning, "topic refunds keeps messages for 604800s"),
+        (Warning, "topic refunds keeps messages for 7d"),
         (Warning, "orders.dead-letter does not exist"),
-        (Warning, "raise max.message.bytes of refunds.dead-letter"),
-        (Warning, "raise the client's message.max.bytes"),
+        (Warning, "raise max.message.bytes of refunds.dead-letter to 1050000"),
+        (Warning, "typo.dead-letter does not exist"),
+        (Warning, "goes to the store instead"),
         (Unchecked, "the ACLs were not checked"),
     ];
     assert_finds(address.to_string(), &["orders", "^ref", "typo", "^none"], &expected).await;

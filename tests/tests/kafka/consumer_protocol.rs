@@ -34,6 +34,8 @@ fn setting_of_the_other_protocol_is_rejected_with_its_replacement() {
         ("session.timeout.ms", "45000", "`consumer.session.timeout.ms`"),
         ("heartbeat.interval.ms", "500", "`consumer.heartbeat.interval.ms`"),
         ("partition.assignment.strategy", "range", "`group.remote.assignor`"),
+        ("group.remote.assignor", "cooperative-sticky", "uniform or range"),
+        ("group.remote.assignor", "roundrobin", "uniform or range"),
     ] {
         let error = builder(field, value).build().unwrap_err();
         assert!(error.field() == field && error.to_string().contains(fix), "{error}");

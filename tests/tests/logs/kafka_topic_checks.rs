@@ -1,5 +1,5 @@
 //! Tests of the warnings that a Kafka worker logs about its topics: a retention longer than that of the outcomes, a
-//! missing or unsuitable dead-letter topic, and offset resets.
+//! missing or unsuitable dead-letter topic, offset resets, and a static member's ID that is in use.
 
 use std::time::Duration;
 
@@ -57,14 +57,14 @@ async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
         (longer, "keeps messages for 3600.001s"),
         (no_limit, "keeps messages forever"),
         (compact, "keeps messages forever"),
-        (default, "keeps messages for 604800s"),
+        (default, "keeps messages for 7d"),
     ] {
         let warnings = warnings(topic);
         assert!(
             warnings.len() == 1 && warnings[0].contains(expected_warning),
             "{expected_warning}: {warnings:?}"
         );
-        assert!(warnings[0].contains("outcomes are remembered for 3600s"), "{warnings:?}");
+        assert!(warnings[0].contains("outcomes are remembered for 1h"), "{warnings:?}");
     }
     for topic in [as_long, both] {
         assert_eq!(warnings(topic), Vec::<String>::new());
@@ -230,4 +230,22 @@ async fn offset_reset_warns_about_skipped_or_reread_messages() {
     run("LATEST", "up to 10 more, from offset 20 on, are skipped", 0).await;
     let all = warned("");
     assert_eq!(all.len(), 3, "{all:?}");
+}
+
+#[tokio::test]
+async fn static_member_whose_id_is_in_use_logs_that_it_waits() {
+    let logs = Logs::capture();
+    let test = "static_member_whose_id_is_in_use_logs_that_it_waits";
+    let Some(mut topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    topic.use_consumer_protocol().await.unwrap();
+    let config = topic.config(topic.member().set("group.instance.id", "same").clone()).build().unwrap();
+    let first = start_worker(config.clone());
+    topic.produce(0..1).unwrap();
+    first.until_committed(&topic, &[1]).await.unwrap();
+    let second = start_worker(config);
+    let warnings = || logs.lines(&["WARN", "code=UnreleasedInstanceId"]);
+    until("the warning", || Ok(!warnings().is_empty())).await.unwrap();
+    assert!(warnings()[0].contains("waits until its group.instance.id is free"), "{:?}", warnings());
+    second.stop().await.unwrap();
+    first.stop().await.unwrap();
 }
