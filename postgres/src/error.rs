@@ -115,7 +115,9 @@ pub(crate) fn connect_error(error: tokio_postgres::Error, has_connected: bool) -
         let message = db.message();
         refuses_options(db.code().code(), message)
             || requires_tls(message)
-            || message.contains("authentication failed")
+            || ["authentication failed", "no such database", "no such user"]
+                .iter()
+                .any(|text| message.contains(text))
     });
     if is_misconfigured {
         let failure = CallError::new(StoreErrorKind::Misuse, Cause::Refused, describe(&error));
@@ -212,6 +214,9 @@ fn describe(error: &tokio_postgres::Error) -> String {
                 "; use that name, or `sslmode=verify-ca` with `sslrootcert`"
             }
             () if text.contains("CaUsedAsEndEntity") => "; the server's own certificate must have `CA:FALSE`",
+            () if text.contains("server does not support TLS") => {
+                "; turn TLS on there, or on a trusted network use `sslmode=disable` and no certificates"
+            }
             () if text.contains("does not allow writes") => &format!("; {READ_ONLY_REMEDY}"),
             () => "",
         };

@@ -50,6 +50,8 @@ async fn login_that_a_pooler_refuses_is_not_reported_as_an_outage() {
     let Some(schema) = Schema::create().await else { return };
     for (error, expected) in [
         (("08P01", "SASL authentication failed"), "authentication failed"),
+        (("08P01", "no such database: shop"), "no such database"),
+        (("08P01", "no such user"), "no such user"),
         (("08P01", "SSL required"), "sslmode=require"),
         (("XX000", "SSL connection is required"), "sslmode=require"),
         (("XX000", "connection is insecure"), "sslmode=require"),
@@ -58,6 +60,15 @@ async fn login_that_a_pooler_refuses_is_not_reported_as_an_outage() {
         let error = connect_error(schema.config_at(&proxy.address).build().unwrap()).await;
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[cfg(feature = "tls")]
+#[tokio::test]
+async fn server_without_tls_is_reported_with_the_fix() {
+    let Some(pooler) = Pooler::start("managed", "").await else { return };
+    let config = einmal_postgres::PostgresConfig::builder(format!("{}?sslmode=require", pooler.address));
+    let findings = check(&config.build().unwrap()).await;
+    assert!(findings[0].to_string().contains("`sslmode=disable`"), "{findings:?}");
 }
 
 /// Supavisor's transaction mode ignores startup options, and has no prepared statements.
