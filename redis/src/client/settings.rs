@@ -203,8 +203,9 @@ impl Settings {
         match self.config("appendfsync") {
             _ if !wait.local => Finding::unchecked(
                 "durability",
-                "persists on its replicas, whose settings can't be read, so the store does not report itself as durable",
-                "make sure that they sync every write, and that a primary that crashes is replaced by a replica",
+                "relies on its replicas, whose settings can't be read, so the store does not report itself as durable",
+                "make sure that they have `appendonly yes`, without which no write is confirmed, and `appendfsync always`, \
+                 and that a primary that crashes is replaced by a replica",
             ),
             _ if has_no_aof && wait.disk => {
                 let replica_advice = match self.number("connected_slaves") {
@@ -248,7 +249,8 @@ impl Settings {
     /// Compares the number of replicas with `wait_for_replicas`. Returns `None` if there is nothing to compare.
     pub(super) fn replication(&self, endpoint: &Endpoint, wait: DurabilityWait) -> Option<Finding> {
         let (all, needed) = (self.number("connected_slaves")?, u64::from(wait.replicas));
-        let found = format!("Redis at {endpoint} has {all} replicas");
+        let plural = if all == 1 { "" } else { "s" };
+        let found = format!("Redis at {endpoint} has {all} replica{plural}");
         match all.cmp(&needed) {
             Ordering::Less => Some(Finding::failed(
                 "replication",
@@ -265,7 +267,7 @@ impl Settings {
                 format!("set it to {all}, if workers may pause while a replica is unavailable"),
             )),
             Ordering::Equal => (all > 0).then(|| {
-                Finding::passed("replication", format!("{found}, and outcomes wait for all of them"))
+                Finding::passed("replication", format!("{found}, and outcomes wait for every replica"))
             }),
         }
     }

@@ -138,13 +138,18 @@ fn relevance(failure: &CallError) -> (bool, bool) {
     (!failure.error.is_retryable(), failure.cause == Cause::Other)
 }
 
+async fn monitored_names(sentinel: &Connection) -> Result<Vec<String>, CallError> {
+    let primaries: Vec<HashMap<String, String>> = sentinel.query(cmd("SENTINEL").arg("MASTERS")).await?;
+    let mut names: Vec<_> = primaries.into_iter().filter_map(|mut primary| primary.remove("name")).collect();
+    names.sort();
+    Ok(names)
+}
+
 async fn name_of_primary(config: &RedisConfig, sentinel: &Connection) -> Result<String, CallError> {
     if let Some(name) = &config.address.primary {
         return Ok(name.clone());
     }
-    let primaries: Vec<HashMap<String, String>> = sentinel.query(cmd("SENTINEL").arg("MASTERS")).await?;
-    let names: Vec<_> = primaries.into_iter().filter_map(|mut primary| primary.remove("name")).collect();
-    match <[_; 1]>::try_from(names) {
+    match <[_; 1]>::try_from(monitored_names(sentinel).await?) {
         Ok([only]) => Ok(only),
         Err(names) => Err(CallError::misuse(format!(
             "the Sentinel at {} monitors {names:?}: add `?master=` with one of these names to the address",
@@ -156,13 +161,16 @@ async fn name_of_primary(config: &RedisConfig, sentinel: &Connection) -> Result<
 pub(super) async fn primary_of(sentinel: &Connection, name: &str) -> Result<Endpoint, CallError> {
     let found: Option<(String, u16)> =
         sentinel.query(cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(name)).await?;
-    let unknown = || {
-        CallError::misuse(format!(
-            "the Sentinel at {} monitors no primary with the name given in the address",
-            sentinel.endpoint
-        ))
-    };
-    found.map(|(host, port)| Endpoint { host, port }).ok_or_else(unknown)
+    if let Some((host, port)) = found {
+        return Ok(Endpoint { host, port });
+    }
+    // The user may lack the permission to list the names.
+    let names = monitored_names(sentinel).await.ok().filter(|names| !names.is_empty());
+    let advice = names.map(|names| format!(": set `?master=` to one of {names:?}")).unwrap_or_default();
+    Err(CallError::misuse(format!(
+        "the Sentinel at {} monitors no primary with the name given in the address{advice}",
+        sentinel.endpoint
+    )))
 }
 
 async fn cluster(connection: &Connection) -> Result<Topology, CallError> {

@@ -161,7 +161,10 @@ async fn aof_on_replicas_confirms_only_what_a_replica_has_synced(program: &Path)
     assert!(pair.config().aof_on_replicas(true).build().is_err());
     let config = pair.config().wait_for_replicas(1);
     assert_refused(connect(config.clone()).await, StoreErrorKind::Unavailable, "`aof_on_replicas(true)`");
-    let store = connect(config.aof_on_replicas(true)).await.unwrap();
+    let config = config.aof_on_replicas(true);
+    let findings = format!("{:?}", einmal_redis::check(&config.clone().build().unwrap()).await);
+    assert!(findings.contains("has 1 replica,") && findings.contains("`appendonly yes`"), "{findings}");
+    let store = connect(config).await.unwrap();
     store.purge_expired(1).await.unwrap();
 
     pair.replica.query::<()>("CONFIG SET appendfsync no").await;

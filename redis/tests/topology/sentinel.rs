@@ -129,7 +129,8 @@ fn master_name_is_required_if_a_sentinel_monitors_two_primaries() {
         assert_connect_fails(config(&address), "`?master=`").await;
         let dead = free_port().unwrap();
         let unknown = config(format!("{address},127.0.0.1:{dead}?master=hush"));
-        assert!(!assert_connect_fails(unknown, "monitors no primary with the name").await.is_retryable());
+        let error = assert_connect_fails(unknown, "monitors no primary with the name").await;
+        assert!(!error.is_retryable() && error.to_string().contains(r#"one of ["Two", "one"]"#), "{error}");
         assert_connect_fails(config(format!("{}?master=one", one.server.address())), "is not a Sentinel")
             .await;
 
@@ -266,7 +267,12 @@ fn sentinel_user_who_may_only_ask_for_the_primary_gets_a_warning_and_follows_a_f
         let store = open(config.sentinel_user("minimal")).await;
         complete_and_replicate(&store, &replica).await;
         start_failover(&sentinel.server).await;
-        until_reply_contains(&replica, "INFO replication", "role:master").await;
+        // The promotion closes the replica's client connections, so a poll can fail.
+        until_async("the promotion", WAIT_TIMEOUT, async || {
+            let info = try_command::<String>(&replica.server.address(), "INFO replication").await;
+            info.is_ok_and(|info| info.contains("role:master"))
+        })
+        .await;
         claim_and_complete(&replica.store().await, &["after"]).await;
         until_async("the store to reach the new primary", WAIT_TIMEOUT, async || {
             store.get(&key("after")).await.is_ok_and(|record| record.is_some())
