@@ -149,34 +149,43 @@ pub async fn slow_key_does_not_block_other_keys<B: Broker>(case: &str) {
 
 /// Produces every kind of final result, and checks that each delivery is counted exactly once.
 pub async fn counters_add_up<B: Broker>(case: &str) {
+    let count = (B::BACKLOG as u64 / 20).clamp(1, 50);
     for lanes in ALL_LANE_MODES {
         let kinds = ["done", "rejected", "parked", "ignored", "failing", "flaky"];
-        let ids = (0..50).flat_map(|number| kinds.map(|kind| format!("{kind}{number}")));
+        let ids = (0..count).flat_map(|number| kinds.map(|kind| format!("{kind}{number}")));
         let Some(test) = Fixture::<B>::new(case, lanes, ids.clone().chain(ids)).await else { return };
         let while_running = async |summary: &dyn Fn() -> Summary| {
             // Publish the conflicting payloads later. Without ordering they could run first, which would make both
             // originals conflicts.
-            until("all messages and their duplicates", || finished_count(summary()) == 600).await;
+            until("all messages and their duplicates", || finished_count(summary()) == 12 * count).await;
             let other = |number| Message { payload: b"second".to_vec(), ..message(format!("done{number}")) };
             let without_id = |number| {
                 if B::TEXT_ONLY { Message { id: None, ..other(number) } } else { Message::default() }
             };
-            let more: Vec<_> = (0..50).flat_map(|number| [other(number), without_id(number)]).collect();
+            let more: Vec<_> = (0..count).flat_map(|number| [other(number), without_id(number)]).collect();
             test.broker.publish(&more).await;
-            until("all deliveries to finish", || finished_count(summary()) == 700).await;
+            until("all deliveries to finish", || finished_count(summary()) == 14 * count).await;
         };
         let summary = test.run_worker(0, while_running).await;
-        assert_eq!((summary.received, summary.ran_ok, summary.ran_failed), (700, 100, 100), "{summary:?}");
+        assert_eq!(
+            (summary.received, summary.ran_ok, summary.ran_failed),
+            (14 * count, 2 * count, 2 * count),
+            "{summary:?}"
+        );
         // An ignored message leaves no outcome, so its duplicate runs and is ignored too.
-        assert_eq!((summary.ignored, summary.parked, summary.duplicate), (100, 50, 250), "{summary:?}");
+        assert_eq!(
+            (summary.ignored, summary.parked, summary.duplicate),
+            (2 * count, count, 5 * count),
+            "{summary:?}"
+        );
         assert_eq!(
             (summary.conflict, summary.rejected_before_claim, summary.unsettled),
-            (50, 50, 0),
+            (count, count, 0),
             "{summary:?}"
         );
         // Per ID: done, rejected and parked run once, ignored and flaky run twice, and failing runs three times.
-        assert_eq!(test.runs().len(), 500);
-        // 50 each of rejected, parked, failing, conflicting and without an ID.
-        assert_eq!(test.broker.dead_letters().await.len(), 250, "dead letters");
+        assert_eq!(test.runs().len() as u64, 10 * count);
+        // Per ID, one each of rejected, parked, failing, conflicting and without an ID.
+        assert_eq!(test.broker.dead_letters().await.len() as u64, 5 * count, "dead letters");
     }
 }
