@@ -39,7 +39,11 @@ pub(crate) async fn try_command<T: FromRedisValue>(address: &str, line: &str) ->
 }
 
 pub(crate) async fn until_reply_contains(node: &Node, line: &str, expected: &str) {
-    until_async(expected, WAIT_TIMEOUT, async || node.query::<String>(line).await.contains(expected)).await;
+    // A Sentinel that promotes the node closes its client connections, so a poll can fail.
+    until_async(expected, WAIT_TIMEOUT, async || {
+        try_command::<String>(&node.server.address(), line).await.is_ok_and(|reply| reply.contains(expected))
+    })
+    .await;
 }
 
 pub(crate) fn config(address: impl AsRef<str>) -> RedisConfigBuilder {

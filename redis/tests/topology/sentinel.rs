@@ -267,12 +267,7 @@ fn sentinel_user_who_may_only_ask_for_the_primary_gets_a_warning_and_follows_a_f
         let store = open(config.sentinel_user("minimal")).await;
         complete_and_replicate(&store, &replica).await;
         start_failover(&sentinel.server).await;
-        // The promotion closes the replica's client connections, so a poll can fail.
-        until_async("the promotion", WAIT_TIMEOUT, async || {
-            let info = try_command::<String>(&replica.server.address(), "INFO replication").await;
-            info.is_ok_and(|info| info.contains("role:master"))
-        })
-        .await;
+        until_reply_contains(&replica, "INFO replication", "role:master").await;
         claim_and_complete(&replica.store().await, &["after"]).await;
         until_async("the store to reach the new primary", WAIT_TIMEOUT, async || {
             store.get(&key("after")).await.is_ok_and(|record| record.is_some())
