@@ -81,17 +81,12 @@ pub(crate) fn consumer(config: &NatsConfig, settings: &ConsumerConfig, policy: &
     let acks = Finding::passed("ack_policy", text);
 
     let text = found(&format!("redelivers after {:?}", settings.deadline()));
+    let warn = |fix: String| Finding::warning("ack_wait", text.clone(), fix);
     let deadline = match (settings.deadline(), config.ack_wait) {
         (wait, _) if wait.as_millis() < 100 => Finding::failed("ack_wait", text, "raise AckWait or BackOff"),
-        _ if !settings.backoff.is_empty() => {
-            Finding::warning("ack_wait", text, "remove BackOff, which replaces AckWait")
-        }
-        (wait, Some(own)) if wait != own => {
-            Finding::warning("ack_wait", text, format!("set AckWait to {own:?}"))
-        }
-        (wait, None) if wait.as_secs() < 5 => {
-            Finding::warning("ack_wait", text, "set AckWait to at least 5s")
-        }
+        _ if !settings.backoff.is_empty() => warn("remove BackOff, which replaces AckWait".into()),
+        (wait, Some(own)) if wait != own => warn(format!("set AckWait to {own:?}")),
+        (wait, None) if wait.as_secs() < 5 => warn("set AckWait to at least 5s".into()),
         _ => Finding::passed("ack_wait", text),
     };
 

@@ -16,7 +16,7 @@ use crate::NatsConnection;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) type Result<T> = std::result::Result<T, Error>;
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 pub(crate) type Content = (HeaderMap, Bytes);
 
 #[derive(Clone, Debug, thiserror::Error)]

@@ -34,9 +34,8 @@ impl Received {
         let mut headers: Vec<Header> = Vec::new();
         for (name, values) in message.headers.iter().flat_map(|headers| headers.iter()) {
             let name: &str = name.as_ref();
-            headers.extend(
-                values.iter().map(|value| (name.into(), Some(Bytes::copy_from_slice(value.as_ref())))),
-            );
+            let values = values.iter().map(|value| Bytes::copy_from_slice(value.as_ref()));
+            headers.extend(values.map(|value| (name.into(), Some(value))));
         }
         // The client's map has a random order.
         headers.sort_by(|a, b| a.0.cmp(&b.0));

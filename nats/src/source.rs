@@ -11,17 +11,21 @@ use einmal::worker::pull::{EntryResults, PullClient, PullError, Pulled, Receipt,
 use einmal::{Delivery, Origin, Policy, Position, Timestamp};
 use futures_util::StreamExt;
 use serde_json::json;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::api::Consumer;
-use crate::client::{Connector, Error, Session, TIMEOUT, unreadable};
+use crate::client::{Connector, Error, Result, Session, TIMEOUT, unreadable};
 use crate::message::{POSITION_HEADER, Received};
 use crate::{NatsConfig, check, dead_letter};
 
 /// Withdrawing a pull request would lose the messages that are on their way, so requests are short and expire instead.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 /// At `MaxAckPending`, the server ends an incomplete batch only when the request expires.
-const BATCH_WAIT: Duration = Duration::from_millis(10);
+const BATCH_WAIT: Duration = Duration::from_millis(20);
+const SILENCE: Duration = Duration::from_millis(100);
+
+type Batch = Vec<Received>;
 
 pub(crate) struct Source {
     pub(crate) connector: Arc<Connector>,
@@ -70,19 +74,13 @@ impl Source {
     }
 
     /// Takes the messages that are ready, or else waits for a single message.
-    async fn pull(&self, session: &Session, max: usize, batch: &mut Vec<Received>) -> Result<(), Error> {
+    async fn pull(&self, session: &Session, max: usize, batch: &mut Batch) -> Result<()> {
         self.request(session, max, BATCH_WAIT, batch).await?;
         if batch.is_empty() { self.request(session, 1, MAX_WAIT, batch).await } else { Ok(()) }
     }
 
     /// Sends one pull request. With `no_wait` and `expires`, the server waits for the first message but not for more.
-    async fn request(
-        &self,
-        session: &Session,
-        max: usize,
-        wait: Duration,
-        batch: &mut Vec<Received>,
-    ) -> Result<(), Error> {
+    async fn request(&self, session: &Session, max: usize, wait: Duration, batch: &mut Batch) -> Result<()> {
         let request = {
             let limits = &self.state().consumer.config;
             let max_bytes = at_most(session.client.max_payload() + (8 << 20), limits.max_bytes);
@@ -93,12 +91,20 @@ impl Source {
         let receive = async {
             let (client, inbox) = (&session.client, session.client.new_inbox());
             let mut replies = client.subscribe(inbox.clone()).await.map_err(|_| Error::lost())?;
-            client
-                .publish_with_reply(subject.clone(), inbox, request.into())
-                .await
-                .map_err(|_| Error::lost())?;
+            let sent = client.publish_with_reply(subject.clone(), inbox, request.into()).await;
+            sent.map_err(|_| Error::lost())?;
             while batch.len() < max {
-                let reply = replies.next().await.ok_or_else(Error::lost)?;
+                let mut next = timeout(wait + SILENCE, replies.next()).await;
+                if next.is_err() {
+                    // NATS 2.9 can drop an expired request silently. A round trip rules out a slow connection.
+                    session
+                        .consumer(&self.config)
+                        .await?
+                        .ok_or_else(|| Error::NoResponse(subject.clone()))?;
+                    next = timeout(SILENCE, replies.next()).await;
+                }
+                let Ok(reply) = next else { break };
+                let reply = reply.ok_or_else(Error::lost)?;
                 match (Received::new(&reply), reply.status.map_or(0, u16::from), reply.description) {
                     (Some(message), ..) => batch.push(message),
                     (None, 404 | 408, _) => break,
@@ -111,7 +117,7 @@ impl Source {
         session.guard(&subject, wait + TIMEOUT, receive).await
     }
 
-    async fn find_unreadable(&self, session: &Session, max: usize) -> Vec<Received> {
+    async fn find_unreadable(&self, session: &Session, max: usize) -> Batch {
         let (mut found, last_received, queue) = (BTreeMap::new(), self.state().last_received, self.queue());
         let search = unreadable::find(session, &self.config, last_received, &mut found);
         if let Err(error) = session.guard(&session.api_prefix, TIMEOUT, search).await {
@@ -197,9 +203,8 @@ impl PullClient for Source {
             [settings.max_batch, settings.max_ack_pending].into_iter().fold(256, at_most);
         subscription.max_deliveries = u32::try_from(settings.max_deliver).ok().filter(|max| *max > 0);
         subscription.findings = check::consumer(config, settings, &self.policy.unwrap_or_default());
-        subscription
-            .findings
-            .extend(check::streams(&session, config, &settings.filters(), dead_letters).await?);
+        let streams = check::streams(&session, config, &settings.filters(), dead_letters).await?;
+        subscription.findings.extend(streams);
         self.update(consumer).has_new_settings = false;
         Ok(subscription)
     }

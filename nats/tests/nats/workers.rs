@@ -108,3 +108,16 @@ async fn last_free_slot_of_max_ack_pending_is_used_without_waiting_for_a_full_ba
     let running = start(nats.config(), runs.counter());
     running.until("the other messages", || Ok(runs.ids() == 150)).await.unwrap();
 }
+
+/// NATS 2.9 drops such a request without a status. Waiting for one would outlast the batch's deadline.
+#[tokio::test]
+async fn request_that_expires_during_its_batch_causes_no_redelivery() {
+    let Some(nats) = Nats::start("").await else { return };
+    nats.create_consumer(json!({ "max_expires": 1_000_000, "ack_wait": (4 * SECOND).as_nanos() })).await;
+    for n in 0..200 {
+        nats.send("orders.a", &[("Nats-Msg-Id", &n.to_string())], &vec![0; 32 << 10]).await;
+    }
+    let _running = start(nats.config(), Runs::default().counter());
+    nats.until_settled().await;
+    assert_eq!(nats.deliveries().await, 200);
+}
