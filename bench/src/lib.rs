@@ -9,6 +9,7 @@ pub mod kafka;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 pub mod process;
+pub mod pull;
 pub mod tracker;
 
 use std::path::{Path, PathBuf};

@@ -19,6 +19,10 @@ pub(crate) enum Task {
     Kafka(BenchArgs),
     /// A RabbitMQ worker, compared with bare lapin loops.
     Amqp(BenchArgs),
+    /// A NATS JetStream worker, compared with a bare async-nats loop.
+    Nats(BenchArgs),
+    /// An SQS worker on ElasticMQ, compared with bare loops on the SDK's client.
+    Sqs(BenchArgs),
     /// From Kafka into the inbox on PostgreSQL, compared with a prototype and hand-written loops.
     Inbox(BenchArgs),
     /// The outbox, from fjall and PostgreSQL into Kafka.
@@ -45,11 +49,11 @@ pub(crate) struct BenchArgs {
 /// The programs that `quick` starts.
 const QUICK_PROGRAMS: [&str; 4] = ["worker", "kafka_throughput", "amqp_throughput", "http"];
 const RELEASE: [&str; 2] = ["--release", "--locked"];
-/// The flag for benchmarks that need no broker, which avoids building librdkafka.
+/// The flag for benchmarks that need no Kafka, which avoids building librdkafka.
 const NO_DEFAULT_FEATURES: &str = "--no-default-features";
 
 pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
-    use Service::{Kafka, Postgres, RabbitMq};
+    use Service::{Kafka, Postgres, RabbitMq, Sqs};
     match task {
         Task::Quick(BenchArgs { args }) => {
             let args = resolve_against(root, args)?;
@@ -58,6 +62,12 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         }
         Task::Kafka(BenchArgs { args }) => run_benchmark(root, "kafka_throughput", &[], &[Kafka], args),
         Task::Amqp(BenchArgs { args }) => run_benchmark(root, "amqp_throughput", &[], &[RabbitMq], args),
+        Task::Nats(BenchArgs { args }) => {
+            run_benchmark(root, "nats_throughput", &[NO_DEFAULT_FEATURES, "--features=nats"], &[], args)
+        }
+        Task::Sqs(BenchArgs { args }) => {
+            run_benchmark(root, "sqs_throughput", &[NO_DEFAULT_FEATURES, "--features=sqs"], &[Sqs], args)
+        }
         Task::Inbox(BenchArgs { args }) => {
             let feature = args.iter().any(|arg| arg == "--allocations").then_some("--features=allocations");
             run_benchmark(root, "inbox", feature.as_slice(), &[Kafka, Postgres], args)
@@ -154,7 +164,7 @@ fn build_revision(root: &Path, revision: &str) -> Result<PathBuf> {
     Ok(programs)
 }
 
-/// Runs clippy on all benchmarks.
+/// Runs clippy on the benchmarks. The root workspace lints those of NATS and SQS, as part of `bench/smoke`.
 pub(crate) fn lints(root: &Path) -> Result<()> {
     let mut command = cargo_bench(root, "clippy");
     command.args(["--locked", "--all-targets"]);

@@ -1,4 +1,4 @@
-//! Checks that the quick benchmark still runs, with a tiny load. The figures themselves are not checked.
+//! Checks that the benchmarks still run, with a tiny load. The figures themselves are not checked.
 
 use std::process::Command;
 
@@ -18,4 +18,26 @@ fn quick_benchmark_prints_its_table() {
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     assert!(String::from_utf8_lossy(&output.stdout).contains("| layer on fjall"));
+}
+
+fn assert_prints_its_table(program: &str) {
+    let args =
+        ["--rounds=1", "--messages=50", "--subjects=bare,memory", "--dir", env!("CARGO_TARGET_TMPDIR")];
+    let output = Command::new(program).args(args).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(String::from_utf8_lossy(&output.stdout).contains("| Einmal, memory"));
+}
+
+#[test]
+fn nats_benchmark_prints_its_table() {
+    if einmal_services::nats::program_or_skip().is_some() {
+        assert_prints_its_table(env!("CARGO_BIN_EXE_nats_throughput"));
+    }
+}
+
+#[test]
+fn sqs_benchmark_prints_its_table() {
+    if address_or_skip(Service::Sqs, "sqs_benchmark_prints_its_table").is_some() {
+        assert_prints_its_table(env!("CARGO_BIN_EXE_sqs_throughput"));
+    }
 }
