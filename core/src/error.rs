@@ -109,8 +109,18 @@ impl StoreError {
         self
     }
 
-    /// Omits the standard advice, because the message has its own.
-    pub(crate) const fn without_advice(mut self) -> Self {
+    /// Omits the standard advice, such as "try again", because the message has its own. The kind is unchanged.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use einmal::{StoreError, StoreErrorKind};
+    ///
+    /// let error = StoreError::new(StoreErrorKind::Unavailable, "the log is off; turn it on").without_advice();
+    /// assert_eq!(error.to_string(), "the log is off; turn it on");
+    /// ```
+    #[must_use]
+    pub const fn without_advice(mut self) -> Self {
         self.omits_advice = true;
         self
     }

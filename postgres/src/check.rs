@@ -35,7 +35,10 @@ const CONNECTION_LIMIT: &str = "SELECT CASE WHEN r.rolsuper THEN current_setting
 pub async fn check(config: &PostgresConfig) -> Vec<Finding> {
     let mut report = Report::default();
     if let Err(failure) = Box::pin(run(config, &mut report)).await {
-        report.0.push(Finding::from_store_error("connection", &failure.error));
+        report.0.push(match failure.is_tls_mismatch() {
+            true => Finding::failed("connection", failure.error.to_string(), ""),
+            false => Finding::from_store_error("connection", &failure.error),
+        });
     }
     report.0
 }

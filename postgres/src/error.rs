@@ -35,6 +35,11 @@ impl CallError {
     pub(crate) fn unavailable(message: impl Into<String>) -> Self {
         Self::new(StoreErrorKind::Unavailable, Cause::Connection, message)
     }
+
+    /// Returns whether the TLS settings don't match the server's, so that retrying alone can't help.
+    pub(crate) fn is_tls_mismatch(&self) -> bool {
+        tls_remedy(&self.error.to_string()).is_some()
+    }
 }
 
 /// The category of an SQLSTATE.
@@ -123,7 +128,12 @@ pub(crate) fn connect_error(error: tokio_postgres::Error, has_connected: bool) -
         let failure = CallError::new(StoreErrorKind::Misuse, Cause::Refused, describe(&error));
         return CallError { source: Some(error), ..failure };
     }
-    classify(error)
+    let failure = classify(error);
+    if failure.is_tls_mismatch() {
+        // The kind stays `Unavailable`, on which programs rely to wait until the server is fixed.
+        return CallError { error: failure.error.without_advice(), ..failure };
+    }
+    failure
 }
 
 /// Returns whether an error is a pooler's refusal of startup options.
@@ -208,21 +218,28 @@ fn describe(error: &tokio_postgres::Error) -> String {
         let prefix =
             if is_unreachable(error) { "PostgreSQL can't be reached" } else { "PostgreSQL client error" };
         let text = error_chain(error);
-        let remedy = match () {
-            () if text.contains("UnknownIssuer") => "; set the server's root certificate with `sslrootcert`",
-            () if text.contains("not valid for name") => {
-                "; use that name, or `sslmode=verify-ca` with `sslrootcert`"
-            }
-            () if text.contains("CaUsedAsEndEntity") => "; the server's own certificate must have `CA:FALSE`",
-            () if text.contains("server does not support TLS") => {
-                "; turn TLS on there, or on a trusted network use `sslmode=disable` and no certificates"
-            }
-            () if text.contains("does not allow writes") => &format!("; {READ_ONLY_REMEDY}"),
-            () => "",
+        let remedy = match tls_remedy(&text) {
+            Some(remedy) => format!("; {remedy}"),
+            None if text.contains("does not allow writes") => format!("; {READ_ONLY_REMEDY}"),
+            None => String::new(),
         };
         return format!("{prefix}: {text}{remedy}");
     };
     describe_server_error(db.code().code(), db.message())
+}
+
+/// Returns the fix, if a client error says that the TLS settings don't match the server's.
+fn tls_remedy(text: &str) -> Option<&'static str> {
+    let remedies = [
+        ("UnknownIssuer", "set the server's root certificate with `sslrootcert`"),
+        ("not valid for name", "use that name, or `sslmode=verify-ca` with `sslrootcert`"),
+        ("CaUsedAsEndEntity", "the server's own certificate must have `CA:FALSE`"),
+        (
+            "server does not support TLS",
+            "turn TLS on there, or on a trusted network use `sslmode=disable` and no certificates",
+        ),
+    ];
+    remedies.into_iter().find_map(|(symptom, remedy)| text.contains(symptom).then_some(remedy))
 }
 
 pub(crate) const READ_ONLY_REMEDY: &str = "unless a failover is in progress, connect to the primary (the writer endpoint), \

@@ -67,7 +67,11 @@ async fn login_that_a_pooler_refuses_is_not_reported_as_an_outage() {
 async fn server_without_tls_is_reported_with_the_fix() {
     let Some(pooler) = Pooler::start("managed", "").await else { return };
     let config = einmal_postgres::PostgresConfig::builder(format!("{}?sslmode=require", pooler.address));
-    let findings = check(&config.build().unwrap()).await;
+    let config = config.build().unwrap();
+    let error = PostgresStore::connect(config.clone()).await.unwrap_err();
+    assert!(error.is_retryable() && !error.to_string().contains("try again"), "{error}");
+    let findings = check(&config).await;
+    assert_eq!(findings[0].severity, Severity::Failed);
     assert!(findings[0].to_string().contains("`sslmode=disable`"), "{findings:?}");
 }
 

@@ -50,7 +50,7 @@ pub(super) struct Hello {
 }
 
 pub(super) fn replica_error(endpoint: &Endpoint) -> CallError {
-    CallError::unavailable(
+    CallError::misconfigured(
         Cause::Replica,
         format!("Redis at {endpoint} is a replica: give the address of its primary, or of its Sentinels"),
     )
@@ -103,10 +103,13 @@ impl Connection {
                     (InvalidData | UnexpectedEof | ConnectionReset, _) => hint.to_owned(),
                     _ => String::new(),
                 };
-                CallError::unavailable(
-                    Cause::Disconnected,
-                    format!("Redis at {endpoint} can't be reached ({error}){advice}"),
-                )
+                let message = format!("Redis at {endpoint} can't be reached ({error}){advice}");
+                match error.kind() {
+                    InvalidData if !advice.is_empty() => {
+                        CallError::misconfigured(Cause::Disconnected, message)
+                    }
+                    _ => CallError::unavailable(Cause::Disconnected, message),
+                }
             };
             let stream = config.connector.connect(endpoint).await.map_err(unreachable)?;
             let stream = Recording { stream, greeting: Arc::clone(&greeting) };

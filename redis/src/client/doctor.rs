@@ -1,5 +1,7 @@
 //! Runs the startup checks without starting a store, and collects all their findings.
 
+mod replicas;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use einmal::check::Finding;
@@ -99,6 +101,9 @@ async fn check_primary(
         ));
     }
     findings.extend(settings.replication(endpoint, wait));
+    if wait.disk && wait.replicas > 0 {
+        findings.extend(replicas::check(config, &settings).await);
+    }
     findings
         .extend(settings.number("evicted_keys").and_then(|total| monitor::past_evictions(endpoint, total)));
     findings.extend(monitor::memory_shortage(endpoint, &settings, &mut MemoryUse::default()));

@@ -59,6 +59,13 @@ impl CallError {
         Self::new(cause, StoreErrorKind::Unavailable, message)
     }
 
+    /// Creates an error whose message says what to change. It is retryable, because an operator can do that while the
+    /// program runs, but does not advise a retry.
+    pub(crate) fn misconfigured(cause: Cause, message: impl Into<String>) -> Self {
+        let failure = Self::unavailable(cause, message);
+        Self { error: failure.error.without_advice(), ..failure }
+    }
+
     /// Creates an error that retrying cannot fix.
     pub(crate) fn misuse(message: impl Into<String>) -> Self {
         Self::new(Cause::Other, StoreErrorKind::Misuse, message)

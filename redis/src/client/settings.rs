@@ -115,7 +115,7 @@ impl Settings {
         self.info(name)?.parse().ok()
     }
 
-    fn config(&self, name: &str) -> Option<&str> {
+    pub(super) fn config(&self, name: &str) -> Option<&str> {
         Some(self.config.as_ref()?.get(name)?.as_str())
     }
 
@@ -136,8 +136,7 @@ impl Settings {
             );
         }
         if let Some(refusal) = refusal {
-            // Retryable, because an operator can fix these while the program runs.
-            return Err(CallError::unavailable(Cause::Other, refusal));
+            return Err(CallError::misconfigured(Cause::Other, refusal));
         }
 
         let crash = wait.disk
@@ -203,7 +202,7 @@ impl Settings {
         match self.config("appendfsync") {
             _ if !wait.local => Finding::unchecked(
                 "durability",
-                "relies on its replicas, whose settings can't be read, so the store does not report itself as durable",
+                "relies on its replicas, whose settings a worker does not monitor, so the store does not report itself as durable",
                 "make sure that they have `appendonly yes`, without which no write is confirmed, and `appendfsync always`, \
                  and that a primary that crashes is replaced by a replica",
             ),

@@ -2,13 +2,19 @@
 
 use std::path::Path;
 
+use einmal::StoreErrorKind;
 use einmal::check::Severity::{Failed, Unchecked, Unreachable, Warning};
 use einmal_redis::Placement;
 
 use crate::common::{Node, problems};
 use crate::helpers::{HIDDEN_CONFIG, connect};
 
-on_redis_and_valkey!(check_changes_nothing, check_reports_every_problem_in_the_words_of_a_worker);
+on_redis_and_valkey!(
+    check_changes_nothing,
+    check_reports_every_problem_in_the_words_of_a_worker,
+    check_finds_replicas_that_never_sync,
+    refusal_of_a_setting_does_not_advise_a_retry
+);
 
 async fn check_changes_nothing(program: &Path) {
     let node = Node::start(program, &[]);
@@ -45,4 +51,36 @@ async fn check_reports_every_problem_in_the_words_of_a_worker(program: &Path) {
     assert_eq!(problems(node.config().wait_for_disk(false)).await, [("durability", Warning)]);
     node.server.kill();
     assert_eq!(problems(node.config()).await, [("connection", Unreachable)]);
+}
+
+async fn check_finds_replicas_that_never_sync(program: &Path) {
+    let (primary, replica) = (Node::start(program, &[]), Node::start(program, &[]));
+    replica.follow(&primary).await;
+    let changes = primary.info("rdb_changes_since_last_save").await;
+    let config = || primary.config().wait_for_replicas(1);
+    assert_eq!(problems(config()).await, []);
+
+    for settings in ["appendfsync no", "appendfsync always appendonly no"] {
+        replica.query::<()>(&format!("CONFIG SET {settings}")).await;
+        let found = problems(config().aof_on_replicas(true)).await;
+        assert_eq!(found, [("durability", Unchecked), ("replication", Failed)]);
+        assert_eq!(problems(config()).await, [("replication", Failed)]);
+        assert_eq!(problems(config().wait_for_disk(false)).await, [("durability", Warning)]);
+    }
+    assert_eq!(primary.info("rdb_changes_since_last_save").await, changes);
+
+    // A worker can start, because another replica confirms its writes.
+    let second = Node::start(program, &[]);
+    second.follow(&primary).await;
+    assert_eq!(problems(config()).await, [("replication", Warning); 2]);
+
+    replica.query::<()>("CONFIG SET requirepass other").await;
+    assert_eq!(problems(config()).await, [("replication", Warning), ("replication", Unchecked)]);
+}
+
+async fn refusal_of_a_setting_does_not_advise_a_retry(program: &Path) {
+    let node = Node::start(program, &["appendonly no"]);
+    let error = connect(node.config()).await.unwrap_err();
+    assert_eq!(error.kind(), StoreErrorKind::Unavailable);
+    assert!(!error.to_string().contains("try again"), "{error}");
 }

@@ -20,6 +20,9 @@ on_redis_and_valkey!(
     read_first_path_is_refused_by_a_replica,
 );
 
+/// The ID, time, duration, command, client address and client name.
+type SlowLogEntry = (u64, u64, u64, Vec<Vec<u8>>, String, String);
+
 /// Claims duplicates until the store switches to reading first. By then the store has also seen a sync.
 async fn claim_many_duplicates(store: &RedisStore) {
     if let ClaimAnswer::Acquired(claim) = store.claim(request("done")).await.unwrap() {
@@ -35,7 +38,7 @@ async fn claim_many_duplicates(store: &RedisStore) {
 async fn reads_by_scripts(node: &Node, store: &RedisStore) -> usize {
     node.query::<()>("CONFIG SET slowlog-log-slower-than 0").await;
     assert!(is_completed(store, "done").await);
-    let log: Vec<(u64, u64, u64, Vec<Vec<u8>>, String, String)> = node.query("SLOWLOG GET -1").await;
+    let log: Vec<SlowLogEntry> = node.query("SLOWLOG GET -1").await;
     let commands: Vec<_> = log.into_iter().map(|entry| entry.3).collect();
     assert!(commands.contains(&vec!["MGET".into(), record_name("done").into()]));
     // The script of a plain read only returns the time, so it has no arguments after its key.
