@@ -3,6 +3,7 @@
 // - `runner` runs the parts and shuts them down in order, and `signals` tells it when.
 // - `wiring` is what the service passes to each part when it is built.
 // - `http`, `ops`, `metrics` and `webhook` are the HTTP servers, and `traces` and `logs` the telemetry.
+pub(crate) mod failure;
 #[cfg(feature = "http")]
 pub(crate) mod http;
 #[cfg(feature = "logs")]

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::wiring::Part;
+use crate::service::failure::without_repeats;
 
 pub(super) const RELAY: &str = "the relay";
 /// How long the relay may work on the outbox after the last handler has finished. The wait must be bounded, because
@@ -62,7 +63,10 @@ impl Parts {
         let (relay, destinations) = relay.unzip();
         let relay = relay.map(|relay| -> Part {
             let stop = stop_relay.clone();
-            (RELAY.to_owned(), Box::pin(async move { Ok(relay.run(stop).await.map(drop)?) }))
+            (
+                RELAY.to_owned(),
+                Box::pin(async move { relay.run(stop).await.map(drop).map_err(without_repeats) }),
+            )
         });
         let (mut intake, mut relay, mut ops) = (Group::start(intake), Group::start(relay), Group::start(ops));
         tracing::info!("the service has started");

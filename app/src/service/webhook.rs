@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::Service;
 use super::wiring::Wiring;
 use crate::handler::IntoHandler;
+use crate::service::failure::without_repeats;
 
 impl<S: DedupStore + Clone> Service<S> {
     /// Receives webhooks at `path` on the first address that the service [serves](Self::serve), and runs `handler`
@@ -64,7 +65,7 @@ impl<S: DedupStore + Clone> Service<S> {
             let (receiver, worker) =
                 receiver.build_accepting_run(store, run, |worker| wiring.with_defaults(worker))?;
             let (health, stop) = (worker.health().clone(), wiring.stop.clone());
-            let run = async move { Ok(Box::pin(worker.run(stop)).await?) };
+            let run = async move { Box::pin(worker.run(stop)).await.map_err(without_repeats) };
             wiring.add_worker(format!("the worker of the webhook {path}"), health, run);
             Ok(receiver)
         })

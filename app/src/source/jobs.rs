@@ -7,6 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Source, SpanFields, Started, system_field};
 use crate::consumer::Consumer;
+use crate::service::failure::without_repeats;
 
 impl Consumer<Jobs> {
     /// Creates a consumer of a job queue, which must be in the service's store.
@@ -49,6 +50,9 @@ impl Source for Jobs {
     }
 
     fn start(worker: JobWorker, shutdown: CancellationToken) -> Started {
-        (worker.health().clone(), Box::pin(async move { Ok(worker.run(shutdown).await?) }))
+        (
+            worker.health().clone(),
+            Box::pin(async move { worker.run(shutdown).await.map_err(without_repeats) }),
+        )
     }
 }

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::environment::Environment;
 use super::{Source, SpanFields, Started};
 use crate::consumer::Consumer;
+use crate::service::failure::without_repeats;
 
 /// Outcomes must outlast the messages, which a topic retains for seven days by default.
 const RETENTION: Duration = Duration::from_secs(8 * 86_400);
@@ -280,6 +281,9 @@ impl Source for KafkaTopics {
     }
 
     fn start(worker: KafkaWorker, shutdown: CancellationToken) -> Started {
-        (worker.health().clone(), Box::pin(async move { Ok(worker.run(shutdown).await?) }))
+        (
+            worker.health().clone(),
+            Box::pin(async move { worker.run(shutdown).await.map_err(without_repeats) }),
+        )
     }
 }

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::tls::read_tls;
 use super::{Source, SpanFields, Started};
 use crate::consumer::Consumer;
+use crate::service::failure::without_repeats;
 
 const URL: Names = &["NATS_URL", "EINMAL_NATS_URL"];
 const USER: Names = &["NATS_USER", "NATS_USERNAME"];
@@ -240,6 +241,9 @@ impl Source for NatsStream {
     }
 
     fn start(worker: NatsWorker, shutdown: CancellationToken) -> Started {
-        (worker.health().clone(), Box::pin(async move { Ok(worker.run(shutdown).await?) }))
+        (
+            worker.health().clone(),
+            Box::pin(async move { worker.run(shutdown).await.map_err(without_repeats) }),
+        )
     }
 }

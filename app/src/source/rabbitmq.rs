@@ -15,6 +15,7 @@ use super::environment::{Environment, Names, both_set, missing, read_file};
 use super::tls::read_tls;
 use super::{Source, SpanFields, Started, system_field};
 use crate::consumer::Consumer;
+use crate::service::failure::without_repeats;
 
 const URL: Names = &["AMQP_URL", "RABBITMQ_URL", "CLOUDAMQP_URL", "EINMAL_AMQP_URL"];
 const URL_FILE: Names = &["AMQP_URL_FILE", "RABBITMQ_URL_FILE", "EINMAL_AMQP_URL_FILE"];
@@ -280,6 +281,9 @@ impl Source for RabbitMqQueue {
     }
 
     fn start(worker: AmqpWorker, shutdown: CancellationToken) -> Started {
-        (worker.health().clone(), Box::pin(async move { Ok(worker.run(shutdown).await?) }))
+        (
+            worker.health().clone(),
+            Box::pin(async move { worker.run(shutdown).await.map_err(without_repeats) }),
+        )
     }
 }

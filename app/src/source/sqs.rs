@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Source, SpanFields, Started, system_field};
 use crate::consumer::Consumer;
+use crate::service::failure::without_repeats;
 
 /// A client of Amazon SQS, which creates consumers and destinations. It is tested on ElasticMQ, and has not been run
 /// against AWS.
@@ -167,6 +168,9 @@ impl Source for SqsQueue {
     }
 
     fn start(worker: SqsWorker, shutdown: CancellationToken) -> Started {
-        (worker.health().clone(), Box::pin(async move { Ok(worker.run(shutdown).await?) }))
+        (
+            worker.health().clone(),
+            Box::pin(async move { worker.run(shutdown).await.map_err(without_repeats) }),
+        )
     }
 }
