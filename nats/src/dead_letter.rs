@@ -43,6 +43,13 @@ impl DeadLetterSubject {
             Self::Fixed(subject) => subject.clone(),
         }
     }
+
+    /// Returns a publisher with its own connection, so that a fault test can wrap it.
+    #[doc(hidden)]
+    pub fn publisher(&self, config: &NatsConfig) -> impl DeadLetters + use<> {
+        let connector = Arc::new(Connector::new(config.connection.clone()));
+        Publisher { connector, subject: self.subject(config) }
+    }
 }
 
 #[derive(Debug)]
@@ -55,19 +62,15 @@ pub(crate) struct Publisher {
 impl DeadLetters for Publisher {
     async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
         let (delivery, mut headers) = (&dead_letter.delivery, HeaderMap::new());
-        for (name, value) in delivery.headers() {
-            if !name.starts_with(DeadLetter::HEADER_PREFIX) {
-                append(&mut headers, name, value.as_deref().unwrap_or_default());
-            }
-        }
+        let own = delivery.headers().iter().filter(|(name, _)| !name.starts_with(DeadLetter::HEADER_PREFIX));
+        own.for_each(|(name, value)| append(&mut headers, name, value.as_deref().unwrap_or_default()));
         append(&mut headers, SUBJECT_HEADER, delivery.key().map(AsRef::as_ref).unwrap_or_default());
         for (name, value) in dead_letter.headers() {
             append(&mut headers, name, value.as_bytes());
         }
         let message = (headers, delivery.payload().cloned().unwrap_or_default());
-        let published =
-            async { self.connector.session().await?.publish(&self.subject, message, TIMEOUT).await };
-        published.await.map_err(|error| match error {
+        let sent = async { self.connector.session().await?.publish(&self.subject, message, TIMEOUT).await };
+        sent.await.map_err(|error| match error {
             Error::TooLarge => DeadLetterError::too_large(error.to_string()),
             _ => DeadLetterError::new(format!("to the subject {:?}: {error}", self.subject)),
         })

@@ -33,7 +33,6 @@ pub(crate) struct Source {
     dead_letters: Option<String>,
     /// `None` for a collector of dead letters.
     policy: Option<Policy>,
-
     state: Mutex<State>,
 }
 
@@ -97,10 +96,8 @@ impl Source {
                 let mut next = timeout(wait + SILENCE, replies.next()).await;
                 if next.is_err() {
                     // NATS 2.9 can drop an expired request silently. A round trip rules out a slow connection.
-                    session
-                        .consumer(&self.config)
-                        .await?
-                        .ok_or_else(|| Error::NoResponse(subject.clone()))?;
+                    let consumer = session.consumer(&self.config).await?;
+                    consumer.ok_or_else(|| Error::NoResponse(subject.clone()))?;
                     next = timeout(SILENCE, replies.next()).await;
                 }
                 let Ok(reply) = next else { break };
@@ -248,10 +245,7 @@ impl PullClient for Source {
 
     async fn lag(&self) -> Result<Option<u64>, PullError> {
         let consumer = self.read_consumer(&*self.connector.session().await?).await?;
-        // A collector also takes the dead letters that an interrupted collector has left.
-        let lag = consumer.num_pending + if self.policy.is_none() { consumer.num_ack_pending } else { 0 };
-        drop(self.update(consumer));
-        Ok(Some(lag))
+        Ok(Some(self.update(consumer).consumer.num_pending))
     }
 
     async fn close(&self) {

@@ -45,8 +45,8 @@ impl Adapter for NatsConfig {
     }
 }
 
-/// Opens a collector that imports the dead letters of `subject` into the store, from where they can be redriven. It
-/// creates a durable consumer `einmal-collect-…`, which remembers the dead letters that were imported.
+/// Opens a collector that imports the dead letters of `subject` into the store, from where they can be redriven.
+/// Collecting creates a durable consumer `einmal-collect-…`, which remembers the dead letters that were imported.
 ///
 /// ```
 /// # async fn example(operator: einmal::operator::Operator) -> anyhow::Result<()> {
@@ -60,14 +60,17 @@ impl Adapter for NatsConfig {
 pub async fn collector(nats: impl Into<NatsConnection>, subject: &str) -> Result<PullCollector, PullError> {
     let invalid = |error: InvalidSetting| PullError::fatal(error.to_string());
     let nats = subject::check("subject", subject).and_then(|()| nats.into().checked()).map_err(invalid)?;
-    let stream = match async { Connector::new(nats.clone()).session().await?.stream_for(subject).await }.await
-    {
-        Ok(stream) => stream.ok_or_else(|| PullError::fatal(format!("no stream stores {subject:?}")))?,
-        Err(Error::Unavailable(message)) => return Err(PullError::unavailable(message)),
-        Err(error) => return Err(PullError::fatal(error.to_string())),
+    let failed = |error| match error {
+        Error::Unavailable(message) => PullError::unavailable(message),
+        error => PullError::fatal(error.to_string()),
     };
+    let session = Connector::new(nats.clone()).session().await.map_err(failed)?;
+    let missing = || PullError::fatal(format!("no stream stores {subject:?}"));
+    let stream = session.stream_for(subject).await.map_err(failed)?.ok_or_else(missing)?;
     let name =
         format!("einmal-collect-{}", utf8_percent_encode(subject, NON_ALPHANUMERIC)).replace("%2D", "-");
     let config = NatsConfig::builder(nats, stream, name.replace('%', "_")).declare().filter(subject).build();
-    PullCollector::open(Arc::new(Source::new(config.map_err(invalid)?, None, None))).await
+    let config = config.map_err(invalid)?;
+    let count = session.unacknowledged(&config, subject).await.map_err(failed)?;
+    Ok(PullCollector::new(Arc::new(Source::new(config, None, None)), count))
 }

@@ -91,10 +91,10 @@ impl SqsDeadLetters {
             empty => empty.insert(self.target.resolve(&self.source).await?).clone(),
         };
         let DeadLetter { id, delivery, last_at, .. } = dead_letter;
-        let is_current = |(name, _): &Header| !name.starts_with(DeadLetter::HEADER_PREFIX);
+        let is_current = |(name, _): &&Header| !name.starts_with(DeadLetter::HEADER_PREFIX);
         let is_added = |(name, _): &Header| [MESSAGE_ID, SOURCE_ARN, TRACE_HEADER].contains(&&**name);
         let (mut added, own): (Vec<_>, Vec<_>) =
-            delivery.headers().iter().cloned().filter(is_current).partition(is_added);
+            delivery.headers().iter().filter(is_current).cloned().partition(is_added);
         added.extend(dead_letter.headers().into_iter().map(|(name, value)| header(name, value)));
         added.extend(delivery.key().map(|key| header(KEY, key.clone())));
 
@@ -122,7 +122,7 @@ impl DeadLetters for SqsDeadLetters {
     }
 }
 
-/// Adds the source queue to a dead letter that lacks Einmal's headers, because that queue is its default scope.
+/// Adds the source queue to a dead letter that lacks Einmal's headers, because its message ID may contain that name.
 pub(crate) fn with_source_queue(delivery: Delivery) -> Delivery {
     let (base, fifo) = split_name(delivery.position().source());
     let source = header_text(&delivery, SOURCE_ARN)

@@ -52,7 +52,7 @@ impl Adapter for SqsConfig {
 }
 
 /// Opens the dead-letter queue of `config`, to move its messages into the store, from where
-/// [operators](einmal::operator) can redrive them. That includes the messages that SQS itself has moved there.
+/// [operators](einmal::operator) can redrive them. Messages that SQS itself has moved there need the worker's scope.
 ///
 /// ```
 /// async fn collect(config: einmal_sqs::SqsConfig, operator: &einmal::operator::Operator) -> anyhow::Result<u64> {

@@ -23,6 +23,7 @@ pub mod logs;
 pub mod poison;
 #[cfg(target_os = "linux")]
 pub mod power;
+pub mod pull_client;
 pub mod running;
 pub mod shared_store;
 pub mod worker_files;

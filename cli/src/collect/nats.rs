@@ -11,7 +11,7 @@ use crate::nats::ConnectionArgs;
 
 #[derive(clap::Args)]
 #[command(allow_missing_positional = true)]
-#[command(after_help = "The consumer is named einmal-collect-…, and is created before the confirmation.")]
+#[command(after_help = "The consumer is named einmal-collect-…, and is created after the confirmation.")]
 pub(crate) struct Args {
     /// nats://… or tls://…. Defaults to NATS_URL and the other NATS_* variables, which keep secrets out of the process
     /// list.

@@ -14,8 +14,7 @@ use crate::exit::Exit;
 pub(crate) struct Args {
     /// The name or URL of the dead-letter queue, such as orders-dead-letter.
     queue: String,
-    /// The scope for messages that SQS has moved itself. Use the worker's scope. Defaults to the queue that they came
-    /// from.
+    /// The worker's scope. It is required for messages that SQS has moved itself, because they name none.
     #[arg(long)]
     scope: Option<String>,
     /// Move the messages even if the queue's name does not look like a dead-letter queue's.

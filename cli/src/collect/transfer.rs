@@ -51,7 +51,6 @@ impl Transfer<'_> {
         &self,
         open: impl AsyncFnOnce() -> Result<PullCollector, PullError>,
     ) -> Result<Exit> {
-        // This comes first, because opening a collector creates a consumer on NATS.
         self.refuse_live_messages(false)?;
         store::with_store(self.global, async |store| {
             store.require_write("this command")?;
@@ -62,7 +61,8 @@ impl Transfer<'_> {
                     // Unwrap the store's error, because its type determines the exit code.
                     Err(CollectError::Store(error)) => Err(error.into()),
                     Err(CollectError::NoScope) => {
-                        bail!("a dead letter names no scope: pass the worker's with --scope")
+                        bail!("a dead letter names no scope, and stays at the broker: pass the worker's with --scope. \
+                            If it calls `subscribe`, that is its group")
                     }
                     Err(error) => Err(error.into()),
                 }

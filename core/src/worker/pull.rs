@@ -121,6 +121,13 @@ impl<A: PullAdapter> PullWorker<A> {
         Self { worker: Arc::new(worker), client, adapter: PhantomData }
     }
 
+    /// Returns the client, so that a fault test can wrap it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_client(self) -> Arc<dyn PullClient> {
+        self.client
+    }
+
     /// Processes messages until `shutdown` is cancelled. It then lets running handlers finish, acknowledges their
     /// messages and requeues the others. A worker can run only once.
     ///

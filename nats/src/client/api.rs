@@ -95,10 +95,19 @@ impl Session {
         Ok(names.and_then(|names| Some(names.pointer("/streams/0")?.as_str()?.to_owned())))
     }
 
+    /// Counts the messages that the consumer of `subject` has not acknowledged, even if it does not exist yet.
+    pub(crate) async fn unacknowledged(&self, config: &NatsConfig, subject: &str) -> Result<u64> {
+        if let Some(consumer) = self.consumer(config).await? {
+            return Ok(consumer.num_pending + consumer.num_ack_pending);
+        }
+        let path = format!("STREAM.INFO.{}", config.stream);
+        let info = self.call::<Value>(&path, json!({ "subjects_filter": subject })).await?;
+        Ok(info.and_then(|info| info.pointer("/state/subjects")?.get(subject)?.as_u64()).unwrap_or(0))
+    }
+
     async fn create_stream(&self, name: &str, subjects: &[String], replicas: u64) -> Result<Option<Value>> {
-        let settings =
-            json!({ "name": name, "subjects": subjects, "storage": "file", "num_replicas": replicas });
-        self.call(&format!("STREAM.CREATE.{name}"), settings).await
+        let body = json!({ "name": name, "subjects": subjects, "storage": "file", "num_replicas": replicas });
+        self.call(&format!("STREAM.CREATE.{name}"), body).await
     }
 
     /// Creates the streams and the consumer that are missing.
@@ -134,17 +143,12 @@ impl Session {
 }
 
 fn parse(subject: &str, response: &[u8]) -> Result<Value> {
-    #[derive(Deserialize)]
-    struct ApiError {
-        #[serde(default)]
-        err_code: u32,
-        description: String,
-    }
-    let foreign = |_| Error::NoResponse(subject.into());
-    let response: Value = serde_json::from_slice(response).map_err(foreign)?;
-    match response.get("error").map(ApiError::deserialize).transpose().map_err(foreign)? {
-        None => Ok(response),
-        Some(error) if TOO_LARGE.contains(&error.err_code) => Err(Error::TooLarge),
-        Some(error) => Err(Error::Api(error.err_code, error.description)),
+    let response: Value = serde_json::from_slice(response).map_err(|_| Error::NoResponse(subject.into()))?;
+    let Some(error) = response.get("error") else { return Ok(response) };
+    let code = error.get("err_code").and_then(|code| u32::deserialize(code).ok()).unwrap_or(0);
+    match error.get("description").and_then(Value::as_str) {
+        None => Err(Error::NoResponse(subject.into())),
+        Some(_) if TOO_LARGE.contains(&code) => Err(Error::TooLarge),
+        Some(text) => Err(Error::Api(code, text.into())),
     }
 }

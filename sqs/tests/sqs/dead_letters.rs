@@ -1,7 +1,7 @@
 //! Dead letters: their queue, their form within the limits of SQS, and their redrive.
 
-use einmal::MemoryStore;
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
+use einmal::{MemoryStore, Scope};
 use einmal_services::sqs::Queue;
 use einmal_sqs::aws_sdk_sqs::types::MessageAttributeValue;
 use einmal_sqs::{DeadLetterQueue, collector, delivery_from};
@@ -13,9 +13,9 @@ use crate::{
     builder, config, header, new_queue, publish, set_redrive_policy, start, take_deliveries, until_empty,
 };
 
-async fn collect(queue: &Queue, store: &MemoryStore) -> u64 {
+async fn collect(queue: &Queue, store: &MemoryStore, scope: Option<&Scope>) -> u64 {
     let collector = collector(config(&queue.endpoint, queue)).await.unwrap();
-    let moved = collector.collect(&Operator::new(store.clone()), None, |error| panic!("{error}")).await;
+    let moved = collector.collect(&Operator::new(store.clone()), scope, |error| panic!("{error}")).await;
     assert_eq!(queue.count().await, 0);
     moved.unwrap().stored
 }
@@ -98,7 +98,7 @@ async fn collected_and_stored_dead_letters_are_redriven_once() {
         let builder = if uses_queue { builder } else { builder.dead_letters(None).store_dead_letters() };
         let running = Running::start(builder.build(store.clone(), rejects_first_run(&runs)).unwrap());
         until_empty(&queue).await;
-        assert_eq!(collect(&queue.dead_letters().await, &store).await, 25 * u64::from(uses_queue));
+        assert_eq!(collect(&queue.dead_letters().await, &store, None).await, 25 * u64::from(uses_queue));
         redrive_all(&store).await;
         running.until("the redrive", || Ok(running.worker().summary().ran_ok == 25)).await.unwrap();
         running.stop().await.unwrap();
@@ -108,7 +108,7 @@ async fn collected_and_stored_dead_letters_are_redriven_once() {
 }
 
 #[tokio::test]
-async fn message_that_sqs_dead_lettered_is_redriven_in_the_scope_of_its_queue() {
+async fn message_that_sqs_dead_lettered_is_redriven_in_the_given_scope() {
     let Some(queue) = new_queue(false).await else { return };
     let (target, store, runs) = (queue.dead_letters().await, MemoryStore::default(), Runs::default());
     set_redrive_policy(&queue, &target, 1).await;
@@ -118,7 +118,7 @@ async fn message_that_sqs_dead_lettered_is_redriven_in_the_scope_of_its_queue() 
             .await
             .unwrap();
     }
-    assert_eq!(collect(&target, &store).await, 1);
+    assert_eq!(collect(&target, &store, Some(&Scope::new(&queue.name).unwrap())).await, 1);
     let running =
         Running::start(builder(&queue.endpoint, &queue).build(store.clone(), runs.counter()).unwrap());
     redrive_all(&store).await;

@@ -6,6 +6,8 @@
 //! - a number of messages, for the file-based broker in `log_broker`
 //! - `ADDRESS/TOPIC` for Kafka, with the topic's name as the consumer group
 //! - `amqp://…#QUEUE` for RabbitMQ
+//! - `nats://…#STREAM` for NATS, with the stream's name as the consumer
+//! - `http://…#QUEUE` for SQS at a loopback endpoint
 //!
 //! `EFFECT` is one of:
 //! - `inbox`: the handler inserts a row in the same transaction as the outcome
@@ -23,18 +25,22 @@ use anyhow::{Context as _, Result, bail};
 use async_trait::async_trait;
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, EmbeddedTx, Engine, WritePoint};
 use einmal::store::{fjall::Fjall, sled::Sled};
+use einmal::worker::pull::PullClient;
 use einmal::worker::{Lanes, Member, Source, Worker, WorkerConfig};
 use einmal::{
-    Context, DeadLetter, DeadLetterError, DeadLetters, Failure, Handler, Idempotent, Policy, Reply, Run,
-    Scope, Settings, TxHandler,
+    Context, DeadLetter, DeadLetterError, DeadLetters, Failure, Handler, Idempotent, MemoryStore, Policy,
+    Reply, Run, Scope, Settings, TxHandler,
 };
 use einmal_amqp::{AmqpConfig, AmqpConsumer, AmqpDeadLetters, DeadLetterQueue};
 use einmal_kafka::{DeadLetterTopic, KafkaConfig, KafkaConsumer, KafkaDeadLetters};
+use einmal_nats::{DeadLetterSubject, NatsConfig, NatsWorker};
+use einmal_sqs::{SqsConfig, SqsDeadLetters, SqsWorker};
 use einmal_tests::kafka::{CONSUMER_SESSION_TIMEOUT, consumer_protocol_is_selected, set_consumer_protocol};
 use einmal_tests::kill_points::{KillPoint, Killer};
 use einmal_tests::kill_test::SCOPE;
 use einmal_tests::log_broker::{FileDeadLetters, LogBroker, ObservedSource, is_rejected};
 use einmal_tests::poison::Poison;
+use einmal_tests::pull_client::observe;
 use einmal_tests::worker_files::{Lines, WorkerDir};
 use rdkafka::ClientConfig;
 use serde_json::json;
@@ -107,7 +113,10 @@ async fn work_on<E: Engine>(args: &[String]) -> Result<()> {
         settings = settings.policy(Policy::builder().pipeline(1).build()?);
     }
     let from_file = source.parse::<usize>().is_ok();
-    if let Some(config) = queue(source)? {
+    let (pull_client, pull_dead_letters) = pull_parts(source)?.unzip();
+    if let Some(inner) = pull_dead_letters {
+        settings = settings.dead_letters(ObservedDeadLetters { inner, killer: Arc::clone(&killer) });
+    } else if let Some(config) = queue(source)? {
         let inner = AmqpDeadLetters::new(&config, DeadLetterQueue::default())?;
         settings = settings.dead_letters(ObservedDeadLetters { inner, killer: Arc::clone(&killer) });
     } else if (handler.strict || poisoned) && !from_file {
@@ -118,7 +127,7 @@ async fn work_on<E: Engine>(args: &[String]) -> Result<()> {
         settings = settings.dead_letters(FileDeadLetters::append_to(&dir)?);
     }
     let config = WorkerConfig { lanes, ..WorkerConfig::default() };
-    let setup = WorkerSetup { dir, source: source.clone(), config, killer };
+    let setup = WorkerSetup { dir, source: source.clone(), pull_client, config, killer };
     match effect.as_str() {
         "inbox" | "strict" => setup.work(&Idempotent::in_tx(store, handler, settings)?).await,
         "file" => setup.work(&Idempotent::new(store, handler, settings)?).await,
@@ -135,6 +144,32 @@ fn queue(source: &str) -> Result<Option<AmqpConfig>> {
     Ok(Some(AmqpConfig::builder(address, queue).build()?))
 }
 
+type PullParts = (Arc<dyn PullClient>, Arc<dyn DeadLetters>);
+
+/// Returns the client and the dead-letter destination if `source` is on NATS or SQS. The client is taken from a worker
+/// that never runs.
+fn pull_parts(source: &str) -> Result<Option<PullParts>> {
+    const DEADLINE: Duration = Duration::from_secs(2);
+    let handler = |_: Context| async { Ok::<(), Failure>(()) };
+    Ok(match source.split_once('#') {
+        Some((address, stream)) if address.starts_with("nats:") => {
+            let config = NatsConfig::builder(address, stream, stream).declare().ack_wait(DEADLINE).build()?;
+            let dead_letters = Arc::new(DeadLetterSubject::default().publisher(&config));
+            let worker = NatsWorker::builder(config).build(MemoryStore::default(), handler)?;
+            Some((worker.into_client(), dead_letters))
+        }
+        Some((endpoint, queue)) if endpoint.starts_with("http:") => {
+            let config = SqsConfig::builder(einmal_services::sqs::client(endpoint), queue);
+            let config = config.visibility_timeout(DEADLINE).wait_time(DEADLINE / 2).build()?;
+            let dead_letters =
+                Arc::new(SqsDeadLetters::new(&config, einmal_sqs::DeadLetterQueue::Automatic)?);
+            let worker = SqsWorker::builder(config).build(MemoryStore::default(), handler)?;
+            Some((worker.into_client(), dead_letters))
+        }
+        _ => None,
+    })
+}
+
 /// Returns the client settings and the topic for a Kafka `source`.
 fn client(source: &str) -> Result<(ClientConfig, &str)> {
     let (address, topic) = source.split_once('/').context("a Kafka source must be ADDRESS/TOPIC")?;
@@ -146,6 +181,7 @@ fn client(source: &str) -> Result<(ClientConfig, &str)> {
 struct WorkerSetup {
     dir: WorkerDir,
     source: String,
+    pull_client: Option<Arc<dyn PullClient>>,
     config: WorkerConfig,
     killer: Arc<Killer>,
 }
@@ -154,17 +190,18 @@ impl WorkerSetup {
     async fn work<E: Engine, H: Run>(self, idempotent: &Idempotent<EmbeddedStore<E>, H>) -> Result<()> {
         let worker = Worker::new(idempotent, self.config)?;
         let summaries = self.dir.summaries();
-        match self.source.parse() {
-            Ok(messages) => {
-                let log = LogBroker::open(&self.dir, messages)?;
-                worker
-                    .run(ObservedSource::new(log, &self.dir, self.killer)?, CancellationToken::new())
-                    .await?;
-            }
-            Err(_) => self.consume(&worker).await?,
-        }
+        let summary = if let Some(client) = self.pull_client {
+            // The adapter in this type only selects a builder, so it serves SQS too.
+            let worker = NatsWorker::new(worker, observe(client, &self.dir, self.killer)?);
+            worker.run(shutdown_token()?).await?
+        } else if let Ok(messages) = self.source.parse() {
+            let log = LogBroker::open(&self.dir, messages)?;
+            worker.run(ObservedSource::new(log, &self.dir, self.killer)?, CancellationToken::new()).await?
+        } else {
+            self.consume(&worker).await?;
+            worker.summary()
+        };
         idempotent.store().close().await?;
-        let summary = worker.summary();
         let counts = json!({
             "pid": std::process::id(),
             "received": summary.received,
@@ -209,21 +246,26 @@ impl WorkerSetup {
     where
         M::Error: Send + Sync + 'static,
     {
-        let shutdown = CancellationToken::new();
-        let stop = shutdown.clone();
-        let mut terminate = signal(SignalKind::terminate())?;
-        tokio::spawn(async move {
-            let (mut input, mut byte) = (tokio::io::stdin(), [0]);
-            tokio::select! {
-                _ = input.read(&mut byte) => {}
-                _ = terminate.recv() => {}
-            }
-            stop.cancel();
-        });
-        worker.run(ObservedSource::new(source, &self.dir, self.killer)?, shutdown).await?;
+        worker.run(ObservedSource::new(source, &self.dir, self.killer)?, shutdown_token()?).await?;
         member.close().await?;
         Ok(())
     }
+}
+
+/// Returns a token that is cancelled when standard input is closed or SIGTERM arrives.
+fn shutdown_token() -> Result<CancellationToken> {
+    let shutdown = CancellationToken::new();
+    let stop = shutdown.clone();
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::spawn(async move {
+        let (mut input, mut byte) = (tokio::io::stdin(), [0]);
+        tokio::select! {
+            _ = input.read(&mut byte) => {}
+            _ = terminate.recv() => {}
+        }
+        stop.cancel();
+    });
+    Ok(shutdown)
 }
 
 /// Logs the message ID if it is dropped while `id` is still set, which means that the handler was cancelled.

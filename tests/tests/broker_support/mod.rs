@@ -1,4 +1,4 @@
-//! Handlers and checks that the Kafka and RabbitMQ test programs share.
+//! Handlers and checks that the tests of all brokers share.
 
 pub(crate) mod relay;
 
@@ -136,8 +136,8 @@ pub(crate) fn check_dead_letters_after_kills<M>(
 /// Runs a worker at trace level until `wait_until_done` returns, and returns its log.
 pub(crate) fn trace_log(kill_test: &KillTest, wait_until_done: impl FnOnce(&mut Child)) -> String {
     let path = kill_test.dir.0.join("log");
-    // sled's own trace output shows the data that it stores, as docs/operations/monitoring.md explains.
-    let logging = ("trace,sled=warn", File::create(&path).unwrap());
+    // The trace output of these libraries shows payloads, as docs/operations/monitoring.md explains.
+    let logging = ("trace,sled=warn,async_nats=warn,aws_=warn", File::create(&path).unwrap());
     let mut worker = kill_test.spawn_with_log(None, Some(logging)).unwrap();
     wait_until_done(&mut worker);
     stop_gracefully(worker);

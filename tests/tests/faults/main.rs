@@ -17,6 +17,10 @@ mod inbox_modes;
 mod job_pool;
 mod kill;
 mod proxy;
+mod pull;
 mod relay;
 mod shared_store;
 mod store_outage;
+#[allow(dead_code, reason = "other test programs use the rest")]
+#[path = "../broker_support/mod.rs"]
+mod support;

@@ -18,7 +18,8 @@ async fn dead_letters_of_a_service_and_of_sqs_are_collected_and_redriven_once() 
     queue.publish([(id(0), String::new(), "{}".to_owned())]).await;
     // A message that a redrive policy moves has none of Einmal's attributes.
     dead.publish([(id(1), String::new(), "{}".to_owned())]).await;
-    let consumer = Sqs::new(queue.client.clone()).queue(&queue.url).dead_letter_queue(&dead.name);
+    let consumer =
+        Sqs::new(queue.client.clone()).subscribe(&queue.url, "ledger").dead_letter_queue(&dead.name);
     let consumer = consumer.configure_client(|config| config.wait_time(Duration::from_secs(1)));
     let service = Service::new(fixture.store.clone()).consume(consumer, Plain(fixture.handler.as_handler()));
     let service = tokio::spawn(service.run_until(stop.clone().cancelled_owned()));
@@ -37,7 +38,8 @@ async fn dead_letters_of_a_service_and_of_sqs_are_collected_and_redriven_once() 
     assert_fails(&collect(&[&dead.url.replace("//", "//app:hunter2@")]), 2, "a queue's URL");
     assert_fails(&collect(&[&dead.name]), 2, "pass --yes");
     assert_eq!(dead.count().await, 2);
-    let output = collect(&[&dead.url, "--yes"]);
+    assert_fails(&collect(&[&dead.url, "--yes"]), 2, "names no scope");
+    let output = collect(&[&dead.url, "--scope", "ledger", "--yes"]);
     assert!(output.status.success(), "{output:?}");
     assert_eq!(dead.count().await, 0);
     fixture.fix_and_redrive(2).await;

@@ -243,7 +243,6 @@ impl PullError {
     }
 
     /// Returns this error as the result of the check `connection`.
-    #[must_use]
     pub fn finding(&self) -> Finding {
         match self.kind {
             PullErrorKind::Fatal => Finding::failed("connection", &self.message, ""),

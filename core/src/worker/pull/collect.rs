@@ -61,7 +61,6 @@ pub enum CollectError {
 /// ```
 pub struct PullCollector {
     client: Arc<dyn PullClient>,
-    subscription: Subscription,
     count: u64,
 }
 
@@ -78,14 +77,20 @@ impl PullCollector {
     /// # Errors
     /// Fails if the client can't subscribe, or can't count the messages.
     pub async fn open(client: Arc<dyn PullClient>) -> Result<Self, PullError> {
-        let subscription =
-            with_timeout(&SystemClock, SUBSCRIBE_TIMEOUT, client.subscribe()).await?.checked()?;
+        subscribe(&*client).await?;
         let count = with_timeout(&SystemClock, CALL_TIMEOUT, client.lag()).await?.ok_or_else(|| {
             PullError::fatal(
                 "the dead letters can't be counted; give this client permission to inspect the queue",
             )
         })?;
-        Ok(Self { client, subscription, count })
+        Ok(Self::new(client, count))
+    }
+
+    /// For adapters whose subscription changes the broker: takes the adapter's own `count` of the dead letters, and
+    /// does not use `client` before [`collect`](Self::collect).
+    #[must_use]
+    pub fn new(client: Arc<dyn PullClient>, count: u64) -> Self {
+        Self { client, count }
     }
 
     /// Returns the number of dead letters that the queue had.
@@ -130,8 +135,9 @@ impl PullCollector {
         operator.collect(&[], scope, Reading::Moves).await?;
         operator.overview().await?;
 
+        let subscription = subscribe(&*self.client).await?;
         let (mut stored, stop) = (0, CancellationToken::new());
-        let max_batch = self.subscription.max_batch.min(STORE_CONCURRENCY);
+        let max_batch = subscription.max_batch.min(STORE_CONCURRENCY);
         while stored < self.count {
             let max = usize::try_from(self.count - stored).unwrap_or(usize::MAX).min(max_batch);
             let batch =
@@ -145,7 +151,7 @@ impl PullCollector {
                 batch.iter().map(|pulled| store(operator, &pulled.delivery, scope, on_error)).collect();
             let results = tokio::select! {
                 results = join_all(writes) => results,
-                never = self.keep_extending(&receipts) => match never {},
+                never = self.keep_extending(&receipts, subscription.deadline) => match never {},
             };
             let (mut acks, mut requeues) = (Vec::new(), Vec::new());
             for (receipt, is_stored) in receipts.into_iter().zip(results) {
@@ -165,8 +171,7 @@ impl PullCollector {
     }
 
     /// Extends the deadlines until an extension fails, after which the receipts may have expired.
-    async fn keep_extending(&self, receipts: &[Receipt]) -> Infallible {
-        let deadline = self.subscription.deadline;
+    async fn keep_extending(&self, receipts: &[Receipt], deadline: Duration) -> Infallible {
         loop {
             SystemClock.sleep(deadline / 3).await;
             let results =
@@ -178,6 +183,10 @@ impl PullCollector {
     }
 }
 
+async fn subscribe(client: &dyn PullClient) -> Result<Subscription, PullError> {
+    with_timeout(&SystemClock, SUBSCRIBE_TIMEOUT, client.subscribe()).await?.checked()
+}
+
 /// Stores a dead letter, retrying until the store responds. Returns false if the dead letter has no scope.
 async fn store(
     operator: &Operator,
@@ -185,6 +194,10 @@ async fn store(
     scope: Option<&Scope>,
     on_error: &(dyn Fn(&OperatorError) + Sync),
 ) -> bool {
+    // The operator would fall back to the source queue's name, but no worker may have that scope.
+    if scope.is_none() && dead_letter.header("einmal-scope").next().is_none() {
+        return false;
+    }
     let mut failures = 0_u32;
     loop {
         match operator.collect(std::slice::from_ref(dead_letter), scope, Reading::Moves).await {
