@@ -19,7 +19,7 @@ async fn book(context: Context) -> Result<(), Failure> {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    tracing_subscriber::fmt().init();
+    tracing_subscriber::fmt().with_env_filter("info,aws_=warn").init();
     let store = SledStore::open(SledConfig::new("ledger-store")?).await?;
     let config = SqsConfig::builder(einmal_sqs::client_from_env().await, "payments").build()?;
     let worker = SqsWorker::builder(config)

@@ -10,6 +10,8 @@ use super::servers::{Broker, ElasticMq, NatsServer};
 use crate::common::{TIMEOUT, until};
 
 const IS_CHILD: &str = "EINMAL_TEST_README";
+/// Even directives that name the clients must not reveal a payload.
+const LEVELS: &str = "trace,async_nats=trace,aws_smithy_runtime=trace";
 const PAYMENT: &str = r#"{"id": "p1", "account": 7, "cents": 100, "note": "hunter2"}"#;
 
 #[rustfmt::skip]
@@ -71,7 +73,7 @@ fn assert_sends_one_receipt<B: Broker>(main: fn() -> anyhow::Result<()>) {
             (tempfile::tempdir().unwrap(), Command::new(std::env::current_exe().unwrap()));
         let log = folder.path().join("log");
         command.args(["--exact", std::thread::current().name().unwrap()]).current_dir(&folder);
-        command.env_clear().envs(broker.variables()).env(IS_CHILD, "1").env("RUST_LOG", "trace");
+        command.env_clear().envs(broker.variables()).env(IS_CHILD, "1").env("RUST_LOG", LEVELS);
         let mut program = Program(command.stderr(File::create(&log).unwrap()).spawn().unwrap());
         broker.until_empty("payments").await;
         until_async("the receipt", TIMEOUT, async || broker.count("receipts").await > 0).await;
@@ -79,6 +81,8 @@ fn assert_sends_one_receipt<B: Broker>(main: fn() -> anyhow::Result<()>) {
         until("the exit", || program.0.try_wait().unwrap().is_some()).await;
         let log = std::fs::read_to_string(log).unwrap();
         assert!(program.0.wait().unwrap().success() && log.contains("succeeded=1 "), "{log}");
+        let mut clients = log.lines().filter(|line| line.contains(" async_nats") || line.contains(" aws_"));
+        assert_eq!(clients.find(|line| !line.contains(" WARN ") && !line.contains(" ERROR ")), None);
         assert!(!log.contains("hunter2"), "the log has the payload");
         assert_eq!(broker.count("receipts").await, 1);
     });
