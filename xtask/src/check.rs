@@ -36,6 +36,7 @@ const STEPS: &[Step] = &[
     ("licences, sources, advisories", deny::run),
     ("core, app, PostgreSQL and Redis without features", lints_without_features),
     ("core with only fjall", lints_with_only_fjall),
+    ("the command with its default features", lints_of_default_command),
     ("lints", lints),
     ("lints of the benchmarks", bench::lints),
     ("the edge example on aarch64", edge::run),
@@ -74,6 +75,11 @@ fn lints_without_features(root: &Path) -> Result<()> {
 fn lints_with_only_fjall(root: &Path) -> Result<()> {
     let fjall = ["clippy", "-p", "einmal", "--no-default-features", "--features", "fjall", "--all-targets"];
     run_command(cargo(root).args(fjall).args(["--", "-D", "warnings"]))
+}
+
+/// Lints the command as `cargo install` builds it. Its tests are omitted, because they enable the feature `sqs`.
+fn lints_of_default_command(root: &Path) -> Result<()> {
+    run_command(cargo(root).args(["clippy", "-p", "einmal-cli", "--bin", "einmal", "--", "-D", "warnings"]))
 }
 
 /// Lints the workspace with all client features. The docs and the tests in CI use the same features, so they share
