@@ -52,7 +52,7 @@ pub async fn check(
 
 pub(crate) fn missing_consumer(NatsConfig { stream, consumer, .. }: &NatsConfig) -> Finding {
     let found = format!("there is no stream {stream:?} with a consumer {consumer:?}");
-    Finding::failed("consumer", found, "create them, or let the worker declare them")
+    Finding::failed("consumer", found, "check the names, and create them or use `declare_stream`")
 }
 
 pub(crate) fn consumer(config: &NatsConfig, settings: &ConsumerConfig, policy: &Policy) -> Vec<Finding> {
@@ -120,39 +120,36 @@ pub(crate) async fn streams(
     if let Some(to) = dead_letters {
         let found = |text| format!("the dead-letter subject {to:?} {text}");
         let is_consumed = filters.iter().any(|filter| subject::matches(filter, to));
-        let result = match session.stream_for(to).await {
-            Ok(Some(name)) if name == config.stream && is_consumed => Ok(Finding::failed(
-                "dead_letters",
-                found("is read by this consumer"),
-                "choose another subject",
-            )),
-            Ok(Some(name)) => durability(session, "dead_letters", &name).await,
-            Ok(None) if config.declares => Ok(Finding::passed("dead_letters", found("will get a stream"))),
-            Ok(None) => Ok(Finding::warning("dead_letters", found("has no stream"), "create or declare one")),
-            Err(error) => Err(error),
+        let finding = async {
+            Ok(Some(match session.stream_for(to).await? {
+                Some(name) if name == config.stream && is_consumed => {
+                    Finding::failed("dead_letters", found("is read by this consumer"), "choose another")
+                }
+                Some(name) => return durability(session, "dead_letters", &name).await,
+                None if config.declares => Finding::passed("dead_letters", found("will get a stream")),
+                None => Finding::warning("dead_letters", found("has no stream"), "create or declare one"),
+            }))
         };
-        results.push(("dead_letters", result));
+        results.push(("dead_letters", finding.await));
     }
     let tolerate = |(check, result)| match result {
         Err(error @ Error::Unavailable(_)) => Err(error),
-        Err(error) => Ok(Finding::unchecked(check, format!("can't inspect the stream: {error}"), "")),
+        Err(error) => Ok(Some(Finding::unchecked(check, format!("can't inspect the stream: {error}"), ""))),
         finding => finding,
     };
-    results.into_iter().map(tolerate).collect()
+    results.into_iter().map(tolerate).filter_map(Result::transpose).collect()
 }
 
-async fn durability(session: &Session, check: &'static str, stream: &str) -> Result<Finding, Error> {
+async fn durability(session: &Session, check: &'static str, stream: &str) -> Result<Option<Finding>, Error> {
     let found = |text| format!("the stream {stream:?} {text}");
-    let Some(info) = session.stream(stream).await? else {
-        return Ok(Finding::passed(check, found("does not exist yet")));
-    };
+    let Some(info) = session.stream(stream).await? else { return Ok(None) };
     let has = |field, value: Value| info.pointer(field) == Some(&value);
     let discards = has("/config/retention", "interest".into()) && has("/state/consumer_count", 0.into());
-    Ok(if discards && check == "dead_letters" {
+    Ok(Some(if discards && check == "dead_letters" {
         Finding::failed(check, found("discards dead letters, as it has no consumer"), "use limits retention")
     } else if has("/config/storage", "memory".into()) {
         Finding::warning(check, found("is in memory, so a restart loses its messages"), "use file storage")
     } else {
         Finding::passed(check, found("has file storage"))
-    })
+    }))
 }

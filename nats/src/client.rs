@@ -27,7 +27,7 @@ pub(crate) enum Error {
     Refused(String),
     #[error("{0}; give the user this permission")]
     Denied(String),
-    #[error("JetStream does not respond on {0:?}; check that it is enabled, and that the stream exists")]
+    #[error("JetStream does not respond on {0:?}; it is disabled, or the stream is missing or has no leader")]
     NoResponse(String),
     #[error("the message is too large for the server's max_payload or the stream's max_msg_size")]
     TooLarge,

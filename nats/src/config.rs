@@ -112,11 +112,8 @@ impl NatsConfigBuilder {
         let mut subjects = config.stream_subjects.iter().flatten();
         subjects.try_for_each(|filter| subject::check_filter("declare_stream", filter))?;
         if let Some(wait) = &config.ack_wait {
-            InvalidSetting::unless_within(
-                "ack_wait",
-                wait,
-                Duration::from_secs(1)..=Duration::from_hours(24),
-            )?;
+            let range = Duration::from_secs(1)..=Duration::from_hours(24);
+            InvalidSetting::unless_within("ack_wait", wait, range)?;
         }
         Ok(NatsConfig { connection: config.connection.checked()?, ..config })
     }

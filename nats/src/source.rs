@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::api::Consumer;
+use crate::client::api::{Consumer, ConsumerConfig};
 use crate::client::{Connector, Error, Result, Session, TIMEOUT, unreadable};
 use crate::message::{POSITION_HEADER, Received};
 use crate::{NatsConfig, check, dead_letter};
@@ -80,33 +80,38 @@ impl Source {
 
     /// Sends one pull request. With `no_wait` and `expires`, the server waits for the first message but not for more.
     async fn request(&self, session: &Session, max: usize, wait: Duration, batch: &mut Batch) -> Result<()> {
-        let request = {
-            let limits = &self.state().consumer.config;
-            let max_bytes = at_most(session.client.max_payload() + (8 << 20), limits.max_bytes);
-            let expires = at_most(wait.as_nanos(), limits.max_expires);
-            json!({ "batch": max, "max_bytes": max_bytes, "expires": expires, "no_wait": true }).to_string()
-        };
+        let ConsumerConfig { max_bytes, max_expires, .. } = self.state().consumer.config;
+        let max_bytes = at_most(session.client.max_payload() + (8 << 20), max_bytes);
+        let expires = at_most(wait.as_nanos(), max_expires);
+        let request = json!({ "batch": max, "max_bytes": max_bytes, "expires": expires, "no_wait": true });
         let subject = format!("{}.CONSUMER.MSG.NEXT.{}", session.api_prefix, self.config.queue);
+        let no_response = || Error::NoResponse(subject.clone());
         let receive = async {
-            let (client, inbox) = (&session.client, session.client.new_inbox());
+            let (client, inbox, mut expected) = (&session.client, session.client.new_inbox(), max);
             let mut replies = client.subscribe(inbox.clone()).await.map_err(|_| Error::lost())?;
-            let sent = client.publish_with_reply(subject.clone(), inbox, request.into()).await;
+            let sent = client.publish_with_reply(subject.clone(), inbox, request.to_string().into()).await;
             sent.map_err(|_| Error::lost())?;
-            while batch.len() < max {
+            while batch.len() < expected {
                 let mut next = timeout(wait + SILENCE, replies.next()).await;
                 if next.is_err() {
                     // NATS 2.9 can drop an expired request silently. A round trip rules out a slow connection.
-                    let consumer = session.consumer(&self.config).await?;
-                    consumer.ok_or_else(|| Error::NoResponse(subject.clone()))?;
-                    next = timeout(SILENCE, replies.next()).await;
+                    session.consumer(&self.config).await?.ok_or_else(no_response)?;
+                    // A newer cluster holds each delivery until a quorum has recorded it.
+                    let is_old = client.server_info().version.starts_with("2.9.");
+                    next = timeout(if is_old { SILENCE } else { 2 * MAX_WAIT }, replies.next()).await;
                 }
                 let Ok(reply) = next else { break };
                 let reply = reply.ok_or_else(Error::lost)?;
+                let unused = reply.headers.as_ref().and_then(|headers| headers.get("Nats-Pending-Messages"));
+                let unused = unused.and_then(|count| count.as_str().parse().ok()).unwrap_or(max);
                 match (Received::new(&reply), reply.status.map_or(0, u16::from), reply.description) {
                     (Some(message), ..) => batch.push(message),
                     (None, 404 | 408, _) => break,
+                    // The status of a full batch can overtake its messages.
+                    (None, 409, _) if unused < max => expected = max - unused,
+                    (None, 409, Some(text)) if text == "Leadership Change" => break,
                     (None, code, Some(text)) => return Err(Error::Api(code.into(), text)),
-                    (None, _, None) => return Err(Error::NoResponse(subject.clone())),
+                    (None, _, None) => return Err(no_response()),
                 }
             }
             Ok(())
@@ -150,9 +155,8 @@ impl Source {
         }
         let (current, mut replies) = (format!("{} ", self.state().generation), Vec::new());
         let results = entries.into_iter().map(|(receipt, body)| {
-            let subject =
-                receipt.strip_prefix(&current).ok_or_else(|| PullError::expired("the consumer was replaced"));
-            subject.map(|subject| replies.push((subject.to_owned(), body)))
+            let added = receipt.strip_prefix(&current).map(|to| replies.push((to.to_owned(), body)));
+            added.ok_or_else(|| PullError::expired("the consumer was replaced"))
         });
         let results = results.collect();
         if let Some((last, last_body)) = replies.pop() {

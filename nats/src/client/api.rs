@@ -14,6 +14,7 @@ use crate::NatsConfig;
 const NOT_FOUND: [u32; 3] = [10014, 10037, 10059];
 /// The error codes for an oversized message and for oversized headers.
 const TOO_LARGE: [u32; 2] = [10054, 10097];
+const NO_LEADER: u32 = 10008;
 
 #[derive(Debug, Default, Deserialize)]
 pub(crate) struct Consumer {
@@ -149,6 +150,7 @@ fn parse(subject: &str, response: &[u8]) -> Result<Value> {
     match error.get("description").and_then(Value::as_str) {
         None => Err(Error::NoResponse(subject.into())),
         Some(_) if TOO_LARGE.contains(&code) => Err(Error::TooLarge),
+        Some(text) if code == NO_LEADER => Err(Error::Unavailable(format!("{text}; check its quorum"))),
         Some(text) => Err(Error::Api(code, text.into())),
     }
 }

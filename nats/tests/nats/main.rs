@@ -10,6 +10,7 @@
 #[allow(dead_code, reason = "other test programs use the rest")]
 #[path = "../../../tests/tests/broker_support/mod.rs"]
 mod broker_support;
+mod cluster;
 mod conformance;
 mod dead_letters;
 mod faults;

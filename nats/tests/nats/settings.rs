@@ -105,3 +105,12 @@ fn invalid_settings_are_named_without_showing_secrets() {
         assert_eq!(NatsDestination::subject("host", subject).build().unwrap_err().field(), "subject");
     }
 }
+
+#[tokio::test]
+async fn missing_stream_is_named_as_the_cause_and_has_no_durability() {
+    let Some(nats) = Nats::start("").await else { return };
+    let config = NatsConfig::builder(nats.server.address(), "typo", "billing").declare().build().unwrap();
+    let findings = check(&config, &Policy::default(), None).await;
+    assert_eq!(findings.iter().map(|found| found.check).collect::<Vec<_>>(), ["connection", "consumer"]);
+    assert!(findings[1].to_string().contains("declare_stream"), "{findings:?}");
+}
