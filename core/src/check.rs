@@ -121,3 +121,4 @@ macro_rules! log_finding {
         }
     }};
 }
+pub(crate) use log_finding;

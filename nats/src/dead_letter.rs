@@ -44,8 +44,8 @@ impl DeadLetterSubject {
         }
     }
 
-    /// Returns a publisher with its own connection, so that a fault test can wrap it.
-    #[doc(hidden)]
+    /// Returns a publisher with its own connection, which you can wrap in your own [`DeadLetters`].
+    #[must_use]
     pub fn publisher(&self, config: &NatsConfig) -> impl DeadLetters + use<> {
         let connector = Arc::new(Connector::new(config.connection.clone()));
         Publisher { connector, subject: self.subject(config) }

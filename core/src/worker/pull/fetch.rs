@@ -14,6 +14,7 @@ use super::client::{
 use super::demand::Demand;
 use super::lag;
 use super::source::{Consumer, Sender};
+use crate::check::log_finding;
 use crate::clock::{jittered, timeout};
 use crate::worker::Lanes;
 
@@ -96,7 +97,7 @@ impl Fetcher<'_> {
         let subscription = result?.checked()?;
         let previous = std::mem::replace(&mut consumer.held().subscription, subscription.clone());
         for finding in subscription.findings.iter().filter(|finding| !previous.findings.contains(finding)) {
-            crate::log_finding!(finding, queue = %consumer.queue);
+            log_finding!(finding, queue = %consumer.queue);
         }
         consumer.call_due.notify_one();
         consumer.started.raised().await;
