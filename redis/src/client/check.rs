@@ -67,10 +67,10 @@ fn require(client: &Client, findings: &[Finding]) -> Result<(), CallError> {
     Err(CallError::new(if is_denied { Cause::Denied } else { Cause::Other }, StoreErrorKind::Misuse, message))
 }
 
-/// Turns the error for a denied, unknown or disabled command into `None`.
+/// Turns the error for a denied, unknown or disabled command into `None`. Any other error may be temporary.
 pub(super) fn unless_rejected<T>(response: Result<T, CallError>) -> Result<Option<T>, CallError> {
     match response {
-        Err(failure) if failure.cause == Cause::Denied || failure.is_rejection => Ok(None),
+        Err(failure) if failure.cause == Cause::Denied || failure.is_unsupported() => Ok(None),
         response => response.map(Some),
     }
 }
@@ -133,8 +133,7 @@ pub(super) async fn server(
     rollback::check(client, connection, topology, &settings, true).await?;
     // A durable store could run `INFO` and `CONFIG GET` at startup, so it keeps trying both to notice when they work
     // again.
-    let readable =
-        if client.is_durable { Readable { info: true, config: true } } else { settings.readable() };
+    let readable = if client.is_durable { Readable { info: true, config: true } } else { settings.readable };
     Ok((guarantees, wait, readable))
 }
 

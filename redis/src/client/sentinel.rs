@@ -29,6 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Once the newest report is this old, as in a process that was suspended, calls wait for the next poll.
 const MAX_AGE: Duration = Duration::from_secs(1);
 const MIN_POLL_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long the last report of a lost Sentinel counts. The others normally catch up with it within 2 s.
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(30);
 
 /// The last report of a Sentinel that responds.
 #[derive(Debug)]
@@ -44,7 +46,15 @@ struct Entry {
 #[derive(Debug)]
 struct View {
     entries: BTreeMap<Endpoint, Entry>,
+    /// The Sentinels in the address. The others may name the primary by an address that the store can't use.
+    listed: BTreeSet<Endpoint>,
     topology: Arc<Topology>,
+    /// The epoch of the report that `topology` follows.
+    epoch: u64,
+    /// Since when the best report names another primary at a lower epoch.
+    behind_since: Option<Instant>,
+    /// The Sentinels that were lost while they led a failover, with the time and the epoch of that moment.
+    lost_leaders: BTreeMap<Endpoint, (Instant, u64)>,
     is_failing_over: bool,
 }
 
@@ -59,7 +69,7 @@ impl View {
     }
 
     fn peers(&self) -> impl Iterator<Item = &Endpoint> {
-        self.entries.values().flat_map(|entry| &entry.report.peers)
+        self.entries.values().flat_map(|entry| &entry.report.peers).chain(self.lost_leaders.keys())
     }
 
     /// Replaces the report of `sentinel`, or removes it.
@@ -69,31 +79,58 @@ impl View {
             let switched_at = last
                 .and_then(|last| if last.report.primary == report.primary { last.switched_at } else { now });
             self.entries.insert(sentinel.clone(), Entry { report, received_at: now, switched_at });
+            self.lost_leaders.remove(sentinel);
+        } else if last.is_some_and(|last| self.is_leading(&last.report)) {
+            self.lost_leaders.insert(sentinel.clone(), (Instant::now(), self.epoch));
         }
-        // The other Sentinels learn of a failover after its leader, and name the old primary until then.
-        let is_current = |entry: &Entry| self.topology.is_primary(&entry.report.primary, 0);
-        let newest = self
-            .entries
-            .values()
-            .max_by_key(|entry| (entry.report.epoch, entry.switched_at, is_current(entry)));
-        if let Some(primary) =
-            newest.filter(|entry| !is_current(entry)).map(|entry| entry.report.primary.clone())
-        {
-            tracing::warn!("the Sentinels have made {primary} the primary, and the store continues there");
-            (self.topology, self.is_failing_over) = (Arc::new(Topology::Standalone(primary)), false);
-        }
-        let mut reports = self.entries.values().map(|entry| &entry.report);
-        let is_failing_over =
-            reports.any(|report| report.is_failing_over && self.topology.is_primary(&report.primary, 0));
+        self.choose_primary();
+        self.lost_leaders.retain(|_, (at, epoch)| self.epoch <= *epoch && at.elapsed() < CATCH_UP_LIMIT);
+        let is_failing_over = !self.lost_leaders.is_empty()
+            || self.entries.values().any(|entry| self.is_leading(&entry.report));
         match (std::mem::replace(&mut self.is_failing_over, is_failing_over), is_failing_over) {
             (false, true) => tracing::warn!(
                 "the Sentinel at {sentinel} has started a failover; nothing is confirmed until it ends"
             ),
             (true, false) => tracing::warn!(
-                "the failover has ended without a new primary, and the store continues on the old one"
+                "no Sentinel reports the failover any longer or names a new primary, so the store continues on the old one"
             ),
             _ => {}
         }
+    }
+
+    fn is_current(&self, report: &Report) -> bool {
+        self.topology.is_primary(&report.primary, 0)
+    }
+
+    /// Returns whether the Sentinel is replacing the current primary, which it may know by another address.
+    fn is_leading(&self, report: &Report) -> bool {
+        report.is_failing_over && (self.is_current(report) || report.epoch == self.epoch)
+    }
+
+    /// Follows the highest epoch, because the other Sentinels learn of a failover after its leader.
+    fn choose_primary(&mut self) {
+        let behind_since = self.behind_since.take();
+        let candidates = self.entries.iter().filter(|(sentinel, Entry { report, .. })| {
+            self.listed.contains(*sentinel) || report.epoch > self.epoch || self.is_current(report)
+        });
+        let best = candidates.max_by_key(|(sentinel, Entry { report, switched_at, .. })| {
+            (report.epoch, self.listed.contains(*sentinel), *switched_at, self.is_current(report))
+        });
+        let Some((_, Entry { report, .. })) = best else { return };
+        if !self.is_current(report) {
+            // A Sentinel that lags soon catches up. One that was rebuilt counts from 0 again, and never does.
+            let since = behind_since.unwrap_or_else(Instant::now);
+            if report.epoch < self.epoch && since.elapsed() < CATCH_UP_LIMIT {
+                self.behind_since = Some(since);
+                return;
+            }
+            let primary = report.primary.clone();
+            tracing::warn!("the Sentinels have made {primary} the primary, and the store continues there");
+            (self.topology, self.is_failing_over) = (Arc::new(Topology::Standalone(primary)), false);
+            self.lost_leaders.clear();
+        }
+        // This can lower the epoch, so that the first failover of rebuilt Sentinels is followed at once.
+        self.epoch = report.epoch;
     }
 }
 
@@ -112,7 +149,11 @@ impl Sentinels {
         let report = Report { primary: primary.clone(), epoch: 0, is_failing_over: false, peers: Vec::new() };
         let view = watch::Sender::new(View {
             entries: [(sentinel.clone(), Entry { report, received_at: None, switched_at: None })].into(),
+            listed: config.address.endpoints.iter().cloned().collect(),
             topology: Arc::new(Topology::Standalone(primary.clone())),
+            epoch: 0,
+            behind_since: None,
+            lost_leaders: BTreeMap::new(),
             is_failing_over: false,
         });
         let watcher = Arc::new(Watcher { config: config.clone(), name: name.clone(), view });
@@ -183,9 +224,7 @@ impl Watcher {
         loop {
             {
                 let view = changes.borrow_and_update();
-                for sentinel in
-                    self.config.address.endpoints.iter().chain(view.entries.keys()).chain(view.peers())
-                {
+                for sentinel in view.listed.iter().chain(view.entries.keys()).chain(view.peers()) {
                     if watched.insert(sentinel.clone()) {
                         watches.push(self.watch(sentinel.clone()));
                     }
@@ -211,8 +250,7 @@ impl Watcher {
             self.view.send_modify(|view| view.update(&sentinel, None));
             sleep(POLL_INTERVAL).await;
             let view = self.view.borrow();
-            let is_listed =
-                self.config.address.endpoints.iter().chain(view.peers()).any(|other| *other == sentinel);
+            let is_listed = view.listed.iter().chain(view.peers()).any(|other| *other == sentinel);
             if !is_listed && !view.entries.is_empty() {
                 return sentinel;
             }

@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use std::collections::HashMap;
 
 use einmal::check::Finding;
-use redis::cmd;
+use redis::{Cmd, FromRedisValue, cmd};
 
 use super::Client;
 use super::check::{Guarantees, log_warnings, unless_rejected};
@@ -37,20 +37,32 @@ pub(super) struct Settings {
     config: Option<HashMap<String, String>>,
     /// `WAITAOF` has failed because the append-only file is off.
     has_no_aof: bool,
+    /// The commands that the next check should send.
+    pub(super) readable: Readable,
+}
+
+/// Sends `command` if it `is_permitted`, and clears that flag if the server denies it or does not support it.
+async fn ask<T: FromRedisValue>(
+    connection: &Connection,
+    command: &Cmd,
+    is_permitted: &mut bool,
+) -> Result<Option<T>, CallError> {
+    if !*is_permitted {
+        return Ok(None);
+    }
+    match unless_rejected(connection.query(command).await) {
+        // This is either temporary, or a hosted service's own wording for a disabled command.
+        Err(failure) if failure.is_rejection => Ok(None),
+        response => response.inspect(|value| *is_permitted = value.is_some()),
+    }
 }
 
 impl Settings {
-    pub(super) async fn read(connection: &Connection, readable: Readable) -> Result<Self, CallError> {
-        let mut settings = Self { info: None, config: None, has_no_aof: false };
-        if readable.info {
-            // The default sections have every field that is needed, and some servers accept no list of sections.
-            settings.info = unless_rejected(connection.query(&cmd("INFO")).await)?;
-        }
-        if readable.config {
-            settings.config =
-                unless_rejected(connection.query(cmd("CONFIG").arg("GET").arg("*append*")).await)?;
-        }
-        Ok(settings)
+    pub(super) async fn read(connection: &Connection, mut readable: Readable) -> Result<Self, CallError> {
+        // The default sections have every field that is needed, and some servers accept no list of sections.
+        let info = ask(connection, &cmd("INFO"), &mut readable.info).await?;
+        let config = ask(connection, cmd("CONFIG").arg("GET").arg("*append*"), &mut readable.config).await?;
+        Ok(Self { info, config, has_no_aof: false, readable })
     }
 
     /// Reads the settings on a new connection, and tries the commands that wait for durability. Also returns how writes
@@ -101,10 +113,6 @@ impl Settings {
             findings.push(Finding::failed("replication", found, "set `wait_for_replicas` to 0"));
         }
         Ok((settings, wait, findings))
-    }
-
-    pub(super) const fn readable(&self) -> Readable {
-        Readable { info: self.info.is_some(), config: self.config.is_some() }
     }
 
     pub(super) fn info(&self, name: &str) -> Option<&str> {

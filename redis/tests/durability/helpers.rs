@@ -169,3 +169,9 @@ impl Node {
         .await;
     }
 }
+
+pub(crate) async fn skip_time(seconds: u64) {
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(seconds)).await;
+    tokio::time::resume();
+}

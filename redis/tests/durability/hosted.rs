@@ -1,5 +1,6 @@
 //! Tests on imitations of hosted services. A proxy adds each service's restriction to a real server.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 
@@ -17,6 +18,8 @@ use crate::proxy::parse_command;
 on_redis_and_valkey!(
     server_that_refuses_scripts_without_keys_works,
     checks_that_cannot_be_made_cause_a_warning,
+    temporary_error_does_not_turn_the_eviction_check_off,
+    marker_that_cannot_be_read_does_not_count_as_missing,
     server_that_takes_one_info_section_is_still_checked,
     server_that_can_never_work_is_refused_by_name,
     data_loss_is_refused_without_the_disk_wait_too,
@@ -114,6 +117,27 @@ async fn checks_that_cannot_be_made_cause_a_warning(program: &Path) {
     let (_proxy, config) =
         Restriction(|words| reject(words[0] == "WAITAOF", "internal error")).on(&node).await;
     assert_refused(connect(config).await, Unavailable, "internal error");
+}
+
+async fn temporary_error_does_not_turn_the_eviction_check_off(program: &Path) {
+    thread_local!(static IS_FAILING: Cell<bool> = const { Cell::new(true) });
+    let node = Node::start(program, &["maxmemory 1gb"]);
+    let (_proxy, config) =
+        Restriction(|words| reject(words[0] == "INFO" && IS_FAILING.get(), "internal error")).on(&node).await;
+    let store = connect(config).await.unwrap();
+    IS_FAILING.set(false);
+    node.query::<()>("CONFIG SET maxmemory-policy allkeys-lru").await;
+    assert_refused(store.purge_expired(1).await, Unavailable, "evicts keys");
+}
+
+async fn marker_that_cannot_be_read_does_not_count_as_missing(program: &Path) {
+    let node = Node::start(program, &[]);
+    // This is the marker of the other placement.
+    let restriction =
+        Restriction(|words| reject(words[0] == "GET" && words[1].ends_with("mark:0"), "internal error"));
+    let (_proxy, config) = restriction.on(&node).await;
+    assert_refused(connect(config).await, Unavailable, "internal error");
+    assert_eq!(node.query::<u32>("DBSIZE").await, 0);
 }
 
 async fn server_that_takes_one_info_section_is_still_checked(program: &Path) {

@@ -45,4 +45,5 @@ mod permissions;
 mod pools;
 mod proxy;
 mod retries;
+mod sentinels;
 mod sync_waits;

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::common::{Node, key, request};
 use crate::helpers::{
     WAIT_TIMEOUT, accept_request, assert_refused, claim_and_complete, connect, is_completed,
-    retry_while_unavailable,
+    retry_while_unavailable, skip_time,
 };
 use crate::log;
 
@@ -55,12 +55,6 @@ fn assert_healthy(health: &Health) {
 /// Returns how many errors that contain `text` were logged since the log was last read.
 fn errors_with(text: &str) -> usize {
     log::take_lines().lines().filter(|line| line.starts_with("ERROR") && line.contains(text)).count()
-}
-
-async fn skip_time(seconds: u64) {
-    tokio::time::pause();
-    tokio::time::advance(Duration::from_secs(seconds)).await;
-    tokio::time::resume();
 }
 
 /// Returns the sum of the counters with this name. Reading resets all counters.

@@ -44,6 +44,8 @@ pub(crate) struct Session<'a> {
     peers: Option<Vec<Endpoint>>,
     /// `None` if `SENTINEL MASTER` is refused.
     state: Option<Fields>,
+    /// The primary that the Sentinel named last.
+    primary: Option<Endpoint>,
     polls: u64,
 }
 
@@ -66,6 +68,7 @@ impl<'a> Session<'a> {
                 events,
                 peers: Some(Vec::new()),
                 state: Some(Fields::new()),
+                primary: None,
                 polls: 0,
             };
             let report = session.poll().await?;
@@ -87,12 +90,17 @@ impl<'a> Session<'a> {
             self.refresh().await?;
         }
         self.polls += 1;
-        // The state is read first, so that an old primary is never paired with a new epoch.
-        if self.state.is_some() {
-            self.state =
-                unless_rejected(self.connection.query(cmd("SENTINEL").arg("MASTER").arg(self.name)).await)?;
-        }
-        let primary = primary_of(&self.connection, self.name).await?;
+        // The state belongs to a primary only if the Sentinel named that primary both before and after it.
+        let primary = loop {
+            if self.state.is_some() {
+                let state = self.connection.query(cmd("SENTINEL").arg("MASTER").arg(self.name)).await;
+                self.state = unless_rejected(state)?;
+            }
+            let primary = primary_of(&self.connection, self.name).await?;
+            if self.primary.replace(primary.clone()).as_ref() == Some(&primary) {
+                break primary;
+            }
+        };
         let field =
             |name: &str| self.state.as_ref().and_then(|state| state.get(name)).map_or("", String::as_str);
         let is_failing_over = match field("failover-state") {
