@@ -74,6 +74,23 @@ pub fn read_partial(environment: &Environment) -> Result<Connection, InvalidSett
     Ok(Connection { client, password, tokens })
 }
 
+/// Returns each list of brokers that the variables name, without validating any other setting. There are several if
+/// more than one spelling is set.
+pub fn broker_lists(environment: &Environment) -> Result<Vec<String>, InvalidSetting> {
+    let mut lists = Vec::new();
+    for spelling in BROKERS.chunks(1) {
+        lists.extend(environment.get(spelling)?.map(|(_, list)| list.to_owned()));
+    }
+    if lists.is_empty()
+        && let Some(file) = environment.get(PROPERTIES)?
+    {
+        let mut client = ClientConfig::new();
+        read_properties(file, &mut client)?;
+        lists.extend(client.get("bootstrap.servers").map(str::to_owned));
+    }
+    Ok(lists)
+}
+
 /// Chooses one name for the settings that have two. With both present, one source would not reliably override another.
 #[must_use]
 pub fn canonical_name(name: &str) -> &str {

@@ -107,16 +107,20 @@ impl KafkaConnectionArgs {
 /// not be sent to another.
 fn service_settings(hosts: Option<&str>) -> Result<Connection> {
     // For a service, this variable may not differ from `KAFKA_BROKERS`. For the command, it takes precedence.
-    let connection = environment::read_partial(&Environment::from_process().without(BROKERS_VARIABLE))?;
-    let brokers =
-        connection.client.get(BOOTSTRAP_SERVERS).map(str::to_owned).or(from_environment(BROKERS_VARIABLE)?);
-    if let (Some(hosts), Some(brokers)) = (hosts, brokers)
-        && !hosts.split(',').all(|host| brokers.split(',').any(|broker| broker.trim() == host.trim()))
+    let variables = Environment::from_process().without(BROKERS_VARIABLE);
+    let mut lists = environment::broker_lists(&variables)?;
+    if lists.is_empty() {
+        lists.extend(from_environment(BROKERS_VARIABLE)?);
+    }
+    let contains = |list: &str, host: &str| list.split(',').any(|broker| broker.trim() == host.trim());
+    if let Some(hosts) = hosts
+        && !lists.is_empty()
+        && !lists.iter().any(|list| hosts.split(',').all(|host| contains(list, host)))
     {
         errln!("The KAFKA_* variables are ignored, because they are for other brokers.");
         return Ok(Connection::default());
     }
-    Ok(connection)
+    Ok(environment::read_partial(&variables)?)
 }
 
 fn set_lines(client: &mut ClientConfig, text: &str, origin: &str) -> Result<()> {

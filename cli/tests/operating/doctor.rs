@@ -148,6 +148,31 @@ fn missing_kafka_topic_fails_and_is_not_created() {
     doctor(&["kafka", &format!("app:{SECRET}@{hosts}"), "--topic", topic, "--group", topic], &[], 2);
 }
 
+/// Without a group, the command stops after it has read its settings, and connects to nothing.
+#[cfg(feature = "kafka")]
+#[test]
+fn invalid_kafka_variables_matter_only_for_their_own_brokers() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("properties"), "bootstrap.servers=own.invalid:9092").unwrap();
+    let (brokers, password) = (("KAFKA_BROKERS", "own.invalid:9092"), ("KAFKA_PASSWORD_FILE", "missing"));
+    for variables in [
+        &[password, brokers][..],
+        &[password, ("KAFKA_PROPERTIES_FILE", "properties")],
+        &[password, ("EINMAL_KAFKA_BROKERS", brokers.1)],
+        &[("KAFKA_USERNAME", "a"), ("KAFKA_SASL_USERNAME", "b"), brokers],
+        &[("KAFKA_PROPERTIES_FILE", "missing"), brokers],
+        &[("KAFKA_BOOTSTRAP_SERVERS", "third.invalid:9092"), brokers],
+    ] {
+        for (hosts, expected) in [(brokers.1, variables[0].0), ("other.invalid:9092", "with --group")] {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_einmal"));
+            command.args(["doctor", "kafka", hosts, "--topic", "t"]).current_dir(&folder);
+            let output = command.env_clear().envs(variables.iter().copied()).output().unwrap();
+            let stderr = String::from_utf8(output.stderr).unwrap();
+            assert!(stderr.contains(expected), "{hosts} with {variables:?}: {stderr}");
+        }
+    }
+}
+
 #[cfg(feature = "redis")]
 #[test]
 fn fix_that_names_a_setting_also_names_its_flag() {
