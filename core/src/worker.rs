@@ -71,7 +71,7 @@ pub use backups::{BackupId, Backups};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
 pub use member::Member;
 pub use ordering::Lanes;
-pub use source::{Ack, Assignment, Incoming, Refetch, Source};
+pub use source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};
 pub use summary::Summary;
 
 /// The concurrency and memory limits of a worker.

@@ -139,6 +139,10 @@ fn print_result(global: &GlobalArgs, stored: u64, missed: u64) -> Result<Exit> {
     if missed == 0 {
         return Ok(Exit::Success);
     }
-    errln!("Did not receive {}: expired, or taken by another consumer.", count_dead_letters(missed));
+    errln!(
+        "Did not receive {}: expired, taken by another consumer, counted approximately, or still hidden after an \
+        interrupted collect. Run this command again later, after any visibility timeout or AckWait has passed.",
+        count_dead_letters(missed)
+    );
     Ok(Exit::Partial)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use super::source::{Ack, Assignment, Incoming, Refetch, Source};
+use super::source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};
 use crate::flow::Message;
 use crate::flow::disposition::{Later, Settled};
 
@@ -25,6 +25,8 @@ pub(super) trait AnyAck: Send {
 
     fn requeue(&mut self, reason: Later, delay: Duration) -> BoxFuture<'_, bool>;
 
+    fn offer_claim(&mut self, claim: &ClaimWatch) -> bool;
+
     fn supports_offload(&self) -> bool {
         false
     }
@@ -41,6 +43,10 @@ impl<A: Ack> AnyAck for A {
 
     fn requeue(&mut self, reason: Later, delay: Duration) -> BoxFuture<'_, bool> {
         if reason == Later::Failed { self.return_failed(delay) } else { self.return_later(delay) }
+    }
+
+    fn offer_claim(&mut self, claim: &ClaimWatch) -> bool {
+        self.watch_claim(claim)
     }
 
     fn supports_offload(&self) -> bool {

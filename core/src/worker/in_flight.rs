@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use super::Shared;
 use super::erased::{AnyAck, ErasedIncoming};
 use super::offload::Offloaded;
-use super::source::Assignment;
+use super::source::{Assignment, ClaimWatch};
 use super::summary::FinalResult;
 use super::wait::WaitState;
 use crate::activity::Wait;
@@ -29,6 +29,8 @@ pub(super) struct InFlight {
     pub(super) offloaded: Option<Box<Offloaded>>,
     pub(super) assignment: Assignment,
     pub(super) ack: Option<Box<dyn AnyAck>>,
+    /// The latest claim, if the ack watches it.
+    watched: Option<ClaimWatch>,
     pub(super) shared: Arc<Shared>,
     pub(super) received_at: Duration,
     pub(super) budget_index: usize,
@@ -49,6 +51,7 @@ impl InFlight {
                 offloaded: None,
                 assignment,
                 ack: Some(ack),
+                watched: None,
                 shared,
                 received_at,
                 budget_index,
@@ -63,6 +66,20 @@ impl InFlight {
         flow::identify(flow, flow.mode.get(), &mut self.message, closing).await?;
         self.wait_state.iter_mut().for_each(|wait_state| wait_state.record_identified());
         Ok(())
+    }
+
+    /// Lets the ack watch a granted claim.
+    pub(super) fn offer_claim(&mut self, claimed: &Claimed) {
+        if let (Some(ack), Ok(lease)) = (&mut self.ack, claimed) {
+            self.watched = Some(ClaimWatch(Arc::clone(&lease.held))).filter(|claim| ack.offer_claim(claim));
+        }
+    }
+
+    /// A refused write can reveal the loss of the claim before any renewal does.
+    pub(super) fn record_unsettled(&self, reason: &Unsettled) {
+        if let Some(ClaimWatch(held)) = self.watched.as_ref().filter(|_| !reason.leaves_claim()) {
+            held.lost.raise();
+        }
     }
 
     pub(super) fn record_claim(&mut self, claimed: &Claimed) {

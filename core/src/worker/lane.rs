@@ -166,6 +166,7 @@ impl Lane<'_> {
         admission.refund(|| {
             count.saturating_sub(claims.iter().filter(|claimed| batch::awaits_run(claimed)).count())
         });
+        self.window.iter_mut().zip(&claims).for_each(|(item, claimed)| item.offer_claim(claimed));
         let unclaimed_count = self.window.len().saturating_sub(claims.len());
         self.claims = claims.into_iter();
         let (began, runnable_count) = (flow.clock.monotonic(), self.runnable_count());

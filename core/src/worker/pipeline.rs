@@ -170,6 +170,7 @@ impl<'a> Pipeline<'a> {
             } else if reason.leaves_claim() {
                 leases.push(completion.lease);
             }
+            item.iter().for_each(|item| item.record_unsettled(&reason));
             items.extend(item.map(|item| (item, reason)));
             items.extend(
                 duplicates.into_iter().map(|(duplicate, _)| (duplicate, Unsettled::Refused(Refusal::Behind))),

@@ -8,6 +8,8 @@
 //! - **Deadlines.** From receipt until the message is settled, its deadline is extended whenever a third has passed.
 //! - **Expired receipts.** After a deadline has passed, another worker may have the message, so it is neither extended
 //!   nor requeued. It is still processed and acknowledged, and the claim in the store decides which worker runs it.
+//! - **Lost claims.** The same applies once a message's lease in the store has expired or was taken over, until the
+//!   message is redelivered.
 //! - **Redeliveries** of a message that the worker still holds only replace its receipt.
 //! - **Waits.** A requeue uses up one of the broker's deliveries. So a message waits in the process if it is ordered,
 //!   if the wait is within the policy's [`max_wait`](crate::Policy::max_wait), or if half of its deliveries are used.

@@ -1,6 +1,7 @@
 //! The interface between an adapter and the worker: a [`Source`] yields deliveries, and an [`Ack`] settles each of
 //! them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -8,6 +9,7 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::flow::disposition::Settled;
+use crate::handler::HeldClaim;
 use crate::message::delivery::Delivery;
 
 /// Settles one delivery with its broker. Settling consumes the ack, so nothing is settled twice. If the ack is
@@ -58,6 +60,39 @@ pub trait Ack: Send + 'static {
     /// when the content fits into those limits. If it accepts another offer, the earlier `Refetch` is dropped.
     fn offload(&mut self) -> Option<Refetch> {
         None
+    }
+
+    /// Offers each claim that the store grants for this delivery, and returns whether the adapter watches it. Implement
+    /// it for a broker at which a worker must stop holding a message once its claim is lost. The default is `false`.
+    fn watch_claim(&mut self, claim: &ClaimWatch) -> bool {
+        let _ = claim;
+        false
+    }
+}
+
+/// Shows whether the worker has lost a delivery's claim in the store. See [`Ack::watch_claim`].
+///
+/// # Examples
+///
+/// ```
+/// fn may_extend_deadline(claim: Option<&einmal::worker::ClaimWatch>) -> bool {
+///     claim.is_none_or(|claim| !claim.is_lost())
+/// }
+/// ```
+#[derive(Clone)]
+pub struct ClaimWatch(pub(super) Arc<HeldClaim>);
+
+impl ClaimWatch {
+    /// Returns whether the lease has expired or was taken over. A claim that the worker has ended is not lost.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.0.lost.is_raised()
+    }
+}
+
+impl std::fmt::Debug for ClaimWatch {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ClaimWatch").field("is_lost", &self.is_lost()).finish()
     }
 }
 

@@ -215,6 +215,7 @@ impl Unordered {
         admission.refund(|| {
             admitted.saturating_sub(claims.iter().filter(|claimed| flow::batch::awaits_run(claimed)).count())
         });
+        items.iter_mut().zip(&claims).for_each(|(item, claimed)| item.offer_claim(claimed));
         claims
     }
 
@@ -327,6 +328,7 @@ impl Unordered {
             // A duplicate of this message was being claimed, in this batch or another.
             claimed =
                 Box::pin(claim::one(flow, flow.mode.get(), Subject::Message(&item.message), None)).await;
+            item.offer_claim(&claimed);
         }
         item.record_claim(&claimed);
         let stop = item.stop();

@@ -75,7 +75,10 @@ pub(super) async fn settle_or_wait(
             item.settle(&settled);
             return None;
         }
-        Disposition::Unsettled(unsettled) => wait_state.record_unsettled(shared, &item.message, unsettled)?,
+        Disposition::Unsettled(unsettled) => {
+            item.record_unsettled(&unsettled);
+            wait_state.record_unsettled(shared, &item.message, unsettled)?
+        }
         Disposition::Later { why, retry_after } => {
             (wait_state.store, wait_state.dead_letter, wait_state.waiting) =
                 (None, None, Some(shared.budget.hold(BlockCause::Waiting)));

@@ -11,7 +11,7 @@ use std::time::Duration;
 use einmal::operator::Operator;
 use einmal::worker::pull::{PullError, PullWorker, PullWorkerError};
 use einmal::worker::{CircuitBreaker, Lanes, PauseSwitch, Summary, WorkerBuilder};
-use einmal::{Clock, Context, Failure, MemoryConfig, MemoryStore, Policy, Scope};
+use einmal::{Clock, Context, DedupStore, Failure, MemoryConfig, MemoryStore, Policy, Scope};
 use einmal_testkit::{FaultyStore, ManualClock};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -66,6 +66,10 @@ impl Fixture {
     /// Starts a worker whose handler waits at the gate named after the message's kind. Then `takes:5` takes five
     /// seconds, `retries:5` is retried once after five seconds, and `fails:5` is retried every five seconds.
     fn start(&self, builder: WorkerBuilder<Model>) -> Running {
+        self.start_on(self.store.clone(), builder)
+    }
+
+    fn start_on(&self, store: impl DedupStore, builder: WorkerBuilder<Model>) -> Running {
         let parts = (self.clock.clone(), self.runs.clone(), self.gates.clone());
         let handler = move |context: Context| {
             let (clock, runs, gates) = parts.clone();
@@ -85,8 +89,7 @@ impl Fixture {
                 Ok(())
             }
         };
-        let (worker, shutdown) =
-            (Arc::new(builder.build(self.store.clone(), handler).unwrap()), CancellationToken::new());
+        let (worker, shutdown) = (Arc::new(builder.build(store, handler).unwrap()), CancellationToken::new());
         let (running, token) = (Arc::clone(&worker), shutdown.clone());
         Running { worker, shutdown, task: tokio::spawn(async move { running.run(token).await }) }
     }

@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::check::{Finding, Severity};
 use crate::clock::{Clock, timeout};
+use crate::error::InvalidSetting;
 use crate::message::delivery::Delivery;
 use crate::policy::{Backoff, Policy};
 
@@ -248,6 +249,12 @@ impl PullError {
             PullErrorKind::Fatal => Finding::failed("connection", &self.message, ""),
             _ => Finding::unreachable(&self.message, ""),
         }
+    }
+}
+
+impl From<InvalidSetting> for PullError {
+    fn from(error: InvalidSetting) -> Self {
+        Self::fatal(error.to_string())
     }
 }
 

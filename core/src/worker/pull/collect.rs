@@ -19,6 +19,8 @@ use crate::operator::{Collected, Operator, OperatorError, Reading};
 
 /// The number of dead letters that are written to the store concurrently.
 const STORE_CONCURRENCY: usize = 32;
+/// Collecting ends after this many empty fetches in a row. SQS can return nothing although it has messages.
+const MAX_EMPTY_FETCHES: u32 = 5;
 
 /// The counts of dead letters that [`PullCollector::collect`] has processed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,7 +28,8 @@ const STORE_CONCURRENCY: usize = 32;
 pub struct Moved {
     /// Dead letters that were stored and acknowledged.
     pub stored: u64,
-    /// Dead letters that were counted but never arrived, because they expired or another consumer took them.
+    /// Dead letters that were counted but never arrived. An interrupted collector hides some until their deadline, so
+    /// collect again after that. They may also have expired or gone to another consumer, or the count was approximate.
     pub missed: u64,
 }
 
@@ -136,15 +139,17 @@ impl PullCollector {
         operator.overview().await?;
 
         let subscription = subscribe(&*self.client).await?;
-        let (mut stored, stop) = (0, CancellationToken::new());
+        let (mut stored, mut empty_fetches, stop) = (0, 0, CancellationToken::new());
         let max_batch = subscription.max_batch.min(STORE_CONCURRENCY);
-        while stored < self.count {
+        while stored < self.count && empty_fetches < MAX_EMPTY_FETCHES {
             let max = usize::try_from(self.count - stored).unwrap_or(usize::MAX).min(max_batch);
             let batch =
                 with_timeout(&SystemClock, CALL_TIMEOUT, self.client.fetch(max, SHORT_WAIT, &stop)).await?;
             if batch.is_empty() {
-                break;
+                empty_fetches += 1;
+                continue;
             }
+            empty_fetches = 0;
             let receipts: Vec<_> = batch.iter().map(|pulled| Arc::clone(&pulled.receipt)).collect();
             // Store each separately, because retrying a batch would store its successful entries twice.
             let writes: Vec<_> =

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::client::{PullError, PullErrorKind, Pulled, Receipt, Subscription};
 use super::demand::Load;
+use crate::worker::ClaimWatch;
 use crate::worker::ordering::LaneId;
 
 /// The latest delivery of a message.
@@ -22,6 +23,8 @@ pub(super) struct Grant {
     delivery_count: Option<u32>,
     extension_error: Option<PullError>,
     is_expiry_counted: bool,
+    /// The latest claim in the store. A lost claim is never replaced, so only a redelivery ends its effect.
+    claim: Option<ClaimWatch>,
 }
 
 impl Grant {
@@ -37,9 +40,19 @@ impl Grant {
             delivery_count: pulled.delivery.attempt_hint(),
             extension_error: None,
             is_expiry_counted: false,
+            claim: None,
         };
         grant.restart(subscription.deadline, at);
         grant
+    }
+
+    fn is_claim_lost(&self) -> bool {
+        self.claim.as_ref().is_some_and(ClaimWatch::is_lost)
+    }
+
+    /// Returns whether the receipt may still be extended or requeued.
+    fn is_usable(&self, now: Duration) -> bool {
+        now < self.expires_at && !self.is_claim_lost()
     }
 
     /// The last tenth of the deadline is left for a call to reach the broker.
@@ -138,7 +151,7 @@ impl Held {
             // Concurrent fetches can return out of order.
             let held = &mut self.messages.get_mut(number)?.grant;
             if grant.delivery_count >= held.delivery_count {
-                *held = grant;
+                *held = Grant { claim: held.claim.take().filter(|claim| !claim.is_lost()), ..grant };
             }
             return None;
         }
@@ -149,6 +162,14 @@ impl Held {
         let message = Message { broker_id, grant, lane, size, received_at: at, is_extending: false };
         self.messages.insert(self.last_number, message);
         Some(self.last_number)
+    }
+
+    pub(super) fn watch_claim(&mut self, number: u64, claim: &ClaimWatch) {
+        if let Some(Message { grant, .. }) = self.messages.get_mut(&number)
+            && !grant.is_claim_lost()
+        {
+            grant.claim = Some(claim.clone());
+        }
     }
 
     fn remove(&mut self, number: u64) -> Option<Message> {
@@ -203,7 +224,7 @@ impl Held {
                 self.subscription.max_deliveries.is_some_and(|max| grant.delivery_count >= Some(max));
             sweep.on_last_delivery += usize::from(is_last);
             sweep.extension_error = sweep.extension_error.or_else(|| grant.extension_error.clone());
-            if *is_extending {
+            if *is_extending || grant.is_claim_lost() {
                 continue;
             }
             if now >= grant.expires_at {
@@ -225,7 +246,7 @@ impl Held {
             && let Some(number) = self.due_extensions.pop_front()
         {
             if let Some(Message { grant, is_extending, .. }) = self.messages.get_mut(&number)
-                && now < grant.expires_at
+                && grant.is_usable(now)
                 && now.saturating_add(self.subscription.deadline) <= grant.hold_ends_at
             {
                 *is_extending = true;
@@ -257,7 +278,7 @@ impl Held {
         }
     }
 
-    /// Removes and returns the next batch to requeue, in the order of receipt. Expired messages are only removed.
+    /// Removes and returns the next batch to requeue, in the order of receipt. Unusable receipts are only removed.
     pub(super) fn take_requeues(&mut self, now: Duration) -> Option<Batch<(Receipt, Duration)>> {
         let (mut batch, mut from) = (Batch::new(), 0);
         while batch.entries.len() < self.subscription.max_batch
@@ -269,7 +290,7 @@ impl Held {
             }
             self.requeues.remove(&number);
             if let Some(Message { grant, .. }) = self.remove(number)
-                && now < grant.expires_at
+                && grant.is_usable(now)
             {
                 let delay = at.min(grant.hold_ends_at).saturating_sub(now);
                 batch.push((Arc::clone(&grant.receipt), delay), &grant, now);

@@ -11,7 +11,7 @@ use super::held::Held;
 use crate::cancellation::Signal;
 use crate::clock::Clock;
 use crate::names;
-use crate::worker::{Ack, Assignment, Incoming, Shared, Source, Worker, WorkerConfig};
+use crate::worker::{Ack, Assignment, ClaimWatch, Incoming, Shared, Source, Worker, WorkerConfig};
 
 pub(super) struct Consumer {
     pub(super) shared: Arc<Shared>,
@@ -150,6 +150,13 @@ impl Ack for PullAck {
         let at = consumer.now().saturating_add(delay);
         delay > consumer.shared.flow.policy.max_wait()
             && number.take_if(|number| consumer.held().try_requeue(*number, at)).is_some()
+    }
+
+    fn watch_claim(&mut self, claim: &ClaimWatch) -> bool {
+        if let Some(number) = self.number {
+            self.consumer.held().watch_claim(number, claim);
+        }
+        true
     }
 }
 

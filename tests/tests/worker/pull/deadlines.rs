@@ -1,6 +1,7 @@
 //! Tests that deadlines are extended for exactly as long as the worker has the message, and which waits are requeued.
 
 use super::*;
+use crate::common::{key, store};
 
 #[tokio::test]
 async fn running_and_queued_messages_outlast_three_deadlines_without_a_redelivery() {
@@ -167,5 +168,53 @@ async fn retries_never_reach_the_brokers_delivery_limit() {
         assert_eq!(running.has_issue("deliveries"), limit == 1);
         test.until_empty().await;
         assert_eq!((test.deliveries(), test.runs.lines().len()), (deliveries, 8));
+    }
+}
+
+#[tokio::test]
+async fn receipt_is_neither_extended_nor_requeued_after_its_lease_was_lost() {
+    for lanes in ALL_LANES {
+        // The lease ends while the handler runs, or while its success or its failure waits for the store.
+        for kind in ["stuck", "succeeds", "fails:60"] {
+            let test = Fixture::new();
+            test.broker.state().subscription.deadline = 3 * MINUTE;
+            test.gates.close(kind);
+            test.publish(kind, 1);
+            // The fixture's own store is exclusive, so its leases are never lost.
+            let store = store(&test.clock);
+            let running = test.start_on(store.clone(), test.builder().lanes(lanes));
+            test.until(|| test.runs.lines().len() == 1).await;
+            store.faults().down(true);
+            if kind != "stuck" {
+                test.gates.open(kind);
+            }
+            test.wait(70 * SECOND).await;
+            test.stop(running).await;
+            assert_eq!(test.broker.state().log, [(Call::Fetch, 0)], "{lanes:?}, {kind}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn message_whose_outcome_was_refused_is_extended_again_only_after_its_redelivery() {
+    for lanes in ALL_LANES {
+        let test = Fixture::new();
+        test.publish("stuck", 1);
+        // The only process of a store keeps its leases during an outage, so only the refusal reveals the loss.
+        let _running = test.start(test.builder().lanes(lanes));
+        test.until(|| test.runs.lines().len() == 1).await;
+        test.store.faults().down(true);
+        test.wait(45 * SECOND).await;
+        test.store.inner().forget(&key("stuck-0")).await.unwrap();
+        test.store.faults().down(false);
+        test.gates.open("stuck");
+        test.wait(Duration::ZERO).await;
+        test.gates.close("stuck");
+        test.broker.state().log.clear();
+        test.wait(3 * DEADLINE).await;
+        assert_eq!(test.broker.state().log[..2], [(Call::Fetch, 0), (Call::Extend, 0)], "{lanes:?}");
+        test.gates.open("stuck");
+        test.until_empty().await;
+        assert_eq!((test.deliveries(), test.runs.lines().len()), (1, 2), "{lanes:?}");
     }
 }

@@ -142,3 +142,13 @@ async fn collector_acknowledges_only_counted_dead_letters_that_it_has_stored() {
     assert_eq!((moved.stored, moved.missed, test.broker.state().messages.len()), (25, 0, 3));
     assert_eq!(operator.dead_letters(&Filter::default(), 100).await.unwrap().len(), 25);
 }
+
+#[tokio::test]
+async fn collector_ends_only_after_five_empty_fetches_in_a_row() {
+    let (test, scope) = (Fixture::new(), Scope::new(SCOPE).unwrap());
+    test.publish("dead", 25);
+    test.broker.state().empty_fetches.extend((1..=4).chain(6..=9).chain(11..=15));
+    let collector = PullCollector::open(Arc::new(test.broker.clone())).await.unwrap();
+    let moved = collector.collect(&test.operator(), Some(&scope), |_| {}).await.unwrap();
+    assert_eq!((moved.stored, moved.missed), (20, 5));
+}

@@ -48,6 +48,8 @@ pub(super) struct State {
     pub(super) entry_errors: BTreeMap<(Call, usize), PullError>,
     /// Whether fetches return nothing, as at a limit of unacknowledged messages.
     pub(super) is_blocked: bool,
+    /// The numbers of the fetches that return nothing although messages are ready, counted from 1.
+    pub(super) empty_fetches: BTreeSet<usize>,
     pub(super) refuses_dead_letters: bool,
     dead_letters: Vec<Vec<u8>>,
 }
@@ -74,6 +76,7 @@ impl Model {
             latency: BTreeMap::new(),
             entry_errors: BTreeMap::new(),
             is_blocked: false,
+            empty_fetches: BTreeSet::new(),
             refuses_dead_letters: false,
             dead_letters: Vec::new(),
         };
@@ -170,6 +173,10 @@ impl PullClient for Model {
         stop: &CancellationToken,
     ) -> Result<Vec<Pulled>, PullError> {
         self.begin(Call::Fetch, max).await?;
+        let number = self.state().calls[&Call::Fetch];
+        if self.state().empty_fetches.contains(&number) {
+            return Ok(Vec::new());
+        }
         let mut waited = self.clock.sleep(wait);
         loop {
             let (changed, messages) = (self.changed.notified(), self.take(max));
