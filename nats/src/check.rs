@@ -56,7 +56,7 @@ pub(crate) fn missing_consumer(NatsConfig { stream, consumer, .. }: &NatsConfig)
 }
 
 pub(crate) fn consumer(config: &NatsConfig, settings: &ConsumerConfig, policy: &Policy) -> Vec<Finding> {
-    let ConsumerConfig { ack_policy, max_deliver, max_ack_pending, .. } = settings;
+    let ConsumerConfig { ack_policy, max_deliver, max_ack_pending, max_bytes, .. } = settings;
     let found = |text: &str| format!("the consumer {:?} {text}", config.queue);
     let refuse =
         |text| Finding::failed("consumer", found(text), "use another consumer, or recreate this one");
@@ -106,7 +106,10 @@ pub(crate) fn consumer(config: &NatsConfig, settings: &ConsumerConfig, policy: &
         1 => Finding::failed("delivery_limit", text, fix),
         _ => Finding::warning("delivery_limit", text, fix),
     };
-    vec![kind, acks, deadline, pending, limit]
+
+    let text = found(&format!("stalls at a message that exceeds its max_bytes of {max_bytes}"));
+    let size = Finding::warning("max_bytes", text, "remove that limit, or keep it above the largest message");
+    [kind, acks, deadline, pending, limit].into_iter().chain((*max_bytes > 0).then_some(size)).collect()
 }
 
 /// Checks the consumed stream and the dead letters' stream. A worker does not need the permissions for this.

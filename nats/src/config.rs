@@ -48,18 +48,6 @@ impl NatsConfig {
         })
     }
 
-    /// Returns the name of the stream.
-    #[must_use]
-    pub fn stream(&self) -> &str {
-        &self.stream
-    }
-
-    /// Returns the name of the consumer.
-    #[must_use]
-    pub fn consumer(&self) -> &str {
-        &self.consumer
-    }
-
     /// Returns the server's address without its secrets.
     #[must_use]
     pub fn broker(&self) -> String {

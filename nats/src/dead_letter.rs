@@ -9,15 +9,12 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
 
 use crate::NatsConfig;
 use crate::client::{Connector, Error, TIMEOUT};
-use crate::message::{Received, header};
+use crate::message::{RESERVED, Received, header};
 
 const SUBJECT_HEADER: &str = "einmal-subject";
 /// Holds a header that can't be copied as it is, as a percent-encoded `name=value`.
 const ESCAPED_HEADER: &str = "einmal-header";
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'=');
-/// Such headers instruct the stream, which could drop the dead letter as a duplicate, refuse it, or purge others.
-/// NATS 2.9 finds them even within other names and values.
-const RESERVED: &str = "Nats-";
 
 /// The subject that receives dead letters. A stream must store it.
 ///

@@ -7,7 +7,7 @@ use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::client::{Connector, Error};
-use crate::message::header;
+use crate::message::{RESERVED, header};
 use crate::{NatsConnection, subject};
 
 /// The characters that the CloudEvents binding for NATS escapes.
@@ -68,7 +68,8 @@ impl Destination for NatsDestination {
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
         let subject = message.address().unwrap_or(&self.subject);
         subject::check("the message's address", subject).map_err(Undelivered::rejected)?;
-        let invalid = "a NATS header needs an ASCII name without spaces or `:`, and one line of UTF-8";
+        let invalid = "a NATS header needs an ASCII name without spaces or `:`, and one line of UTF-8; \
+            `Nats-` is reserved for the names of the server's own headers";
         let headers = headers(message).ok_or_else(|| Undelivered::rejected(invalid))?;
         let session = self.connector.session().await.map_err(Undelivered::down)?;
         // Stop before the relay does, so that the error names the cause.
@@ -88,10 +89,13 @@ fn headers(message: &Outgoing) -> Option<HeaderMap> {
     let mut headers = HeaderMap::new();
     let content_type = message.content_type().map(|value| ("content-type", value.as_bytes()));
     for (name, value) in message.headers().map(|(name, value)| (name, &**value)).chain(content_type) {
-        header(name, value).map(|(name, value)| headers.append(name, value))?;
+        let hides_id = name.strip_prefix("Nats-Msg-Id").is_some_and(|rest| !rest.is_empty());
+        let is_ambiguous = |text: &str| hides_id || name.rfind(RESERVED) > Some(0) || text.contains(RESERVED);
+        let (name, value) = header(name, value).filter(|(_, value)| !is_ambiguous(value.as_str()))?;
+        headers.append(name, value);
     }
     for (name, value) in message.cloud_event() {
-        let value = utf8_percent_encode(&value, ESCAPED).to_string();
+        let value = utf8_percent_encode(&value, ESCAPED).to_string().replace(RESERVED, "Nats%2D");
         header(&format!("ce-{name}"), value.as_bytes()).map(|(name, value)| headers.insert(name, value))?;
     }
     headers.insert("Nats-Msg-Id", message.id().to_string());

@@ -7,6 +7,9 @@ use einmal::Header;
 /// A header that the worker adds to each delivery, with the value `<stream>.<sequence>.<time stored>`. As a message ID,
 /// it recognizes redeliveries, but not a message that was published twice.
 pub const POSITION_HEADER: &str = "stream-position";
+/// Such headers instruct the stream, which could drop the message as a duplicate, refuse it, or purge others.
+/// NATS 2.9 looks for them even within other names and values, and then misses the real header.
+pub(crate) const RESERVED: &str = "Nats-";
 
 /// A message of a stream.
 pub(crate) struct Received {
@@ -15,8 +18,8 @@ pub(crate) struct Received {
     pub(crate) payload: Bytes,
     pub(crate) reply: String,
     pub(crate) sequence: u64,
-    /// When the stream stored the message, usually in nanoseconds. Sequence numbers alone can be reused.
-    pub(crate) time: String,
+    /// When the stream stored the message, in nanoseconds. Sequence numbers alone can be reused.
+    pub(crate) time: u64,
     /// The number of deliveries, including this one.
     pub(crate) count: u32,
 }
@@ -46,7 +49,7 @@ impl Received {
             payload: Bytes::copy_from_slice(&message.payload),
             reply: reply.into(),
             sequence: sequence.parse().ok()?,
-            time: time.into(),
+            time: time.parse().ok()?,
             count: count.parse().unwrap_or(u32::MAX),
         })
     }

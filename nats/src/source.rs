@@ -8,7 +8,7 @@ use async_nats::HeaderMap;
 use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::worker::pull::{EntryResults, PullClient, PullError, Pulled, Receipt, Subscription};
-use einmal::{Delivery, Origin, Policy, Position, Timestamp};
+use einmal::{Clock, Delivery, Origin, Policy, Position, SystemClock, Timestamp};
 use futures_util::StreamExt;
 use serde_json::json;
 use tokio::time::timeout;
@@ -24,6 +24,7 @@ const MAX_WAIT: Duration = Duration::from_secs(1);
 /// At `MaxAckPending`, the server ends an incomplete batch only when the request expires.
 const BATCH_WAIT: Duration = Duration::from_millis(20);
 const SILENCE: Duration = Duration::from_millis(100);
+const CHECK_LIFETIME: Duration = Duration::from_secs(1);
 
 type Batch = Vec<Received>;
 
@@ -42,8 +43,10 @@ struct State {
     /// Counts the consumers of this name, and starts each receipt. If the stream was replaced, an old receipt would
     /// acknowledge another message.
     generation: u64,
-    /// The session of the last reply, if that succeeded. Otherwise the consumer may have been replaced since.
-    replied_on: Weak<Session>,
+    /// The session on which a reply last checked the consumer, unless a call has failed since.
+    checked_on: Weak<Session>,
+    /// A check expires, because a worker that is not fetching sees no failure when its consumer is replaced.
+    checked_until: Duration,
     has_new_settings: bool,
     was_disconnected: bool,
     last_received: u64,
@@ -125,9 +128,6 @@ impl Source {
         if let Err(error) = session.guard(&session.api_prefix, TIMEOUT, search).await {
             tracing::warn!(queue, %error, "can't check whether an unreadable message broke the connection");
         }
-        for sequence in found.keys() {
-            tracing::warn!(queue, sequence, "a malformed header or subject broke the connection");
-        }
         found.into_values().take(max).collect()
     }
 
@@ -142,16 +142,17 @@ impl Source {
         let delivery = Delivery::new(Position::in_queue(self.queue()), Some(message.payload))
             .with_key(Some(message.subject))
             .with_headers(message.headers)
-            .with_sent_at(message.time.parse().ok().map(|nanos: u64| Timestamp::from_micros(nanos / 1000)))
+            .with_sent_at(Some(Timestamp::from_micros(message.time / 1000)))
             .with_origin(origin.clone());
         Pulled::new(id, format!("{generation} {}", message.reply), delivery, Some(message.count))
     }
 
     /// Sends one reply for each receipt. The server handles them in order, so only the last needs a confirmation.
     async fn reply(&self, entries: Vec<(&Receipt, Bytes)>) -> EntryResults {
-        let session = self.connector.session().await?;
-        if self.state().replied_on.as_ptr() != Arc::as_ptr(&session) {
-            drop(self.update(self.read_consumer(&session).await?));
+        let (session, now) = (self.connector.session().await?, SystemClock.monotonic());
+        if self.state().checked_on.as_ptr() != Arc::as_ptr(&session) || now >= self.state().checked_until {
+            let mut state = self.update(self.read_consumer(&session).await?);
+            (state.checked_on, state.checked_until) = (Arc::downgrade(&session), now + CHECK_LIFETIME);
         }
         let (current, mut replies) = (format!("{} ", self.state().generation), Vec::new());
         let results = entries.into_iter().map(|(receipt, body)| {
@@ -164,8 +165,7 @@ impl Source {
                 session.client.publish(subject, body).await.map_err(|_| Error::lost())?;
             }
             let result = session.request(&last, (HeaderMap::new(), last_body), TIMEOUT).await;
-            self.state().replied_on = if result.is_ok() { Arc::downgrade(&session) } else { Weak::new() };
-            result?;
+            result.inspect_err(|_| self.state().checked_on = Weak::new())?;
         }
         Ok(results)
     }
@@ -187,6 +187,7 @@ impl PullClient for Source {
     }
 
     async fn subscribe(&self) -> Result<Subscription, PullError> {
+        self.state().checked_on = Weak::new();
         let (config, dead_letters) = (&self.config, self.dead_letters.as_deref());
         let refusal_is_fatal = config.fails_on_refusal && self.state().generation == 0;
         let session = self.connector.session().await.map_err(|error| match error {
@@ -219,6 +220,7 @@ impl PullClient for Source {
         if std::mem::take(&mut self.state().was_disconnected) {
             batch = self.find_unreadable(&session, max).await;
         } else if let Err(error) = self.pull(&session, max, &mut batch).await {
+            self.state().checked_on = Weak::new();
             self.state().was_disconnected = matches!(error, Error::Unavailable(_));
             if batch.is_empty() {
                 return Err(error.into());

@@ -58,8 +58,7 @@ impl Adapter for NatsConfig {
 /// # Errors
 /// Fails if a setting is invalid, the server is unavailable or denies access, or no stream stores the subject.
 pub async fn collector(nats: impl Into<NatsConnection>, subject: &str) -> Result<PullCollector, PullError> {
-    let invalid = |error: InvalidSetting| PullError::fatal(error.to_string());
-    let nats = subject::check("subject", subject).and_then(|()| nats.into().checked()).map_err(invalid)?;
+    let nats = subject::check("subject", subject).and_then(|()| nats.into().checked())?;
     let failed = |error| match error {
         Error::Unavailable(message) => PullError::unavailable(message),
         error => PullError::fatal(error.to_string()),
@@ -67,10 +66,9 @@ pub async fn collector(nats: impl Into<NatsConnection>, subject: &str) -> Result
     let session = Connector::new(nats.clone()).session().await.map_err(failed)?;
     let missing = || PullError::fatal(format!("no stream stores {subject:?}"));
     let stream = session.stream_for(subject).await.map_err(failed)?.ok_or_else(missing)?;
-    let name =
-        format!("einmal-collect-{}", utf8_percent_encode(subject, NON_ALPHANUMERIC)).replace("%2D", "-");
-    let config = NatsConfig::builder(nats, stream, name.replace('%', "_")).declare().filter(subject).build();
-    let config = config.map_err(invalid)?;
+    let encoded = utf8_percent_encode(subject, NON_ALPHANUMERIC);
+    let name = format!("einmal-collect-{encoded}").replace("%2D", "-").replace('%', "_");
+    let config = NatsConfig::builder(nats, stream, name).declare().filter(subject).build()?;
     let count = session.unacknowledged(&config, subject).await.map_err(failed)?;
     Ok(PullCollector::new(Arc::new(Source::new(config, None, None)), count))
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use async_nats::{HeaderName, StatusCode};
+use async_nats::{HeaderName, StatusCode, datetime};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use einmal::Header;
@@ -29,7 +29,7 @@ pub(crate) async fn find(
     };
     let (path, floor) = (format!("STREAM.MSG.GET.{}", config.stream), info.ack_floor.stream_seq);
     let starts = Some(last_received).filter(|last| *last > floor).into_iter().chain([floor]);
-    let filters = info.config.filters();
+    let (queue, filters) = (&config.queue, info.config.filters());
     let searches: Vec<_> =
         starts.flat_map(|start| filters.iter().map(move |filter| (start, *filter))).collect();
     for (mut sequence, filter) in searches {
@@ -42,23 +42,26 @@ pub(crate) async fn find(
                 break;
             }
             let text = |name| field(name).and_then(Value::as_str).unwrap_or_default();
-            let decode =
-                |name| BASE64_STANDARD.decode(text(name)).map_err(|_| Error::NoResponse(path.clone()));
+            let malformed = || Error::NoResponse(path.clone());
+            let decode = |name| BASE64_STANDARD.decode(text(name)).map_err(|_| malformed());
             let (subject, block) = (text("subject"), decode("hdrs")?);
-            if !is_readable(subject, &block) {
+            if !is_readable(subject, &block) && !found.contains_key(&sequence) {
+                tracing::warn!(queue, sequence, "a malformed header or subject broke the connection");
                 // The server identifies an acknowledged message only by its sequence number.
-                let reply =
-                    format!("$JS.ACK.{}.2.{sequence}.{}.0.0", config.queue, info.delivered.consumer_seq);
-                let (subject, time) = (subject.to_owned().into(), text("time").to_owned());
+                let reply = format!("$JS.ACK.{queue}.2.{sequence}.{}.0.0", info.delivered.consumer_seq);
+                let (subject, time) = (subject.to_owned().into(), nanos(text("time")).ok_or_else(malformed)?);
                 let (headers, payload) = (headers(&block), decode("data")?.into());
-                found.insert(
-                    sequence,
-                    Received { subject, headers, payload, reply, sequence, time, count: 2 },
-                );
+                let message = Received { subject, headers, payload, reply, sequence, time, count: 2 };
+                found.insert(sequence, message);
             }
         }
     }
     Ok(())
+}
+
+fn nanos(time: &str) -> Option<u64> {
+    let time = std::time::SystemTime::from(datetime::parse_rfc3339(time).ok()?);
+    time.duration_since(std::time::UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
 }
 
 fn is_readable(subject: &str, block: &[u8]) -> bool {
@@ -66,8 +69,10 @@ fn is_readable(subject: &str, block: &[u8]) -> bool {
     let Some(status) = lines.next().unwrap_or("NATS/1.0").strip_prefix("NATS/1.0") else { return false };
     let is_header =
         |line: &str| line.split_once(':').is_some_and(|(name, _)| name.parse::<HeaderName>().is_ok());
+    let is_folded = |above: &str, line: &str| !above.is_empty() && line.starts_with(char::is_whitespace);
+    let mut pairs = std::iter::once("").chain(lines.clone()).zip(lines);
     status.trim().split(' ').next().is_none_or(|code| code.is_empty() || code.parse::<StatusCode>().is_ok())
-        && lines.all(|line| line.is_empty() || is_header(line))
+        && pairs.all(|(above, line)| line.is_empty() || is_header(line) || is_folded(above, line))
         && !subject.contains(|c: char| c.is_whitespace() || c == char::REPLACEMENT_CHARACTER)
 }
 

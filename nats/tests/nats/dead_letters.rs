@@ -3,7 +3,9 @@
 use std::io::Write;
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
+use std::time::{SystemTime, UNIX_EPOCH};
 
+use async_nats::datetime::parse_rfc3339;
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
 use einmal::{Context, Failure, MemoryStore};
 use einmal_nats::collector;
@@ -12,7 +14,9 @@ use einmal_tests::running::{Running, Runs, WAIT_TIMEOUT};
 use serde_json::{Value, json};
 
 use crate::broker_support::{parses_json, rejects_first_run};
-use crate::fixture::{DEAD_LETTER_SUBJECT, DEAD_LETTERS, Nats, SECOND, builder, header, start};
+use crate::fixture::{
+    DEAD_LETTER_SUBJECT, DEAD_LETTERS, Nats, SECOND, builder, fetch_one, header, start, subscribe,
+};
 
 async fn redrive_all(store: &MemoryStore, expected: usize) {
     let operator = Operator::new(store.clone());
@@ -75,6 +79,21 @@ async fn odd_headers_block_no_message_and_survive_collection_and_redrive() {
     running.until("the redrive", || Ok(running.worker().summary().ran_ok == 6)).await.unwrap();
     let latin = ("latin".into(), Some(vec![0xfc].into()));
     assert!(seen.lock().unwrap().iter().any(|(_, headers, _)| headers.contains(&latin)));
+}
+
+#[tokio::test]
+async fn only_an_unreadable_message_is_read_from_the_stream_and_it_has_the_usual_position() {
+    let Some(nats) = Nats::start("").await else { return };
+    let client = subscribe(nats.config().declare()).await;
+    for (sequence, headers) in [(1, &b"folded: a\r\n b\r\n\tc"[..]), (2, b"latin: \xfc")] {
+        send_raw(&nats, "orders.raw", headers).await;
+        let stored = nats.api("STREAM.MSG.GET.orders", json!({ "seq": sequence })).await;
+        let time = SystemTime::from(parse_rfc3339(stored["message"]["time"].as_str().unwrap()).unwrap());
+        let time = time.duration_since(UNIX_EPOCH).unwrap();
+        let pulled = fetch_one(&*client).await;
+        assert_eq!(*pulled.broker_id, format!("orders.{sequence}.{}", time.as_nanos()));
+        assert_eq!(u128::from(pulled.delivery.sent_at().unwrap().as_micros()), time.as_micros());
+    }
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use einmal_tests::running::Runs;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use crate::fixture::{Nats, SECOND, gated, start, until_healthy};
+use crate::fixture::{Nats, SECOND, fetch_one, gated, start, subscribe, until_healthy};
 
 #[tokio::test]
 async fn server_restart_loses_no_message_and_repeats_no_run() {
@@ -78,4 +78,28 @@ async fn receipt_from_a_replaced_stream_does_not_acknowledge_another_message() {
     };
     let (summary, _other) = tokio::join!(running.stop(), replace);
     assert_eq!((summary.unwrap().ran_ok, nats.pending().await), (1, Some(1)));
+}
+
+#[tokio::test]
+async fn stream_that_is_replaced_between_two_replies_keeps_its_new_message() {
+    let case = async |meanwhile| {
+        let nats = Nats::start("").await?;
+        nats.create_consumer(json!({})).await;
+        nats.send_numbered(0..1).await;
+        let client = subscribe(nats.config()).await;
+        let receipts = [fetch_one(&*client).await.receipt];
+        client.extend(&receipts, SECOND).await.unwrap();
+        nats.change("STREAM.DELETE.orders", Value::Null).await;
+        match meanwhile {
+            "fetch" => drop(client.fetch(1, SECOND, &CancellationToken::new()).await.unwrap_err()),
+            "subscribe" => drop(client.subscribe().await.unwrap_err()),
+            _ => tokio::time::sleep(SECOND).await,
+        }
+        nats.create_stream("orders", "orders.>", json!({})).await;
+        nats.send_numbered(1..2).await;
+        fetch_one(&*subscribe(nats.config().declare()).await).await;
+        let is_acknowledged = client.ack(&receipts).await.unwrap()[0].is_ok();
+        (is_acknowledged || nats.pending().await != Some(1)).then_some(meanwhile)
+    };
+    assert_eq!(tokio::join!(case("fetch"), case("subscribe"), case("no call")), (None, None, None));
 }

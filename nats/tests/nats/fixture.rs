@@ -1,10 +1,12 @@
 //! A server with the stream `orders`, which the consumer `billing` reads.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::jetstream::message::StreamMessage;
 use async_nats::{Client, HeaderMap, jetstream};
+use einmal::worker::pull::{PullClient, Pulled};
 use einmal::{Context, Failure, Handler, MemoryStore};
 use einmal_nats::{NatsConfig, NatsConfigBuilder, NatsWorker, NatsWorkerBuilder};
 use einmal_services::nats::{Server, program_or_skip};
@@ -130,6 +132,27 @@ pub(crate) fn builder(config: NatsConfigBuilder) -> NatsWorkerBuilder {
 
 pub(crate) fn start(config: NatsConfigBuilder, handler: impl Handler) -> Running<NatsWorker> {
     Running::start(builder(config).build(MemoryStore::default(), handler).unwrap())
+}
+
+/// Returns a worker's subscribed client, for a test that chooses the order of its calls.
+pub(crate) async fn subscribe(config: NatsConfigBuilder) -> Arc<dyn PullClient> {
+    let worker = builder(config).build(MemoryStore::default(), Runs::default().counter());
+    let client = worker.unwrap().into_client();
+    client.subscribe().await.unwrap();
+    client
+}
+
+/// Fetches until a message arrives.
+pub(crate) async fn fetch_one(client: &dyn PullClient) -> Pulled {
+    let fetch = async {
+        loop {
+            let batch = client.fetch(1, SECOND, &CancellationToken::new()).await;
+            if let Some(pulled) = batch.unwrap_or_default().pop() {
+                return pulled;
+            }
+        }
+    };
+    tokio::time::timeout(WAIT_TIMEOUT, fetch).await.unwrap()
 }
 
 pub(crate) async fn until_healthy(running: &Running<NatsWorker>) {

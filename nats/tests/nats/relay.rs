@@ -73,3 +73,19 @@ async fn reply_from_an_ordinary_subscriber_is_not_a_confirmation() {
         nats.client.publish(request.reply.unwrap(), "{}".into()).await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn header_that_could_hide_the_message_id_is_escaped_or_refused() {
+    let Some(nats) = Nats::start("").await else { return };
+    let relay = relay_to(&nats, "orders.a");
+    relay.send([message().cloud_event("Nats-Msg-Id:p1", "made")]).await;
+    relay.until_sent(1, 0).await;
+    let read = nats.read("orders").await;
+    assert_eq!(header(&read[0], "ce-source"), "Nats%2DMsg-Id:p1");
+    for (name, value) in
+        [("Original-Nats-Msg-Id", "p1"), ("Nats-Msg-Id-Old", "p1"), ("cause", "Nats-Msg-Id: p1")]
+    {
+        let ids = relay.send([message().header(name, value)]).await;
+        relay.until_error(ListKind::Dead, &ids[0], "`Nats-`").await;
+    }
+}

@@ -41,6 +41,7 @@ async fn unsafe_consumer_settings_are_reported_and_stop_a_worker_before_any_deli
             &[("ack_wait", Failed), ("delivery_limit", Warning)],
         ),
         (json!({ "max_ack_pending": 10 }), &[("max_ack_pending", Warning)]),
+        (json!({ "max_bytes": 1000 }), &[("max_bytes", Warning)]),
         (json!({ "max_deliver": 1 }), &[("delivery_limit", Failed)]),
     ] {
         nats.create_consumer(settings.clone()).await;
