@@ -62,6 +62,10 @@ impl SqsError {
                     .to_owned(),
             ),
             "OverLimit" => (ErrorKind::Unavailable, format!("{cause}; too many messages are in flight")),
+            _ if status == Some(413) && action == "SendMessage" => {
+                let explanation = "the message is too large (HTTP status 413); send a reference instead";
+                (ErrorKind::InvalidMessage, explanation.to_owned())
+            }
             // Drop the response's text, which can quote the message.
             "InvalidParameterValue" | "InvalidMessageContents" | "InvalidAttributeValue"
                 if action == "SendMessage" =>

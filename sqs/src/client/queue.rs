@@ -33,6 +33,14 @@ impl Queue {
     }
 
     pub(crate) fn validate(&self, field: &'static str) -> Result<(), InvalidSetting> {
+        // The SDK sends every request to the client's region, which may have another queue of the same name.
+        if let Some(region) = self.url.get().and_then(|url| aws_region(url))
+            && let Some(own) = self.client.config().region().filter(|own| own.as_ref() != region)
+        {
+            let problem =
+                format!("is in the region {region}, but the client is for {own}; use a client for {region}");
+            return Err(InvalidSetting::new(field, problem));
+        }
         // The URL is logged as the origin of messages, so it must not contain a login.
         if is_queue_name(&self.name) && self.url.get().is_none_or(|url| !url.contains('@')) {
             return Ok(());
@@ -125,6 +133,16 @@ impl Queue {
 impl fmt::Debug for Queue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.name.fmt(f)
+    }
+}
+
+/// Returns the region in a queue's URL, if its host is one of AWS.
+fn aws_region(url: &str) -> Option<&str> {
+    let host = url.split_once("://")?.1.split(['/', ':']).next()?;
+    let domains = [".amazonaws.com", ".amazonaws.com.cn", ".api.aws"];
+    match domains.into_iter().find_map(|domain| host.strip_suffix(domain))?.split_once('.')? {
+        ("sqs" | "sqs-fips", region) | (region, "queue") => Some(region),
+        _ => None,
     }
 }
 

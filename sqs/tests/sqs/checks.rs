@@ -4,8 +4,8 @@ use einmal::Policy;
 use einmal::check::{Finding, Severity};
 use einmal_services::proxy::Proxy;
 use einmal_services::sqs::client;
-use einmal_sqs::aws_sdk_sqs::{Client, config::timeout::TimeoutConfig};
-use einmal_sqs::{DeadLetterQueue, SqsConfig, SqsDeadLetters, check};
+use einmal_sqs::aws_sdk_sqs::{Client, config::Region, config::timeout::TimeoutConfig};
+use einmal_sqs::{DeadLetterQueue, SqsConfig, SqsDeadLetters, SqsDestination, check};
 
 use crate::gateway::{Fault, Gateway};
 use crate::{SECOND, config, new_queue, set_redrive_policy};
@@ -93,4 +93,32 @@ async fn invalid_settings_are_refused_by_name() {
     assert_eq!(config.queue(), queue.name);
     assert!(!format!("{config:?}").contains("dummy"));
     SqsDeadLetters::new(&config, DeadLetterQueue::Named(queue.name.clone())).unwrap_err();
+}
+
+#[tokio::test]
+async fn queue_url_of_another_region_is_refused_without_a_request() {
+    let Some(queue) = new_queue(false).await else { return };
+    let gateway = Gateway::start(&queue).await;
+    let settings = client(&gateway.endpoint).config().to_builder().region(Region::new("eu-west-1"));
+    let client = Client::from_conf(settings.build());
+    let source = SqsConfig::builder(client.clone(), "source").build().unwrap();
+    for (host, is_refused) in [
+        ("sqs.us-east-2.amazonaws.com", true),
+        ("sqs-fips.us-east-2.amazonaws.com:443", true),
+        ("sqs.cn-north-1.amazonaws.com.cn", true),
+        ("us-east-2.queue.amazonaws.com", true),
+        ("sqs.eu-west-1.amazonaws.com", false),
+        ("sqs.us-east-2.localhost", false),
+    ] {
+        let url = format!("https://{host}/1/orders");
+        for error in [
+            SqsConfig::builder(client.clone(), &url).build().err(),
+            SqsDestination::queue(client.clone(), &url).build().err(),
+            SqsDeadLetters::new(&source, DeadLetterQueue::Named(url)).err(),
+        ] {
+            let names_region = error.map(|error| error.to_string().contains("eu-west-1"));
+            assert_eq!(names_region, is_refused.then_some(true), "{host}");
+        }
+    }
+    assert!(gateway.requests("").is_empty());
 }

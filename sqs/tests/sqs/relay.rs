@@ -109,3 +109,13 @@ async fn only_an_error_of_the_message_itself_counts_as_an_attempt() {
     relay.until_sent(2, 2).await;
     assert_eq!(other.count().await, 1);
 }
+
+#[tokio::test]
+async fn message_that_gets_the_status_413_is_dead_lettered() {
+    let Some(queue) = new_queue(false).await else { return };
+    let gateway = Gateway::start(&queue).await;
+    gateway.inject("SendMessage", Fault::Refuse(413, ""));
+    let relay = start(&gateway.endpoint, &queue);
+    let ids = relay.send([message().payload("a")]).await;
+    relay.until_error(ListKind::Dead, &ids[0], "too large").await;
+}
