@@ -229,7 +229,7 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
         let (until, mut results) = (batch.clock.monotonic() + MAX_SHARED_TX_TIME, Vec::new());
         for (context, span) in batch.contexts.iter().zip(batch.spans) {
             if batch.has_savepoints {
-                self.store.savepoint(&mut tx, results.len()).await?;
+                batch.time_limit.store_call(self.store.savepoint(&mut tx, results.len())).await?;
             }
             let result = self.handler.handle(context.clone(), &mut tx).instrument(span.clone()).await;
             let is_last = (result.is_err() && batch.in_order) || batch.clock.monotonic() >= until;
@@ -240,8 +240,12 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
                     results.push(Err(failure));
                     return Ok(Effects { is_rolled_back: true, ..Effects::new(results) });
                 }
-                Err(failure) if !self.store.roll_back_to_savepoint(&mut tx, results.len()).await => {
-                    return Err(failure);
+                Err(failure) => {
+                    let rollback = self.store.roll_back_to_savepoint(&mut tx, results.len());
+                    if !batch.time_limit.store_call(rollback).await {
+                        return Err(failure);
+                    }
+                    Err(failure)
                 }
                 result => result,
             };

@@ -70,6 +70,12 @@ impl<'a> AttemptTimer<'a> {
         begun.unwrap_or_else(|| Err(timeout_error(deadline)))
     }
 
+    /// Awaits a store call between the handlers of a batch. Unlike a slow handler, a slow call is reported as a stall.
+    pub(super) async fn store_call<F: Future>(&self, call: F) -> F::Output {
+        let _waiting = self.activity.map(|activity| activity.waiting(Wait::Store));
+        call.await
+    }
+
     async fn expired(&self) {
         loop {
             let elapsed = self

@@ -224,3 +224,17 @@ async fn recover_and_park_need_ordinary_claims_and_refuse_deferred_fsync() {
         assert!(refused.err().unwrap().to_string().contains("inbox_mode"));
     }
 }
+
+#[tokio::test]
+async fn savepoint_without_a_response_is_reported_as_a_stall() {
+    let server = Server::new(InboxMode::ClaimFirst);
+    let (mut process, probe) = server.start(Style::Shared, Lanes::Partition);
+    probe.gates.close("savepoint");
+    process.push("a b").await;
+    advance_time(&server.clock, 60 * SECOND).await;
+    let reasons = process.running.worker.health().read().reasons;
+    assert!(reasons.iter().any(|reason| reason.contains("the store has not responded")), "{reasons:?}");
+    probe.gates.open("savepoint");
+    process.finish().await;
+    assert_eq!(server.rows(), "a b");
+}
