@@ -129,7 +129,7 @@ impl View {
             (self.topology, self.is_failing_over) = (Arc::new(Topology::Standalone(primary)), false);
             self.lost_leaders.clear();
         }
-        // This can lower the epoch, so that the first failover of rebuilt Sentinels is followed at once.
+        // This can lower the epoch, so that the first failover of rebuilt Sentinels is followed immediately.
         self.epoch = report.epoch;
     }
 }

@@ -14,7 +14,7 @@ use crate::operator::{DeadLetterInfo, Operator};
 use crate::store::queue::{ListKind, Listed, QueueName};
 use crate::store::system_tables::index_queue;
 
-/// The number of segments that are read at once.
+/// The number of segments that are read together.
 const SEGMENT_BATCH: usize = 32;
 
 /// Where the next page starts.
