@@ -4,10 +4,10 @@ mod selector;
 
 use std::any::TypeId;
 use std::error::Error;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use async_trait::async_trait;
-use einmal::adapt::{AttemptTimer, LookupStore, Running};
+use einmal::adapt::{AttemptTimer, LookupStore, NO_ROUTE, NO_TYPE, Running};
 use einmal::claim::Claim;
 use einmal::{
     Context, DedupStore, Effect, Failure, Handler, InvalidSetting, Policy, Reply, Run, TransactionalStore,
@@ -22,7 +22,7 @@ use crate::middleware::{Layered, Next};
 /// Chooses a handler by the type of each message: its topic, a header, its CloudEvents type, or a JSON field.
 ///
 /// A router must end with [`unknown`](Router::unknown) or [`fallback`](Router::fallback), which decide about messages
-/// whose type is missing or has no route.
+/// whose type has no route. [`missing_type`](Router::missing_type) decides about messages that have no type at all.
 ///
 /// ```
 /// use einmal_app::{Json, Router, Unknown, handler};
@@ -33,6 +33,7 @@ use crate::middleware::{Layered, Next};
 /// let orders = Router::by_json_field("/type")
 ///     .route("order.placed", handler(placed))
 ///     .route("order.cancelled", handler(cancelled))
+///     .missing_type(Unknown::DeadLetter)
 ///     .unknown(Unknown::Skip);
 /// # einmal_app::testing::Harness::new(orders);
 /// ```
@@ -46,6 +47,8 @@ pub struct Router<Routes = NoRoutes, Fallback = NeedsUnknownOrFallback> {
     selector: Selector,
     /// The types of the routes, in the order in which they were added.
     types: Vec<String>,
+    /// `None` leaves messages without a type to the fallback.
+    missing: Option<Unknown>,
     routes: Routes,
     fallback: Fallback,
 }
@@ -89,11 +92,21 @@ pub struct NeedsUnknownOrFallback;
 
 /// The fallback that [`Router::unknown`] sets.
 #[derive(Clone, Debug)]
-pub struct OnUnknown(Unknown, Selector);
+pub struct OnUnknown {
+    choice: Unknown,
+    selector: Selector,
+    first_skip: Arc<Once>,
+}
 
 impl Router {
     const fn new(selector: Selector) -> Self {
-        Self { selector, types: Vec::new(), routes: NoRoutes, fallback: NeedsUnknownOrFallback }
+        Self {
+            selector,
+            types: Vec::new(),
+            missing: None,
+            routes: NoRoutes,
+            fallback: NeedsUnknownOrFallback,
+        }
     }
 
     /// Routes by the name of the Kafka topic, or of the queue.
@@ -122,25 +135,43 @@ impl Router {
 impl<Routes> Router<Routes> {
     /// Sends messages of this type to `handler`. A `Service` refuses to start if a type has two routes.
     pub fn route<H>(self, message_type: impl Into<String>, handler: H) -> Router<Route<Routes, H>> {
-        let Self { selector, mut types, routes, fallback } = self;
+        let Self { selector, mut types, missing, routes, fallback } = self;
         let routes = Route(routes, types.len(), handler);
         types.push(message_type.into());
-        Router { selector, types, routes, fallback }
+        Router { selector, types, missing, routes, fallback }
     }
 
     /// Sends all other messages to `handler`, which can be another router.
     pub fn fallback<H>(self, handler: H) -> Router<Routes, H> {
-        Router { selector: self.selector, types: self.types, routes: self.routes, fallback: handler }
+        Router {
+            selector: self.selector,
+            types: self.types,
+            missing: self.missing,
+            routes: self.routes,
+            fallback: handler,
+        }
     }
 
     /// Skips, retries or dead-letters all other messages.
-    pub fn unknown(self, unknown: Unknown) -> Router<Routes, OnUnknown> {
-        let fallback = OnUnknown(unknown, self.selector.clone());
+    pub fn unknown(mut self, unknown: Unknown) -> Router<Routes, OnUnknown> {
+        self.missing.get_or_insert(unknown);
+        let fallback =
+            OnUnknown { choice: unknown, selector: self.selector.clone(), first_skip: Arc::new(Once::new()) };
         self.fallback(fallback)
     }
 }
 
 impl<Routes, Fallback> Router<Routes, Fallback> {
+    /// Skips, retries or dead-letters the messages that have no type, for example because their producer has renamed
+    /// the field. Choose [`Unknown::DeadLetter`] unless you expect such messages, so that you can redrive them.
+    ///
+    /// Without this setting, they are treated like messages of an unknown type. A tombstone always is. A skip is
+    /// logged, and the consumer's health is degraded while nearly all messages have no type.
+    pub const fn missing_type(mut self, choice: Unknown) -> Self {
+        self.missing = Some(choice);
+        self
+    }
+
     /// Adds a [classifier](crate::HandlerFn::classify) to every route and the fallback, after their own. Call this
     /// when the router is complete.
     pub fn classify(
@@ -162,7 +193,28 @@ impl<Routes, Fallback> Router<Routes, Fallback> {
     /// Returns the index of the message's route.
     fn select(&self, context: &Context) -> Result<Option<usize>, Failure> {
         let message_type = self.selector.read(context)?;
-        Ok(message_type.and_then(|found| self.types.iter().position(|known| *known == found)))
+        let route =
+            message_type.as_ref().and_then(|found| self.types.iter().position(|known| known == found));
+        let is_missing = route.is_none()
+            && message_type.is_none_or(|found| found.is_empty())
+            && context.delivery().payload().is_some();
+        match self.missing.filter(|_| is_missing) {
+            Some(choice) => {
+                Err(choice.failure(format!("{NO_TYPE} {} (see `Router::missing_type`)", self.selector)))
+            }
+            None => Ok(route),
+        }
+    }
+}
+
+impl Unknown {
+    fn failure(self, reason: String) -> Failure {
+        match self {
+            Self::Skip => Failure::ignore().because(reason),
+            // Five attempts would end within seconds, long before a rolling update does.
+            Self::Retry => Failure::unsupported(reason),
+            Self::DeadLetter => Failure::reject(reason),
+        }
     }
 }
 
@@ -170,13 +222,14 @@ impl<Routes, Fallback> Router<Routes, Fallback> {
 impl Handler for OnUnknown {
     async fn handle(&self, _: Context) -> Result<Reply, Failure> {
         // The type itself is not shown, because it is part of the message's content.
-        let reason = || format!("no route matches {}: add a route or a fallback", self.1);
-        Err(match self.0 {
-            Unknown::Skip => Failure::ignore(),
-            // Five attempts would end within seconds, long before a rolling update does.
-            Unknown::Retry => Failure::unsupported(reason()),
-            Unknown::DeadLetter => Failure::reject(reason()),
-        })
+        let Self { choice, selector, first_skip } = self;
+        if *choice != Unknown::Skip {
+            return Err(choice.failure(format!("{NO_ROUTE} {selector}: add a route or a fallback")));
+        }
+        // This is no fault, because a consumer may want only a few of a topic's types.
+        first_skip
+            .call_once(|| tracing::info!("{NO_ROUTE} {selector}, so the message is skipped (logged once)"));
+        Err(Failure::ignore())
     }
 }
 
@@ -299,7 +352,10 @@ impl<S: DedupStore, Routes: IntoRoutes<S>, Fallback: IntoHandler<S>> IntoHandler
     fn into_run(self, store: &S) -> RouterRun {
         let (routes, fallback) = (self.routes.into_runs(store), Box::new(self.fallback.into_run(store)));
         let has_own_fallback = TypeId::of::<Fallback::Run>() != TypeId::of::<OnUnknown>();
-        RouterRun(Router { selector: self.selector, types: self.types, routes, fallback }, has_own_fallback)
+        RouterRun(
+            Router { selector: self.selector, types: self.types, missing: self.missing, routes, fallback },
+            has_own_fallback,
+        )
     }
 }
 

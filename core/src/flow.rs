@@ -20,6 +20,7 @@
 //! | `modes`, `observed` | Implement the `Observe` and `Off` modes. |
 //! | `single_write` | Lets an inbox skip the claim's write for a new message. |
 //! | `store_client` | Calls the store, with timeouts. |
+//! | `unusable` | Reports a consumer that skips or rejects nearly everything. |
 //!
 //! In this module, "settle" means an ack or offset commit to the broker, and "write" means a call to the store.
 
@@ -47,6 +48,7 @@ pub(crate) mod single_write;
 mod span;
 mod store_client;
 mod unclaimed;
+mod unusable;
 pub(crate) mod writer;
 
 use std::sync::Arc;
@@ -77,6 +79,7 @@ pub(crate) use renewal::Leases;
 pub(crate) use span::Spans;
 pub(crate) use store_client::StoreClient;
 pub(crate) use unclaimed::settle_duplicate;
+pub use unusable::UnusableMessages;
 
 /// The configuration and shared state of one handler's flow, built from [`Settings`](crate::Settings).
 #[derive(Debug)]
@@ -91,6 +94,7 @@ pub(crate) struct Flow {
     pub(crate) queue: QueueName,
     /// Detects a scope that receives messages from several origins, whose IDs could collide.
     pub(crate) origins: Tracker,
+    pub(crate) unusable: Arc<UnusableMessages>,
     pub(crate) recover: Option<Recover>,
     pub(crate) client: StoreClient,
     pub(crate) leases: Arc<Leases>,

@@ -130,6 +130,13 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         &self.store
     }
 
+    /// For adapters that reject messages before they reach the handler.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unusable_messages(&self) -> Arc<crate::flow::UnusableMessages> {
+        Arc::clone(&self.flow.unusable)
+    }
+
     /// Returns the counters of [`Observe`](crate::Mode::Observe) mode.
     #[must_use]
     pub fn observed(&self) -> Observed {

@@ -142,6 +142,8 @@ pub mod json {
 }
 
 #[doc(hidden)]
+pub use flow::UnusableMessages;
+#[doc(hidden)]
 pub use handler::adapt;
 
 pub use clock::{Clock, SystemClock, Timestamp};

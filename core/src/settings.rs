@@ -8,7 +8,9 @@ use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
 use crate::flow::control::{ControlSettings, PauseState};
 use crate::flow::single_write::InboxMode;
-use crate::flow::{Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Spans, StoreClient};
+use crate::flow::{
+    Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Spans, StoreClient, UnusableMessages,
+};
 use crate::handler::{Context, Failure, Recover, Recovered};
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::FingerprintPolicy;
@@ -288,6 +290,7 @@ impl Settings {
         let recovers = self.recover.is_some() || self.policy.on_unknown() == OnUnknown::Park;
         let (clock, next_warning_at) = (Arc::clone(&self.clock), 0.into());
         Ok(Flow {
+            unusable: Arc::new(UnusableMessages::new(Arc::clone(&scope_label), Arc::clone(&clock))),
             clock: self.clock,
             policy: self.policy,
             mode: self.mode,

@@ -273,6 +273,10 @@ impl Worker {
         &self.shared.flow.client.store
     }
 
+    pub(crate) fn flow(&self) -> &Flow {
+        &self.shared.flow
+    }
+
     /// Stops the worker because its source has found that the store failed permanently.
     pub(crate) fn fail(&self, error: StoreError) {
         self.shared.fail(Unsettled::Store(error));

@@ -45,8 +45,10 @@ impl<S: DedupStore + Clone> Service<S> {
         receiver: WebhookReceiverBuilder,
         handler: impl IntoHandler<S>,
     ) -> Self {
-        self.add_webhook(path.into(), receiver, move |receiver, wiring, _| {
-            receiver.build_run(wiring.store.clone(), handler.into_run(&wiring.store))
+        self.add_webhook(path.into(), receiver, move |receiver, wiring, path| {
+            let receiver = receiver.build_run(wiring.store.clone(), handler.into_run(&wiring.store))?;
+            wiring.health.push((format!("the webhook {path}"), receiver.health().clone()));
+            Ok(receiver)
         })
     }
 

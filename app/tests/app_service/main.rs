@@ -15,3 +15,4 @@ mod postgres;
 mod pull;
 mod runner;
 mod traces;
+mod unusable;

@@ -74,7 +74,7 @@ pub(super) async fn attempt(
         false => run(flow, handler, lease, delivery, stop).await,
     };
     match &mut attempt {
-        Ok(_) => flow.control.iter().for_each(|control| control.record_success(flow)),
+        Ok(_) => flow.record_success(),
         Err(attempt_error) => flow.record_error(lease, attempt_error),
     }
     if !lease.runs_in_isolation() {
@@ -193,7 +193,10 @@ pub(super) fn classify_failure(flow: &Flow, lease: &Lease, failure: Failure) -> 
     let cause = error.as_ref().map(ToString::to_string);
     drop_caught(failure.source);
     let reason = match failure.kind {
-        FailureKind::Ignore => return AttemptError::Ignored,
+        FailureKind::Ignore => {
+            flow.unusable.record_skip(cause.as_deref());
+            return AttemptError::Ignored;
+        }
         FailureKind::Postpone(delay) => {
             deferral::decline(flow, lease, delay);
             return AttemptError::Postponed(delay);
@@ -219,6 +222,7 @@ pub(super) fn classify_failure(flow: &Flow, lease: &Lease, failure: Failure) -> 
         FailureKind::Reject(reason) if reason == CANCELLED => FailReason::Rejected(reason),
         FailureKind::Reject(reason) => {
             tracing::warn!(cause, reason = ?reason, "the handler rejected the message");
+            flow.unusable.record_rejection(&reason);
             FailReason::Rejected(reason)
         }
         FailureKind::Park(reason) => {

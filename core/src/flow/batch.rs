@@ -369,7 +369,7 @@ async fn record_results(
             }
             Ok(reply) => {
                 lease.set_effect_possible(true);
-                flow.control.iter().for_each(|control| control.record_success(flow));
+                flow.record_success();
                 BatchRole::Ran(Box::new(Ok((reply, context))))
             }
             Err(failure) => {

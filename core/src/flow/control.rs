@@ -178,6 +178,11 @@ impl Control {
 }
 
 impl Flow {
+    pub(super) fn record_success(&self) {
+        self.unusable.record_usable();
+        self.control.iter().for_each(|control| control.record_success(self));
+    }
+
     /// Counts an unsuccessful run, and shows it to the breaker.
     pub(super) fn record_error(&self, lease: &Lease, attempt_error: &mut AttemptError) {
         if matches!(attempt_error, AttemptError::Failed { .. } | AttemptError::Unavailable { .. }) {

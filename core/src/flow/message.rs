@@ -17,7 +17,7 @@ pub(crate) struct Message {
     identified: Option<Identified>,
     /// `None` for a delivery from a broker or a caller.
     queued: Option<Arc<QueuedEntry>>,
-    /// Whether `Observe` mode has already counted this delivery.
+    /// Whether this delivery was already counted, by `Observe` mode or as unusable.
     observed: AtomicBool,
     /// Whether this process has tried to handle the delivery.
     tried: AtomicBool,
@@ -104,7 +104,7 @@ impl Message {
         self.interrupted.load(Ordering::Relaxed)
     }
 
-    /// Returns `true` on the first call only, so that `Observe` counts a delivery once however often it is retried.
+    /// Returns `true` on the first call only, so that a delivery is counted once however often it is retried.
     pub(super) fn mark_observed(&self) -> bool {
         !self.observed.swap(true, Ordering::Relaxed)
     }

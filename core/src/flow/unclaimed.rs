@@ -42,6 +42,7 @@ pub(super) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Uncla
         Unclaimed::Behind | Unclaimed::StoreNotCalled => return retry_now,
         Unclaimed::Conflict => {
             tracing::error!(%key, %position, "the message ID was already used for a message with different content");
+            record_unusable(flow, message, "its ID was already used for a message with different content");
             DeadLetterReason::Conflict
         }
         Unclaimed::Error(error) if error.kind() == StoreErrorKind::Undecodable => {
@@ -56,6 +57,7 @@ pub(super) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Uncla
 /// Settles `message` as a duplicate of the durable `outcome`.
 pub(crate) fn settle_duplicate(flow: &Flow, message: &Message, outcome: Outcome) -> Settled {
     trace_duplicate(flow, message, outcome.attempt);
+    flow.unusable.record_usable();
     Settled::Duplicate(outcome)
 }
 
@@ -79,8 +81,16 @@ async fn dispose_without_key(flow: &Flow, message: &Message) -> Disposition {
             if flow.identifier.identify.missing() == MissingIdPolicy::Fail {
                 return Disposition::Unsettled(Unsettled::NoId(no_id.clone()));
             }
+            record_unusable(flow, message, &no_id.to_string());
             DeadLetterReason::BadId(no_id.to_string())
         }
     };
     Box::pin(dead_letters::publish_unclaimed(flow, message, reason)).await
+}
+
+/// Counts `message` once, even if publishing its dead letter is retried.
+fn record_unusable(flow: &Flow, message: &Message, cause: &str) {
+    if message.mark_observed() {
+        flow.unusable.record(cause);
+    }
 }

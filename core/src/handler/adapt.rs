@@ -7,6 +7,13 @@ pub use super::provisional::LookupStore;
 pub use super::run::{Batch, Effects, Running};
 pub use super::timer::AttemptTimer;
 
+/// The start of the reason for a payload that can't be deserialized.
+pub const UNREADABLE: &str = "the payload can't be read";
+/// The start of the reason for a message in which a router finds no type.
+pub const NO_TYPE: &str = "no message type was found in";
+/// The start of the reason for a message whose type has no route.
+pub const NO_ROUTE: &str = "no route matches";
+
 /// An error that a handler function can return. This trait lives here because only the crate that defines
 /// [`Failure`] can rely on it not being an `Error`.
 #[diagnostic::on_unimplemented(

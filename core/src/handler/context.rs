@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
+use super::adapt::UNREADABLE;
 use super::{Failure, Provisional};
 use crate::cancellation::Signal;
 use crate::claim::{Claim, Fence};
@@ -120,7 +121,7 @@ impl Context {
     /// the problem, its location and the field's path, but none of the content.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         let read = crate::message::payload::json(self.0.delivery.json().map(AsRef::as_ref));
-        read.map_err(|error| Failure::reject(format!("the payload can't be read: {error}")))
+        read.map_err(|error| Failure::reject(format!("{UNREADABLE}: {error}")))
     }
 
     /// Returns the producer's trace context. See [`Delivery::traceparent`].

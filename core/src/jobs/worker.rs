@@ -137,6 +137,13 @@ impl Adapter for Jobs {
 }
 
 impl JobWorker {
+    /// For adapters that reject messages before they reach the handler.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unusable_messages(&self) -> Arc<crate::flow::UnusableMessages> {
+        Arc::clone(&self.worker.flow().unusable)
+    }
+
     /// For adapters: sets a function that restores the parts of a delivery that its entry can't hold.
     #[doc(hidden)]
     pub fn preparing(mut self, prepare: fn(Delivery) -> Delivery) -> Self {

@@ -31,6 +31,7 @@ pub(super) async fn run_housekeeping(shared: &Shared) {
         }
         watchdog.check();
         shared.flow.origins.update_health(&shared.health);
+        shared.flow.unusable.update_health(&shared.health);
         gauges.update();
     }
 }

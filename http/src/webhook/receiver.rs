@@ -15,9 +15,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use einmal::worker::HealthCell;
 use einmal::{
     Clock, DeadLetter, DeadLetterReason, DeadLetters, Delivery, Disposition, Header, Later, Mode, ModeSwitch,
-    Origin, Position, Settled, Unsettled,
+    Origin, Position, Settled, Unsettled, UnusableMessages,
 };
 use futures_util::future::BoxFuture;
 use http::request::Parts;
@@ -90,6 +91,7 @@ struct ReceiverState {
     tasks: Tasks,
     running: Arc<Semaphore>,
     receiver_mode: ReceiverMode,
+    unusable: Arc<UnusableMessages>,
     dead_letters: Option<Arc<dyn DeadLetters>>,
     mode: ModeSwitch,
 }
@@ -113,6 +115,13 @@ impl fmt::Debug for WebhookReceiver {
 }
 
 impl WebhookReceiver {
+    /// Returns the receiver's health, which is degraded while nearly all verified events are unusable, for example
+    /// because they have no ID. In `accept` mode, the worker's health has the same issue.
+    #[must_use]
+    pub fn health(&self) -> &HealthCell {
+        self.0.unusable.health()
+    }
+
     /// Shuts the receiver down gracefully, like [`IdempotencyLayer::drain`](crate::IdempotencyLayer::drain).
     #[must_use = "handlers that are still running are interrupted when the process exits"]
     pub async fn drain(&self, timeout: Duration) -> usize {
@@ -165,6 +174,7 @@ where
         Ok(Verified::Challenge(text)) => return Ok(Answer::text(text).response()),
         Ok(Verified::Handshake(reply)) => return Ok(reply.response()),
         Err(Refused::Events) => {
+            endpoint.unusable.record(&Refused::Events.to_string());
             let whole = delivery(
                 Event::new(None, body),
                 &endpoint.position,

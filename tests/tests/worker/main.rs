@@ -53,5 +53,6 @@ mod shutdown;
 mod single_write;
 mod stalls;
 mod store_faults;
+mod unusable_messages;
 mod webhook_ids;
 mod wide_numbers;

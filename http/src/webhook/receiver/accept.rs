@@ -38,6 +38,7 @@ impl Admission {
             match self.identify.identify(&event) {
                 Ok(id) => identified.push((id, event)),
                 Err(no_id) => {
+                    endpoint.unusable.record(&no_id.to_string());
                     dead_letters.push(dead_letter(event, DeadLetterReason::BadId(no_id.to_string())))
                 }
             }

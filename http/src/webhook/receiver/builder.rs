@@ -10,7 +10,7 @@ use einmal::worker::WorkerConfig;
 use einmal::{
     Backoff, Clock, Context, DeadLetters, DedupStore, Delivery, Failure, FingerprintPolicy, Handler,
     IdSource, Idempotent, Identify, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope, Settings,
-    SystemClock, TransactionalStore, TxHandler,
+    SystemClock, TransactionalStore, TxHandler, UnusableMessages,
 };
 use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
@@ -325,11 +325,12 @@ impl WebhookReceiverBuilder {
             Some(dead_letters) => settings.dead_letters(dead_letters),
             None => settings.retry_rejected(),
         })?;
+        let unusable = idempotent.unusable_messages();
         let process: Box<ProcessEvent> = Box::new(move |delivery| {
             let idempotent = idempotent.clone();
             Box::pin(async move { idempotent.process(&delivery, &CancellationToken::new()).await })
         });
-        Ok(self.receiver(&scope, ReceiverMode::Wait(process)))
+        Ok(self.receiver(&scope, ReceiverMode::Wait(process), unusable))
     }
 
     fn accepting(
@@ -368,10 +369,8 @@ impl WebhookReceiverBuilder {
             fingerprint: self.fingerprint.clone(),
             dead_letters,
         };
-        Ok((
-            self.receiver(&scope, ReceiverMode::Accept(admission)),
-            build(worker)?.preparing(with_json_from_form),
-        ))
+        let worker = build(worker)?.preparing(with_json_from_form);
+        Ok((self.receiver(&scope, ReceiverMode::Accept(admission), worker.unusable_messages()), worker))
     }
 
     fn prefix(&self) -> String {
@@ -404,7 +403,12 @@ impl WebhookReceiverBuilder {
             .or_retention(self.provider.repeats_for.saturating_add(DAY).max(7 * DAY))
     }
 
-    fn receiver(self, scope: &Scope, receiver_mode: ReceiverMode) -> WebhookReceiver {
+    fn receiver(
+        self,
+        scope: &Scope,
+        receiver_mode: ReceiverMode,
+        unusable: Arc<UnusableMessages>,
+    ) -> WebhookReceiver {
         let Self { provider, clock, max_body, dead_letters, mode, max_running, .. } = self;
         let (position, running) = (Position::in_queue(scope.as_str()), Arc::new(Semaphore::new(max_running)));
         let (tasks, mode) = (Tasks::default(), mode.unwrap_or_default());
@@ -416,6 +420,7 @@ impl WebhookReceiverBuilder {
             tasks,
             running,
             receiver_mode,
+            unusable,
             dead_letters,
             mode,
         }))
