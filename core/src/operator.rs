@@ -47,6 +47,7 @@ pub(crate) mod pause;
 mod progress;
 pub(crate) mod queues;
 pub(crate) mod redrive;
+mod scopes;
 mod search;
 mod selection;
 

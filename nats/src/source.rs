@@ -229,7 +229,8 @@ impl PullClient for Source {
         batch.last().inspect(|last| self.state().last_received = last.sequence);
         // The creation time identifies a consumer that workers reach through different addresses.
         let origin =
-            Origin::new("NATS consumer", [self.config.broker(), self.state().consumer.created.clone()]);
+            Origin::new("NATS consumer", [self.config.broker(), self.state().consumer.created.clone()])
+                .with_source_prefix(format!("{}.", self.config.stream));
         Ok(batch.into_iter().map(|message| self.pulled(message, generation, &origin)).collect())
     }
 

@@ -8,9 +8,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// The system that a [delivery](crate::Delivery::with_origin) comes from, such as a Kafka cluster. It distinguishes
 /// topics or queues that have the same name.
 ///
-/// The origin is never part of a key. Einmal uses it only to warn when one scope is fed from two origins. The
-/// adapters set it, and your own consumer loop can too. It is logged and stored, so keep secrets out of it. Cloning
-/// is cheap.
+/// The origin is never part of a key. Einmal uses it only to warn when one scope is fed from two origins, or
+/// when a new scope starts on an origin that another has consumed. The adapters set it, and your own consumer loop
+/// can too. It is logged and stored, so keep secrets out of it. Cloning is cheap.
 ///
 /// Kafka origins are distinguished by topic and cluster ID, jobs by their queue, and webhooks by the request's path.
 /// RabbitMQ origins are distinguished by queue, vhost and cluster name. The nodes of a cluster without a
@@ -36,6 +36,8 @@ pub(crate) struct Parts {
     pub(crate) locations: Vec<String>,
     /// Advice on how to separate two origins, which replaces the default advice in the warning.
     pub(crate) separated_by: Option<&'static str>,
+    /// See [`Origin::with_source_prefix`].
+    pub(crate) source_prefix: Option<String>,
     /// A hash of `kind` and `locations`, which avoids comparing them for every message.
     pub(crate) hash: u64,
 }
@@ -50,7 +52,15 @@ impl Origin {
         let (kind, locations) = (kind.into(), locations.into_iter().map(Into::into).collect::<Vec<String>>());
         let hash =
             locations.iter().chain([&kind]).fold(0, |seed, text| xxh3_64_with_seed(text.as_bytes(), seed));
-        Self(Arc::new(Parts { kind, locations, separated_by: None, hash }))
+        Self(Arc::new(Parts { kind, locations, separated_by: None, source_prefix: None, hash }))
+    }
+
+    /// Declares that all sources whose names start with `prefix` deliver the same messages, as the consumers of one
+    /// NATS stream do.
+    #[must_use]
+    pub fn with_source_prefix(mut self, prefix: impl Into<String>) -> Self {
+        Arc::make_mut(&mut self.0).source_prefix = Some(prefix.into());
+        self
     }
 
     /// Sets the warning's advice on how to separate two origins. This is for an adapter that has no `scope` setting.

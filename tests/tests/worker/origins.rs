@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
+use einmal::check::Severity;
 use einmal::jobs::{Job, Jobs};
+use einmal::operator::Operator;
 use einmal::store::queue::{ListKind, QueueName};
 use einmal::worker::Lanes;
 use einmal::{
@@ -171,4 +173,59 @@ async fn origin_from_before_a_restart_is_remembered_in_one_row() {
         store.close().await.unwrap();
     }
     assert!(warnings(&capture)[0].contains("the topic \"a\" and the topic \"b\""));
+}
+
+/// Runs one process that handles `delivery` in `scope`, and returns its warnings about a new scope.
+async fn run_in_scope(directory: &std::path::Path, scope: &str, delivery: &Delivery) -> Vec<String> {
+    let (capture, table) = (TraceCapture::start(), QueueName::new("einmal:origins").unwrap());
+    let store = SledStore::open(SledConfig::new(directory).unwrap()).await.unwrap();
+    let last_row = async || {
+        let page = store.queue().unwrap().list(&table, ListKind::Dead, None, 10).await.unwrap();
+        page.entries.last().map(|row| row.id)
+    };
+    let before = last_row().await;
+    let idempotent =
+        Idempotent::new(store.clone(), succeed, Settings::new(Scope::new(scope).unwrap())).unwrap();
+    let _ = idempotent.process(delivery, &CancellationToken::new()).await;
+    einmal_services::wait::until_async("the origin's row", 60 * SECOND, async || last_row().await != before)
+        .await;
+    store.close().await.unwrap();
+    capture.messages("is new on")
+}
+
+fn stream_consumer(name: &str) -> Delivery {
+    let origin = Origin::new("NATS consumer", ["east"]).with_source_prefix("orders.");
+    delivery_at(Position::in_queue(format!("orders.{name}"))).with_origin(origin)
+}
+
+#[tokio::test]
+async fn renamed_consumer_is_warned_once_and_told_its_old_scope() {
+    let on = |cluster| on_cluster(topic("orders"), &[cluster]);
+    for (case, old, new, is_warned) in [
+        ("one topic", on("east"), on("east"), true),
+        ("one stream", stream_consumer("ledger"), stream_consumer("books"), true),
+        ("another cluster", on("east"), on("west"), false),
+        ("another topic", topic("orders"), topic("refunds"), false),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(run_in_scope(directory.path(), "ledger", &old).await, [""; 0], "{case}");
+        let logged = run_in_scope(directory.path(), "books", &new).await.concat();
+        assert_eq!(logged.contains(r#"`.scope("ledger")`"#), is_warned, "{case}: {logged}");
+        assert_eq!(run_in_scope(directory.path(), "books", &new).await, [""; 0], "{case}");
+
+        let operator =
+            Operator::new(SledStore::open(SledConfig::new(directory.path()).unwrap()).await.unwrap());
+        assert_eq!(operator.check_shared_origins().await.unwrap().len(), usize::from(is_warned), "{case}");
+        let third = operator.check_scope("audit", |source| source.starts_with("orders")).await.unwrap();
+        assert_eq!(third.severity, Severity::Warning, "{case}");
+    }
+}
+
+#[tokio::test]
+async fn renamed_consumer_of_a_stream_that_keeps_its_scope_has_one_origin() {
+    let (capture, store) = (TraceCapture::start(), MemoryStore::default());
+    for name in ["ledger", "books"] {
+        process(store.clone(), settings_with(Identify::default()), &stream_consumer(name)).await;
+    }
+    assert_eq!(warnings(&capture), [""; 0]);
 }

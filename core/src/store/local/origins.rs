@@ -1,5 +1,6 @@
 //! Detects a scope that receives messages from two origins (topics or queues, each on a particular broker). A message
-//! from one origin could then be mistaken for a duplicate of a message from the other.
+//! from one origin could then be mistaken for a duplicate of a message from the other. `renames` detects the opposite:
+//! one origin that feeds two scopes.
 //!
 //! A *feed* is a pair of a scope and one of its origins. Each flow and job queue has a [`Tracker`], which sees every
 //! message and passes each distinct feed to the store's [`Registry`] once per *interval*: a tenth of the retention,
@@ -8,6 +9,7 @@
 
 mod feed;
 mod registry;
+mod renames;
 mod table;
 
 use std::collections::{HashMap, HashSet};
@@ -18,6 +20,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::feed::Feed;
 pub(crate) use self::registry::Registry;
+pub(crate) use self::renames::StoredFeeds;
 use crate::clock::Clock;
 use crate::dead_letter::DeadLetter;
 use crate::health::HealthCell;

@@ -13,9 +13,12 @@ const MAX_NAMED: usize = 4;
 /// One origin whose messages go into one scope. It is stored as JSON, so its field names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct Feed {
-    scope: String,
+    pub(super) scope: String,
     /// The name of the topic or queue.
-    source: String,
+    pub(super) source: String,
+    /// See [`Origin::with_source_prefix`](crate::Origin::with_source_prefix).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    source_prefix: Option<String>,
     /// Whether the source has offsets, as a topic does and a queue does not.
     is_log: bool,
     /// Whether the message IDs contain the name of the source.
@@ -45,6 +48,7 @@ impl Feed {
         Self {
             scope: arrival.scope.as_str().to_owned(),
             source: arrival.position.source().as_ref().to_owned(),
+            source_prefix: origin.and_then(|origin| origin.source_prefix.clone()),
             is_log: arrival.position.offset().is_some(),
             id_has_source: arrival.id_has_source,
             kind: origin.map(|origin| origin.kind.clone()),
@@ -95,7 +99,23 @@ impl Feed {
     }
 
     fn has_source_of(&self, other: &Self) -> bool {
-        self.source == other.source && self.is_log == other.is_log
+        let shares_prefix =
+            |prefix: &String| self.source.starts_with(prefix) && other.source.starts_with(prefix);
+        let mut prefixes = self.source_prefix.iter().chain(&other.source_prefix);
+        (self.source == other.source || prefixes.any(shares_prefix)) && self.is_log == other.is_log
+    }
+
+    pub(super) const fn has_scope_setting(&self) -> bool {
+        self.separated_by.is_none()
+    }
+
+    /// Returns whether both feeds can receive the same message, whatever their scopes are.
+    pub(super) fn has_messages_of(&self, other: &Self) -> bool {
+        if self.has_scope_setting() {
+            return !self.differs_from(other);
+        }
+        // A webhook's source is named after its scope, so only its path identifies it. A job queue has no location.
+        self.kind == other.kind && !self.locations.is_empty() && self.locations == other.locations
     }
 
     /// Returns whether the origins differ. Details that either side does not know are not compared.

@@ -21,6 +21,8 @@ struct RegistryState {
     key_spaces: HashMap<KeySpace, Vec<KnownFeed>>,
     /// The feeds that still have to be written to the store.
     unwritten: HashSet<Arc<Feed>>,
+    /// Those of them that this process writes for the first time.
+    new: Vec<Arc<Feed>>,
     /// Whether the next exchange must also read the feeds of other processes.
     must_read: bool,
     read_at: Duration,
@@ -42,6 +44,8 @@ struct KnownFeed {
 /// The work of one exchange with the store: the feeds to write, and whether to read the stored feeds afterwards.
 pub(super) struct Exchange {
     pub(super) write: Vec<Arc<Feed>>,
+    /// The feeds to compare with the stored ones before they are written.
+    pub(super) new: Vec<Arc<Feed>>,
     pub(super) read: bool,
 }
 
@@ -74,7 +78,9 @@ impl Registry {
             known.should_warn = should_warn;
             if known.recorded_at.is_none_or(|at| now >= at + interval / 2) {
                 state.must_read |= known.recorded_at.is_none() || now >= state.read_at + interval / 2;
-                known.recorded_at = Some(now);
+                if known.recorded_at.replace(now).is_none() && !state.unwritten.contains(&feed) {
+                    state.new.push(Arc::clone(&feed));
+                }
                 state.unwritten.insert(feed);
             }
         }
@@ -110,8 +116,11 @@ impl Registry {
     /// Takes the pending work. `None` means that the exchange task must end.
     pub(super) fn next_exchange(&self) -> Option<Exchange> {
         let mut state = self.lock();
-        let next =
-            Exchange { write: state.unwritten.drain().collect(), read: std::mem::take(&mut state.must_read) };
+        let next = Exchange {
+            write: state.unwritten.drain().collect(),
+            new: std::mem::take(&mut state.new),
+            read: std::mem::take(&mut state.must_read),
+        };
         state.is_exchanging = next.read || !next.write.is_empty();
         state.is_exchanging.then_some(next)
     }
@@ -120,6 +129,7 @@ impl Registry {
     pub(super) fn put_back(&self, failed: Exchange) {
         let mut state = self.lock();
         state.unwritten.extend(failed.write);
+        state.new.extend(failed.new);
         state.must_read |= failed.read;
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::feed::Feed;
 use super::registry::Exchange;
+use super::renames::StoredFeeds;
 use crate::clock::Clock;
 use crate::error::StoreError;
 use crate::store::local::{LocalState, TrackedStore};
@@ -74,6 +75,10 @@ async fn exchange(
     store: &TimedStore,
     next: &mut Exchange,
 ) -> Result<Option<Vec<(Feed, Duration)>>, StoreError> {
+    if !next.new.is_empty() {
+        let stored = StoredFeeds::read(store).await?;
+        next.new.drain(..).for_each(|feed| stored.warn_if_new(&feed));
+    }
     while let Some(feed) = next.write.last() {
         ORIGINS.append(store, feed).await?;
         next.write.pop();
@@ -95,4 +100,10 @@ async fn exchange(
     // If this fails, the rows are removed after the next read.
     let _ = ORIGINS.remove(store, &obsolete).await;
     Ok(Some(newest.into_iter().map(|(feed, (_, remaining))| (feed, remaining)).collect()))
+}
+
+/// Returns the stored feeds whose keys may still exist, the most recently recorded first. It changes nothing.
+pub(super) async fn read_live(store: &TimedStore) -> Result<Vec<Feed>, StoreError> {
+    let rows = ORIGINS.read(store).await?.into_iter().rev();
+    Ok(rows.filter_map(|row| row.value.filter(|feed| row.age <= feed.lifetime)).collect())
 }

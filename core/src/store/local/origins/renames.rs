@@ -1,0 +1,87 @@
+//! Detects a new scope on an origin that another scope has consumed. If a consumer group was renamed, every message
+//! runs again. A second consumer looks the same to the store, so this is only reported.
+
+use std::collections::BTreeSet;
+
+use super::feed::Feed;
+use super::table::read_live;
+use crate::check::{Finding, log_finding};
+use crate::error::StoreError;
+use crate::store::timed::TimedStore;
+
+const CHECK: &str = "scope";
+/// The maximum number of scopes that a finding names.
+const MAX_NAMED: usize = 4;
+
+/// The feeds that workers have recorded in a store, the most recently active first.
+pub(crate) struct StoredFeeds(Vec<Feed>);
+
+impl StoredFeeds {
+    pub(crate) async fn read(store: &TimedStore) -> Result<Self, StoreError> {
+        read_live(store).await.map(Self)
+    }
+
+    /// Logs a warning if `feed`, which this process has not recorded yet, may belong to a renamed consumer.
+    pub(super) fn warn_if_new(&self, feed: &Feed) {
+        let feeds: Vec<_> = self.0.iter().filter(|other| feed.has_messages_of(other)).collect();
+        if let Some(finding) = new_scope(&feed.scope, &feeds) {
+            log_finding!(finding);
+        }
+    }
+
+    pub(crate) fn check_scope(&self, scope: &str, is_source: impl Fn(&str) -> bool) -> Finding {
+        let feeds: Vec<_> = self.0.iter().filter(|feed| is_source(&feed.source)).collect();
+        new_scope(scope, &feeds).or_else(|| several_scopes(&feeds)).unwrap_or_else(|| {
+            Finding::passed(
+                CHECK,
+                format!("no scope other than {scope:?} has recorded this source in the store"),
+            )
+        })
+    }
+
+    pub(crate) fn check_shared_origins(&self) -> Vec<Finding> {
+        let (mut rest, mut findings) = (Vec::from_iter(&self.0), Vec::new());
+        while let Some(&first) = rest.first() {
+            let feeds: Vec<_> =
+                rest.extract_if(.., |other| first == *other || first.has_messages_of(other)).collect();
+            findings.extend(several_scopes(&feeds));
+        }
+        findings
+    }
+}
+
+fn new_scope(scope: &str, feeds: &[&Feed]) -> Option<Finding> {
+    let latest = feeds.first().filter(|_| feeds.iter().all(|feed| feed.scope != scope))?;
+    let found = format!(
+        "the scope {scope:?} is new on {latest}, whose messages were handled under {}. Scopes share no outcomes, so \
+         each of those messages runs again if it is delivered to the new scope",
+        names(feeds)
+    );
+    Some(Finding::warning(CHECK, found, advice(latest)))
+}
+
+fn several_scopes(feeds: &[&Feed]) -> Option<Finding> {
+    let latest = feeds.first()?;
+    let earlier = feeds.iter().find(|feed| feed.scope != latest.scope)?;
+    let found = format!(
+        "each message of {latest} can run once in each of the scopes {}, and the store can't tell whether that is intended",
+        names(feeds)
+    );
+    Some(Finding::unchecked(CHECK, found, advice(earlier)))
+}
+
+fn advice(earlier: &Feed) -> String {
+    let fix = match earlier.has_scope_setting() {
+        true => format!("set `.scope({:?})`", earlier.scope),
+        false => "restore its name".to_owned(),
+    };
+    format!(
+        "if you renamed this consumer or its group, {fix} to keep its outcomes. A second, independent consumer needs no change"
+    )
+}
+
+fn names(feeds: &[&Feed]) -> String {
+    let scopes: BTreeSet<_> = feeds.iter().map(|feed| format!("{:?}", feed.scope)).collect();
+    let more = (scopes.len() > MAX_NAMED).then(|| "others".to_owned());
+    scopes.into_iter().take(MAX_NAMED).chain(more).collect::<Vec<_>>().join(" and ")
+}
