@@ -24,6 +24,7 @@ pub enum UnusableRoot {
 /// When a certificate or the key is invalid, or no root certificate is trusted.
 pub fn client_config(tls: &Tls, unusable: UnusableRoot) -> Result<ClientConfig, InvalidSetting> {
     // The provider is explicit, because a process that links two providers has no default.
+    #[allow(deprecated, reason = "ring has no post-quantum algorithms, but aws-lc takes minutes to build")]
     let client = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|_| invalid("has no supported TLS version"))?

@@ -343,6 +343,7 @@ const CERTIFICATE: &str = include_str!("destination/hooks.test.pem");
 #[tokio::test]
 async fn https_requires_a_trusted_certificate_for_the_host() {
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("destination/hooks.test.key")).unwrap();
+    #[allow(deprecated, reason = "the client uses ring too")]
     let server = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
     let server = server.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let server =

@@ -15,6 +15,7 @@ const CERTIFICATE: &str = include_str!("../destination/hooks.test.pem");
 async fn serve_key() -> u16 {
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("../destination/hooks.test.key")).unwrap();
     let chain = vec![CertificateDer::from_pem_slice(CERTIFICATE.as_bytes()).unwrap()];
+    #[allow(deprecated, reason = "the client uses ring too")]
     let tls = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
     let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let tls = tokio_rustls::TlsAcceptor::from(Arc::new(tls.with_single_cert(chain, key).unwrap()));
