@@ -20,6 +20,8 @@ mod stored_data;
 mod surface;
 
 // These modules generated the test data, and must give the same results with the current code.
+#[path = "make/src/broker_ids.rs"]
+mod broker_ids;
 #[path = "make/src/entry_points.rs"]
 mod entry_points;
 #[path = "make/src/ids.rs"]
@@ -28,3 +30,5 @@ mod ids;
 mod recording_store;
 #[path = "make/src/service.rs"]
 mod service;
+#[path = "make/src/single_write.rs"]
+mod single_write;

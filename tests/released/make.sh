@@ -1,7 +1,7 @@
 #!/bin/sh
 # Writes data/<version> with the code of a release, for example:
-#   sh tests/released/make.sh 0.1.1 af13a74
-# It starts its own PostgreSQL and Redis servers. `cargo xtask setup` installs both.
+#   sh tests/released/make.sh 0.1.2 35970f8b
+# It starts its own PostgreSQL, Redis and NATS servers. `cargo xtask setup` installs them.
 set -eu
 version=${1:?usage: make.sh VERSION COMMIT} commit=${2:?usage: make.sh VERSION COMMIT}
 cd "$(dirname "$0")/../.."
@@ -35,3 +35,4 @@ for store in sled fjall postgres redis; do
     tar -C "$made/$store" -czf "$data/$store.tar.gz" .
 done
 "$make" ids "$data/ids.txt"
+"$make" broker-ids "$data/broker-ids.jsonl"

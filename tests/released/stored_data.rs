@@ -1,6 +1,7 @@
 //! Checks that the current code reads the stores that the releases wrote, and computes the same message IDs and
 //! fingerprints.
 
+mod brokers;
 mod embedded;
 mod postgres;
 mod records;
@@ -16,11 +17,13 @@ use tempfile::TempDir;
 
 use crate::ids;
 
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
 enum Release {
     V0_1_0,
     /// Version 0.1.1 added queues and the Redis store.
     V0_1_1,
+    /// Version 0.1.2 added single writes, job pools, pauses and the index of dead letters.
+    V0_1_2,
 }
 
 impl Release {
@@ -28,6 +31,7 @@ impl Release {
         Path::new(env!("CARGO_MANIFEST_DIR")).join(match self {
             Self::V0_1_0 => "released/data",
             Self::V0_1_1 => "released/data/0.1.1",
+            Self::V0_1_2 => "released/data/0.1.2",
         })
     }
 }
@@ -89,10 +93,12 @@ async fn ids_and_fingerprints_match_0_1_0() {
 }
 
 #[tokio::test]
-async fn ids_and_fingerprints_match_0_1_1() {
+async fn ids_and_fingerprints_match_0_1_1_and_0_1_2() {
     let computed = ids::compute().await.unwrap();
-    for released in std::fs::read_to_string(Release::V0_1_1.data().join("ids.txt")).unwrap().lines() {
-        assert!(computed.lines().any(|computed| computed == released), "{released}");
+    for release in [Release::V0_1_1, Release::V0_1_2] {
+        for released in std::fs::read_to_string(release.data().join("ids.txt")).unwrap().lines() {
+            assert!(computed.lines().any(|computed| computed == released), "{released}");
+        }
     }
 }
 

@@ -47,16 +47,36 @@ async fn postgres_dump_of_0_1_0_is_migrated_with_all_its_records() {
 /// Covers the time before an administrator applies the current migrations.
 #[tokio::test]
 async fn postgres_dump_of_0_1_1_works_without_migrating_and_its_work_is_finished() {
-    let Some(server) = Server::find("postgres_dump_of_0_1_1_works_without_migrating").await else { return };
-    let (released, database) = server.restore_0_1_1().await;
+    check_without_migrating(Release::V0_1_1).await;
+}
+
+#[tokio::test]
+async fn postgres_dump_of_0_1_2_works_without_migrating_and_its_work_is_finished() {
+    check_without_migrating(Release::V0_1_2).await;
+}
+
+async fn check_without_migrating(release: Release) {
+    let Some(server) = Server::find("postgres_dump_of_a_release_works_without_migrating").await else {
+        return;
+    };
+    let (released, database) = server.restore(release).await;
     check_and_finish_work(&released, &database).await;
     server.drop_all().await;
 }
 
 #[tokio::test]
 async fn postgres_dump_of_0_1_1_is_migrated_without_disturbing_its_workers_and_its_work_is_finished() {
-    let Some(server) = Server::find("postgres_dump_of_0_1_1_is_migrated").await else { return };
-    let (released, database) = server.restore_0_1_1().await;
+    migrate_and_check(Release::V0_1_1).await;
+}
+
+#[tokio::test]
+async fn postgres_dump_of_0_1_2_is_migrated_without_disturbing_its_workers_and_its_work_is_finished() {
+    migrate_and_check(Release::V0_1_2).await;
+}
+
+async fn migrate_and_check(release: Release) {
+    let Some(server) = Server::find("postgres_dump_of_a_release_is_migrated").await else { return };
+    let (released, database) = server.restore(release).await;
     let client = connect(&database).await;
     let before = seen_by_released_workers(&client, &released).await;
     migrate(&PostgresConfig::new(&database).unwrap()).await.unwrap();
@@ -73,7 +93,7 @@ async fn postgres_jobs_of_0_1_1_are_cancelled_and_rescheduled() {
     let Some(server) = Server::find("postgres_jobs_of_0_1_1_are_cancelled_and_rescheduled").await else {
         return;
     };
-    let config = PostgresConfig::new(server.restore_0_1_1().await.1).unwrap();
+    let config = PostgresConfig::new(server.restore(Release::V0_1_1).await.1).unwrap();
     unfinished::amend_jobs(&PostgresStore::migrate_and_connect(config).await.unwrap()).await;
     server.drop_all().await;
 }
@@ -82,6 +102,10 @@ async fn check_and_finish_work(released: &ReleasedStore, database: &str) {
     let store = PostgresStore::connect(PostgresConfig::new(database).unwrap()).await.unwrap();
     check_all_records(&store, released, ClaimOwners::Remote).await;
     unfinished::finish(&store, released).await;
+    if released.release >= Release::V0_1_2 {
+        // The release has handled the first 20 messages in each of the two modes.
+        assert_eq!(Box::pin(crate::single_write::consume(&store, 25)).await.unwrap(), 10);
+    }
 }
 
 /// Returns what a migration must not change for the running workers of a release: the versions of the record schema
@@ -145,9 +169,9 @@ impl Server {
         format!("{server}/{name}")
     }
 
-    async fn restore_0_1_1(&self) -> (ReleasedStore, String) {
+    async fn restore(&self, release: Release) -> (ReleasedStore, String) {
         let (released, database) =
-            (ReleasedStore::unpack(Release::V0_1_1, "postgres"), self.database("released").await);
+            (ReleasedStore::unpack(release, "postgres"), self.database("released").await);
         connect(&database).await.batch_execute(&released.read("dump.sql")).await.unwrap();
         (released, database)
     }

@@ -197,7 +197,11 @@ fn held_claim(
     }
 }
 
-async fn claim<S: DedupStore>(store: &S, key: &DedupKey, fingerprint: Option<Fingerprint>) -> ClaimAnswer {
+pub async fn claim<S: DedupStore>(
+    store: &S,
+    key: &DedupKey,
+    fingerprint: Option<Fingerprint>,
+) -> ClaimAnswer {
     let mut rules = Policy::default().rules();
     rules.max_delay = CENTURY;
     let token = Token::random();
@@ -209,7 +213,7 @@ pub async fn acquire<S: DedupStore>(store: &S, key: &DedupKey) -> Claim {
     expect_acquired(claim(store, key, None).await)
 }
 
-fn expect_acquired(response: ClaimAnswer) -> Claim {
+pub fn expect_acquired(response: ClaimAnswer) -> Claim {
     let ClaimAnswer::Acquired(claim) = response else { panic!("{response:?}") };
     claim
 }

@@ -6,7 +6,8 @@ use async_trait::async_trait;
 use einmal::jobs::{Job, Jobs, Status};
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions, RedriveState};
 use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Relay, Undelivered};
-use einmal::{Context, DedupStore, Disposition, Failure, Handler, Settled};
+use einmal::worker::{Worker, WorkerConfig};
+use einmal::{Context, DedupStore, Disposition, Failure, Handler, Idempotent, Scope, Settings, Settled};
 use einmal_http::webhook::{Provider, WebhookReceiver};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -15,7 +16,7 @@ use http_body_util::{BodyExt, Full};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use super::ReleasedStore;
+use super::{Release, ReleasedStore};
 use crate::service::{self, Effects, until};
 
 pub async fn finish<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) {
@@ -32,6 +33,13 @@ pub async fn finish<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) 
         dead_letters(store).boxed_local(),
     ];
     join_all(parts).await;
+    let mut actors = vec!["ada", "grace", "ada"];
+    let mut new_actors = vec!["Jobs::redrive", "today", "today", "today"];
+    if released.release >= Release::V0_1_2 {
+        join_all([paused_jobs(store).boxed_local(), indexed_dead_letters(store).boxed_local()]).await;
+        actors.insert(0, "on-call");
+        new_actors.extend(["today", "today"]);
+    }
 
     // Only the message and the job that are delayed for years remain, and new audit entries follow the old ones.
     let operator = Operator::new(store.clone());
@@ -42,8 +50,8 @@ pub async fn finish<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) 
     let mut audit: Vec<_> =
         operator.audit(100).await.unwrap().into_iter().rev().map(|entry| entry.actor.who).collect();
     // The parts above run concurrently, so the order of their entries varies.
-    audit[3..].sort();
-    assert_eq!(audit, ["ada", "grace", "ada", "Jobs::redrive", "today", "today", "today"]);
+    audit[actors.len()..].sort();
+    assert_eq!(audit, [actors, new_actors].concat());
 }
 
 /// Runs a worker or a relay until `steps` are done, and then shuts it down.
@@ -230,4 +238,44 @@ async fn dead_letters<S: DedupStore + Clone>(store: &S) {
         sorted(effects.all()),
         expected_runs.map(|(id, again)| format!("{id}: Betrag für {id}{again}"))
     );
+}
+
+/// The release's pause holds today's worker until an operator resumes the scope.
+async fn paused_jobs<S: DedupStore + Clone>(store: &S) {
+    let (effects, jobs) = (Effects::default(), Jobs::builder(store.clone(), "payouts").build().unwrap());
+    let operator = Operator::new(store.clone());
+    let [pause] = &operator.pauses().await.unwrap()[..] else { panic!("not one pause") };
+    assert_eq!((pause.scope.as_str(), &*pause.actor.why), (jobs.name(), "the bank is down"));
+    let worker = jobs.worker().build(store.clone(), recording_handler(&effects)).unwrap();
+    while_running(async |stop| worker.run(stop).await, async {
+        until("the worker is paused", async || {
+            Ok(worker.health().read().reasons.concat().contains("paused"))
+        })
+        .await?;
+        assert_eq!(effects.all(), [""; 0]);
+        assert!(operator.resume(&pause.scope, &today()).await?);
+        until_queue_length(store, jobs.name(), 0).await
+    })
+    .await;
+    assert_eq!(effects.all(), ["paused: Auszahlung"]);
+}
+
+/// The release has indexed these dead letters, in which it found no ID. They are duplicates of ten messages.
+async fn indexed_dead_letters<S: DedupStore + Clone>(store: &S) {
+    let (effects, operator) = (Effects::default(), Operator::new(store.clone()));
+    let filter = Filter { scope: Some("imports".into()), ..Filter::default() };
+    let [group] = &operator.groups(&filter).await.unwrap()[..] else { panic!("not one group") };
+    assert_eq!((&*group.reason, group.count), ("bad_id", 1030));
+    operator
+        .redrive(&operator.select(&filter).await.unwrap(), &RedriveOptions::default(), &today())
+        .await
+        .unwrap();
+    let settings = Settings::new(Scope::new("imports").unwrap()).store_dead_letters();
+    let consumer = Idempotent::new(store.clone(), recording_handler(&effects), settings).unwrap();
+    let worker = Worker::new(&consumer, WorkerConfig::default()).unwrap();
+    let ended = until("the redrive has ended", async || {
+        Ok(operator.redrives().await?.iter().all(|redrive| redrive.state.has_ended()))
+    });
+    while_running(async |stop| service::run_idle(worker, stop).await, ended).await;
+    assert_eq!(sorted(effects.all()), Vec::from_iter((0..10).map(|id| format!("i-{id}: Betrag für i-{id}"))));
 }

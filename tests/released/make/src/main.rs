@@ -1,16 +1,18 @@
 //! Generates the stores and `ids.txt` in `../data`, using the release that it is built against. `make.sh` runs it.
 
+mod broker_ids;
 mod ids;
 mod recording_store;
 mod servers;
 mod service;
+mod single_write;
 mod states;
 mod unfinished;
 mod entry_points;
 
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use einmal::claim::{ClaimAnswer, ClaimRequest, Token};
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, EmbeddedTx, Engine};
 use einmal::{
@@ -27,6 +29,7 @@ async fn main() -> Result<()> {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
         ["ids", file] => std::fs::write(file, ids::compute().await?)?,
+        ["broker-ids", file] => std::fs::write(file, broker_id_lines().await?)?,
         ["sled", directory] => embedded::<einmal::store::sled::Sled>(Path::new(directory)).await?,
         ["fjall", directory] => embedded::<einmal::store::fjall::Fjall>(Path::new(directory)).await?,
         ["postgres", directory] => postgres(Path::new(directory)).await?,
@@ -39,6 +42,16 @@ async fn main() -> Result<()> {
     }
     // Exit without closing anything, as if the process were killed.
     std::process::exit(0)
+}
+
+async fn broker_id_lines() -> Result<String> {
+    let nats = einmal_services::nats::program().context("NATS is not installed: run `cargo xtask setup`")?;
+    let mut lines = String::new();
+    for (key, fingerprint) in broker_ids::consume(Default::default(), &nats).await?.0 {
+        lines += &serde_json::to_string(&(key.scope().as_str(), key.id().as_str(), fingerprint))?;
+        lines.push('\n');
+    }
+    Ok(lines)
 }
 
 /// Fills an embedded store, so that half of the records are in the database and half are still in the write-ahead
@@ -84,6 +97,7 @@ async fn postgres(directory: &Path) -> Result<()> {
     })
     .await?;
     call_all_twice(&store).await?;
+    ensure!(single_write::consume(&store.store, 20).await? == 40, "not every single write ran");
     // Make the remaining calls of workers and operators, so that `statements.sql` includes their statements.
     let absent = DedupKey::new(Scope::new("nobody")?, MessageId::new("nothing")?);
     store.forget(&absent).await?;

@@ -53,12 +53,14 @@ pub fn payments<S: DedupStore, H: Handler>(store: S, handler: H) -> Result<Idemp
     Ok(Idempotent::new(store, handler, settings)?)
 }
 
+pub struct NoAck;
+
+impl Ack for NoAck {
+    fn settle(self) {}
+}
+
 /// Runs a worker whose broker has no messages, so that it only carries out redrives.
 pub async fn run_idle(worker: Worker, stop: CancellationToken) -> Result<()> {
-    struct NoAck;
-    impl Ack for NoAck {
-        fn settle(self) {}
-    }
     let (_broker, source) = tokio::sync::mpsc::channel::<Incoming<NoAck>>(1);
     worker.run(source, stop).await?;
     Ok(())

@@ -26,6 +26,8 @@ const SHORT_DELAY: Duration = Duration::from_secs(30);
 /// Leaves jobs, accepted requests and dead letters. Workers that are inside a handler keep running, so that the data
 /// looks as if the process had been killed.
 pub async fn leave<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result<()> {
+    indexed_dead_letters(store).await?;
+    paused_jobs(store).await?;
     jobs(store).await?;
     interrupted_job(store).await?;
     accepted_requests(store, directory).await?;
@@ -123,7 +125,7 @@ async fn jobs<S: DedupStore + Clone>(store: &S) -> Result<()> {
     Ok(())
 }
 
-/// Leaves a job whose handler is running and has reported progress.
+/// Leaves a job whose handler is running and has reported progress. Its worker has reserved it in a pool.
 async fn interrupted_job<S: DedupStore + Clone>(store: &S) -> Result<()> {
     let jobs = Jobs::builder(store.clone(), "reports").build()?;
     jobs.enqueue(Job::new("running", "Bericht")).await?;
@@ -196,4 +198,27 @@ async fn dead_letters<S: DedupStore + Clone>(store: &S) -> Result<()> {
         Ok(started && counts == Some((2, 1)) && remaining == 3)
     })
     .await
+}
+
+/// Leaves a job in a scope that an operator has paused.
+async fn paused_jobs<S: DedupStore + Clone>(store: &S) -> Result<()> {
+    let jobs = Jobs::builder(store.clone(), "payouts").build()?;
+    Operator::new(store.clone()).pause(&Scope::new(jobs.name())?, &Actor::new("on-call", "the bank is down")).await?;
+    jobs.enqueue(Job::new("paused", "Auszahlung")).await?;
+    Ok(())
+}
+
+/// Leaves enough dead letters for one stored segment of the index. Their IDs are in a header that is not read.
+async fn indexed_dead_letters<S: DedupStore + Clone>(store: &S) -> Result<()> {
+    let identify = einmal::Identify::new([einmal::IdSource::header("wrong")]);
+    let settings = Settings::new(Scope::new("imports")?).identify(identify).store_dead_letters();
+    let consumer = Idempotent::new(store.clone(), |_: Context| async { Ok::<_, Failure>(()) }, settings)?;
+    for offset in 0..1030 {
+        let delivery = service::delivery("imports", offset, &format!("i-{}", offset % 10));
+        let _ = consumer.process(&delivery, &CancellationToken::new()).await;
+    }
+    Operator::new(store.clone()).groups(&Filter::default()).await?;
+    let (queue, index) = (store.queue().context("the store has no queue")?, "einmal:index:consumer:imports");
+    ensure!(queue.list(&QueueName::new(index)?, Which::Dead, None, 9).await?.entries.len() == 1, "no index was stored");
+    Ok(())
 }
