@@ -20,6 +20,7 @@ mod fill_level;
 mod message;
 mod monitor;
 mod producer;
+mod reused_ids;
 mod sender;
 
 use std::fmt;

@@ -197,7 +197,7 @@ impl PostgresStore {
     /// use einmal::outbox::{Message, Sender};
     /// use einmal_postgres::{PostgresStore, tokio_postgres::Client};
     ///
-    /// // `sender` comes from `Idempotent::sender_of`.
+    /// // `sender` comes from `Idempotent::unique_sender`.
     /// async fn order(store: &PostgresStore, client: &mut Client, sender: Sender) -> anyhow::Result<()> {
     ///     let tx = client.transaction().await?;
     ///     tx.execute("INSERT INTO orders (cents) VALUES (250)", &[]).await?;

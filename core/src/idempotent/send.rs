@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 
 use super::run::from_json;
 use super::{Answer, Idempotent, RunError};
-use crate::claim::{Claim, Fence};
+use crate::claim::Claim;
 use crate::error::StoreError;
 use crate::handler::{Effect, Reply};
 use crate::message::fingerprint::Fingerprint;
@@ -52,17 +52,32 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         Sender::from_claim(self.flow.outbox.clone(), claim, self.flow.mode.get())
     }
 
-    /// Creates a sender for a program that only produces messages, in a transaction of its own. The message IDs are
-    /// derived from `key`, which is not claimed.
+    /// Creates a sender for a program that only produces messages, in a transaction of its own. Every message gets
+    /// a new ID, which is the same on each of its deliveries.
     ///
     /// [Close](Sender::close) the sender, and [attach](crate::TransactionalStore::attach) its entries to the
     /// transaction.
     ///
     /// # Errors
     /// The same as for [`check_outbox`](Idempotent::check_outbox).
+    pub async fn unique_sender(&self) -> Result<Sender, StoreError> {
+        self.check_outbox().await?;
+        Ok(self.sender(&self.unclaimed()))
+    }
+
+    /// Like [`unique_sender`](Self::unique_sender), but each ID is derived from `key` and the message's
+    /// [name](crate::outbox::Message::named) or position. Use it if the same event can be committed twice, and its
+    /// receivers should see a duplicate.
+    ///
+    /// **`key` must identify the event, not the order or customer that it concerns.** The key is not claimed, so a
+    /// different message with the same key and name gets the same ID, and receivers drop it. That is logged as an
+    /// error if the earlier message is among the last 10,000 that this process sent in this way.
+    ///
+    /// # Errors
+    /// The same as for [`check_outbox`](Idempotent::check_outbox).
     pub async fn sender_of(&self, key: DedupKey) -> Result<Sender, StoreError> {
         self.check_outbox().await?;
-        Ok(Sender::new(self.flow.outbox.clone(), key, Fence::default()))
+        Ok(Sender::from_unclaimed_key(self.flow.outbox.clone(), key))
     }
 
     /// Checks that the outbox has capacity for more work. Every claim does this automatically.

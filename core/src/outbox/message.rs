@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::SendError;
+use crate::message::fingerprint::Fingerprint;
 
 /// A message to [send](crate::Context::send) through the outbox. `Debug` shows only its destination and size.
 ///
@@ -109,6 +110,30 @@ impl Message {
             *ordering_key =
                 [format!("{}:{address}:", address.len()).as_bytes(), ordering_key].concat().into();
         }
+    }
+
+    /// Returns the fingerprint that tells this message from another with the same ID. It leaves out the headers and
+    /// most attributes, because a retry has another trace context or timestamp.
+    ///
+    /// A message with a name or an event type gets a different fingerprint version, so that a store does not compare
+    /// it with the [`content_fingerprint`](Self::content_fingerprint) that earlier releases stored for it.
+    pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
+        let (content, attributes) = (self.content_fingerprint()?, &self.content.attributes);
+        if self.name.is_none() && attributes.is_empty() {
+            return Some(content);
+        }
+        let event =
+            ["source", "type", "subject"].map(|wanted| attributes.iter().find(|(name, _)| name == wanted));
+        let parts = (postcard::to_stdvec(&content).ok()?, &self.name, event);
+        Some(Fingerprint::canonical_json(Some(&serde_json::to_vec(&parts).ok()?), &[]))
+    }
+
+    /// Returns the fingerprint of the payload, the address and the keys.
+    pub(super) fn content_fingerprint(&self) -> Option<Fingerprint> {
+        let content = &self.content;
+        let payload = Fingerprint::canonical_json(content.payload.as_deref(), &[]);
+        let parts = (payload, &content.address, &content.key, &content.ordering_key);
+        Some(Fingerprint::raw(Some(&postcard::to_stdvec(&parts).ok()?)))
     }
 
     /// Sets the payload to `value` as JSON, and the content type to `application/json` unless one is set.

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use super::{Content, Message, Outbox, SendError, Sender};
+use super::{Message, Outbox, SendError, Sender};
 use crate::claim::Fence;
 use crate::error::InvalidSetting;
 use crate::idempotent::{Answer, Idempotent, RunError};
-use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, InvalidId, MessageId, Scope};
 use crate::settings::Settings;
 use crate::store::DedupStore;
@@ -51,7 +50,8 @@ pub enum ProduceError {
     /// The message is invalid, or its destination is not declared.
     #[error(transparent)]
     InvalidMessage(SendError),
-    /// The ID was used for a message with another payload, key or address.
+    /// The ID was used for a message with another payload, key, address or name, or another CloudEvent source, type
+    /// or subject.
     #[error("{0} was already used for a different message: give each message its own ID")]
     Conflict(DedupKey),
     /// Another call with the same ID has not finished within the policy's `max_wait`.
@@ -98,7 +98,7 @@ impl Producer {
             Scope::new(format!("{SCOPE}:{}", message.destination))?,
             MessageId::new(id.as_ref())?,
         );
-        let (flow, fingerprint) = (&self.0.flow, fingerprint(&message.content));
+        let (flow, fingerprint) = (&self.0.flow, message.fingerprint());
         // Validate before the claim, whose fingerprint would make the corrected message a conflict.
         let trial = Sender::new(flow.outbox.clone(), key.clone(), Fence::default());
         trial.send(message.clone()).map_err(ProduceError::InvalidMessage)?;
@@ -107,7 +107,9 @@ impl Producer {
             let send = |sender: Sender| std::future::ready(sender.send(message.clone()).map(drop));
             match Box::pin(self.0.run_sending(&key, fingerprint, send)).await {
                 Ok(Answer::Ran(())) => return Ok(Produced::New),
-                Ok(Answer::Replayed(()) | Answer::ReplayedWithoutResult) => return Ok(Produced::Duplicate),
+                Ok(Answer::Replayed(()) | Answer::ReplayedWithoutResult) => {
+                    return self.confirm_duplicate(key, &message).await;
+                }
                 Ok(Answer::Conflict | Answer::GivenUp(_)) => return Err(ProduceError::Conflict(key)),
                 Err(RunError::Work(error)) => return Err(ProduceError::InvalidMessage(error)),
                 Err(error) => return Err(ProduceError::Store(key, Box::new(error))),
@@ -121,11 +123,16 @@ impl Producer {
             self.0.wait_for(&key, left).await;
         }
     }
-}
 
-/// Leaves out the headers, because a retry has another trace context or timestamp.
-fn fingerprint(content: &Content) -> Option<Fingerprint> {
-    let payload = Fingerprint::canonical_json(content.payload.as_deref(), &[]);
-    let parts = (payload, &content.address, &content.key, &content.ordering_key);
-    Some(Fingerprint::raw(Some(&postcard::to_stdvec(&parts).ok()?)))
+    /// Compares `message` with the stored fingerprint, which the store does not do if their versions differ.
+    async fn confirm_duplicate(&self, key: DedupKey, message: &Message) -> Result<Produced, ProduceError> {
+        let stored = match self.0.flow.client.get(&key).await {
+            Ok(record) => record.and_then(|record| record.fingerprint),
+            Err(error) => return Err(ProduceError::Store(key, Box::new(RunError::Store(error)))),
+        };
+        match [None, message.fingerprint(), message.content_fingerprint()].contains(&stored) {
+            true => Ok(Produced::Duplicate),
+            false => Err(ProduceError::Conflict(key)),
+        }
+    }
 }

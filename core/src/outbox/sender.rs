@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::error::Category;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Message, OutboxMonitor};
+use super::{Message, OutboxMonitor, reused_ids};
 use crate::claim::{Claim, Fence};
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
@@ -59,6 +59,8 @@ struct Inner {
     outbox: Option<Arc<OutboxMonitor>>,
     key: DedupKey,
     generation: Fence,
+    /// Whether the user chose `key`, and no claim prevents its reuse for other messages.
+    may_reuse_ids: bool,
     draft: Mutex<Draft>,
 }
 
@@ -77,7 +79,13 @@ struct Draft {
 
 impl Sender {
     pub(crate) fn new(outbox: Option<Arc<OutboxMonitor>>, key: DedupKey, generation: Fence) -> Self {
-        Self(Arc::new(Inner { outbox, key, generation, draft: Mutex::default() }))
+        Self(Arc::new(Inner { outbox, key, generation, may_reuse_ids: false, draft: Mutex::default() }))
+    }
+
+    /// Creates a sender for a key that the user chose, and that is not claimed.
+    pub(crate) fn from_unclaimed_key(outbox: Option<Arc<OutboxMonitor>>, key: DedupKey) -> Self {
+        let generation = Fence::default();
+        Self(Arc::new(Inner { outbox, key, generation, may_reuse_ids: true, draft: Mutex::default() }))
     }
 
     /// Creates the sender for a run under `claim`. Outside `Enforce`, duplicates run too and must produce the same
@@ -119,7 +127,7 @@ impl Sender {
         })?;
         self.add_trace(outbox, &mut message);
         message.resolve_ordering_key();
-        let Message { name, delay, content, .. } = message;
+        let Message { ref name, delay, ref content, .. } = message;
         content.check().map_err(SendError::Invalid)?;
         if delay > MAX_DELAY {
             return Err(SendError::Invalid("its delay exceeds ten years"));
@@ -133,14 +141,14 @@ impl Sender {
         if draft.entries.len() >= MAX_MESSAGES || draft.bytes + body.len() > MAX_BYTES {
             return Err(SendError::TooMuch);
         }
-        let id = match &name {
+        let id = match name {
             Some(name) => EntryId::named(key, *generation, name),
             None => EntryId::counted(key, *generation, draft.unnamed),
         };
         if let Some(first) = draft.entries.first().map(|first| first.id)
             && (first == id || !draft.ids.insert(id))
         {
-            return Err(SendError::SameName(name.unwrap_or_default().into_owned()));
+            return Err(SendError::SameName(name.as_deref().unwrap_or_default().to_owned()));
         }
         draft.unnamed += u32::from(name.is_none());
         draft.bytes += body.len();
@@ -151,7 +159,17 @@ impl Sender {
             draft.entries.reserve_exact(1);
         }
         draft.entries.push(Entry { queue, id, order, delay, body });
+        drop(draft);
+        if self.0.may_reuse_ids {
+            reused_ids::report(key, id, &message);
+        }
         Ok(id)
+    }
+
+    /// Returns whether the sender holds no messages.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.draft().entries.is_empty()
     }
 
     fn add_trace(&self, outbox: &OutboxMonitor, message: &mut Message) {

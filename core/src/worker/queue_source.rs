@@ -25,6 +25,7 @@ use crate::flow::disposition::Settled;
 use crate::flow::{Flow, Message};
 use crate::health::HealthCell;
 use crate::message::delivery::Delivery;
+use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::message::identify::Identity;
 use crate::outbox::FillLevel;
@@ -364,7 +365,10 @@ impl<'a> QueueSource<'a> {
         };
         let (key, fingerprint) = match key_and_fingerprint {
             Some(key_and_fingerprint) => key_and_fingerprint,
-            None => (DedupKey::new(self.scope.clone(), MessageId::new(id.to_string()).ok()?), None),
+            None => (
+                DedupKey::new(self.scope.clone(), MessageId::new(id.to_string()).ok()?),
+                Some(Fingerprint::canonical_json(delivery.payload().map(AsRef::as_ref), &[])),
+            ),
         };
         let (identity, retention) =
             (Identity { key, fingerprint, content: None }, self.flow.policy.rules().retention);
