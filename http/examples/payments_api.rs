@@ -22,7 +22,7 @@ use axum::{Extension, Router};
 use einmal::{Backoff, SledConfig, SledStore};
 use einmal_http::{
     Accept, Accepting, Cancelled, DoNotKeep, IdempotencyLayer, IdempotencyLayerBuilder, Inbox, NoScope,
-    Operation, Progress, Respond, ResponsePolicy,
+    Operation, Progress, Respond, ResponsePolicy, Writes,
 };
 use einmal_redis::{Placement, RedisConfig, RedisStore};
 use serde_json::json;
@@ -106,7 +106,8 @@ async fn main() -> Result<()> {
     let store = SledStore::open(SledConfig::new("payments-api.sled")?).await?;
     let paid = store.view(PAYMENTS_TREE)?.len()? as u64;
     println!("# {paid} payments are recorded.");
-    serve(IdempotencyLayer::builder_in_tx(store.clone()), port, paid).await?;
+    let builder = IdempotencyLayer::builder_in_tx(store.clone()).on_error_response(Writes::RollBack);
+    serve(builder, port, paid).await?;
     Ok(store.close().await?)
 }
 

@@ -35,6 +35,7 @@ use crate::recording::RecordedResponse;
 use crate::replay;
 use crate::request::run_unclaimed;
 use crate::route::Route;
+use crate::writes::{NotStored, Responded};
 
 /// The inner service and the request for it. Callers box this, because it moves between several futures.
 pub(crate) struct Call<S, B> {
@@ -159,8 +160,8 @@ enum ReleaseReason {
     NotStored,
     /// `max_running` handlers are already running.
     Busy,
-    /// The handler has returned, but its transaction is still in use.
-    StillWriting,
+    /// The handler's transaction can't be finished, so its response is withheld.
+    NotCommitted(NotStored),
 }
 
 /// Claims the key and runs the handler, or returns the stored response or the reason for a refusal.
@@ -199,28 +200,37 @@ where
             route.config.inboxes.as_ref().map(|_| Box::new((parts.clone(), body.clone_buffered())));
         let mut request = Request::from_parts(parts, body);
         request.extensions_mut().insert(Operation::from_claim(&claim));
-        let mut writes = route.attach_writes(&claim, &mut request);
+        let writes = route.attach_writes(&claim, &mut request);
         let call_result = AssertUnwindSafe(async { inner.call(request).await }).catch_unwind().await;
+        let mut finished_writes = None;
         let RecordedResponse { response, record, code } = match call_result {
-            Ok(Ok(response)) => route.record_by_policy(response).await,
+            Ok(Ok(response)) => {
+                let (parts, body) = response.into_parts();
+                finished_writes = writes.zip(Some(Responded::new(&parts)));
+                route.record_by_policy(parts, body).await
+            }
             Ok(Err(error)) => RecordedResponse { response: Err(error), record: None, code: None },
             Err(_) => {
-                // Roll back, because the handler did not finish its writes.
-                writes = None;
                 let recorded = route.record_panic();
                 tracing::error!(key = %claim.key, kept = recorded.record.is_some(), "the handler panicked");
                 recorded
             }
         };
-        // The handler has finished, so disarm the guard.
-        release_on_drop.0 = None;
-        let effect = match (record, writes) {
-            (Some(record), Some(writes)) => {
-                Ok(writes.commit_effect(record).ok_or(ReleaseReason::StillWriting)?)
+        let effect = match (record, finished_writes) {
+            (Some(record), Some((writes, responded))) => {
+                route.finish_writes(writes, responded, record).await.map_err(|reason| match reason {
+                    NotStored::MayBeTemporary => ReleaseReason::NotStored,
+                    reason => ReleaseReason::NotCommitted(reason),
+                })
             }
             (Some(record), None) => Ok(record.into()),
             (None, _) => Err(ReleaseReason::NotStored),
         };
+        // The handler has finished, so disarm the guard.
+        release_on_drop.0 = None;
+        if matches!(effect, Err(ReleaseReason::NotCommitted(_))) {
+            return effect;
+        }
         *response_slot = Some((response, code));
         *call_slot =
             retry_copy.map(|retry_copy| Box::new(Call { inner, parts: retry_copy.0, body: retry_copy.1 }));
@@ -238,7 +248,7 @@ where
             }
             Err(RunError::NotCommitted(problem)) => {
                 tracing::error!(%key, %problem, "failed to commit the handler's transaction or outbox messages");
-                return AttemptResult::Refused(problem::not_committed());
+                return AttemptResult::Refused(problem::from_commit_error(&problem));
             }
             Err(RunError::Unsettled(problem)) => {
                 // The effect has happened, so the client must get the response.
@@ -268,8 +278,8 @@ where
         }
         Ok(Answer::GivenUp(_)) => problem::failed_permanently(),
         Err(RunError::Work(ReleaseReason::Busy)) => busy(),
-        Err(RunError::Work(ReleaseReason::StillWriting)) => {
-            tracing::error!(%key, "the handler returned while its transaction was still in use; rolling back");
+        Err(RunError::Work(ReleaseReason::NotCommitted(reason))) => {
+            tracing::error!(%key, "{reason}; rolling back");
             problem::not_committed()
         }
         Err(RunError::Store(error)) => match (route.config.on_store_error, call) {

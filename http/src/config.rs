@@ -17,6 +17,7 @@ use crate::replay::DEFAULT_REPLAY_HEADERS;
 use crate::response_policy::ResponsePolicy;
 use crate::route::Route;
 use crate::tasks::Tasks;
+use crate::writes::Writes;
 
 type ScopeResolver = dyn Fn(&request::Parts) -> BoxFuture<'static, Result<String, NoScope>> + Send + Sync;
 
@@ -51,6 +52,7 @@ pub(crate) struct Config {
     pub(crate) fingerprint: Fingerprints,
     pub(crate) in_flight: InFlight,
     pub(crate) responses: ResponsePolicy,
+    pub(crate) on_error_response: Option<Writes>,
     pub(crate) replay_headers: Vec<HeaderName>,
     pub(crate) max_request: usize,
     pub(crate) max_response: Option<usize>,
@@ -103,6 +105,7 @@ impl IdempotencyLayerBuilder {
             fingerprint: Fingerprints::default(),
             in_flight: InFlight::default(),
             responses: ResponsePolicy::default(),
+            on_error_response: None,
             replay_headers: DEFAULT_REPLAY_HEADERS.to_vec(),
             max_request: 1024 * 1024,
             max_response: None,

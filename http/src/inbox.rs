@@ -1,18 +1,21 @@
 //! The inbox: a transaction that commits a handler's writes together with its stored response.
 //!
-//! The transaction begins only when the handler first uses it, because database connections are scarce. The response
-//! policy decides two things together: whether the response is stored, and whether the transaction is committed.
+//! The transaction begins only when the handler first uses it, because database connections are scarce.
+//! `writes.rs` decides whether it is committed.
 
 use std::fmt;
 use std::ops::DerefMut;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::Claim;
 use einmal::outbox::Sender;
 use einmal::{Effect, StoreError, StoreErrorKind, TransactionalStore};
 use http::Extensions;
 use tokio::sync::{Mutex, MutexGuard};
+
+use crate::writes::is_store_failure;
 
 /// Gives a handler access to the transaction in which its response is stored.
 ///
@@ -21,19 +24,22 @@ use tokio::sync::{Mutex, MutexGuard};
 ///
 /// # When the writes are committed
 ///
-/// The writes are committed if the handler returns a response that the [`ResponsePolicy`](crate::ResponsePolicy)
-/// selects for storage. The commit happens before the client receives the response.
+/// The writes are committed only with a stored response, and before the client receives it.
 ///
 /// | situation | the writes are |
 /// |---|---|
-/// | the policy selects the response; [`Everything`](crate::ResponsePolicy::Everything) also selects a 500 | committed |
-/// | the policy selects the response, but its body cannot be stored, for example because it is too large | committed; the status is still recorded, so a duplicate does not run again |
+/// | the [policy](crate::ResponsePolicy) selects a response with a status below 400 | committed |
+/// | the policy selects a 4xx or 5xx response | as set by [`on_error_response`](crate::IdempotencyLayerBuilder::on_error_response); **committed by default** |
+/// | the response has the extension [`Writes`](crate::Writes) | as that says |
+/// | a failed statement has aborted the transaction, and the handler responds with an error | rolled back; the client gets the response |
+/// | the database refuses to commit, because of an ignored error or a deferred constraint | rolled back; the client gets 500 `commit-refused` |
+/// | the policy selects the response, but its body cannot be stored, for example because it is too large | as above; the status is still recorded, so a duplicate does not run again |
 /// | the policy does not select the response, or the response has [`DoNotKeep`](crate::DoNotKeep) | rolled back |
 /// | the handler panics | rolled back, even if the policy stores the resulting 500 |
 /// | the claim is lost, or a guard from [`tx`](Inbox::tx) still exists when the handler returns | rolled back |
 /// | another transaction has changed data that the handler read | rolled back; the handler runs again, which the client does not notice |
 ///
-/// The policy also decides for a request that runs without a claim, although no response is stored for it. This
+/// The same rules hold for a request that runs without a claim, although no response is stored for it. This
 /// applies to every request in [`Off`](einmal::Mode::Off) mode, to the requests that
 /// [`Observe`](einmal::Mode::Observe) mode runs although `Enforce` would not, and to a request that
 /// [passes](crate::MissingKey::Pass) without a key. In `Off` mode or without a key, a conflict with another
@@ -80,14 +86,12 @@ impl<S: TransactionalStore> Inbox<S> {
         begun.map_err(|_| misuse("the transaction has ended, because the handler has already responded"))
     }
 
-    /// Rolls back the writes so far, for a response that should be stored without them, such as "this name is taken".
-    /// The next call of [`tx`](Inbox::tx) begins a new transaction.
+    /// Rolls back the writes so far. The next call of [`tx`](Inbox::tx) begins a new transaction.
     ///
     /// Messages [sent](crate::IdempotencyLayerBuilder::outbox) so far are discarded too, so that no message announces
-    /// writes that were undone. Messages sent afterwards are delivered.
+    /// writes that were undone. Messages sent afterwards belong to the new transaction.
     ///
-    /// In PostgreSQL, call this after a failed statement: the transaction is aborted, and no response can be stored
-    /// in it.
+    /// In PostgreSQL, a failed statement aborts the transaction. Call this to continue after it.
     ///
     /// # Errors
     /// Fails if a guard returned by [`tx`](Inbox::tx) still exists.
@@ -138,6 +142,7 @@ pub(crate) trait InboxFactory: Send + Sync {
 }
 
 /// A handler's uncommitted writes. Dropping them without a commit rolls them back.
+#[async_trait]
 pub(crate) trait PendingWrites: Send + Sync {
     /// Ends the handler's access, and returns the effect that commits the writes together with `record`, the encoded
     /// response. Returns `None` if the transaction is still in use, because a commit would then include only part of
@@ -146,6 +151,15 @@ pub(crate) trait PendingWrites: Send + Sync {
 
     /// Returns the error that the handler ran into, if the store rather than the handler caused it.
     fn store_failure(&self) -> Option<StoreError>;
+
+    /// Asks the store whether the transaction could be committed. It passes if there is none, or if it is in use.
+    async fn check(&self) -> Result<(), StoreError>;
+
+    /// Returns whether the handler has neither an open transaction nor messages.
+    fn is_empty(&self) -> bool;
+
+    /// Discards the outbox messages, and refuses further ones.
+    fn discard_messages(&self) {}
 }
 
 /// The [`InboxFactory`] for a store of type `S`.
@@ -165,6 +179,7 @@ impl<S: TransactionalStore> InboxFactory for StoreInboxes<S> {
     }
 }
 
+#[async_trait]
 impl<S: TransactionalStore> PendingWrites for Inbox<S> {
     fn commit_effect(&self, record: Bytes) -> Option<Effect> {
         let mut state = self.lock().ok()?;
@@ -180,6 +195,16 @@ impl<S: TransactionalStore> PendingWrites for Inbox<S> {
             TxState::BeginFailed(error) => Some(error.clone()),
             TxState::Unused | TxState::Closed => None,
         };
-        error.filter(|error| error.is_retryable() || error.is_fatal())
+        error.filter(is_store_failure)
+    }
+
+    async fn check(&self) -> Result<(), StoreError> {
+        let Ok(mut state) = self.lock() else { return Ok(()) };
+        let TxState::Begun(tx) = &mut *state else { return Ok(()) };
+        self.0.store.check_tx(tx, &self.0.claim).await
+    }
+
+    fn is_empty(&self) -> bool {
+        self.lock().is_ok_and(|state| !matches!(*state, TxState::Begun(_)))
     }
 }

@@ -38,7 +38,8 @@ impl IdempotencyLayer {
     }
 
     /// Like [`builder`](Self::builder), but handlers can also write to `store` in the transaction that stores their
-    /// response. See [`Inbox`](crate::Inbox).
+    /// response. See [`Inbox`](crate::Inbox), and also set
+    /// [`on_error_response`](IdempotencyLayerBuilder::on_error_response).
     pub fn builder_in_tx(store: impl TransactionalStore) -> IdempotencyLayerBuilder {
         let store = Arc::new(store);
         IdempotencyLayerBuilder::new(Arc::clone(&store) as _, Some(Arc::new(inbox::StoreInboxes(store))))

@@ -40,7 +40,7 @@
 //! | the body is too large or truncated | 413 `body-too-long`, 400 `body-broken`; nothing is claimed |
 //! | a duplicate of a request whose response was too large or too slow to store | 410 `response-not-kept`; the handler does not run again |
 //! | the store fails, the store or outbox is full, too many handlers are running, or the server is shutting down | 503 `store-unavailable`, `full`, `busy`, `draining`, with `retry-after` |
-//! | the transaction ([`Inbox`]) or [messages](IdempotencyLayerBuilder::outbox) could not be committed | 503 `not-committed` with `retry-after` |
+//! | the transaction ([`Inbox`]) or [messages](IdempotencyLayerBuilder::outbox) could not be committed | 503 `not-committed` with `retry-after`, or 500 `commit-refused` if the database refused the writes |
 //! | the handler panicked | 500 `handler-panicked`, replayed to duplicates if the [response policy](ResponsePolicy) stores a 500 |
 //! | the response body failed | 500 `response-broken`; duplicates get 410 `response-not-kept` |
 //!
@@ -62,10 +62,10 @@
 //! ```
 //! use axum::{Extension, Router, http::StatusCode, routing::post};
 //! use einmal::{SledConfig, SledStore, StoreError};
-//! use einmal_http::{IdempotencyLayer, Inbox};
+//! use einmal_http::{IdempotencyLayer, Inbox, Writes};
 //!
 //! async fn pay(Extension(inbox): Extension<Inbox<SledStore>>, order: String) -> Result<String, StatusCode> {
-//!     // A 503 is not stored, so returning it rolls the transaction back.
+//!     // An error response rolls the transaction back. A 503 is not stored, so a retry runs again.
 //!     let failed = |_: StoreError| StatusCode::SERVICE_UNAVAILABLE;
 //!     inbox.tx().await.map_err(failed)?.append("ledger", order.as_bytes()).map_err(failed)?;
 //!     Ok(format!("paid {order}"))
@@ -76,7 +76,7 @@
 //! # let directory = tempfile::tempdir()?;
 //! # let directory = directory.path();
 //! let store = SledStore::open(SledConfig::new(directory.join("payments"))?).await?;
-//! let layer = IdempotencyLayer::builder_in_tx(store).unscoped().build()?;
+//! let layer = IdempotencyLayer::builder_in_tx(store).unscoped().on_error_response(Writes::RollBack).build()?;
 //! let app: Router = Router::new().route("/payments", post(pay)).layer(layer);
 //! # drop(app);
 //! # Ok(())
@@ -184,6 +184,7 @@ mod tasks;
 mod timeout;
 #[cfg(feature = "webhook")]
 pub mod webhook;
+mod writes;
 
 pub use accept::{Accept, Accepting, BODY_NOT_KEPT, Cancelled, Operations, Progress, Respond};
 pub use body::Body;
@@ -197,3 +198,4 @@ pub use options::{Execution, InFlight, MissingKey, NoScope, OnAbandon, OnStoreEr
 pub use replay::REPLAYED;
 pub use response_policy::{DoNotKeep, ResponsePolicy};
 pub use service::IdempotencyService;
+pub use writes::Writes;

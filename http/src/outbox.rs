@@ -5,6 +5,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::Claim;
 use einmal::outbox::{Outbox, Sender};
@@ -23,7 +24,8 @@ impl IdempotencyLayerBuilder {
     ///
     /// Messages are stored in one write with the response and any [`Inbox`](crate::Inbox) writes. They are discarded
     /// if the [response policy](crate::ResponsePolicy) does not select the response, the handler panics, or the
-    /// handler has to run again. That run's `Sender` is then closed.
+    /// handler has to run again. That run's `Sender` is then closed. To discard them with every error response, set
+    /// [`on_error_response`](Self::on_error_response).
     ///
     /// A request runs without a claim under `Observe`, `Off`, `MissingKey::Pass` or `OnStoreError::Run`, and then has
     /// no stored response. If the policy selects its response, its messages are still stored before the response is
@@ -76,6 +78,7 @@ struct OutboxWrites {
     has_ended: AtomicBool,
 }
 
+#[async_trait]
 impl PendingWrites for OutboxWrites {
     fn commit_effect(&self, record: Bytes) -> Option<Effect> {
         let effect = match &self.inbox {
@@ -88,6 +91,19 @@ impl PendingWrites for OutboxWrites {
 
     fn store_failure(&self) -> Option<StoreError> {
         self.inbox.as_ref()?.store_failure()
+    }
+
+    async fn check(&self) -> Result<(), StoreError> {
+        let Some(inbox) = &self.inbox else { return Ok(()) };
+        inbox.check().await
+    }
+
+    fn is_empty(&self) -> bool {
+        self.sender.is_empty() && self.inbox.as_ref().is_none_or(|inbox| inbox.is_empty())
+    }
+
+    fn discard_messages(&self) {
+        drop(self.sender.close());
     }
 }
 

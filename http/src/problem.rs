@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use einmal::jobs::JobError;
-use einmal::{InvalidId, StoreError, StoreErrorKind};
+use einmal::{InvalidId, StoreError, StoreErrorKind, Unsettled};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
 use serde::Serialize;
@@ -225,6 +225,18 @@ pub(crate) fn draining() -> Problem {
 
 pub(crate) fn not_committed() -> Problem {
     unavailable("not-committed", "the request had no known effect; retry with the same key")
+}
+
+/// The problem for a failed commit. If the database refused the handler's writes, a retry would fail in the same way,
+/// so the client is not asked for one.
+pub(crate) fn from_commit_error(error: &Unsettled) -> Problem {
+    match error {
+        Unsettled::OutcomeUnknown(Some(error)) if error.kind() == StoreErrorKind::Misuse => internal_error(
+            "commit-refused",
+            "the database refused to commit; the request had no known effect",
+        ),
+        _ => not_committed(),
+    }
 }
 
 pub(crate) fn panicked() -> Problem {

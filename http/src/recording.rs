@@ -22,11 +22,14 @@ pub(crate) struct RecordedResponse<R, E> {
 impl Route {
     /// Records a response if the response policy selects it. The body is buffered before the client gets any of it,
     /// so that the response is stored even if the client never reads it.
-    pub(crate) async fn record_by_policy<R, E>(&self, response: Response<R>) -> RecordedResponse<R, E>
+    pub(crate) async fn record_by_policy<R, E>(
+        &self,
+        parts: response::Parts,
+        body: R,
+    ) -> RecordedResponse<R, E>
     where
         R: http_body::Body<Data = Bytes>,
     {
-        let (parts, body) = response.into_parts();
         if !self.config.responses.stores(&parts) {
             return RecordedResponse {
                 response: Ok(Response::from_parts(parts, Body::unread(body))),

@@ -25,6 +25,7 @@ use crate::operation::Operation;
 use crate::options::{InFlight, MissingKey};
 use crate::problem::{self, Problem};
 use crate::route::Route;
+use crate::writes::{NotStored, Responded};
 
 /// Returns the handler's response, the stored response, or a problem that explains why the request is refused.
 pub(crate) async fn handle<S, B, R>(
@@ -155,13 +156,19 @@ where
     };
     let (parts, body) = inner.call(request).await?.into_parts();
     if let Some(writes) = writes.filter(|_| route.config.responses.stores(&parts)) {
-        let committed = match writes.commit_effect(Bytes::new()) {
-            Some(effect) => route.idempotent.commit_alone(effect).await,
-            None => Ok(false),
+        let committed = match route.finish_writes(writes, Responded::new(&parts), Bytes::new()).await {
+            Ok(effect) => route.idempotent.commit_alone(effect).await,
+            Err(NotStored::MayBeTemporary) => Ok(true),
+            Err(reason) => {
+                tracing::error!("{reason}; rolling back");
+                return Ok(route.refuse(&problem::not_committed()));
+            }
         };
         if !matches!(committed, Ok(true)) {
             tracing::error!(?committed, "failed to commit the handler's transaction or outbox messages");
-            return Ok(route.refuse(&problem::not_committed()));
+            let problem =
+                committed.as_ref().err().map_or_else(problem::not_committed, problem::from_commit_error);
+            return Ok(route.refuse(&problem));
         }
     }
     Ok(Response::from_parts(parts, Body::unread(body)))

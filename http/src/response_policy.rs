@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use http::{StatusCode, response};
 
+use crate::writes::Writes;
+
 /// Selects which responses are stored and replayed to duplicates.
 ///
 /// If the policy does not select a response, its key is released, so the next request with that key runs the handler
@@ -16,7 +18,8 @@ use http::{StatusCode, response};
 ///
 /// A panic in the handler gives a 500, which is treated like any other 500, because the effect may have happened.
 ///
-/// 1xx responses are never stored.
+/// 1xx responses are never stored. Whether a stored error response commits the handler's writes is a
+/// [separate setting](crate::IdempotencyLayerBuilder::on_error_response).
 ///
 /// ```
 /// use einmal_http::{IdempotencyLayer, ResponsePolicy};
@@ -60,6 +63,9 @@ impl ResponsePolicy {
         let status = response.status;
         if status.is_informational() || response.extensions.get::<DoNotKeep>().is_some() {
             return false;
+        }
+        if response.extensions.get() == Some(&Writes::Commit) {
+            return true;
         }
         match self {
             Self::Deterministic => match status {

@@ -1,6 +1,7 @@
 //! `Route`, the state that all requests of one layer share, and the validation of the layer's settings.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use einmal::{DedupStore, Idempotent, InvalidSetting, MAX_LEN, Policy, PolicyBuilder, Scope, Settings};
 use http::{HeaderName, Method};
@@ -36,6 +37,8 @@ pub(crate) struct Route {
     pub(crate) handler_permits: Semaphore,
     /// Permits for requests that wait for a result (`max_waiting`).
     pub(crate) waiter_permits: Semaphore,
+    /// Whether the warning about writes that were committed with an error response has been logged.
+    pub(crate) has_warned_of_commit: AtomicBool,
 }
 
 impl Route {
@@ -61,6 +64,9 @@ impl Route {
         if config.inboxes.is_some() && config.on_store_error == OnStoreError::Run {
             let problem = "cannot be `Run` with `builder_in_tx`, because handlers write to the same store";
             return Err(InvalidSetting::new("on_store_error", problem));
+        }
+        if config.on_error_response.is_some() && config.inboxes.is_none() && config.outbox.is_none() {
+            tracing::warn!("`on_error_response` has no effect without `builder_in_tx` or `outbox`");
         }
         if let Some(safe) =
             config.methods.iter().find(|method| method.is_safe() || *method == Method::CONNECT)
@@ -106,6 +112,7 @@ impl Route {
             claim_permits: Semaphore::new(MAX_CLAIMS_IN_FLIGHT),
             handler_permits: Semaphore::new(config.max_running),
             waiter_permits: Semaphore::new(config.max_waiting),
+            has_warned_of_commit: AtomicBool::new(false),
             shared_scope: prefix,
             config,
         })

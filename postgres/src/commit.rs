@@ -26,6 +26,9 @@ pub(crate) const NOT_HELD: SqlState = SqlState::INVALID_TEXT_REPRESENTATION;
 const NOT_HELD_MESSAGE: &str =
     "'einmal: the claim is not held any more, and its transaction is rolled back: '";
 
+/// Fails if a commit would, because the transaction is aborted or violates a deferred constraint.
+pub(crate) const CHECK: &str = "SET CONSTRAINTS ALL IMMEDIATE";
+
 const IS_PRIMARY: &str = "(current_setting('default_transaction_read_only') = 'off')";
 
 /// The general statement, for any set of requests. A response code of 9 or more means that a request was not applied.

@@ -248,9 +248,13 @@ pub(crate) const READ_ONLY_REMEDY: &str = "unless a failover is in progress, con
 pub(crate) const IDLE_REMEDY: &str = "set a longer lease, or make slow calls before the first statement (with sqlx or \
     a custom `TxPool`, the time before the first statement counts too)";
 
+pub(crate) const ABORTED_REMEDY: &str = "the handler continued after a failed statement, which aborts the transaction: \
+    return that error, run the statement in a savepoint, or avoid the error, for example with ON CONFLICT";
+
 /// Formats a server error, with a suggested fix where one is known.
 pub(crate) fn describe_server_error(state: &str, message: &str) -> String {
     let remedy = match state {
+        "25P02" => &format!("; {ABORTED_REMEDY}"),
         "25P03" => &format!(
             "; unless a stricter idle_in_transaction_session_timeout of your own ended it, {IDLE_REMEDY}"
         ),

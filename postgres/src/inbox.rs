@@ -381,6 +381,15 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         P::execute(tx, &format!("ROLLBACK TO einmal_{number}"), &[]).await.is_ok()
     }
 
+    async fn check_tx(&self, tx: &mut P::Tx, claim: &Claim) -> Result<(), StoreError> {
+        for sql in [&format!("SELECT 1 WHERE {IS_OPEN}"), commit::CHECK] {
+            P::execute(tx, sql, &[])
+                .await
+                .map_err(|error| self.error(Some(&claim.key), &explain::<P>(&error)))?;
+        }
+        Ok(())
+    }
+
     fn handler_error(&self, claim: &Claim, error: &(dyn Error + 'static)) -> Option<StoreError> {
         self.classify_handler_error(&claim.key, error)
     }

@@ -27,7 +27,7 @@ use tokio_postgres::{Client, Row};
 use crate::begin::{COMMIT_AND_BEGIN, EarlyBegin, TimeLimits, begin};
 use crate::cancel::{HandlerConnection, cancel_on_drop};
 use crate::commit::{self, NOT_HELD, Statement};
-use crate::error::{CallError, Cause, ErrorClass, error_class, handler_store_error};
+use crate::error::{ABORTED_REMEDY, CallError, Cause, ErrorClass, error_class, handler_store_error};
 use crate::heartbeat::Heartbeat;
 use crate::isolation::Isolation;
 use crate::isolation::lock::begin_with_locks;
@@ -200,7 +200,10 @@ impl PostgresTx {
         if let Some(first) =
             first_error.as_ref().filter(|_| error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION))
         {
-            return first.clone();
+            return match first.kind() {
+                StoreErrorKind::Misuse => StoreError::new(first.kind(), format!("{first}; {ABORTED_REMEDY}")),
+                _ => first.clone(),
+            };
         }
         self.store.connections.observe_error(error);
         let class = error_class(error);
@@ -399,6 +402,10 @@ impl TransactionalStore for PostgresStore {
                     .await
             }
         }
+    }
+
+    async fn check_tx(&self, tx: &mut PostgresTx, _: &Claim) -> Result<(), StoreError> {
+        tx.run_for_handler(tx.client.batch_execute(commit::CHECK)).await
     }
 
     fn failure_of(&self, tx: &PostgresTx) -> Option<StoreError> {

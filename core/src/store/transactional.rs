@@ -153,6 +153,16 @@ pub trait TransactionalStore: DedupStore {
         None
     }
 
+    /// Checks that `tx` could still be committed. Einmal calls this after a handler has ended with an error response,
+    /// and then only commits or drops `tx`. The default suits a store whose transactions stay usable after an error.
+    ///
+    /// # Errors
+    /// Returns [`Misuse`](StoreErrorKind::Misuse) if the handler's own statements prevent a commit, and otherwise the
+    /// store's error.
+    async fn check_tx(&self, _tx: &mut Self::Tx, _claim: &Claim) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// Converts the `error` of a handler into a store error if it came from this store's client library. A
     /// [retryable](StoreError::is_retryable) store error does not count as a failed attempt of the message.
     fn handler_error(&self, _claim: &Claim, _error: &(dyn Error + 'static)) -> Option<StoreError> {

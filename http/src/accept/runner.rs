@@ -21,6 +21,7 @@ use super::{Acceptor, Cancelled, Progress, stored_request};
 use crate::operation::Operation;
 use crate::replay;
 use crate::route::Route;
+use crate::writes::{NotStored, Responded, is_store_failure};
 
 /// How long after its acceptance a request is still retried if this process has no route for it.
 const MISSING_ROUTE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -93,26 +94,37 @@ where
         let is_stored_by_policy = route.config.responses.stores(&parts);
         // If the handler failed because the store was unavailable, retry, as a synchronous client would. The
         // exception is a route on which a second run needs recovery first.
-        if let Some(store_failure) = writes
-            .as_ref()
-            .filter(|_| !is_stored_by_policy && !self.acceptor.settings.needs_recovery())
-            .and_then(|writes| writes.store_failure())
+        if let Some(writes) = writes.as_deref()
+            && !is_stored_by_policy
+            && !self.acceptor.settings.needs_recovery()
         {
-            return Err(store_failure.into());
+            // With the user's own pool, the store does not see the handler's errors, so it has to check.
+            let failure = match writes.store_failure() {
+                None => route.check_writes(writes).await.err().filter(is_store_failure),
+                seen => seen,
+            };
+            if let Some(failure) = failure {
+                return Err(failure.into());
+            }
         }
         if !is_stored_by_policy && !is_last_attempt {
             return Err(Failure::retry(format!("the handler responded with {}", parts.status)));
         }
-        if parts.status.is_server_error() {
-            tracing::warn!(key = %claim.key, status = %parts.status, "storing a server error as the final response; see the operation's result for the cause");
-        }
+        let (status, responded) = (parts.status, Responded::new(&parts));
         let record = record(route, parts, body).await;
-        match writes.filter(|_| is_stored_by_policy) {
-            Some(writes) => writes
-                .commit_effect(record)
-                .ok_or_else(|| failed("the handler returned while its transaction was still in use".into())),
-            None => Ok(record.into()),
+        let effect = match writes.filter(|_| is_stored_by_policy) {
+            Some(writes) => match route.finish_writes(writes, responded, record.clone()).await {
+                Ok(effect) => effect,
+                Err(NotStored::StoreFailed(error)) => return Err(error.into()),
+                Err(NotStored::MayBeTemporary) if is_last_attempt => record.into(),
+                Err(reason) => return Err(failed(reason.to_string().into())),
+            },
+            None => record.into(),
+        };
+        if status.is_server_error() {
+            tracing::warn!(key = %claim.key, %status, "storing a server error as the final response; see the operation's result for the cause");
         }
+        Ok(effect)
     }
 }
 

@@ -15,6 +15,7 @@ mod defaults;
 #[cfg(feature = "webhook-destination")]
 mod destination;
 mod disconnects;
+mod error_responses;
 mod http2;
 mod inbox;
 mod kill;
@@ -26,5 +27,6 @@ mod other_layers;
 mod outbox;
 mod redis;
 mod responses;
+mod sent_ids;
 #[cfg(feature = "webhook")]
 mod webhooks;

@@ -46,9 +46,9 @@ async fn http_response_and_handler_rows_commit_together() {
     };
     assert_eq!(post("/", "k1", "a").await, (200, false));
     assert_eq!(post("/", "k1", "a").await, (200, true));
-    // The row already exists. No response can be stored in the aborted transaction.
-    assert_eq!(post("/", "k2", "a").await, (503, false));
-    assert_eq!(post("/", "k2", "a").await, (503, false));
+    // The row already exists.
+    assert_eq!(post("/", "k2", "a").await, (422, false));
+    assert_eq!(post("/", "k2", "a").await, (422, true));
     assert_eq!(post("/rolls-back", "k3", "a").await, (422, false));
     assert_eq!(post("/rolls-back", "k3", "a").await, (422, true));
     let rows = schema.client().await.query(&schema.sql("SELECT id FROM @.ledger"), &[]).await.unwrap();

@@ -23,6 +23,7 @@ mod faults;
 mod fencing_tokens;
 mod handler_errors;
 mod http;
+mod http_errors;
 mod inbox;
 mod inbox_modes;
 mod isolation;

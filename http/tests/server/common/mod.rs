@@ -2,6 +2,7 @@
 
 #![allow(dead_code, unreachable_pub, reason = "not every test uses every helper")]
 
+pub mod logs;
 pub mod process;
 
 use std::net::SocketAddr;
