@@ -73,6 +73,9 @@ type BuildPart<S> = Box<dyn FnOnce(&mut Wiring<S>) -> anyhow::Result<()> + Send>
 /// | The relay gets up to 2 s to empty the outbox, and finishes its deliveries in flight. | 23 s (92 %) |
 /// | The store is closed. | 25 s |
 ///
+/// Under Kubernetes, HTTP servers and tasks stop [5 s later](Self::shutdown_delay). Their first step then ends after
+/// 20 s, and the next two steps after 22 s and 24 s.
+///
 /// No step loses a message if it is cut short. The broker redelivers what was not settled, and the outbox is durable.
 #[must_use = "a service does nothing until `run` is awaited"]
 pub struct Service<S> {
@@ -83,6 +86,7 @@ pub struct Service<S> {
     job_queues: Vec<String>,
     outbox_changes: Vec<Box<dyn FnOnce(Outbox) -> Outbox + Send>>,
     shutdown_timeout: Duration,
+    shutdown_delay: Option<Duration>,
     traces: Option<TraceHooks>,
     #[cfg(feature = "http")]
     servers: Vec<(http::Listen, axum::Router)>,
@@ -109,6 +113,7 @@ impl<S: DedupStore + Clone> Service<S> {
             job_queues: Vec::new(),
             outbox_changes: Vec::new(),
             shutdown_timeout: Duration::from_secs(25),
+            shutdown_delay: None,
             traces: None,
             #[cfg(feature = "http")]
             servers: Vec::new(),
@@ -152,7 +157,7 @@ impl<S: DedupStore + Clone> Service<S> {
 
     /// Runs a task of your own, such as a worker that you built yourself.
     ///
-    /// The task must end when its token is cancelled, which happens when the consumers stop. If it fails or panics,
+    /// The task must end when its token is cancelled, which happens when the HTTP servers stop. If it fails or panics,
     /// the service shuts down. If it returns `Ok`, the other parts continue.
     pub fn task<F, Fut>(self, name: impl Into<String>, task: F) -> Self
     where
@@ -161,7 +166,7 @@ impl<S: DedupStore + Clone> Service<S> {
     {
         let name = format!("the task {:?}", name.into());
         self.add(move |wiring| {
-            let stop = wiring.stop.clone();
+            let stop = wiring.stop_serving.clone();
             wiring.add_part(name, async move { task(stop).await });
             Ok(())
         })
@@ -182,6 +187,18 @@ impl<S: DedupStore + Clone> Service<S> {
     #[doc(alias("grace_period", "drain"))]
     pub const fn shutdown_timeout(mut self, timeout: Duration) -> Self {
         self.shutdown_timeout = timeout;
+        self
+    }
+
+    /// Sets how long HTTP servers and [tasks](Self::task) keep working after the shutdown signal, so that a load
+    /// balancer can remove the process before it refuses connections. `/ready` fails and consumers stop immediately.
+    ///
+    /// The delay is part of the [shutdown timeout](Self::shutdown_timeout), and at most a fifth of it. Within that
+    /// limit, the default is 5 s for a service that calls `serve` and runs under Kubernetes, which is detected by
+    /// `KUBERNETES_SERVICE_HOST`. Otherwise it is zero. Set it to zero if your pod has a `preStop` sleep.
+    #[doc(alias("preStop", "lame_duck"))]
+    pub const fn shutdown_delay(mut self, delay: Duration) -> Self {
+        self.shutdown_delay = Some(delay);
         self
     }
 
@@ -228,7 +245,11 @@ impl<S: DedupStore + Clone> Service<S> {
     }
 
     fn build(mut self) -> anyhow::Result<Parts> {
-        let deadline = Deadline::new(self.shutdown_timeout)?;
+        #[cfg(feature = "http")]
+        let serves_http = !self.servers.is_empty();
+        #[cfg(not(feature = "http"))]
+        let serves_http = false;
+        let deadline = Deadline::new(self.shutdown_timeout, self.shutdown_delay, serves_http)?;
         // The recorder comes first, because a part registers some of its metrics when it is built.
         #[cfg(feature = "ops")]
         let ops = std::mem::take(&mut self.ops).bind()?;
@@ -246,7 +267,14 @@ impl<S: DedupStore + Clone> Service<S> {
         let ops = ops.map(|ops| ops.server(&wiring));
         #[cfg(not(feature = "ops"))]
         let ops = None;
-        Ok(Parts { intake: wiring.parts, stop_intake: wiring.stop, relay, ops, deadline })
+        Ok(Parts {
+            intake: wiring.parts,
+            stop_intake: wiring.stop,
+            stop_serving: wiring.stop_serving,
+            relay,
+            ops,
+            deadline,
+        })
     }
 
     /// Returns `None` if nothing can be sent, so that such a service needs no queue in its store.

@@ -4,9 +4,14 @@ use std::net::SocketAddr;
 
 use anyhow::Context as _;
 use axum::Router;
+use axum::extract::State;
+use axum::http::{HeaderValue, Version, header};
+use axum::middleware::map_response_with_state;
+use axum::response::Response;
 use einmal::DedupStore;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use super::Service;
 use super::wiring::Wiring;
@@ -77,8 +82,9 @@ impl Listen {
 impl<S: DedupStore + Clone> Service<S> {
     /// Serves an axum router. Requests have [`ConnectInfo<SocketAddr>`](axum::extract::ConnectInfo).
     ///
-    /// At shutdown the server stops accepting connections, and requests in flight get the same drain period as
-    /// handlers. Call this once for each address. Webhook receivers are mounted on the first.
+    /// After the [shutdown delay](Self::shutdown_delay), the server stops accepting connections, and requests in
+    /// flight get the same drain period as handlers. Call this once for each address. Webhook receivers are mounted on
+    /// the first.
     pub fn serve(mut self, address: impl Into<Listen>, router: Router) -> Self {
         self.servers.push((address.into(), router));
         self
@@ -95,7 +101,8 @@ pub(super) fn add_servers<S: DedupStore>(
         #[cfg(feature = "webhook")]
         let (router, receivers) = super::webhook::mount(router, wiring);
         let (listener, address) = listen.bind("serve")?;
-        let (stop, drain) = (wiring.stop.clone(), wiring.drain);
+        let router = router.layer(map_response_with_state(wiring.stop.clone(), close_if_stopping));
+        let (stop, drain) = (wiring.stop_serving.clone(), wiring.drain);
         wiring.add_part(format!("the HTTP server on {address}"), async move {
             tracing::info!("serving http://{address}");
             let server = axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>());
@@ -117,4 +124,17 @@ pub(super) fn add_servers<S: DedupStore>(
         });
     }
     Ok(())
+}
+
+/// Makes clients reconnect to another replica during the shutdown delay. Otherwise a request on a kept-alive connection
+/// could race with its closing. HTTP/2 has a graceful shutdown of its own.
+async fn close_if_stopping(
+    State(stopping): State<CancellationToken>,
+    version: Version,
+    mut response: Response,
+) -> Response {
+    if version == Version::HTTP_11 && stopping.is_cancelled() {
+        response.headers_mut().entry(header::CONNECTION).or_insert(HeaderValue::from_static("close"));
+    }
+    response
 }

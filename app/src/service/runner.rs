@@ -18,28 +18,56 @@ pub(super) const RELAY: &str = "the relay";
 /// other processes can keep filling the outbox of a shared store.
 const MAX_FLUSH: Duration = Duration::from_secs(2);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Kubernetes sends SIGTERM while it is still removing the pod from its load balancers.
+const KUBERNETES_DELAY: Duration = Duration::from_secs(5);
 
 /// The shutdown timeout, and the share of it after which each step must have ended.
 #[derive(Clone, Copy)]
-pub(super) struct Deadline(Duration);
+pub(super) struct Deadline {
+    timeout: Duration,
+    /// How long the HTTP servers continue to take requests. It shortens the steps after the drain, but not the drain.
+    delay: Duration,
+}
 
 impl Deadline {
-    pub(super) fn new(timeout: Duration) -> Result<Self, InvalidSetting> {
+    pub(super) fn new(
+        timeout: Duration,
+        delay: Option<Duration>,
+        serves_http: bool,
+    ) -> Result<Self, InvalidSetting> {
         let range = Duration::from_secs(1)..=Duration::from_secs(3600);
-        InvalidSetting::unless_within("shutdown_timeout", &timeout, range).map(|()| Self(timeout))
+        InvalidSetting::unless_within("shutdown_timeout", &timeout, range)?;
+        let max_delay = timeout / 5;
+        let delay = match delay {
+            Some(delay) if delay > max_delay => {
+                let problem = format!(
+                    "must be at most {max_delay:?}, not {delay:?}: raise `shutdown_timeout` to five times the delay"
+                );
+                return Err(InvalidSetting::new("shutdown_delay", problem));
+            }
+            Some(delay) => delay,
+            None if serves_http && is_in_kubernetes() => KUBERNETES_DELAY.min(max_delay),
+            None => Duration::ZERO,
+        };
+        Ok(Self { timeout, delay })
     }
 
     pub(super) fn drain(self) -> Duration {
-        self.0 * 60 / 100
+        self.timeout * 60 / 100
     }
 
     fn intake(self) -> Duration {
-        self.0 * 80 / 100
+        self.timeout * 80 / 100 + self.delay * 2 / 5
     }
 
     fn relay(self) -> Duration {
-        self.0 * 92 / 100
+        self.timeout * 92 / 100 + self.delay / 5
     }
+}
+
+/// The kubelet sets this variable in every container.
+fn is_in_kubernetes() -> bool {
+    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some_and(|host| !host.is_empty())
 }
 
 /// The parts of a service, built but not yet started.
@@ -47,6 +75,7 @@ pub(super) struct Parts {
     /// The parts that take in work: consumers, HTTP servers and the user's tasks.
     pub(super) intake: Vec<Part>,
     pub(super) stop_intake: CancellationToken,
+    pub(super) stop_serving: CancellationToken,
     /// The relay, and the names of its destinations.
     pub(super) relay: Option<(Relay, Vec<String>)>,
     /// The server of the probes. It responds until the very end.
@@ -56,10 +85,10 @@ pub(super) struct Parts {
 
 impl Parts {
     pub(super) async fn run(self, store: impl DedupStore, shutdown: impl Future) -> anyhow::Result<()> {
-        let Self { intake, stop_intake, relay, ops, deadline } = self;
+        let Self { intake, stop_intake, stop_serving, relay, ops, deadline } = self;
         let (stop_relay, mut errors) = (CancellationToken::new(), FirstError::default());
         // A task may have passed its token on, so cancel it even if this future is dropped.
-        let _stop_on_drop = stop_intake.drop_guard_ref();
+        let _stop_on_drop = (stop_intake.drop_guard_ref(), stop_serving.drop_guard_ref());
         let (relay, destinations) = relay.unzip();
         let relay = relay.map(|relay| -> Part {
             let stop = stop_relay.clone();
@@ -79,9 +108,15 @@ impl Parts {
         };
         let started = Instant::now();
         failure.into_iter().for_each(|error| errors.report(error));
-        tracing::info!(timeout = ?deadline.0, "shutting down: running handlers may finish");
+        tracing::info!(timeout = ?deadline.timeout, "shutting down: running handlers may finish");
 
         stop_intake.cancel();
+        // After a failure, no load balancer is about to remove this process, and a delay would only postpone the restart.
+        if errors.0.is_none() && !deadline.delay.is_zero() {
+            tracing::info!(delay = ?deadline.delay, "still serving HTTP, until load balancers have removed this process");
+            sleep(deadline.delay).await;
+        }
+        stop_serving.cancel();
         for name in intake.finish(started + deadline.intake(), &mut errors).await {
             errors.report(anyhow!(
                 "{name} did not stop within {:?}, and was interrupted; if it needs longer, raise `shutdown_timeout`",
@@ -103,7 +138,7 @@ impl Parts {
             );
         }
 
-        let closed = timeout_at(started + deadline.0, crate::store::close(&store)).await;
+        let closed = timeout_at(started + deadline.timeout, crate::store::close(&store)).await;
         let closed = closed.context("`shutdown_timeout` has passed").and_then(|closed| Ok(closed?));
         if let Err(error) = closed {
             errors.report(error.context("the store could not be closed"));

@@ -66,7 +66,7 @@ impl<S: DedupStore + Clone> Service<S> {
             let (store, run) = (wiring.store.clone(), handler.into_run(&wiring.store));
             let (receiver, worker) =
                 receiver.build_accepting_run(store, run, |worker| wiring.with_defaults(worker))?;
-            let (health, stop) = (worker.health().clone(), wiring.stop.clone());
+            let (health, stop) = (worker.health().clone(), wiring.stop_serving.clone());
             let run = async move { Box::pin(worker.run(stop)).await.map_err(without_repeats) };
             wiring.add_worker(format!("the worker of the webhook {path}"), health, run);
             Ok(receiver)
@@ -81,7 +81,10 @@ impl<S: DedupStore + Clone> Service<S> {
         self.add(move |wiring| {
             receiver = wiring.outbox.clone().into_iter().fold(receiver, WebhookReceiverBuilder::outbox);
             if let Some(traces) = wiring.traces {
-                receiver = receiver.on_span(traces.on_delivery);
+                receiver = receiver.on_span(move |span, delivery| {
+                    span.record("messaging.system", "webhook");
+                    (traces.on_delivery)(span, delivery);
+                });
             }
             let built = check_path(&path, wiring).and_then(|()| build(receiver, wiring, &path));
             let receiver = built.with_context(|| format!("the webhook {path} can't start"))?;

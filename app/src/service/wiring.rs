@@ -34,6 +34,8 @@ pub(crate) struct Wiring<S> {
     pub(crate) traces: Option<TraceHooks>,
     /// Cancelled when the shutdown starts.
     pub(crate) stop: CancellationToken,
+    /// Cancelled after the shutdown delay. It stops the HTTP servers, and the parts that their requests may need.
+    pub(crate) stop_serving: CancellationToken,
     pub(crate) parts: Vec<Part>,
     pub(crate) health: Vec<(String, HealthCell)>,
     /// The scopes of the consumers so far.
@@ -51,6 +53,7 @@ impl<S: DedupStore> Wiring<S> {
             drain,
             traces,
             stop: CancellationToken::new(),
+            stop_serving: CancellationToken::new(),
             parts: Vec::new(),
             health: health.into_iter().collect(),
             scopes: Vec::new(),

@@ -13,7 +13,7 @@ use crate::common::{
     Collect, Running, TIMEOUT, forward, get, jobs_with, listener, refusal, response, send, until,
 };
 
-fn receiver(endpoint: &str) -> WebhookReceiverBuilder {
+pub(crate) fn receiver(endpoint: &str) -> WebhookReceiverBuilder {
     let provider =
         Provider::custom("test", |webhook| Ok(Verified::Event(Some(webhook.header("id")?.to_owned()))));
     WebhookReceiver::builder(provider, endpoint)

@@ -13,6 +13,7 @@ mod environment;
 mod http;
 mod postgres;
 mod pull;
+mod rollout;
 mod runner;
 mod traces;
 mod unusable;

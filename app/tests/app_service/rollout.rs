@@ -1,0 +1,91 @@
+//! The delay between the shutdown signal and the closing of the HTTP servers.
+
+use std::process::Command;
+use std::time::Duration;
+
+use einmal::MemoryStore;
+use einmal_app::axum::Router;
+use einmal_app::{CancellationToken, Plain, Service};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+use crate::common::{Collect, Running, forward, get, listener, refusal, response, send};
+use crate::http::receiver;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Returns whether the environment looks like a pod's. If not, it runs `test` in a child process in which it does.
+fn is_in_pod_or_rerun(test: &str) -> bool {
+    const VARIABLE: &str = "KUBERNETES_SERVICE_HOST";
+    if std::env::var_os(VARIABLE).is_some() {
+        return true;
+    }
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    let output = command.arg(test).env(VARIABLE, "127.0.0.1").output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(text.contains("ok. 1 passed"), "{text}");
+    false
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_fails_readiness_but_takes_webhooks_after_the_signal() {
+    if !is_in_pod_or_rerun("pod_fails_readiness_but_takes_webhooks_after_the_signal") {
+        return;
+    }
+    // The paused clock stands still while a blocking task runs.
+    let (hold_clock, released) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || released.recv());
+    let ((server, address), (ops, probes)) = (listener(), listener());
+    let (sent, task_ended) = (Collect::default(), CancellationToken::new());
+    let ended = task_ended.clone();
+    let service = Service::new(MemoryStore::default())
+        .webhook("/wait", receiver("wait"), Plain(forward))
+        .accept_webhook("/accept", receiver("accept"), Plain(forward))
+        .task("drains a layer", async move |stop| {
+            stop.cancelled().await;
+            ended.cancel();
+            Ok(())
+        });
+    let running =
+        Running::start(service.destination("out", sent.clone()).serve(server, Router::new()).serve_ops(ops));
+    running.shutdown.cancel();
+    let (status, body) = get(probes, "/ready").await;
+    assert!(status == 503 && body.contains("shutting down"), "{body}");
+    tokio::time::advance(4 * SECOND).await;
+    for line in ["POST /wait", "POST /accept"] {
+        assert_eq!(response(send(address, line, "id: 1\r\n").await).await.0, 200);
+    }
+    assert!(!task_ended.is_cancelled());
+    let mut kept_alive = TcpStream::connect(address).await.unwrap();
+    kept_alive.write_all(b"GET / HTTP/1.1\r\nHost: test\r\n\r\n").await.unwrap();
+    assert!(response(kept_alive).await.1.contains("connection: close"));
+    drop(hold_clock);
+    running.ended().await.unwrap();
+    assert_eq!(sent.messages().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn delay_applies_only_to_servers_and_stays_within_the_timeout() {
+    if !is_in_pod_or_rerun("delay_applies_only_to_servers_and_stays_within_the_timeout") {
+        return;
+    }
+    let service = || Service::new(MemoryStore::default()).task("idle", async |_| Ok(()));
+    let server = || service().serve(listener().0, Router::new());
+    for (service, seconds) in [
+        (server(), 5),
+        (server().shutdown_timeout(10 * SECOND), 2),
+        (server().shutdown_delay(Duration::ZERO), 0),
+        (server().task("stuck", |_| std::future::pending()), 22),
+        (service(), 0),
+        (service().shutdown_delay(3 * SECOND), 3),
+    ] {
+        let started = Instant::now();
+        let _ = service.run_until(async {}).await;
+        assert_eq!(started.elapsed().as_secs(), seconds);
+    }
+    let (failing, started) = (server().task("fails", async |_| anyhow::bail!("broken")), Instant::now());
+    assert!(Running::start(failing).ended().await.is_err() && started.elapsed() < SECOND);
+    let error = refusal(server().shutdown_delay(6 * SECOND)).await;
+    assert!(error.starts_with("shutdown_delay must be at most 5s"), "{error}");
+}
