@@ -285,6 +285,10 @@ fn properties(message: &Outgoing) -> Result<BasicProperties, Undelivered> {
 
 #[async_trait]
 impl Destination for AmqpDestination {
+    fn messaging_system(&self) -> &'static str {
+        "rabbitmq"
+    }
+
     fn policy(&self) -> DeliveryPolicy {
         self.policy
     }

@@ -286,6 +286,10 @@ fn close_in_background(producer: FutureProducer<ProducerErrors>) {
 
 #[async_trait]
 impl Destination for KafkaDestination {
+    fn messaging_system(&self) -> &'static str {
+        "kafka"
+    }
+
     fn policy(&self) -> DeliveryPolicy {
         self.policy
     }

@@ -61,6 +61,10 @@ impl NatsDestinationBuilder {
 
 #[async_trait]
 impl Destination for NatsDestination {
+    fn messaging_system(&self) -> &'static str {
+        "nats"
+    }
+
     fn policy(&self) -> DeliveryPolicy {
         self.policy
     }

@@ -72,6 +72,10 @@ impl SqsDestinationBuilder {
 
 #[async_trait]
 impl Destination for SqsDestination {
+    fn messaging_system(&self) -> &'static str {
+        "aws_sqs"
+    }
+
     fn policy(&self) -> DeliveryPolicy {
         DeliveryPolicy { at_once: self.policy.at_once.min(MAX_CONCURRENCY), ..self.policy }
     }

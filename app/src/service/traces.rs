@@ -22,9 +22,29 @@ impl<S: DedupStore + Clone> Service<S> {
     /// your own hook to [`on_span`](einmal::worker::WorkerBuilder::on_span) in [`configure`](crate::Consumer::configure).
     #[doc(alias("opentelemetry", "tracing"))]
     pub fn continue_traces(mut self) -> Self {
-        self.traces = Some(TraceHooks { on_delivery, on_outgoing, headers });
+        self.traces.get_or_insert(TraceHooks { on_delivery, on_outgoing, headers });
         self
     }
+
+    /// Like [`continue_traces`](Self::continue_traces), and also exports spans under the names of OpenTelemetry's
+    /// semantic conventions: `process orders` instead of `einmal.attempt`, and `send invoices` instead of
+    /// `einmal.deliver`.
+    pub fn conventional_span_names(mut self) -> Self {
+        self.traces = Some(TraceHooks { on_delivery: name_delivery, on_outgoing: name_outgoing, headers });
+        self
+    }
+}
+
+fn name_delivery(span: &Span, delivery: &Delivery) {
+    if span.metadata().is_some_and(|metadata| metadata.name() == "einmal.attempt") {
+        span.record("otel.name", format!("process {}", delivery.position().source()));
+    }
+    on_delivery(span, delivery);
+}
+
+fn name_outgoing(span: &Span, message: &Outgoing) {
+    span.record("otel.name", message.destination().map(|destination| format!("send {destination}")));
+    on_outgoing(span, message);
 }
 
 fn on_delivery(span: &Span, delivery: &Delivery) {

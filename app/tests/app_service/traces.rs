@@ -1,9 +1,10 @@
 //! Continuing the producer's trace.
 
 use bytes::Bytes;
-use einmal::{Delivery, MemoryStore, Position};
+use einmal::relay::{Destination, Outgoing, Undelivered};
+use einmal::{Context, Delivery, Failure, MemoryStore, Position};
 use einmal_app::{Job, Plain, Service};
-use opentelemetry::trace::{SpanKind, TracerProvider};
+use opentelemetry::trace::{SpanKind, Status, TracerProvider};
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider};
 use tracing_subscriber::layer::SubscriberExt;
 
@@ -41,6 +42,56 @@ async fn trace_leads_from_the_producer_through_the_handler_to_the_relay() {
     {
         assert!(attributes.contains(&format!("messaging.{expected}")), "{attributes:?}");
     }
+}
+
+struct Refusing;
+
+#[async_trait::async_trait]
+impl Destination for Refusing {
+    fn messaging_system(&self) -> &'static str {
+        "mail"
+    }
+
+    async fn deliver(&self, _: &Outgoing) -> Result<(), Undelivered> {
+        Err(Undelivered::rejected("too large"))
+    }
+}
+
+#[tokio::test]
+async fn spans_follow_the_messaging_conventions() {
+    let exporter = InMemorySpanExporter::default();
+    let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
+    let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
+    let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
+    let handler = async |context: Context| match context.key().id().as_str() {
+        "bad" => Err(Failure::park("no such account")),
+        _ => forward(context).await,
+    };
+    let store = MemoryStore::default();
+    let service =
+        Service::new(store.clone()).consume(jobs_with(&store, &["good", "bad"]).await, Plain(handler));
+    let running =
+        Running::start(service.destination("out", Refusing).conventional_span_names().continue_traces());
+    let spans = || {
+        let mut spans = exporter.get_finished_spans().unwrap();
+        spans.retain(|span| span.attributes.iter().any(|pair| pair.key.as_str() == "attempt"));
+        spans
+    };
+    until("two runs and a delivery", || spans().len() == 3).await;
+    running.stop().await.unwrap();
+    let mut described = Vec::from_iter(spans().iter().map(|span| {
+        let [system, error] = ["messaging.system", "error.type"].map(|key| {
+            let pair = span.attributes.iter().find(|pair| pair.key.as_str() == key);
+            pair.map_or_else(|| "none".to_owned(), |pair| pair.value.to_string())
+        });
+        assert_eq!(matches!(span.status, Status::Error { .. }), error != "none");
+        format!("{}, {system}, {error}", span.name)
+    }));
+    described.sort();
+    assert_eq!(
+        described,
+        ["process jobs:work, einmal, none", "process jobs:work, einmal, parked", "send out, mail, rejected"]
+    );
 }
 
 #[test]

@@ -122,6 +122,7 @@ pub(super) async fn run(
         stopped = wait_for_stop(lease, stop) => return Err(stopped),
     };
     flow.handler_seconds.record(flow.clock.monotonic().saturating_sub(began));
+    flow.spans.record_run(std::slice::from_ref(&span), run_result.as_ref());
     let _in_span = span.enter();
     let has_returned = matches!(run_result, Some(Ok(_)));
     let attempt_error = match run_result {

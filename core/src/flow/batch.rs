@@ -302,6 +302,7 @@ async fn run_handler(
         run_result = run => run_result,
         _ = stops.next() => return BatchEnd::Interrupted(None),
     };
+    flow.spans.record_run(&spans, run_result.as_ref());
     match run_result {
         Some(Ok(Ok(effects))) if single_write.is_some() && is_contended(&effects) => BatchEnd::Contended,
         Some(Ok(Ok(effects))) => {
@@ -357,6 +358,9 @@ async fn record_results(
     let Ran { effects: Effects { results, tx, is_rolled_back }, contexts, spans } = ran;
     for (((member, result), context), span) in batch.iter_mut().zip(results).zip(contexts).zip(spans) {
         let Ok(lease) = member.claimed else { continue };
+        if let Err(failure) = &result {
+            flow.spans.record_failure(&span, failure);
+        }
         if is_rolled_back || result.is_err() {
             context.abort();
         }

@@ -11,14 +11,16 @@ use tracing::{Level, Span};
 
 use crate::claim::Claim;
 use crate::dead_letter::DeadLetter;
+use crate::handler::{Failure, FailureKind};
 use crate::message::delivery::Delivery;
 use crate::message::id::{DedupKey, Scope};
+use crate::outcome::CANCELLED;
 use crate::unwind::caught_at;
 
 /// Creates a span that also has the fields of OpenTelemetry's messaging conventions.
 ///
 /// They repeat the other fields, so they are recorded only if there is a hook, which indicates that spans are
-/// exported. The last three depend on the broker, and are left for the hook to record.
+/// exported. The last four are left for the hook to record.
 macro_rules! message_span {
     ($level:expr, $name:literal, $($fields:tt)*) => {
         tracing::span!(
@@ -26,6 +28,8 @@ macro_rules! message_span {
             $name,
             $($fields)*
             otel.kind = Empty,
+            otel.status_code = Empty,
+            "error.type" = Empty,
             "messaging.operation.type" = Empty,
             messaging.operation.name = Empty,
             messaging.destination.name = Empty,
@@ -34,6 +38,7 @@ macro_rules! message_span {
             messaging.system = Empty,
             messaging.consumer.group.name = Empty,
             messaging.kafka.offset = Empty,
+            otel.name = Empty,
         )
     };
 }
@@ -104,7 +109,40 @@ impl Spans {
             reason = dead_letter.reason.code(),
             traceparent = dead_letter.delivery.traceparent(),
         );
+        self.record_error(&span, dead_letter.reason.code());
         self.call_hook(span, key, &dead_letter.delivery)
+    }
+
+    /// Marks the spans of a run as failed, unless it succeeded. `None` is a timeout, and the outer error a panic.
+    pub(crate) fn record_run<T, P>(&self, spans: &[Span], run: Option<&Result<Result<T, Failure>, P>>) {
+        for span in spans {
+            match run {
+                Some(Ok(Ok(_))) => return,
+                Some(Ok(Err(failure))) => self.record_failure(span, failure),
+                Some(Err(_)) => self.record_error(span, "panic"),
+                None => self.record_error(span, "timeout"),
+            }
+        }
+    }
+
+    /// Marks `span` as failed, unless the handler chose to skip or delay its message.
+    pub(crate) fn record_failure(&self, span: &Span, failure: &Failure) {
+        let error_type = match &failure.kind {
+            _ if failure.store_error().is_some() => "store",
+            FailureKind::Ignore | FailureKind::Postpone(_) | FailureKind::Snooze(_) => return,
+            FailureKind::Reject(reason) if reason == CANCELLED => return,
+            FailureKind::Retry(_) => "failed",
+            FailureKind::Reject(_) => "rejected",
+            FailureKind::Park(_) => "parked",
+            FailureKind::Unavailable | FailureKind::Unsupported => "unavailable",
+        };
+        self.record_error(span, error_type);
+    }
+
+    fn record_error(&self, span: &Span, error_type: &str) {
+        if self.0.is_some() {
+            span.record("error.type", error_type).record("otel.status_code", "error");
+        }
     }
 
     fn call_hook(&self, span: Span, key: Option<&DedupKey>, delivery: &Delivery) -> Span {

@@ -24,15 +24,23 @@ pub(super) async fn deliver(
             "the message was stored by a newer version of Einmal: upgrade the relay, then resend the message",
         ));
     };
-    let message =
-        Outgoing { age: Some(entry.age(now)), is_limited_per_address: entry.address.is_some(), ..message };
+    let message = Outgoing {
+        destination: Some(target.queue.clone()),
+        age: Some(entry.age(now)),
+        is_limited_per_address: entry.address.is_some(),
+        ..message
+    };
     let span = error_span!(
         "einmal.deliver",
         destination = target.queue.as_str(),
         id = %taken.id,
         attempt = taken.history.failures.saturating_add(1),
         traceparent = message.traceparent(),
+        otel.name = Empty,
         otel.kind = Empty,
+        otel.status_code = Empty,
+        "error.type" = Empty,
+        messaging.system = Empty,
         "messaging.operation.type" = Empty,
         messaging.operation.name = Empty,
         messaging.destination.name = Empty,
@@ -41,6 +49,7 @@ pub(super) async fn deliver(
     if let Some(hook) = context.on_span.as_ref().filter(|_| !span.is_disabled()) {
         // The fields of OpenTelemetry's conventions repeat the others, so only a program that exports spans gets them.
         span.record("otel.kind", "producer")
+            .record("messaging.system", target.destination.messaging_system())
             .record("messaging.operation.type", "send")
             .record("messaging.operation.name", "send")
             .record("messaging.destination.name", target.queue.as_str())
@@ -48,17 +57,25 @@ pub(super) async fn deliver(
         caught(|| hook(&span, &message));
     }
     let limit = target.policy.time_limit;
-    match timeout(&*context.clock, limit, Caught::new(target.destination.deliver(&message)).instrument(span))
-        .await
-    {
-        Some(Ok(result)) => result,
+    let delivery = Caught::new(target.destination.deliver(&message)).instrument(span.clone());
+    let (error_type, undelivered) = match timeout(&*context.clock, limit, delivery).await {
+        Some(Ok(Ok(()))) => return Ok(()),
+        Some(Ok(Err(undelivered))) => match undelivered.error_class {
+            ErrorClass::Down | ErrorClass::Postponed => ("unavailable", undelivered),
+            ErrorClass::Failed => ("failed", undelivered),
+            ErrorClass::Rejected => ("rejected", undelivered),
+        },
         Some(Err(panic)) => {
             let failed = Undelivered::failed(format!("the destination panicked: {}", panic_text(&*panic)));
             drop_caught(panic);
-            Err(failed)
+            ("panic", failed)
         }
-        None => Err(Undelivered::down(format!("no confirmation within {limit:?}"))),
+        None => ("timeout", Undelivered::down(format!("no confirmation within {limit:?}"))),
+    };
+    if context.on_span.is_some() {
+        span.record("error.type", error_type).record("otel.status_code", "error");
     }
+    Err(undelivered)
 }
 
 /// Decides whether an undelivered message is retried after a delay or dead-lettered. It is not called if the whole

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::error::{InvalidSetting, within};
 use crate::outbox::Content;
 use crate::policy::Backoff;
-use crate::store::queue::{EntryId, Listed};
+use crate::store::queue::{EntryId, Listed, QueueName};
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -47,6 +47,12 @@ pub trait Destination: Send + Sync + 'static {
         None
     }
 
+    /// Returns the value of OpenTelemetry's `messaging.system` for the spans of deliveries, such as `kafka`. The
+    /// default is `einmal`.
+    fn messaging_system(&self) -> &'static str {
+        "einmal"
+    }
+
     /// Delivers one message together with its [ID](Outgoing::id). `Ok` means that the receiver has durably accepted
     /// it.
     ///
@@ -67,6 +73,10 @@ impl<D: Destination + ?Sized> Destination for Arc<D> {
 
     fn max_per_address(&self) -> Option<usize> {
         (**self).max_per_address()
+    }
+
+    fn messaging_system(&self) -> &'static str {
+        (**self).messaging_system()
     }
 
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
@@ -233,6 +243,7 @@ impl Undelivered {
 pub struct Outgoing {
     pub(super) id: EntryId,
     pub(super) content: Content,
+    pub(super) destination: Option<QueueName>,
     pub(super) age: Option<Duration>,
     pub(super) is_limited_per_address: bool,
 }
@@ -244,7 +255,13 @@ impl Outgoing {
     /// Decodes the message in a queue entry's `body`. Returns `None` if this version of Einmal cannot read it.
     #[must_use]
     pub fn decode(id: EntryId, body: &[u8]) -> Option<Self> {
-        Some(Self { id, content: Content::decode(body)?, age: None, is_limited_per_address: false })
+        Some(Self {
+            id,
+            content: Content::decode(body)?,
+            destination: None,
+            age: None,
+            is_limited_per_address: false,
+        })
     }
 
     /// Decodes the message of a listed dead letter or waiting entry, like [`decode`](Self::decode).
@@ -257,6 +274,12 @@ impl Outgoing {
     #[must_use]
     pub const fn id(&self) -> EntryId {
         self.id
+    }
+
+    /// Returns the name of the message's destination. It is `None` unless a relay is delivering the message.
+    #[must_use]
+    pub fn destination(&self) -> Option<&str> {
+        self.destination.as_ref().map(QueueName::as_str)
     }
 
     /// Returns how long the message had been due when this delivery started. A redrive resets the age. It is `None`

@@ -292,6 +292,10 @@ async fn with_deadline<T>(
 
 #[async_trait]
 impl Destination for WebhookDestination {
+    fn messaging_system(&self) -> &'static str {
+        "webhook"
+    }
+
     fn policy(&self) -> DeliveryPolicy {
         self.policy
     }
