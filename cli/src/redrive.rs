@@ -136,7 +136,8 @@ async fn redrive(
         error => error.into(),
     })?;
     output.preview = preview;
-    let Preview { run, run_as_new, answered, resent, foreign, .. } = output.preview;
+    let Preview { run, run_as_new, answered, resent, foreign, needs_id, .. } = output.preview;
+    let may_run = run + run_as_new + foreign + needs_id;
     let preview = format!(
         "Store: {}\n{} selected:\n{}\nWhat will happen{}:\n{}",
         store.name,
@@ -178,11 +179,11 @@ async fn redrive(
         errln!("Dry run: nothing was changed.");
         return Ok(Exit::Success);
     }
-    if run + run_as_new + foreign + answered + resent == 0 && sample.is_none() {
+    if may_run + answered + resent == 0 && sample.is_none() {
         errln!("None of them can be redriven. Nothing was changed.");
         return Ok(Exit::NotDone);
     }
-    if run + run_as_new + foreign > 0 {
+    if may_run > 0 {
         errln!(
             "The redrive starts slowly, ramps up to {} per second, and halts when more than {} % fail again.",
             args.rate,
@@ -214,7 +215,13 @@ async fn redrive(
         follow::follow(global, store, ids, &mut output.redrives).await?
     };
     if *left > 0 {
-        errln!("Skipped {} (no ID, or unreadable).", text::count_dead_letters(left));
+        errln!("Skipped {} that can't be read.", text::count_dead_letters(left));
+    }
+    if needs_id > 0 && output.redrives.iter().any(|redrive| redrive.counts.refused > 0) {
+        errln!(
+            "A dead letter without an ID is skipped if the worker finds no new ID, or is older than version 0.1.3. \
+             Redrive again when all workers have the right ID setting, or assign an ID with --dead-letter and --as."
+        );
     }
     Ok(if *left > 0 && exit == Exit::Success { Exit::Partial } else { exit })
 }
@@ -265,15 +272,17 @@ fn describe_preview(preview: &Preview) -> String {
             "were dead-lettered by the broker or another program: a worker will extract their IDs, and run \
              those that are not completed",
         ),
-        (needs_id, "will be skipped: they have no ID of their own (assign one with --dead-letter and --as)"),
+        (needs_id, "have no ID of their own: a worker will identify them again, and run each new ID once"),
         (unreadable, "will be skipped: they can't be read"),
         (resent, "will be resent through the outbox, without a rate limit"),
         (gone, "were just redriven or archived by someone else"),
     ];
-    let shown =
-        meanings.iter().enumerate().filter(|(index, (count, _))| *count > 0 || (*index == 0 && resent == 0));
+    let shown = meanings
+        .iter()
+        .enumerate()
+        .filter(|(index, (count, _))| *count > 0 || (*index == 0 && resent + foreign + needs_id == 0));
     let mut lines: Vec<_> = shown.map(|(_, (count, meaning))| format!("{count:>7} {meaning}")).collect();
-    if run + run_as_new + foreign + resent > 0 {
+    if run + run_as_new + foreign + needs_id + resent > 0 {
         lines.push(
             "Order is not preserved: a dead letter runs after the messages that followed it, even those with \
              the same key.".to_owned(),

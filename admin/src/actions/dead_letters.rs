@@ -213,7 +213,8 @@ async fn redrive_warnings(context: &RequestContext, selection: &Selection) -> Re
 /// Renders what a redrive would do, as one count for each kind of dead letter.
 fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
     let preview = &estimate.preview;
-    let runs_nothing = preview.run + preview.run_as_new + preview.foreign + preview.resent == 0;
+    let runs_nothing =
+        preview.run + preview.run_as_new + preview.foreign + preview.needs_id + preview.resent == 0;
     let all = [
         ("run", preview.run, "will run again."),
         (
@@ -233,7 +234,11 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
             preview.refused,
             "will be skipped: their message is already running again, or has a newer dead letter.",
         ),
-        ("needs-id", preview.needs_id, "will be skipped: they have no ID. Open one to assign an ID."),
+        (
+            "needs-id",
+            preview.needs_id,
+            "have no ID of their own. A worker of version 0.1.3 or later will identify them again, and run each new ID once.",
+        ),
         ("unreadable", preview.unreadable, "will be skipped: they cannot be read."),
         ("gone", preview.gone, "were redriven or archived by someone else just now."),
     ];

@@ -78,7 +78,7 @@ pub(super) async fn heading(
     let (state, params) =
         (context.operator().redrivability(dead_letter).await?, filter::for_dead_letter(dead_letter));
     let [next_step, discard] = DeadLetterAction::available_for(&params);
-    let can_run = matches!(state, Redrivability::Ready | Redrivability::Archived);
+    let can_run = matches!(state, Redrivability::Ready | Redrivability::NeedsId | Redrivability::Archived);
     Ok(html! {
         .heading {
             h1 { (title) }
@@ -118,11 +118,11 @@ async fn page(context: &RequestContext, dead_letter: &DeadLetterInfo, is_reveale
         @if needs_id && context.can_operate() {
             form.card action="move" {
                 h2 { "Redrive with an ID" }
-                p { "A message without an ID of its own needs one to run. Assign one that no other message has or will have." }
+                p { "If the worker cannot find an ID in this message, assign one that no other message has or will have." }
                 (hidden_fields(&params.clone().with("action", "redrive")))
                 .fields {
                     label { "Message ID" input name="as_id" required maxlength="255" autocapitalize="off"; }
-                    p.buttons { button.primary[dead_letter.kind == DeadLetterKind::NeedsId] { "Redrive…" } }
+                    p.buttons { button { "Redrive…" } }
                 }
             }
         }

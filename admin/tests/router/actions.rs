@@ -45,13 +45,14 @@ async fn redrive_can_be_started_and_stopped() {
 }
 
 #[tokio::test]
-async fn dead_letter_without_id_is_redriven_under_a_given_id() {
+async fn dead_letter_without_id_is_redriven_with_or_without_a_given_id() {
     let fixture = Fixture::new().await;
     let router = fixture.router();
     fixture.add_dead_letter("nameless", "bad_id", &[]).await;
     assert!(send(&router, get("/letter?letter=nameless"), "").await.text.contains(r#"name="as_id""#));
     let path = "/move?action=redrive&letter=nameless";
-    assert!(confirm(&router, path, "").await.header("location").contains("n=0&resent=0&left=1"));
+    assert!(confirm(&router, path, "").await.header("location").contains("n=1&resent=0&left=0"));
+    assert!(send(&router, get("/letters?reason=bad_id"), "").await.text.contains("redrive-group"));
     let under_id = confirm(&router, &format!("{path}&as_id=new"), "").await;
     assert!(under_id.header("location").contains("n=1&resent=0&left=0"));
 }

@@ -19,7 +19,8 @@ use crate::store::system_tables::archive_queue;
 pub enum DeadLetterKind {
     /// An operation that failed permanently. It is redriven through the claim of its key.
     Operation,
-    /// A message that had no usable ID, or the ID of another message. The operator must assign an ID to redrive it.
+    /// A message that had no usable ID, or the ID of another message. It is redriven if its worker now finds a new ID
+    /// in it, or if the operator assigns one.
     NeedsId,
     /// A message that the broker or another program dead-lettered. It is redriven under the ID that its worker finds
     /// in it, or that the operator assigns.

@@ -2,6 +2,7 @@
 //! plan, and a worker of the dead letters' scope executes it.
 //!
 //! - `candidate` decides what happens to each dead letter.
+//! - `identify` finds the ID of a dead letter that has none.
 //! - `redrivability` explains that decision to an operator.
 //! - `progress` tracks the counts and the rate limit.
 //! - `execute` is the worker's side.
@@ -13,6 +14,7 @@
 
 mod candidate;
 mod execute;
+mod identify;
 mod log;
 mod progress;
 mod redrivability;
@@ -64,7 +66,7 @@ impl Default for RedriveOptions {
 }
 
 impl RedriveOptions {
-    /// Validates the options, and returns the kinds of dead letters that are redriven through a claim.
+    /// Validates the options, and returns the kinds of dead letters that belong in a plan's `numbers`.
     fn check(&self, selection: &Selection) -> Result<[DeadLetterKind; 2], InvalidSetting> {
         within("rate", &self.rate, 1..=10_000)?;
         within("max_failed", &self.max_failed, 0..=100)?;
@@ -92,6 +94,10 @@ struct Plan {
     what: Option<String>,
     /// The row numbers of the dead letters, delta-encoded.
     numbers: Vec<u64>,
+    /// The same for the dead letters that [need an ID](DeadLetterKind::NeedsId), which follow the others. Workers of
+    /// version 0.1.2 and earlier must not see them: after a takeover, they could remove one that has not run.
+    #[serde(default)]
+    without_id: Vec<u64>,
 }
 
 /// The result of [`Operator::redrive`].
@@ -102,7 +108,7 @@ pub struct Started {
     pub redrives: Vec<String>,
     /// The number of outbox messages that are already back in their queue.
     pub resent: u64,
-    /// The number of dead letters that were skipped, because they need an ID or can't be read.
+    /// The number of dead letters that were skipped, because they can't be read.
     pub left: u64,
 }
 
@@ -139,12 +145,12 @@ impl RedriveState {
 pub struct RedriveCounts {
     /// Messages that ran and have a stored outcome.
     pub done: u32,
-    /// Messages that had been completed in the meantime, and did not run.
+    /// Messages that did not run, because they had been completed in the meantime or a duplicate was redriven.
     pub answered: u32,
     /// Messages that failed again, and are new dead letters.
     pub failed: u32,
     /// Dead letters that were left in place, because their ID is no longer marked as failed by the attempt that
-    /// produced them.
+    /// produced them, or because the worker found no usable ID.
     pub refused: u32,
     /// Dead letters that someone else had already removed.
     pub gone: u32,
@@ -231,12 +237,17 @@ impl Operator {
         for (queue, part) in &selection.parts {
             let (to_redrive, to_resend) =
                 (part.numbers_of_kind(&kinds), part.numbers_of_kind(&[DeadLetterKind::Sent]));
-            started.left += (part.dead_letters.len() - to_redrive.len() - to_resend.len()) as u64;
+            let without_id = match options.as_id {
+                Some(_) => Vec::new(),
+                None => part.numbers_of_kind(&[DeadLetterKind::NeedsId]),
+            };
+            let planned = to_redrive.len() + without_id.len();
+            started.left += (part.dead_letters.len() - planned - to_resend.len()) as u64;
             self.store.remove_rows(queue, &part.duplicates).await?;
             for numbers in to_resend.chunks(512) {
                 started.resent += self.call(self.queue()?.resend(queue, numbers.to_vec())).await?;
             }
-            if to_redrive.is_empty() {
+            if planned == 0 {
                 continue;
             }
             let (actor, options) = (actor.clone(), options.clone());
@@ -247,6 +258,7 @@ impl Operator {
                 options,
                 what: Some(selection.description()),
                 numbers: delta_encode(&to_redrive),
+                without_id: delta_encode(&without_id),
             };
             let entry = new_row(
                 redrive_queue(queue),
@@ -303,9 +315,7 @@ impl Operator {
                     _ => RedriveState::Stopped,
                 };
                 all.retain(|redrive| redrive.entry != row.id);
-                all.extend(read_redrive(&row, state, |_| {
-                    serde_json::from_str(row.history.last_error.as_ref()?).ok()
-                }));
+                all.extend(read_redrive(&row, state, |total| final_counts(&row, total)));
             }
         }
         all.sort_by_key(|redrive| Reverse(redrive.at));
@@ -350,10 +360,7 @@ impl Operator {
         };
         let (selected, examined) =
             (part.numbers(), redrive.total.saturating_sub(redrive.counts.left as usize));
-        Ok(delta_decode(&plan.numbers)
-            .skip(examined)
-            .filter(|number| selected.binary_search(number).is_ok())
-            .count())
+        Ok(plan.all_numbers().skip(examined).filter(|number| selected.binary_search(number).is_ok()).count())
     }
 
     /// Stops `redrive`, so that it enqueues no more dead letters. Messages in flight still run. Returns `false` if it
@@ -368,18 +375,31 @@ impl Operator {
     }
 }
 
+/// Reads the counts of an ended redrive. The dead letters that an older worker did not see count as refused.
+fn final_counts(row: &Listed, total: usize) -> Option<RedriveCounts> {
+    let counts = serde_json::from_str(row.history.last_error.as_ref()?).ok()?;
+    let RedriveCounts { done, answered, failed, gone, under_way, left, .. } = counts;
+    let others = [done, answered, failed, gone, under_way, left];
+    let refused = others.into_iter().fold(u32::try_from(total).ok()?, u32::saturating_sub);
+    Some(RedriveCounts { refused, ..counts })
+}
+
 /// Decodes the plan in `row`. `counts` receives the plan's total number of dead letters.
 fn read_redrive(
     row: &Listed,
     state: RedriveState,
     counts: impl FnOnce(usize) -> Option<RedriveCounts>,
 ) -> Option<Redrive> {
-    let Plan { queue, at, actor, what, numbers, .. } = serde_json::from_slice(&row.body).ok()?;
-    let (id, total) = (short_id(row.id), numbers.len());
+    let Plan { queue, at, actor, what, numbers, without_id, .. } = serde_json::from_slice(&row.body).ok()?;
+    let (id, total) = (short_id(row.id), numbers.len() + without_id.len());
     Some(Redrive { id, queue, actor, what, at, state, total, counts: counts(total)?, entry: row.id })
 }
 
 impl Plan {
+    fn all_numbers(&self) -> impl Iterator<Item = u64> {
+        delta_decode(&self.numbers).chain(delta_decode(&self.without_id))
+    }
+
     fn queue(&self) -> Option<QueueName> {
         QueueName::new(&self.queue).ok()
     }

@@ -213,11 +213,7 @@ impl<'a> OperatorAgent<'a> {
         while pending.changed().await.is_ok() {
             let has_redrive = pending.borrow_and_update().has_redrive;
             let result = match has_redrive {
-                true => {
-                    self.operator
-                        .execute_redrives(&flow.queue, &flow.identifier, &flow.pause, self.holder)
-                        .await
-                }
+                true => self.operator.execute_redrives(flow, self.holder).await,
                 false => Ok(()),
             };
             let reason = result.err().map(|error| format!("a redrive is waiting for the store: {error}"));

@@ -94,7 +94,7 @@ pub(super) fn row(context: &RequestContext, group: &Group, is_only: bool) -> Mar
 }
 
 fn buttons(group: &Group, params: &Params) -> Markup {
-    let can_redrive = !matches!(group.example.kind, DeadLetterKind::NeedsId | DeadLetterKind::Unreadable);
+    let can_redrive = group.example.kind != DeadLetterKind::Unreadable;
     html! {
         p.buttons {
             @for action in DeadLetterAction::available_for(params) {

@@ -32,8 +32,8 @@ fn dry_run_writes_nothing_and_predicts_the_redrive() {
     assert!(before != log());
     assert_eq!(output["preview"], preview);
     let redrive = &output["redrives"][0];
-    assert_eq!([&redrive["done"], &redrive["answered"], &output["started"]["left"]], [2, 1, 1], "{output}");
-    assert_contains(&worker.expect_exit(1, "redrive --yes"), &["None of them"]);
+    assert_eq!([&redrive["done"], &redrive["answered"], &redrive["refused"]], [2, 1, 1], "{output}");
+    assert_contains(&worker.expect_exit(3, "redrive --yes"), &["1 skipped", "--as"]);
     assert_contains(
         &worker.expect_exit(0, "redrive --reason bad_id --as -b --yes"),
         &["1 of 1: 1 succeeded"],

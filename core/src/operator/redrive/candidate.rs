@@ -4,13 +4,15 @@
 use serde::Serialize;
 
 use super::RedriveOptions;
+use super::identify::identify;
 use super::log::LogEntry;
 use crate::claim::{Fence, Phase, Record};
 use crate::dead_letter::operation_id;
-use crate::error::{StoreError, StoreErrorKind};
+use crate::error::StoreError;
+use crate::flow::Flow;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId};
-use crate::message::identify::{Identifier, Identity, MissingIdPolicy};
+use crate::message::identify::Identity;
 use crate::operator::index::NumberedRows;
 use crate::operator::markers::{REDRIVEN_WITH_ID, marker};
 use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result, Selection, Task, join_calls};
@@ -36,7 +38,8 @@ pub struct Preview {
     /// Dead letters from the broker or another program. Their worker determines their IDs, and runs them unless they
     /// are completed.
     pub foreign: u64,
-    /// Dead letters that would stay, because they have no ID of their own.
+    /// Dead letters that have no ID of their own. Their worker identifies them again, and they stay if it finds no
+    /// new ID.
     pub needs_id: u64,
     /// Dead letters that would stay, because they can't be read.
     pub unreadable: u64,
@@ -77,9 +80,11 @@ enum KeySource {
     /// The operator assigned it. The value is the key of the marker that prevents a second redrive under another ID.
     Assigned(DedupKey),
     /// The worker found it in the message.
-    Found(Option<Fingerprint>),
-    /// There is no usable key, so the redrive is refused.
-    Unusable,
+    Found(Identity),
+    /// The operator assigned it, but the dead letter has already been redriven under an assigned ID.
+    AssignedBefore,
+    /// The worker found no usable ID.
+    Missing,
 }
 
 /// A dead letter together with the key under which it would be redriven.
@@ -88,7 +93,7 @@ pub(super) struct Candidate {
     key_source: KeySource,
     stored: StoredDeadLetter,
     /// The reason and error of the earlier failure.
-    pub(super) cause: String,
+    cause: String,
 }
 
 /// Reads the dead letters of one queue as candidates.
@@ -98,7 +103,7 @@ pub(super) struct Candidates<'a> {
     rows: NumberedRows,
     as_id: Option<MessageId>,
     /// Available only in a worker.
-    identifier: Option<&'a Identifier>,
+    flow: Option<&'a Flow>,
 }
 
 impl<'a> Candidates<'a> {
@@ -107,10 +112,10 @@ impl<'a> Candidates<'a> {
         queue: &QueueName,
         numbers: Vec<u64>,
         options: &RedriveOptions,
-        identifier: Option<&'a Identifier>,
+        flow: Option<&'a Flow>,
     ) -> Self {
         let (rows, as_id) = (operator.rows_by_number(queue, numbers), options.as_id.clone());
-        Self { operator, queue: queue.clone(), rows, as_id, identifier }
+        Self { operator, queue: queue.clone(), rows, as_id, flow }
     }
 
     /// Returns the dead letter `number`, or `None` if it is gone. Numbers must be requested in ascending order.
@@ -119,31 +124,8 @@ impl<'a> Candidates<'a> {
         let (_, Some(stored)) = DeadLetterInfo::read(&self.queue, &row, Default::default()) else {
             return Ok(None);
         };
-        Candidate::new(self.operator, &row, stored, self.as_id.clone(), self.identifier).await
+        Candidate::new(self.operator, &row, stored, self.as_id.clone(), self.flow).await
     }
-}
-
-/// Finds the identity of a foreign dead letter. Its original position is unknown, so IDs that depend on the position
-/// are not computed: they would be new, and the message would run again.
-async fn identify(
-    identifier: Option<&Identifier>,
-    dead_letter: &StoredDeadLetter,
-) -> Result<Option<Identity>, StoreError> {
-    let needs_position = |identifier: &Identifier| {
-        identifier.identify.is_per_topic() || identifier.identify.missing() == MissingIdPolicy::Position
-    };
-    let Some(identifier) = identifier
-        .filter(|identifier| !needs_position(identifier) && dead_letter.delivery.payload().is_some())
-    else {
-        return Ok(None);
-    };
-    let identified = identifier.resolve(&dead_letter.delivery, |_| {}).await.map_err(|not_now| {
-        StoreError::new(
-            StoreErrorKind::Unavailable,
-            format!("the ID lookup for a dead letter is unavailable: {not_now}"),
-        )
-    })?;
-    Ok(identified.ok())
 }
 
 impl Candidate {
@@ -153,21 +135,27 @@ impl Candidate {
         row: &Listed,
         stored: StoredDeadLetter,
         as_id: Option<MessageId>,
-        identifier: Option<&Identifier>,
+        flow: Option<&Flow>,
     ) -> Result<Option<Self>, StoreError> {
         let Some(own) = stored.key() else { return Ok(None) };
-        let (key, key_source) = if let Some(id) = as_id {
-            let marker = marker(REDRIVEN_WITH_ID, &stored)?;
-            let was_redriven = operator.call(operator.store.get(&marker)).await?.is_some();
-            let key_source = if was_redriven { KeySource::Unusable } else { KeySource::Assigned(marker) };
-            (DedupKey::new(stored.metadata.scope.clone(), id), key_source)
-        } else if stored.metadata.is_operation {
+        let reason = row.reason.clone().unwrap_or_default();
+        let (key, key_source) = if as_id.is_none() && stored.metadata.is_operation {
             (own, KeySource::Own)
         } else {
-            let found = operator.call(identify(identifier, &stored)).await?;
-            found.map_or((own, KeySource::Unusable), |found| (found.key, KeySource::Found(found.fingerprint)))
+            let marker = marker(REDRIVEN_WITH_ID, &stored)?;
+            let was_redriven = operator.call(operator.store.get(&marker)).await?.is_some();
+            match (as_id.map(|id| DedupKey::new(stored.metadata.scope.clone(), id)), flow) {
+                (Some(key), _) if was_redriven => (key, KeySource::AssignedBefore),
+                (Some(key), _) => (key, KeySource::Assigned(marker)),
+                (None, Some(flow)) if !was_redriven => {
+                    let found = operator.call(identify(flow, &stored, &reason)).await?;
+                    found.map_or((own, KeySource::Missing), |found| {
+                        (found.key.clone(), KeySource::Found(found))
+                    })
+                }
+                (None, _) => (own, KeySource::Missing),
+            }
         };
-        let reason = row.reason.clone().unwrap_or_default();
         let cause = row.history.last_error.iter().fold(reason, |reason, error| format!("{reason}: {error}"));
         Ok(Some(Self { key, key_source, stored, cause }))
     }
@@ -180,36 +168,42 @@ impl Candidate {
         self.stored.delivery.size()
     }
 
+    /// Returns whether the key is missing, or `record` is that of a different message.
+    pub(super) fn lacks_key(&self, record: Option<&Record>) -> bool {
+        match (&self.key_source, record.and_then(|record| record.fingerprint)) {
+            (KeySource::Found(found), Some(stored)) => {
+                found.fingerprint.iter().chain(&found.content).any(|own| stored.conflicts_with(own))
+            }
+            (source, _) => matches!(source, KeySource::Missing),
+        }
+    }
+
     pub(super) fn decide(&self, record: Option<&Record>) -> RedriveDecision {
-        let fingerprint_conflicts = |stored: Option<Fingerprint>| {
-            stored.zip(self.fingerprint()).is_some_and(|(stored, own)| stored.conflicts_with(&own))
-        };
         let record = match (&self.key_source, record) {
-            (KeySource::Unusable, _) => return RedriveDecision::Refused,
-            (_, None) => return RedriveDecision::Run(None),
-            // The assigned ID already belongs to another message.
-            (KeySource::Assigned(_), _) => return RedriveDecision::Refused,
-            (_, Some(record)) if fingerprint_conflicts(record.fingerprint) => {
+            _ if self.lacks_key(record) => return RedriveDecision::Refused,
+            // If an assigned ID has a record, it belongs to another message.
+            (KeySource::AssignedBefore, _) | (KeySource::Assigned(_), Some(_)) => {
                 return RedriveDecision::Refused;
             }
+            (_, None) => return RedriveDecision::Run(None),
             (_, Some(record)) => record,
         };
         match (&self.key_source, &record.phase) {
             (KeySource::Own, _) => decide_operation(&self.key, self.stored.metadata.id.as_deref(), record),
             (_, Phase::Completed(_)) => RedriveDecision::AlreadyCompleted,
+            // A duplicate is in the store's queue, and becomes a dead letter itself if it fails.
+            (_, Phase::Released { .. } | Phase::InProgress { .. }) if record.is_accepted() => {
+                RedriveDecision::AlreadyCompleted
+            }
             // The broker dead-lettered the message during an attempt, or between two attempts. If its claim is still
             // live, the store refuses to accept the key.
-            (KeySource::Found(_), Phase::Released { .. } | Phase::InProgress { .. })
-                if !record.is_accepted() =>
-            {
-                RedriveDecision::Run(None)
-            }
+            (_, Phase::Released { .. } | Phase::InProgress { .. }) => RedriveDecision::Run(None),
             _ => RedriveDecision::Refused,
         }
     }
 
     const fn fingerprint(&self) -> Option<Fingerprint> {
-        if let KeySource::Found(fingerprint) = self.key_source { fingerprint } else { None }
+        if let KeySource::Found(found) = &self.key_source { found.fingerprint } else { None }
     }
 
     /// Returns the marker to set once the message is accepted.

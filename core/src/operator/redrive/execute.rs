@@ -3,20 +3,19 @@
 //!
 //! No message runs twice, because the store accepts it only if its key is unchanged since it was examined. The
 //! progress is saved before that, so each dead letter is counted once, at whatever point a process dies. A
-//! dead letter is removed only when its run has an outcome.
+//! dead letter is removed only when its run has an outcome, or when a duplicate of it is in the store's queue.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::candidate::{Candidate, Candidates, RedriveDecision};
-use super::log::{LogEntry, LogWriter};
+use super::log::LogWriter;
 use super::progress::{MAX_IN_FLIGHT, Progress};
 use super::{Plan, delta_decode, plan_key, short_id};
-use crate::claim::{Phase, Record, Token};
+use crate::claim::{Fence, Phase, Record, Token};
 use crate::error::StoreError;
-use crate::flow::control::PauseState;
+use crate::flow::Flow;
 use crate::message::id::DedupKey;
-use crate::message::identify::Identifier;
 use crate::operator::Operator;
 use crate::queue_format::entry_id;
 use crate::store::queue::{
@@ -39,22 +38,16 @@ const IDLE_PAUSE: Duration = Duration::from_millis(200);
 const HISTORY_LEN: u64 = 10;
 
 impl Operator {
-    /// Executes the redrives of `queue`, one after another. Returns when none is left for this `holder`.
-    pub(crate) async fn execute_redrives(
-        &self,
-        queue: &QueueName,
-        identifier: &Identifier,
-        pause: &PauseState,
-        holder: Token,
-    ) -> Result<(), StoreError> {
-        let plans = redrive_queue(queue);
+    /// Executes the redrives of the worker's queue, one after another. Returns when none is left for this `holder`.
+    pub(crate) async fn execute_redrives(&self, flow: &Flow, holder: Token) -> Result<(), StoreError> {
+        let (queue, plans) = (&flow.queue, redrive_queue(&flow.queue));
         loop {
             let shards = self.hold(&plans, holder).await?;
             let take = Take { queue: plans.clone(), shards, skip: Vec::new(), limit: 1, bytes: MAX_BYTES };
             let Some(taken) = self.call(self.queue()?.take(take)).await?.entries.pop() else {
                 return self.release_redrives(queue, holder).await;
             };
-            let Some((reason, counts)) = self.run(&plans, &taken, identifier, pause, holder).await? else {
+            let Some((reason, counts)) = self.run(&plans, &taken, flow, holder).await? else {
                 return Ok(());
             };
             tracing::info!(
@@ -90,8 +83,7 @@ impl Operator {
         &self,
         plans: &QueueName,
         taken: &Taken,
-        identifier: &Identifier,
-        pause: &PauseState,
+        flow: &Flow,
         holder: Token,
     ) -> Result<Option<(&'static str, Option<String>)>, StoreError> {
         let note_state =
@@ -104,10 +96,10 @@ impl Operator {
             );
             return Ok(Some((STOPPED, None)));
         };
-        let numbers: Vec<_> = delta_decode(&plan.numbers).collect();
-        let first_needed = progress.open.first().map_or(progress.next, |index| *index) as usize;
-        let needed = numbers.get(first_needed..).unwrap_or_default().to_vec();
-        let candidates = Candidates::new(self, &queue, needed, &plan.options, Some(identifier));
+        let numbers = plan.all_numbers().collect();
+        let [candidates, without_id] = [&plan.numbers, &plan.without_id].map(|deltas| {
+            Candidates::new(self, &queue, delta_decode(deltas).collect(), &plan.options, Some(flow))
+        });
         let mut run = Execution {
             operator: self,
             log: LogWriter::new(short_id(taken.id), plan.at, plan.actor.clone()),
@@ -115,6 +107,7 @@ impl Operator {
             plan,
             numbers,
             candidates,
+            without_id,
             marker: None,
             progress,
             keys: BTreeMap::new(),
@@ -127,7 +120,7 @@ impl Operator {
             let (now, next) = (self.store.clock.monotonic(), run.progress.next);
             run.count_outcomes().await?;
             // Nothing is enqueued during a pause, so that the redrive can still be stopped without any effect.
-            if !is_stopped && !pause.by_operator() {
+            if !is_stopped && !flow.pause.by_operator() {
                 run.examine_next(now).await?;
             }
             // Check the lease just before saving, so that a worker that has lost the redrive does not overwrite newer
@@ -185,14 +178,16 @@ struct Execution<'a> {
     log: LogWriter,
     /// The row numbers of the plan's dead letters.
     numbers: Vec<u64>,
+    /// One reader for each of the plan's lists, because a reader only moves forward.
     candidates: Candidates<'a>,
+    without_id: Candidates<'a>,
     /// The marker of the single dead letter that is assigned an ID.
     marker: Option<DedupKey>,
     progress: Progress,
     /// The keys of the open dead letters that the store has accepted.
     keys: BTreeMap<u32, DedupKey>,
-    /// The open dead letters that the store has yet to accept.
-    to_accept: Vec<(u32, LogEntry, queue::AcceptRequest)>,
+    /// The open dead letters that the store has yet to accept, each with the generation in which it failed.
+    to_accept: Vec<(u32, Candidate, Option<Fence>)>,
     /// The time at which the rate limit allows the next run.
     next_at: Duration,
 }
@@ -200,7 +195,12 @@ struct Execution<'a> {
 impl Execution<'_> {
     async fn dead_letter(&mut self, index: u32) -> Result<Option<Candidate>, StoreError> {
         let Some(&number) = self.numbers.get(index as usize) else { return Ok(None) };
-        let dead_letter = self.candidates.read(number).await?;
+        let reader = if (index as usize) < self.plan.numbers.len() {
+            &mut self.candidates
+        } else {
+            &mut self.without_id
+        };
+        let dead_letter = reader.read(number).await?;
         self.marker = dead_letter.as_ref().and_then(Candidate::marker);
         Ok(dead_letter)
     }
@@ -217,14 +217,12 @@ impl Execution<'_> {
             let record = self.operator.records(vec![&dead_letter.key]).await?.pop().flatten();
             match dead_letter.decide(record.as_ref()) {
                 RedriveDecision::Run(failed_in) if index >= self.progress.accepted => {
-                    self.to_accept.push((
-                        index,
-                        dead_letter.log_entry(),
-                        dead_letter.request(&self.queue, failed_in)?,
-                    ));
+                    self.to_accept.push((index, dead_letter, failed_in));
                 }
+                // The message may not be in the queue, and this worker's ID settings may differ from its predecessor's.
                 _ if index >= self.progress.accepted
-                    && record.as_ref().is_some_and(is_open_without_entry) =>
+                    && (dead_letter.lacks_key(record.as_ref())
+                        || record.as_ref().is_some_and(is_open_without_entry)) =>
                 {
                     self.refuse(index)
                 }
@@ -298,16 +296,9 @@ impl Execution<'_> {
                     RedriveDecision::Run(failed_in) => {
                         self.next_at += run_interval;
                         self.progress.open.push(index);
-                        self.to_accept.push((
-                            index,
-                            dead_letter.log_entry(),
-                            dead_letter.request(&self.queue, failed_in)?,
-                        ));
+                        self.to_accept.push((index, dead_letter, failed_in));
                     }
-                    RedriveDecision::AlreadyCompleted => {
-                        self.progress.answered += 1;
-                        self.progress.ended.push(index);
-                    }
+                    RedriveDecision::AlreadyCompleted => self.end_without_run(index),
                     RedriveDecision::Refused => self.progress.refused += 1,
                 }
             }
@@ -316,18 +307,25 @@ impl Execution<'_> {
 
     /// Enqueues the messages in `to_accept`.
     async fn accept(&mut self) -> Result<(), StoreError> {
-        let (open, requests): (Vec<_>, Vec<_>) =
-            self.to_accept.drain(..).map(|(index, entry, request)| ((index, entry), request)).unzip();
+        let (open, mut requests) = (std::mem::take(&mut self.to_accept), Vec::new());
+        for (_, dead_letter, failed_in) in &open {
+            requests.push(dead_letter.request(&self.queue, *failed_in)?);
+        }
         if !requests.is_empty() {
             let responses = self.operator.call(self.operator.queue()?.accept(requests)).await?;
             if responses.len() != open.len() {
                 return Err(crate::store::missing_response());
             }
-            for ((index, entry), response) in open.into_iter().zip(responses) {
+            for ((index, dead_letter, _), response) in open.into_iter().zip(responses) {
                 match response {
                     AcceptAnswer::Accepted(_) => {
-                        self.keys.insert(index, entry.key.clone());
-                        self.log.push(entry, self.operator.store.clock.monotonic());
+                        self.keys.insert(index, dead_letter.key.clone());
+                        self.log.push(dead_letter.log_entry(), self.operator.store.clock.monotonic());
+                    }
+                    AcceptAnswer::Known(record)
+                        if dead_letter.decide(Some(&record)) == RedriveDecision::AlreadyCompleted =>
+                    {
+                        self.end_without_run(index);
                     }
                     _ => self.refuse(index),
                 }
@@ -343,6 +341,12 @@ impl Execution<'_> {
         }
         self.progress.accepted = self.progress.next;
         Ok(())
+    }
+
+    fn end_without_run(&mut self, index: u32) {
+        self.progress.open.retain(|open| *open != index);
+        self.progress.answered += 1;
+        self.progress.ended.push(index);
     }
 
     /// Counts a dead letter as refused, because its key has changed since it was examined.

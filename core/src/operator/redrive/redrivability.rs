@@ -32,7 +32,7 @@ pub enum Redrivability {
     InProgress,
     /// Its message has failed again, and produced a newer dead letter.
     FailedAgain,
-    /// The operator must [assign an ID](super::RedriveOptions::as_id).
+    /// It runs only if its worker now finds a new ID, or if you [assign an ID](super::RedriveOptions::as_id).
     NeedsId,
     /// It must be restored from the archive first.
     Archived,
@@ -57,7 +57,9 @@ impl Redrivability {
                 "This message has failed again since. Redrive its newer dead letter, or force the ID and then \
                  redrive this one."
             }
-            Self::NeedsId => "This message has no ID of its own. Assign an ID to redrive it.",
+            Self::NeedsId => {
+                "This message has no ID of its own. Fix the worker's ID setting and redrive it, or assign an ID."
+            }
             Self::Archived => "This dead letter is in the archive. Restore it to redrive it.",
             Self::Unreadable => "This dead letter can't be decoded, so it can only be archived.",
         }

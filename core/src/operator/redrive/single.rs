@@ -5,6 +5,7 @@
 use super::candidate::{Candidate, RedriveDecision};
 use crate::error::StoreError;
 use crate::message::id::MessageId;
+use crate::operator::grouping::Pattern;
 use crate::operator::{Actor, Operator, audit};
 use crate::queue_format::StoredDeadLetter;
 use crate::store::queue::{AcceptAnswer, AcceptRequest, Listed, QueueName};
@@ -29,7 +30,9 @@ impl Operator {
         if decision == RedriveDecision::Refused {
             return Ok(false);
         }
-        let what = format!("{} with error {:?}", audit::count_dead_letters(1), candidate.cause);
+        let error =
+            Pattern::new(row.history.last_error.as_deref().or(row.reason.as_deref()).unwrap_or_default());
+        let what = format!("{} with error {:?}", audit::count_dead_letters(1), error.group);
         self.append_audit(actor, "redrive", what, Some(&candidate.key)).await?;
         if let RedriveDecision::Run(failed_in) = decision {
             let responses = accept(vec![candidate.request(queue, failed_in)?]).await?;

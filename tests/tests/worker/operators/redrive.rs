@@ -204,12 +204,7 @@ async fn dead_letter_without_its_own_record_is_redriven_only_under_a_new_id() {
     assert!(
         fixture.dead_letters().await.iter().all(|dead_letter| dead_letter.kind == DeadLetterKind::NeedsId)
     );
-    let started = fixture
-        .operator
-        .redrive(&fixture.select_all().await, &RedriveOptions::default(), &ada())
-        .await
-        .unwrap();
-    assert_eq!((started.left, started.redrives.len()), (2, 0));
+    assert_eq!(counts(&fixture.redrive_all().await), [0, 0, 0, 2, 0, 0, 0]);
 
     let with_new_id =
         |id| RedriveOptions { as_id: Some(MessageId::new(id).unwrap()), ..RedriveOptions::default() };
