@@ -2,7 +2,7 @@
 //! form.
 
 use einmal::operator::time::{Zone, rfc3339};
-use einmal::operator::{DeadLetterInfo, Filter, Group};
+use einmal::operator::{ContentFilter, DeadLetterInfo, Filter, Group, Operator};
 use maud::{Markup, html};
 
 use crate::components::{field, hidden_fields};
@@ -12,9 +12,21 @@ use crate::params::Params;
 use crate::problem::Problem;
 use crate::text::{REASONS, ZONE, date, reason_label, short_text};
 
-const FILTER_PARAMS: [&str; 12] = [
-    "archived", "scope", "reason", "error", "group", "id", "letter", "header", "value", "since", "until",
+const FILTER_PARAMS: [&str; 14] = [
+    "archived",
+    "scope",
+    "reason",
+    "error",
+    "group",
+    "id",
+    "letter",
+    "header",
+    "value",
+    "since",
+    "until",
     "limit",
+    "record_key",
+    "payload",
 ];
 
 /// Returns the filter parameters of `query`.
@@ -26,6 +38,17 @@ pub(crate) fn params(query: &Params) -> Params {
 pub(crate) fn for_dead_letter(dead_letter: &DeadLetterInfo) -> Params {
     let params = Params::new("archived", if dead_letter.is_archived { "1" } else { "" });
     params.with("scope", &dead_letter.scope).with("letter", &dead_letter.id).with("limit", "1")
+}
+
+/// Returns an operator that applies the conditions on the record key and the payload, in addition to those of [`read`].
+pub(crate) fn operator(context: &RequestContext) -> Result<Operator, Problem> {
+    let content =
+        context.query.get("record_key").into_iter().fold(ContentFilter::default(), ContentFilter::record_key);
+    let content = context.query.get("payload").into_iter().fold(content, ContentFilter::payload_contains);
+    if content != ContentFilter::default() {
+        context.require_payload_access()?;
+    }
+    Ok(context.operator().matching(content))
 }
 
 pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
@@ -82,7 +105,7 @@ pub(crate) fn read_pinned(context: &RequestContext) -> Result<(Filter, Params), 
 }
 
 /// Renders the conditions of the filter. `groups` are its matches, whose error is shown in place of a group's ID.
-pub(crate) fn chips(filter: &Filter, groups: &[Group]) -> Markup {
+pub(crate) fn chips(filter: &Filter, params: &Params, groups: &[Group]) -> Markup {
     let error = filter.group.as_ref().map(|_| match groups {
         [] => html! { "of a group without matches" },
         [group, others @ ..] => {
@@ -99,6 +122,8 @@ pub(crate) fn chips(filter: &Filter, groups: &[Group]) -> Markup {
         ("dead letter", filter.letter.as_ref().map(short_text)),
         ("header", header.map(|(name, _)| short_text(name))),
         ("with the value", header.and_then(|(_, value)| value.as_ref()).map(short_text)),
+        ("record key", params.get("record_key").map(short_text)),
+        ("payload contains", params.get("payload").map(short_text)),
         ("since", filter.since.map(date).map(short_text)),
         ("until", filter.until.map(date).map(short_text)),
         ("the first", filter.limit.map(|limit| short_text(limit.to_string()))),
@@ -123,7 +148,11 @@ pub(crate) fn form(context: &RequestContext) -> Markup {
                 (field(query, "error", "Error contains", ""))
                 (field(query, "id", "Message ID", ""))
                 (field(query, "header", "Has the header", ""))
-                @if context.access.payloads { (field(query, "value", "With the value", "")) }
+                @if context.access.payloads {
+                    (field(query, "value", "With the value", ""))
+                    (field(query, "record_key", "Record key", ""))
+                    (field(query, "payload", "Payload contains", ""))
+                }
                 (field(query, "since", &format!("Since ({zone})"), "2h ago, or 03:00"))
                 (field(query, "until", &format!("Until ({zone})"), "2026-01-31 03:00"))
                 (field(query, "limit", "Only the first", "such as 10"))

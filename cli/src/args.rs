@@ -94,6 +94,9 @@ pub(crate) enum Command {
     Unarchive(ArchiveArgs),
     /// Permanently delete archived dead letters.
     Delete(ArchiveArgs),
+    /// Permanently remove a customer's data from dead letters, outcomes, queues and logs.
+    #[command(after_help = exit::HELP)]
+    Erase(crate::erase::EraseArgs),
     /// Delete the record of a message ID, so that its next delivery is new. To run a dead letter, use redrive.
     #[command(
         override_usage = "einmal forget [OPTIONS] <SCOPE> <ID>\n       einmal forget <DIRECTORY> <SCOPE> <ID>"

@@ -83,6 +83,14 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
         };
         let Some(current) = &history.key else {
             suggest_redrive();
+            if decision == Decision::Forget && !store.operator.past_redrives(&key).await?.is_empty() {
+                errln!("Store: {}\nAbout to remove the earlier errors of {key_name}.", store.name);
+                if store.confirm(global, &args.confirmation, "Continue?").await? {
+                    let decided =
+                        store.operator.decide(&key, decision, &args.confirmation.audit.actor()).await?;
+                    return Ok((Some(decided), store.name.clone()));
+                }
+            }
             return Ok((Some(Decided::Absent), store.name.clone()));
         };
         errln!(
@@ -155,7 +163,8 @@ pub(crate) async fn move_dead_letters(
         ArchiveAction::Delete => (
             "delete",
             "Deleted",
-            "They are deleted from the archive, including their payloads. This can't be undone.",
+            "They are deleted from the archive, including their payloads. This can't be undone.\n\
+             Their errors can remain in records and logs: to remove a customer's data, use `einmal erase`.",
         ),
     };
     let (filter, actor) =
@@ -164,7 +173,7 @@ pub(crate) async fn move_dead_letters(
     let work = async |store: &mut Store| {
         dead_letters::check_queue(store)?;
         let filter = scope::resolve_filter(&store.operator, filter).await?;
-        let selection = store.operator.select(&filter).await?;
+        let selection = store.operator.matching(args.filter.content()).select(&filter).await?;
         if selection.is_empty() {
             dead_letters::explain_no_match(store, &filter).await?;
             return Ok((0, 0));

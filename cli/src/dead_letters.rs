@@ -85,6 +85,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: &DeadLettersArgs) -> Result<E
     let work = async |store: &mut Store| {
         check_queue(store)?;
         let filter = scope::resolve_filter(&store.operator, filter).await?;
+        store.operator = store.operator.matching(args.filter.content());
         let is_empty = if args.list || args.payload || args.all {
             list::print(global, args, &filter, store).await? == 0
         } else {

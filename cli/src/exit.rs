@@ -10,7 +10,7 @@ Exit codes:
   0    success
   1    nothing was found, the change was refused, or a check found problems (an empty list is 0)
   2    an error, or invalid usage
-  3    partial success: dead letters remain or failed again, or a redrive is stopped, halted or paused
+  3    partial success: dead letters or data to erase remain, or a redrive is stopped, halted or paused
   4    the store is unavailable (2 for commands that take a directory argument)
   130  interrupted by Ctrl-C; a redrive continues";
 

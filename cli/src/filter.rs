@@ -3,8 +3,8 @@
 use std::ffi::{OsStr, OsString};
 
 use anyhow::{Context, Result, bail};
-use einmal::operator::Filter;
 use einmal::operator::time::Zone;
+use einmal::operator::{ContentFilter, Filter};
 use einmal::{Clock, MessageId, Scope, SystemClock, Timestamp};
 
 use crate::exit::NotFound;
@@ -35,6 +35,12 @@ pub(crate) struct FilterArgs {
     /// Match this header. Repeat the flag to require several.
     #[arg(long, value_name = "NAME[=VALUE]")]
     header: Vec<OsString>,
+    /// Match this whole record key, routing key, subject or message group, ignoring case. Write a binary key as 0x….
+    #[arg(long, alias = "key", value_name = "KEY", allow_hyphen_values = true, value_parser = not_blank)]
+    record_key: Option<String>,
+    /// Match payloads that contain this text, ignoring case and escapes.
+    #[arg(long, alias = "contains", value_name = "TEXT", allow_hyphen_values = true, value_parser = not_blank)]
+    payload_contains: Option<String>,
     /// Match dead letters from this time on: 2h ago, 03:00, 2026-12-27, or "2026-12-27 03:00:00 UTC". Times without a
     /// zone are local.
     #[arg(long, value_name = "TIME", value_parser = |text: &str| Zone::Local.parse(text, SystemClock.wall()))]
@@ -56,7 +62,18 @@ fn not_empty(text: &str) -> Result<String, &'static str> {
     }
 }
 
+fn not_blank(text: &str) -> Result<String, &'static str> {
+    not_empty(text.trim())
+}
+
 impl FilterArgs {
+    /// Returns the conditions that apply in addition to the [`filter`](Self::filter).
+    pub(crate) fn content(&self) -> ContentFilter {
+        let content =
+            self.record_key.as_deref().into_iter().fold(ContentFilter::default(), ContentFilter::record_key);
+        self.payload_contains.as_deref().into_iter().fold(content, ContentFilter::payload_contains)
+    }
+
     /// Builds the filter. If `archived` is set, it matches the dead letters in the archive instead of the others.
     ///
     /// Prints how the times were understood, because `03:00` leaves the day and the zone open.

@@ -19,6 +19,7 @@ mod confirm;
 mod credentials;
 mod dead_letters;
 mod doctor;
+mod erase;
 mod exit;
 mod filter;
 mod get;
@@ -95,6 +96,7 @@ async fn run(global: &GlobalArgs, command: Command) -> Result<Exit> {
         Command::Archive(args) => change::move_dead_letters(global, &args, ArchiveAction::Archive).await,
         Command::Unarchive(args) => change::move_dead_letters(global, &args, ArchiveAction::Unarchive).await,
         Command::Delete(args) => change::move_dead_letters(global, &args, ArchiveAction::Delete).await,
+        Command::Erase(args) => erase::run(global, &args).await,
         Command::Forget(target) => change::decide_key(global, &target.args, Decision::Forget).await,
         Command::Force { target, retention } => {
             change::decide_key(global, &target.args, Decision::Force(retention)).await

@@ -87,7 +87,11 @@ pub(crate) async fn run(global: &GlobalArgs, args: &RedriveArgs) -> Result<Exit>
         match &args.command {
             // Ignoring these flags would be dangerous: `redrive --scope a stop` would stop the redrives of all
             // scopes, and `redrive --dry-run stop` would really stop them.
-            Some(_) if args.dry_run || args.filter.filter(false)? != Default::default() => {
+            Some(_)
+                if args.dry_run
+                    || args.filter.filter(false)? != Default::default()
+                    || args.filter.content() != Default::default() =>
+            {
                 Err(anyhow!("status and stop accept a redrive ID, but no filters or --dry-run"))
             }
             Some(Command::Status { id, wait }) => status::status(global, store, id.as_deref(), *wait).await,
@@ -121,7 +125,7 @@ async fn redrive(
 ) -> Result<Exit> {
     let filter = crate::scope::resolve_filter(&store.operator, args.filter.filter(false)?).await?;
     let options = RedriveOptions { rate: args.rate, max_failed: args.max_failed, as_id: args.as_id.clone() };
-    let selection = store.operator.select(&filter).await?;
+    let selection = store.operator.matching(args.filter.content()).select(&filter).await?;
     if selection.is_empty() {
         return dead_letters::explain_no_match(store, &filter).await.map(|()| Exit::NotDone);
     }

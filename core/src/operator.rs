@@ -27,13 +27,16 @@
 // - `grouping` decides which errors have the same cause.
 // - `collect` imports dead letters from a broker.
 // - `pause` holds back workers, `history` has their past activity, and `queues` has the entries that wait for them.
+// - `content` filters by record key and payload, and `erase` removes a text everywhere. Both search with `spelling`.
 // - `audit` records who did what.
 //
 // These modules keep their own state in the store: in its system tables, and as the keys that `markers` describes.
 mod archive;
 mod audit;
 mod collect;
+mod content;
 mod dead_letters;
+mod erase;
 mod estimate;
 mod grouping;
 mod groups;
@@ -50,7 +53,7 @@ pub(crate) mod redrive;
 mod scopes;
 mod search;
 mod selection;
-
+mod spelling;
 mod text;
 #[cfg(feature = "time")]
 pub mod time;
@@ -68,7 +71,9 @@ use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 
 pub use audit::{Actor, AuditEntry};
 pub use collect::{Collected, Reading};
+pub use content::ContentFilter;
 pub use dead_letters::{DeadLetterInfo, DeadLetterKind};
+pub use erase::{Erasure, ErasureReport, Obstacle, Occurrence};
 pub use estimate::Estimate;
 pub use grouping::Variant;
 pub use groups::{Group, GroupSeries};
@@ -131,6 +136,7 @@ pub struct Operator {
     pub(crate) store: TimedStore,
     index: Arc<index::Index>,
     snapshot: Option<Arc<index::Snapshot>>,
+    content: Option<Arc<ContentFilter>>,
     reporter: Option<progress::Reporter>,
 }
 
@@ -151,7 +157,7 @@ impl Operator {
     }
 
     pub(crate) fn from_timed(store: TimedStore) -> Self {
-        Self { store, index: Arc::default(), snapshot: None, reporter: None }
+        Self { store, index: Arc::default(), snapshot: None, content: None, reporter: None }
     }
 
     /// Sets the clock, for tests.

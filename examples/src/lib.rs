@@ -73,6 +73,7 @@ pages! {
     operations_monitoring: "../../docs/operations/monitoring.md",
     operations_runbook: "../../docs/operations/runbook.md",
     operations_dead_letters: "../../docs/operations/dead-letters.md",
+    operations_erasing: "../../docs/operations/erasing.md",
     operations_postgresql: "../../docs/operations/postgresql.md",
     operations_redis: "../../docs/operations/redis.md",
     operations_embedded_stores: "../../docs/operations/embedded-stores.md",

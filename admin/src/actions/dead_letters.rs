@@ -54,14 +54,14 @@ impl DeadLetterAction {
 
 /// Selects the dead letters whose boxes are checked, or all that match the filter if the request has no check boxes.
 async fn select(context: &RequestContext, filter: &Filter) -> Result<Selection, Problem> {
-    let picks = context.query.all("pick");
+    let (operator, picks) = (filter::operator(context)?, context.query.all("pick"));
     if picks.is_empty() {
         return match context.query.get("picked") {
             Some(_) => Err(Problem::invalid("Nothing is selected. Go back and check at least one box.")),
-            None => Ok(context.operator().select(filter).await?),
+            None => Ok(operator.select(filter).await?),
         };
     }
-    let selection = context.operator().select_ids(filter, &picks).await?;
+    let selection = operator.select_ids(filter, &picks).await?;
     // A message without an ID gets the same dead-letter ID in every scope that fails on it.
     if selection.len() > picks.len() {
         return Err(Problem::invalid(
@@ -120,7 +120,10 @@ impl ActionRequest {
                 html! { p { "The dead letters are restored from the archive. No handler runs." } }
             }
             DeadLetterAction::Delete => {
-                html! { p.notice.bad { "The dead letters and their payloads are deleted permanently. This cannot be undone." } }
+                html! {
+                    p.notice.bad { "The dead letters and their payloads are deleted permanently. This cannot be undone." }
+                    p { "Their errors can remain in records and logs. To remove a customer's data, run " code { "einmal erase" } "." }
+                }
             }
         };
         let ((_, label), as_id) = (action.name_and_label(), context.query.get("as_id").unwrap_or_default());
@@ -136,7 +139,7 @@ impl ActionRequest {
                 }
                 h2 { "What failed" }
                 (groups::summary(selection.groups()))
-                @if single.is_none() { (filter::chips(&conditions, &[])) }
+                @if single.is_none() { (filter::chips(&conditions, &params, &[])) }
                 h2 { "What will happen" }
                 (effect)
             },

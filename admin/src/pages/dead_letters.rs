@@ -3,7 +3,7 @@
 pub(crate) mod groups;
 
 use einmal::Timestamp;
-use einmal::operator::{DeadLetterInfo, Filter};
+use einmal::operator::DeadLetterInfo;
 use maud::{Markup, html};
 
 pub(crate) use self::groups::{group_link, group_title};
@@ -29,18 +29,19 @@ async fn render(context: RequestContext) -> PageResult {
     let (filter, params) = (filter::read(&context)?, filter::params(&context.query));
     let pager = Pager::read(&context.query, "page", PAGE_SIZE)?;
     let group_pager = Pager::read(&context.query, "group_page", GROUPS_PER_PAGE)?;
-    let mut page = context.operator().dead_letter_page(&filter, pager.offset(usize::MAX), PAGE_SIZE).await?;
+    let operator = filter::operator(&context)?;
+    let mut page = operator.dead_letter_page(&filter, pager.offset(usize::MAX), PAGE_SIZE).await?;
     if page.dead_letters.is_empty() && page.total > 0 {
-        page = context.operator().dead_letter_page(&filter, pager.offset(page.total), PAGE_SIZE).await?;
+        page = operator.dead_letter_page(&filter, pager.offset(page.total), PAGE_SIZE).await?;
     }
     let split = context.query.get("split");
     if split.is_some() {
-        page.groups = context.operator().groups_up_to(&filter, MAX_SPLIT_GROUPS).await?;
+        page.groups = operator.groups_up_to(&filter, MAX_SPLIT_GROUPS).await?;
     }
     let paging = params.clone().with("split", split.unwrap_or_default());
     let (groups, total) = (page.groups, page.total as u64);
 
-    let is_narrowed = filter != Filter { archived: filter.archived, ..Filter::default() };
+    let is_narrowed = params.pairs().iter().any(|(name, _)| name != "archived");
     let suffix = if total == 1 { String::new() } else { format!(" all {}", number(total)) };
     let title = if filter.archived { "Archive" } else { "Dead letters" };
     let body = html! {
@@ -58,7 +59,7 @@ async fn render(context: RequestContext) -> PageResult {
         }
         @if is_narrowed {
             .row {
-                (filter::chips(&filter, &groups))
+                (filter::chips(&filter, &params, &groups))
                 a href=(params.only(&["archived"]).link("letters")) { "Clear the filter" }
             }
         }

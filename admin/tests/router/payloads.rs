@@ -3,7 +3,7 @@
 use axum::Router;
 use einmal_admin::Role;
 
-use crate::fixture::{Fixture, Reply, as_reader, get, post, send, with_header};
+use crate::fixture::{Fixture, Reply, as_reader, confirm, get, open, post, send, with_header};
 
 async fn with_payload(payload: &[u8]) -> (Fixture, Router) {
     let fixture = Fixture::new().await;
@@ -70,4 +70,21 @@ async fn download_is_an_exact_attachment_that_needs_permission_and_an_audit_entr
     assert_eq!(fixture.operator.audit(1).await.unwrap().pop().unwrap().action, "download");
     fixture.faults.settles_down(true);
     assert_eq!(send(&router, post(path), "").await.status, 503);
+}
+
+#[tokio::test]
+async fn payload_filter_limits_an_action_and_needs_payload_access() {
+    let fixture = Fixture::new().await;
+    fixture.add_with_payload("ada", "attempts", &[], br#"{"to":"Ada\u0040example.com"}"#).await;
+    for path in ["/letters?payload=ada", "/letter?record_key=ada", "/move?action=archive&payload=ada"] {
+        assert_eq!(send(&fixture.router(), get(path), "").await.status, 403, "{path}");
+    }
+    let router = fixture.admin().show_payloads_to(Role::Operate).router().unwrap();
+    open(&router, "/letters?record_key=ada")
+        .await
+        .assert_shows(&["No dead letters match", "Clear the filter"]);
+    let page = open(&router, "/letters?payload=ada@example.com").await;
+    confirm(&router, &page.link_after(r#"id="archive""#), "").await;
+    assert_eq!(fixture.dead_letter_ids(true).await, ["old", "ada"]);
+    assert!(!open(&router, "/audit").await.text.contains("example.com"));
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
 use einmal::claim::{ForceAnswer, ForgetAnswer, Phase, Record};
+use einmal::operator::Operator;
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::{DedupKey, DedupStore, FailReason, Failed, StoredResult, Timestamp};
 
@@ -107,6 +108,7 @@ pub(super) fn forget<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitC
             ForgetAnswer::RefusedLive => bail!("{key} is claimed: its handler may be running"),
             ForgetAnswer::RefusedOwed => bail!("the dead letter of {key} is not published yet"),
         }
+        Operator::new(store.clone()).forget_errors(&key).await?;
         Ok(ExitCode::SUCCESS)
     })
 }

@@ -3,7 +3,7 @@
 mod browser;
 mod escaping;
 mod incident;
-mod server;
+pub(crate) mod server;
 
 use fantoccini::key::Key;
 

@@ -4,6 +4,9 @@
 mod changes;
 mod control;
 mod diagnosis;
+#[cfg(feature = "serve")]
+mod erasure;
+mod missing_ids;
 mod output;
 mod stores;
 
@@ -16,7 +19,8 @@ use bytes::Bytes;
 use einmal::jobs::{Job, JobWorker};
 use einmal::worker::{Lanes, Worker, WorkerConfig};
 use einmal::{
-    Context, DedupStore, Delivery, Failure, Idempotent, Position, Scope, Settings, SledConfig, SledStore,
+    Context, DedupStore, Delivery, Failure, Idempotent, Identify, Position, Scope, Settings, SledConfig,
+    SledStore,
 };
 use einmal_testkit::{Settlement, SourceController, manual_source};
 use serde_json::Value;
@@ -40,6 +44,7 @@ struct TestWorker {
     effects: Arc<Mutex<Vec<String>>>,
     running: Option<(SourceController, CancellationToken, JoinHandle<()>)>,
     sled: Option<SledStore>,
+    identify: Identify,
     offset: i64,
     runtime: Runtime,
     folder: TempDir,
@@ -54,6 +59,7 @@ impl TestWorker {
             effects: Arc::default(),
             running: None,
             sled: None,
+            identify: Identify::default(),
             offset: 0,
             runtime: Runtime::new().unwrap(),
             folder,
@@ -94,8 +100,13 @@ impl TestWorker {
                 }
             }
         };
+        self.start_with(store, handler);
+    }
+
+    fn start_with(&mut self, store: impl DedupStore, handler: impl einmal::Handler) {
         let _entered = self.runtime.enter();
-        let settings = Settings::new(Scope::new("orders").unwrap()).store_dead_letters();
+        let settings =
+            Settings::new(Scope::new("orders").unwrap()).identify(self.identify.clone()).store_dead_letters();
         let config = WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() };
         let worker = Worker::new(&Idempotent::new(store, handler, settings).unwrap(), config).unwrap();
         let ((controller, source), stop) = (manual_source(), CancellationToken::new());
@@ -130,6 +141,18 @@ impl TestWorker {
 
     fn deliver(&mut self, id: impl AsRef<[u8]>) {
         let handle = self.push(id);
+        assert_eq!(self.runtime.block_on(handle.wait()), Settlement::Settled);
+    }
+
+    /// Delivers a record. An empty `id` leaves out the ID header.
+    fn deliver_record(&mut self, id: &str, key: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) {
+        self.offset += 1;
+        let [key, payload] = [key.as_ref(), payload.as_ref()].map(Bytes::copy_from_slice);
+        let header = (!id.is_empty()).then(|| ("message-id".into(), Some(id.to_owned().into())));
+        let delivery = Delivery::new(Position::in_log("orders", 0, self.offset), Some(payload))
+            .with_key(Some(key))
+            .with_headers(Vec::from_iter(header));
+        let handle = self.running.as_mut().unwrap().0.push(delivery);
         assert_eq!(self.runtime.block_on(handle.wait()), Settlement::Settled);
     }
 

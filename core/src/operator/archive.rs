@@ -26,7 +26,7 @@ struct Archived {
     body: Bytes,
 }
 
-fn unpack(row: &Listed) -> Option<(QueueName, Timestamp, Bytes)> {
+pub(super) fn unpack(row: &Listed) -> Option<(QueueName, Timestamp, Bytes)> {
     let Archived { queue, at, body } = postcard::from_bytes(&row.body).ok()?;
     Some((QueueName::new(queue).ok()?, at, body))
 }
@@ -100,7 +100,7 @@ impl Operator {
             )
             .into());
         }
-        let (what, key) = (selection.description(), selection.key());
+        let (what, key) = (selection.description(), selection.key.as_ref());
         if selection.is_empty() { Ok(()) } else { self.record(actor, action, what, key).await }
     }
 

@@ -1,18 +1,31 @@
 //! The audit log, which records who did what, when and why. An action is logged before it is carried out.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
+use super::erase::Redaction;
 use super::{Operator, Result};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::outcome::truncate_reason;
-use crate::store::system_tables::Table;
+use crate::store::system_tables::{Row, Table};
 
 /// The number of entries that are retained.
 const MAX_ENTRIES: u64 = 10_000;
 
-const AUDIT_LOG: Table<AuditEntry> = Table::new("audit");
+const AUDIT_LOG: Table<AuditRow> = Table::new("audit");
+
+/// A row of the log. Its JSON is a stored format.
+#[derive(Serialize, Deserialize)]
+struct AuditRow {
+    #[serde(flatten)]
+    entry: AuditEntry,
+    /// The number that a redacted entry had at first, which preserves its position.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replaces: Option<u64>,
+}
 
 /// Returns "1 dead letter", "2 dead letters" and so on.
 pub(super) fn count_dead_letters(count: usize) -> String {
@@ -96,7 +109,8 @@ impl Operator {
         tracing::info!(?who, ?why, action, ?what, key = shown, "operator action");
         if self.has_queue() {
             let (actor, action, key) = (actor.clone(), action.to_owned(), key.cloned());
-            AUDIT_LOG.append(&self.store, &AuditEntry { at: self.now(), actor, action, what, key }).await?;
+            let entry = AuditEntry { at: self.now(), actor, action, what, key };
+            AUDIT_LOG.append(&self.store, &AuditRow { entry, replaces: None }).await?;
             self.store.trim(AUDIT_LOG.queue(), MAX_ENTRIES).await?;
         }
         Ok(())
@@ -115,7 +129,28 @@ impl Operator {
         key: Option<&DedupKey>,
         limit: usize,
     ) -> Result<Vec<AuditEntry>, StoreError> {
-        let newest_first = AUDIT_LOG.read(&self.store).await?.into_iter().rev().filter_map(|row| row.value);
+        let by_position = |row: Row<AuditRow>| {
+            row.value.map(|stored| (stored.replaces.unwrap_or(row.number), stored.entry))
+        };
+        let mut entries = BTreeMap::new();
+        entries.extend(AUDIT_LOG.read(&self.store).await?.into_iter().filter_map(by_position));
+        let newest_first = entries.into_values().rev();
         Ok(newest_first.filter(|entry| key.is_none() || entry.key.as_ref() == key).take(limit).collect())
+    }
+
+    pub(super) async fn redact_audit(&self, redaction: &mut Redaction<'_>) -> Result<(), StoreError> {
+        for Row { number, value, .. } in AUDIT_LOG.read(&self.store).await? {
+            let Some(AuditRow { mut entry, replaces }) = value else { continue };
+            let is_about_erased = entry.key.as_ref().is_some_and(|key| redaction.covers(key));
+            let is_changed = redaction.description(&mut entry.what, is_about_erased)
+                | redaction.actor(&mut entry.actor)
+                | entry.key.take_if(|key| redaction.is_in_key(key)).is_some();
+            if is_changed && redaction.count_log_entry() {
+                AUDIT_LOG
+                    .replace(&self.store, number, &AuditRow { entry, replaces: replaces.or(Some(number)) })
+                    .await?;
+            }
+        }
+        Ok(())
     }
 }

@@ -8,6 +8,7 @@ use crate::clock::Timestamp;
 use crate::dead_letter::{DeadLetter, FailedAttempt};
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
+use crate::outbox::Content;
 use crate::queue_format::{DecodedEntry, FOREIGN, StoredDeadLetter};
 use crate::store::queue::{Listed, QueueName};
 use crate::store::system_tables::archive_queue;
@@ -79,8 +80,12 @@ impl DeadLetterInfo {
         at: Timestamp,
     ) -> (Self, Option<StoredDeadLetter>) {
         let stored = DecodedEntry::read(queue, &listed.body);
-        let delivery = stored.as_ref().map(|stored| stored.delivery.clone());
+        let mut delivery = stored.as_ref().map(|stored| stored.delivery.clone());
         let stored = stored.and_then(DecodedEntry::into_dead_letter);
+        if stored.is_none() {
+            let key = Content::decode(&listed.body).and_then(|content| content.key.or(content.ordering_key));
+            delivery = delivery.map(|outgoing| outgoing.with_key(key));
+        }
         let metadata = stored.as_ref().map(|stored| &stored.metadata);
         let failed_before =
             delivery.as_ref().and_then(|delivery| delivery.header(DeadLetter::FAILED_BEFORE).last()?);

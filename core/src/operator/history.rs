@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::erase::Redaction;
 use super::{Operator, Report, Result};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
@@ -233,6 +234,23 @@ impl Operator {
             }
         }
         Ok(reports)
+    }
+
+    /// Removes the errors from the stored reports that mention erased data. Their counts remain.
+    pub(super) async fn redact_history(&self, redaction: &mut Redaction<'_>) -> Result<(), StoreError> {
+        let rows = HISTORY.read(&self.store).await?;
+        let compacted = latest_snapshot(&rows).map(|snapshot| snapshot.last_row);
+        for Row { number, value, .. } in rows {
+            if let Some(HistoryRow::Running(report) | HistoryRow::Stopped(report)) = value
+                && redaction.is_in_report(&report)
+                && redaction.count_log_entry()
+            {
+                let increment = report.increment.filter(|_| Some(number) > compacted);
+                let counts_only = Report { increment, ..Report::new(report.scope) };
+                HISTORY.replace(&self.store, number, &HistoryRow::Stopped(counts_only)).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn compact_history(&self) -> Result<(), StoreError> {

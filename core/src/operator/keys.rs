@@ -165,7 +165,8 @@ pub struct KeyHistory {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Decision {
-    /// Removes the record, so that the next delivery is a new operation.
+    /// Removes the record, so that the next delivery is a new operation. The errors that redrives and the audit log
+    /// have retained of the message are removed too, even if it has no record.
     Forget,
     /// Lets the message run again if it is delivered or redriven within this time, whatever its earlier outcome.
     Force(Duration),
@@ -291,7 +292,12 @@ impl Operator {
     /// # Errors
     /// When the store fails.
     pub async fn decide(&self, key: &DedupKey, decision: Decision, actor: &Actor) -> Result<Decided> {
-        let Some(record) = self.call(self.store.get(key)).await? else { return Ok(Decided::Absent) };
+        let Some(record) = self.call(self.store.get(key)).await? else {
+            if decision == Decision::Forget && self.forget_errors(key).await? {
+                self.record(actor, decision.name(), "it had no record".to_owned(), Some(key)).await?;
+            }
+            return Ok(Decided::Absent);
+        };
         self.record(actor, decision.name(), format!("it was {}", record.phase_name()), Some(key)).await?;
         let decided = match decision {
             Decision::Forget => match self.call(self.store.forget(key)).await? {
@@ -317,6 +323,8 @@ impl Operator {
         };
         if let Decided::Refused(why) = decided {
             self.record(actor, decision.name(), format!("refused: {why}"), Some(key)).await?;
+        } else if decision == Decision::Forget {
+            self.forget_errors(key).await?;
         }
         Ok(decided)
     }

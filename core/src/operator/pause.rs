@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::erase::Redaction;
 use super::{Actor, Operator, Result};
 use crate::clock::Timestamp;
 use crate::message::id::Scope;
@@ -63,16 +64,34 @@ impl Operator {
     /// # Errors
     /// When the store fails or has no queue.
     pub async fn pause(&self, scope: &Scope, actor: &Actor) -> Result<bool> {
-        let queue = self.queue()?;
+        self.queue()?;
         if is_paused(&self.store.all_counts().await?, scope) {
             return Ok(false);
         }
         self.append_audit(actor, "pause", describe(scope), None).await?;
-        let pause = Pause { scope: scope.clone(), since: self.now(), actor: actor.clone() };
-        let row =
-            new_row(pause_queue(scope), serde_json::to_vec(&pause).map_err(|_| encoding_error())?.into());
-        self.call(queue.bury(row, "row".to_owned(), History::default())).await?;
+        self.store_pause(&Pause { scope: scope.clone(), since: self.now(), actor: actor.clone() }).await?;
         Ok(true)
+    }
+
+    async fn store_pause(&self, pause: &Pause) -> Result<()> {
+        let row = new_row(
+            pause_queue(&pause.scope),
+            serde_json::to_vec(pause).map_err(|_| encoding_error())?.into(),
+        );
+        Ok(self.call(self.queue()?.bury(row, "row".to_owned(), History::default())).await?)
+    }
+
+    pub(super) async fn redact_pauses(&self, redaction: &mut Redaction<'_>) -> Result<()> {
+        for Pause { scope, .. } in self.pauses().await? {
+            for row in self.store.rows(pause_queue(&scope), ListKind::Dead).all().await? {
+                let Ok(mut pause) = serde_json::from_slice::<Pause>(&row.body) else { continue };
+                if redaction.actor(&mut pause.actor) && redaction.count_log_entry() {
+                    self.store_pause(&pause).await?;
+                    self.store.remove_rows(&pause_queue(&scope), &[row.number]).await?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Ends the [pause](Self::pause) of `scope`. Returns `false` if it was not paused. This does not affect a

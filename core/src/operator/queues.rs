@@ -2,6 +2,7 @@
 
 mod change;
 pub(crate) mod deliveries;
+mod erase;
 
 use std::collections::HashSet;
 use std::time::Duration;

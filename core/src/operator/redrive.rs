@@ -7,6 +7,7 @@
 //! - `progress` tracks the counts and the rate limit.
 //! - `execute` is the worker's side.
 //! - `log` remembers why redriven messages had failed.
+//! - `redact` removes erased data from the plans.
 //! - `single` redrives one dead letter without a plan.
 //!
 //! A plan is stored like a job: as an accepted queue entry, whose note holds the progress. When the redrive ends, the
@@ -17,6 +18,7 @@ mod execute;
 mod identify;
 mod log;
 mod progress;
+mod redact;
 mod redrivability;
 mod single;
 

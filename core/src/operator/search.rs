@@ -130,7 +130,8 @@ impl Operator {
             .summaries()
             .filter_map(|(position, summary)| query.may_match(summary).then_some(position))
             .collect();
-        let mut reader = query.needs_rows().then(|| Reader::new(self, &view, &candidates));
+        let mut reader =
+            (query.needs_rows() || self.content.is_some()).then(|| Reader::new(self, &view, &candidates));
         let total = candidates.len();
         let (mut positions, mut duplicates, mut seen) =
             (Vec::with_capacity(total.min(limit)), Vec::new(), HashSet::new());
@@ -140,7 +141,9 @@ impl Operator {
             }
             if let Some(reader) = &mut reader {
                 self.report_step(Task::Searching, done, total);
-                if !reader.read(position).await?.is_some_and(|dead_letter| query.matches(&dead_letter)) {
+                if !reader.read(position).await?.is_some_and(|dead_letter| {
+                    query.matches(&dead_letter) && self.matches_content(&dead_letter)
+                }) {
                     continue;
                 }
             }

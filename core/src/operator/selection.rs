@@ -8,6 +8,7 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 use sha2::{Digest, Sha256};
 
 use super::search::{Matches, Query};
+use super::spelling::{Found, Needle};
 use super::{DeadLetterInfo, DeadLetterKind, Group, Operator, Result, grouping};
 use crate::clock::Timestamp;
 use crate::dead_letter::hex;
@@ -20,7 +21,8 @@ pub const MAX_SELECTION: usize = 1_000_000;
 
 /// Conditions on dead letters. A dead letter must match all that are set.
 ///
-/// `error` and `headers` are not indexed: they read each dead letter that matches the other conditions.
+/// `error` and `headers` are not indexed: they read each dead letter that matches the other conditions. To filter
+/// by record key or payload, use [`Operator::matching`].
 ///
 /// # Examples
 ///
@@ -90,25 +92,20 @@ impl Filter {
             && self.group.as_ref().is_none_or(is_in_group)
     }
 
-    /// Describes the filter for the audit log. Header values are omitted, because they can be as sensitive as
-    /// payloads. The errors of the selected `groups` take the place of a group's ID.
-    fn description(&self, groups: &[Group]) -> String {
-        let texts = [
-            ("scope", &self.scope),
-            ("reason", &self.reason),
-            ("search text", &self.error),
-            ("dead letter", &self.letter),
-        ];
+    /// Describes the filter for the audit log. Search texts and header values are omitted, because they can be as
+    /// sensitive as payloads. The errors of the selected `groups` take the place of a group's ID.
+    fn description(&self, groups: &[Group], has_content: bool) -> String {
+        let texts = [("scope", &self.scope), ("reason", &self.reason), ("dead letter", &self.letter)];
         let texts = texts.into_iter().filter_map(|(name, text)| Some(format!("{name} {:?}", text.as_ref()?)));
         let ids = self.ids.iter().take(10).map(|id| format!("id {id:?}"));
         let headers = self.headers.iter().map(|(name, _)| format!("header {name:?}"));
-        self.describe_errors(groups)
-            .into_iter()
-            .chain(texts)
-            .chain(ids)
-            .chain(headers)
-            .collect::<Vec<_>>()
-            .join(", ")
+        // The errors that a search finds would repeat its text.
+        let errors = match (has_content, &self.error) {
+            (true, _) => Some("a given record key or payload".to_owned()),
+            (_, Some(_)) => Some("a given text in the error".to_owned()),
+            _ => self.describe_errors(groups),
+        };
+        errors.into_iter().chain(texts).chain(ids).chain(headers).collect::<Vec<_>>().join(", ")
     }
 
     fn describe_errors(&self, groups: &[Group]) -> Option<String> {
@@ -140,6 +137,8 @@ pub struct Selection {
     groups: Vec<Group>,
     /// A description of the filter, for the audit log.
     filter: String,
+    /// The key for the audit log, if a single dead letter is selected.
+    pub(super) key: Option<DedupKey>,
     pub(super) len: usize,
 }
 
@@ -212,11 +211,6 @@ impl Selection {
         let dead_letters = super::audit::count_dead_letters(self.len);
         if self.filter.is_empty() { dead_letters } else { format!("{dead_letters} with {}", self.filter) }
     }
-
-    /// Returns the message's key, if a single dead letter is selected.
-    pub(super) fn key(&self) -> Option<&DedupKey> {
-        self.groups.first().filter(|_| self.len == 1)?.example.key.as_ref()
-    }
 }
 
 impl Operator {
@@ -254,7 +248,13 @@ impl Operator {
                 matches.summaries().map(|(_, summary)| (summary.row.number, summary.label.kind)).collect();
             (matches.view.queue.clone(), Part { dead_letters, duplicates: matches.duplicates })
         };
-        let (parts, filter) = (all.into_iter().map(part).collect(), query.filter.description(&groups));
-        Ok(Selection { parts, is_archived: query.filter.archived, groups, filter, len })
+        let (parts, filter) =
+            (all.into_iter().map(part).collect(), query.filter.description(&groups, self.content.is_some()));
+        let error = query.filter.error.as_deref().map(Needle::new);
+        let mut needles = error.iter().chain(self.content.iter().flat_map(|content| content.needles()));
+        let key = groups.first().filter(|_| len == 1).and_then(|group| group.example.key.clone());
+        let key =
+            key.filter(|key| needles.all(|text| text.find(key.id().as_str().as_bytes()) == Found::Nowhere));
+        Ok(Selection { parts, is_archived: query.filter.archived, groups, filter, key, len })
     }
 }

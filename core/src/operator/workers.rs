@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::erase::Redaction;
 use super::history::Increment;
-use super::{Operator, Result};
+use super::{Obstacle, Operator, Result};
 use crate::claim::Token;
 use crate::clock::Timestamp;
 use crate::error::StoreError;
@@ -227,6 +228,31 @@ impl Operator {
     /// Returns the current reports, without requesting any.
     pub(super) async fn live_reports(&self) -> Result<Vec<Report>, StoreError> {
         Ok(latest(REPORTS.read(&self.store).await?, MAX_REPORT_AGE))
+    }
+
+    /// Removes the reports that mention erased data, and finds the workers that still have it in memory.
+    pub(super) async fn redact_reports(&self, redaction: &mut Redaction<'_>) -> Result<()> {
+        let mut rows = REPORTS.read(&self.store).await?;
+        rows.retain(|row| {
+            row.value.as_ref().is_some_and(|report| redaction.is_in_report(report))
+                && redaction.count_log_entry()
+        });
+        let numbers: Vec<_> = rows.iter().map(|row| row.number).collect();
+        REPORTS.remove(&self.store, &numbers).await?;
+        if redaction.is_preview {
+            return Ok(());
+        }
+        if !numbers.is_empty() {
+            // Wait for the reports that replace the removed ones.
+            self.request_reports().await?;
+            self.store.clock.sleep(2 * POLL_INTERVAL).await;
+        }
+        for report in self.workers().await? {
+            if redaction.is_in_report(&report) {
+                redaction.leave(format!("worker {}:{}", report.host, report.pid), Obstacle::Worker);
+            }
+        }
+        Ok(())
     }
 
     /// Stores `report` if an operator is watching, and otherwise removes old requests and reports.

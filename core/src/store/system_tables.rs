@@ -154,6 +154,12 @@ impl<T: Serialize + DeserializeOwned + Sync> Table<T> {
         store.remove_rows(&self.queue(), numbers).await.map(drop)
     }
 
+    /// Replaces the row `number` with a new last row. A crash can leave both.
+    pub(crate) async fn replace(&self, store: &TimedStore, number: u64, value: &T) -> Result<(), StoreError> {
+        self.append(store, value).await?;
+        self.remove(store, &[number]).await
+    }
+
     /// Removes those of `rows` that have reached `max_age`.
     pub(crate) async fn remove_expired(
         &self,

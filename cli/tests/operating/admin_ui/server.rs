@@ -1,21 +1,23 @@
 //! Runs `einmal serve` as a child process on a free port.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::process::{Child, Stdio};
 
 use serde_json::Value;
 
 use crate::harness::Deployment;
 
-pub(super) const TOKEN: &str = "the-token-of-these-tests";
+pub(crate) const TOKEN: &str = "the-token-of-these-tests";
 
-pub(super) struct Server {
+pub(crate) struct Server {
     pub(super) url: String,
     pub(super) generated_token: Option<String>,
     process: Child,
 }
 
 impl Server {
-    pub(super) fn start(deployment: &Deployment, arguments: &[&str], token: Option<&str>) -> Self {
+    pub(crate) fn start(deployment: &Deployment, arguments: &[&str], token: Option<&str>) -> Self {
         let mut command = deployment.einmal(&["serve", "--listen", "127.0.0.1:0", "--json"]);
         command
             .args(arguments)
@@ -29,6 +31,19 @@ impl Server {
         server.url = printed["url"].as_str().unwrap().to_owned();
         server.generated_token = printed["token"].as_str().map(str::to_owned);
         server
+    }
+
+    /// Returns the whole HTTP response to a request with [`TOKEN`].
+    pub(crate) fn request(&self, method: &str, path: &str) -> String {
+        let host = self.url.split('/').nth(2).unwrap();
+        let request = format!(
+            "{method} /{path} HTTP/1.0\r\nhost: {host}\r\nauthorization: Bearer {TOKEN}\r\n\
+             sec-fetch-site: same-origin\r\n\r\n"
+        );
+        let (mut stream, mut response) = (TcpStream::connect(host).unwrap(), String::new());
+        stream.write_all(request.as_bytes()).unwrap();
+        stream.read_to_string(&mut response).unwrap();
+        response
     }
 }
 

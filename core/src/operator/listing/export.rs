@@ -61,6 +61,7 @@ impl Export {
                 self.operator.report_step(Task::Exporting, self.done + walk.done, self.total);
             }
             if self.filter.matches(&dead_letter)
+                && self.operator.matches_content(&dead_letter)
                 && !(has_unique_id
                     && duplicates.is_repeat(&dead_letter.id, &dead_letter.queue, dead_letter.message_id()))
             {

@@ -41,18 +41,27 @@ impl Operator {
     /// See [`entry`](Self::entry).
     pub async fn cancel_entry(&self, queue: &str, entry: &str, actor: &Actor) -> Result<EntryChange> {
         let queue = user_queue(queue)?;
-        let Inspected { stored, record, has_note, .. } = match self.find_entry(&queue, entry).await? {
+        let inspected = match self.find_entry(&queue, entry).await? {
             None => return Ok(EntryChange::NotFound),
             Some(Inspected { refusal: Some(reason), .. }) => return Ok(EntryChange::Refused(reason)),
             Some(inspected) => inspected,
         };
-        self.audit_entry(actor, "cancel", &queue, &stored).await?;
-        let Some(key) = &stored.key else { return self.cancel_message(&queue, &stored).await };
+        self.audit_entry(actor, "cancel", &queue, &inspected.stored).await?;
+        self.cancel_inspected(&queue, &inspected).await
+    }
+
+    pub(super) async fn cancel_inspected(
+        &self,
+        queue: &QueueName,
+        inspected: &Inspected,
+    ) -> Result<EntryChange> {
+        let Inspected { stored, record, has_note, .. } = inspected;
+        let Some(key) = &stored.key else { return self.cancel_message(queue, stored).await };
         if !has_note {
-            return self.cancel_sent_job(&queue, &stored, key, record.as_ref()).await;
+            return self.cancel_sent_job(queue, stored, key, record.as_ref()).await;
         }
         let amendment = Amendment::Cancel { retention: Policy::default().rules().retention };
-        if self.amend_entry(&queue, &stored, key, amendment).await? == Some(true) {
+        if self.amend_entry(queue, stored, key, amendment).await? == Some(true) {
             return Ok(EntryChange::Applied);
         }
         let note = self.call(self.queue()?.note(stored.listed.id, NoteRequest::Cancel)).await?;

@@ -7,9 +7,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::Timestamp;
+use crate::error::StoreError;
 use crate::message::id::DedupKey;
+use crate::operator::erase::Redaction;
 use crate::operator::{Actor, Operator, Result};
-use crate::store::system_tables::Table;
+use crate::store::system_tables::{Row, Table};
 
 const LOG: Table<Batch> = Table::new("redriven");
 const MAX_BATCHES: u64 = 100;
@@ -46,7 +48,7 @@ struct Batch {
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct LogEntry {
-    pub(super) key: DedupKey,
+    key: DedupKey,
     failed_at: Option<Timestamp>,
     cause: String,
 }
@@ -82,6 +84,10 @@ impl LogWriter {
             return;
         }
         let write = async {
+            // An operator may have forgotten a message while its error waited here.
+            let keys = self.batch.messages.iter().map(|entry| &entry.key).collect();
+            let mut records = operator.records(keys).await?.into_iter();
+            self.batch.messages.retain(|_| records.next().flatten().is_some());
             LOG.append(&operator.store, &self.batch).await?;
             operator.store.trim(LOG.queue(), MAX_BATCHES).await
         };
@@ -104,6 +110,39 @@ impl Operator {
             let LogEntry { failed_at, cause, .. } = messages.into_iter().find(|entry| entry.key == *key)?;
             Some(PastRedrive { id, at, actor, failed_at, cause })
         };
-        Ok(LOG.read(&self.store).await?.into_iter().filter_map(|row| find(row.value?)).collect())
+        let mut all: Vec<_> =
+            LOG.read(&self.store).await?.into_iter().filter_map(|row| find(row.value?)).collect();
+        // A redacted batch is at the end of the table.
+        all.sort_by_key(|past| past.at);
+        Ok(all)
+    }
+
+    /// Removes the entries of erased messages, and redacts the plans of their redrives.
+    pub(in crate::operator) async fn redact_redrives(
+        &self,
+        redaction: &mut Redaction<'_>,
+    ) -> Result<(), StoreError> {
+        let (mut changed, mut affected) = (Vec::new(), Vec::new());
+        for Row { number, value, .. } in LOG.read(&self.store).await? {
+            let Some(mut batch) = value else { continue };
+            let len = batch.messages.len();
+            batch.messages.retain(|LogEntry { key, cause, .. }| {
+                if redaction.is_in_text(cause) {
+                    redaction.keys.insert(key.clone());
+                }
+                !redaction.covers(key)
+            });
+            let is_affected = batch.messages.len() < len;
+            affected.extend(is_affected.then(|| batch.id.clone()));
+            if (redaction.actor(&mut batch.actor) || is_affected) && redaction.count_log_entry() {
+                changed.push((number, batch));
+            }
+        }
+        // Only the log connects messages to plans, so it changes last.
+        self.redact_plans(redaction, &affected).await?;
+        for (number, batch) in changed {
+            LOG.replace(&self.store, number, &batch).await?;
+        }
+        Ok(())
     }
 }

@@ -1,0 +1,124 @@
+//! `einmal erase`: finds a customer's data in the whole store, asks for confirmation, and removes it.
+
+use anyhow::Result;
+use einmal::operator::{Erasure, ErasureReport, Obstacle};
+
+use crate::args::GlobalArgs;
+use crate::confirm::ConfirmArgs;
+use crate::exit::Exit;
+use crate::output::{errln, json, outln};
+use crate::store::{self, Store};
+use crate::text::sanitize;
+
+// Not `Debug`, because the texts are personal data.
+#[derive(clap::Args)]
+pub(crate) struct EraseArgs {
+    /// Erase whatever contains any of these texts as a whole word, ignoring case and escapes. Quote a text that has
+    /// spaces.
+    #[arg(required_unless_present = "record_key")]
+    text: Vec<String>,
+    /// Erase the messages that have this record key or ordering key. The flag can be repeated.
+    #[arg(long, alias = "key", value_name = "KEY", allow_hyphen_values = true)]
+    record_key: Vec<String>,
+    /// Also match within longer words, so that cus_42 matches cus_421.
+    #[arg(long)]
+    within_words: bool,
+    /// Also cancel the matching jobs and outbox messages, instead of reporting that they remain.
+    #[arg(long)]
+    cancel_pending: bool,
+    /// Show what would be erased, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    confirmation: ConfirmArgs,
+}
+
+impl EraseArgs {
+    fn erasure(&self) -> Erasure {
+        let erasure = Erasure::default().within_words(self.within_words).cancel_pending(self.cancel_pending);
+        let erasure = self.text.iter().map(String::as_str).fold(erasure, Erasure::text);
+        self.record_key.iter().map(String::as_str).fold(erasure, Erasure::record_key)
+    }
+}
+
+pub(crate) async fn run(global: &GlobalArgs, args: &EraseArgs) -> Result<Exit> {
+    let (erasure, actor) = (args.erasure(), args.confirmation.audit.actor());
+    let work = async |store: &mut Store| {
+        errln!("Store: {}\nSearching the whole store.", store.name);
+        if !args.dry_run && !store.holds_files() {
+            // Workers store their current errors only on request.
+            store.operator.workers().await?;
+        }
+        let preview = store.operator.preview_erasure(&erasure).await?;
+        if preview.changes() + preview.remaining == 0 {
+            return print(global, "Nothing matches.", &preview).map(|()| Exit::NotDone);
+        }
+        if args.dry_run {
+            return print(global, "Dry run: this would be erased.", &preview).map(|()| Exit::Success);
+        }
+        if !args.confirmation.yes {
+            errln!("{}", describe("About to erase the following. This can't be undone.", &preview));
+        }
+        if !store.confirm(global, &args.confirmation, "Erase it?").await? {
+            return Ok(Exit::NotDone);
+        }
+        let report = tokio::select! {
+            biased;
+            Ok(()) = second_interrupt() => return Ok(Exit::Interrupted),
+            report = store.operator.erase(&erasure, &actor) => report?,
+        };
+        print(global, if report.remaining == 0 { "Erased:" } else { "The erasure is incomplete." }, &report)?;
+        errln!(
+            "The store's files, backups, brokers and logs can still have the data: see docs/operations/erasing.md."
+        );
+        Ok(if report.remaining == 0 { Exit::Success } else { Exit::Partial })
+    };
+    store::with_store(global, work).await
+}
+
+async fn second_interrupt() -> std::io::Result<()> {
+    tokio::signal::ctrl_c().await?;
+    errln!("Stopping now could leave a message without its outcome. Press Ctrl-C again to stop anyway.");
+    tokio::signal::ctrl_c().await
+}
+
+fn print(global: &GlobalArgs, title: &str, report: &ErasureReport) -> Result<()> {
+    if global.json {
+        json(report)?;
+    } else {
+        outln!("{}", describe(title, report));
+    }
+    Ok(())
+}
+
+fn describe(title: &str, report: &ErasureReport) -> String {
+    let counts = [
+        (report.dead_letters, "dead letters are deleted"),
+        (report.cancelled, "jobs and outbox messages are cancelled"),
+        (report.outcomes, "outcomes lose their result or error; their duplicates are still detected"),
+        (report.forgotten, "IDs contain the text and are forgotten; their duplicates will run again"),
+        (report.log_entries, "audit entries, redrives, pauses and worker reports are redacted"),
+        (
+            report.within_words,
+            "places have the text only within a longer word, and stay unless you pass --within-words",
+        ),
+        (report.unchecked, "messages and results are compressed, and were not searched"),
+        (report.remaining, "matches remain for the reasons below, so repeat the command later"),
+    ];
+    let mut lines = vec![title.to_owned()];
+    lines.extend(
+        counts.iter().filter(|(count, _)| *count > 0).map(|(count, text)| format!("{count:>7} {text}")),
+    );
+    let mut examples = Vec::from_iter(&report.examples);
+    examples.sort_by_key(|example| example.obstacle.is_some());
+    lines.extend(examples.first().map(|_| "The matches include:".to_owned()));
+    for example in examples {
+        let reason = match example.obstacle {
+            None => String::new(),
+            Some(obstacle @ Obstacle::Pending) => format!(" remains: {obstacle} with --cancel-pending"),
+            Some(obstacle) => format!(" remains: {obstacle}"),
+        };
+        lines.push(format!("  {}{reason}", sanitize(&example.name)));
+    }
+    lines.join("\n")
+}

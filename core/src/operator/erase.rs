@@ -1,0 +1,255 @@
+//! Erases a customer's data from the whole store.
+//!
+//! - `redaction` decides what matches, and collects the report.
+//! - `records` rewrites the records of keys.
+//!
+//! Each system table is redacted by the module that owns its format. The index has only hashes.
+
+mod records;
+mod redaction;
+
+use std::fmt;
+
+use serde::Serialize;
+
+pub(super) use self::redaction::Redaction;
+use super::spelling::Needle;
+use super::{Actor, DeadLetterInfo, DeadLetterKind, Operator, Result, Task, archive};
+use crate::error::InvalidSetting;
+use crate::message::id::DedupKey;
+use crate::store::queue::{Counts, ListKind};
+use crate::store::system_tables::{archive_queue, is_internal};
+
+/// The data that [`Operator::erase`] removes: whatever has any of these texts or record keys. `Debug` omits them.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::operator::{Actor, Erasure, Operator, OperatorError};
+///
+/// # async fn example(operator: Operator) -> Result<(), OperatorError> {
+/// let erasure = Erasure::default().text("ada@example.com").record_key("42");
+/// let report = operator.erase(&erasure, &Actor::new("grace", "request 4711")).await?;
+/// assert_eq!(report.remaining, 0, "repeat the erasure later");
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Default)]
+#[must_use]
+pub struct Erasure {
+    texts: Vec<Needle>,
+    record_keys: Vec<Needle>,
+    within_words: bool,
+    pub(super) cancels_pending: bool,
+}
+
+impl fmt::Debug for Erasure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Erasure").finish_non_exhaustive()
+    }
+}
+
+impl Erasure {
+    /// Adds a text of at least three characters. It is searched everywhere as a whole word, in the
+    /// [usual spellings](super::ContentFilter::payload_contains).
+    pub fn text(mut self, text: &str) -> Self {
+        self.texts.push(Needle::new(text));
+        self
+    }
+
+    /// Adds the messages that have this [record key](super::ContentFilter::record_key) or ordering key.
+    pub fn record_key(mut self, key: &str) -> Self {
+        self.record_keys.push(Needle::new(key));
+        self
+    }
+
+    /// Sets whether texts also match within longer words, so that `cus_42` matches `cus_421`. The default is `false`.
+    pub fn within_words(self, within_words: bool) -> Self {
+        Self { within_words, ..self }
+    }
+
+    /// Sets whether matching jobs and outbox messages are cancelled. By default they remain, because one of them may
+    /// be the customer's refund, or tell another service to erase the customer.
+    pub fn cancel_pending(self, cancels_pending: bool) -> Self {
+        Self { cancels_pending, ..self }
+    }
+
+    fn check(&self) -> Result<(), InvalidSetting> {
+        if self.texts.iter().any(|text| text.char_count() < 3) {
+            Err(InvalidSetting::new(
+                "text",
+                "must have at least 3 characters, or it would match unrelated data",
+            ))
+        } else if self.record_keys.iter().any(|key| key.char_count() == 0) {
+            Err(InvalidSetting::new("record_key", "must not be empty"))
+        } else if self.texts.is_empty() && self.record_keys.is_empty() {
+            Err(InvalidSetting::new("erasure", "needs a text or a record key"))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// What an erasure has changed, or would change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ErasureReport {
+    /// Deleted dead letters, including archived ones and the outbox messages that were just cancelled.
+    pub dead_letters: u64,
+    /// Cancelled jobs and outbox messages.
+    pub cancelled: u64,
+    /// Outcomes that lost their result or error. Their duplicates are still detected.
+    pub outcomes: u64,
+    /// Records that were removed because their ID or scope contains a text. Their duplicates run again.
+    pub forgotten: u64,
+    /// Redacted audit entries, redrives, pauses and worker reports.
+    pub log_entries: u64,
+    /// Matches that remain because of an [`Obstacle`].
+    pub remaining: u64,
+    /// Places that were left alone, because they have a text only [within a longer word](Erasure::within_words).
+    pub within_words: u64,
+    /// Messages and results that could not be searched, because they are compressed.
+    pub unchecked: u64,
+    /// The first 20 erased messages and records, and the first 20 matches for each obstacle.
+    pub examples: Vec<Occurrence>,
+}
+
+impl ErasureReport {
+    /// Returns the total number of changes.
+    #[must_use]
+    pub const fn changes(&self) -> u64 {
+        self.dead_letters + self.cancelled + self.outcomes + self.forgotten + self.log_entries
+    }
+}
+
+/// A place where an erasure found data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Occurrence {
+    /// Its description, which does not include the searched texts.
+    pub name: String,
+    /// Why the data remains, if it does.
+    pub obstacle: Option<Obstacle>,
+}
+
+/// Why data can't be erased yet. `Display` says what to do before you repeat the erasure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Obstacle {
+    /// It is in a job or an outbox message, and [`Erasure::cancel_pending`] is not set.
+    Pending,
+    /// Its message is being processed, or its dead letter is pending.
+    InFlight,
+    /// An unfinished redrive has it, or may store it again.
+    Redrive,
+    /// A running worker reports it in an error.
+    Worker,
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Pending => "it has yet to run or be delivered; wait for that, or cancel it",
+            Self::InFlight => "its message has no final outcome yet; wait for a worker to finish it",
+            Self::Redrive => "it may store the data again; wait for a worker to end it",
+            Self::Worker => {
+                "it reports the data in an error; wait until that health issue clears, or restart it"
+            }
+        })
+    }
+}
+
+impl Operator {
+    /// Returns what [`erase`](Self::erase) would do, without writing anything.
+    ///
+    /// # Errors
+    /// See [`erase`](Self::erase).
+    pub async fn preview_erasure(&self, erasure: &Erasure) -> Result<ErasureReport> {
+        erasure.check()?;
+        Box::pin(self.run_erasure(Redaction::new(erasure, true))).await
+    }
+
+    /// Permanently removes the matching data from dead letters, the archive, outcomes, the audit log and all other
+    /// records of Einmal. It reads the whole store, and asks the [workers](Self::workers) for their reports. Repeat it
+    /// while matches [remain](ErasureReport::remaining).
+    ///
+    /// An outcome is replaced in several writes. A duplicate that arrives between them runs again, and so does a later
+    /// one if this future is dropped between them.
+    ///
+    /// # Errors
+    /// When the store fails, `erasure` is empty or has too short a text, or more than a million messages match.
+    pub async fn erase(&self, erasure: &Erasure, actor: &Actor) -> Result<ErasureReport> {
+        erasure.check()?;
+        let (mut redaction, mut actor) = (Redaction::new(erasure, false), actor.clone());
+        redaction.actor(&mut actor);
+        self.record(&actor, "erase", "everything that matches a search".to_owned(), None).await?;
+        Box::pin(self.run_erasure(redaction)).await
+    }
+
+    /// Removes the errors of one message from past redrives and the audit log, as
+    /// [`Decision::Forget`](super::Decision::Forget) does. Returns whether there were any.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn forget_errors(&self, key: &DedupKey) -> Result<bool> {
+        let erasure = Erasure::default();
+        let mut redaction = Redaction::new(&erasure, false);
+        redaction.keys.insert(key.clone());
+        Box::pin(self.redact_redrives(&mut redaction)).await?;
+        Box::pin(self.redact_audit(&mut redaction)).await?;
+        Ok(redaction.report.log_entries > 0)
+    }
+
+    /// Searches in the direction in which messages move, so that none is missed on its way.
+    async fn run_erasure(&self, mut redaction: Redaction<'_>) -> Result<ErasureReport> {
+        for counts in self.store.all_counts().await? {
+            if counts.waiting > 0 && !is_internal(&counts.queue) {
+                self.erase_entries(&counts.queue, &mut redaction).await?;
+            }
+        }
+        let (mut tables, mut dead_letters) = (self.store.all_counts().await?, Vec::new());
+        tables.retain(|counts| !is_internal(&counts.queue) || counts.queue == archive_queue());
+        tables.sort_by_key(|counts| is_internal(&counts.queue));
+        for table in tables {
+            dead_letters.push((table.queue.clone(), self.find_erased(&table, &mut redaction).await?));
+        }
+        self.erase_records(&mut redaction).await?;
+        self.redact_redrives(&mut redaction).await?;
+        self.redact_audit(&mut redaction).await?;
+        self.redact_pauses(&mut redaction).await?;
+        self.redact_history(&mut redaction).await?;
+        // Dead letters go last, because a repeated erasure needs them to find their messages' other traces.
+        if !redaction.is_preview {
+            for (table, numbers) in dead_letters {
+                self.store.remove_rows(&table, &numbers).await?;
+            }
+        }
+        self.redact_reports(&mut redaction).await?;
+        Ok(redaction.report)
+    }
+
+    /// Returns the numbers of the matching dead letters in a queue or the archive.
+    async fn find_erased(&self, table: &Counts, redaction: &mut Redaction<'_>) -> Result<Vec<u64>> {
+        let (mut rows, mut numbers) = (self.store.rows(table.queue.clone(), ListKind::Dead), Vec::new());
+        let (mut done, total) = (0, usize::try_from(table.dead_letters()).unwrap_or(usize::MAX));
+        while let Some(mut row) = rows.next().await? {
+            done += 1;
+            self.report_step(Task::Searching, done, total);
+            let mut queue = table.queue.clone();
+            if let Some(unpacked) = is_internal(&queue).then(|| archive::unpack(&row)).flatten() {
+                (queue, _, row.body) = unpacked;
+            }
+            if redaction.is_in_message(&queue, &row, &[]) {
+                let (found, _) = DeadLetterInfo::read(&queue, &row, self.now());
+                let (id, scope) = (redaction.quote(found.message_id()), redaction.quote(&found.scope));
+                redaction.list(format!("dead letter {id} of {scope}"), None);
+                redaction.report.dead_letters += 1;
+                // The key of a conflict belongs to another message.
+                redaction.add_key(found.key.filter(|_| found.kind == DeadLetterKind::Operation))?;
+                numbers.push(row.number);
+            }
+        }
+        Ok(numbers)
+    }
+}

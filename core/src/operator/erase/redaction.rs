@@ -1,0 +1,184 @@
+//! The state of one erasure: what matches it, and what it has found so far.
+
+use std::collections::HashSet;
+
+use super::{Erasure, ErasureReport, Obstacle, Occurrence};
+use crate::error::InvalidSetting;
+use crate::message::delivery::KeptOriginal;
+use crate::message::id::DedupKey;
+use crate::operator::spelling::Found;
+use crate::operator::{Actor, MAX_SELECTION, Report};
+use crate::outbox::Content;
+use crate::queue_format::DecodedEntry;
+use crate::store::queue::{Listed, QueueName};
+
+pub(super) const ERASED: &str = "[erased]";
+/// No stored text is truncated to less than this.
+const MIN_TRUNCATED_LEN: usize = 150;
+const MAX_EXAMPLES: usize = 20;
+/// The first bytes of gzip, zlib, Zstandard, LZ4, Snappy and ZIP data.
+const COMPRESSED: [&[u8]; 7] = [
+    b"\x1f\x8b",
+    b"\x78\x9c",
+    b"\x78\xda",
+    b"\x28\xb5\x2f\xfd",
+    b"\x04\x22\x4d\x18",
+    b"\xff\x06\0\0sNaPpY",
+    b"PK\x03\x04",
+];
+
+pub(crate) struct Redaction<'a> {
+    pub(crate) erasure: &'a Erasure,
+    pub(crate) is_preview: bool,
+    pub(crate) report: ErasureReport,
+    /// The keys of the erased messages. Their errors and results are erased whatever they contain.
+    pub(crate) keys: HashSet<DedupKey>,
+    /// The descriptions of the redrives that ran those messages.
+    pub(crate) descriptions: Vec<String>,
+}
+
+impl<'a> Redaction<'a> {
+    pub(super) fn new(erasure: &'a Erasure, is_preview: bool) -> Self {
+        Self {
+            erasure,
+            is_preview,
+            report: ErasureReport::default(),
+            keys: HashSet::new(),
+            descriptions: Vec::new(),
+        }
+    }
+
+    fn find(&self, bytes: &[u8]) -> Found {
+        match self.erasure.texts.iter().map(|text| text.find(bytes)).max().unwrap_or_default() {
+            Found::WithinWord if self.erasure.within_words => Found::Whole,
+            found => found,
+        }
+    }
+
+    /// Returns whether a text is in any of the `parts` of one item, and counts the item if that is in doubt.
+    pub(super) fn is_in(&mut self, parts: &[&[u8]]) -> bool {
+        let is_compressed = |part: &&[u8]| COMPRESSED.iter().any(|start| part.starts_with(start));
+        match parts.iter().map(|part| self.find(part)).max().unwrap_or_default() {
+            Found::Whole => return true,
+            Found::WithinWord => self.report.within_words += 1,
+            Found::Nowhere if self.erasure.texts.is_empty() => {}
+            Found::Nowhere => self.report.unchecked += u64::from(parts.iter().any(is_compressed)),
+        }
+        false
+    }
+
+    /// Searches a stored text, which may have been truncated.
+    pub(crate) fn is_in_text(&mut self, text: &str) -> bool {
+        let is_cut =
+            text.len() >= MIN_TRUNCATED_LEN && self.erasure.texts.iter().any(|needle| needle.is_cut_in(text));
+        is_cut || text != ERASED && self.is_in(&[text.as_bytes()])
+    }
+
+    pub(crate) fn is_in_key(&mut self, key: &DedupKey) -> bool {
+        self.is_in(&[key.scope().as_str().as_bytes(), key.id().as_str().as_bytes()])
+    }
+
+    pub(crate) fn is_in_report(&mut self, report: &Report) -> bool {
+        let breaker = report.breaker.iter().map(|breaker| &breaker.error);
+        report.troubles.iter().chain(breaker).any(|text| self.is_in_text(text))
+    }
+
+    /// Searches every field of a queue entry or dead letter, and a job's progress `note`.
+    pub(crate) fn is_in_message(&mut self, queue: &QueueName, row: &Listed, note: &[u8]) -> bool {
+        let content = Content::decode(&row.body);
+        let stored = DecodedEntry::read(queue, &row.body).and_then(DecodedEntry::into_dead_letter);
+        let (mut parts, mut keys) = (vec![note], Vec::<&[u8]>::new());
+        parts.extend(row.history.last_error.iter().map(String::as_bytes));
+        if let Some(content) = &content {
+            parts.extend(content.payload.as_deref());
+            parts.extend(content.headers.iter().flat_map(|(name, value)| [name.as_bytes(), &**value]));
+            parts.extend(content.attributes.iter().map(|(_, value)| value.as_bytes()));
+            keys.extend(content.ordering_key.as_deref());
+        }
+        match (&stored, &content) {
+            (Some(stored), _) => {
+                parts.push(stored.metadata.scope.as_str().as_bytes());
+                parts.push(stored.delivery.position().source().as_bytes());
+                parts.extend(stored.metadata.message_id.iter().map(|id| id.as_str().as_bytes()));
+                parts.extend(
+                    stored.failed_attempts.iter().flat_map(|failed| &failed.chain).map(String::as_bytes),
+                );
+                parts.extend(stored.delivery.original().map(|KeptOriginal(bytes)| &**bytes));
+                keys.extend(stored.delivery.key().map(|key| &**key));
+            }
+            (None, Some(outgoing)) => {
+                parts.extend(outgoing.address.iter().map(String::as_bytes));
+                keys.extend(outgoing.key.as_deref());
+            }
+            (None, None) => parts.push(&row.body),
+        }
+        let mut wanted = self.erasure.record_keys.iter().chain(&self.erasure.texts);
+        wanted.any(|wanted| keys.iter().any(|key| wanted.is_key(key))) || self.is_in(&[parts, keys].concat())
+    }
+
+    /// Returns whether `key` is that of an erased message.
+    pub(crate) fn covers(&self, key: &DedupKey) -> bool {
+        let names = [key.scope().as_str(), key.id().as_str()];
+        self.keys.contains(key) || names.iter().any(|name| self.find(name.as_bytes()) == Found::Whole)
+    }
+
+    pub(crate) fn add_key(&mut self, key: Option<DedupKey>) -> Result<(), InvalidSetting> {
+        self.keys.extend(key);
+        if self.report.dead_letters.max(self.keys.len() as u64) > MAX_SELECTION as u64 {
+            let problem = format!("matches more than {MAX_SELECTION} messages: use a more specific text");
+            return Err(InvalidSetting::new("erasure", problem));
+        }
+        Ok(())
+    }
+
+    /// Replaces all of a matching `text`, because the rest is probably about the same person. Like the next two
+    /// methods, it returns whether it has changed anything.
+    fn text(&mut self, text: &mut String) -> bool {
+        let matches = self.is_in_text(text);
+        if matches {
+            ERASED.clone_into(text);
+        }
+        matches
+    }
+
+    pub(crate) fn actor(&mut self, actor: &mut Actor) -> bool {
+        self.text(&mut actor.who) | self.text(&mut actor.why)
+    }
+
+    /// Redacts the description of an action. That of a selection retains its number of dead letters.
+    pub(crate) fn description(&mut self, what: &mut String, is_about_erased: bool) -> bool {
+        let is_selection = |(count, _): &(&str, &str)| count.trim_end_matches('s').ends_with("dead letter");
+        let Some((count, filter)) = what.split_once(" with ").filter(is_selection) else {
+            return self.text(what);
+        };
+        let is_about_erased =
+            is_about_erased || self.descriptions.iter().any(|known| what.ends_with(known.as_str()));
+        let matches = filter != ERASED && (is_about_erased || self.is_in_text(filter));
+        if matches {
+            *what = format!("{count} with {ERASED}");
+        }
+        matches
+    }
+
+    /// Counts a redacted row, and returns whether to store it.
+    pub(crate) const fn count_log_entry(&mut self) -> bool {
+        self.report.log_entries += 1;
+        !self.is_preview
+    }
+
+    /// Quotes a name for the report, which may be kept as proof of the erasure.
+    pub(crate) fn quote(&self, name: &str) -> String {
+        if self.find(name.as_bytes()) == Found::Nowhere { format!("\"{name}\"") } else { ERASED.to_owned() }
+    }
+
+    pub(crate) fn list(&mut self, name: String, obstacle: Option<Obstacle>) {
+        if self.report.examples.iter().filter(|other| other.obstacle == obstacle).count() < MAX_EXAMPLES {
+            self.report.examples.push(Occurrence { name, obstacle });
+        }
+    }
+
+    pub(crate) fn leave(&mut self, name: String, obstacle: Obstacle) {
+        self.report.remaining += 1;
+        self.list(name, Some(obstacle));
+    }
+}

@@ -1,0 +1,74 @@
+//! Finds the jobs and outbox messages that contain erased data, and cancels them if the erasure allows that.
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+
+use super::{EntryChange, MAX_PAGE_SIZE, StoredEntry};
+use crate::error::StoreError;
+use crate::operator::erase::Redaction;
+use crate::operator::{Obstacle, Operator, Result, join_calls};
+use crate::store::queue::{NoteRequest, QueueName};
+
+impl Operator {
+    /// A cancelled outbox message becomes a dead letter, which the caller must delete.
+    pub(in crate::operator) async fn erase_entries(
+        &self,
+        queue: &QueueName,
+        redaction: &mut Redaction<'_>,
+    ) -> Result<()> {
+        let mut cursor = None;
+        loop {
+            let page = self.read_entries(queue, &mut cursor, MAX_PAGE_SIZE).await?;
+            let notes = join_calls(page.iter().map(|stored| self.progress_note(stored)).collect()).await?;
+            for (stored, note) in page.into_iter().zip(notes) {
+                if !redaction.is_in_message(queue, &stored.listed, &note) {
+                    continue;
+                }
+                let name =
+                    format!("entry {} of {}", redaction.quote(&stored.id()), redaction.quote(queue.as_str()));
+                let key = stored.key.clone();
+                if let Some(obstacle) = self.erase_entry(queue, stored, redaction).await? {
+                    redaction.leave(name, obstacle);
+                } else {
+                    redaction.report.cancelled += 1;
+                    redaction.list(name, None);
+                }
+                redaction.add_key(key)?;
+            }
+            if cursor.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn progress_note(&self, stored: &StoredEntry) -> Result<Bytes, StoreError> {
+        if stored.key.is_none() {
+            return Ok(Bytes::new());
+        }
+        Ok(self.call(self.queue()?.note(stored.listed.id, NoteRequest::Read)).await?.unwrap_or_default().note)
+    }
+
+    async fn erase_entry(
+        &self,
+        queue: &QueueName,
+        stored: StoredEntry,
+        redaction: &Redaction<'_>,
+    ) -> Result<Option<Obstacle>> {
+        if !redaction.erasure.cancels_pending && !stored.is_redriven {
+            return Ok(Some(Obstacle::Pending));
+        }
+        let store_time = self.call(self.store.store_time()).await?;
+        let inspected = self.inspect_entry(stored, store_time, &HashSet::new()).await?;
+        let is_removed = match inspected.refusal {
+            Some(_) => false,
+            None if redaction.is_preview => true,
+            None => match self.cancel_inspected(queue, &inspected).await? {
+                EntryChange::Applied | EntryChange::NotFound => true,
+                EntryChange::Requested => inspected.stored.key.is_none(),
+                EntryChange::Refused(_) => false,
+            },
+        };
+        Ok((!is_removed).then_some(Obstacle::InFlight))
+    }
+}
