@@ -122,7 +122,10 @@ impl ActionRequest {
             DeadLetterAction::Delete => {
                 html! {
                     p.notice.bad { "The dead letters and their payloads are deleted permanently. This cannot be undone." }
-                    p { "Their errors can remain in records and logs. To remove a customer's data, run " code { "einmal erase" } "." }
+                    p {
+                        "Their errors can remain in records and logs. To remove a customer's data, run "
+                        code { "einmal erase" } "."
+                    }
                 }
             }
         };
