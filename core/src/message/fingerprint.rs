@@ -4,6 +4,7 @@
 //! the new content. Each record therefore stores a hash of the content that its key was claimed with.
 
 mod canonical;
+mod event_type;
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
@@ -16,6 +17,7 @@ use sha2::{Digest, Sha256};
 
 pub use self::canonical::Canonicalizer;
 use self::canonical::ExactNumbers;
+use self::event_type::EventType;
 use crate::clock::Timestamp;
 use crate::error::InvalidSetting;
 use crate::message::cloud_event;
@@ -57,6 +59,7 @@ impl Fingerprint {
     const ENVELOPE: u8 = 4;
     /// A version flag that [`Fingerprint::from_json`] sets if the digest includes exact numbers. As a special case,
     /// the version that consists of only this flag is the exact form of [`Fingerprint::FIRST_CUSTOM_VERSION`].
+    /// [`Fingerprint::with_type`] sets it too.
     const EXACT: u8 = 32;
     /// A version flag that [`Fingerprint::for_record`] sets if the digest includes a Kafka record's timestamp and
     /// key.
@@ -104,7 +107,19 @@ impl Fingerprint {
         Self { version: rounded.version & !Self::FIRST_CUSTOM_VERSION | Self::EXACT, digest }
     }
 
-    /// Returns the version that this fingerprint would have with rounded numbers.
+    /// Adds an event's type to the hash of its payload. Like exact numbers, the type changes only the second half of the
+    /// digest, so every store and version 0.1.2 still compare the payload with that of a fingerprint without a type.
+    fn with_type(mut self, event_type: Option<EventType<'_>>) -> Self {
+        let (Self::RAW | Self::JSON, Some([namespace, name])) = (self.version, event_type) else {
+            return self;
+        };
+        let hash = Sha256::new().chain_update(self.digest).chain_update(Sha256::digest(namespace));
+        let typed = hash.chain_update(name).finalize();
+        self.digest.iter_mut().zip(typed).skip(HALF_DIGEST_LEN).for_each(|(byte, typed)| *byte = typed);
+        Self { version: self.version | Self::EXACT, ..self }
+    }
+
+    /// Returns the version that this fingerprint would have with rounded numbers, and without a type.
     const fn rounded_version(self) -> u8 {
         match self.version {
             Self::EXACT => Self::FIRST_CUSTOM_VERSION,
@@ -172,7 +187,8 @@ impl Fingerprint {
     ///
     /// There is one exception. A payload with a number that a double cannot represent gets a separate version. Its
     /// fingerprint still conflicts with an ordinary fingerprint of the same rule if the two payloads differ even with
-    /// rounded numbers.
+    /// rounded numbers. Likewise, a fingerprint with an [event's type](FingerprintPolicy::Message) conflicts with one
+    /// without a type if the payloads differ.
     ///
     /// Workers before version 0.1.2 do not check the content against a fingerprint of that separate version.
     #[must_use]
@@ -244,7 +260,8 @@ pub enum FingerprintPolicy {
     /// The payload's bytes.
     #[default]
     RawPayload,
-    /// The payload as canonical JSON. See [`Fingerprint::canonical_json`].
+    /// The payload as canonical JSON. See [`Fingerprint::canonical_json`]. A type that an event states is included as
+    /// for [`Message`](Self::Message), unless the payload has a number that a double cannot represent.
     CanonicalJson {
         /// JSON pointers to the members that may differ between duplicates.
         leave_out: Vec<String>,
@@ -262,6 +279,10 @@ pub enum FingerprintPolicy {
     /// [`RawPayload`](Self::RawPayload).
     ///
     /// The content of an envelope is not compared with that of a message that has the same ID but no envelope.
+    ///
+    /// On NATS and SQS, the type that an event states is included: EventBridge's `source` and `detail-type`, or a header
+    /// such as `type` or `event_type`. If it states none, and its ID is only in the payload, a worker includes the NATS
+    /// subject, or the name of the SNS topic and the notification's `Subject`.
     Message,
     /// The bytes that a user-defined function returns. See [`FingerprintPolicy::custom`].
     Custom(CustomFingerprint),
@@ -331,6 +352,23 @@ impl FingerprintPolicy {
     #[doc(alias = "fingerprint")]
     #[must_use]
     pub fn of(&self, delivery: &Delivery) -> Option<Fingerprint> {
+        // A Kafka record may carry the headers of a forwarded event, and `for_record` expects no type.
+        let has_type = matches!(self, Self::Message | Self::CanonicalJson { .. })
+            && delivery.position().offset().is_none();
+        Some(self.of_payload(delivery)?.with_type(has_type.then(|| event_type::stated(delivery)).flatten()))
+    }
+
+    /// Returns the fingerprint of a message whose `id` was read from its payload. That may be the ID of an entity, whose
+    /// events differ only in their address. An ID in a header names the message, whichever address it was sent to.
+    pub(crate) fn for_payload_id(&self, delivery: &Delivery, id: &str) -> Option<Fingerprint> {
+        let is_in_header = |name| delivery.header(name).flatten().any(|value| value == id);
+        let has_type = *self == Self::Message && delivery.position().offset().is_none();
+        let implied = has_type.then(|| event_type::implied(delivery)).flatten();
+        let implied = implied.filter(|_| !["message-id", "Nats-Msg-Id"].into_iter().any(is_in_header));
+        Some(self.of(delivery)?.with_type(implied))
+    }
+
+    fn of_payload(&self, delivery: &Delivery) -> Option<Fingerprint> {
         let payload = delivery.payload().map(AsRef::as_ref);
         match self {
             Self::RawPayload => Some(Fingerprint::raw(payload)),

@@ -1,6 +1,6 @@
 //! Message IDs, and the envelopes of SNS and EventBridge.
 
-use einmal::{Delivery, Identify};
+use einmal::{Delivery, Fingerprint, FingerprintPolicy, IdSource, Identify};
 use einmal_sqs::aws_sdk_sqs::types::{Message, MessageAttributeValue};
 use einmal_sqs::{SqsConfig, SqsWorker, delivery_from, sqs_message_id};
 use einmal_tests::running::Runs;
@@ -117,4 +117,48 @@ async fn message_id_of_sqs_is_used_on_request() {
     let running = start(builder, Runs::default().counter());
     until_empty(&queue).await;
     assert_eq!(running.stop().await.unwrap().ran_ok, 2);
+}
+
+#[test]
+fn event_type_is_part_of_the_fingerprint_and_other_metadata_is_not() {
+    let sns = |id, name: &str, value| {
+        notification(id, "{}", &json!({ name: { "Type": "String", "Value": value } }))
+    };
+    for policy in [FingerprintPolicy::Message, FingerprintPolicy::CanonicalJson { leave_out: Vec::new() }] {
+        let fingerprint = |body: &str| policy.of(&read(body)).unwrap();
+        let conflict = |one: &str, other: &str| fingerprint(one).conflicts_with(&fingerprint(other));
+        assert!(conflict(EVENT, &EVENT.replace("Paid", "Cancelled")));
+        assert!(conflict(EVENT, &EVENT.replace("shop", "warehouse")));
+        let replay = EVENT.replace("e-1", "e-2").replace("2026", "2027").replace("eu-west", "us-east");
+        let forwarded =
+            notification("n", &replay, &json!({ "type": { "Type": "String", "Value": "event" } }));
+        assert!(!conflict(EVENT, &replay) && !conflict(EVENT, &forwarded));
+        for name in ["type", "eventType", "event_type", "Message-Type"] {
+            assert!(conflict(&sns("1", name, "Paid"), &sns("2", name, "Cancelled")), "{name}");
+            assert!(!conflict(&sns("1", name, "Paid"), &sns("2", name, "Paid")), "{name}");
+        }
+        assert!(!conflict(&sns("1", "traceparent", "a"), &sns("2", "traceparent", "b")));
+    }
+}
+
+#[test]
+fn fingerprint_without_a_type_is_still_compared_by_its_payload() {
+    let typed = FingerprintPolicy::Message.of(&read(EVENT)).unwrap();
+    for (payload, is_conflict) in [(&**read(EVENT).payload().unwrap(), false), (b"{}".as_slice(), true)] {
+        let earlier = Fingerprint::raw(Some(payload));
+        assert_eq!([typed.conflicts_with(&earlier), earlier.conflicts_with(&typed)], [is_conflict; 2]);
+    }
+}
+
+#[tokio::test]
+async fn id_in_the_payload_conflicts_across_sns_topics_and_subjects_but_not_regions() {
+    let Some(queue) = new_queue(true).await else { return };
+    let first = notification("n", r#"{"id":"42"}"#, &Value::Null);
+    let (region, topic) = (first.replace("arn:", "arn:other:"), first.replace(":topic", ":cancelled"));
+    publish_without_id(&queue, &[&first, &region, &topic, &first.replace("UnsubscribeURL", "Subject")]).await;
+    let builder = builder(&queue.endpoint, &queue).identify(Identify::new([IdSource::json_pointer("/id")]));
+    let running = start(builder, Runs::default().counter());
+    until_empty(&queue).await;
+    let summary = running.stop().await.unwrap();
+    assert_eq!((summary.ran_ok, summary.duplicate, summary.conflict), (1, 1, 2));
 }

@@ -62,7 +62,10 @@ impl Identifier {
             let is_custom_rule = matches!(self.fingerprint, FingerprintPolicy::Custom(_));
             let unwrapped = found.unwrapped.or_else(|| self.strip_bom_if_strict(delivery));
             let hashed_delivery = unwrapped.as_ref().filter(|_| !is_custom_rule).unwrap_or(delivery);
-            let content = self.fingerprint.of(hashed_delivery);
+            let content = match found.is_from_payload {
+                true => self.fingerprint.for_payload_id(hashed_delivery, key.id().as_str()),
+                false => self.fingerprint.of(hashed_delivery),
+            };
             let older_fingerprint = content.is_some_and(Fingerprint::is_envelope_version);
             let older_fingerprint =
                 older_fingerprint.then(|| FingerprintPolicy::RawPayload.of(hashed_delivery)).flatten();

@@ -28,7 +28,7 @@ pub(super) struct FoundId {
     /// Why the payload, which might have given a different ID, was skipped.
     pub(super) skipped_payload: Option<String>,
     /// Whether the ID came from the payload, in which case the payload was not skipped after all.
-    is_from_payload: bool,
+    pub(super) is_from_payload: bool,
 }
 
 impl Identify {
