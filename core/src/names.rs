@@ -92,6 +92,8 @@ pub const QUEUE_FILLED: &str = "einmal_queue_filled_ratio";
 pub const PULL_CONSUMING: &str = "einmal_pull_consuming";
 /// Gauge: messages in the broker's queue that wait for a consumer.
 pub const PULL_READY: &str = "einmal_pull_queue_ready";
+/// Gauge: messages in the broker's queue that are not acknowledged, whether or not they were delivered.
+pub const PULL_LAG: &str = "einmal_pull_consumer_lag";
 /// Counter: calls to the broker, by label `call`: `subscribe`, `fetch`, `extend`, `ack`, `requeue` or `lag`. The label
 /// `result` is `ok`, or that of the first failed entry: `expired` or `error`.
 pub const PULL_CALLS: &str = "einmal_pull_calls_total";

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_nats::HeaderMap;
 use async_trait::async_trait;
 use bytes::Bytes;
-use einmal::worker::pull::{EntryResults, PullClient, PullError, Pulled, Receipt, Subscription};
+use einmal::worker::pull::{Backlog, EntryResults, PullClient, PullError, Pulled, Receipt, Subscription};
 use einmal::{Clock, Delivery, Origin, Policy, Position, SystemClock, Timestamp};
 use futures_util::StreamExt;
 use serde_json::json;
@@ -50,6 +50,8 @@ struct State {
     has_new_settings: bool,
     was_disconnected: bool,
     last_received: u64,
+    /// Whether the messages that an earlier worker has returned may still be waiting.
+    expects_redeliveries: bool,
 }
 
 impl Source {
@@ -75,10 +77,19 @@ impl Source {
         state
     }
 
-    /// Takes the messages that are ready, or else waits for a single message.
-    async fn pull(&self, session: &Session, max: usize, batch: &mut Batch) -> Result<()> {
-        self.request(session, max, BATCH_WAIT, batch).await?;
-        if batch.is_empty() { self.request(session, 1, MAX_WAIT, batch).await } else { Ok(()) }
+    /// Takes the messages that are ready, or else waits for a single message unless `wait` is zero.
+    async fn pull(&self, session: &Session, max: usize, wait: Duration, batch: &mut Batch) -> Result<()> {
+        // If a request expires during its batch, NATS 2.9 counts the next redelivery without sending it. That message
+        // is then overtaken until its deadline, so such a batch gets more time.
+        let longer_wait = (self.state().consumer.config.deadline() / 10).clamp(BATCH_WAIT, MAX_WAIT);
+        let batch_wait = if self.state().expects_redeliveries { longer_wait } else { BATCH_WAIT };
+        self.request(session, max, batch_wait, batch).await?;
+        self.state().expects_redeliveries &= batch.last().is_some_and(|last| last.count > 1);
+        if batch.is_empty() && batch_wait < wait {
+            self.request(session, 1, MAX_WAIT, batch).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Sends one pull request. With `no_wait` and `expires`, the server waits for the first message but not for more.
@@ -144,7 +155,10 @@ impl Source {
             .with_headers(message.headers)
             .with_sent_at(Some(Timestamp::from_micros(message.time / 1000)))
             .with_origin(origin.clone());
-        Pulled::new(id, format!("{generation} {}", message.reply), delivery, Some(message.count))
+        let mut pulled =
+            Pulled::new(id, format!("{generation} {}", message.reply), delivery, Some(message.count));
+        pulled.sequence = Some(message.sequence);
+        pulled
     }
 
     /// Sends one reply for each receipt. The server handles them in order, so only the last needs a confirmation.
@@ -207,11 +221,17 @@ impl PullClient for Source {
         subscription.findings = check::consumer(config, settings, &self.policy.unwrap_or_default());
         let streams = check::streams(&session, config, &settings.filters(), dead_letters).await?;
         subscription.findings.extend(streams);
+        self.state().expects_redeliveries = consumer.num_ack_pending > 0;
         self.update(consumer).has_new_settings = false;
         Ok(subscription)
     }
 
-    async fn fetch(&self, max: usize, _: Duration, _: &CancellationToken) -> Result<Vec<Pulled>, PullError> {
+    async fn fetch(
+        &self,
+        max: usize,
+        wait: Duration,
+        _: &CancellationToken,
+    ) -> Result<Vec<Pulled>, PullError> {
         if self.state().has_new_settings {
             return Err(PullError::unavailable("the consumer's settings have changed"));
         }
@@ -219,7 +239,7 @@ impl PullClient for Source {
         let generation = self.state().generation;
         if std::mem::take(&mut self.state().was_disconnected) {
             batch = self.find_unreadable(&session, max).await;
-        } else if let Err(error) = self.pull(&session, max, &mut batch).await {
+        } else if let Err(error) = self.pull(&session, max, wait, &mut batch).await {
             self.state().checked_on = Weak::new();
             self.state().was_disconnected = matches!(error, Error::Unavailable(_));
             if batch.is_empty() {
@@ -251,8 +271,13 @@ impl PullClient for Source {
     }
 
     async fn lag(&self) -> Result<Option<u64>, PullError> {
+        Ok(self.backlog().await?.map(|backlog| backlog.ready))
+    }
+
+    async fn backlog(&self) -> Result<Option<Backlog>, PullError> {
         let consumer = self.read_consumer(&*self.connector.session().await?).await?;
-        Ok(Some(self.update(consumer).consumer.num_pending))
+        let Consumer { num_pending, num_ack_pending, .. } = self.update(consumer).consumer;
+        Ok(Some(Backlog::new(num_pending, num_ack_pending)))
     }
 
     async fn close(&self) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::worker::pull::{EntryResults, PullClient, PullError, Pulled, Receipt, Subscription};
+use einmal::worker::pull::{Backlog, EntryResults, PullClient, PullError, Pulled, Receipt, Subscription};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -85,6 +85,10 @@ impl PullClient for ObservedClient {
 
     async fn lag(&self) -> Result<Option<u64>, PullError> {
         self.client.lag().await
+    }
+
+    async fn backlog(&self) -> Result<Option<Backlog>, PullError> {
+        self.client.backlog().await
     }
 
     async fn close(&self) {

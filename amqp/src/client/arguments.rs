@@ -31,13 +31,11 @@ const GUARD: (&str, &str) = ("x-max-age", "1einmal");
 /// The maximum number of declarations for reading one queue. It exceeds the number of arguments that a queue can
 /// have.
 const MAX_PROBES: usize = 30;
-/// The crashes that return a message without counting towards `max_crashes`: two before the message runs in
-/// isolation, and one that leaves no record in a single-write inbox.
-const UNCOUNTED_CRASHES: u32 = 3;
 
 /// The worker's settings that the queue is checked against.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expectations {
+    /// How often a message can be returned, which is after each delivery but the last.
     max_attempts: u32,
     time_limit: Duration,
     /// The maximum total backoff of one message.
@@ -49,7 +47,7 @@ impl Expectations {
         let rules = policy.rules();
         let total_backoff = (1..rules.max_failures).map(|failures| policy.backoff().ceiling(failures)).sum();
         Self {
-            max_attempts: rules.max_failures.max(rules.max_crashes + UNCOUNTED_CRASHES),
+            max_attempts: einmal::worker::pull::deliveries_needed(policy) - 1,
             time_limit: policy.time_limit(),
             total_backoff,
         }
@@ -388,7 +386,7 @@ mod tests {
         let exchange = ("x-dead-letter-exchange", "");
         let good: [&[(&str, &str)]; 5] = [
             &[],
-            &[exchange, ("x-delivery-limit", "8"), ("x-message-ttl", "1")],
+            &[exchange, ("x-delivery-limit", "12"), ("x-message-ttl", "1")],
             // A negative value means no limit.
             &[("x-delivery-limit", "-1")],
             &[("x-max-length", "10"), ("x-overflow", "reject-publish")],
@@ -398,7 +396,7 @@ mod tests {
             assert_eq!(warnings(arguments), [], "{arguments:?}");
         }
         let bad: [(&[(&str, &str)], &str); 5] = [
-            (&[exchange, ("x-delivery-limit", "7")], "after 7 returns"),
+            (&[exchange, ("x-delivery-limit", "11")], "after 11 returns"),
             (&[("x-delivery-limit", "20")], "by x-delivery-limit"),
             (&[("x-message-ttl", "1000")], "by x-message-ttl"),
             (&[("x-max-length", "10"), ("x-overflow", "drop-head")], "by x-max-length"),

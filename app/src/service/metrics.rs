@@ -102,6 +102,7 @@ const CORE: &[(&str, &str)] = &[
     (names::QUEUE_DEAD, "Dead letters in a queue of the store"),
     (names::QUEUE_FILLED, "Used fraction of the capacity of a queue of accepted work"),
     (names::PULL_CONSUMING, "1 while a NATS or SQS consumer is subscribed"),
+    (names::PULL_LAG, "Messages in NATS or SQS that are not acknowledged, including delivered ones"),
     (names::PULL_READY, "Messages in NATS or SQS that have not been delivered to any worker"),
     (names::PULL_CALLS, "Calls to NATS or SQS, by call and result"),
     (names::PULL_EXPIRED, "Deliveries whose acknowledgement deadline passed while the worker held them"),

@@ -3,10 +3,10 @@
 //! A backup is a dead letter in the store whose message is still with the broker. It is removed when the message is
 //! settled. If the broker drops the message first, the dead letter stays, and an operator can redrive it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64, xxh3_128_with_seed};
 
 use super::Worker;
 use crate::error::{StoreError, StoreErrorKind};
@@ -39,6 +39,12 @@ impl BackupId {
             add(value.as_deref());
         }
         Self(EntryId::from_bytes(hash.digest128().to_be_bytes()))
+    }
+
+    /// For a broker that identifies the messages of a queue itself.
+    pub(super) fn from_broker_id(queue: &str, broker_id: &str) -> Self {
+        let hash = xxh3_128_with_seed(broker_id.as_bytes(), xxh3_64(queue.as_bytes()));
+        Self(EntryId::from_bytes(hash.to_be_bytes()))
     }
 }
 
@@ -121,6 +127,32 @@ impl Backups {
             self.pending().retain(|id, remove| batch.get(id) != Some(remove));
         }
         result
+    }
+
+    /// Returns whether the store can hold backups, and the worker's mode uses it.
+    pub(super) fn is_supported(&self) -> bool {
+        self.store.queue().is_some() && self.flow.mode.get().uses_store()
+    }
+
+    /// Counts the scope's dead letters that may be backups. This is cheap, unlike [`find`](Self::find).
+    pub(super) async fn count_candidates(&self) -> Result<u64, StoreError> {
+        let all = self.store.call(self.store.queue_store()?.look()).await?;
+        let own = all.iter().find(|counts| counts.queue == self.flow.queue);
+        Ok(own.and_then(|counts| counts.dead.get(FOREIGN).copied()).unwrap_or(0))
+    }
+
+    /// Returns up to `max` of the backups that any process has saved with `detail`, except for released ones.
+    pub(super) async fn find(&self, detail: &str, max: usize) -> Result<HashSet<BackupId>, StoreError> {
+        let (mut rows, mut found) =
+            (self.store.rows(self.flow.queue.clone(), ListKind::Dead), HashSet::new());
+        while found.len() < max
+            && let Some(row) = rows.next().await?
+        {
+            found.extend((row.history.last_error.as_deref() == Some(detail)).then_some(BackupId(row.id)));
+        }
+        let pending = self.pending();
+        found.retain(|id| pending.get(id) != Some(&Remove::All));
+        Ok(found)
     }
 
     async fn remove(&self, batch: &HashMap<BackupId, Remove>) -> Result<(), StoreError> {

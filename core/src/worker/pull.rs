@@ -13,11 +13,13 @@
 //! - **Redeliveries** of a message that the worker still holds only replace its receipt.
 //! - **Waits.** A requeue uses up one of the broker's deliveries. So a message waits in the process if it is ordered,
 //!   if the wait is within the policy's [`max_wait`](crate::Policy::max_wait), or if half of its deliveries are used.
-//! - **Shutdown.** Unfinished messages are requeued. Ordered ones go last, in their original order, after all handlers
-//!   have ended and all acknowledgements are sent.
+//! - **Delivery limits.** A message that the broker may stop delivering is backed up among the store's dead letters
+//!   until it is settled. See [`Subscription::max_deliveries`].
+//! - **Shutdown.** An open fetch may finish, and unfinished messages are requeued. Ordered ones go last, after all
+//!   handlers have ended and all acknowledgements are sent.
 
 // `fetch` receives as many messages as `demand` allows, and registers them in `held`. `source` passes them to the
-// worker and records its decisions there. `calls` sends what is due to the broker.
+// worker and records its decisions there. `calls` sends what is due to the broker, and `rescue` writes the backups.
 mod calls;
 mod client;
 mod collect;
@@ -25,6 +27,7 @@ mod demand;
 mod fetch;
 mod held;
 mod lag;
+mod rescue;
 mod source;
 
 use std::fmt;
@@ -39,7 +42,8 @@ use self::source::Consumer;
 use super::{Adapter, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError};
 
 pub use client::{
-    EntryResults, PullClient, PullError, PullErrorKind, Pulled, Receipt, Subscription, deliveries_needed,
+    Backlog, EntryResults, PullClient, PullError, PullErrorKind, Pulled, Receipt, Subscription,
+    deliveries_needed,
 };
 pub use collect::{CollectError, Moved, PullCollector};
 
@@ -167,11 +171,13 @@ fn run(
     Box::pin(async move {
         let consumer = Arc::new(Consumer::new(&worker, client));
         let (sender, source) = source::channel(&consumer);
-        let fetching = spawn(&consumer, fetch::run(Arc::clone(&consumer), sender));
+        let fetching = spawn(&consumer, fetch::run(Arc::clone(&worker), Arc::clone(&consumer), sender));
+        let rescuing = spawn(&consumer, rescue::run(Arc::clone(&consumer)));
         let calling = spawn(&consumer, calls::run(Arc::clone(&consumer)));
         let worked = spawn(&consumer, async move { worker.run(source, shutdown).await }).await;
         let fetched = fetching.await;
         consumer.drained.raise();
+        rescuing.await.map_err(WorkerError::Panicked)?;
         calling.await.map_err(WorkerError::Panicked)?;
         let summary = worked.map_err(WorkerError::Panicked)??;
         fetched.map_err(WorkerError::Panicked)??;

@@ -17,5 +17,7 @@ mod faults;
 mod fixture;
 mod login;
 mod relay;
+mod restarts;
 mod settings;
+mod subjects;
 mod workers;

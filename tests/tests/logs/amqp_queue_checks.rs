@@ -64,7 +64,7 @@ async fn worker_warns_only_about_unsafe_queue_arguments() {
         &[
             quorum(),
             exchange(),
-            limit(8),
+            limit(12),
             ("x-overflow", text("reject-publish")),
             ("x-single-active-consumer", AMQPValue::Boolean(true)),
         ],

@@ -4,6 +4,7 @@ mod capacity;
 mod deadlines;
 mod lifecycle;
 mod model;
+mod restarts;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use super::client::{CALL_TIMEOUT, EntryResults, PullError, PullErrorKind, Receipt, per_entry, with_timeout};
+use super::client::{
+    CALL_TIMEOUT, CLOSE_TIMEOUT, EntryResults, PullError, PullErrorKind, Receipt, per_entry, with_timeout,
+};
 use super::held::{Batch, Grant, Sweep};
 use super::source::Consumer;
 use crate::clock::timeout;
@@ -21,9 +23,6 @@ const ACKS_ISSUE_DURATION: Duration = Duration::from_secs(60);
 const MAX_CALLS: usize = 16;
 const MAX_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// At shutdown, the time for the last acknowledgements, and again for the requeues. With the default drain period,
-/// both fit into the 30 s that orchestrators usually allow.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Runs until the worker has ended and its messages are acknowledged or requeued.
 pub(super) async fn run(consumer: Arc<Consumer>) {
@@ -134,8 +133,8 @@ fn report(consumer: &Consumer, Sweep { expired, newly_expired, on_last_delivery,
     health.set_degraded(DEADLINES_ISSUE, deadlines);
     let deliveries = (on_last_delivery > 0).then(|| {
         format!(
-            "{on_last_delivery} messages of {queue:?} have reached the broker's delivery limit, and are not \
-             redelivered if this worker stops before it has finished them; raise or remove the limit"
+            "{on_last_delivery} messages of {queue:?} have reached the broker's delivery limit, and need a \
+             redrive if this worker stops before it has finished them; raise or remove the limit"
         )
     });
     health.set_degraded(DELIVERIES_ISSUE, deliveries);

@@ -15,11 +15,17 @@ use crate::policy::{Backoff, Policy};
 /// How long the broker may take to respond.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(30);
+/// At shutdown, the time for the last acknowledgements and backups, and again for the requeues. With the default drain
+/// period, both fit into the 30 s that orchestrators usually allow.
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The wait of a fetch whose end something else may have to wait for.
 pub(super) const SHORT_WAIT: Duration = Duration::from_secs(1);
 pub(super) const BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(100), factor: 2.0, max: Duration::from_secs(5) };
 const MIN_DEADLINE: Duration = Duration::from_millis(100);
+/// The crashes that use a delivery without counting towards `max_crashes`: two before the message runs in isolation,
+/// and one that leaves no record in a single-write inbox.
+const UNCOUNTED_CRASHES: u32 = 3;
 
 /// The broker's handle for one delivery of a message, such as a receipt handle or a reply subject.
 pub type Receipt = Arc<str>;
@@ -67,8 +73,36 @@ pub trait PullClient: Send + Sync + 'static {
     /// Returns the number of messages that wait for a consumer, or `None` if this client may not read it.
     async fn lag(&self) -> Result<Option<u64>, PullError>;
 
+    /// Like [`lag`](Self::lag), but also counts the messages that were delivered and are not acknowledged. The default
+    /// implementation reports none of those.
+    async fn backlog(&self) -> Result<Option<Backlog>, PullError> {
+        Ok(self.lag().await?.map(|ready| Backlog::new(ready, 0)))
+    }
+
     /// Disconnects after the last call. The default implementation does nothing.
     async fn close(&self) {}
+}
+
+/// The unfinished messages of a queue. The sum of both counts is the consumer lag.
+///
+/// ```
+/// assert_eq!(einmal::worker::pull::Backlog::new(0, 200).unacknowledged, 200);
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Backlog {
+    /// The messages that wait for a consumer.
+    pub ready: u64,
+    /// The messages that any worker holds, or that wait for their redelivery.
+    pub unacknowledged: u64,
+}
+
+impl Backlog {
+    /// Creates a backlog with these counts.
+    #[must_use]
+    pub const fn new(ready: u64, unacknowledged: u64) -> Self {
+        Self { ready, unacknowledged }
+    }
 }
 
 /// A fetched message.
@@ -93,6 +127,9 @@ pub struct Pulled {
     pub receipt: Receipt,
     /// The message.
     pub delivery: Delivery,
+    /// The message's position in the queue. Set it if the broker redelivers before it delivers new messages, but in any
+    /// order. An ordered worker then fetches all waiting redeliveries, within its limits, and sorts them.
+    pub sequence: Option<u64>,
 }
 
 impl Pulled {
@@ -105,7 +142,7 @@ impl Pulled {
         delivery_count: Option<u32>,
     ) -> Self {
         let delivery = delivery.with_attempt_hint(delivery_count).with_redelivered(delivery_count != Some(1));
-        Self { broker_id: broker_id.into(), receipt: receipt.into(), delivery }
+        Self { broker_id: broker_id.into(), receipt: receipt.into(), delivery, sequence: None }
     }
 }
 
@@ -129,12 +166,19 @@ pub struct Subscription {
     /// The time after a delivery that no extension or requeue delay may exceed. By default there is no limit.
     pub max_hold: Option<Duration>,
     /// The number of deliveries after which the broker stops delivering a message. By default there is no limit.
+    ///
+    /// The worker backs up the last two deliveries of a redelivered message among the store's dead letters, and starts
+    /// to fetch only when its store is available.
     pub max_deliveries: Option<u32>,
+    /// Whether the broker moves a message to a dead-letter queue at `max_deliveries`. The worker then backs up only the
+    /// last deliveries that it holds at shutdown. The default is `false`.
+    pub has_dead_letter_queue: bool,
     /// The maximum number of entries in a call. The default is 256.
     pub max_batch: usize,
     /// The maximum number of concurrent fetches. The default is 1. Raise it only if that can't reorder a key.
     pub max_fetches: usize,
-    /// The wait of an idle worker's fetch. The default is 20 s. Other fetches wait for at most 1 s.
+    /// The wait of an idle worker's fetch, unless its drain period is shorter. The default is 20 s. Other fetches
+    /// wait for at most 1 s.
     pub max_wait: Duration,
     /// How often the lag is read. The default is 5 s.
     pub lag_interval: Duration,
@@ -150,6 +194,7 @@ impl Subscription {
             deadline,
             max_hold: None,
             max_deliveries: None,
+            has_dead_letter_queue: false,
             max_batch: 256,
             max_fetches: 1,
             max_wait: Duration::from_secs(20),
@@ -182,14 +227,15 @@ impl Subscription {
 }
 
 /// Returns the number of deliveries that a broker should allow, so that it does not stop delivering a message before
-/// `policy` dead-letters it.
+/// `policy` dead-letters it. At worst, a message fails all attempts but one, then crashes its worker until that limit
+/// is reached, and is delivered once more. Restarts use further deliveries.
 ///
 /// ```
-/// assert_eq!(einmal::worker::pull::deliveries_needed(&einmal::Policy::default()), 10);
+/// assert_eq!(einmal::worker::pull::deliveries_needed(&einmal::Policy::default()), 13);
 /// ```
 #[must_use]
 pub const fn deliveries_needed(policy: &Policy) -> u32 {
-    policy.rules().max_failures.saturating_add(policy.rules().max_crashes)
+    policy.rules().max_failures.saturating_add(policy.rules().max_crashes).saturating_add(UNCOUNTED_CRASHES)
 }
 
 /// What the worker does about a [`PullError`].

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::source::Consumer;
 use crate::worker::ordering::LaneId;
-use crate::worker::{Lanes, Shared};
+use crate::worker::{Lanes, Limits, Shared};
 
 /// The prefetch is the number of quick messages that were settled in this time.
 const PREFETCH_WINDOW: Duration = Duration::from_millis(250);
@@ -50,6 +50,12 @@ impl Load {
         }
     }
 
+    /// Returns how many more messages fit into `limits`.
+    pub(super) fn capacity(&self, limits: Limits) -> usize {
+        let by_size = limits.bytes.saturating_sub(self.bytes).div_ceil(self.expected_size.max(1));
+        limits.deliveries.saturating_sub(self.messages).min(by_size)
+    }
+
     pub(super) fn record_settled(&mut self, received_at: Duration, now: Duration) {
         self.advance(now);
         self.quick.0 += usize::from(now.saturating_sub(received_at) < QUICK);
@@ -87,8 +93,7 @@ impl Demand {
             return 0;
         }
         let (max_batch, load) = (held.subscription.max_batch, &mut held.load);
-        let by_size = limits.bytes.saturating_sub(load.bytes).div_ceil(load.expected_size.max(1));
-        let capacity = limits.deliveries.saturating_sub(load.messages).min(by_size);
+        let capacity = load.capacity(limits);
         let per_slot = consumer.shared.batch(flow.mode.get()).map_or(1, |(size, _)| size);
         let prefetch = load.prefetch(now);
         // A message or lane that waits for its retry needs no slot. In a single lane, it blocks all others.

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::client::{
-    BACKOFF, CALL_TIMEOUT, PullError, PullErrorKind, SHORT_WAIT, SUBSCRIBE_TIMEOUT, Subscription,
+    BACKOFF, CALL_TIMEOUT, PullError, PullErrorKind, Pulled, SHORT_WAIT, SUBSCRIBE_TIMEOUT, Subscription,
     with_timeout,
 };
 use super::demand::Demand;
@@ -16,28 +17,46 @@ use super::lag;
 use super::source::{Consumer, Sender};
 use crate::check::log_finding;
 use crate::clock::{jittered, timeout};
-use crate::worker::Lanes;
+use crate::worker::{Lanes, Worker};
 
 const BROKER_ISSUE: &str = "broker";
 /// How often a worker without capacity checks for changes that don't wake it, such as a message that begins to wait.
 const CAPACITY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often any other worker checks whether it was paused or resumed.
 const PAUSE_INTERVAL: Duration = Duration::from_millis(250);
-/// How long open fetches may continue at shutdown. The messages of a dropped fetch stay hidden until their deadline.
-const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long open fetches may continue at shutdown, beyond their wait. The broker may still assign messages to a dropped
+/// fetch, which then stay hidden until their deadline.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+const STORE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Fetches until the worker shuts down, or the client fails permanently.
-pub(super) async fn run(consumer: Arc<Consumer>, sender: Sender) -> Result<(), PullError> {
+pub(super) async fn run(
+    worker: Arc<Worker>,
+    consumer: Arc<Consumer>,
+    sender: Sender,
+) -> Result<(), PullError> {
     let (health, closing) = (&consumer.shared.health, &consumer.shared.closing);
     health.fail_readiness(BROKER_ISSUE, format!("not subscribed to {:?} yet", consumer.queue));
-    let mut fetcher =
-        Fetcher { consumer: &consumer, sender: &sender, demand: Demand::default(), failures: 0 };
+    let wait_ends_at = &watch::Sender::new(Duration::ZERO);
+    let mut fetcher = Fetcher {
+        worker: &worker,
+        wait_ends_at,
+        consumer: &consumer,
+        sender: &sender,
+        demand: Demand::default(),
+        failures: 0,
+    };
     let result = tokio::select! {
         biased;
         result = fetcher.run() => result,
         () = async {
             closing.raised().await;
-            consumer.clock().sleep(STOP_TIMEOUT).await;
+            consumer.clock().sleep(SHORT_WAIT).await;
+            let left = wait_ends_at.borrow().saturating_sub(consumer.now());
+            if !left.is_zero() {
+                tracing::info!(queue = %consumer.queue, ?left, "waiting for the end of the long poll");
+            }
+            consumer.clock().sleep(left + STOP_TIMEOUT).await;
         } => Ok(()),
     };
     if let Err(error) = &result {
@@ -51,6 +70,9 @@ pub(super) async fn run(consumer: Arc<Consumer>, sender: Sender) -> Result<(), P
 }
 
 struct Fetcher<'a> {
+    worker: &'a Worker,
+    /// When the wait of the latest fetch ends.
+    wait_ends_at: &'a watch::Sender<Duration>,
     consumer: &'a Consumer,
     sender: &'a Sender,
     demand: Demand,
@@ -101,10 +123,18 @@ impl Fetcher<'_> {
         }
         consumer.call_due.notify_one();
         consumer.started.raised().await;
-        if self.failures == 0 {
-            self.report_consuming();
-        }
         Ok(subscription)
+    }
+
+    /// Without this wait, each restart during a store outage would use up deliveries, and could not back them up.
+    async fn wait_for_store(&self) {
+        let consumer = self.consumer;
+        while let Err(error) = self.worker.check_store().await {
+            let reason =
+                format!("not consuming {:?} while the store is unavailable: {error}", consumer.queue);
+            consumer.shared.health.fail_readiness(BROKER_ISSUE, reason);
+            consumer.clock().sleep(STORE_CHECK_INTERVAL).await;
+        }
     }
 
     fn report_consuming(&self) {
@@ -123,6 +153,16 @@ impl Fetcher<'_> {
     async fn consume(&mut self, subscription: &Subscription) -> Result<(), PullError> {
         let consumer = self.consumer;
         let (closing, pause) = (&consumer.shared.closing, &consumer.shared.flow.pause);
+        if subscription.max_deliveries.is_some()
+            && closing.token().run_until_cancelled(self.wait_for_store()).await.is_none()
+        {
+            return Ok(());
+        }
+        if self.failures == 0 {
+            self.report_consuming();
+        }
+        // A shutdown waits for the long poll, so it must fit into the drain period. SQS waits for whole seconds.
+        let idle_wait = Duration::from_secs(consumer.config.drain.as_secs()).max(SHORT_WAIT);
         let max_fetches =
             if consumer.config.lanes == Lanes::Partition { 1 } else { subscription.max_fetches };
         let (mut fetches, mut stop) = (FuturesUnordered::new(), closing.token().child_token());
@@ -134,10 +174,10 @@ impl Fetcher<'_> {
             while fetches.len() < concurrency
                 && let count @ 1.. = self.demand.next_fetch(consumer, requested)
             {
-                // A long poll that outlived the worker would take the messages that it requeues at shutdown.
+                // At shutdown, held messages are requeued only after the last fetch, which would take them back.
                 let is_idle = concurrency == 1 && self.failures == 0 && consumer.held().load.messages == 0;
-                let wait =
-                    if is_idle { subscription.max_wait } else { subscription.max_wait.min(SHORT_WAIT) };
+                let wait = subscription.max_wait.min(if is_idle { idle_wait } else { SHORT_WAIT });
+                self.wait_ends_at.send_replace(consumer.now() + wait);
                 let fetch = fetch(consumer, self.sender, count, wait, stop.clone());
                 fetches.push(async move { (count, fetch.await) });
                 requested += count;
@@ -175,28 +215,61 @@ impl Fetcher<'_> {
 }
 
 /// Fetches up to `max` messages, passes them to the worker, and returns their number.
+///
+/// An ordered worker continues until the broker has no more redeliveries, because earlier messages may be among them.
+/// NATS redelivers in the order of the requeues, so a worker that returns part of a backlog puts it behind the rest.
 async fn fetch(
     consumer: &Consumer,
     sender: &Sender,
-    max: usize,
-    wait: Duration,
+    mut max: usize,
+    mut wait: Duration,
     stop: CancellationToken,
 ) -> Result<usize, PullError> {
-    let (began, call) = (consumer.now(), consumer.client.fetch(max, wait, &stop));
+    let (mut arrived, mut count) = (Vec::new(), 0);
+    let is_unsorted =
+        |pulled: &Pulled| pulled.sequence.is_some() && pulled.delivery.redelivered() == Some(true);
+    let result = loop {
+        let (messages, at) = match request(consumer, max, wait, &stop).await {
+            Ok(response) => response,
+            Err(error) => break Err(error),
+        };
+        let may_have_more = consumer.config.lanes != Lanes::None && messages.last().is_some_and(is_unsorted);
+        count += messages.len();
+        arrived.extend(sender.register(messages, at).await);
+        if !may_have_more || arrived.is_empty() || consumer.shared.closing.is_raised() {
+            break Ok(count);
+        }
+        let (held, limits) = (consumer.held(), consumer.config.limits);
+        (max, wait) =
+            (held.load.capacity(limits).min(held.subscription.max_batch).min(count), Duration::ZERO);
+        if max == 0 || count >= limits.deliveries {
+            break Ok(count);
+        }
+    };
+    sender.send(arrived);
+    result
+}
+
+/// Makes one call, and returns its messages with the time at which their deadlines began.
+async fn request(
+    consumer: &Consumer,
+    max: usize,
+    wait: Duration,
+    stop: &CancellationToken,
+) -> Result<(Vec<Pulled>, Duration), PullError> {
+    let (began, call) = (consumer.now(), consumer.client.fetch(max, wait, stop));
     let result = with_timeout(consumer.clock(), wait.saturating_add(CALL_TIMEOUT), call).await;
     consumer.count_call("fetch", result.as_ref().err());
     let (messages, now) = (result?, consumer.now());
-    let count = messages.len();
-    if count > 0 {
-        *consumer.empty_since() = None;
-        // If the process was frozen, the deadlines began long before it read the response.
-        sender.send(messages, now.min((began + SHORT_WAIT).saturating_add(wait)));
-    } else {
+    if messages.is_empty() {
         consumer.empty_since().get_or_insert(began);
         // A broker that does not wait must not cause a busy loop.
         if let Some(rest) = (began + CAPACITY_INTERVAL).checked_sub(now) {
             timeout(consumer.clock(), rest, stop.cancelled()).await;
         }
+    } else {
+        *consumer.empty_since() = None;
     }
-    Ok(count)
+    // If the process was frozen, the deadlines began long before it read the response.
+    Ok((messages, now.min((began + SHORT_WAIT).saturating_add(wait))))
 }

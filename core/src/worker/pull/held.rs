@@ -144,16 +144,18 @@ impl Held {
         self.acks.len() + self.failed_acks.len()
     }
 
-    /// Registers a delivery and returns its number. For a message that is held already, it only replaces the receipt.
-    pub(super) fn receive(&mut self, pulled: &Pulled, lane: Option<LaneId>, at: Duration) -> Option<u64> {
+    /// Registers a delivery and returns its message's number, and whether the message is new. For a message that is held
+    /// already, it only replaces the receipt.
+    pub(super) fn receive(&mut self, pulled: &Pulled, lane: Option<LaneId>, at: Duration) -> (u64, bool) {
         let grant = Grant::new(pulled, &self.subscription, at);
-        if let Some(number) = self.numbers.get(&pulled.broker_id) {
+        if let Some(number) = self.numbers.get(&pulled.broker_id)
+            && let Some(Message { grant: held, .. }) = self.messages.get_mut(number)
+        {
             // Concurrent fetches can return out of order.
-            let held = &mut self.messages.get_mut(number)?.grant;
             if grant.delivery_count >= held.delivery_count {
                 *held = Grant { claim: held.claim.take().filter(|claim| !claim.is_lost()), ..grant };
             }
-            return None;
+            return (*number, false);
         }
         let (broker_id, size) = (Arc::clone(&pulled.broker_id), pulled.delivery.size());
         self.last_number += 1;
@@ -161,7 +163,7 @@ impl Held {
         self.numbers.insert(Arc::clone(&broker_id), self.last_number);
         let message = Message { broker_id, grant, lane, size, received_at: at, is_extending: false };
         self.messages.insert(self.last_number, message);
-        Some(self.last_number)
+        (self.last_number, true)
     }
 
     pub(super) fn watch_claim(&mut self, number: u64, claim: &ClaimWatch) {

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use super::client::{CALL_TIMEOUT, SHORT_WAIT, with_timeout};
+use super::client::{Backlog, CALL_TIMEOUT, SHORT_WAIT, with_timeout};
 use super::source::Consumer;
 use crate::names;
 
@@ -12,30 +12,26 @@ const STARVED_ISSUE: &str = "no deliveries";
 const STARVED_AFTER: Duration = Duration::from_secs(40);
 
 /// Runs while the worker is subscribed. Dropping it withdraws its reports.
-#[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
 pub(super) async fn monitor(consumer: &Consumer, interval: Duration) -> Infallible {
     let (health, queue) = (&consumer.shared.health, &consumer.queue);
     scopeguard::defer! {
         consumer.set_consuming(false);
-        health.set_lag(None, true);
+        report(consumer, None);
         [LAG_ISSUE, STARVED_ISSUE].into_iter().for_each(|issue| health.clear(issue));
     }
     let (mut last_ready, mut last_progress) = (0, consumer.now());
     loop {
         consumer.set_consuming(true);
-        let result = with_timeout(consumer.clock(), CALL_TIMEOUT, consumer.client.lag()).await;
+        let result = with_timeout(consumer.clock(), CALL_TIMEOUT, consumer.client.backlog()).await;
         let error = result.as_ref().err();
         consumer.count_call("lag", error);
         health.set_degraded(
             LAG_ISSUE,
             error.map(|error| format!("the lag of {queue:?} can't be read: {error}")),
         );
-        let lag = result.ok().flatten();
-        health.set_lag(lag, true);
-        if let Some(lag) = lag {
-            metrics::gauge!(names::PULL_READY, "broker" => consumer.client.broker(), "queue" => queue.clone()).set(lag as f64);
-        }
-        let (ready, now) = (lag.unwrap_or_default(), consumer.now());
+        let backlog = result.ok().flatten();
+        report(consumer, backlog);
+        let (ready, now) = (backlog.map_or(0, |backlog| backlog.ready), consumer.now());
         // It is normal to receive nothing while other workers take the messages.
         if last_ready == 0 || ready < last_ready {
             last_progress = now;
@@ -52,4 +48,20 @@ pub(super) async fn monitor(consumer: &Consumer, interval: Duration) -> Infallib
         health.set_degraded(STARVED_ISSUE, reason);
         consumer.clock().sleep(interval.max(SHORT_WAIT)).await;
     }
+}
+
+/// A gauge can't be removed, so a count that is no longer known becomes NaN instead of keeping its last value.
+#[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
+fn report(consumer: &Consumer, backlog: Option<Backlog>) {
+    let health = &consumer.shared.health;
+    let lag = backlog.map(|backlog| backlog.ready.saturating_add(backlog.unacknowledged));
+    if lag.or(health.lag().0).is_some() {
+        for (name, count) in
+            [(names::PULL_LAG, lag), (names::PULL_READY, backlog.map(|backlog| backlog.ready))]
+        {
+            metrics::gauge!(name, "broker" => consumer.client.broker(), "queue" => consumer.queue.clone())
+                .set(count.map_or(f64::NAN, |count| count as f64));
+        }
+    }
+    health.set_lag(lag, true);
 }

@@ -8,6 +8,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::client::{PullClient, PullError, PullErrorKind, Pulled};
 use super::held::Held;
+use super::rescue::Rescue;
 use crate::cancellation::Signal;
 use crate::clock::Clock;
 use crate::names;
@@ -19,6 +20,7 @@ pub(super) struct Consumer {
     pub(super) client: Arc<dyn PullClient>,
     pub(super) queue: Arc<str>,
     held: Mutex<Held>,
+    pub(super) rescue: Rescue,
     /// Since when every fetch has returned nothing.
     empty_since: Mutex<Option<Duration>>,
     pub(super) capacity_freed: Notify,
@@ -37,6 +39,7 @@ impl Consumer {
             shared: Arc::clone(&worker.shared),
             config: worker.config,
             queue: client.queue().into(),
+            rescue: Rescue::new(worker, client.queue().into()),
             client,
             held: Mutex::new(Held::new()),
             empty_since: Mutex::default(),
@@ -94,19 +97,38 @@ pub(super) struct Sender {
     sender: mpsc::UnboundedSender<Incoming<PullAck>>,
 }
 
+/// Messages that are held, but not passed to the worker yet, each with its [sequence](Pulled::sequence).
+pub(super) type Arrived = Vec<(Option<u64>, Incoming<PullAck>)>;
+
 impl Sender {
-    /// Registers messages whose deadlines began at the time `at`, and passes the new ones to the worker.
-    pub(super) fn send(&self, messages: Vec<Pulled>, at: Duration) {
-        let (lanes, mut held) = (self.consumer.config.lanes, self.consumer.held());
-        let register = |pulled: Pulled| {
-            Some((held.receive(&pulled, lanes.lane_id(&pulled.delivery), at)?, pulled.delivery))
-        };
-        let new: Vec<_> = messages.into_iter().filter_map(register).collect();
-        // If the worker has ended, the ack is dropped here, which takes the lock.
-        drop(held);
-        for (number, delivery) in new {
-            let ack = PullAck { consumer: Arc::clone(&self.consumer), number: Some(number) };
-            let _ = self.sender.send(Incoming { delivery, assignment: self.assignment.clone(), ack });
+    /// Registers messages whose deadlines began at the time `at`, backs up those that need it, and returns the new ones.
+    pub(super) async fn register(&self, messages: Vec<Pulled>, at: Duration) -> Arrived {
+        let (consumer, mut arrived, mut needs_backup) = (&self.consumer, Vec::new(), false);
+        {
+            let mut held = consumer.held();
+            for pulled in messages {
+                let (number, is_new) =
+                    held.receive(&pulled, consumer.config.lanes.lane_id(&pulled.delivery), at);
+                needs_backup |= consumer.rescue.receive(number, &pulled, &held.subscription);
+                if is_new {
+                    let ack = PullAck { consumer: Arc::clone(consumer), number: Some(number) };
+                    let incoming =
+                        Incoming { delivery: pulled.delivery, assignment: self.assignment.clone(), ack };
+                    arrived.push((pulled.sequence, incoming));
+                }
+            }
+        }
+        if needs_backup {
+            consumer.rescue.save().await;
+        }
+        arrived
+    }
+
+    /// Passes messages to the worker, in the order of the queue.
+    pub(super) fn send(&self, mut arrived: Arrived) {
+        arrived.sort_by_key(|(sequence, _)| *sequence);
+        for (_, incoming) in arrived {
+            let _ = self.sender.send(incoming);
         }
     }
 }
@@ -140,6 +162,7 @@ impl Ack for PullAck {
         if let Some(number) = self.number.take() {
             let now = self.consumer.now();
             self.consumer.held().settle(number, now);
+            self.consumer.rescue.settle(number);
             self.consumer.capacity_freed.notify_one();
         }
     }
@@ -149,6 +172,7 @@ impl Ack for PullAck {
         let Self { consumer, number } = self;
         let at = consumer.now().saturating_add(delay);
         delay > consumer.shared.flow.policy.max_wait()
+            && !number.is_some_and(|number| consumer.rescue.is_at_risk(number))
             && number.take_if(|number| consumer.held().try_requeue(*number, at)).is_some()
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 
 use async_trait::async_trait;
-use einmal::worker::pull::{EntryResults, PullAdapter, PullClient, Pulled, Receipt, Subscription};
+use einmal::worker::pull::{Backlog, EntryResults, PullAdapter, PullClient, Pulled, Receipt, Subscription};
 use einmal::worker::{Adapter, Chosen};
 use einmal::{
     DeadLetter, DeadLetterError, DeadLetters, Delivery, InvalidSetting, Position, Settings, SystemClock,
@@ -29,6 +29,8 @@ pub(super) struct Stored {
     delivery: Delivery,
     deliveries: u32,
     delivered_at: Duration,
+    /// The position of its latest requeue in the log.
+    requeued: Option<usize>,
     pub(super) visible_at: Duration,
 }
 
@@ -50,6 +52,10 @@ pub(super) struct State {
     pub(super) is_blocked: bool,
     /// The numbers of the fetches that return nothing although messages are ready, counted from 1.
     pub(super) empty_fetches: BTreeSet<usize>,
+    /// Whether requeued messages return in the order of their requeues, as in NATS.
+    pub(super) has_redelivery_queue: bool,
+    /// Whether a long poll can't be withdrawn, as in SQS.
+    pub(super) ignores_stop: bool,
     pub(super) refuses_dead_letters: bool,
     dead_letters: Vec<Vec<u8>>,
 }
@@ -77,6 +83,8 @@ impl Model {
             entry_errors: BTreeMap::new(),
             is_blocked: false,
             empty_fetches: BTreeSet::new(),
+            has_redelivery_queue: false,
+            ignores_stop: false,
             refuses_dead_letters: false,
             dead_letters: Vec::new(),
         };
@@ -92,8 +100,13 @@ impl Model {
             .with_key(Some(key.to_owned().into()))
             .with_headers(id.iter().map(|id| header("message-id", id)).collect());
         let state = &mut *self.state();
-        let stored =
-            Stored { delivery, deliveries: 0, delivered_at: Duration::ZERO, visible_at: Duration::ZERO };
+        let stored = Stored {
+            delivery,
+            deliveries: 0,
+            requeued: None,
+            delivered_at: Duration::ZERO,
+            visible_at: Duration::ZERO,
+        };
         state.messages.insert(state.published, stored);
         state.published += 1;
         self.changed.notify_waiters();
@@ -110,19 +123,26 @@ impl Model {
     }
 
     fn take(&self, max: usize) -> Vec<Pulled> {
-        let (now, State { messages, log, subscription, is_blocked, .. }) =
+        let (now, State { messages, log, subscription, is_blocked, has_redelivery_queue, .. }) =
             (self.clock.monotonic(), &mut *self.state());
         let limit = if *is_blocked { 0 } else { subscription.max_deliveries.unwrap_or(u32::MAX) };
         let visible =
             messages.iter_mut().filter(|(_, stored)| stored.visible_at <= now && stored.deliveries < limit);
+        let mut visible = Vec::from_iter(visible);
+        if *has_redelivery_queue {
+            visible.sort_by_key(|(_, stored)| stored.requeued.unwrap_or(usize::MAX));
+        }
         let deliver = |(number, stored): (&usize, &mut Stored)| {
             stored.deliveries += 1;
             (stored.delivered_at, stored.visible_at) = (now, now + subscription.deadline);
             log.push((Call::Fetch, *number));
             let receipt = format!("{number}/{}", stored.deliveries);
-            Pulled::new(number.to_string(), receipt, stored.delivery.clone(), Some(stored.deliveries))
+            let mut pulled =
+                Pulled::new(number.to_string(), receipt, stored.delivery.clone(), Some(stored.deliveries));
+            pulled.sequence = has_redelivery_queue.then_some(*number as u64);
+            pulled
         };
-        visible.take(max).map(deliver).collect()
+        visible.into_iter().take(max).map(deliver).collect()
     }
 
     fn apply(&self, call: Call, receipt: &str, delay: Duration) -> Result<(), PullError> {
@@ -144,6 +164,7 @@ impl Model {
             state.violations.push(format!("{call:?} of {receipt} beyond the maximum hold"));
         } else {
             stored.visible_at = now + delay;
+            stored.requeued = (call == Call::Requeue).then_some(state.log.len());
             self.changed.notify_waiters();
         }
         Ok(())
@@ -177,6 +198,7 @@ impl PullClient for Model {
         if self.state().empty_fetches.contains(&number) {
             return Ok(Vec::new());
         }
+        let can_withdraw = wait > SECOND && !self.state().ignores_stop;
         let mut waited = self.clock.sleep(wait);
         loop {
             let (changed, messages) = (self.changed.notified(), self.take(max));
@@ -185,7 +207,7 @@ impl PullClient for Model {
             }
             tokio::select! {
                 biased;
-                () = stop.cancelled(), if wait > SECOND => return Ok(messages),
+                () = stop.cancelled(), if can_withdraw => return Ok(messages),
                 () = &mut waited => return Ok(messages),
                 () = changed => {}
                 () = self.clock.sleep(SECOND) => {}
@@ -211,6 +233,11 @@ impl PullClient for Model {
     async fn lag(&self) -> Result<Option<u64>, PullError> {
         let now = self.clock.monotonic();
         Ok(Some(self.state().messages.values().filter(|stored| stored.visible_at <= now).count() as u64))
+    }
+
+    async fn backlog(&self) -> Result<Option<Backlog>, PullError> {
+        let all = self.state().messages.len() as u64;
+        Ok(self.lag().await?.map(|ready| Backlog::new(ready, all.saturating_sub(ready))))
     }
 }
 
