@@ -46,6 +46,7 @@ pub fn environment(endpoint: &str) -> Vec<(&'static str, String)> {
         ("AWS_ENDPOINT_URL", require_loopback(endpoint)),
         ("AWS_ENDPOINT_URL_SQS", endpoint),
         ("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "false"),
+        ("NO_PROXY", "localhost,127.0.0.0/8,::1"),
         ("AWS_REGION", REGION),
         ("AWS_ACCESS_KEY_ID", DUMMY_KEY),
         ("AWS_SECRET_ACCESS_KEY", DUMMY_KEY),

@@ -74,6 +74,7 @@ impl SqsConfigBuilder {
     }
 
     /// Sets the duration of an idle worker's long poll, in whole seconds from 1 s to 20 s. The default is 20 s.
+    /// A shutdown waits for the poll, so a worker shortens it to its drain period.
     pub fn wait_time(self, wait_time: Duration) -> Self {
         Self(SqsConfig { wait_time, ..self.0 })
     }

@@ -98,7 +98,7 @@ impl SqsDeadLetters {
         added.extend(dead_letter.headers().into_iter().map(|(name, value)| header(name, value)));
         added.extend(delivery.key().map(|key| header(KEY, key.clone())));
 
-        let group = delivery.key().map_or(id.as_bytes(), AsRef::as_ref);
+        let group = queue.is_fifo().then(|| delivery.key().map_or(id.as_bytes(), AsRef::as_ref));
         // A FIFO queue silently drops a repeated deduplication ID. The dead letter's ID alone would repeat for equal
         // payloads without a message ID, and when such a message fails again after a redrive.
         let unique =

@@ -36,6 +36,7 @@ const MAX_CONCURRENCY: usize = 128;
 pub struct SqsDestination {
     queue: Queue,
     policy: DeliveryPolicy,
+    is_fair: bool,
 }
 
 impl SqsDestination {
@@ -44,6 +45,7 @@ impl SqsDestination {
         SqsDestinationBuilder(Self {
             queue: Queue::new(client, &queue.into()),
             policy: DeliveryPolicy::default(),
+            is_fair: false,
         })
     }
 }
@@ -57,6 +59,12 @@ impl SqsDestinationBuilder {
     /// Sets the delivery policy. Its concurrency (`at_once`) is capped at 128.
     pub fn policy(self, policy: DeliveryPolicy) -> Self {
         Self(SqsDestination { policy, ..self.0 })
+    }
+
+    /// Sets whether a standard queue also gets each message's [key](Outgoing::key) as its group, which SQS fair queues
+    /// use to identify a tenant. The default is `false`, because imitations of SQS may refuse such a message.
+    pub fn fair_queue(self, is_fair: bool) -> Self {
+        Self(SqsDestination { is_fair, ..self.0 })
     }
 
     /// Validates the settings, without sending a request.
@@ -94,7 +102,8 @@ impl Destination for SqsDestination {
         );
         headers.extend(message.headers().map(|(name, value)| header(name, value.clone())));
 
-        let group = message.key().map_or(id.as_bytes(), AsRef::as_ref);
+        let key: Option<&[u8]> = message.key().map(AsRef::as_ref);
+        let group = if queue.is_fifo() { key.or(Some(id.as_bytes())) } else { key.filter(|_| self.is_fair) };
         let sent = queue.send(encode(message.payload(), headers, Vec::new(), None), group, &id).await;
         sent.map_err(|error| match error.kind {
             ErrorKind::InvalidMessage => Undelivered::failed(error),

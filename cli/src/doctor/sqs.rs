@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use einmal::check::Finding;
 use einmal_sqs::{DeadLetterQueue, SqsConfig, SqsConfigBuilder as Builder};
 
 use super::{Checked, WorkerArgs};
@@ -24,6 +25,10 @@ pub(super) async fn check(args: &Args, worker: &WorkerArgs) -> Result<Checked> {
     let config = SqsConfig::builder(einmal_app::Sqs::from_env().await?.client(), &args.queue);
     let config = args.visibility_timeout.into_iter().fold(config, Builder::visibility_timeout).build()?;
     let dead_letters = args.dead_letter_queue.clone().map(DeadLetterQueue::Named);
-    let findings = Box::pin(einmal_sqs::check(&config, &worker.policy()?, dead_letters.as_ref())).await;
+    let mut findings = Box::pin(einmal_sqs::check(&config, &worker.policy()?, dead_letters.as_ref())).await;
+    if dead_letters.is_none() && !findings.iter().any(Finding::is_failure) {
+        let fix = "pass --dead-letter-queue, unless the worker puts dead letters only in its store";
+        findings.push(Finding::unchecked("dead_letters", "the worker's dead-letter queue is not known", fix));
+    }
     Ok((format!("SQS in {}", config.broker()), findings))
 }

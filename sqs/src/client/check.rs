@@ -8,16 +8,20 @@ use einmal::check::Finding;
 use einmal::worker::Lanes;
 use einmal::worker::pull::deliveries_needed;
 
-use super::error::{ErrorKind, with_timeout};
-use super::queue::Attributes;
+use super::error::{ErrorKind, SqsError, with_timeout};
+use super::queue::{Attributes, Queue};
 use crate::config::{DEFAULT_RETENTION, MAX_VISIBILITY, SqsConfig};
 use crate::dead_letter::DeadLetterQueue;
 
 const DEFAULT_VISIBILITY: Duration = Duration::from_secs(30);
+/// In seconds. With a shorter retention, an ordinary outage or pause loses messages.
+const MIN_RETENTION: u64 = 3600;
+/// The longest retention that SQS allows, in seconds.
+const MAX_RETENTION: u64 = 14 * 86_400;
 const ALLOW_ATTRIBUTES: &str = "allow sqs:GetQueueAttributes on it";
 
 /// Checks a queue and its dead-letter queue for a worker with this `policy`. It receives and changes nothing, so it
-/// cannot check the permissions to receive, delete and send.
+/// reports the permissions to receive, delete and send as unchecked.
 ///
 /// ```
 /// async fn print_findings(config: &einmal_sqs::SqsConfig) {
@@ -64,17 +68,54 @@ pub(super) async fn findings(
     let (name, mut findings) = (config.queue(), Vec::new());
     if let Some(attributes) = attributes {
         findings.push(Finding::passed("queue", format!("the queue {name:?} exists")));
-        findings.push(delivery_limit(attributes, policy));
-        findings.extend(retention(attributes, policy));
+        findings.push(delivery_limit(name, attributes, policy));
     } else {
         let found = format!("the settings and the length of the queue {name:?} can't be read");
         findings.push(Finding::unchecked("queue", found, ALLOW_ATTRIBUTES));
+        findings.push(unknown("delivery_limit", name, "RedrivePolicy"));
     }
+    let seconds = attributes.and_then(|all| all.number(&QueueAttributeName::MessageRetentionPeriod));
+    findings.push(retention(name, seconds, policy));
     findings.push(visibility(visibility_timeout(config, attributes), policy));
-    if let Some(dead_letters) = dead_letters {
-        findings.push(dead_letter_queue(config, dead_letters).await);
+    let mut moved_to = attributes.and_then(Attributes::redrive_policy).map(|(target, _)| target);
+    if let Some(to) = dead_letters {
+        moved_to.take_if(|target| match to {
+            DeadLetterQueue::Automatic => true,
+            DeadLetterQueue::Named(name) => name == target,
+        });
+        findings.extend(match to.validate(&config.queue) {
+            Ok(()) => dead_letter_queue("dead_letters", to.resolve(&config.queue), seconds).await,
+            Err(error) => vec![Finding::failed("dead_letters", error.to_string(), "")],
+        });
     }
+    // SQS moves messages there even if the worker's own dead letters go elsewhere.
+    if let Some(target) = moved_to {
+        findings.extend(dead_letter_queue("redrive_policy", config.queue.sibling(&target), seconds).await);
+    }
+    findings.push(permissions(attributes, dead_letters.is_some()));
     findings
+}
+
+fn unknown(check: &'static str, queue: &str, attribute: &str) -> Finding {
+    Finding::unchecked(
+        check,
+        format!("the {attribute} of the queue {queue:?} can't be read"),
+        "check it by hand",
+    )
+}
+
+fn permissions(attributes: Option<&Attributes>, sends: bool) -> Finding {
+    let mut fix =
+        "check that the worker has sqs:ReceiveMessage, sqs:DeleteMessage and sqs:ChangeMessageVisibility"
+            .to_owned();
+    if attributes.is_none_or(|all| all.has(&QueueAttributeName::KmsMasterKeyId)) {
+        fix += ", and kms:Decrypt on any KMS key of the queue";
+    }
+    if sends {
+        fix +=
+            ", and sqs:SendMessage on the dead-letter queue, with kms:GenerateDataKey if that has a KMS key";
+    }
+    Finding::unchecked("permissions", "a worker's permissions can't be tested without changing messages", fix)
 }
 
 pub(super) fn ordering(config: &SqsConfig, lanes: Lanes) -> Option<Finding> {
@@ -99,9 +140,12 @@ fn visibility(timeout: Duration, policy: &Policy) -> Finding {
     }
 }
 
-fn delivery_limit(attributes: &Attributes, policy: &Policy) -> Finding {
+fn delivery_limit(name: &str, attributes: &Attributes, policy: &Policy) -> Finding {
     const CHECK: &str = "delivery_limit";
     let Some((target, limit)) = attributes.redrive_policy() else {
+        if attributes.has(&QueueAttributeName::RedrivePolicy) {
+            return unknown(CHECK, name, "RedrivePolicy");
+        }
         return Finding::passed(CHECK, "the queue does not limit how often a message is received");
     };
     let needed = deliveries_needed(policy);
@@ -113,36 +157,64 @@ fn delivery_limit(attributes: &Attributes, policy: &Policy) -> Finding {
     Finding::passed(CHECK, found)
 }
 
-fn retention(attributes: &Attributes, policy: &Policy) -> Option<Finding> {
-    let messages = attributes.number(&QueueAttributeName::MessageRetentionPeriod)?;
+fn retention(name: &str, seconds: Option<u64>, policy: &Policy) -> Finding {
+    const CHECK: &str = "retention";
+    let Some(messages) = seconds else { return unknown(CHECK, name, "MessageRetentionPeriod") };
     let outcomes = policy.rules().retention.as_secs();
     let found = format!(
         "the queue retains messages for {messages} s, and the store retains outcomes for {outcomes} s"
     );
-    Some(if outcomes < messages {
+    if messages < MIN_RETENTION {
+        let found =
+            format!("the queue deletes unprocessed messages after {messages} s, without a dead letter");
+        Finding::warning(CHECK, found, "raise MessageRetentionPeriod above the longest outage or pause")
+    } else if outcomes < messages {
         let fix = "raise the policy's retention, or lower MessageRetentionPeriod";
-        Finding::warning("retention", format!("{found}, so a late duplicate can run again"), fix)
+        Finding::warning(CHECK, format!("{found}, so a late duplicate can run again"), fix)
     } else {
-        Finding::passed("retention", found)
-    })
+        Finding::passed(CHECK, found)
+    }
 }
 
-async fn dead_letter_queue(config: &SqsConfig, dead_letters: &DeadLetterQueue) -> Finding {
-    const CHECK: &str = "dead_letters";
-    if let Err(error) = dead_letters.validate(&config.queue) {
-        return Finding::failed(CHECK, error.to_string(), "");
-    }
+async fn dead_letter_queue(
+    check: &'static str,
+    queue: impl Future<Output = Result<Queue, SqsError>>,
+    source_retention: Option<u64>,
+) -> Vec<Finding> {
     let read = with_timeout(async {
-        let queue = dead_letters.resolve(&config.queue).await?;
+        let queue = queue.await?;
         Ok((queue.attributes().await?, queue.name))
     });
-    match read.await {
-        Ok((Some(_), name)) => Finding::passed(CHECK, format!("dead letters go to the queue {name:?}")),
-        Ok((None, name)) => Finding::unchecked(
-            CHECK,
-            format!("the dead-letter queue {name:?} can't be read"),
-            ALLOW_ATTRIBUTES,
-        ),
-        Err(error) => Finding::warning(CHECK, format!("dead letters can't be sent, because {error}"), ""),
+    match Box::pin(read).await {
+        Ok((Some(attributes), name)) => vec![
+            Finding::passed(check, format!("the dead-letter queue {name:?} exists")),
+            dead_letter_retention(&name, &attributes, source_retention),
+        ],
+        Ok((None, name)) => {
+            let found = format!("the dead-letter queue {name:?} and its retention can't be read");
+            vec![Finding::unchecked(check, found, ALLOW_ATTRIBUTES)]
+        }
+        Err(error) => {
+            vec![Finding::warning(check, format!("dead letters can't be sent, because {error}"), "")]
+        }
+    }
+}
+
+/// A message that SQS moves from a standard queue keeps its age, so with an equal retention it can expire on arrival.
+fn dead_letter_retention(name: &str, attributes: &Attributes, source: Option<u64>) -> Finding {
+    const CHECK: &str = "dead_letter_retention";
+    const FIX: &str =
+        "raise its MessageRetentionPeriod to 14 days, and run `einmal collect sqs` within that time";
+    let Some(seconds) = attributes.number(&QueueAttributeName::MessageRetentionPeriod) else {
+        return unknown(CHECK, name, "MessageRetentionPeriod");
+    };
+    let found = format!("the queue {name:?} deletes dead letters after {seconds} s");
+    match source {
+        _ if seconds >= MAX_RETENTION => Finding::passed(CHECK, found),
+        Some(source) if seconds > source => Finding::passed(CHECK, found),
+        Some(_) => Finding::warning(CHECK, format!("{found}, no later than the consumed queue would"), FIX),
+        None => {
+            Finding::unchecked(CHECK, format!("{found}, and the consumed queue's retention is unknown"), FIX)
+        }
     }
 }

@@ -10,11 +10,13 @@ use aws_sdk_sqs::types::{
     BatchResultErrorEntry, ChangeMessageVisibilityBatchRequestEntry, DeleteMessageBatchRequestEntry, Message,
     MessageSystemAttributeName, QueueAttributeName,
 };
+use einmal::check::Severity;
 use einmal::worker::Lanes;
-use einmal::worker::pull::{EntryResults, PullClient, PullError, Pulled, Receipt, Subscription};
+use einmal::worker::pull::{Backlog, EntryResults, PullClient, PullError, Pulled, Receipt, Subscription};
 use einmal::{Origin, Policy};
 use tokio_util::sync::CancellationToken;
 
+use super::attempts::Attempts;
 use super::check::{findings, ordering, visibility_timeout};
 use super::error::{ErrorKind, SqsError};
 use super::queue::Attributes;
@@ -39,11 +41,17 @@ pub(crate) struct Consumer {
     worker: Option<Expectations>,
     /// Each receive names its timeout, so that a change to the queue cannot shorten it unnoticed.
     visibility_seconds: AtomicI32,
+    attempts: Attempts,
 }
 
 impl Consumer {
     pub(crate) fn new(config: SqsConfig, worker: Option<Expectations>) -> Self {
-        Self { visibility_seconds: seconds(visibility_timeout(&config, None)).into(), config, worker }
+        Self {
+            visibility_seconds: seconds(visibility_timeout(&config, None)).into(),
+            config,
+            worker,
+            attempts: Attempts::default(),
+        }
     }
 
     fn pulled(&self, mut message: Message, origin: &Origin) -> Option<Pulled> {
@@ -86,6 +94,7 @@ impl PullClient for Consumer {
         self.visibility_seconds.store(seconds(subscription.deadline), Ordering::Relaxed);
         subscription.max_hold = Some(MAX_VISIBILITY);
         subscription.max_deliveries = attributes.and_then(Attributes::redrive_policy).map(|(_, limit)| limit);
+        subscription.has_dead_letter_queue = true;
         subscription.max_batch = MAX_BATCH;
         // Concurrent receives cannot reorder a FIFO group, because SQS locks the group while any of it is in flight.
         subscription.max_fetches = 16;
@@ -94,6 +103,10 @@ impl PullClient for Consumer {
         subscription.lag_interval = Duration::from_secs(20);
         if let Some(Expectations { policy, lanes, dead_letters }) = &self.worker {
             subscription.findings = findings(&self.config, attributes, policy, dead_letters.as_ref()).await;
+            // A worker would log each of these as a warning at every start, although it does not need them.
+            subscription.findings.retain(|finding| {
+                finding.severity != Severity::Unchecked || ["queue", "dead_letters"].contains(&finding.check)
+            });
             subscription.findings.extend(ordering(&self.config, *lanes));
         }
         Ok(subscription)
@@ -107,16 +120,26 @@ impl PullClient for Consumer {
     ) -> Result<Vec<Pulled>, PullError> {
         let queue = &self.config.queue;
         let origin = Origin::new("SQS queue", [queue.account_url().await?]);
+        let visibility = self.visibility_seconds.load(Ordering::Relaxed);
+        let hidden_for = self.config.wait_time + Duration::from_secs(visibility.unsigned_abs().into());
+        let attempt = queue.is_fifo().then(|| self.attempts.begin(hidden_for));
         let request = queue
             .client
             .receive_message()
             .queue_url(queue.url().await?)
             .set_max_number_of_messages(max.min(MAX_BATCH).try_into().ok())
             .wait_time_seconds(seconds(wait.min(self.config.wait_time)))
-            .visibility_timeout(self.visibility_seconds.load(Ordering::Relaxed))
+            .visibility_timeout(visibility)
+            .set_receive_request_attempt_id(attempt.as_deref().map(str::to_owned))
             .message_attribute_names("All")
             .message_system_attribute_names(MessageSystemAttributeName::All);
-        let messages = queue.call("ReceiveMessage", request.send()).await?.messages.unwrap_or_default();
+        let response = queue.call("ReceiveMessage", request.send()).await;
+        if let Some(id) = &attempt
+            && !response.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable)
+        {
+            self.attempts.finish(id);
+        }
+        let messages = response?.messages.unwrap_or_default();
         Ok(messages.into_iter().filter_map(|message| self.pulled(message, &origin)).collect())
     }
 
@@ -159,8 +182,14 @@ impl PullClient for Consumer {
     }
 
     async fn lag(&self) -> Result<Option<u64>, PullError> {
-        let attributes = self.config.queue.attributes().await?;
-        Ok(attributes.and_then(|all| all.number(&QueueAttributeName::ApproximateNumberOfMessages)))
+        Ok(self.backlog().await?.map(|backlog| backlog.ready))
+    }
+
+    async fn backlog(&self) -> Result<Option<Backlog>, PullError> {
+        Ok(self.config.queue.attributes().await?.and_then(|all| {
+            let hidden = all.number(&QueueAttributeName::ApproximateNumberOfMessagesNotVisible).unwrap_or(0);
+            Some(Backlog::new(all.number(&QueueAttributeName::ApproximateNumberOfMessages)?, hidden))
+        }))
     }
 }
 

@@ -80,6 +80,9 @@ impl SqsError {
                 let fix = "enable the queue's KMS key, and allow kms:Decrypt and kms:GenerateDataKey on it";
                 (ErrorKind::Denied, format!("{cause}; {fix}"))
             }
+            "" if cause.contains("SSO token") => {
+                (ErrorKind::Misconfigured, format!("{cause}; run `aws sso login`"))
+            }
             _ => (ErrorKind::Misconfigured, format!("{cause}; check the credentials, region and endpoint")),
         };
         Self { kind, message: format!("{action} failed on the queue {queue:?}: {explanation}") }

@@ -94,17 +94,21 @@ impl Queue {
     pub(crate) async fn attributes(&self) -> Result<Option<Attributes>, SqsError> {
         let request = self.client.get_queue_attributes().queue_url(self.url().await?);
         match self.call("GetQueueAttributes", request.attribute_names(QueueAttributeName::All).send()).await {
-            Ok(output) => Ok(Some(Attributes(output.attributes.unwrap_or_default()))),
+            Ok(output) => output.attributes.map(|all| Some(Attributes(all))).ok_or_else(|| SqsError {
+                kind: ErrorKind::Misconfigured,
+                message: "GetQueueAttributes returned nothing; check that the endpoint is that of SQS"
+                    .to_owned(),
+            }),
             Err(error) if error.kind == ErrorKind::Denied => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Sends one message. Only a FIFO queue gets `group` and `deduplication_id`.
+    /// Sends one message. A FIFO queue requires a `group`, and only it gets the `deduplication_id`.
     pub(crate) async fn send(
         &self,
         message: Encoded,
-        group: &[u8],
+        group: Option<&[u8]>,
         deduplication_id: &str,
     ) -> Result<(), SqsError> {
         let size = message.size();
@@ -119,7 +123,7 @@ impl Queue {
             .queue_url(self.url().await?)
             .message_body(message.body)
             .set_message_attributes(Some(message.attributes))
-            .set_message_group_id(self.is_fifo().then(|| fifo_id(group)))
+            .set_message_group_id(group.map(fifo_id))
             .set_message_deduplication_id(self.is_fifo().then(|| fifo_id(deduplication_id.as_bytes())));
         // The SDK reads any empty 200 response as a success, even from a server that is not SQS.
         self.call("SendMessage", request.send()).await?.message_id.map(drop).ok_or_else(|| SqsError {
@@ -157,6 +161,10 @@ pub(crate) fn is_queue_name(name: &str) -> bool {
 pub(crate) struct Attributes(HashMap<QueueAttributeName, String>);
 
 impl Attributes {
+    pub(super) fn has(&self, name: &QueueAttributeName) -> bool {
+        self.0.get(name).is_some_and(|value| !value.is_empty())
+    }
+
     pub(super) fn number(&self, name: &QueueAttributeName) -> Option<u64> {
         self.0.get(name)?.parse().ok()
     }

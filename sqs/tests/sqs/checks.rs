@@ -8,12 +8,19 @@ use einmal_sqs::aws_sdk_sqs::{Client, config::Region, config::timeout::TimeoutCo
 use einmal_sqs::{DeadLetterQueue, SqsConfig, SqsDeadLetters, SqsDestination, check};
 
 use crate::gateway::{Fault, Gateway};
+use crate::setups::{FOUR_DAYS, TWO_WEEKS};
 use crate::{SECOND, config, new_queue, set_redrive_policy};
 
 async fn problems(config: &SqsConfig) -> Vec<Finding> {
     let findings = check(config, &Policy::default(), Some(&DeadLetterQueue::Automatic)).await;
     assert_eq!(findings[0].check, "connection");
-    findings.into_iter().filter(|finding| finding.severity != Severity::Passed).collect()
+    // `setups` tests that the permissions are reported as unchecked.
+    let is_usual =
+        |finding: &Finding| (finding.check, finding.severity) == ("permissions", Severity::Unchecked);
+    findings
+        .into_iter()
+        .filter(|finding| finding.severity != Severity::Passed && !is_usual(finding))
+        .collect()
 }
 
 #[tokio::test]
@@ -21,6 +28,7 @@ async fn check_reports_each_unsuitable_setting_and_only_reads() {
     let Some(queue) = new_queue(false).await else { return };
     let (gateway, dead_letters) = (Gateway::start(&queue).await, queue.dead_letters().await);
     let config = config(&gateway.endpoint, &queue);
+    gateway.inject("GetQueueAttributes", Fault::Attributes(&[FOUR_DAYS], &[TWO_WEEKS]));
     assert_eq!(problems(&config).await, []);
     let needed = einmal::worker::pull::deliveries_needed(&Policy::default());
     set_redrive_policy(&queue, &dead_letters, needed).await;

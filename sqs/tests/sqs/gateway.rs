@@ -12,12 +12,16 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
 
+type Attributes = &'static [(&'static str, &'static str)];
+
 #[derive(Clone, Copy)]
 pub(crate) enum Fault {
     /// Responds with this status and error code.
     Refuse(u16, &'static str),
     /// Responds with the status 200 and this body.
     Respond(&'static str),
+    /// Adds attributes that ElasticMQ lacks: these to the consumed queue's, and those to the dead-letter queue's.
+    Attributes(Attributes, Attributes),
     /// Fails the first entry of the next batch with this code. With `None`, the response omits the entry.
     FailEntry(Option<&'static str>),
 }
@@ -109,7 +113,7 @@ async fn forward(
             failed = code.map(|code| json!([{ "Id": entry["Id"], "Code": code, "SenderFault": false }]));
         }
         Some(Fault::Respond(body)) => return (StatusCode::OK, body.to_owned()),
-        None => {}
+        Some(Fault::Attributes(..)) | None => {}
     }
     let (mut status, mut response) = (StatusCode::OK, json!({}));
     if request["Entries"] != json!([]) {
@@ -119,6 +123,12 @@ async fn forward(
         (status, response) = (reply.status(), serde_json::from_slice(&reply.bytes().await.unwrap()).unwrap());
     }
     *shared.delivered.lock().unwrap() += response["Messages"].as_array().map_or(0, Vec::len);
+    if let Some(Fault::Attributes(consumed, dead)) = fault {
+        let is_dead = request["QueueUrl"].as_str().unwrap().contains("-dead-letter");
+        for (name, value) in if is_dead { dead } else { consumed } {
+            response["Attributes"][name] = json!(value);
+        }
+    }
     if let Some(failed) = failed {
         response["Failed"] = failed;
     }
@@ -135,9 +145,11 @@ fn check_limits(request: &Value) {
         assert!((1..=10).contains(&entries.len()));
         entries.iter().for_each(check_limits);
     }
+    for field in ["MessageDeduplicationId", "ReceiveRequestAttemptId"] {
+        assert!(request[field].is_null() || request["QueueUrl"].as_str().unwrap().ends_with(".fifo"));
+    }
     for id in ["MessageGroupId", "MessageDeduplicationId"].iter().filter_map(|field| request[field].as_str())
     {
-        assert!(request["QueueUrl"].as_str().unwrap().ends_with(".fifo"));
         assert!((1..=128).contains(&id.len()) && id.chars().all(|c| ('!'..='~').contains(&c)), "{id:?}");
     }
     for text in

@@ -5,10 +5,13 @@
 mod checks;
 mod conformance;
 mod dead_letters;
+mod environment;
 mod faults;
 mod gateway;
 mod messages;
 mod relay;
+mod restarts;
+mod setups;
 #[allow(dead_code, reason = "the kill tests need a program of another package")]
 #[path = "../../../tests/tests/broker_support/mod.rs"]
 mod support;

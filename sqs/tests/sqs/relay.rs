@@ -119,3 +119,18 @@ async fn message_that_gets_the_status_413_is_dead_lettered() {
     let ids = relay.send([message().payload("a")]).await;
     relay.until_error(ListKind::Dead, &ids[0], "too large").await;
 }
+
+#[tokio::test]
+async fn standard_queue_gets_the_key_as_its_group_only_on_request() {
+    let Some(queue) = new_queue(false).await else { return };
+    for is_fair in [false, true] {
+        let gateway = Gateway::start(&queue).await;
+        gateway.inject("SendMessage", Fault::Respond(r#"{"MessageId": "1"}"#));
+        let destination = SqsDestination::queue(client(&gateway.endpoint), &queue.url);
+        let destination = if is_fair { destination.fair_queue(true) } else { destination };
+        let relay = TestRelay::start(destination.build().unwrap());
+        relay.send([message().in_order_of("tenant")]).await;
+        relay.until_sent(1, 0).await;
+        assert_eq!(gateway.requests("Send")[0]["MessageGroupId"].as_str(), is_fair.then_some("tenant"));
+    }
+}
