@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::api::{Consumer, ConsumerConfig};
+use crate::client::api::Consumer;
 use crate::client::{Connector, Error, Result, Session, TIMEOUT, unreadable};
 use crate::message::{POSITION_HEADER, Received};
 use crate::{NatsConfig, check, dead_letter};
@@ -23,6 +23,8 @@ use crate::{NatsConfig, check, dead_letter};
 const MAX_WAIT: Duration = Duration::from_secs(1);
 /// At `MaxAckPending`, the server ends an incomplete batch only when the request expires.
 const BATCH_WAIT: Duration = Duration::from_millis(20);
+/// An allowance for the subject and the reply subject, which count towards the size of a batch.
+const MAX_SUBJECTS_LEN: usize = 8192;
 const SILENCE: Duration = Duration::from_millis(100);
 const CHECK_LIFETIME: Duration = Duration::from_secs(1);
 
@@ -79,10 +81,13 @@ impl Source {
 
     /// Takes the messages that are ready, or else waits for a single message unless `wait` is zero.
     async fn pull(&self, session: &Session, max: usize, wait: Duration, batch: &mut Batch) -> Result<()> {
-        // If a request expires during its batch, NATS 2.9 counts the next redelivery without sending it. That message
-        // is then overtaken until its deadline, so such a batch gets more time.
-        let longer_wait = (self.state().consumer.config.deadline() / 10).clamp(BATCH_WAIT, MAX_WAIT);
-        let batch_wait = if self.state().expects_redeliveries { longer_wait } else { BATCH_WAIT };
+        // If a request runs out of time or bytes, NATS 2.9 counts the next redelivery without sending it. That message
+        // is then overtaken until its deadline, so such a batch gets more time, and fits even the largest messages.
+        let (mut max, mut batch_wait) = (max, BATCH_WAIT);
+        if self.state().expects_redeliveries {
+            max = max.min(self.max_bytes(session) / (session.client.max_payload() + MAX_SUBJECTS_LEN)).max(1);
+            batch_wait = (self.state().consumer.config.deadline() / 10).clamp(BATCH_WAIT, MAX_WAIT);
+        }
         self.request(session, max, batch_wait, batch).await?;
         self.state().expects_redeliveries &= batch.last().is_some_and(|last| last.count > 1);
         if batch.is_empty() && batch_wait < wait {
@@ -92,11 +97,14 @@ impl Source {
         }
     }
 
+    fn max_bytes(&self, session: &Session) -> usize {
+        at_most(session.client.max_payload() + (8 << 20), self.state().consumer.config.max_bytes)
+    }
+
     /// Sends one pull request. With `no_wait` and `expires`, the server waits for the first message but not for more.
     async fn request(&self, session: &Session, max: usize, wait: Duration, batch: &mut Batch) -> Result<()> {
-        let ConsumerConfig { max_bytes, max_expires, .. } = self.state().consumer.config;
-        let max_bytes = at_most(session.client.max_payload() + (8 << 20), max_bytes);
-        let expires = at_most(wait.as_nanos(), max_expires);
+        let max_bytes = self.max_bytes(session);
+        let expires = at_most(wait.as_nanos(), self.state().consumer.config.max_expires);
         let request = json!({ "batch": max, "max_bytes": max_bytes, "expires": expires, "no_wait": true });
         let subject = format!("{}.CONSUMER.MSG.NEXT.{}", session.api_prefix, self.config.queue);
         let no_response = || Error::NoResponse(subject.clone());

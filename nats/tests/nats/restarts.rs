@@ -76,7 +76,18 @@ async fn restarts_that_use_up_max_deliver_lose_no_message() {
 /// The second worker needs only a few of the returned messages, and NATS puts those behind the others.
 #[tokio::test]
 async fn subjects_stay_in_order_across_graceful_restarts() {
+    assert_order_across_restarts(json!({})).await;
+}
+
+/// The small limit has the effect that large messages have with the default limit.
+#[tokio::test]
+async fn subjects_stay_in_order_if_the_redeliveries_exceed_the_size_of_a_request() {
+    assert_order_across_restarts(json!({ "max_bytes": 10_000 })).await;
+}
+
+async fn assert_order_across_restarts(consumer: serde_json::Value) {
     let (Some(nats), service) = (Nats::start("").await, Deployment::default()) else { return };
+    nats.create_consumer(consumer).await;
     nats.send_numbered(0..BACKLOG).await;
     stop_after(service.start(&nats, 64, 30), BACKLOG).await;
     stop_after(service.start(&nats, 3, 0), 3).await;
