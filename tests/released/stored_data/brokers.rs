@@ -21,7 +21,10 @@ async fn nats_and_sqs_messages_are_duplicates_of_the_outcomes_of_0_1_2() {
     for (claim, released) in claims.iter().zip(&released) {
         assert_eq!(claim.0, released.0);
         // These fingerprints have a new version, which includes the event's type.
-        if !claim.0.scope().as_str().starts_with("EventBridge") {
+        let typed = ["EventBridge", "SNS", "binary.ledger", "payload.ledger"];
+        if typed.iter().any(|prefix| claim.0.scope().as_str().starts_with(prefix)) {
+            assert!(claim.1.unwrap().conflicts_with(&Fingerprint::raw(Some(b"another payload"))));
+        } else {
             assert_eq!(claim, released);
         }
     }
