@@ -22,7 +22,6 @@ use self::broker::Broker;
 use self::report::Target;
 use crate::args::GlobalArgs;
 use crate::exit::Exit;
-use crate::output::errln;
 use crate::store;
 
 pub(crate) const HELP: &str = "\
@@ -86,17 +85,17 @@ pub(crate) async fn run(global: &GlobalArgs, args: &DoctorArgs) -> Result<Exit> 
     args.worker.policy()?;
     let store = store::is_given(global).then(|| Box::pin(store::check(global)));
     let broker = args.broker.as_ref().map(|broker| Box::pin(broker.check(&args.worker)));
-    match (&store, &broker) {
+    let omitted = match (&store, &broker) {
         (None, None) => {
             bail!("there is nothing to check: pass --store or set EINMAL_STORE, or name a broker")
         }
-        (None, Some(_)) => errln!("No store was given, so only the broker is checked."),
-        (Some(_), None) => errln!("No broker was given, so only the store is checked."),
-        (Some(_), Some(_)) => {}
-    }
+        (None, Some(_)) => Some(Target::omitted("store", "pass --store, or set EINMAL_STORE")),
+        (Some(_), None) => Some(Target::omitted("broker", "name it, if the service has one")),
+        (Some(_), Some(_)) => None,
+    };
     let (store, broker) =
         tokio::try_join!(check("store", store, args.timeout), check("broker", broker, args.timeout))?;
-    let targets: Vec<_> = store.into_iter().chain(broker).collect();
+    let targets: Vec<_> = store.into_iter().chain(broker).chain(omitted).collect();
     let exit = report::exit(&targets, args.strict);
     if global.json {
         crate::output::json(&serde_json::json!({ "ok": exit == Exit::Success, "targets": targets }))?;
@@ -112,10 +111,24 @@ async fn check(
     limit: Duration,
 ) -> Result<Option<Target>> {
     let Some(checks) = checks else { return Ok(None) };
-    let (name, findings) = tokio::time::timeout(limit, checks).await.unwrap_or_else(|_| {
+    let (name, mut findings) = tokio::time::timeout(limit, checks).await.unwrap_or_else(|_| {
         let found = format!("the checks did not finish within {limit:?}");
         let fix = "check the address and the network, or raise --timeout";
-        Ok(("(no response)".to_owned(), vec![Finding::unreachable(found, fix)]))
+        Ok((
+            "(no response)".to_owned(),
+            vec![
+                Finding::unreachable(found, fix),
+                Finding::unchecked("all", "skipped because of the timeout", ""),
+            ],
+        ))
     })?;
+    if kind == "broker" {
+        let fix = "make sure that they exist, and that the worker may publish to them";
+        findings.push(Finding::unchecked(
+            "destinations",
+            "outbox destinations are known only to the service",
+            fix,
+        ));
+    }
     Ok(Some(Target { kind, name, findings }))
 }

@@ -105,6 +105,24 @@ impl fmt::Display for Finding {
     }
 }
 
+/// Adds an unchecked finding for each of `checks` that has no finding, because an earlier problem prevented it.
+///
+/// ```
+/// use einmal::check::{Finding, Severity, with_skipped};
+///
+/// let findings = with_skipped(vec![Finding::unreachable("no response", "")], &["connection", "version"]);
+/// assert_eq!((findings[1].check, findings[1].severity), ("version", Severity::Unchecked));
+/// ```
+#[must_use]
+pub fn with_skipped(mut findings: Vec<Finding>, checks: &[&'static str]) -> Vec<Finding> {
+    for check in checks {
+        if findings.iter().all(|finding| finding.check != *check) {
+            findings.push(Finding::unchecked(check, "skipped because of an earlier finding", ""));
+        }
+    }
+    findings
+}
+
 /// For adapters: logs a [`Finding`] at the level of its severity, with optional `tracing` fields. It is a macro so
 /// that the event's target is the calling module, by which users filter their logs.
 #[doc(hidden)]

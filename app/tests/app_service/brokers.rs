@@ -28,7 +28,9 @@ pub(crate) fn checked_in_child() -> bool {
     assert!(output.status.success(), "{log}{}", String::from_utf8_lossy(&output.stdout));
     let warnings: Vec<_> =
         log.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR ")).collect();
-    let is_expected = |line: &&str| line.contains("no usable ID") || line.contains("dead letter published");
+    // The temporary directory can be in memory.
+    let expected = ["no usable ID", "dead letter published", "the store's file system"];
+    let is_expected = |line: &&str| expected.iter().any(|text| line.contains(text));
     assert!(!warnings.is_empty() && warnings.iter().all(is_expected), "{log}");
     true
 }

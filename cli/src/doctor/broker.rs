@@ -8,7 +8,7 @@ use super::{Checked, WorkerArgs};
 
 #[derive(clap::Subcommand)]
 pub(super) enum Broker {
-    /// Check Kafka topics, their retention, the dead-letter topic and the ACLs.
+    /// Check Kafka topics, their retention and replication, the offsets, the dead-letter topic and the ACLs.
     #[cfg(feature = "kafka")]
     Kafka(Box<super::kafka::Args>),
     #[cfg(not(feature = "kafka"))]

@@ -30,6 +30,14 @@ pub(super) struct Target {
     pub(super) findings: Vec<Finding>,
 }
 
+impl Target {
+    /// Stands for a store or a broker that the command line does not name.
+    pub(super) fn omitted(kind: &'static str, fix: &str) -> Self {
+        let findings = vec![Finding::unchecked("all", format!("no {kind} was given"), fix)];
+        Self { kind, name: "(not given)".to_owned(), findings }
+    }
+}
+
 fn findings(targets: &[Target]) -> impl Iterator<Item = &Finding> {
     targets.iter().flat_map(|target| &target.findings)
 }

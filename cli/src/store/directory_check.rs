@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use anyhow::Result;
-use einmal::check::Finding;
-use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore};
+use einmal::check::{Finding, with_skipped};
+use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, check_file_system};
 
 use super::has_store;
 use crate::args::EngineArg;
@@ -20,47 +20,94 @@ pub(super) async fn check(path: &Path, engine: EngineArg) -> Result<Checked> {
         #[cfg(feature = "fjall")]
         EngineArg::Fjall => einmal::FjallStore::check_directory(&EmbeddedConfig::new(&path)?),
     }];
-    if !findings.iter().any(Finding::is_failure) {
+    if findings.iter().any(Finding::is_failure) {
+        findings = with_skipped(findings, &["permissions", "capacity", "file_system", "contents"]);
+        return Ok((path.display().to_string(), findings));
+    }
+    // A worker creates the store in the nearest directory that exists. A dangling link prevents that.
+    let nearest = path.ancestors().find(|ancestor| ancestor.symlink_metadata().is_ok()).unwrap_or(&path);
+    #[cfg(unix)]
+    findings.extend([permissions(&path, nearest), free_space(nearest)]);
+    #[cfg(not(unix))]
+    findings
+        .extend(["permissions", "capacity"].map(|check| Finding::unchecked(check, "this needs Unix", "")));
+    findings.push(check_file_system(nearest));
+    findings.push(Finding::unchecked(
+        "storage",
+        "the lifetime of the volume and the worker's limits are not visible from here",
+        "make sure that the volume outlives the pod or the machine, and has space for `max_bytes`",
+    ));
+    if has_store(&path) {
         #[cfg(unix)]
-        findings.push(permissions(&path));
-        if has_store(&path) {
-            findings.push(
-                contents(&path).await.unwrap_or_else(|error| Finding::from_store_error("contents", &error)),
-            );
-        }
+        findings
+            .push(worker(&path).await.unwrap_or_else(|error| Finding::from_store_error("worker", &error)));
+        let fix = "to look for damage, run `einmal verify` on the directory while no worker runs";
+        findings.push(Finding::unchecked("contents", "opening the files would change them", fix));
     }
     Ok((path.display().to_string(), findings))
 }
 
-/// Checks the directory and its entries, or the directory in which a worker would create the store.
+/// Checks all files of the store, or the directory in which a worker would create it.
 #[cfg(unix)]
-fn permissions(path: &Path) -> Finding {
+fn permissions(store: &Path, nearest: &Path) -> Finding {
     use rustix::fs::{Access, access};
-    let entries = std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
-    let nearest = path.ancestors().find(|ancestor| ancestor.exists()).map(Path::to_owned);
-    for path in nearest.into_iter().chain(entries.filter(|entry| !entry.ends_with("lost+found"))) {
-        match access(&path, Access::READ_OK | Access::WRITE_OK) {
+    let mut paths = vec![nearest.to_owned()];
+    while let Some(path) = paths.pop() {
+        let search = if path.is_dir() { Access::EXEC_OK } else { Access::empty() };
+        match access(&path, Access::READ_OK | Access::WRITE_OK | search) {
+            Ok(()) => {}
             // A running worker removes old log files.
-            Ok(()) | Err(rustix::io::Errno::NOENT) => {}
+            Err(rustix::io::Errno::NOENT) if !path.is_symlink() => {}
             Err(error) => {
                 let found = format!("this user can't write to {}: {error}", path.display());
                 let fix = "run this command as the worker's user, and give that user a writable volume";
                 return Finding::failed("permissions", found, fix);
             }
         }
+        if path == store || path.starts_with(store) && !path.is_symlink() {
+            let entries = std::fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path());
+            paths.extend(entries.filter(|entry| !entry.ends_with("lost+found")));
+        }
     }
     Finding::passed("permissions", "this user may write the store's files")
 }
 
-#[cfg_attr(not(unix), allow(unused_variables, clippy::unused_async, reason = "only Unix has the socket"))]
-async fn contents(path: &Path) -> Result<Finding, einmal::StoreError> {
-    #[cfg(unix)]
-    if let Some(store) = einmal::store::embedded::SocketStore::connect(path).await? {
-        let keys = einmal::DedupStore::stats(&store).await?.keys;
-        let found =
-            format!("a worker has the store open (keys: {keys}), and must stop before the next one starts");
-        return Ok(Finding::passed("contents", found));
+#[cfg(unix)]
+fn free_space(directory: &Path) -> Finding {
+    const FIX: &str = "free space or enlarge the volume, because a worker stops when it is full";
+    const LOW_MIB: u64 = 256;
+    let volume = match rustix::fs::statvfs(directory) {
+        Ok(volume) if volume.f_blocks > 0 => volume,
+        _ => return Finding::unchecked("capacity", "the volume does not report its free space", ""),
+    };
+    // A file system without a limit on inodes reports a total of 0.
+    if volume.f_files > 0 && volume.f_favail == 0 {
+        return Finding::failed("capacity", "the volume has no free inode", FIX);
     }
-    let found = "no worker responds on the store's socket, and opening the files would change them";
-    Ok(Finding::unchecked("contents", found, "to look for damage, run `einmal verify` on the directory"))
+    let free_mib = volume.f_bavail.saturating_mul(volume.f_frsize) >> 20;
+    let found = format!("the volume has {free_mib} MiB free");
+    match free_mib {
+        0 => Finding::failed("capacity", found, FIX),
+        1..LOW_MIB => Finding::warning("capacity", found, FIX),
+        _ => Finding::passed("capacity", found),
+    }
+}
+
+/// Asks the worker that has the store open, if there is one.
+#[cfg(unix)]
+async fn worker(path: &Path) -> Result<Finding, einmal::StoreError> {
+    let Some(store) = einmal::store::embedded::SocketStore::connect(path).await? else {
+        let fix = "make sure that no process without a socket has it open, and that it is below `max_keys`";
+        return Ok(Finding::unchecked("worker", "no worker responds on the store's socket", fix));
+    };
+    let stats = einmal::DedupStore::stats(&store).await?;
+    let found = format!("a worker has the store open (keys: {})", stats.keys);
+    Ok(match stats.keys_left {
+        Some(0) => Finding::failed(
+            "worker",
+            format!("{found}, and refuses new IDs"),
+            "raise `max_keys`, or shorten the retention",
+        ),
+        _ => Finding::passed("worker", format!("{found}, and must stop before the next one starts")),
+    })
 }

@@ -41,7 +41,7 @@ fn embedded_store_is_unchanged_and_can_be_checked_while_a_worker_runs() {
     for kind in [StoreKind::Sled, StoreKind::Fjall] {
         let mut deployment = Deployment::new(kind).unwrap();
         let address = deployment.address.clone();
-        let (path, run) = (Path::new(&address), || doctor(&["--store", &address, "--strict"], &[], 0));
+        let (path, run) = (Path::new(&address), || doctor(&["--store", &address], &[], 0));
         assert!(run().contains("no store yet") && !path.exists());
         deployment.start_worker();
         assert!(run().contains("a worker has the store open"));
@@ -75,6 +75,71 @@ async fn directory_fails_the_check_exactly_if_a_worker_refuses_it() {
     doctor(&[], &[], 2);
 }
 
+#[test]
+fn skipped_checks_and_a_missing_broker_are_unchecked() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let report = doctor(&["--store", file.path().to_str().unwrap()], &[], 1);
+    for text in ["unchecked  permissions", "unchecked  contents", "no broker was given"] {
+        assert!(report.contains(text), "{report}");
+    }
+}
+
+/// The test runs itself again in a private mount namespace, so that its mounts end with it.
+#[cfg(all(target_os = "linux", feature = "fjall"))]
+#[tokio::test]
+async fn check_and_embedded_stores_agree_on_each_file_system() {
+    const FOLDER: &str = "EINMAL_TEST_MOUNTS";
+    let test = "doctor::check_and_embedded_stores_agree_on_each_file_system";
+    let Some(folder) = std::env::var_os(FOLDER) else {
+        if !Command::new("unshare").args(["--mount", "true"]).status().is_ok_and(|status| status.success()) {
+            return einmal_services::skip(test, "loop-devices", ": it needs root, util-linux and mount");
+        }
+        let (folder, mut child) = (tempfile::tempdir().unwrap(), Command::new("unshare"));
+        child.arg("--mount").arg(std::env::current_exe().unwrap()).args(["--exact", test]);
+        let output = child.env(FOLDER, folder.path()).output().unwrap();
+        return assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    };
+    let (log, mut wrong) = (Path::new(&folder).join("log"), Vec::new());
+    let writer = std::sync::Arc::new(fs::File::create(&log).unwrap());
+    tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(writer).init();
+    // The columns are the mount options, a command to run on the new volume, the problem, and whether a store opens.
+    for (options, prepare, expected, opens) in [
+        ("size=1g", "true", "WARNING    file_system", true),
+        ("size=200m", "true", "WARNING    capacity", true),
+        ("ro", "true", "FAILED     permissions", false),
+        ("size=1m", "fallocate -l 1M other", "FAILED     capacity", false),
+        ("nr_inodes=2", "touch other", "FAILED     capacity", false),
+        ("size=1g", "ln -s gone sled && ln -s gone fjall", "FAILED     permissions", false),
+    ] {
+        let volume = Path::new(&folder).join("a volume");
+        let script =
+            format!(r#"mkdir -p "$0" && mount -t tmpfs -o {options} einmal "$0" && cd "$0" && {prepare}"#);
+        assert!(Command::new("sh").args(["-c", &script]).arg(&volume).status().unwrap().success());
+        for engine in ["sled", "fjall"] {
+            let (path, mut command) = (volume.join(engine), Command::new(env!("CARGO_BIN_EXE_einmal")));
+            let output = command.args(["doctor", "--engine", engine, "--store"]).arg(&path).output().unwrap();
+            let report = String::from_utf8_lossy(&output.stdout);
+            let opened = async {
+                match engine {
+                    "sled" => SledStore::open(SledConfig::new(&path).unwrap()).await?.close().await,
+                    _ => {
+                        einmal::FjallStore::open(einmal::FjallConfig::new(&path).unwrap())
+                            .await?
+                            .close()
+                            .await
+                    }
+                }
+            }
+            .await;
+            if !report.contains(expected) || output.status.success() != opens || opened.is_ok() != opens {
+                wrong.push(format!("{engine} with {options}: {opened:?}, and {report}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.concat());
+    assert!(fs::read_to_string(log).unwrap().contains("file system is tmpfs"));
+}
+
 #[cfg(all(feature = "postgres", feature = "redis"))]
 #[test]
 fn shared_store_passes_and_is_not_created() {
@@ -102,6 +167,7 @@ fn silent_and_stopped_servers_are_unreachable() {
             for (index, kind) in ["store", "broker"].into_iter().enumerate() {
                 assert_eq!(report["targets"][index]["kind"], kind);
                 assert_eq!(report["targets"][index]["findings"][0]["severity"], "unreachable");
+                assert_eq!(report["targets"][index]["findings"][1]["severity"], "unchecked");
             }
         }
         doctor(&["rabbitmq", &url("amqp")], &[("AMQP_URL", &url("amqp"))], 2);

@@ -18,6 +18,7 @@
 // - `tx` and `view`: the inbox.
 // - `queue` and `accept`: the queue.
 // - `open` and `config`: opening a store, and its settings.
+// - `check` and `file_system`: what can be known about a directory without opening the store.
 // - `offline` and `socket`: access for tools, to a closed store and to an open store respectively.
 // - `disk` and `engine`: the traits that `store/sled` and `store/fjall` implement.
 
@@ -30,6 +31,7 @@ mod disk_usage;
 pub(crate) mod encoding;
 pub(crate) mod engine;
 mod fences;
+mod file_system;
 mod handle;
 pub(crate) mod journal;
 mod key_table;
@@ -70,6 +72,7 @@ use crate::message::id::DedupKey;
 pub(crate) use self::config::BaseConfig;
 pub use self::config::{Durability, EmbeddedConfig, EmbeddedConfigBuilder, WritePoint};
 pub use self::engine::Engine;
+pub use self::file_system::check_file_system;
 pub use self::offline::{Exported, Imported, Incomplete, Reset, Verified};
 #[cfg(unix)]
 pub use self::socket::SocketStore;

@@ -21,6 +21,7 @@ use super::queue::BatchOverlay;
 use super::shared_state::SharedState;
 use super::wal::{self, WriteAheadLog};
 use super::writer::Writer;
+use crate::check::{Severity, log_finding};
 use crate::claim::{Fence, Phase};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, Scope};
@@ -138,6 +139,10 @@ pub(super) fn open<E: Engine>(
         finish_creation(&base.path).map_err(io("its directory cannot be synced"))?;
     }
     drop(creation_lock);
+    let file_system = super::check_file_system(&base.path);
+    if file_system.severity == Severity::Warning {
+        log_finding!(file_system, path = %base.path.display());
+    }
 
     let keys = counts.iter().map(|(scope, count)| (scope.clone(), usize::try_from(*count).unwrap_or(0)));
     let key_counts = KeyCounts::new(base.max_keys, base.max_keys_per_scope, keys.collect());

@@ -1,0 +1,45 @@
+//! Recognizes the file systems on which a synced write does not outlast the machine or the container.
+
+use std::path::Path;
+
+use crate::check::Finding;
+
+const CHECK: &str = "file_system";
+const FIX: &str = "keep the store on a persistent block volume";
+
+/// Checks the type of the file system that holds `path`, or would hold it. The type is known only on Linux.
+///
+/// ```
+/// println!("{}", einmal::store::embedded::check_file_system("billing-store".as_ref()));
+/// ```
+pub fn check_file_system(path: &Path) -> Finding {
+    let mounts = std::fs::read("/proc/self/mounts").unwrap_or_default();
+    let mounts = String::from_utf8_lossy(&mounts);
+    let path = std::path::absolute(path).unwrap_or_default();
+    let nearest = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
+    let kind = nearest.and_then(|path| file_system_type(&mounts, &path)).unwrap_or("unknown");
+    let found = format!("the type of the store's file system is {kind}");
+    let volatile = |event: &str| {
+        Finding::warning(
+            CHECK,
+            format!("{found}, so outcomes and queued messages are lost when {event}"),
+            FIX,
+        )
+    };
+    match kind {
+        "tmpfs" | "ramfs" | "devtmpfs" => volatile("the machine restarts"),
+        "overlay" | "fuse.fuse-overlayfs" => volatile("the container is replaced"),
+        "ext3" | "ext4" | "xfs" | "btrfs" | "zfs" | "f2fs" | "ubifs" => Finding::passed(CHECK, found),
+        _ => Finding::unchecked(CHECK, format!("{found}, which may not honor fsync and file locks"), FIX),
+    }
+}
+
+/// Returns the type of the innermost mount that contains `path`. Of several at one mount point, the last is visible.
+fn file_system_type<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
+    let containing = mounts.lines().filter_map(|line| {
+        let mut fields = line.split(' ').skip(1);
+        let (mount_point, kind) = (fields.next()?.replace("\\040", " "), fields.next()?);
+        path.starts_with(&mount_point).then_some((mount_point.len(), kind))
+    });
+    containing.max_by_key(|(length, _)| *length).map(|(_, kind)| kind)
+}
