@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use einmal::check::Finding;
+use einmal::check::{Finding, with_skipped};
 
-use crate::client::access_checks::{self, CONNECTION};
+use crate::client::access_checks::{self, CONNECTION, PERMISSIONS, TOPIC};
 use crate::client::health::topics::is_pattern;
-use crate::client::topic_checks::TopicChecks;
+use crate::client::loss_checks::{DELETION, REPLICATION};
+use crate::client::offset_checks::{self, OFFSETS};
+use crate::client::topic_checks::{DEAD_LETTERS, RETENTION, TopicChecks};
 use crate::client::topics::Expectations;
 use crate::config::KafkaConfig;
 use crate::dead_letter::DeadLetterTopic;
@@ -14,8 +16,9 @@ use crate::dead_letter::DeadLetterTopic;
 /// Checks the cluster for a worker that has these settings, retains outcomes for `retention`, and publishes its dead
 /// letters to `dead_letters`. `einmal doctor` prints these findings.
 ///
-/// It checks the login, the topics and their READ ACLs, their retention, and the dead-letter topics. It does not join
-/// the group, commit, publish or create a topic, so it can't test the group's READ ACL or any WRITE ACL.
+/// It checks the login, the group's offsets, and the topics with their READ ACLs, retention, replication and dead-letter
+/// topics. It does not join the group, commit, publish or create a topic, so it reports the group's READ ACL and all
+/// WRITE ACLs as unchecked.
 ///
 /// ```no_run
 /// # async fn example(config: einmal_kafka::KafkaConfig) {
@@ -30,8 +33,36 @@ pub async fn check(
     retention: Duration,
     dead_letters: Option<DeadLetterTopic>,
 ) -> Vec<Finding> {
+    let has_dead_letters = dead_letters.is_some();
+    let mut checks = vec![CONNECTION, TOPIC, PERMISSIONS, OFFSETS, RETENTION, DELETION, REPLICATION];
+    checks.extend(has_dead_letters.then_some(DEAD_LETTERS));
+    let mut findings = with_skipped(examine(config, retention, dead_letters).await, &checks);
+    findings.extend(offset_checks::reset_policy(config));
+    findings.push(Finding::unchecked(
+        "group",
+        "only joining the group shows whether it accepts the worker",
+        "make sure that the user has a READ ACL on the group, and that the broker and the other members accept the \
+         worker's protocol, assignment strategy and session timeout",
+    ));
+    findings.extend(has_dead_letters.then(|| {
+        let found = "only publishing shows whether this user may write dead letters";
+        Finding::unchecked(PERMISSIONS, found, "make sure that it has a WRITE ACL on each dead-letter topic")
+    }));
+    findings.push(Finding::unchecked(
+        "producers",
+        "the broker does not show the producers' settings",
+        "make sure that they use acks=all, and that the worker is built with zstd if they or the topic use that codec",
+    ));
+    findings
+}
+
+async fn examine(
+    config: &KafkaConfig,
+    retention: Duration,
+    dead_letters: Option<DeadLetterTopic>,
+) -> Vec<Finding> {
     if let Some(Err(error)) = dead_letters.as_ref().map(|topic| topic.check(config.topics())) {
-        return vec![Finding::failed("dead_letters", error.to_string(), "")];
+        return vec![Finding::failed(DEAD_LETTERS, error.to_string(), "")];
     }
     let failed = |reason: String| vec![Finding::failed(CONNECTION, reason, "")];
     let config = match config.with_fetched_credentials().await {

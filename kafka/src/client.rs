@@ -14,12 +14,14 @@
 //! | `fatal` | decides whether a new client can recover from a fatal error |
 //! | `subscription` | hides the differences between the group protocols in patterns and missing topics |
 //! | `topic_ids` | detects a topic that was deleted and recreated |
+//! | `log_check` | reports log lines of librdkafka that are missing or not recognized |
 //! | `start_offset` | validates the committed offset of a newly assigned partition |
 //! | `resets`, `corrupt_batch` | explain offset resets and checksum errors |
 //! | `rotation` | replaces the consumer when its password changes |
 //! | `producer` | publishes dead letters and relayed messages |
 //! | `auxiliary` | creates the clients that join no group |
-//! | `topic_checks`, `access_checks` | check the settings of topics, and the login and ACLs |
+//! | `topic_checks`, `loss_checks` | check the settings and the replicas of topics |
+//! | `access_checks`, `offset_checks` | check the login, the ACLs and the group's offsets |
 //! | `scan` | reads a dead-letter topic without joining the group |
 
 pub(crate) mod access_checks;
@@ -30,9 +32,12 @@ pub(crate) mod context;
 pub(crate) mod corrupt_batch;
 pub(crate) mod fatal;
 pub(crate) mod health;
+pub(crate) mod log_check;
+pub(crate) mod loss_checks;
 pub(crate) mod membership;
 pub(crate) mod metadata;
 pub(crate) mod monitor;
+pub(crate) mod offset_checks;
 pub(crate) mod poll;
 pub(crate) mod probe;
 pub(crate) mod producer;

@@ -26,6 +26,8 @@ const CONSUMER_GROUP_HEARTBEAT: i16 = 68;
 struct Rules {
     lose: Vec<i16>,
     delay: Vec<i16>,
+    /// The error code for the heartbeats of the consumer protocol.
+    heartbeat_error: Option<i16>,
 }
 
 /// The state that all connections of one proxy share.
@@ -95,6 +97,11 @@ impl KafkaProxy {
     /// Like [`delay`](Self::delay), for the heartbeats of the consumer protocol.
     pub fn delay_consumer_heartbeats(&self) {
         self.state.rules.send_replace(Rules { delay: vec![CONSUMER_GROUP_HEARTBEAT], ..Rules::default() });
+    }
+
+    /// Puts this error code into the responses to heartbeats of the consumer protocol. Replaces the previous rule.
+    pub fn fail_consumer_heartbeats(&self, code: i16) {
+        self.state.rules.send_replace(Rules { heartbeat_error: Some(code), ..Rules::default() });
     }
 
     /// Closes all open connections.
@@ -173,6 +180,12 @@ impl KafkaHook {
         if self.state.rules.borrow().lose.contains(&api) {
             self.state.lost.fetch_add(1, Ordering::SeqCst);
             return Some(Action::Discard);
+        }
+        if let Some(code) =
+            self.state.rules.borrow().heartbeat_error.filter(|_| api == CONSUMER_GROUP_HEARTBEAT)
+        {
+            // The code follows the header's tagged fields and the throttle time.
+            frame.get_mut(13..15)?.copy_from_slice(&code.to_be_bytes());
         }
         if api_keys(&[Api::Metadata, Api::FindCoordinator]).contains(&api) {
             self.advertise_proxy(frame);

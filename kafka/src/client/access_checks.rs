@@ -14,6 +14,7 @@ use crate::client::auxiliary::{self, AuxiliaryConsumer, look_up_topic, take_last
 use crate::client::context::code;
 use crate::client::health::is_refusal;
 use crate::client::health::topics::{is_pattern, matches};
+use crate::client::offset_checks::{self, OFFSETS};
 use crate::client::state::now;
 use crate::client::topic_checks::REQUEST_TIMEOUT;
 use crate::config::KafkaConfig;
@@ -21,8 +22,8 @@ use crate::dead_letter::DeadLetterTopic;
 
 // The names of the checks.
 pub(crate) const CONNECTION: &str = "connection";
-const TOPIC: &str = "topic";
-const PERMISSIONS: &str = "permissions";
+pub(crate) const TOPIC: &str = "topic";
+pub(crate) const PERMISSIONS: &str = "permissions";
 
 /// The timeouts of successive tries, in seconds. A request that is refused only times out, so the first is short.
 const TRY_SECONDS: [u64; 3] = [1, 3, 6];
@@ -66,7 +67,7 @@ pub(crate) fn run(
             .fetch_group_list(Some(config.group()), REQUEST_TIMEOUT)
             .is_ok_and(|list| !list.groups().is_empty());
     let result = match has_offsets_topic {
-        true => check_acls(config, &topics, findings),
+        true => check_acls(config, &metadata, &topics, findings),
         false => {
             Err(format!("the group {} does not exist yet, or is not visible to this user", config.group()))
         }
@@ -114,6 +115,10 @@ fn check_subscription(consumer: &AuxiliaryConsumer, name: &str, consumed: &[&str
         (false, false) => Finding::passed(TOPIC, format!("topic {name} exists")),
         (false, true) => match look_up_topic(consumer, name, REQUEST_TIMEOUT) {
             Err(Code::TopicAuthorizationFailed) => denied("topic", name),
+            Err(Code::OperationTimedOut | Code::BrokerTransportFailure) => Finding::unreachable(
+                format!("the lookup of topic {name} got no response"),
+                "check the brokers",
+            ),
             _ => {
                 Finding::failed(TOPIC, format!("there is no topic {name}"), "create it, or correct its name")
             }
@@ -129,7 +134,12 @@ fn denied(kind: &str, name: &str) -> Finding {
     )
 }
 
-fn check_acls(config: &KafkaConfig, topics: &[String], findings: &mut Vec<Finding>) -> Result<(), String> {
+fn check_acls(
+    config: &KafkaConfig,
+    metadata: &Metadata,
+    topics: &[String],
+    findings: &mut Vec<Finding>,
+) -> Result<(), String> {
     let (mut client, group) = (config.probe_settings(), config.group());
     client.set("group.id", group).set("enable.auto.commit", "false");
     client.set("enable.partition.eof", "true").set("fetch.wait.max.ms", "10");
@@ -148,15 +158,19 @@ fn check_acls(config: &KafkaConfig, topics: &[String], findings: &mut Vec<Findin
     let offsets = (!is_denied()).then(|| consumer.committed_offsets(assignment, REQUEST_TIMEOUT));
     auxiliary::serve_callbacks(&consumer);
     findings.push(match offsets {
-        Some(Ok(_)) => Finding::passed(
-            PERMISSIONS,
-            format!("this user may describe the group {group}; its READ ACL can't be tested without joining"),
-        ),
+        Some(Ok(_)) => Finding::passed(PERMISSIONS, format!("this user may describe the group {group}")),
         Some(Err(error)) if !is_denied() && code(&error) != Code::GroupAuthorizationFailed => {
             return Err(format!("group {group}: {error}"));
         }
         _ => denied("group", group),
     });
+    if findings.iter().all(|finding| finding.check != PERMISSIONS || !finding.is_failure()) {
+        findings.push(offset_checks::committed(config, &consumer, metadata, topics).unwrap_or_else(
+            |error| {
+                Finding::unchecked(OFFSETS, format!("the group's offsets could not be read: {error}"), "")
+            },
+        ));
+    }
     Ok(())
 }
 

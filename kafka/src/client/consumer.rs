@@ -97,7 +97,7 @@ impl KafkaConsumer {
         let ledger = Ledger::new(AckSender::new(commands.clone()), worker_config, waiting);
         let mut state = ConsumerState::new(ledger, queue.clone(), config, received, health.clone());
         let expectations = worker.map(|(expectations, _)| expectations);
-        state.topics = topics::watch(config.clone(), expectations);
+        state.topics = topics::watch(config.clone(), expectations, health.clone());
         // Topics that match a pattern are inspected when they are assigned.
         state.inspect_topics(config.topics.iter().filter(|topic| !topic.starts_with('^')));
         let state = Arc::new(Mutex::new(state));

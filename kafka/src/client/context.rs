@@ -129,6 +129,9 @@ impl ClientContext for GroupContext {
             self.state().observe_topic_id(topic, id);
         } else if let Some(reset) = Reset::parse(facility, line).filter(|_| !matches!(level, Level::Debug)) {
             self.state().reset(reset);
+        } else if level as u8 <= Level::Warning as u8 && Reset::is_reworded(facility, line) {
+            metrics::counter!(names::OFFSET_RESETS).increment(1);
+            self.state().log_check.has_unknown_reset = true;
         } else if let Some(event) = GroupEvent::parse(facility, line) {
             self.state().membership.observe_event(event, now());
         }

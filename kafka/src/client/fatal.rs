@@ -33,10 +33,6 @@ impl ConsumerState {
                 tracing::warn!(reason, "the consumer rejoins its group with a new client");
                 Ok(RestartReason::SessionLost)
             }
-            // These are fatal only under the consumer protocol. The error callback has reported the health issue.
-            Code::UnreleasedInstanceId | Code::GroupAuthorizationFailed | Code::GroupMaxSizeReached => {
-                Ok(RestartReason::JoinRefused)
-            }
             Code::UnsupportedFeature | Code::UnsupportedVersion => fatal(
                 ". group.protocol=consumer needs Kafka 4.0 or later with that protocol enabled, so set \
                  group.protocol=classic for this broker",
@@ -44,6 +40,11 @@ impl ConsumerState {
             Code::UnsupportedAssignor => {
                 fatal(". Set group.remote.assignor to one of the broker's group.consumer.assignors")
             }
+            Code::InvalidRegularExpression => fatal(". The broker evaluates topic patterns, in RE2 syntax"),
+            Code::InvalidRequest | Code::InvalidGroupId => fatal(". Check group.id and group.instance.id"),
+            // Under the consumer protocol, most errors of the broker in a heartbeat are fatal for the client, although
+            // they can be temporary. The error callback has reported the health issue. Local errors have lower codes.
+            _ if code as i32 >= Code::Unknown as i32 => Ok(RestartReason::JoinRefused),
             _ => fatal(""),
         }
     }

@@ -11,6 +11,7 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 
 use self::partitions::{PartitionHealth, READING_ISSUE, StalledPartition};
 use self::topics::{TOPICS_ISSUE, TopicHealth};
+use crate::client::log_check::LOG_ISSUE;
 use crate::client::membership::GROUP_ISSUE;
 use crate::names;
 
@@ -25,7 +26,8 @@ const UNREADABLE_ISSUE: &str = "kafka unreadable messages";
 pub(crate) const COMMITS_ISSUE: &str = "kafka commits";
 pub(crate) const TRANSACTION_ISSUE: &str = "kafka open transaction";
 /// The names of all health issues that a consumer's poll thread reports.
-pub(crate) const ISSUES: [&str; 9] = [
+pub(crate) const ISSUES: [&str; 10] = [
+    LOG_ISSUE,
     CLIENT_ISSUE,
     SECURITY_ISSUE,
     TOKEN_ISSUE,

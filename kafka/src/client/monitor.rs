@@ -8,8 +8,10 @@ use crate::client::health::partitions::{fetch_problem, format_list, partition_st
 use crate::client::health::{COMMITS_ISSUE, TRANSACTION_ISSUE, report};
 use crate::client::metadata::MetadataRequest;
 use crate::client::probe::{Request, Response};
+use crate::client::resets::Reset;
 use crate::client::state::{ConsumerState, RestartReason, now};
 use crate::client::subscription::is_assigned;
+use crate::client::topics::TopicEvent;
 use crate::names;
 use crate::offsets::partition::{Partition, StartCheck};
 
@@ -22,6 +24,12 @@ impl ConsumerState {
         let now = now();
         self.client_health.expire(now);
         self.check_commits(now);
+        let read = self
+            .ledger
+            .iter()
+            .filter(|partition| !partition.is_new() && partition.start == StartCheck::Checked);
+        let read = read.map(|partition| (&*partition.tp.topic, self.topic_ids.is_known(&partition.tp.topic)));
+        self.log_check.report(&self.health, read, self.membership.has_heartbeat());
         self.membership.report(!self.ledger.is_empty(), now);
         if self.restart.is_none() && !self.stopping && self.membership.join_is_lost(now) {
             tracing::warn!(
@@ -60,7 +68,7 @@ impl ConsumerState {
         let now = now();
         self.membership.observe(statistics.cgrp.as_ref().map_or("init", |group| &group.join_state), now);
         let (mut stalled, mut with_leader, mut all_fetched) = (Vec::new(), Vec::new(), true);
-        let (mut blocked, mut total_lag) = (Vec::new(), None);
+        let (mut blocked, mut paused, mut total_lag) = (Vec::new(), Vec::new(), None);
         for partition in self.ledger.iter_mut() {
             let tp = partition.tp.clone();
             let partition_stats = partition_statistics(statistics, &tp);
@@ -77,6 +85,7 @@ impl ConsumerState {
             // Probe only partitions with a leader, because one without would fail the whole request for end offsets.
             if partition_stats.is_some_and(|partition_stats| partition_stats.leader >= 0) {
                 with_leader.push((tp.clone(), partition.epoch));
+                paused.extend(partition.is_paused().then(|| (tp.clone(), partition.epoch)));
             }
             let problem = if partition.start != StartCheck::Checked && !partition.is_new() {
                 Some("its committed offset can't be checked")
@@ -97,7 +106,9 @@ impl ConsumerState {
             }
             stalled.extend(problem.map(|problem| (tp, problem)));
         }
-        self.health.set_lag(total_lag, false);
+        // Messages may wait in a partition that can't be read, so a lag of 0 would claim too much.
+        self.health
+            .set_lag(total_lag.filter(|lag| *lag > 0 || stalled.is_empty() && blocked.is_empty()), false);
         self.report_open_transactions(&blocked);
         let can_work = match self.ledger.iter().count() {
             0 => self.membership.is_member(now),
@@ -108,6 +119,7 @@ impl ConsumerState {
         let topics = if self.probing { Vec::new() } else { self.subscription.due(&self.ledger, now) };
         self.probe(Request {
             partitions: with_leader,
+            paused,
             topics,
             group_state: self.membership.needs_group_state(now),
         });
@@ -141,6 +153,14 @@ impl ConsumerState {
         for (tp, epoch, end) in response.ends {
             if let Some(partition) = self.ledger.live(&tp, epoch) {
                 partition.lag.probed_end = Some(end);
+            }
+        }
+        for (tp, epoch, start) in response.starts {
+            let deleted_from =
+                self.ledger.live(&tp, epoch).and_then(|partition| partition.observe_log_start(start));
+            if let Some((at, topics_thread)) = deleted_from.zip(self.topics.as_ref()) {
+                let reset = Reset { topic: tp.topic.to_string(), partition: tp.partition, at };
+                let _ = topics_thread.send(TopicEvent::Reset(reset));
             }
         }
         for (topic, code) in response.missing.iter().filter(|(topic, _)| !is_assigned(topic, &self.ledger)) {

@@ -25,6 +25,8 @@ const CALLBACK_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct Request {
     /// The partitions whose end offsets to read.
     pub(crate) partitions: Vec<(Arc<TopicPartition>, Epoch)>,
+    /// The paused partitions, whose start offsets to read.
+    pub(crate) paused: Vec<(Arc<TopicPartition>, Epoch)>,
     /// The subscribed names and patterns to check for.
     pub(crate) topics: Vec<String>,
     /// Whether to read the state of the group too.
@@ -36,6 +38,8 @@ pub(crate) struct Request {
 pub(crate) struct Response {
     /// The end offset of each partition. With `read_committed`, this is the last stable offset.
     pub(crate) ends: Vec<(Arc<TopicPartition>, Epoch, i64)>,
+    /// The start offset of each paused partition.
+    pub(crate) starts: Vec<(Arc<TopicPartition>, Epoch, i64)>,
     /// The names and patterns that match no readable topic.
     pub(crate) missing: Vec<(String, Code)>,
     /// Whether the coordinator is preparing a rebalance.
@@ -84,20 +88,34 @@ fn serve(client: &AuxiliaryConsumer, group: &str, request: Request) -> KafkaResu
         let metadata = client.fetch_metadata((!is_pattern(&topic)).then_some(&topic), TIMEOUT)?;
         response.missing.extend(subscription::error_in(&metadata, &topic).map(|code| (topic, code)));
     }
-    if request.partitions.is_empty() {
-        return Ok(response);
+    response.ends = offsets(client, request.partitions, Offset::End)?;
+    response.starts = offsets(client, request.paused, Offset::Beginning)?;
+    Ok(response)
+}
+
+fn offsets(
+    client: &AuxiliaryConsumer,
+    partitions: Vec<(Arc<TopicPartition>, Epoch)>,
+    wanted: Offset,
+) -> KafkaResult<Vec<(Arc<TopicPartition>, Epoch, i64)>> {
+    if partitions.is_empty() {
+        return Ok(Vec::new());
     }
-    let mut list = TopicPartitionList::with_capacity(request.partitions.len());
-    for (tp, _) in &request.partitions {
-        list.add_partition_offset(&tp.topic, tp.partition, Offset::End)?;
+    let mut list = TopicPartitionList::with_capacity(partitions.len());
+    for (tp, _) in &partitions {
+        list.add_partition_offset(&tp.topic, tp.partition, wanted)?;
     }
     let list = client.offsets_for_times(list, TIMEOUT)?;
-    for (tp, epoch) in request.partitions {
-        if let Some(Offset::Offset(end)) =
-            list.find_partition(&tp.topic, tp.partition).map(|found| found.offset())
-        {
-            response.ends.push((tp, epoch, end));
-        }
+    let found = partitions.into_iter().filter_map(|(tp, epoch)| {
+        let offset = offset_in(&list, &tp.topic, tp.partition)?;
+        Some((tp, epoch, offset))
+    });
+    Ok(found.collect())
+}
+
+pub(crate) fn offset_in(list: &TopicPartitionList, topic: &str, partition: i32) -> Option<i64> {
+    match list.find_partition(topic, partition)?.offset() {
+        Offset::Offset(offset) => Some(offset),
+        _ => None,
     }
-    Ok(response)
 }

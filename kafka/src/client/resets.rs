@@ -13,10 +13,10 @@ const RESET_MARKER: &str = "]: offset reset (at offset ";
 /// An offset reset of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Reset {
-    topic: String,
-    partition: i32,
+    pub(crate) topic: String,
+    pub(crate) partition: i32,
     /// The group's offset before the reset.
-    at: i64,
+    pub(crate) at: i64,
 }
 
 impl Reset {
@@ -30,28 +30,40 @@ impl Reset {
         Some(Self { topic: topic.to_owned(), partition: partition.parse().ok()?, at: at.parse().ok()? })
     }
 
+    /// Returns whether a warning that [`parse`](Self::parse) has rejected may be a reset in other words. A reset from
+    /// a logical offset, such as `INVALID`, skips nothing.
+    pub(crate) fn is_reworded(facility: &str, line: &str) -> bool {
+        let is_logical =
+            line.split_once(RESET_MARKER).is_some_and(|(_, rest)| rest.starts_with(char::is_uppercase));
+        !is_logical && (facility == "OFFSET" || line.contains("offset reset"))
+    }
+
     /// Logs the reset, with message counts if the broker returns the partition's watermarks. `resets_to_end` is true
-    /// if `auto.offset.reset` moves the group to the end of the log.
+    /// if `auto.offset.reset` moves the group to the end of the log. Returns the text if unread messages were deleted.
     pub(crate) fn log_warning<C: ClientContext>(
         &self,
         client: &Client<C>,
         resets_to_end: bool,
         timeout: Duration,
-    ) {
+    ) -> Option<String> {
         let Self { topic, partition, at } = self;
         match client.fetch_watermarks(topic, *partition, timeout) {
             Ok((first, end)) => {
-                let description = describe(*at, first, end, resets_to_end);
-                tracing::warn!(topic, partition, at, first, end, "{topic} [{partition}]: {description}");
+                let text = format!("{topic} [{partition}]: {}", describe(*at, first, end, resets_to_end));
+                tracing::warn!(topic, partition, at, first, end, "{text}");
+                (*at < first).then_some(text)
             }
-            Err(error) => tracing::warn!(
-                topic,
-                partition,
-                at,
-                %error,
-                "{topic} [{partition}]: the log did not contain the group's offset {at}, so messages are skipped or \
-                 read again"
-            ),
+            Err(error) => {
+                tracing::warn!(
+                    topic,
+                    partition,
+                    at,
+                    %error,
+                    "{topic} [{partition}]: the log did not contain the group's offset {at}, so messages are skipped \
+                     or read again"
+                );
+                None
+            }
         }
     }
 }
@@ -106,6 +118,14 @@ mod tests {
             None
         );
         assert_eq!(Reset::parse("OFFSET", ""), None);
+    }
+
+    #[test]
+    fn reworded_warning_is_noticed() {
+        assert!(Reset::is_reworded("OFFSET", "a [0]: resetting the position"));
+        assert!(Reset::is_reworded("RESET", "a [0]: offset reset (at offset 10"));
+        assert!(!Reset::is_reworded("OFFSET", "a [0]: offset reset (at offset INVALID"));
+        assert!(!Reset::is_reworded("FAIL", "Connection reset by peer"));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 
 use crate::client::commit::{CommitJob, OffsetCommit};
 use crate::client::health::ClientHealth;
+use crate::client::log_check::LogCheck;
 use crate::client::membership::Membership;
 use crate::client::metadata::{self, MetadataRequest};
 use crate::client::probe;
@@ -21,7 +22,7 @@ use crate::client::resets::Reset;
 use crate::client::subscription::SubscriptionCheck;
 use crate::client::topic_ids::TopicIds;
 use crate::client::topics::TopicEvent;
-use crate::config::{KafkaConfig, Limits};
+use crate::config::{KafkaConfig, Limits, protocol};
 use crate::names;
 use crate::offsets::NextOffset;
 use crate::offsets::ledger::{Ledger, PartitionList};
@@ -90,6 +91,7 @@ pub(crate) struct ConsumerState {
     pub(crate) membership: Membership,
     pub(crate) subscription: SubscriptionCheck,
     pub(crate) topic_ids: TopicIds,
+    pub(crate) log_check: LogCheck,
     /// Set when the client must be replaced.
     pub(crate) restart: Option<RestartReason>,
     /// Whether dispatching has stopped for shutdown.
@@ -132,6 +134,7 @@ impl ConsumerState {
             membership: Membership::new(health.clone(), &config.group, config.session_timeout, now()),
             subscription: SubscriptionCheck::new(config),
             topic_ids: TopicIds::new(config.requires_committed_offset()),
+            log_check: LogCheck::new(protocol::is_consumer(&config.client)),
             restart: None,
             health,
             stopping: false,

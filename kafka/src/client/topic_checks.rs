@@ -1,6 +1,6 @@
 //! Compares topic settings with the worker's expectations, for a starting worker and for [`check`](crate::check()).
 //!
-//! It warns of three risks:
+//! Besides running the [`loss_checks`], it warns of three risks:
 //!
 //! - A topic retains messages for longer than the store retains outcomes, so a late redelivery would run again.
 //! - A dead-letter topic is missing or has too low a size limit, so a failed message would stay unsettled.
@@ -11,10 +11,12 @@ use std::time::Duration;
 
 use einmal::check::Finding;
 use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, OwnedResourceSpecifier, ResourceSpecifier};
+use rdkafka::consumer::Consumer;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
 use crate::client::auxiliary::{self, AuxiliaryConsumer};
 use crate::client::context::LogContext;
+use crate::client::loss_checks;
 use crate::client::producer::size_limit;
 use crate::client::topics::Expectations;
 use crate::config::KafkaConfig;
@@ -26,53 +28,67 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const HEADER_OVERHEAD: u64 = 16 * 1024;
 
 // The names of the checks.
-const RETENTION: &str = "retention";
-const DEAD_LETTERS: &str = "dead_letters";
+pub(crate) const RETENTION: &str = "retention";
+pub(crate) const DEAD_LETTERS: &str = "dead_letters";
 
 /// The settings of a topic, or the reason why they are unknown.
-type Settings<'a> = Result<&'a ConfigResource, &'a str>;
+pub(crate) type Settings<'a> = Result<&'a ConfigResource, &'a str>;
 
 pub(crate) struct TopicChecks<'a> {
     config: &'a KafkaConfig,
     expectations: Expectations,
-    /// Several topics can share a dead-letter topic, which is reported only once.
-    checked_dead_letter_topics: BTreeSet<String>,
 }
 
 impl<'a> TopicChecks<'a> {
     pub(crate) const fn new(config: &'a KafkaConfig, expectations: Expectations) -> Self {
-        Self { config, expectations, checked_dead_letter_topics: BTreeSet::new() }
+        Self { config, expectations }
     }
 
     /// Checks `topics` and their dead-letter topics, and reports each finding with its topic. This blocks.
-    pub(crate) fn run(&mut self, topics: &[String], report: &mut dyn FnMut(&str, Finding)) {
+    pub(crate) fn run(&self, topics: &[String], report: &mut dyn FnMut(&str, Finding)) {
         if topics.is_empty() {
             return;
         }
         let Expectations { outcome_retention, dead_letters } = &self.expectations;
         let target_of = |topic: &String| dead_letters.as_ref().map(|naming| naming.for_source(topic));
-        let names = topics.iter().cloned().chain(topics.iter().filter_map(target_of)).collect();
+        let names: BTreeSet<_> = topics.iter().cloned().chain(topics.iter().filter_map(target_of)).collect();
         let described = describe_configs(self.config, &names);
         let settings = |topic: &str| {
             let all = described.as_ref().map_err(String::as_str)?;
             all.get(topic).ok_or("the broker returned no settings, which need a DESCRIBE_CONFIGS ACL")
         };
-        let mut consumer = None;
+        let consumer = auxiliary::consumer(self.config.probe_settings(), self.config.tokens.clone()).ok();
+        // Several topics can share a dead-letter topic, which is reported only once.
+        let mut targets = BTreeSet::new();
         for topic in topics {
             report(topic, check_retention(topic, settings(topic), *outcome_retention));
+            loss_checks::deletion(topic, settings(topic), false)
+                .into_iter()
+                .for_each(|finding| report(topic, finding));
             let Some(target) = target_of(topic) else { continue };
-            if self.checked_dead_letter_topics.insert(target.clone()) {
-                let finding = match settings(&target) {
-                    Ok(settings) => check_compaction(&target, settings),
-                    Err(reason) => {
-                        let create =
-                            || auxiliary::consumer(self.config.probe_settings(), self.config.tokens.clone());
-                        check_existence(consumer.get_or_insert_with(create).as_ref().ok(), &target, reason)
+            if targets.insert(target.clone()) {
+                match settings(&target) {
+                    Ok(settings) => {
+                        report(&target, check_compaction(&target, settings));
+                        loss_checks::deletion(&target, Ok(settings), true)
+                            .into_iter()
+                            .for_each(|finding| report(&target, finding));
                     }
-                };
-                report(&target, finding);
+                    Err(reason) => report(&target, check_existence(consumer.as_ref(), &target, reason)),
+                }
             }
-            let Some(max) = max_message_bytes(settings(topic)) else { continue };
+            let Some(max) = max_message_bytes(settings(topic)) else {
+                let found = format!("the size limit of topic {topic} could not be read");
+                report(
+                    topic,
+                    Finding::unchecked(
+                        DEAD_LETTERS,
+                        found,
+                        format!("make sure that {target} accepts larger messages"),
+                    ),
+                );
+                continue;
+            };
             for finding in check_size(
                 topic,
                 max,
@@ -82,6 +98,14 @@ impl<'a> TopicChecks<'a> {
             ) {
                 report(topic, finding);
             }
+        }
+        let metadata = consumer.and_then(|consumer| {
+            auxiliary::serve_callbacks(&consumer);
+            consumer.fetch_metadata(None, REQUEST_TIMEOUT).ok()
+        });
+        for topic in &names {
+            let findings = loss_checks::replication(topic, settings(topic), metadata.as_ref());
+            findings.into_iter().for_each(|finding| report(topic, finding));
         }
     }
 }
@@ -115,7 +139,7 @@ fn describe_configs(
     Ok(by_name.collect())
 }
 
-fn setting<'a>(settings: Settings<'a>, name: &str) -> Option<&'a str> {
+pub(crate) fn setting<'a>(settings: Settings<'a>, name: &str) -> Option<&'a str> {
     settings.ok()?.get(name)?.value.as_deref()
 }
 
@@ -148,7 +172,10 @@ fn check_existence(consumer: Option<&AuxiliaryConsumer>, topic: &str, reason: &s
 }
 
 fn check_compaction(topic: &str, settings: &ConfigResource) -> Finding {
-    let policy = setting(Ok(settings), "cleanup.policy").unwrap_or_default();
+    let Some(policy) = setting(Ok(settings), "cleanup.policy") else {
+        let found = format!("the dead-letter topic {topic} reports no cleanup.policy");
+        return Finding::unchecked(DEAD_LETTERS, found, "make sure that it is not compacted");
+    };
     if !policy.split(',').any(|part| part.trim() == "compact") {
         return Finding::passed(
             DEAD_LETTERS,
@@ -199,7 +226,7 @@ fn check_size(
 }
 
 /// Formats a duration in the largest unit that divides it, such as `8d`.
-fn in_units(time: Duration) -> String {
+pub(crate) fn in_units(time: Duration) -> String {
     let millis = time.as_millis();
     [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min")]
         .into_iter()

@@ -63,11 +63,16 @@ impl TopicIds {
         Some(self.prefix().filter(|_| self.accepts_metadata)? + self.current.get(topic)?)
     }
 
+    /// Returns the topic ID in the metadata of an offset that was committed in this cluster.
+    pub(crate) fn id_in<'a>(&self, metadata: &'a str) -> Option<&'a str> {
+        metadata.strip_prefix(&self.prefix()?)
+    }
+
     /// Returns whether a partition must be read from its start, given the metadata of its committed offset, if any.
     pub(crate) fn must_rewind(&self, topic: &str, committed: Option<&str>) -> bool {
         let recreated = self.recreated.contains(topic);
         let Some(metadata) = committed else { return recreated && !self.requires_committed_offset };
-        match (self.prefix().and_then(|prefix| metadata.strip_prefix(&prefix)), self.current.get(topic)) {
+        match (self.id_in(metadata), self.current.get(topic)) {
             (Some(committed_id), Some(id)) => committed_id != id,
             // An offset without a topic ID may have been committed by an older version of Einmal, which does not
             // notice a recreated topic.

@@ -1,17 +1,24 @@
-//! The thread that logs the findings of the [topic checks](super::topic_checks), and offset resets.
+//! The thread that logs the findings of the [topic checks](super::topic_checks), and reports offset resets and
+//! deleted messages.
 
 use std::collections::BTreeSet;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use einmal::check::{Finding, Severity};
+use einmal::worker::HealthCell;
 use rdkafka::consumer::Consumer;
 
 use crate::client::auxiliary;
 use crate::client::resets::Reset;
+use crate::client::state::now;
 use crate::client::topic_checks::{REQUEST_TIMEOUT, TopicChecks};
 use crate::config::KafkaConfig;
 use crate::dead_letter::DeadLetterTopic;
+
+const DELETED_ISSUE: &str = "kafka deleted messages";
+/// A deletion is a one-time event, so its health issue is shown long enough for an alert to fire.
+const DELETION_SHOWN_FOR: Duration = Duration::from_secs(15 * 60);
 
 /// The worker's settings that the topics are checked against.
 #[derive(Clone, Debug)]
@@ -27,15 +34,19 @@ pub(crate) struct Expectations {
 pub(crate) enum TopicEvent {
     /// This topic is consumed and should be checked.
     Topic(String),
-    /// The offset of a partition was reset.
+    /// The offset of a partition was reset, or will be when the partition resumes.
     Reset(Reset),
 }
 
 /// Starts the thread. It checks each topic once, if there are expectations, and ends when the returned sender is
 /// dropped. Shutdown does not wait for the thread.
-pub(crate) fn watch(config: KafkaConfig, expectations: Option<Expectations>) -> Option<Sender<TopicEvent>> {
+pub(crate) fn watch(
+    config: KafkaConfig,
+    expectations: Option<Expectations>,
+    health: HealthCell,
+) -> Option<Sender<TopicEvent>> {
     let (topics, events) = channel();
-    let watch = move || run(&config, &events, expectations);
+    let watch = move || run(&config, &events, expectations, &health);
     match std::thread::Builder::new().name("einmal-kafka-topics".to_owned()).spawn(watch) {
         Ok(_) => Some(topics),
         Err(error) => {
@@ -45,10 +56,26 @@ pub(crate) fn watch(config: KafkaConfig, expectations: Option<Expectations>) -> 
     }
 }
 
-fn run(config: &KafkaConfig, events: &Receiver<TopicEvent>, expectations: Option<Expectations>) {
-    let mut checks = expectations.map(|expectations| TopicChecks::new(config, expectations));
-    let mut checked_topics = BTreeSet::new();
-    while let Ok(first) = events.recv() {
+fn run(
+    config: &KafkaConfig,
+    events: &Receiver<TopicEvent>,
+    expectations: Option<Expectations>,
+    health: &HealthCell,
+) {
+    let checks = expectations.map(|expectations| TopicChecks::new(config, expectations));
+    let (mut checked_topics, mut logged) = (BTreeSet::new(), BTreeSet::new());
+    // The consumer before a password rotation may have left the issue behind.
+    let mut clear_at = now() + DELETION_SHOWN_FOR;
+    loop {
+        let first = match events.recv_timeout(clear_at.saturating_sub(now())) {
+            Ok(event) => event,
+            Err(RecvTimeoutError::Timeout) => {
+                health.clear(DELETED_ISSUE);
+                clear_at = now() + DELETION_SHOWN_FOR;
+                continue;
+            }
+            Err(RecvTimeoutError::Disconnected) => return,
+        };
         let (mut new, mut resets) = (Vec::new(), Vec::new());
         for event in std::iter::once(first).chain(events.try_iter()) {
             match event {
@@ -57,12 +84,26 @@ fn run(config: &KafkaConfig, events: &Receiver<TopicEvent>, expectations: Option
                 TopicEvent::Reset(reset) => resets.push(reset),
             }
         }
-        if !resets.is_empty() {
-            log_resets(config, &resets);
+        if !resets.is_empty()
+            && let Some(deletion) = log_resets(config, &resets)
+        {
+            health.degrade(
+                DELETED_ISSUE,
+                format!("{deletion}. Have the producer resend them, and raise the retention"),
+            );
+            clear_at = now() + DELETION_SHOWN_FOR;
         }
-        if let Some(checks) = &mut checks {
-            checks.run(&new, &mut log_finding);
-        }
+        let Some(checks) = &checks else { continue };
+        checks.run(&new, &mut |topic, finding| {
+            if !logged.insert(finding.found.clone()) {
+                return;
+            }
+            // The topic or the broker may have been missing, so try again when the topic is next assigned.
+            if finding.severity == Severity::Unchecked {
+                checked_topics.remove(topic);
+            }
+            log_finding(topic, finding);
+        });
     }
 }
 
@@ -75,17 +116,14 @@ fn log_finding(topic: &str, finding: Finding) {
     }
 }
 
-fn log_resets(config: &KafkaConfig, resets: &[Reset]) {
-    match auxiliary::consumer(config.probe_settings(), config.tokens.clone()) {
-        Ok(consumer) => {
-            for reset in resets {
-                reset.log_warning(consumer.client(), config.resets_to_end(), REQUEST_TIMEOUT);
-            }
-        }
-        Err(error) => tracing::warn!(
-            %error,
-            ?resets,
-            "offsets were reset, because the logs did not contain the group's offsets"
-        ),
+/// Logs the resets, and describes one that has lost unread messages.
+fn log_resets(config: &KafkaConfig, resets: &[Reset]) -> Option<String> {
+    let consumer = auxiliary::consumer(config.probe_settings(), config.tokens.clone()).inspect_err(|error| {
+        tracing::warn!(%error, ?resets, "offsets were reset, because the logs did not contain the group's offsets");
+    });
+    let (consumer, mut deletion) = (consumer.ok()?, None);
+    for reset in resets {
+        deletion = reset.log_warning(consumer.client(), config.resets_to_end(), REQUEST_TIMEOUT).or(deletion);
     }
+    deletion
 }

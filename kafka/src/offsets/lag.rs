@@ -13,6 +13,8 @@ use crate::offsets::OffsetTracker;
 pub(crate) struct Lag {
     /// The end of the log, as the probe thread last read it.
     pub(crate) probed_end: Option<i64>,
+    /// The start of the log, as the probe thread last read it.
+    pub(crate) probed_start: i64,
     /// Every message before this offset has been received.
     drained_to: Option<i64>,
     /// The consumer's position at the previous measurement.

@@ -363,6 +363,13 @@ impl Partition {
         self.lag.measure(statistics, &self.tracker, self.paused)
     }
 
+    /// Records the start of the log. If it has moved past messages that were never received, returns the offset of
+    /// the first.
+    pub(crate) fn observe_log_start(&mut self, start: i64) -> Option<i64> {
+        let has_moved = std::mem::replace(&mut self.lag.probed_start, start) < start;
+        (has_moved && self.paused && !self.is_new() && self.tracker.end() < start).then(|| self.tracker.end())
+    }
+
     /// Returns whether no message has been received yet.
     pub(crate) const fn is_new(&self) -> bool {
         self.tracker.is_new()

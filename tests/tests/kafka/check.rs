@@ -75,7 +75,12 @@ async fn check_reports_each_problem_and_creates_no_topic_or_group() {
     // The observer of this topic looks up its group, as any other consumer in the cluster would.
     let other = Topic::create(address.to_string(), "other", 1, &[]).await.unwrap();
     until("the offsets topic", || Ok(other.committed().is_ok())).await.unwrap();
-    let expected = [(Passed, "may read the topic orders"), (Passed, "may describe the group")];
+    let expected = [
+        (Passed, "may read the topic orders"),
+        (Passed, "may describe the group"),
+        (Unchecked, "READ ACL on the group"),
+        (Unchecked, "WRITE ACL"),
+    ];
     assert_finds(address.to_string(), &["orders"], &expected).await;
     assert!(admin.inner().fetch_group_list(Some("billing"), WAIT_TIMEOUT).unwrap().groups().is_empty());
 
@@ -90,5 +95,7 @@ async fn check_reports_each_problem_and_creates_no_topic_or_group() {
         (Unchecked, "dead-letter topic refunds.dead-letter could not be read"),
     ];
     assert_finds(address.to_string(), &["orders", "refunds"], &expected).await;
-    assert_eq!(unreachable.await.unwrap()[0].severity, Unreachable);
+    let findings = unreachable.await.unwrap();
+    assert_eq!(findings[0].severity, Unreachable);
+    assert!(findings.iter().any(|finding| (finding.check, finding.severity) == ("topic", Unchecked)));
 }

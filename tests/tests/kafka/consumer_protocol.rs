@@ -9,6 +9,7 @@ use einmal_tests::kafka::{Topic, WAIT_TIMEOUT, options, until};
 use einmal_tests::kafka_proxy::KafkaProxy;
 use einmal_tests::kafka_worker::{Running, Runs, ids_of};
 use rdkafka::ClientConfig;
+use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::timeout;
 
 async fn topic(test: &str, partitions: usize) -> Option<Topic> {
@@ -157,4 +158,26 @@ async fn pattern_matches_a_prefix_but_no_dead_letter_topic() {
     }
     worker.stop().await.unwrap();
     assert_eq!(runs.once().unwrap(), ids_of(0..10));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn broker_error_in_a_heartbeat_is_reported_and_the_member_rejoins() {
+    let case = async |code: Code| {
+        let test = "broker_error_in_a_heartbeat_is_reported_and_the_member_rejoins";
+        let Some(topic) = topic(test, 1).await else { return };
+        let proxy = KafkaProxy::start(&topic).await.unwrap();
+        let (worker, runs) = start(&topic, proxy.member(&topic));
+        topic.produce(0..5).unwrap();
+        worker.until_committed(&topic, &[5]).await.unwrap();
+        proxy.fail_consumer_heartbeats(code as i16);
+        let is_reported = || Ok(worker.worker().health().read().reasons.concat().contains(&code.to_string()));
+        worker.until("the health issue", is_reported).await.unwrap();
+        proxy.resume();
+        topic.produce(5..10).unwrap();
+        worker.until_committed(&topic, &[10]).await.unwrap();
+        worker.until_healthy().await.unwrap();
+        assert_eq!(runs.once().unwrap(), ids_of(0..10));
+        worker.stop().await.unwrap();
+    };
+    tokio::join!(case(Code::Unknown), case(Code::GroupIdNotFound), case(Code::NetworkException));
 }

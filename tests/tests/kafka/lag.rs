@@ -5,11 +5,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
-use einmal::worker::{Ack, HealthCell, Source};
+use einmal::MemoryStore;
+use einmal::operator::{Operator, Report};
+use einmal::worker::{Ack, HealthCell, PauseSwitch, Source};
 use einmal_kafka::{KafkaConsumer, KafkaWorker};
+use einmal_services::wait::until_async;
 use einmal_tests::kafka::{Topic, WAIT_TIMEOUT, send, until};
 use einmal_tests::kafka_proxy::KafkaProxy;
-use einmal_tests::kafka_worker::Running;
+use einmal_tests::kafka_worker::{Running, Runs};
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use rdkafka::producer::{DefaultProducerContext, Producer, ThreadedProducer};
 use rdkafka::types::RDKafkaApiKey as Api;
@@ -162,5 +165,29 @@ async fn partition_whose_fetches_get_no_response_is_reported_until_it_is_read_ag
     worker.until_committed(&topic, &[12]).await.unwrap();
     until_lag(&topic, 0).await;
     worker.until_healthy().await.unwrap();
+    worker.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reported_lag_counts_held_messages_and_is_unknown_without_the_broker() {
+    let test = "reported_lag_counts_held_messages_and_is_unknown_without_the_broker";
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let proxy = KafkaProxy::start(&topic).await.unwrap();
+    let (store, switch) = (MemoryStore::default(), PauseSwitch::default());
+    switch.pause();
+    topic.produce(0..200).unwrap();
+    let builder = KafkaWorker::builder(topic.config(proxy.member(&topic)).build().unwrap());
+    let worker = builder.pause_switch(switch.clone()).build(store.clone(), Runs::default().counter());
+    let (worker, operator) = (Running::start(worker.unwrap()), Operator::new(store));
+    let until_reported = async |lag| {
+        let is_reported = async || Report::total_lag(&operator.workers().await.unwrap()) == lag;
+        until_async(&format!("a lag of {lag:?}"), WAIT_TIMEOUT, is_reported).await;
+    };
+    until_reported(Some(200)).await;
+    switch.resume();
+    until_reported(Some(0)).await;
+    proxy.delay(&[Api::Fetch, Api::ListOffsets]);
+    until_reported(None).await;
+    proxy.resume();
     worker.stop().await.unwrap();
 }

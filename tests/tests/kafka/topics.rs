@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use einmal::worker::{HealthCell, Source};
 use einmal::{Context, Failure, IdSource, Identify, MemoryStore};
-use einmal_kafka::{KafkaConfig, KafkaWorker};
+use einmal_kafka::{KafkaConfig, KafkaConsumer, KafkaWorker};
 use einmal_tests::kafka::{CustomRecord, Topic, WAIT_TIMEOUT, options, send, until};
 use einmal_tests::kafka_worker::{Running, Runs, ids_of, sorted};
 use rdkafka::admin::NewPartitions;
@@ -149,8 +150,12 @@ async fn committed_offset_below_the_log_start_resets_to_the_start() {
     topic.produce(10..100).unwrap();
     delete_before(&topic, 50).await;
     assert_eq!(topic.bounds(0).unwrap(), (50, 100));
+    let config = topic.config(topic.member()).build().unwrap();
+    let findings = format!("{:?}", einmal_kafka::check(&config, Duration::ZERO, None).await);
+    assert!(findings.contains("up to 40 messages"), "{findings}");
 
     let (worker, runs) = by_header(&topic);
+    worker.until_degraded("up to 40 messages").await.unwrap();
     worker.until_committed(&topic, &[100]).await.unwrap();
     assert_eq!(runs.once().unwrap(), ids_of(50..100));
     // Delete records again while the worker is running.
@@ -159,6 +164,23 @@ async fn committed_offset_below_the_log_start_resets_to_the_start() {
     worker.until_committed(&topic, &[110]).await.unwrap();
     assert_eq!(runs.once().unwrap(), ids_of(50..110));
     worker.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn messages_deleted_from_a_paused_partition_are_reported_during_the_pause() {
+    let test = "messages_deleted_from_a_paused_partition_are_reported_during_the_pause";
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    topic.produce(0..400).unwrap();
+    let config = topic.config(topic.member().set("statistics.interval.ms", "100").clone());
+    let config = config.queue(1, 1 << 20).pause_after(Duration::ZERO).build().unwrap();
+    let health = HealthCell::default();
+    let (mut source, consumer) = KafkaConsumer::start(&config, health.clone()).unwrap();
+    let held = tokio::time::timeout(WAIT_TIMEOUT, source.next()).await.unwrap();
+    delete_before(&topic, 390).await;
+    let is_reported = || Ok(health.read().reasons.concat().contains("deleted before this group read them"));
+    until("the health issue", is_reported).await.unwrap();
+    drop((held, source));
+    consumer.close().await.unwrap();
 }
 
 /// The new topic is longer than the old one, so the old offset is valid in it.
