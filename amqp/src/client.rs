@@ -7,10 +7,11 @@
 //! | `channel` | receives and acknowledges the deliveries of one channel |
 //! | `channel_error`, `close` | end a channel, after an error or gracefully |
 //! | `subscription` | subscribes to the queue only while the store is available |
-//! | `monitor`, `starvation` | poll the queue, and detect a consumer that receives nothing |
+//! | `monitor`, `lag`, `starvation` | poll the queue, count its waiting messages, and detect a consumer that receives nothing |
 //! | `prefetch` | adapts the prefetch count to the consumer timeout |
 //! | `queues` | declares queues |
 //! | `inspect`, `arguments` | read the arguments of queues that Einmal did not declare |
+//! | `loss_checks` | finds the ways in which those queues lose messages |
 //! | `check` | reports what a worker would find, without changing anything |
 //! | `origin` | identifies the cluster and vhost of the queue |
 //! | `delivery_limit`, `rescue` | protect messages that approach a quorum queue's delivery limit |
@@ -31,6 +32,8 @@ pub(crate) mod consumer;
 pub(crate) mod dead_letter_reader;
 pub(crate) mod delivery_limit;
 pub(crate) mod inspect;
+mod lag;
+mod loss_checks;
 pub(crate) mod monitor;
 mod origin;
 pub(crate) mod prefetch;

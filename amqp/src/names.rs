@@ -12,6 +12,9 @@ pub const ACKS: &str = "einmal_amqp_acks_total";
 pub const STALE_SETTLES: &str = "einmal_amqp_stale_settles_total";
 /// Gauge: ready messages in the queue, which have not been delivered to any consumer.
 pub const READY: &str = "einmal_amqp_queue_ready";
+/// Gauge: the messages that are ready in the queue, wait in its delay queues, or are unsettled in this worker. AMQP
+/// does not show the messages that other consumers hold.
+pub const LAG: &str = "einmal_amqp_consumer_lag";
 /// Counter: replies, by label `result`: `ok`, `unroutable` if the reply queue no longer exists, or `error`, after
 /// which the reply is retried.
 pub const REPLIES: &str = "einmal_amqp_replies_total";

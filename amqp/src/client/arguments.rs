@@ -18,7 +18,7 @@ use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Connection, Queue};
 
-use crate::client::connection::{Broker, BrokerError, NOT_FOUND, PRECONDITION_FAILED};
+use crate::client::connection::{Broker, BrokerError, NOT_FOUND, PRECONDITION_FAILED, RESOURCE_LOCKED};
 use crate::client::delivery_limit::{self, Limit};
 use crate::client::queues::is_at_least;
 use crate::client::subscription::SubscriptionRule;
@@ -114,25 +114,25 @@ pub(crate) struct QueueProperties {
     pub(crate) consumer_timeout: Option<Duration>,
     /// Whether the queue drops its oldest messages when it is full.
     pub(crate) drops_oldest: bool,
+    /// The number of ready messages at which the queue deletes its oldest one without dead-lettering it.
+    pub(crate) deleting_length: Option<u64>,
     /// Whether the queue has a single active consumer, if that is known.
     pub(crate) single_active: Option<bool>,
     pub(crate) subscription_rule: SubscriptionRule,
 }
 
-/// Reads the queue's arguments, and returns its properties with a warning for each argument that conflicts with
-/// `expectations`. If the arguments can't be read, the precautions from the `previous` result stay in force.
-pub(crate) async fn read_queue(
+/// Derives the queue's properties. If its arguments could not be read, the precautions from the `previous` result stay
+/// in force.
+pub(crate) async fn properties(
     broker: &Broker,
-    connection: &Connection,
-    config: &AmqpConfig,
-    expectations: Option<Expectations>,
+    queue: &str,
+    arguments: Option<Arguments>,
     previous: Option<QueueProperties>,
-) -> (QueueProperties, Vec<Finding>) {
-    let queue = &*config.queue;
-    let Ok((arguments, is_auto_delete)) = probe(broker, connection, config, queue).await else {
+) -> QueueProperties {
+    let Some(arguments) = arguments else {
         tracing::debug!(queue, "the queue's arguments could not be read from the broker");
         let (single_active, subscription_rule) = (None, SubscriptionRule::MustNotCancel);
-        let properties = match previous {
+        return match previous {
             Some(previous) => QueueProperties {
                 single_active,
                 subscription_rule: previous.subscription_rule.max(subscription_rule),
@@ -144,15 +144,13 @@ pub(crate) async fn read_queue(
                     delivery_limit,
                     consumer_timeout: None,
                     drops_oldest: false,
+                    deleting_length: None,
                     single_active,
                     subscription_rule,
                 }
             }
         };
-        return (properties, Vec::new());
     };
-    let warnings =
-        expectations.map(|expectations| expectations.check_arguments(&arguments)).unwrap_or_default();
     tracing::debug!(queue, ?arguments, "read the arguments of the queue");
     let delivery_limit = match arguments.get("x-delivery-limit") {
         // A negative value means no limit.
@@ -168,16 +166,22 @@ pub(crate) async fn read_queue(
         || arguments.get("x-queue-type").is_some_and(|kind| kind == "quorum");
     let subscription_rule = if arguments.contains_key("x-expires") || (expires && !counts_returns) {
         SubscriptionRule::AlwaysConsume
-    } else if is_auto_delete || expires {
+    } else if arguments.contains_key(AUTO_DELETE) || expires {
         SubscriptionRule::MustNotCancel
     } else {
         SubscriptionRule::MayCancel
     };
     let consumer_timeout = number(&arguments, "x-consumer-timeout").map(Duration::from_millis);
-    (
-        QueueProperties { delivery_limit, consumer_timeout, drops_oldest, single_active, subscription_rule },
-        warnings,
-    )
+    let deleting_length = number(&arguments, "x-max-length")
+        .filter(|_| drops_oldest && !arguments.contains_key("x-dead-letter-exchange"));
+    QueueProperties {
+        delivery_limit,
+        consumer_timeout,
+        drops_oldest,
+        deleting_length,
+        single_active,
+        subscription_rule,
+    }
 }
 
 /// Returns the delivery limit of a quorum queue without `x-delivery-limit`, which depends on the broker's version.
@@ -186,8 +190,13 @@ async fn default_delivery_limit(broker: &Broker) -> Limit {
     Limit::Assumed((!is_old).then_some(delivery_limit::DEFAULT))
 }
 
-/// The arguments of a queue, as text.
+/// The arguments of a queue, as text. Its flags are included under the names below, without a value.
 pub(crate) type Arguments = BTreeMap<String, String>;
+
+pub(crate) const TRANSIENT: &str = "transient";
+pub(crate) const AUTO_DELETE: &str = "auto-delete";
+/// An exclusive queue reveals nothing else.
+pub(crate) const EXCLUSIVE: &str = "exclusive";
 
 /// Returns the names of the length limits at which the queue drops its oldest message for each new one.
 pub(crate) fn drop_head_limits(arguments: &Arguments) -> impl Iterator<Item = &'static str> {
@@ -231,14 +240,13 @@ pub(crate) enum Unreadable {
     Hidden,
 }
 
-/// Finds the queue's arguments by repeated declarations, as the module documentation describes. Returns the arguments
-/// and whether the queue is auto-delete.
+/// Finds the queue's arguments by repeated declarations, as the module documentation describes.
 pub(crate) async fn probe(
     broker: &Broker,
     connection: &Connection,
     config: &AmqpConfig,
     queue: &str,
-) -> Result<(Arguments, bool), Unreadable> {
+) -> Result<Arguments, Unreadable> {
     let mut options = QueueDeclareOptions::durable();
     let mut known: BTreeMap<String, AMQPValue> = BTreeMap::new();
     for _ in 0..MAX_PROBES {
@@ -248,8 +256,13 @@ pub(crate) async fn probe(
         }
         let Err(error) = declare(broker, connection, queue, options, table).await else {
             let arguments = known.into_iter().map(|(name, value)| (name, text(&value)));
-            return Ok((arguments.collect(), options.auto_delete));
+            let flags = [(!options.durable).then_some(TRANSIENT), options.auto_delete.then_some(AUTO_DELETE)];
+            let flags = flags.into_iter().flatten().map(|flag| (flag.to_owned(), String::new()));
+            return Ok(arguments.chain(flags).collect());
         };
+        if error.has_code(RESOURCE_LOCKED) {
+            return Ok([(EXCLUSIVE.to_owned(), String::new())].into());
+        }
         let Some((PRECONDITION_FAILED, reply_text)) = error.reply() else { break };
         match parse_mismatch(reply_text, queue, &config.address.first.vhost).ok_or(Unreadable::Hidden)? {
             ("x-queue-type", Some(kind)) if text(&kind) == "stream" => return Err(Unreadable::Stream),

@@ -175,7 +175,7 @@ impl ConsumerState {
         let ended = tokio::select! {
             ended = self.dispatch_and_acknowledge(&mut deliveries) => ended,
             lost = self.subscribe_while_store_is_available(&channel, &subscription, consumers) => Err(lost),
-            lost = self.monitor(&monitor_channel, &subscription) => Err(lost),
+            lost = self.monitor(connection, &monitor_channel, &subscription) => Err(lost),
         };
         self.clear_channel_issues();
         deliveries.mailbox.end();

@@ -4,16 +4,18 @@
 //! validates the request, so its response to an invalid request shows whether a valid one is allowed.
 
 use einmal::Policy;
-use einmal::check::Finding;
+use einmal::check::{Finding, with_skipped};
 use lapin::options::{BasicConsumeOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Connection};
 
 use crate::client::arguments::{self, Expectations, Unreadable};
 use crate::client::channel_error::PRIORITY_ARGUMENT;
-use crate::client::connection::{ACCESS_REFUSED, Broker, BrokerError, NOT_FOUND, PRECONDITION_FAILED};
+use crate::client::connection::{
+    ACCESS_REFUSED, Broker, BrokerError, NOT_FOUND, PRECONDITION_FAILED, RESOURCE_LOCKED,
+};
 use crate::client::delivery_limit;
-use crate::client::inspect::{dead_letter_loss, missing_dead_letter_queue};
+use crate::client::loss_checks::{LossChecks, missing_dead_letter_queue, unknown_arguments};
 use crate::client::monitor::refused_stats;
 use crate::client::publisher::{PublishError, Publisher, Route};
 use crate::client::queues::{Queues, is_at_least, mismatch};
@@ -24,6 +26,26 @@ use crate::error::AmqpError;
 
 /// A value that is neither a valid priority nor a valid expiration.
 const INVALID: &str = "einmal-check";
+
+/// The checks that AMQP does not allow, each with its subject and its fix.
+const HIDDEN: [(&str, &str, &str); 4] = [
+    (
+        "policies",
+        "policies",
+        "review the delivery-limit, expires, message-ttl and max-length of those that match these queues",
+    ),
+    ("replication", "the replicas of a queue", "in a cluster, use quorum queues with at least three members"),
+    (
+        "producers",
+        "bindings, or how messages are published",
+        "make sure that the queue is bound, and that messages are persistent, confirmed and without an expiration",
+    ),
+    (
+        "consumer_timeout",
+        "the broker's consumer_timeout",
+        "if you have changed it, give the worker the same value",
+    ),
+];
 
 /// Checks the login, the permissions and the queues for a worker with these settings.
 ///
@@ -41,6 +63,24 @@ const INVALID: &str = "einmal-check";
 /// # }
 /// ```
 pub async fn check(
+    config: &AmqpConfig,
+    dead_letters: Option<&DeadLetterQueue>,
+    policy: &Policy,
+) -> Vec<Finding> {
+    let mut checks = vec!["connection", "version", "permissions", "queue"];
+    // The declaration of a dead-letter queue or a delay queue is part of the check `queue`.
+    if config.queues.is_none() {
+        checks.push("dead_letters");
+        checks.extend((!config.delay_queues().is_empty()).then_some("delays"));
+    }
+    let mut findings = with_skipped(examine(config, dead_letters, policy).await, &checks);
+    findings.extend(HIDDEN.map(|(check, subject, fix)| {
+        Finding::unchecked(check, format!("AMQP does not show {subject}"), fix)
+    }));
+    findings
+}
+
+async fn examine(
     config: &AmqpConfig,
     dead_letters: Option<&DeadLetterQueue>,
     policy: &Policy,
@@ -86,7 +126,11 @@ struct Checker<'a> {
     findings: Vec<Finding>,
 }
 
-impl Checker<'_> {
+impl<'a> Checker<'a> {
+    const fn loss_checks(&self) -> LossChecks<'a> {
+        LossChecks { broker: self.broker, connection: self.connection, config: self.config }
+    }
+
     async fn run(
         &mut self,
         dead_letters: Option<&DeadLetterQueue>,
@@ -129,11 +173,17 @@ impl Checker<'_> {
             let found = "without a dead-letter queue, a message that the client can't parse blocks the queue";
             self.findings.push(Finding::warning("dead_letters", found, "configure a dead-letter queue"));
         }
-        self.findings.push(Finding::unchecked(
-            "policies",
-            "AMQP does not show policies",
-            "review the delivery-limit, expires, message-ttl and max-length of those that match these queues",
-        ));
+        if exists
+            && let Ok(stats) =
+                arguments::declare_passively(self.broker, self.connection, config.queue()).await
+            && stats.consumer_count() > 0
+        {
+            self.findings.push(Finding::unchecked(
+                "consumers",
+                format!("{:?} already has consumers ({})", config.queue(), stats.consumer_count()),
+                "make sure that they are workers with the same store, and that none is exclusive",
+            ));
+        }
         Ok(())
     }
 
@@ -198,6 +248,7 @@ impl Checker<'_> {
                 text,
                 format!("give the user configure and read permission on {name:?}, and write on amq.default"),
             ),
+            Some((RESOURCE_LOCKED, _)) => exclusive(name),
             Some((_, text)) if text.contains("inequivalent arg") => match queues.declares_main_queue() {
                 true => mismatch(name, &text).to_finding("queue"),
                 false => Finding::passed("queue", format!("{name:?} exists, and is used as it is")),
@@ -224,21 +275,25 @@ impl Checker<'_> {
             self.findings.push(Finding::failed("queue", format!("there is no queue {queue:?}"), fix));
             return Ok(());
         }
+        if matches!(stats, Some((RESOURCE_LOCKED, _))) {
+            self.findings.push(exclusive(queue));
+            return Ok(());
+        }
         self.findings.extend(stats.map(|_| refused_stats(queue)));
         let arguments = match arguments::probe(self.broker, self.connection, self.config, queue).await {
-            Ok((arguments, _)) => arguments,
+            Ok(arguments) => arguments,
             Err(reason) => {
                 self.findings.push(match reason {
                     Unreadable::Stream => AmqpError::stream(queue).to_finding("queue"),
                     Unreadable::Hidden => unknown_arguments("queue", queue),
                 });
+                let delays = self.loss_checks().delay_queues(None).await;
+                self.findings.extend(delays);
                 return Ok(());
             }
         };
-        let mut findings = expectations.check_arguments(&arguments);
-        if findings.is_empty() {
-            findings.push(Finding::passed("queue", format!("{queue:?} has no argument that loses messages")));
-        }
+        let mut findings = self.loss_checks().consumed_queue(&arguments, expectations).await;
+        findings.extend(self.loss_checks().delay_queues(Some(&arguments)).await);
         let is_quorum = arguments.get("x-queue-type").is_some_and(|kind| kind == "quorum");
         if is_quorum && is_at_least(version, (4, 0)) && !arguments.contains_key("x-delivery-limit") {
             let limit = delivery_limit::DEFAULT;
@@ -255,35 +310,25 @@ impl Checker<'_> {
     }
 
     async fn check_dead_letter_queue(&mut self, queue: &str) {
-        if arguments::is_missing(self.broker, self.connection, queue).await {
-            self.findings.extend(self.config.queues.is_none().then(|| missing_dead_letter_queue(queue)));
-            return;
+        match self.loss_checks().dead_letter_queue(queue).await {
+            Some(findings) => self.findings.extend(findings),
+            None => {
+                self.findings.extend(self.config.queues.is_none().then(|| missing_dead_letter_queue(queue)))
+            }
         }
-        let finding = match arguments::probe(self.broker, self.connection, self.config, queue).await {
-            Ok((arguments, _)) => dead_letter_loss(queue, &arguments).unwrap_or_else(|| {
-                Finding::passed("dead_letters", format!("{queue:?} has no argument that loses dead letters"))
-            }),
-            Err(_) => unknown_arguments("dead_letters", queue),
-        };
-        self.findings.push(finding);
     }
 }
 
-fn unknown_arguments(check: &'static str, queue: &str) -> Finding {
-    Finding::unchecked(
-        check,
-        format!(
-            "the arguments of {queue:?} can't be read, which needs configure permission and a short name"
-        ),
-        "review its delivery limit, TTL, expiry and length limit yourself",
-    )
+fn exclusive(queue: &str) -> Finding {
+    let found = format!("the queue {queue:?} is exclusive to another connection");
+    Finding::failed("queue", found, "declare it as durable and without exclusive")
 }
 
 /// Returns the code and text with which the broker rejected a request. Any other failure remains an error.
 fn rejection<T>(response: Result<T, BrokerError>) -> Result<Option<(u16, String)>, BrokerError> {
     let Err(error) = response else { return Ok(None) };
     match error.reply() {
-        Some((code @ (ACCESS_REFUSED | NOT_FOUND | PRECONDITION_FAILED), text)) => {
+        Some((code @ (ACCESS_REFUSED | NOT_FOUND | RESOURCE_LOCKED | PRECONDITION_FAILED), text)) => {
             Ok(Some((code, text.to_owned())))
         }
         _ => Err(error),

@@ -22,6 +22,7 @@ use crate::error::{AmqpError, AmqpErrorKind};
 
 pub(crate) const ACCESS_REFUSED: u16 = 403;
 pub(crate) const NOT_FOUND: u16 = 404;
+pub(crate) const RESOURCE_LOCKED: u16 = 405;
 pub(crate) const PRECONDITION_FAILED: u16 = 406;
 
 /// The broker's address and credentials, from which connections are opened.

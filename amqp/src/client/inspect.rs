@@ -9,13 +9,14 @@
 
 use std::sync::{MutexGuard, PoisonError};
 
-use einmal::check::Finding;
+use einmal::check::{Finding, Severity};
 use lapin::Channel;
 
 use crate::client::arguments::{self, QueueProperties};
 use crate::client::channel::ConsumerState;
 use crate::client::channel_error::ChannelError;
 use crate::client::delivery_limit::{DeliveryLimit, Limit};
+use crate::client::loss_checks::{LossChecks, missing_dead_letter_queue};
 use crate::client::subscription::SubscriptionRule;
 
 /// The name of the health issue for a dead-letter queue whose arguments make the broker delete dead letters.
@@ -50,6 +51,11 @@ impl ConsumerState {
         self.inspection()
             .properties
             .map_or(SubscriptionRule::MustNotCancel, |properties| properties.subscription_rule)
+    }
+
+    /// Returns the length at which the queue deletes unread messages, if that is known.
+    pub(crate) fn deleting_length(&self) -> Option<u64> {
+        self.inspection().properties?.deleting_length
     }
 
     pub(crate) fn loses_dead_letters(&self) -> bool {
@@ -90,6 +96,7 @@ impl ConsumerState {
                 delivery_limit: Limit::Assumed(None),
                 consumer_timeout: None,
                 drops_oldest: false,
+                deleting_length: None,
                 single_active: Some(declared.single_active_consumer),
                 subscription_rule: SubscriptionRule::MayCancel,
             },
@@ -110,23 +117,24 @@ impl ConsumerState {
                     Err(error) => return Err(error.into()),
                 };
                 let (broker, config) = (&self.broker, &self.config);
+                let checks = LossChecks { broker, connection: &connection, config };
                 if let Some(dead_letters) =
                     self.dead_letters.as_ref().map(|dead_letters| dead_letters.for_source(config.queue()))
                 {
-                    let arguments = if arguments::is_missing(broker, &connection, &dead_letters).await {
-                        warnings.push(missing_dead_letter_queue(&dead_letters));
-                        None
-                    } else {
-                        arguments::probe(broker, &connection, config, &dead_letters).await.ok()
-                    };
+                    let findings = Box::pin(checks.dead_letter_queue(&dead_letters)).await;
+                    warnings.extend(findings.is_none().then(|| missing_dead_letter_queue(&dead_letters)));
                     let loss =
-                        arguments.and_then(|(arguments, _)| dead_letter_loss(&dead_letters, &arguments));
+                        findings.into_iter().flatten().find(|finding| finding.severity >= Severity::Warning);
                     self.inspection().loses_dead_letters = loss.is_some();
                     self.health.set_degraded(DEAD_LETTER_LOSS_ISSUE, loss.map(|loss| loss.to_string()));
                 }
-                let (properties, argument_warnings) =
-                    arguments::read_queue(broker, &connection, config, self.expectations, previous).await;
-                warnings.extend(argument_warnings);
+                let arguments = arguments::probe(broker, &connection, config, config.queue()).await.ok();
+                if let Some((arguments, expectations)) = arguments.as_ref().zip(self.expectations) {
+                    warnings.extend(Box::pin(checks.consumed_queue(arguments, expectations)).await);
+                }
+                warnings.extend(Box::pin(checks.delay_queues(arguments.as_ref())).await);
+                warnings.retain(|finding| finding.severity >= Severity::Warning);
+                let properties = arguments::properties(broker, config.queue(), arguments, previous).await;
                 broker.close(connection).await;
                 properties
             }
@@ -153,34 +161,4 @@ impl ConsumerState {
         tracing::debug!(queue = self.config.queue(), known = ?properties, "inspected the queue");
         Ok(())
     }
-}
-
-pub(crate) fn missing_dead_letter_queue(queue: &str) -> Finding {
-    let found = format!(
-        "the dead-letter queue {queue} does not exist, so a message that must be dead-lettered stays unsettled"
-    );
-    Finding::warning("dead_letters", found, "create the queue")
-}
-
-/// Describes how a dead-letter queue with these arguments loses dead letters, if it does.
-pub(crate) fn dead_letter_loss(queue: &str, arguments: &arguments::Arguments) -> Option<Finding> {
-    let mut causes = Vec::new();
-    if !arguments.contains_key("x-dead-letter-exchange") {
-        causes.extend(arguments::drop_head_limits(arguments));
-        causes.extend(arguments.contains_key("x-message-ttl").then_some("x-message-ttl"));
-    }
-    // The messages of an expired queue do not go to its dead-letter exchange.
-    causes.extend(arguments.contains_key("x-expires").then_some("x-expires"));
-    let alternative = match causes.iter().any(|cause| cause.starts_with("x-max-length")) {
-        true => " (a length limit is safe with x-overflow reject-publish)",
-        false => "",
-    };
-    let names = causes.join(" and ");
-    (!causes.is_empty()).then(|| {
-        let found = format!(
-            "the dead-letter queue {queue:?} has {names}, so the broker deletes dead letters without notice"
-        );
-        let fix = format!("collect its dead letters, and declare it again without {names}{alternative}");
-        Finding::warning("dead_letters", found, fix)
-    })
 }

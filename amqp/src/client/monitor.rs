@@ -6,12 +6,13 @@ use std::time::Duration;
 use einmal::check::Finding;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::FieldTable;
-use lapin::{Channel, Queue};
+use lapin::{Channel, Connection, Queue};
 use tokio::time::{Instant, sleep};
 
 use crate::client::channel::{ConsumerState, UNREADABLE_ISSUE};
 use crate::client::channel_error::ChannelError;
 use crate::client::connection::ACCESS_REFUSED;
+use crate::client::lag::DelayedMessages;
 use crate::client::publisher::BLOCKED_ISSUE;
 use crate::client::starvation::{Poll, Starvation};
 use crate::client::subscription::Subscription;
@@ -31,6 +32,8 @@ pub(crate) const DELIVERY_LIMIT_ISSUE: &str = "deliveries";
 const WAITING_ISSUE: &str = "waiting";
 /// The health issue of a consumer that receives nothing although messages are ready.
 const STARVED_ISSUE: &str = "no deliveries";
+/// The health issue of a queue that deletes an unread message for each new one.
+const FULL_ISSUE: &str = "queue full";
 
 /// Describes a refused passive declaration.
 pub(crate) fn refused_stats(queue: &str) -> Finding {
@@ -59,6 +62,7 @@ impl ConsumerState {
                 self.inspection().are_stats_refused = true;
                 self.health.set_lag(None, true);
                 self.health.clear(STARVED_ISSUE);
+                self.health.clear(FULL_ISSUE);
                 Ok(None)
             }
             stats => Ok(Some(stats?)),
@@ -67,10 +71,15 @@ impl ConsumerState {
 
     /// Polls the queue until the channel must be replaced: the broker does not respond, it has silently lost the
     /// consumer, or the prefetch can be increased.
-    pub(crate) async fn monitor(&self, channel: &Channel, subscription: &Subscription) -> ChannelError {
+    pub(crate) async fn monitor(
+        &self,
+        connection: &Connection,
+        channel: &Channel,
+        subscription: &Subscription,
+    ) -> ChannelError {
         let (queue, window, began) = (&self.config.queue, &self.ack_context.window, Instant::now());
         let mut starvation = Starvation::new(self.config.limits.connect, self.single_active());
-        let mut inspected_at = began;
+        let (mut inspected_at, mut delayed) = (began, DelayedMessages::new(&self.config));
         loop {
             sleep(POLL_INTERVAL).await;
             let tag = subscription.tag();
@@ -122,7 +131,7 @@ impl ConsumerState {
                 continue;
             };
             metrics::gauge!(names::READY, "queue" => Arc::clone(queue)).set(stats.message_count());
-            self.health.set_lag(Some(stats.message_count().into()), true);
+            self.report_length(stats.message_count().into());
             let poll = Poll {
                 ready: stats.message_count(),
                 consumers: stats.consumer_count(),
@@ -133,6 +142,8 @@ impl ConsumerState {
                 Some(problem) => self.health.degrade(STARVED_ISSUE, problem),
                 None => self.health.clear(STARVED_ISSUE),
             }
+            let undelayed = u64::from(stats.message_count()) + subscription.unsettled();
+            self.report_lag(undelayed, Box::pin(delayed.count(&self.broker, connection)).await);
             if !is_consuming {
                 continue;
             }
@@ -149,8 +160,27 @@ impl ConsumerState {
         }
     }
 
-    /// Clears the health issues that describe the deliveries of a channel that has ended.
+    #[allow(clippy::cast_precision_loss, reason = "a gauge is a float")]
+    fn report_lag(&self, undelayed: u64, delayed: Option<u64>) {
+        let lag = undelayed + delayed.unwrap_or(0);
+        metrics::gauge!(names::LAG, "queue" => Arc::clone(&self.config.queue)).set(lag as f64);
+        self.health.set_lag((lag > 0 || delayed.is_some()).then_some(lag), true);
+    }
+
+    fn report_length(&self, ready: u64) {
+        let problem = self.deleting_length().filter(|limit| ready >= *limit).map(|limit| {
+            format!(
+                "the queue {:?} has reached its x-max-length of {limit}, so the broker deletes an unread message for \
+                 each new one: give it x-overflow reject-publish or a dead-letter exchange",
+                self.config.queue()
+            )
+        });
+        self.health.set_degraded(FULL_ISSUE, problem);
+    }
+
+    /// Clears the lag and the health issues that describe the deliveries of a channel that has ended.
     pub(crate) fn clear_channel_issues(&self) {
-        [WAITING_ISSUE, STARVED_ISSUE].into_iter().for_each(|issue| self.health.clear(issue));
+        self.health.set_lag(None, true);
+        [WAITING_ISSUE, STARVED_ISSUE, FULL_ISSUE].into_iter().for_each(|issue| self.health.clear(issue));
     }
 }

@@ -156,6 +156,12 @@ impl Queues {
 }
 
 impl AmqpConfig {
+    /// Returns the names of the delay queues.
+    pub(crate) fn delay_queues(&self) -> Vec<String> {
+        let delays = self.delays.iter().flat_map(|delays| &delays.durations);
+        delays.map(|delay| Delays::queue(&self.queue, *delay)).collect()
+    }
+
     /// Declares the queues configured with [`declare`](crate::AmqpConfigBuilder::declare) now, for a producer or a
     /// deployment that needs them before a worker starts.
     ///

@@ -71,7 +71,7 @@ impl Subscription {
         self.delivered.load(Ordering::Relaxed)
     }
 
-    fn unsettled(&self) -> u64 {
+    pub(crate) fn unsettled(&self) -> u64 {
         self.delivered().saturating_sub(self.settled.load(Ordering::Relaxed))
     }
 

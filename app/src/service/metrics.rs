@@ -134,6 +134,7 @@ const AMQP: &[(&str, &str)] = {
         (names::ACKS, "Acks written, by result"),
         (names::STALE_SETTLES, "Messages settled after their channel had ended"),
         (names::READY, "Messages in the queue that have not been delivered to any consumer"),
+        (names::LAG, "Messages in the queue, in its delay queues, or unsettled in this worker"),
         (names::REPLIES, "Replies, by result"),
         (names::RETURNS, "Messages republished to a delay queue or to the end of their queue, by result"),
         (names::UNREADABLE, "Messages that could not be parsed, and were dead-lettered unchanged"),

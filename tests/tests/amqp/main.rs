@@ -20,6 +20,7 @@ mod faults;
 mod flow_control;
 mod imitations;
 mod kill;
+mod lag;
 mod logging;
 mod login;
 mod multiple_workers;

@@ -54,7 +54,7 @@ async fn worker_warns_only_about_unsafe_queue_arguments() {
     let test = "worker_warns_only_about_unsafe_queue_arguments";
     let Some(address) = address_or_skip(Service::RabbitMq, test) else { return };
     let quorum = || ("x-queue-type", text("quorum"));
-    let exchange = || ("x-dead-letter-exchange", text("dead"));
+    let exchange = || ("x-dead-letter-exchange", text("amq.headers"));
     let limit = |limit| ("x-delivery-limit", AMQPValue::LongLongInt(limit));
     let ttl = || ("x-message-ttl", AMQPValue::LongInt(60_000));
 

@@ -12,7 +12,9 @@
 mod amqp_queue_checks;
 #[cfg(feature = "amqp-tls")]
 mod amqp_secure;
+mod amqp_setups;
 #[cfg(feature = "secure")]
 mod kafka_secure;
+mod kafka_setups;
 mod kafka_topic_checks;
 mod origins;
