@@ -2,9 +2,11 @@
 //! the catalog what a worker would only learn by writing.
 
 mod migrations;
+mod objects;
 mod privileges;
+mod replication;
 
-use einmal::check::Finding;
+use einmal::check::{Finding, with_skipped};
 use tokio_postgres::config::SslMode;
 
 use crate::config::PostgresConfig;
@@ -13,6 +15,18 @@ use crate::monitor::ServerState;
 use crate::pool::Connections;
 use crate::schema::probe;
 use crate::{access, begin, pooler};
+
+const CHECKS: [&str; 9] = [
+    "connection",
+    "pooler",
+    "version",
+    "durability",
+    "replication",
+    "permissions",
+    "schema",
+    "connection_limit",
+    "isolation",
+];
 
 /// Selects how many connections this role may have. Superusers ignore the limits of roles and databases.
 const CONNECTION_LIMIT: &str = "SELECT CASE WHEN r.rolsuper THEN current_setting('max_connections')::integer ELSE least(
@@ -40,7 +54,13 @@ pub async fn check(config: &PostgresConfig) -> Vec<Finding> {
             false => Finding::from_store_error("connection", &failure.error),
         });
     }
-    report.0
+    let mut findings = with_skipped(report.0, &CHECKS);
+    findings.push(Finding::unchecked(
+        "storage",
+        "the server's disk and the workers' `max_keys` are not visible from here",
+        "make sure that the disk is persistent and has space, and compare `einmal stats` with the limit",
+    ));
+    findings
 }
 
 #[derive(Default)]
@@ -73,13 +93,18 @@ async fn run(config: &PostgresConfig, report: &mut Report) -> Result<(), CallErr
     report.add("connection", connection(connections, config).await.map(Some))?;
     report.add("pooler", pooler::findings(connections, config).await)?;
     report.add("version", probe::server_version(connections).await.map(Some))?;
-    report.add("durability", storage(connections).await)?;
+    report.add("durability", storage(connections, config).await)?;
     report.add("permissions", privileges::findings(connections, config).await)?;
     report.add("schema", migrations::findings(connections, config).await)?;
-    if !connections.pooler {
-        report.add("connection_limit", connection_limit(connections, config).await.map(Some))?;
-    }
-    report.0.extend(begin::check_isolation(connections).await);
+    report.add("schema", objects::findings(connections, config).await)?;
+    report.add("connection_limit", connection_limit(connections, config).await.map(Some))?;
+    let refusal = connections.for_handler().await.err();
+    report.0.push(match refusal {
+        Some(failure) => Finding::unchecked("isolation", failure.error.to_string(), ""),
+        None => begin::check_isolation(connections).await.unwrap_or_else(|| {
+            Finding::passed("isolation", "handlers run at the server's default isolation level or above")
+        }),
+    });
     Ok(())
 }
 
@@ -93,6 +118,10 @@ async fn connection(connections: &Connections, config: &PostgresConfig) -> Resul
 }
 
 async fn connection_limit(connections: &Connections, config: &PostgresConfig) -> Result<Finding, CallError> {
+    if connections.pooler {
+        let fix = "make sure that they cover `store_connections` and `tx_connections` of every process";
+        return Ok(Finding::unchecked("connection_limit", "the pooler does not show its limits", fix));
+    }
     let limit: i32 = connections.value(CONNECTION_LIMIT).await?;
     let (store, handlers) = (config.store_connections, config.tx_connections);
     let found = format!(
@@ -109,23 +138,18 @@ async fn connection_limit(connections: &Connections, config: &PostgresConfig) ->
     })
 }
 
-async fn storage(connections: &Connections) -> Result<[Finding; 2], CallError> {
-    let state = ServerState::read(connections).await?;
-    let names = &state.standby_names;
-    let replication = if let Some(service) = &state.storage_service {
-        Finding::passed("replication", format!("{service} replicates each commit in its storage layer"))
-    } else if names.is_empty() {
-        Finding::passed(
-            "replication",
-            "commits wait for no standby, so promoting a streaming replica can lose the latest outcomes",
-        )
-    } else if connections
-        .value("SELECT EXISTS (SELECT FROM pg_stat_replication) OR pg_is_in_recovery()")
-        .await?
+async fn storage(connections: &Connections, config: &PostgresConfig) -> Result<Vec<Finding>, CallError> {
+    let state = ServerState::read(connections, &config.names).await?;
+    let mut findings = state.durability();
+    if state.storage_service.is_none()
+        && connections.value("SELECT current_setting('full_page_writes') = 'off'").await?
     {
-        Finding::passed("replication", format!("`synchronous_standby_names` is '{names}'"))
-    } else {
-        state.missing_standby()
-    };
-    Ok([state.durability(), replication])
+        findings.push(Finding::unchecked(
+            "durability",
+            "`full_page_writes` is off, so a power loss can corrupt the tables",
+            "turn it on, unless the file system writes whole pages atomically, as ZFS does",
+        ));
+    }
+    findings.push(replication::finding(connections, &state).await?);
+    Ok(findings)
 }

@@ -1,5 +1,5 @@
-//! The periodic health check of the server, which runs before a purge. It reports `fsync = off`, an unresponsive
-//! synchronous standby, and data loss. It also adapts the fill factor.
+//! The periodic health check of the server, which runs before a purge. It reports `fsync = off`, unlogged tables, an
+//! unresponsive synchronous standby, and data loss. It also adapts the fill factor.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -8,11 +8,12 @@ use einmal::StoreError;
 use einmal::check::{Finding, Severity};
 use einmal::worker::HealthCell;
 use tokio::time::Instant;
+use tokio_postgres::types::Type;
 
 use crate::config::Names;
 use crate::data_loss::LossDetector;
 use crate::error::{CallError, Cause};
-use crate::pool::Connections;
+use crate::pool::{Connections, Param};
 use crate::schema::fill_factor::FillFactor;
 
 const DURABILITY_ISSUE: &str = "postgres_durability";
@@ -24,7 +25,8 @@ const INTERVAL_DURING_PURGE: Duration = Duration::from_secs(1);
 /// Selects `fsync`, `synchronous_standby_names`, and the start time of the oldest slow statement whose commit is
 /// waiting for a standby. Every role can see the wait events of its own sessions.
 ///
-/// The last column names a service that makes commits durable without the local disk, so that `fsync` is irrelevant.
+/// The fourth column names a service that makes commits durable without the local disk, so that `fsync` is irrelevant.
+/// The last lists the unlogged relations among those named `$2` in the schema `$1`.
 const SERVER_STATE: &str =
     "SELECT current_setting('fsync') = 'off', current_setting('synchronous_standby_names'),
     CASE WHEN current_setting('synchronous_standby_names') <> '' THEN (
@@ -33,7 +35,13 @@ const SERVER_STATE: &str =
             AND query_start < now() - interval '2 seconds'
     ) END,
     CASE WHEN current_setting('synchronous_standby_names') = 'walproposer' THEN 'Neon'
-        WHEN to_regprocedure('aurora_version()') IS NOT NULL THEN 'Aurora' END";
+        WHEN to_regprocedure('aurora_version()') IS NOT NULL THEN 'Aurora' END,
+    (SELECT string_agg(c.relname, ', ' ORDER BY c.relname) FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+        WHERE n.nspname = $1 AND c.relname = ANY ($2::name[]) AND c.relpersistence = 'u')";
+
+/// The tables and sequences whose contents must survive a crash.
+const DURABLE: &str = "meta records counts made barrier queue_meta queue_numbers queue_ready queue_delayed queue_aside \
+    queue_waits queue_dead queue_notes queue_shards queue_counts";
 
 /// The result of [`SERVER_STATE`].
 #[derive(Debug, Default)]
@@ -42,20 +50,32 @@ pub(crate) struct ServerState {
     pub(crate) standby_names: String,
     waiting_commit: Option<String>,
     pub(crate) storage_service: Option<String>,
+    unlogged: Option<String>,
 }
 
 impl ServerState {
-    pub(crate) async fn read(connections: &Connections) -> Result<Self, CallError> {
-        let rows = connections.query(SERVER_STATE, &[]).await?;
+    pub(crate) async fn read(connections: &Connections, names: &Names) -> Result<Self, CallError> {
+        let durable: Vec<_> = DURABLE.split(' ').map(|name| format!("{}{name}", names.prefix)).collect();
+        let params: [Param<'_>; 2] = [(&names.schema, Type::TEXT), (&durable, Type::TEXT_ARRAY)];
+        let rows = connections.query(SERVER_STATE, &params).await?;
         Ok(rows.first().map_or_else(Self::default, |row| Self {
             is_fsync_off: row.try_get(0).unwrap_or_default(),
             standby_names: row.try_get(1).unwrap_or_default(),
             waiting_commit: row.try_get(2).unwrap_or_default(),
             storage_service: row.try_get(3).unwrap_or_default(),
+            unlogged: row.try_get(4).unwrap_or_default(),
         }))
     }
 
-    pub(crate) fn durability(&self) -> Finding {
+    pub(crate) fn durability(&self) -> Vec<Finding> {
+        let unlogged = self.unlogged.iter().map(|names| {
+            let found = format!("some of the store's tables or sequences are unlogged ({names}), so a crash or a failover empties them");
+            Finding::warning("durability", found, "have their owner run ALTER TABLE … SET LOGGED")
+        });
+        std::iter::once(self.fsync()).chain(unlogged).collect()
+    }
+
+    fn fsync(&self) -> Finding {
         match &self.storage_service {
             Some(service) => {
                 Finding::passed("durability", format!("{service}'s storage layer makes commits durable"))
@@ -88,6 +108,7 @@ impl ServerState {
 pub(crate) struct Monitor {
     pub(crate) losses: LossDetector,
     pub(crate) fill_factor: FillFactor,
+    names: Names,
     health: HealthCell,
     state: Mutex<MonitorState>,
 }
@@ -102,7 +123,13 @@ struct MonitorState {
 impl Monitor {
     pub(crate) fn new(names: &Names, health: &HealthCell) -> Self {
         let losses = LossDetector::new(names, health.clone());
-        Self { losses, fill_factor: FillFactor::new(names), health: health.clone(), state: Mutex::default() }
+        Self {
+            losses,
+            fill_factor: FillFactor::new(names),
+            names: names.clone(),
+            health: health.clone(),
+            state: Mutex::default(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, MonitorState> {
@@ -127,10 +154,10 @@ impl Monitor {
     }
 
     async fn check_server(&self, connections: &Connections) -> Result<(), CallError> {
-        let server = ServerState::read(connections).await?;
-        let durability = server.durability();
-        let fsync_problem = (durability.severity != Severity::Passed).then(|| durability.to_string());
-        self.health.set_degraded(DURABILITY_ISSUE, fsync_problem);
+        let server = ServerState::read(connections, &self.names).await?;
+        let problems = server.durability().into_iter().filter(|finding| finding.severity != Severity::Passed);
+        let problems: Vec<_> = problems.map(|finding| finding.to_string()).collect();
+        self.health.set_degraded(DURABILITY_ISSUE, (!problems.is_empty()).then(|| problems.join("; ")));
 
         // One check can catch a slow statement in its brief wait for a healthy standby, so a commit is reported only
         // if two consecutive checks find it waiting.

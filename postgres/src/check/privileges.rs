@@ -52,7 +52,10 @@ pub(super) async fn findings(
         findings.push(Finding::warning("permissions", found, fix));
     }
     if findings.is_empty() {
-        findings.push(Finding::passed("permissions", "this role lacks no privilege on existing tables"));
+        findings.push(Finding::passed(
+            "permissions",
+            "this role lacks no privilege on the store's existing tables",
+        ));
     }
     Ok(findings)
 }

@@ -6,11 +6,14 @@ use einmal::{DedupStore, DedupStoreExt};
 use einmal_postgres::{PostgresConfig, PostgresStore, check, migrate, migrations};
 
 use crate::common::database::Database;
-use crate::common::{claim, connect, connect_error, dedicated, proxy};
+use crate::common::{claim, connect, connect_error, dedicated, proxy, request};
 
-/// Returns the severity and the name of each check that did not pass.
+/// Returns the severity and the name of each check that did not pass, except for skipped checks and for
+/// `storage`, which is always unchecked.
 pub(crate) fn problems(findings: &[Finding]) -> Vec<String> {
     let problems = findings.iter().filter(|finding| finding.severity != Severity::Passed);
+    let problems =
+        problems.filter(|finding| finding.check != "storage" && !finding.found.starts_with("skipped"));
     problems.map(|finding| format!("{:?} {}", finding.severity, finding.check)).collect()
 }
 
@@ -121,4 +124,98 @@ async fn all_problems_are_reported_and_nothing_is_written() {
     );
     let schema = findings.iter().find(|finding| finding.check == "schema").unwrap();
     assert!(connect_error(owner).await.contains(&schema.to_string()));
+}
+
+/// Connects, runs one message and the periodic check, and returns the store's health issues.
+async fn work(config: PostgresConfig, id: &str) -> Result<String, einmal::StoreError> {
+    let store = PostgresStore::connect(config).await?;
+    let einmal::claim::ClaimAnswer::Acquired(held) = store.claim(request(id)).await? else { panic!("{id}") };
+    store.complete(&held, None).await?;
+    store.forget(&held.key).await?;
+    store.purge_expired(10).await?;
+    store.look().await?;
+    Ok(store.local_state().unwrap().health().read().reasons.concat())
+}
+
+#[tokio::test]
+async fn check_and_store_agree_on_each_setup() {
+    let Some(database) = Database::create().await else { return };
+    migrate(&database.config().build().unwrap()).await.unwrap();
+    let (config, mut wrong) = (database.worker_role().await, Vec::new());
+    // The columns are a statement, its two ends that break and repair the setup, and the problem.
+    for (statement, breaks, repairs, expected) in [
+        ("ALTER TABLE einmal.records SET", "UNLOGGED", "LOGGED", "unlogged (records)"),
+        ("ALTER TABLE einmal.queue_ready SET", "UNLOGGED", "LOGGED", "unlogged (queue_ready)"),
+        (
+            "ALTER TABLE einmal.records",
+            "ENABLE ROW LEVEL SECURITY",
+            "DISABLE ROW LEVEL SECURITY",
+            "row-level",
+        ),
+        ("ALTER TABLE", "einmal.records RENAME TO old", "einmal.old RENAME TO records", "lacks records"),
+        (
+            "ALTER TABLE",
+            "einmal.queue_counts RENAME TO old",
+            "einmal.old RENAME TO queue_counts",
+            "lacks queue_counts",
+        ),
+        ("ALTER FUNCTION", "einmal.now RENAME TO old", "einmal.old RENAME TO now", "lacks now"),
+        ("ALTER ROLE @ SET default_transaction_read_only =", "on", "off", "does not allow writes"),
+        (
+            "",
+            "REVOKE INSERT ON einmal.records FROM @",
+            "GRANT INSERT ON einmal.records TO @",
+            "lacks privileges",
+        ),
+        (
+            "ALTER TABLE einmal.meta REPLICA IDENTITY",
+            "DEFAULT; CREATE PUBLICATION p FOR ALL TABLES",
+            "FULL",
+            "replica identity",
+        ),
+    ] {
+        database.run(&format!("{statement} {breaks}")).await;
+        let problem = check(&config).await.into_iter().find(|finding| finding.found.contains(expected));
+        let worked = work(config.clone(), expected).await;
+        let agrees = problem.as_ref().is_some_and(|problem| match &worked {
+            Ok(issues) => problem.severity == Severity::Warning && issues.contains(expected),
+            Err(_) => problem.severity == Severity::Failed,
+        });
+        wrong.extend((!agrees).then(|| format!("{expected}: {problem:?}, but {worked:?}")));
+        database.run(&format!("{statement} {repairs}")).await;
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    expect_and_fix(&database, &config, &[]).await;
+    work(config, "sound").await.unwrap();
+}
+
+#[tokio::test]
+async fn replication_passes_only_if_enough_standbys_confirm_commits() {
+    let Some((_dir, primary)) = dedicated::cluster("check-replication") else { return };
+    primary.start(&["fsync=on"]).unwrap();
+    let (admin, dir) = (connect(&primary.address()).await, einmal_services::server_folder().unwrap());
+    admin.batch_execute("CREATE ROLE app LOGIN; GRANT CREATE ON DATABASE postgres TO app").await.unwrap();
+    let standby = primary.standby(dir.path()).unwrap();
+    standby.start(&[]).unwrap();
+    // The columns are the setting, the standby's state, and the problems for a superuser and for an ordinary role.
+    for (names, state, expected) in [
+        ("", "async", ["Warning replication", "Warning replication"]),
+        ("*", "sync", ["", "Unchecked replication"]),
+        ("other", "async", ["Failed replication", "Unchecked replication"]),
+        ("ANY 2 (*)", "quorum", ["Failed replication", "Failed replication"]),
+    ] {
+        admin
+            .batch_execute(&format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'"))
+            .await
+            .unwrap();
+        admin.batch_execute("SELECT pg_reload_conf()").await.unwrap();
+        let sql = "SELECT FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = $1";
+        let is_applied = async || !admin.query(sql, &[&state]).await.unwrap().is_empty();
+        einmal_services::wait::until_async(state, crate::common::WAIT_TIMEOUT, is_applied).await;
+        for (user, expected) in ["einmal", "app"].into_iter().zip(expected) {
+            let findings =
+                check(&PostgresConfig::builder(primary.address()).user(user).build().unwrap()).await;
+            assert_eq!(problems(&findings).concat(), expected, "{names} for {user}: {findings:#?}");
+        }
+    }
 }

@@ -147,7 +147,10 @@ async fn neon_is_healthy_without_fsync_and_deduplicates_across_a_restart() {
     let store = ledger.schema.store().await;
     assert!(!store.local_state().unwrap().health().has_issue("postgres_durability"));
     let findings = check(&ledger.schema.config().build().unwrap()).await;
-    assert!(findings.iter().all(|finding| finding.severity == Severity::Passed), "{findings:?}");
+    assert!(
+        findings.iter().all(|finding| (finding.severity == Severity::Passed) != (finding.check == "storage")),
+        "{findings:?}"
+    );
 
     book(&ledger, &store, "a b").await;
     compute.kill().unwrap();

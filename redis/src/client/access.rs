@@ -9,6 +9,7 @@ use super::Client;
 use super::connection::Connection;
 use super::error::{CallError, Cause};
 use super::topology::Topology;
+use crate::address::Endpoint;
 use crate::config::Placement;
 use crate::scripts::{PERMISSIONS, QUEUE_COMMANDS, RECORD_COMMANDS, Script};
 
@@ -49,12 +50,7 @@ pub(super) async fn check_scripts(
     // Without a key, the script also runs for a user who lacks the key pattern, and on a node that has no slots yet.
     let mut checked = connection.query::<Checked>(&script(&[])).await;
     if checked.as_ref().is_err_and(|failure| failure.is_rejection) {
-        let own = client
-            .keys
-            .receipts()
-            .take(MAX_KEY_TRIES)
-            .find(|key| topology.is_primary(endpoint, client.slot(key)));
-        checked = connection.query(&script(&[own.unwrap_or_else(|| key.clone().into_bytes())])).await;
+        checked = connection.query(&script(&[key_on(client, endpoint, topology)])).await;
     }
 
     let unsupported = |reason: String| {
@@ -112,6 +108,16 @@ pub(super) async fn check_scripts(
         unchecked("the server has no `redis.acl_check_cmd`")
     };
     Ok(vec![scripts, permissions])
+}
+
+/// Returns the name of a key of this store that belongs to the primary at `endpoint`, if one can be found.
+pub(super) fn key_on(client: &Client, endpoint: &Endpoint, topology: &Topology) -> Vec<u8> {
+    let own = client
+        .keys
+        .receipts()
+        .take(MAX_KEY_TRIES)
+        .find(|key| topology.is_primary(endpoint, client.slot(key)));
+    own.unwrap_or_else(|| client.keys.named("mark").into_bytes())
 }
 
 /// Returns the script's source with the flag that `EVAL_RO` requires.

@@ -4,7 +4,7 @@ mod replicas;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use einmal::check::Finding;
+use einmal::check::{Finding, with_skipped};
 use einmal::worker::HealthCell;
 use futures_util::future::join_all;
 use redis::cmd;
@@ -19,6 +19,19 @@ use super::topology::Topology;
 use super::{Client, access, monitor};
 use crate::address::Endpoint;
 use crate::config::RedisConfig;
+
+const CHECKS: [&str; 10] = [
+    "connection",
+    "version",
+    "scripts",
+    "permissions",
+    "eviction",
+    "durability",
+    "replication",
+    "memory",
+    "writes",
+    "schema",
+];
 
 /// Checks what [`RedisStore::connect`](crate::RedisStore::connect) checks for a worker, and returns every finding
 /// instead of the first error. It writes no key and changes no setting.
@@ -35,6 +48,12 @@ pub async fn check(config: &RedisConfig) -> Vec<Finding> {
     if let Err(failure) = Box::pin(check_store(config, &mut findings)).await {
         findings.push(connection_finding(&failure));
     }
+    let mut findings = with_skipped(findings, &CHECKS);
+    findings.push(Finding::unchecked(
+        "storage",
+        "the server's disk and the memory of its machine are not visible from here",
+        "make sure that the disk is persistent and has space, and that `maxmemory` is set below the available memory",
+    ));
     findings
 }
 
@@ -100,14 +119,70 @@ async fn check_primary(
             "turn it on if the server can have an append-only file",
         ));
     }
-    findings.extend(settings.replication(endpoint, wait));
+    let hidden = |check, subject: &str, fix: &str| {
+        Finding::unchecked(
+            check,
+            format!("Redis at {endpoint} does not report its {subject} through `INFO`"),
+            fix,
+        )
+    };
+    findings.push(settings.replication(endpoint, wait).unwrap_or_else(|| {
+        match settings.number("connected_slaves") {
+            Some(_) => Finding::passed(
+                "replication",
+                format!("Redis at {endpoint} has no replica, and outcomes wait for none"),
+            ),
+            None => hidden("replication", "replicas", "compare their number with `wait_for_replicas`"),
+        }
+    }));
     if wait.disk && wait.replicas > 0 {
         findings.extend(replicas::check(config, &settings).await);
     }
     findings
         .extend(settings.number("evicted_keys").and_then(|total| monitor::past_evictions(endpoint, total)));
-    findings.extend(monitor::memory_shortage(endpoint, &settings, &mut MemoryUse::default()));
+    let shortage = monitor::memory_shortage(endpoint, &settings, &mut MemoryUse::default());
+    findings.push(shortage.unwrap_or_else(|| {
+        match settings.number("used_memory").zip(settings.number("maxmemory")) {
+            Some((_, 0)) => {
+                Finding::passed("memory", format!("Redis at {endpoint} has no `maxmemory` to reach"))
+            }
+            Some((used, max)) => Finding::passed(
+                "memory",
+                format!("Redis at {endpoint} uses {} of {} MiB", used >> 20, max >> 20),
+            ),
+            None => hidden("memory", "memory", "make sure that it is well below its `maxmemory`"),
+        }
+    }));
+    findings.push(check_writes(client, &connection, topology).await?);
     Ok(connection)
+}
+
+/// Runs an empty script that is declared as writing. The server refuses to start it whenever it refuses writes.
+async fn check_writes(
+    client: &Client,
+    connection: &Connection,
+    topology: &Topology,
+) -> Result<Finding, CallError> {
+    let endpoint = &connection.endpoint;
+    let key = access::key_on(client, endpoint, topology);
+    let Err(failure) = connection.query::<u8>(cmd("EVAL").arg("#!lua\nreturn 1").arg(1).arg(key)).await
+    else {
+        return Ok(Finding::passed("writes", format!("Redis at {endpoint} accepts writes")));
+    };
+    let message = failure.message();
+    let fix = match failure.cause {
+        Cause::NoMemory => "raise `maxmemory`, or shorten the retention",
+        _ if message.contains("NOREPLICAS") => "restore the replicas, or lower `min-replicas-to-write`",
+        _ if message.contains("MISCONF") => "repair its disk or directory, and run BGSAVE",
+        _ if failure.is_rejection
+            || failure.moved_to.is_some()
+            || matches!(failure.cause, Cause::Denied | Cause::Ask(_)) =>
+        {
+            return Ok(Finding::unchecked("writes", message, ""));
+        }
+        _ => return Err(failure),
+    };
+    Ok(Finding::failed("writes", message, fix))
 }
 
 /// Checks the Sentinels in the address, and then those that they know.

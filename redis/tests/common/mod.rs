@@ -116,5 +116,8 @@ pub async fn problems(config: RedisConfigBuilder) -> Vec<(&'static str, Severity
     let findings = tokio::spawn(async move { einmal_redis::check(&config).await }).await.unwrap();
     assert_eq!(findings[0].check, "connection");
     let problems = findings.into_iter().filter(|finding| finding.severity != Severity::Passed);
+    // `storage` is always unchecked.
+    let problems =
+        problems.filter(|finding| finding.check != "storage" && !finding.found.starts_with("skipped"));
     problems.map(|finding| (finding.check, finding.severity)).collect()
 }

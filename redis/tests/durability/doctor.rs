@@ -2,15 +2,17 @@
 
 use std::path::Path;
 
-use einmal::StoreErrorKind;
 use einmal::check::Severity::{Failed, Unchecked, Unreachable, Warning};
+use einmal::{DedupStoreExt, StoreErrorKind};
 use einmal_redis::Placement;
 
-use crate::common::{Node, problems};
-use crate::helpers::{HIDDEN_CONFIG, connect};
+use crate::common::{Node, problems, request};
+use crate::helpers::{HIDDEN_CONFIG, WAIT_TIMEOUT, connect};
 
 on_redis_and_valkey!(
     check_changes_nothing,
+    check_fails_exactly_if_a_store_cannot_claim,
+    hidden_settings_are_unchecked,
     check_reports_every_problem_in_the_words_of_a_worker,
     check_finds_replicas_that_never_sync,
     refusal_of_a_setting_does_not_advise_a_retry
@@ -83,4 +85,42 @@ async fn refusal_of_a_setting_does_not_advise_a_retry(program: &Path) {
     let error = connect(node.config()).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unavailable);
     assert!(!error.to_string().contains("try again"), "{error}");
+}
+
+async fn check_fails_exactly_if_a_store_cannot_claim(program: &Path) {
+    let (node, mut wrong) = (Node::start(program, &[]), Vec::new());
+    node.store().await;
+    // A directory in the place of the snapshot makes saving fail.
+    std::fs::create_dir(node.folder.path().join("dump.rdb")).unwrap();
+    node.query::<()>("BGSAVE").await;
+    let has_failed = async || node.info("rdb_last_bgsave_status").await == "err";
+    einmal_services::wait::until_async("the snapshot to fail", WAIT_TIMEOUT, has_failed).await;
+    // The columns are the commands that change and restore the setup, and the check that fails.
+    for (change, restore, expected) in [
+        ("CONFIG SET maxmemory-policy volatile-lru", "PING", None),
+        ("CONFIG SET maxmemory 1gb", "CONFIG SET maxmemory-policy noeviction", Some("eviction")),
+        ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0", Some("writes")),
+        ("CONFIG SET min-replicas-to-write 1", "CONFIG SET min-replicas-to-write 0", Some("writes")),
+        ("CONFIG SET appendfsync no", "CONFIG SET appendfsync always", Some("durability")),
+        ("ACL SETUSER default -evalsha", "ACL SETUSER default +@all", Some("permissions")),
+        ("ACL SETUSER default -waitaof", "ACL SETUSER default +@all", Some("permissions")),
+        ("ACL SETUSER default resetkeys %R~*", "ACL SETUSER default allkeys", Some("permissions")),
+        ("CONFIG SET save 3600_1", "CONFIG SET stop-writes-on-bgsave-error no", Some("writes")),
+    ] {
+        let words: Vec<_> = change.split(' ').map(|word| word.replace('_', " ")).collect();
+        node.run::<()>(redis::Cmd::new().arg(words)).await;
+        let failed = problems(node.config()).await.into_iter().find(|(_, severity)| *severity >= Failed);
+        let claimed = async { connect(node.config()).await?.claim(request(change)).await }.await;
+        if failed != expected.map(|check| (check, Failed)) || claimed.is_ok() != expected.is_none() {
+            wrong.push(format!("{change}: {failed:?}, and {claimed:?}"));
+        }
+        node.query::<()>(restore).await;
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+async fn hidden_settings_are_unchecked(program: &Path) {
+    let node = Node::start(program, &["user app on >secret ~* +@all -info"]);
+    let found = problems(node.config().user("app").password("secret")).await;
+    assert_eq!(found, ["eviction", "replication", "memory"].map(|check| (check, Unchecked)));
 }

@@ -57,5 +57,6 @@ async fn syncs(config: &RedisConfig, primary: &Settings, replica: &Endpoint) -> 
         return Err("it does not report that it is in sync with this primary".to_owned());
     }
     let enabled = settings.info("aof_enabled").ok_or("it does not report its persistence")?;
-    Ok(enabled != "0" && settings.config("appendfsync") != Some("no"))
+    Ok(enabled != "0"
+        && settings.config("appendfsync").ok_or("it does not report its `appendfsync`")? != "no")
 }
