@@ -105,7 +105,12 @@ async fn outage_while_running((topic, client): (Topic, ClientConfig), relayed: T
     issuer.is_down.store(false, Ordering::SeqCst);
     relay.until_sent(20, 0).await;
     worker.until_committed(&topic, &[20]).await.unwrap();
-    worker.until_healthy().await.unwrap();
+    // The handler rejects every message, which is a health issue of its own.
+    let has_recovered = || {
+        let health = worker.worker().health().read();
+        Ok(health.ready && health.reasons.iter().all(|reason| reason.contains("skipped or rejected")))
+    };
+    worker.until("the client's health issues to clear", has_recovered).await.unwrap();
     worker.stop().await.unwrap();
     assert_eq!(runs.once().unwrap(), ids_of(0..20));
     assert_eq!(topic.read(&dead_letters).unwrap().len(), runs.ids());
