@@ -24,6 +24,9 @@ pub(crate) struct ConnectionArgs {
     /// The JetStream domain.
     #[arg(long, value_name = "NAME")]
     domain: Option<String>,
+    /// The subject below which responses arrive, instead of _INBOX.
+    #[arg(long, value_name = "SUBJECT")]
+    inbox_prefix: Option<String>,
 }
 
 impl ConnectionArgs {
@@ -48,6 +51,7 @@ impl ConnectionArgs {
         nats = files.read("nkey", self.nkey_file.as_deref())?.into_iter().fold(nats, NatsConnection::nkey);
         let credentials = files.read("creds", self.creds_file.as_deref())?;
         nats = credentials.into_iter().fold(nats, NatsConnection::credentials);
+        nats = self.inbox_prefix.iter().fold(nats, NatsConnection::inbox_prefix);
         Ok(self.domain.iter().fold(nats, NatsConnection::domain))
     }
 }

@@ -2,8 +2,9 @@
 
 use std::fmt;
 
+use async_nats::rustls::RootCertStore;
 use async_nats::{ConnectOptions, ServerAddr};
-use einmal::connect::rustls_config::{UnusableRoot, client_config};
+use einmal::connect::rustls_config::{UnusableRoot, client_config, client_config_with_roots, root_store};
 use einmal::connect::{address, unquoted};
 use einmal::{InvalidSetting, Password, Tls};
 use percent_encoding::percent_decode_str;
@@ -23,7 +24,8 @@ pub struct NatsConnection {
     login: Option<(Login, Password)>,
     tls: Option<Tls>,
     pub(crate) domain: Option<String>,
-    options: Box<ConnectOptions>,
+    inbox_prefix: Option<String>,
+    options: Option<Box<ConnectOptions>>,
 }
 
 #[derive(Clone)]
@@ -40,7 +42,7 @@ impl NatsConnection {
         let mut login = None;
         let servers =
             unquoted(address.as_ref()).split(',').map(|url| parse(url.trim(), &mut login)).collect();
-        Self { servers, login, tls: None, domain: None, options: ConnectOptions::new().name("einmal").into() }
+        Self { servers, login, tls: None, domain: None, inbox_prefix: None, options: None }
     }
 
     /// Logs in with a user and a password. Each kind of login replaces any other.
@@ -73,9 +75,20 @@ impl NatsConnection {
         Self { domain: Some(domain.into()), ..self }
     }
 
+    /// Receives responses below this subject instead of `_INBOX`, for a user who may subscribe only to its own inbox.
+    /// A trailing `.` or `.>`, as in the user's permissions, is ignored.
+    pub fn inbox_prefix(self, prefix: impl AsRef<str>) -> Self {
+        let prefix = unquoted(prefix.as_ref());
+        let prefix = prefix.strip_suffix(".>").or_else(|| prefix.strip_suffix('.')).unwrap_or(prefix);
+        Self { inbox_prefix: Some(prefix.into()), ..self }
+    }
+
     /// Sets other options, such as `tls_first`. Einmal replaces those for certificates, reconnects, pings and events.
+    ///
+    /// If the server requires TLS, also use a `tls://` address or [`tls`](Self::tls). Otherwise these options configure
+    /// TLS, for which a program with two of rustls's providers must install a default.
     pub fn options(self, options: ConnectOptions) -> Self {
-        Self { options: options.into(), ..self }
+        Self { options: Some(options.into()), ..self }
     }
 
     /// Returns the address without its secrets.
@@ -93,18 +106,29 @@ impl NatsConnection {
         self.servers.as_ref().map_err(Clone::clone)?;
         self.login.iter().try_for_each(|(_, secret)| secret.check())?;
         self.domain.iter().try_for_each(|domain| crate::subject::check_name("domain", domain))?;
-        if self.tls.is_some() || self.servers().iter().any(ServerAddr::tls_required) {
-            let tls = self.tls.clone().unwrap_or_default();
-            tls.check(None)?;
-            *self.options =
-                self.options.require_tls(true).tls_client_config(client_config(&tls, UnusableRoot::Skip)?);
+        let has_own_options = self.options.is_some();
+        let mut options =
+            self.options.take().map_or_else(|| ConnectOptions::new().name("einmal"), |own| *own);
+        if let Some(prefix) = &self.inbox_prefix {
+            crate::subject::check("inbox_prefix", prefix)?;
+            options = options.custom_inbox_prefix(prefix);
         }
-        Ok(self)
+        let tls = self.tls.clone().unwrap_or_default();
+        if self.tls.is_some() || self.servers().iter().any(ServerAddr::tls_required) {
+            tls.check(None)?;
+            options = options.require_tls(true).tls_client_config(client_config(&tls, UnusableRoot::Skip)?);
+        } else if !has_own_options {
+            // The server can still demand TLS, and the client's own configuration panics if two providers are linked.
+            // A user's options are left alone, because `tls_optional` would override their demand for TLS.
+            let roots = root_store(&tls, UnusableRoot::Skip).unwrap_or_else(|_| RootCertStore::empty());
+            options = options.tls_optional().tls_client_config(client_config_with_roots(&tls, roots)?);
+        }
+        Ok(self.options(options))
     }
 
     /// Returns the client's options with the current secret.
     pub(crate) async fn current_options(&self) -> Result<ConnectOptions, async_nats::Error> {
-        let options = (*self.options).clone();
+        let options = self.options.as_deref().cloned().unwrap_or_default();
         let Some((login, secret)) = &self.login else { return Ok(options) };
         let secret = secret.get().await?;
         Ok(match login {

@@ -60,6 +60,7 @@ impl Nats {
     /// | `NATS_CA` | | a PEM file with certificates to trust in addition to the system's |
     /// | `NATS_CERT`, `NATS_KEY` | | files with the client certificate and its key |
     /// | `NATS_JS_DOMAIN` | | the JetStream domain |
+    /// | `NATS_INBOX_PREFIX` | | the subject below which responses arrive, instead of `_INBOX` |
     ///
     /// Set at most one kind of login. It overrides the URL's, and its file is read for each connection. With any
     /// certificate, the connection requires TLS.
@@ -89,6 +90,8 @@ impl Nats {
         };
         let tls = read_tls(environment, [&["NATS_CA"], &["NATS_CERT"], &["NATS_KEY"]])?;
         let connection = tls.into_iter().fold(with_login(connection, environment)?, NatsConnection::tls);
+        let prefix = environment.get(&["NATS_INBOX_PREFIX"])?.map(|(_, prefix)| prefix);
+        let connection = prefix.into_iter().fold(connection, NatsConnection::inbox_prefix);
         let domain = environment.get(&["NATS_JS_DOMAIN"])?.map(|(_, domain)| domain);
         Ok(Self::new(domain.into_iter().fold(connection, NatsConnection::domain)))
     }

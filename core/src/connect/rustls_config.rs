@@ -23,12 +23,20 @@ pub enum UnusableRoot {
 /// # Errors
 /// When a certificate or the key is invalid, or no root certificate is trusted.
 pub fn client_config(tls: &Tls, unusable: UnusableRoot) -> Result<ClientConfig, InvalidSetting> {
+    client_config_with_roots(tls, root_store(tls, unusable)?)
+}
+
+/// Like [`client_config`], but trusts `roots`, which may be empty.
+///
+/// # Errors
+/// When the client certificate or its key is invalid.
+pub fn client_config_with_roots(tls: &Tls, roots: RootCertStore) -> Result<ClientConfig, InvalidSetting> {
     // The provider is explicit, because a process that links two providers has no default.
     #[allow(deprecated, reason = "ring has no post-quantum algorithms, but aws-lc takes minutes to build")]
     let client = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|_| invalid("has no supported TLS version"))?
-        .with_root_certificates(root_store(tls, unusable)?);
+        .with_root_certificates(roots);
     let Some((certificate, key)) = tls.certificate_and_key() else { return Ok(client.with_no_client_auth()) };
     let key =
         PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| invalid("has an invalid private key"))?;
