@@ -94,8 +94,11 @@ pub const PULL_CONSUMING: &str = "einmal_pull_consuming";
 pub const PULL_READY: &str = "einmal_pull_queue_ready";
 /// Gauge: messages in the broker's queue that are not acknowledged, whether or not they were delivered.
 pub const PULL_LAG: &str = "einmal_pull_consumer_lag";
-/// Counter: calls to the broker, by label `call`: `subscribe`, `fetch`, `extend`, `ack`, `requeue` or `lag`. The label
-/// `result` is `ok`, or that of the first failed entry: `expired` or `error`.
+/// Counter: calls to the broker, by label `call`: `subscribe`, `fetch`, `extend`, `ack`, `requeue`, `lag` or `discards`.
+/// The label `result` is `ok`, or that of the first failed entry: `expired` or `error`.
 pub const PULL_CALLS: &str = "einmal_pull_calls_total";
+/// Counter: unread messages that the broker removed because of a limit, their age or a purge. It is a lower bound, and
+/// every worker of a queue counts the same messages.
+pub const PULL_DISCARDED: &str = "einmal_pull_discarded_total";
 /// Counter: deliveries whose acknowledgement deadline passed while the worker held them.
 pub const PULL_EXPIRED: &str = "einmal_pull_expired_total";

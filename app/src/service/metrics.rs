@@ -105,6 +105,7 @@ const CORE: &[(&str, &str)] = &[
     (names::PULL_LAG, "Messages in NATS or SQS that are not acknowledged, including delivered ones"),
     (names::PULL_READY, "Messages in NATS or SQS that have not been delivered to any worker"),
     (names::PULL_CALLS, "Calls to NATS or SQS, by call and result"),
+    (names::PULL_DISCARDED, "Unread messages that the broker removed"),
     (names::PULL_EXPIRED, "Deliveries whose acknowledgement deadline passed while the worker held them"),
 ];
 

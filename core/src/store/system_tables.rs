@@ -11,6 +11,7 @@
 //! | `einmal:watchers` | a request for worker reports | JSON `null` |
 //! | `einmal:reports` | the status of one worker | JSON |
 //! | `einmal:deliveries` | the messages that one relay is delivering to one destination | JSON |
+//! | `einmal:checkpoints` | a broker's counters, from which a worker derives the discarded messages | JSON |
 //! | `einmal:history` | what one worker did in about a minute, or the sum of older rows | JSON |
 //! | `einmal:paused:<scope>` | an operator's pause of the scope | JSON |
 //! | `einmal:origins` | a topic or queue that feeds a scope | JSON |

@@ -24,6 +24,7 @@ mod calls;
 mod client;
 mod collect;
 mod demand;
+mod discards;
 mod fetch;
 mod held;
 mod lag;
@@ -46,6 +47,7 @@ pub use client::{
     deliveries_needed,
 };
 pub use collect::{CollectError, Moved, PullCollector};
+pub use discards::Discards;
 
 /// An [`Adapter`] that builds a [`PullWorker`].
 pub trait PullAdapter: Adapter {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio_util::sync::CancellationToken;
 
+use super::Discards;
 use crate::check::{Finding, Severity};
 use crate::clock::{Clock, timeout};
 use crate::error::InvalidSetting;
@@ -77,6 +78,13 @@ pub trait PullClient: Send + Sync + 'static {
     /// implementation reports none of those.
     async fn backlog(&self) -> Result<Option<Backlog>, PullError> {
         Ok(self.lag().await?.map(|ready| Backlog::new(ready, 0)))
+    }
+
+    /// Counts the messages that the broker has removed without delivering them. If [`Subscription::reports_discards`]
+    /// is set, it is called before the first fetch, and then as often as the lag is read. The first call gets the last
+    /// [`Discards::checkpoint`] of an earlier worker. The default implementation finds none.
+    async fn discards(&self, _checkpoint: Option<&str>) -> Result<Discards, PullError> {
+        Ok(Discards::default())
     }
 
     /// Disconnects after the last call. The default implementation does nothing.
@@ -182,6 +190,8 @@ pub struct Subscription {
     pub max_wait: Duration,
     /// How often the lag is read. The default is 5 s.
     pub lag_interval: Duration,
+    /// Whether the client can count [discarded messages](PullClient::discards). The default is `false`.
+    pub reports_discards: bool,
     /// The results of the adapter's checks, which are logged once. A [failed](Severity::Failed) check stops the worker.
     pub findings: Vec<Finding>,
 }
@@ -199,6 +209,7 @@ impl Subscription {
             max_fetches: 1,
             max_wait: Duration::from_secs(20),
             lag_interval: Duration::from_secs(5),
+            reports_discards: false,
             findings: Vec::new(),
         }
     }

@@ -13,6 +13,7 @@ use super::client::{
     with_timeout,
 };
 use super::demand::Demand;
+use super::discards::Reporter;
 use super::lag;
 use super::source::{Consumer, Sender};
 use crate::check::log_finding;
@@ -85,12 +86,14 @@ impl Fetcher<'_> {
         let consumer = self.consumer;
         let (queue, closing) = (&consumer.queue, consumer.shared.closing.token());
         consumer.set_consuming(false);
-        while let Some(subscribed) = closing.run_until_cancelled(self.subscribe()).await {
+        let mut discards = Reporter::new(consumer);
+        while let Some(subscribed) = closing.run_until_cancelled(self.subscribe(&mut discards)).await {
             let result = match subscribed {
                 Ok(subscription) => tokio::select! {
                     biased;
                     result = self.consume(&subscription) => result,
                     never = lag::monitor(consumer, subscription.lag_interval) => match never {},
+                    never = discards.monitor(&subscription) => match never {},
                 },
                 Err(error) => Err(error),
             };
@@ -112,7 +115,7 @@ impl Fetcher<'_> {
         Ok(())
     }
 
-    async fn subscribe(&self) -> Result<Subscription, PullError> {
+    async fn subscribe(&self, discards: &mut Reporter<'_>) -> Result<Subscription, PullError> {
         let consumer = self.consumer;
         let result = with_timeout(consumer.clock(), SUBSCRIBE_TIMEOUT, consumer.client.subscribe()).await;
         consumer.count_call("subscribe", result.as_ref().err());
@@ -123,6 +126,7 @@ impl Fetcher<'_> {
         }
         consumer.call_due.notify_one();
         consumer.started.raised().await;
+        discards.poll(&subscription).await;
         Ok(subscription)
     }
 
