@@ -1,15 +1,27 @@
 //! Read-only checks of the consumer and its streams, for a starting worker and for `einmal doctor`.
 
-use einmal::Policy;
-use einmal::check::Finding;
-use einmal::worker::pull::deliveries_needed;
-use serde_json::Value;
+mod dead_letters;
+mod permissions;
+mod plan;
+mod stream;
 
-use crate::client::api::ConsumerConfig;
-use crate::client::{Connector, Error, Session};
+use einmal::Policy;
+use einmal::check::{Finding, Severity};
+use einmal::worker::pull::{Subscription, deliveries_needed};
+
+use crate::client::api::{Consumer, ConsumerConfig};
+use crate::client::declare::dead_letter_stream;
+use crate::client::stream::Stream;
+use crate::client::{Connector, Error, Result, Session};
+use crate::discards::Watch;
 use crate::{DeadLetterSubject, NatsConfig, subject};
 
-/// Makes the checks of a starting worker. It creates nothing and takes no message.
+const DEAD_LETTERS: &str = "dead_letters";
+const FILTER: &str = "filter";
+const PERMISSIONS: &str = "permissions";
+
+/// Makes the checks of a starting worker, and lists what a client can't examine as unchecked. It creates nothing and
+/// takes no message.
 ///
 /// ```
 /// # async fn example(config: einmal_nats::NatsConfig) {
@@ -27,24 +39,13 @@ pub async fn check(
         let session = Connector::new(config.connection.clone()).session().await?;
         let version = session.client.server_info().version;
         findings.push(Finding::passed("connection", format!("connected to NATS {version}")));
-        let (existing, mut filters) =
-            (session.consumer(config).await?, vec![config.filter.as_deref().unwrap_or(">")]);
-        if let Some(existing) = &existing {
-            filters = existing.config.filters();
-            findings.extend(consumer(config, &existing.config, policy));
-        } else if config.stream_subjects.is_some()
-            || config.declares && session.stream(&config.stream).await?.is_some()
-        {
-            findings.push(Finding::passed("consumer", "a worker will create the consumer"));
-        } else {
-            findings.push(missing_consumer(config));
-        }
-        streams(&session, config, &filters, dead_letters.as_deref()).await
+        let mut checks = Checks { session: &session, config, policy, findings: &mut findings };
+        checks.before_start(dead_letters.as_deref()).await
     };
-    match checks.await {
-        Ok(more) => findings.extend(more),
+    match Box::pin(checks).await {
+        Ok(()) => {}
         Err(Error::Unavailable(message)) => findings.push(Finding::unreachable(message, "")),
-        Err(error @ Error::Denied(_)) => findings.push(Finding::failed("permissions", error.to_string(), "")),
+        Err(error @ Error::Denied(_)) => findings.push(Finding::failed(PERMISSIONS, error.to_string(), "")),
         Err(error) => findings.push(Finding::failed("connection", error.to_string(), "")),
     }
     findings
@@ -97,7 +98,7 @@ pub(crate) fn consumer(config: &NatsConfig, settings: &ConsumerConfig, policy: &
         _ => Finding::passed("max_ack_pending", text),
     };
 
-    let text = found(&format!("drops a message at MaxDeliver {max_deliver}, without a dead letter"));
+    let text = found(&format!("stops delivering a message at MaxDeliver {max_deliver}"));
     let fix =
         format!("set it to -1: a message can need {}, plus one for each restart", deliveries_needed(policy));
     let limit = match max_deliver {
@@ -112,47 +113,193 @@ pub(crate) fn consumer(config: &NatsConfig, settings: &ConsumerConfig, policy: &
     [kind, acks, deadline, pending, limit].into_iter().chain((*max_bytes > 0).then_some(size)).collect()
 }
 
-/// Checks the consumed stream and the dead letters' stream. A worker does not need the permissions for this.
-pub(crate) async fn streams(
-    session: &Session,
-    config: &NatsConfig,
-    filters: &[&str],
-    dead_letters: Option<&str>,
-) -> Result<Vec<Finding>, Error> {
-    let mut results = vec![("durability", durability(session, "durability", &config.stream).await)];
-    if let Some(to) = dead_letters {
-        let found = |text| format!("the dead-letter subject {to:?} {text}");
-        let is_consumed = filters.iter().any(|filter| subject::matches(filter, to));
-        let finding = async {
-            Ok(Some(match session.stream_for(to).await? {
-                Some(name) if name == config.stream && is_consumed => {
-                    Finding::failed("dead_letters", found("is read by this consumer"), "choose another")
-                }
-                Some(name) => return durability(session, "dead_letters", &name).await,
-                None if config.declares => Finding::passed("dead_letters", found("will get a stream")),
-                None => Finding::warning("dead_letters", found("has no stream"), "create or declare one"),
-            }))
-        };
-        results.push(("dead_letters", finding.await));
-    }
-    let tolerate = |(check, result)| match result {
-        Err(error @ Error::Unavailable(_)) => Err(error),
-        Err(error) => Ok(Some(Finding::unchecked(check, format!("can't inspect the stream: {error}"), ""))),
-        finding => finding,
-    };
-    results.into_iter().map(tolerate).filter_map(Result::transpose).collect()
+/// Reports the settings with which a consumer holds messages back.
+fn delays(queue: &str, Consumer { config, paused, .. }: &Consumer) -> impl Iterator<Item = Finding> {
+    let delays = [
+        (*paused, "is paused on the server", "resume it"),
+        (
+            config.replay_policy == "original",
+            "never catches up with a backlog",
+            "use the replay policy \"instant\"",
+        ),
+        (matches!(config.max_waiting, 1..8), "lets few workers fetch", "raise MaxWaiting above their number"),
+    ];
+    let warn =
+        move |(_, text, fix)| Finding::warning("consumer", format!("the consumer {queue:?} {text}"), fix);
+    delays.into_iter().filter(|(applies, ..)| *applies).map(warn)
 }
 
-async fn durability(session: &Session, check: &'static str, stream: &str) -> Result<Option<Finding>, Error> {
-    let found = |text| format!("the stream {stream:?} {text}");
-    let Some(info) = session.stream(stream).await? else { return Ok(None) };
-    let has = |field, value: Value| info.pointer(field) == Some(&value);
-    let discards = has("/config/retention", "interest".into()) && has("/state/consumer_count", 0.into());
-    Ok(Some(if discards && check == "dead_letters" {
-        Finding::failed(check, found("discards dead letters, as it has no consumer"), "use limits retention")
-    } else if has("/config/storage", "memory".into()) {
-        Finding::warning(check, found("is in memory, so a restart loses its messages"), "use file storage")
-    } else {
-        Finding::passed(check, found("has file storage"))
-    }))
+/// Adds the checks that need requests to the subscription of a worker, which has declared what was missing.
+pub(crate) async fn subscription(
+    session: &Session,
+    config: &NatsConfig,
+    policy: &Policy,
+    consumer: &Consumer,
+    dead_letters: Option<&str>,
+    subscription: &mut Subscription,
+) -> Result<()> {
+    let mut checks = Checks { session, config, policy, findings: &mut subscription.findings };
+    subscription.reports_discards = checks.existing(consumer).await?;
+    if let Some(to) = dead_letters {
+        checks.dead_letters(&consumer.config.filters(), to).await?;
+    }
+    for finding in &mut subscription.findings {
+        // These lose nothing and can be fixed on the server, so the worker waits instead of stopping.
+        if finding.is_failure() && [PERMISSIONS, FILTER].contains(&finding.check) {
+            finding.severity = Severity::Unreachable;
+        }
+    }
+    Ok(())
+}
+
+struct Checks<'a> {
+    session: &'a Session,
+    config: &'a NatsConfig,
+    policy: &'a Policy,
+    findings: &'a mut Vec<Finding>,
+}
+
+impl Checks<'_> {
+    /// Checks what exists, and what a worker would create.
+    async fn before_start(&mut self, dead_letters: Option<&str>) -> Result<()> {
+        let Self { session, config, policy, .. } = *self;
+        let existing = session.consumer(config).await?;
+        let own_filter = || vec![config.filter.as_deref().unwrap_or(">")];
+        let filters = existing.as_ref().map_or_else(own_filter, |existing| existing.config.filters());
+        // Only a worker that declares needs the permission to inspect streams.
+        let mut stream = if config.declares { session.stream(&config.stream).await? } else { None };
+        let new_subjects = config.stream_subjects.as_ref().filter(|_| stream.is_none());
+        if let Some(subjects) = new_subjects {
+            let new = stream.insert(plan::new_stream(session, &config.stream, subjects, 1));
+            self.findings.extend(plan::create_stream(session, new, 0).await?);
+        }
+        if let Some(existing) = &existing {
+            self.findings.extend(consumer(config, &existing.config, policy));
+            if self.existing(existing).await? {
+                self.discards().await?;
+            }
+        } else if let Some(stream) = &stream {
+            self.planned_consumer(stream, &filters).await?;
+        } else {
+            self.findings.push(missing_consumer(config));
+        }
+        if existing.is_some() || stream.is_some() {
+            let found = "a client can't see how often the server syncs its files, or how full its disk is";
+            let fix = "use three replicas or `sync_interval: always`, and monitor the storage";
+            self.findings.push(Finding::unchecked("durability", found, fix));
+        }
+
+        let Some(to) = dead_letters else { return Ok(()) };
+        match &stream {
+            Some(stream) if session.stream_for(to).await?.is_none() => {
+                self.planned_dead_letters(stream, new_subjects.is_some(), &filters, to).await?;
+            }
+            _ => self.dead_letters(&filters, to).await?,
+        }
+        let found = format!("only a dead letter can show whether the user may publish to {to:?}");
+        self.findings.push(Finding::unchecked(PERMISSIONS, found, "check the user's permissions"));
+        Ok(())
+    }
+
+    /// Checks an existing consumer, and returns whether its stream can be inspected.
+    async fn existing(&mut self, consumer: &Consumer) -> Result<bool> {
+        let Self { session, config, .. } = *self;
+        self.findings.extend(delays(&config.queue, consumer));
+        self.findings.extend(permissions::consuming(session, config, true).await?);
+        let missing = || Error::Unavailable(missing_consumer(config).to_string());
+        match session.stream(&config.stream).await.and_then(|stream| stream.ok_or_else(missing)) {
+            Ok(stream) => {
+                let has_backlog = consumer.num_pending > 0 || consumer.num_ack_pending > 0;
+                self.stream(&stream, &consumer.config.filters(), has_backlog);
+                self.findings.extend(stream::consumer_state(&config.queue, &consumer.config, &stream));
+                Ok(true)
+            }
+            Err(error) => {
+                let is_denied = matches!(error, Error::Denied(_));
+                let what =
+                    "the stream's subjects, storage, replicas, retention, limits and discarded messages";
+                self.findings.push(unchecked("durability", what, error)?);
+                Ok(!is_denied)
+            }
+        }
+    }
+
+    async fn planned_consumer(&mut self, stream: &Stream, filters: &[&str]) -> Result<()> {
+        let Self { session, config, .. } = *self;
+        self.findings.extend(plan::create_consumer(session, config, stream).await?);
+        self.findings.extend(permissions::consuming(session, config, false).await?);
+        let has_backlog = match &config.filter {
+            Some(filter) if stream.excludes(filter) => session.stored(&config.stream, filter).await? > 0,
+            _ => false,
+        };
+        self.stream(stream, filters, has_backlog);
+        Ok(())
+    }
+
+    fn stream(&mut self, stream: &Stream, filters: &[&str], has_backlog: bool) {
+        self.findings.extend([
+            stream::filters(stream, filters, has_backlog),
+            stream::retention(stream, self.policy.rules().retention),
+            stream::limits(stream),
+            stream::storage("durability", stream),
+        ]);
+        self.findings.extend(stream::replicas("durability", stream, version(self.session)));
+        self.findings.extend(stream::features(stream, stream.is_covered_by(filters)));
+    }
+
+    /// One sample can show a loss but can't rule one out, so this never passes.
+    async fn discards(&mut self) -> Result<()> {
+        let discards = Watch::default().poll(self.session, self.config, None).await?;
+        let found = match (discards.count, discards.suspected) {
+            (0, 0) => return Ok(()),
+            (0, count) => format!("the stream has probably discarded up to {count} unread messages"),
+            (count, _) => format!("the stream has discarded at least {count} unread messages"),
+        };
+        self.findings.push(Finding::warning("limits", found, "publish them again, and raise the limits"));
+        Ok(())
+    }
+
+    async fn dead_letters(&mut self, filters: &[&str], to: &str) -> Result<()> {
+        match dead_letters::check(self.session, self.config, filters, to).await {
+            Ok(findings) => self.findings.extend(findings),
+            Err(error) => self.findings.push(unchecked(DEAD_LETTERS, "the dead letters' stream", error)?),
+        }
+        Ok(())
+    }
+
+    /// `is_new` is whether the worker also creates `source`, which may then store the dead letters.
+    async fn planned_dead_letters(
+        &mut self,
+        source: &Stream,
+        is_new: bool,
+        filters: &[&str],
+        to: &str,
+    ) -> Result<()> {
+        let Self { session, config, .. } = *self;
+        if !is_new || source.excludes(to) {
+            let name = dead_letter_stream(config);
+            let mut new = plan::new_stream(session, &name, &[to.into()], source.config.num_replicas);
+            new.cluster.name.clone_from(&source.cluster.name);
+            self.findings.extend(plan::create_stream(session, &new, is_new.into()).await?);
+            self.findings.extend(stream::replicas(DEAD_LETTERS, &new, version(session)));
+        } else if filters.iter().any(|filter| subject::covers(filter, to)) {
+            self.findings.push(dead_letters::consumed(to));
+        }
+        Ok(())
+    }
+}
+
+/// Reports a failed request that a worker does not depend on. An outage remains an error.
+fn unchecked(check: &'static str, what: &str, error: Error) -> Result<Finding> {
+    match error {
+        Error::Unavailable(_) => Err(error),
+        _ => Ok(Finding::unchecked(check, format!("can't check {what}: {error}"), "")),
+    }
+}
+
+/// Returns the server's major and minor version.
+fn version(session: &Session) -> (u32, u32) {
+    let version = session.client.server_info().version;
+    let mut numbers = version.split('.').map(|number| number.parse().unwrap_or(0));
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }

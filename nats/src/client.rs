@@ -2,6 +2,8 @@
 //! reuse a rotated secret, and send buffered messages long after their time limit.
 
 pub(crate) mod api;
+pub(crate) mod declare;
+pub(crate) mod stream;
 pub(crate) mod unreadable;
 
 use std::sync::Arc;
@@ -31,6 +33,13 @@ pub(crate) enum Error {
     NoResponse(String),
     #[error("the message is too large for the server's max_payload or the stream's max_msg_size")]
     TooLarge,
+    #[error(
+        "the stream remembers the message's ID but has not stored the message; after a refusal, such as by a full \
+         stream, that can last for its duplicate window"
+    )]
+    NotStored,
+    #[error("{0}")]
+    Undeclarable(String),
     #[error("{1} (JetStream error {0})")]
     Api(u32, String),
 }
@@ -96,7 +105,8 @@ impl Session {
             match event {
                 Event::Disconnected | Event::Closed => drop(end.send_replace(Some(Error::lost()))),
                 Event::ServerError(ServerError::Other(text)) if text.contains("for Subscription") => {
-                    end.send_replace(Some(Error::Denied(text)));
+                    let hint = "if the user has its own inbox, set `inbox_prefix`, NATS_INBOX_PREFIX or --inbox-prefix";
+                    end.send_replace(Some(Error::Denied(format!("{text} ({hint})"))));
                 }
                 Event::ServerError(ServerError::Other(text)) => drop(deny.send(text)),
                 _ => {}

@@ -12,8 +12,6 @@ use crate::{NatsConnection, subject};
 
 /// The characters that the CloudEvents binding for NATS escapes.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
-/// The error codes for a `Nats-Expected-…`, `Nats-Rollup` or `Nats-TTL` header that the stream refuses.
-const BAD_HEADER: [u32; 6] = [10060, 10070, 10071, 10111, 10165, 10166];
 
 /// Publishes the messages of a [`Relay`](einmal::relay::Relay) with their ID in `Nats-Msg-Id` and `message-id`. A
 /// message counts as delivered when a stream has acknowledged it.
@@ -81,12 +79,24 @@ impl Destination for NatsDestination {
         let payload = message.payload().cloned().unwrap_or_default();
         session.publish(subject, (headers, payload), timeout).await.map_err(|error| match error {
             Error::TooLarge => Undelivered::failed(error),
-            Error::Api(code, _) if BAD_HEADER.contains(&code) => Undelivered::failed(error),
+            Error::Api(code, _) if is_bad_header(code) => Undelivered::failed(error),
+            // This concerns one ID, so messages with other ordering keys can continue.
+            Error::NotStored => Undelivered::postponed(error),
             Error::Unavailable(_) => Undelivered::down(error),
             _ if subject == self.subject => Undelivered::down(error),
             _ => Undelivered::postponed(error),
         })
     }
+}
+
+/// Returns whether the stream refuses one message for its `Nats-…` headers, and would accept others.
+const fn is_bad_header(code: u32) -> bool {
+    let is_expectation = matches!(code, 10060 | 10070 | 10071 | 10185 | 10193);
+    let is_rollup_ttl_or_source = matches!(code, 10111 | 10165 | 10166 | 10227);
+    let is_counter = matches!(code, 10168..=10172);
+    let is_batch = matches!(code, 10174..=10177 | 10179 | 10199..=10201 | 10205..=10208);
+    let is_schedule = matches!(code, 10188..=10192 | 10203 | 10212 | 10223);
+    is_expectation || is_rollup_ttl_or_source || is_counter || is_batch || is_schedule
 }
 
 fn headers(message: &Outgoing) -> Option<HeaderMap> {

@@ -28,6 +28,7 @@ mod config;
 mod connection;
 mod dead_letter;
 mod destination;
+mod discards;
 mod message;
 mod source;
 mod subject;

@@ -53,6 +53,14 @@ impl Received {
             count: count.parse().unwrap_or(u32::MAX),
         })
     }
+
+    /// Returns whether the server wrote this message in place of the last one of a subject, which it has removed.
+    pub(crate) fn is_delete_marker(&self) -> bool {
+        let names = || self.headers.iter().map(|(name, _)| &**name);
+        self.payload.is_empty()
+            && names().any(|name| name == "Nats-Marker-Reason")
+            && names().all(|name| name.starts_with(RESERVED) && name != "Nats-Msg-Id")
+    }
 }
 
 /// Returns `None` if NATS can't carry this header.

@@ -7,7 +7,9 @@ use std::time::Duration;
 use async_nats::HeaderMap;
 use async_trait::async_trait;
 use bytes::Bytes;
-use einmal::worker::pull::{Backlog, EntryResults, PullClient, PullError, Pulled, Receipt, Subscription};
+use einmal::worker::pull::{
+    Backlog, Discards, EntryResults, PullClient, PullError, Pulled, Receipt, Subscription,
+};
 use einmal::{Clock, Delivery, Origin, Policy, Position, SystemClock, Timestamp};
 use futures_util::StreamExt;
 use serde_json::json;
@@ -16,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::api::Consumer;
 use crate::client::{Connector, Error, Result, Session, TIMEOUT, unreadable};
+use crate::discards::Watch;
 use crate::message::{POSITION_HEADER, Received};
 use crate::{NatsConfig, check, dead_letter};
 
@@ -37,6 +40,7 @@ pub(crate) struct Source {
     /// `None` for a collector of dead letters.
     policy: Option<Policy>,
     state: Mutex<State>,
+    discards: tokio::sync::Mutex<Watch>,
 }
 
 #[derive(Default)]
@@ -59,7 +63,14 @@ struct State {
 impl Source {
     pub(crate) fn new(config: NatsConfig, dead_letters: Option<String>, policy: Option<Policy>) -> Self {
         let connector = Arc::new(Connector::new(config.connection.clone()));
-        Self { connector, config, dead_letters, policy, state: Mutex::default() }
+        Self {
+            connector,
+            config,
+            dead_letters,
+            policy,
+            state: Mutex::default(),
+            discards: Watch::default().into(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -227,8 +238,9 @@ impl PullClient for Source {
             [settings.max_batch, settings.max_ack_pending].into_iter().fold(256, at_most);
         subscription.max_deliveries = u32::try_from(settings.max_deliver).ok().filter(|max| *max > 0);
         subscription.findings = check::consumer(config, settings, &self.policy.unwrap_or_default());
-        let streams = check::streams(&session, config, &settings.filters(), dead_letters).await?;
-        subscription.findings.extend(streams);
+        let policy = self.policy.unwrap_or_default();
+        Box::pin(check::subscription(&session, config, &policy, &consumer, dead_letters, &mut subscription))
+            .await?;
         self.state().expects_redeliveries = consumer.num_ack_pending > 0;
         self.update(consumer).has_new_settings = false;
         Ok(subscription)
@@ -255,6 +267,10 @@ impl PullClient for Source {
             }
         }
         batch.last().inspect(|last| self.state().last_received = last.sequence);
+        for marker in batch.extract_if(.., |message| message.is_delete_marker()).collect::<Vec<_>>() {
+            // If this is lost, the marker returns after its deadline.
+            _ = session.client.publish(marker.reply, "+ACK".into()).await;
+        }
         // The creation time identifies a consumer that workers reach through different addresses.
         let origin =
             Origin::new("NATS consumer", [self.config.broker(), self.state().consumer.created.clone()])
@@ -286,6 +302,11 @@ impl PullClient for Source {
         let consumer = self.read_consumer(&*self.connector.session().await?).await?;
         let Consumer { num_pending, num_ack_pending, .. } = self.update(consumer).consumer;
         Ok(Some(Backlog::new(num_pending, num_ack_pending)))
+    }
+
+    async fn discards(&self, checkpoint: Option<&str>) -> Result<Discards, PullError> {
+        let session = self.connector.session().await?;
+        Ok(self.discards.lock().await.poll(&session, &self.config, checkpoint).await?)
     }
 
     async fn close(&self) {

@@ -29,8 +29,22 @@ fn is_token(text: &str) -> bool {
     !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control())
 }
 
-pub(crate) fn matches(filter: &str, subject: &str) -> bool {
-    let mut tokens = subject.split('.');
-    filter.split('.').all(|wanted| tokens.next().is_some_and(|token| [token, "*", ">"].contains(&wanted)))
+/// Returns whether `filter` matches every subject that `other` matches.
+pub(crate) fn covers(filter: &str, other: &str) -> bool {
+    let mut tokens = other.split('.');
+    let accepts = |wanted, token| wanted == token || wanted == ">" || wanted == "*" && token != ">";
+    filter.split('.').all(|wanted| tokens.next().is_some_and(|token| accepts(wanted, token)))
         && (filter.rsplit('.').next() == Some(">") || tokens.next().is_none())
+}
+
+/// Returns whether any subject matches both filters.
+pub(crate) fn overlap(left: &str, right: &str) -> bool {
+    let (mut left, mut right) = (left.split('.'), right.split('.'));
+    loop {
+        match (left.next(), right.next()) {
+            (None, None) | (Some(">"), Some(_)) | (Some(_), Some(">")) => return true,
+            (Some(a), Some(b)) if a == b || a == "*" || b == "*" => {}
+            _ => return false,
+        }
+    }
 }

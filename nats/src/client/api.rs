@@ -7,19 +7,25 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::stream::{Cluster, Stream};
 use super::{Content, Error, Result, Session, TIMEOUT};
-use crate::NatsConfig;
+use crate::{NatsConfig, subject};
 
 /// The error codes for a missing consumer, message and stream.
 const NOT_FOUND: [u32; 3] = [10014, 10037, 10059];
 /// The error codes for an oversized message and for oversized headers.
 const TOO_LARGE: [u32; 2] = [10054, 10097];
 const NO_LEADER: u32 = 10008;
+const ID_IN_PROCESS: u32 = 10158;
 
 #[derive(Debug, Default, Deserialize)]
 pub(crate) struct Consumer {
     pub(crate) created: String,
     pub(crate) config: ConsumerConfig,
+    #[serde(default)]
+    pub(crate) cluster: Cluster,
+    #[serde(default)]
+    pub(crate) paused: bool,
     pub(crate) delivered: Sequences,
     pub(crate) ack_floor: Sequences,
     pub(crate) num_pending: u64,
@@ -37,6 +43,11 @@ pub(crate) struct Sequences {
 #[serde(default)]
 pub(crate) struct ConsumerConfig {
     pub(crate) deliver_subject: String,
+    pub(crate) deliver_policy: String,
+    pub(crate) replay_policy: String,
+    pub(crate) mem_storage: bool,
+    pub(crate) num_replicas: u64,
+    pub(crate) max_waiting: i64,
     pub(crate) ack_policy: String,
     pub(crate) ack_wait: u64,
     pub(crate) backoff: Vec<u64>,
@@ -79,14 +90,20 @@ impl Session {
     /// Publishes a message, and waits until a stream has stored it. A reply from an ordinary subscriber is an error.
     pub(crate) async fn publish(&self, subject: &str, message: Content, timeout: Duration) -> Result<()> {
         let ack = parse(subject, &self.request(subject, message, timeout).await?)?;
-        ack.get("stream").and(ack.get("seq")).map(drop).ok_or_else(|| Error::NoResponse(subject.into()))
+        let stream = ack.get("stream").and_then(Value::as_str).filter(|name| !name.is_empty());
+        match stream.and(ack.get("seq")).and_then(Value::as_u64) {
+            Some(1..) => Ok(()),
+            // A replicated stream of NATS 2.10 calls the retry of a refused message a duplicate of sequence 0.
+            Some(0) => Err(Error::NotStored),
+            None => Err(Error::NoResponse(subject.into())),
+        }
     }
 
     pub(crate) async fn consumer(&self, config: &NatsConfig) -> Result<Option<Consumer>> {
         self.call(&format!("CONSUMER.INFO.{}", config.queue), json!({})).await
     }
 
-    pub(crate) async fn stream(&self, name: &str) -> Result<Option<Value>> {
+    pub(crate) async fn stream(&self, name: &str) -> Result<Option<Stream>> {
         self.call(&format!("STREAM.INFO.{name}"), json!({})).await
     }
 
@@ -101,45 +118,40 @@ impl Session {
         if let Some(consumer) = self.consumer(config).await? {
             return Ok(consumer.num_pending + consumer.num_ack_pending);
         }
-        let path = format!("STREAM.INFO.{}", config.stream);
-        let info = self.call::<Value>(&path, json!({ "subjects_filter": subject })).await?;
-        Ok(info.and_then(|info| info.pointer("/state/subjects")?.get(subject)?.as_u64()).unwrap_or(0))
+        self.stored(&config.stream, subject).await
     }
 
-    async fn create_stream(&self, name: &str, subjects: &[String], replicas: u64) -> Result<Option<Value>> {
-        let body = json!({ "name": name, "subjects": subjects, "storage": "file", "num_replicas": replicas });
-        self.call(&format!("STREAM.CREATE.{name}"), body).await
+    /// Counts the messages of `stream` that match `filter`.
+    pub(crate) async fn stored(&self, stream: &str, filter: &str) -> Result<u64> {
+        let info = self
+            .call::<Value>(&format!("STREAM.INFO.{stream}"), json!({ "subjects_filter": filter }))
+            .await?;
+        let counts = info.as_ref().and_then(|info| info.pointer("/state/subjects")?.as_object());
+        Ok(counts.into_iter().flatten().filter_map(|(_, count)| count.as_u64()).fold(0, u64::saturating_add))
     }
 
-    /// Creates the streams and the consumer that are missing.
-    pub(crate) async fn declare(&self, config: &NatsConfig, dead_letters: Option<&str>) -> Result<()> {
-        let NatsConfig { stream, consumer, queue, .. } = config;
-        let info = match (self.stream(stream).await?, &config.stream_subjects) {
-            (None, Some(subjects)) => self.create_stream(stream, subjects, 1).await?,
-            (info, _) => info,
-        };
-        let Some(info) = info else { return Ok(()) };
-        if let Some(subject) = dead_letters
-            && self.stream_for(subject).await?.is_none()
-        {
-            let replicas = info.pointer("/config/num_replicas").and_then(Value::as_u64).unwrap_or(1);
-            self.create_stream(&format!("{stream}-{consumer}-dead-letter"), &[subject.into()], replicas)
-                .await?;
+    /// Returns whether any consumer of `stream` reads a subject that matches `filter`.
+    pub(crate) async fn has_consumer_for(&self, stream: &str, filter: &str) -> Result<bool> {
+        #[derive(Default, Deserialize)]
+        #[serde(default)]
+        struct Page {
+            total: usize,
+            consumers: Vec<Consumer>,
+            missing: Vec<String>,
         }
-        if self.consumer(config).await?.is_none() {
-            let settings = json!({
-                "durable_name": consumer,
-                "ack_policy": "explicit",
-                "ack_wait": config.ack_wait.map(|wait| wait.as_nanos()),
-                "filter_subject": config.filter,
-                // The default of 1,000 is shared by all workers, and by all messages that wait for a retry.
-                "max_ack_pending": 20_000,
-            });
-            let body = json!({ "stream_name": stream, "config": settings });
-            self.call::<Value>(&format!("CONSUMER.DURABLE.CREATE.{queue}"), body).await?;
-            tracing::info!(stream, consumer, "created the consumer at the stream's first message");
+        let (path, mut offset) = (format!("CONSUMER.LIST.{stream}"), 0);
+        loop {
+            let page: Page = self.call(&path, json!({ "offset": offset })).await?.unwrap_or_default();
+            let mut filters = page.consumers.iter().flat_map(|consumer| consumer.config.filters());
+            offset += page.consumers.len();
+            if filters.any(|other| subject::overlap(filter, other)) {
+                return Ok(true);
+            } else if !page.missing.is_empty() {
+                return Err(Error::NoResponse(path));
+            } else if page.consumers.is_empty() || offset >= page.total {
+                return Ok(false);
+            }
         }
-        Ok(())
     }
 }
 
@@ -150,6 +162,7 @@ fn parse(subject: &str, response: &[u8]) -> Result<Value> {
     match error.get("description").and_then(Value::as_str) {
         None => Err(Error::NoResponse(subject.into())),
         Some(_) if TOO_LARGE.contains(&code) => Err(Error::TooLarge),
+        Some(_) if code == ID_IN_PROCESS => Err(Error::NotStored),
         Some(text) if code == NO_LEADER => Err(Error::Unavailable(format!("{text}; check its quorum"))),
         Some(text) => Err(Error::Api(code, text.into())),
     }

@@ -15,45 +15,50 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use crate::fixture::{Nats, SECOND, server, start};
 
-/// Forwards one connection. `edit` turns each frame of the server into frames with their delays.
-async fn proxy(
+/// Forwards connections. `edit` turns each frame of the server into frames with their delays.
+pub(crate) async fn proxy(
     nats: &Nats,
-    edit: impl Fn(String) -> Vec<(Duration, String)> + Send + 'static,
+    edit: impl Fn(String) -> Vec<(Duration, String)> + Clone + Send + 'static,
 ) -> NatsConfigBuilder {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, port) = (listener.local_addr().unwrap(), nats.server.port);
     tokio::spawn(async move {
-        let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
-        let (from_server, mut to_server) =
-            TcpStream::connect(("127.0.0.1", port)).await.unwrap().into_split();
-        let (sender, mut frames) = unbounded_channel::<String>();
-        tokio::spawn(async move { copy(&mut from_client, &mut to_server).await });
-        tokio::spawn(async move {
-            while let Some(frame) = frames.recv().await {
-                _ = to_client.write_all(frame.as_bytes()).await;
-            }
-        });
-        let (mut from_server, mut frame) = (BufReader::new(from_server), String::new());
-        while let Ok(1..) = from_server.read_line(&mut frame).await {
-            if let Some(info) = frame.strip_prefix("INFO ") {
-                let mut info: Value = serde_json::from_str(info).unwrap();
-                info["version"] = "2.15.3".into();
-                frame = format!("INFO {info}\r\n");
-            } else if let Some(Ok(size)) = frame.split_whitespace().next_back().map(str::parse::<u64>) {
-                (&mut from_server).take(size + 2).read_to_string(&mut frame).await.unwrap();
-            }
-            for (delay, frame) in edit(std::mem::take(&mut frame)) {
-                let sender = sender.clone();
-                tokio::spawn(async move {
-                    if !delay.is_zero() {
-                        tokio::time::sleep(delay).await;
-                    }
-                    sender.send(frame)
-                });
-            }
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(forward(client, port, edit.clone()));
         }
     });
     NatsConfig::builder(address.to_string(), "orders", "billing")
+}
+
+async fn forward(client: TcpStream, port: u16, edit: impl Fn(String) -> Vec<(Duration, String)>) {
+    let (mut from_client, mut to_client) = client.into_split();
+    let (from_server, mut to_server) = TcpStream::connect(("127.0.0.1", port)).await.unwrap().into_split();
+    let (sender, mut frames) = unbounded_channel::<String>();
+    tokio::spawn(async move { copy(&mut from_client, &mut to_server).await });
+    tokio::spawn(async move {
+        while let Some(frame) = frames.recv().await {
+            _ = to_client.write_all(frame.as_bytes()).await;
+        }
+    });
+    let (mut from_server, mut frame) = (BufReader::new(from_server), String::new());
+    while let Ok(1..) = from_server.read_line(&mut frame).await {
+        if let Some(info) = frame.strip_prefix("INFO ") {
+            let mut info: Value = serde_json::from_str(info).unwrap();
+            info["version"] = "2.15.3".into();
+            frame = format!("INFO {info}\r\n");
+        } else if let Some(Ok(size)) = frame.split_whitespace().next_back().map(str::parse::<u64>) {
+            (&mut from_server).take(size + 2).read_to_string(&mut frame).await.unwrap();
+        }
+        for (delay, frame) in edit(std::mem::take(&mut frame)) {
+            let sender = sender.clone();
+            tokio::spawn(async move {
+                if !delay.is_zero() {
+                    tokio::time::sleep(delay).await;
+                }
+                sender.send(frame)
+            });
+        }
+    }
 }
 
 /// Returns a status message for the subscription of `frame`.
@@ -96,7 +101,7 @@ async fn new_leader_is_not_an_outage() {
             events.note("election");
             return vec![status(&frame, "409 Leadership Change")];
         }
-        if frame.contains("stream_info_response") {
+        if frame.contains("stream_names_response") {
             events.note("subscription");
         }
         vec![(Duration::ZERO, frame)]

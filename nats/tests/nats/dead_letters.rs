@@ -11,11 +11,12 @@ use einmal::{Context, Failure, MemoryStore};
 use einmal_nats::collector;
 use einmal_services::wait::until_async;
 use einmal_tests::running::{Running, Runs, WAIT_TIMEOUT};
+use futures_util::StreamExt;
 use serde_json::{Value, json};
 
 use crate::broker_support::{parses_json, rejects_first_run};
 use crate::fixture::{
-    DEAD_LETTER_SUBJECT, DEAD_LETTERS, Nats, SECOND, builder, fetch_one, header, start, subscribe,
+    DEAD_LETTER_SUBJECT, DEAD_LETTERS, NOT_STORED, Nats, SECOND, builder, fetch_one, header, start, subscribe,
 };
 
 async fn redrive_all(store: &MemoryStore, expected: usize) {
@@ -127,4 +128,34 @@ async fn message_stays_unacknowledged_until_a_stream_stores_its_dead_letter() {
     nats.create_stream(DEAD_LETTERS, DEAD_LETTER_SUBJECT, json!({})).await;
     nats.until_settled().await;
     assert_eq!((nats.read(DEAD_LETTERS).await.len(), runs.count("a")), (1, 1));
+}
+
+#[tokio::test]
+async fn reply_that_stored_nothing_does_not_confirm_a_dead_letter() {
+    let Some(nats) = Nats::start("").await else { return };
+    let mut requests = nats.client.subscribe(DEAD_LETTER_SUBJECT).await.unwrap();
+    nats.create_consumer(json!({})).await;
+    nats.send("orders.a", &[("Nats-Msg-Id", "a")], b"not JSON").await;
+    let _running = start(nats.config(), parses_json(&Runs::default()));
+    for reply in [NOT_STORED[0], r#"{"stream":"s","seq":1}"#] {
+        let request = tokio::select! {
+            request = requests.next() => request.unwrap(),
+            () = nats.until_settled() => panic!("no stream has the dead letter"),
+        };
+        nats.client.publish(request.reply.unwrap(), reply.into()).await.unwrap();
+    }
+    nats.until_settled().await;
+}
+
+#[tokio::test]
+async fn delete_marker_is_acknowledged_without_a_run_or_a_dead_letter() {
+    let Some(nats) = Nats::start("").await else { return };
+    let marker = ("Nats-Marker-Reason", "MaxAge");
+    nats.send("orders.a", &[marker], b"").await;
+    nats.send("orders.a", &[marker, ("Nats-Msg-Id", "forwarded")], b"").await;
+    nats.send("orders.a", &[marker], b"no ID").await;
+    let runs = Runs::default();
+    let _running = start(nats.config().declare(), runs.counter());
+    nats.until_settled().await;
+    assert_eq!((nats.read(DEAD_LETTERS).await.len(), runs.count("forwarded")), (1, 1));
 }

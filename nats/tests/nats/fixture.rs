@@ -16,8 +16,17 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
+/// In nanoseconds, as in the settings of a stream.
+pub(crate) const DAY: u64 = 86_400_000_000_000;
 pub(crate) const DEAD_LETTERS: &str = "orders-billing-dead-letter";
 pub(crate) const DEAD_LETTER_SUBJECT: &str = "dead-letter.orders.billing";
+/// Replies to a publish that confirm nothing. A full replicated stream of NATS 2.10 sends the first.
+pub(crate) const NOT_STORED: [&str; 4] = [
+    r#"{"stream":"s","seq":0,"duplicate":true}"#,
+    r#"{"stream":"","seq":1}"#,
+    r#"{"stream":null,"seq":null}"#,
+    "{}",
+];
 
 pub(crate) struct Nats {
     pub(crate) server: Server,
@@ -32,7 +41,7 @@ impl Nats {
     pub(crate) async fn start(settings: &str) -> Option<Self> {
         let server = server(settings)?;
         let nats = Self { client: connect(&server).await, server };
-        nats.create_stream("orders", "orders.>", json!({})).await;
+        nats.create_stream("orders", "orders.>", json!({ "max_age": DAY })).await;
         Some(nats)
     }
 
@@ -59,6 +68,19 @@ impl Nats {
     pub(crate) async fn create_stream(&self, name: &str, subject: &str, mut settings: Value) {
         (settings["name"], settings["subjects"]) = (name.into(), json!([subject]));
         self.change(&format!("STREAM.CREATE.{name}"), settings).await;
+    }
+
+    /// Replaces `orders` by an empty stream without consumers.
+    pub(crate) async fn replace_stream(&self, mut settings: Value) {
+        settings.as_object_mut().unwrap().entry("max_age").or_insert(DAY.into());
+        self.change("STREAM.DELETE.orders", Value::Null).await;
+        self.create_stream("orders", "orders.>", settings).await;
+    }
+
+    pub(crate) async fn update_stream(&self, name: &str, mut changes: Value) {
+        let mut settings = self.api(&format!("STREAM.INFO.{name}"), Value::Null).await["config"].take();
+        settings.as_object_mut().unwrap().append(changes.as_object_mut().unwrap());
+        self.change(&format!("STREAM.UPDATE.{name}"), settings).await;
     }
 
     pub(crate) async fn create_consumer(&self, mut settings: Value) {

@@ -3,6 +3,7 @@
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
 use einmal::Policy;
 use einmal::check::{Finding, Severity};
+use einmal::connect::rustls_config::{UnusableRoot, client_config};
 use einmal_nats::{
     NatsConfig, NatsConfigBuilder, NatsConnection, NatsDestination, NatsWorker, Password, Tls, check,
 };
@@ -63,7 +64,8 @@ async fn rotated_token_is_read_again() {
     std::fs::write(&file, "hush2\n").unwrap();
     until_healthy(&running).await;
     let finding = worst_finding(config(server.address().replace("//", "//hush2@"))).await;
-    assert_eq!(finding.severity, Severity::Passed, "{finding}");
+    // A declared stream outlives the outcomes.
+    assert_eq!((finding.check, finding.severity), ("retention", Severity::Warning), "{finding}");
 }
 
 #[tokio::test]
@@ -143,6 +145,7 @@ async fn documented_permissions_suffice_and_a_missing_one_is_named() {
             { user: viewer, password: p, permissions: { publish: "$JS.API.CONSUMER.INFO.>" } }
             { user: worker, password: p, permissions: { subscribe: "_INBOX.>", publish: [
                 "$JS.API.CONSUMER.INFO.orders.billing", "$JS.API.CONSUMER.MSG.NEXT.orders.billing", "$JS.ACK.>"
+                "$JS.API.STREAM.MSG.GET.orders"
             ] } }
         ] }"#;
     let Some(nats) = Nats::start(settings).await else { return };
@@ -168,4 +171,45 @@ async fn domain_selects_the_api() {
     let domain = |name| NatsConnection::new(server.address()).domain(name);
     assert!(worst_finding(config(domain("other"))).await.found.contains("$JS.other.API"));
     assert_works(domain("hub")).await;
+}
+
+/// A program that links two of rustls's providers has no default. An unusable default causes a panic in the same call.
+#[tokio::test]
+async fn tls_that_the_server_demands_needs_no_default_provider() {
+    let files = SecureListeners::new().unwrap();
+    let tls = Tls::default().trust_only(std::fs::read_to_string(files.file("authority.pem")).unwrap());
+    let mut provider = (**client_config(&tls, UnusableRoot::Skip).unwrap().crypto_provider()).clone();
+    provider.cipher_suites.clear();
+    provider.install_default().unwrap();
+    let [cert, key] = ["broker.pem", "broker.key"].map(|name| files.file(name));
+    let Some(server) = server(&format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, timeout: 30 }}"))
+    else {
+        return;
+    };
+    assert_refused(server.address().into(), "UnknownIssuer").await;
+}
+
+#[tokio::test]
+async fn options_that_require_tls_never_fall_back_to_plain_text() {
+    let Some(server) = server("") else { return };
+    let options = async_nats::ConnectOptions::new;
+    for options in [options().require_tls(true), options().add_root_certificates("ca.pem".into())] {
+        assert_refused(NatsConnection::new(server.address()).options(options), "does not offer").await;
+    }
+}
+
+#[tokio::test]
+async fn inbox_prefix_serves_a_user_with_a_private_inbox() {
+    let user = r#"{ user: u, password: p, permissions: { subscribe: "inbox.billing.>" } }"#;
+    let Some(server) = server(&format!("authorization {{ users: [{user}] }}")) else { return };
+    let connection = NatsConnection::new(server.address()).login("u", "p");
+    assert!(worst_finding(config(connection.clone())).await.found.contains("`inbox_prefix`"));
+    let with = |prefix| connection.clone().inbox_prefix(prefix);
+    for prefix in ["", ">", "a b", "a.*", "a..b"] {
+        assert_eq!(config(with(prefix)).build().unwrap_err().field(), "inbox_prefix");
+    }
+    for prefix in ["inbox.billing.", "inbox.billing.>", " \"inbox.billing\"\n"] {
+        assert!(!worst_finding(config(with(prefix))).await.is_failure(), "{prefix}");
+    }
+    assert_works(with("inbox.billing").options(async_nats::ConnectOptions::new())).await;
 }

@@ -6,7 +6,7 @@ use futures_util::StreamExt;
 use serde_json::json;
 
 use crate::broker_support::relay::{TestRelay, assert_in_order, message, numbered, single_attempt};
-use crate::fixture::{Nats, header};
+use crate::fixture::{NOT_STORED, Nats, header};
 
 fn relay_to(nats: &Nats, subject: &str) -> TestRelay {
     TestRelay::start(
@@ -60,17 +60,36 @@ async fn bad_messages_are_dead_lettered_and_a_missing_stream_delays_only_its_mes
 }
 
 #[tokio::test]
-async fn reply_from_an_ordinary_subscriber_is_not_a_confirmation() {
+async fn reply_that_stored_nothing_is_not_a_confirmation_and_counts_no_attempt() {
     let Some(nats) = Nats::start("").await else { return };
     let mut requests = nats.client.subscribe("plain").await.unwrap();
     let relay = relay_to(&nats, "plain");
     relay.send([message()]).await;
-    for _ in 0..2 {
+    for reply in NOT_STORED.into_iter().chain([r#"{"stream":"s","seq":7,"duplicate":true}"#]) {
         let request = tokio::select! {
             request = requests.next() => request.unwrap(),
             () = relay.until_sent(1, 0) => panic!("no stream has the message"),
         };
-        nats.client.publish(request.reply.unwrap(), "{}".into()).await.unwrap();
+        nats.client.publish(request.reply.unwrap(), reply.into()).await.unwrap();
+    }
+    relay.until_sent(1, 0).await;
+}
+
+/// A subscriber sends the errors, because NATS 2.9 ignores these headers.
+#[tokio::test]
+async fn header_that_a_newer_server_refuses_ends_as_a_dead_letter() {
+    let Some(nats) = Nats::start("").await else { return };
+    let mut requests = nats.client.subscribe("plain").await.unwrap();
+    let relay = relay_to(&nats, "plain");
+    for code in [10168, 10174, 10188, 10227] {
+        let ids = relay.send([message()]).await;
+        let reply = json!({ "error": { "code": 400, "err_code": code, "description": "disabled" } });
+        let request = requests.next().await.unwrap();
+        nats.client.publish(request.reply.unwrap(), reply.to_string().into()).await.unwrap();
+        tokio::select! {
+            _ = relay.until_error(ListKind::Dead, &ids[0], "disabled") => {}
+            _ = requests.next() => panic!("{code} counted no attempt"),
+        }
     }
 }
 

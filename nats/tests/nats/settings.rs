@@ -1,7 +1,7 @@
 //! The checks of the server's settings, and of our own.
 
 use einmal::Policy;
-use einmal::check::Severity::{self, Failed, Passed, Unreachable, Warning};
+use einmal::check::Severity::{self, Failed, Unreachable, Warning};
 use einmal_nats::{DeadLetterSubject, NatsConfig, NatsConfigBuilder, NatsDestination, check};
 use einmal_tests::running::Runs;
 use serde_json::{Value, json};
@@ -13,7 +13,7 @@ async fn issues(config: NatsConfigBuilder, dead_letters: Option<&str>) -> Vec<(&
     let findings = check(&config.build().unwrap(), &Policy::default(), dead_letters.as_ref()).await;
     findings
         .iter()
-        .filter(|found| found.severity != Passed)
+        .filter(|found| found.severity >= Warning)
         .map(|found| (found.check, found.severity))
         .collect()
 }
@@ -62,11 +62,12 @@ async fn check_inspects_the_streams_and_creates_nothing() {
     assert_eq!(issues(nats.config().declare(), Some("dead")).await, []);
     let other = NatsConfig::builder(nats.server.address(), "other", "billing");
     assert_eq!(issues(other.clone().declare(), None).await, [("consumer", Failed)]);
-    assert_eq!(issues(other.declare_stream(["other"]), None).await, []);
+    assert_eq!(issues(other.declare_stream(["other"]), None).await, [("retention", Warning)]);
     let account = nats.api("INFO", Value::Null).await;
     assert_eq!([&account["streams"], &account["consumers"]], [1, 0]);
 
     assert_eq!(issues(nats.config().declare(), Some("orders.dead")).await, [("dead_letters", Failed)]);
+    nats.replace_stream(json!({ "max_age": 0, "retention": "workqueue" })).await;
     nats.create_consumer(json!({ "filter_subject": "orders.*" })).await;
     assert_eq!(issues(nats.config(), Some("orders.dead")).await, [("dead_letters", Failed)]);
     assert_eq!(issues(nats.config(), Some("orders.dead.billing")).await, []);

@@ -89,7 +89,11 @@ fn doctor_logs_in_with_flags_or_variables_and_creates_nothing() {
         let url = &*server.address();
         let variables = [variables, &[("NATS_URL", url)]].concat();
         let run = |more: &[&str], code| doctor(&[&names, more].concat(), &variables, code);
-        run(&["--declare-stream", "orders", "--dead-letter-subject", SUBJECT, "--strict"], 0);
+        let report = run(&["--declare-stream", "orders", "--dead-letter-subject", SUBJECT, "--strict"], 1);
+        assert!(
+            report.contains("retained for 8d") && report.contains("1 with a warning, 0 failed"),
+            "{report}"
+        );
         run(&[&[url, "--declare-stream", "orders"], flags].concat(), 0);
         assert!(run(&["--declare"], 1).contains("there is no stream"));
         // The variables' secret is not sent to a server that the command line names.
@@ -98,6 +102,23 @@ fn doctor_logs_in_with_flags_or_variables_and_creates_nothing() {
         server.kill();
         run(&[], 4);
     }
+}
+
+#[test]
+fn inbox_prefix_comes_from_a_flag_or_a_variable() {
+    let Some(program) = program_or_skip() else { return };
+    let user = r#"{ user: app, password: p, permissions: { subscribe: "_INBOX_app.>" } }"#;
+    let server =
+        Server::start(&program, &format!("no_auth_user: app\nauthorization {{ users: [{user}] }}")).unwrap();
+    let url = ("NATS_URL", &*server.address());
+    let names = ["nats", "--stream", "s", "--consumer", "c", "--declare-stream", "s"];
+    assert!(doctor(&names, &[url], 1).contains("--inbox-prefix"));
+    doctor(&names, &[url, ("NATS_INBOX_PREFIX", "_INBOX_app")], 0);
+    doctor(
+        &[&names[..], &["--inbox-prefix", "_INBOX_app"]].concat(),
+        &[url, ("NATS_INBOX_PREFIX", "other")],
+        0,
+    );
 }
 
 #[test]
