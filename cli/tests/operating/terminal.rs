@@ -20,7 +20,7 @@ use einmal::jobs::{Job, JobWorker};
 use einmal::worker::{Lanes, Worker, WorkerConfig};
 use einmal::{
     Context, DedupStore, Delivery, Failure, Idempotent, Identify, Position, Scope, Settings, SledConfig,
-    SledStore,
+    SledStore, Tombstones,
 };
 use einmal_testkit::{Settlement, SourceController, manual_source};
 use serde_json::Value;
@@ -45,6 +45,7 @@ struct TestWorker {
     running: Option<(SourceController, CancellationToken, JoinHandle<()>)>,
     sled: Option<SledStore>,
     identify: Identify,
+    tombstones: Tombstones,
     offset: i64,
     runtime: Runtime,
     folder: TempDir,
@@ -60,6 +61,7 @@ impl TestWorker {
             running: None,
             sled: None,
             identify: Identify::default(),
+            tombstones: Tombstones::default(),
             offset: 0,
             runtime: Runtime::new().unwrap(),
             folder,
@@ -105,8 +107,10 @@ impl TestWorker {
 
     fn start_with(&mut self, store: impl DedupStore, handler: impl einmal::Handler) {
         let _entered = self.runtime.enter();
-        let settings =
-            Settings::new(Scope::new("orders").unwrap()).identify(self.identify.clone()).store_dead_letters();
+        let settings = Settings::new(Scope::new("orders").unwrap())
+            .identify(self.identify.clone())
+            .tombstones(self.tombstones)
+            .store_dead_letters();
         let config = WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() };
         let worker = Worker::new(&Idempotent::new(store, handler, settings).unwrap(), config).unwrap();
         let ((controller, source), stop) = (manual_source(), CancellationToken::new());

@@ -175,7 +175,7 @@ impl Operator {
     /// while matches [remain](ErasureReport::remaining).
     ///
     /// An outcome is replaced in several writes. A duplicate that arrives between them runs again, and so does a later
-    /// one if this future is dropped between them.
+    /// one if the process ends between them.
     ///
     /// # Errors
     /// When the store fails, `erasure` is empty or has too short a text, or more than a million messages match.

@@ -26,6 +26,7 @@ use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::log::MAX_CAUSE_CHARS;
 use super::{Actor, DeadLetterKind, Operator, Result, Selection};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError, within};

@@ -3,8 +3,6 @@
 
 use std::borrow::Cow;
 
-use crate::error::ELLIPSIS;
-
 /// How often a text may have been escaped or encoded, as with JSON in an SNS envelope that an error quotes.
 const MAX_DEPTH: u8 = 4;
 /// A shorter text occurs by chance, in random bytes or at the end of a truncated error.
@@ -37,12 +35,17 @@ impl Needle {
         if self.0.is_empty() { Found::Nowhere } else { self.find_encoded(bytes, MAX_DEPTH) }
     }
 
-    /// Returns whether `text` was truncated in the middle of this needle.
+    /// Returns whether this has only letters, so that a consumer or a topic could have the same name by chance.
+    pub(super) fn is_plain_word(&self) -> bool {
+        self.0.chars().all(char::is_alphabetic)
+    }
+
+    /// Returns whether the truncated `text` ends in the middle of this needle.
     pub(super) fn is_cut_in(&self, text: &str) -> bool {
         let text = fold_case(text);
         (MIN_DISTINCTIVE_LEN..self.0.len())
             .filter_map(|len| self.0.get(..len))
-            .any(|start| text.split(ELLIPSIS).any(|part| part.ends_with(start)))
+            .any(|start| text.ends_with(start))
     }
 
     /// Returns whether a record key is this text: as it is, as a JSON string, as a big-endian integer, or as the bytes
@@ -84,7 +87,8 @@ impl Needle {
                 let (before, after) =
                     (text.get(..at).unwrap_or_default(), text.get(at + spelling.len()..).unwrap_or_default());
                 let is_joined = spelling.starts_with(is_word_char) && self.continues(before.chars().rev())
-                    || spelling.ends_with(is_word_char) && self.continues(after.chars());
+                    || spelling.ends_with(is_word_char) && self.continues(after.chars())
+                    || is_uuid_group(&text, at, spelling.len());
                 if !is_joined
                     || self.follows_its_length(before)
                         && *is_binary.get_or_insert_with(|| {
@@ -113,6 +117,17 @@ impl Needle {
         let prefixes = [self.0.len(), 2 * self.0.len()].into_iter().filter_map(|len| u8::try_from(len).ok());
         prefixes.map(|len| char::from(len.to_ascii_lowercase())).any(|prefix| before.ends_with(prefix))
     }
+}
+
+/// Returns whether the `len` bytes from `at` are one group of a UUID. Among many UUIDs, some have any four digits.
+fn is_uuid_group(text: &str, at: usize, len: usize) -> bool {
+    const GROUPS: [(usize, usize); 5] = [(0, 8), (9, 4), (14, 4), (19, 4), (24, 12)];
+    let is_uuid = |text: &str| {
+        text.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit())
+            && text.split('-').map(str::len).eq(GROUPS.map(|(_, len)| len))
+    };
+    let starts = GROUPS.iter().filter(|group| group.1 == len).filter_map(|group| at.checked_sub(group.0));
+    starts.filter_map(|start| text.get(start..start + 36)).any(is_uuid)
 }
 
 /// Excludes the East Asian scripts, which put no spaces between words.

@@ -1,19 +1,26 @@
 //! Tests finding a customer's data, and that no command or page shows it after an erasure.
 
 use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use einmal::claim::{ClaimAnswer, ClaimRequest, Phase, Token};
 use einmal::jobs::{Job, Jobs};
-use einmal::operator::{Actor, Operator};
+use einmal::operator::{Actor, Erasure, Operator};
 use einmal::outbox::{Message, Producer};
-use einmal::store::RecordQuery;
 use einmal::store::queue::{ListKind, QueueName};
+use einmal::store::{DedupStoreExt, RecordQuery};
 use einmal::worker::CircuitBreaker;
-use einmal::{Context, DedupStore, Failure, FjallConfig, FjallStore, Reply, SledConfig, SledStore};
+use einmal::{
+    Context, DedupKey, DedupStore, Failure, FjallConfig, FjallStore, MemoryStore, MessageId, Policy, Reply,
+    Scope, SledConfig, SledStore,
+};
 use einmal_postgres::{PostgresConfig, PostgresStore};
 use einmal_redis::{RedisConfig, RedisStore};
+use einmal_testkit::{Fault, FaultyStore, Method};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -78,6 +85,11 @@ fn check_commands(worker: &TestWorker, ids: &[&str]) {
             assert_erased(&line, printed(&output));
         }
     }
+    let mut watch = worker.command("watch --json").stdout(Stdio::piped()).spawn().unwrap();
+    let first = BufReader::new(watch.stdout.take().unwrap()).lines().next();
+    watch.kill().unwrap();
+    watch.wait().unwrap();
+    assert_erased("watch", first.unwrap().unwrap());
 }
 
 /// Follows every link, and reveals every payload.
@@ -111,7 +123,7 @@ async fn check_store(store: &dyn DedupStore) {
     for (key, _) in
         store.list_records(RecordQuery { limit: 1000, ..RecordQuery::default() }).await.unwrap().records
     {
-        if let einmal::claim::Phase::Completed(outcome) = store.get(&key).await.unwrap().unwrap().phase {
+        if let Phase::Completed(outcome) = store.get(&key).await.unwrap().unwrap().phase {
             assert_erased("a result", outcome.result.bytes().cloned().unwrap_or_default());
         }
     }
@@ -216,6 +228,106 @@ fn erasure_works_on_postgres() {
 #[test]
 fn erasure_works_on_redis() {
     erase_everywhere(StoreKind::Redis);
+}
+
+#[test]
+fn show_and_export_have_no_erased_data() {
+    let mut worker = TestWorker::empty();
+    let store = SledStore::open(SledConfig::new(&worker.address).unwrap());
+    let store = worker.runtime.block_on(store).unwrap();
+    worker.runtime.block_on(complete(store.clone(), "orders", "b", ADDRESS));
+    worker.sled = Some(store.clone());
+    worker.start_with(store, async |_: Context| Err::<(), _>(Failure::reject(ADDRESS)));
+    worker.deliver("a");
+    worker.stop();
+    let outputs = || {
+        ["show @ orders a", "export @"].map(|line| {
+            let output = worker.command(&line.replace('@', &worker.address)).output().unwrap();
+            assert!(output.status.success(), "{line}");
+            (line, String::from_utf8_lossy(&output.stdout).into_owned())
+        })
+    };
+    outputs().iter().for_each(|(_, shown)| assert_contains(shown, &[ADDRESS]));
+    worker.expect_exit(0, &format!("erase {ADDRESS} --yes"));
+    outputs().iter().for_each(|(line, shown)| assert_erased(line, shown));
+}
+
+async fn complete(store: impl DedupStore, scope: &str, id: &str, result: &str) -> DedupKey {
+    let key = DedupKey::new(Scope::new(scope).unwrap(), MessageId::new(id).unwrap());
+    let request = ClaimRequest {
+        key: key.clone(),
+        token: Token::random(),
+        fingerprint: None,
+        rules: Policy::default().rules(),
+        started: true,
+        group: None,
+    };
+    let ClaimAnswer::Acquired(claim) = store.claim(request).await.unwrap() else { panic!("{key} is taken") };
+    let _ = store.complete(&claim, Some(result.to_owned().into())).await.unwrap();
+    key
+}
+
+#[tokio::test]
+async fn name_does_not_erase_a_consumer_of_the_same_name() {
+    let store = MemoryStore::default();
+    for scope in ["billing", "billing-v2", "jobs:mail", "outbox:billing", "webhook:stripe/billing"] {
+        complete(store.clone(), scope, "other", "").await;
+    }
+    for scope in ["http:billing", "v1/jobs", ADDRESS] {
+        complete(store.clone(), scope, "own", "").await;
+    }
+    let erasure = Erasure::default().text("Billing").text("Jobs").text(ADDRESS);
+    let report = Operator::new(store).preview_erasure(&erasure).await.unwrap();
+    assert!(
+        report.forgotten == 3 && report.examples.iter().all(|one| one.name.contains("own")),
+        "{report:?}"
+    );
+}
+
+#[test]
+fn name_does_not_erase_the_dead_letters_of_a_topic() {
+    TestWorker::with_dead_letters(&["a"]).expect_exit(1, "erase Orders --yes");
+}
+
+#[tokio::test]
+async fn customer_number_does_not_match_a_part_of_a_uuid() {
+    let (store, uuid) = (MemoryStore::default(), "20481234-9f3c-4711-a2b0-5d1e7c90ab12");
+    for id in [uuid, "order-4711-b"] {
+        complete(store.clone(), "orders", id, "").await;
+    }
+    let operator = Operator::new(store);
+    for (text, expected) in [("4711", 1), ("20481234", 0), (uuid, 1)] {
+        let report = operator.preview_erasure(&Erasure::default().text(text)).await.unwrap();
+        assert_eq!(report.forgotten, expected, "{text}");
+    }
+}
+
+#[test]
+fn long_error_of_another_customer_is_not_taken_for_a_truncated_one() {
+    let worker = TestWorker::with_dead_letters(&[&format!("{} customer-47", "x".repeat(150))]);
+    worker.expect_exit(1, "erase customer-4711 --yes");
+    assert_contains(&worker.expect_exit(0, "dead-letters --list --json"), &["customer-47"]);
+}
+
+#[tokio::test]
+async fn cancelled_erasure_leaves_no_message_without_its_outcome() {
+    let store = MemoryStore::default();
+    let key = complete(store.clone(), "orders", "a", ADDRESS).await;
+    let faulty = FaultyStore::new(store.clone());
+    let (faults, operator) = (faulty.faults(), Operator::new(faulty));
+    faults.at(Method::ClaimMany, 1, Fault::HangBefore);
+    let (erasure, actor) = (Erasure::default().text(ADDRESS), Actor::new("grace", ""));
+    tokio::select! {
+        report = operator.erase(&erasure, &actor) => panic!("{report:?}"),
+        () = faults.wait_hanging(1) => {}
+    }
+    faults.release();
+    let completed = async {
+        while !matches!(store.get(&key).await.unwrap().unwrap().phase, Phase::Completed(_)) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), completed).await.expect("the outcome is lost");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use einmal::operator::{Actor, Filter, Operator, Reading, RedriveCounts, RedriveOptions};
 use einmal::store::queue::{Entry, History, ListKind, Listed, NoteRequest, QueueName};
-use einmal::{DedupStore, Delivery, IdSource, Identify, MemoryStore, Position, Scope};
+use einmal::{DedupStore, Delivery, IdSource, Identify, MemoryStore, Position, Scope, Tombstones};
 use serde_json::{Value, json};
 
 use super::TestWorker;
@@ -38,6 +38,28 @@ fn dead_letters_without_an_id_run_once_after_the_id_setting_is_fixed() {
     assert!(effects.len() == 42 && effects.is_sorted_by(|one, next| one < next), "{effects:?}");
     let left = worker.json(0, "dead-letters --payload");
     assert_eq!(Vec::from_iter(left.as_array().unwrap().iter().map(|one| &one["payload"]["text"])), remaining);
+}
+
+#[test]
+fn tombstone_runs_once_after_its_policy_is_changed() {
+    let deliver = |worker: &mut TestWorker| {
+        let tombstone = Delivery::new(Position::in_log("orders", 0, 7), None);
+        let handle = worker.running.as_mut().unwrap().0.push(tombstone);
+        worker.runtime.block_on(handle.wait());
+    };
+    let mut worker = TestWorker::empty();
+    worker.tombstones = Tombstones::DeadLetter;
+    worker.fix();
+    worker.start();
+    deliver(&mut worker);
+    assert_eq!(worker.json(3, "redrive --reason tombstone --yes")["redrives"][0]["refused"], 1);
+
+    worker.stop();
+    worker.tombstones = Tombstones::Run;
+    worker.start();
+    assert_eq!(worker.json(0, "redrive --reason tombstone --yes")["redrives"][0]["done"], 1);
+    deliver(&mut worker);
+    assert_eq!(worker.effects().len(), 1);
 }
 
 /// Returns a stopped worker with one dead letter of `reason` that has no ID, and the stored plan of its redrive.

@@ -9,7 +9,7 @@ use crate::claim::{
     ClaimAnswer, ClaimRequest, Failing, ForceAnswer, ForgetAnswer, Phase, Record, Rules, SettleAnswer, Stage,
     Token, Transition,
 };
-use crate::error::StoreError;
+use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::operator::{Operator, Result, join_calls};
 use crate::outcome::{CANCELLED, FailReason, Failed, Outcome, StoredResult};
@@ -84,7 +84,13 @@ impl Operator {
                 ForgetAnswer::Forgotten | ForgetAnswer::Absent
             )
         } else {
-            self.replace_outcome(&key, record).await?
+            // A task finishes the writes even if the erasure is dropped, for example by a request timeout.
+            let (operator, key, record) = (self.clone(), key.clone(), record.clone());
+            let task = tokio::spawn(async move { operator.replace_outcome(&key, &record).await });
+            task.await.map_err(|error| {
+                let message = format!("the {name} may have lost its outcome; check it with `einmal get`");
+                StoreError::new(StoreErrorKind::Unavailable, message).with_source(error)
+            })??
         };
         if is_erased {
             *(if is_in_key { &mut redaction.report.forgotten } else { &mut redaction.report.outcomes }) += 1;
@@ -128,6 +134,7 @@ impl Operator {
         let ClaimAnswer::Acquired(claim) =
             self.retry_write(key, || self.store.claim(request.clone())).await?
         else {
+            tracing::warn!(%key, "a duplicate arrived while its outcome was being erased, and may have run again");
             return Ok(false);
         };
         for transition in transitions {

@@ -3,9 +3,10 @@
 use std::collections::HashSet;
 
 use super::{Erasure, ErasureReport, Obstacle, Occurrence};
-use crate::error::InvalidSetting;
+use crate::error::{ELLIPSIS, InvalidSetting, MAX_REASON_LEN};
 use crate::message::delivery::KeptOriginal;
 use crate::message::id::DedupKey;
+use crate::operator::redrive::MAX_CAUSE_CHARS;
 use crate::operator::spelling::Found;
 use crate::operator::{Actor, MAX_SELECTION, Report};
 use crate::outbox::Content;
@@ -13,8 +14,8 @@ use crate::queue_format::DecodedEntry;
 use crate::store::queue::{Listed, QueueName};
 
 pub(super) const ERASED: &str = "[erased]";
-/// No stored text is truncated to less than this.
-const MIN_TRUNCATED_LEN: usize = 150;
+/// The prefixes of the scopes that never name a caller.
+const FIXED_SCOPES: [&str; 4] = ["einmal:", "jobs:", "outbox:", "webhook:"];
 const MAX_EXAMPLES: usize = 20;
 /// The first bytes of gzip, zlib, Zstandard, LZ4, Snappy and ZIP data.
 const COMPRESSED: [&[u8]; 7] = [
@@ -69,13 +70,26 @@ impl<'a> Redaction<'a> {
 
     /// Searches a stored text, which may have been truncated.
     pub(crate) fn is_in_text(&mut self, text: &str) -> bool {
-        let is_cut =
-            text.len() >= MIN_TRUNCATED_LEN && self.erasure.texts.iter().any(|needle| needle.is_cut_in(text));
+        // Truncation stops at a character boundary, which can be up to three bytes before the limit.
+        let is_full = text.len() + 3 >= MAX_REASON_LEN || text.chars().count() == MAX_CAUSE_CHARS;
+        let mut truncated = text.rsplit(ELLIPSIS).skip(usize::from(!is_full));
+        let is_cut = truncated.any(|part| self.erasure.texts.iter().any(|needle| needle.is_cut_in(part)));
         is_cut || text != ERASED && self.is_in(&[text.as_bytes()])
     }
 
+    /// Returns the part of a scope or topic name to search. A plain word can match only the caller that follows a
+    /// prefix, because a customer named Billing or Jobs must not erase everything that a consumer has stored.
+    fn searched_part<'n>(&self, name: &'n str) -> &'n [u8] {
+        let mut distinctive = self.erasure.texts.iter().filter(|text| !text.is_plain_word());
+        if distinctive.any(|text| text.find(name.as_bytes()) != Found::Nowhere) {
+            return name.as_bytes();
+        }
+        let is_fixed = FIXED_SCOPES.iter().any(|prefix| name.starts_with(prefix));
+        name.split_once([':', '/']).filter(|_| !is_fixed).map_or("", |(_, caller)| caller).as_bytes()
+    }
+
     pub(crate) fn is_in_key(&mut self, key: &DedupKey) -> bool {
-        self.is_in(&[key.scope().as_str().as_bytes(), key.id().as_str().as_bytes()])
+        self.is_in(&[self.searched_part(key.scope().as_str()), key.id().as_str().as_bytes()])
     }
 
     pub(crate) fn is_in_report(&mut self, report: &Report) -> bool {
@@ -97,8 +111,8 @@ impl<'a> Redaction<'a> {
         }
         match (&stored, &content) {
             (Some(stored), _) => {
-                parts.push(stored.metadata.scope.as_str().as_bytes());
-                parts.push(stored.delivery.position().source().as_bytes());
+                parts.push(self.searched_part(stored.metadata.scope.as_str()));
+                parts.push(self.searched_part(stored.delivery.position().source()));
                 parts.extend(stored.metadata.message_id.iter().map(|id| id.as_str().as_bytes()));
                 parts.extend(
                     stored.failed_attempts.iter().flat_map(|failed| &failed.chain).map(String::as_bytes),
@@ -118,8 +132,8 @@ impl<'a> Redaction<'a> {
 
     /// Returns whether `key` is that of an erased message.
     pub(crate) fn covers(&self, key: &DedupKey) -> bool {
-        let names = [key.scope().as_str(), key.id().as_str()];
-        self.keys.contains(key) || names.iter().any(|name| self.find(name.as_bytes()) == Found::Whole)
+        let names = [self.searched_part(key.scope().as_str()), key.id().as_str().as_bytes()];
+        self.keys.contains(key) || names.iter().any(|name| self.find(name) == Found::Whole)
     }
 
     pub(crate) fn add_key(&mut self, key: Option<DedupKey>) -> Result<(), InvalidSetting> {

@@ -18,7 +18,7 @@ const MAX_BATCHES: u64 = 100;
 /// A batch is written when it reaches this length or age, and when its redrive ends.
 const BATCH_LEN: usize = 256;
 const BATCH_AGE: Duration = Duration::from_secs(5);
-const MAX_CAUSE_CHARS: usize = 200;
+pub(in crate::operator) const MAX_CAUSE_CHARS: usize = 200;
 
 /// A redrive of one message, returned by [`Operator::past_redrives`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
