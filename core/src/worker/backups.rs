@@ -81,7 +81,8 @@ impl Backups {
         &self.flow.identifier.scope
     }
 
-    /// Stores `delivery` durably, with `detail` as the dead letter's error.
+    /// Stores `delivery` durably, with `detail` as the dead letter's error. It must start with "backup of a message",
+    /// which tells a redrive that the position is the original one.
     ///
     /// # Errors
     /// When the store failed, or has no queue.

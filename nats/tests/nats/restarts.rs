@@ -65,7 +65,8 @@ async fn restarts_that_use_up_max_deliver_lose_no_message() {
     assert_eq!(backups.len(), 480);
     let running = service.start(&nats, 64, BACKLOG);
     running.until_degraded("480 messages").await.unwrap();
-    operator.redrive(&backups, &RedriveOptions::default(), &Actor::new("test", "dropped")).await.unwrap();
+    let options = RedriveOptions { rate: 10_000, ..RedriveOptions::default() };
+    operator.redrive(&backups, &options, &Actor::new("test", "dropped")).await.unwrap();
     running.until("the redrive", || Ok(service.done().len() >= BACKLOG)).await.unwrap();
     until_healthy(&running).await;
     let mut done = service.done();

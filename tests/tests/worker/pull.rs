@@ -38,6 +38,12 @@ struct Running {
 }
 
 impl Running {
+    fn spawn(worker: PullWorker<Model>) -> Self {
+        let (worker, shutdown) = (Arc::new(worker), CancellationToken::new());
+        let (running, token) = (Arc::clone(&worker), shutdown.clone());
+        Self { worker, shutdown, task: tokio::spawn(async move { running.run(token).await }) }
+    }
+
     fn has_issue(&self, name: &str) -> bool {
         self.worker.health().has_issue(name)
     }
@@ -90,9 +96,7 @@ impl Fixture {
                 Ok(())
             }
         };
-        let (worker, shutdown) = (Arc::new(builder.build(store, handler).unwrap()), CancellationToken::new());
-        let (running, token) = (Arc::clone(&worker), shutdown.clone());
-        Running { worker, shutdown, task: tokio::spawn(async move { running.run(token).await }) }
+        Running::spawn(builder.build(store, handler).unwrap())
     }
 
     /// Advances the clock until `condition` holds, and asserts that the broker's rules were kept.

@@ -148,7 +148,9 @@ impl Candidate {
                 (Some(key), _) if was_redriven => (key, KeySource::AssignedBefore),
                 (Some(key), _) => (key, KeySource::Assigned(marker)),
                 (None, Some(flow)) if !was_redriven => {
-                    let found = operator.call(identify(flow, &stored, &reason)).await?;
+                    let found = operator
+                        .call(identify(flow, &stored, &reason, row.history.last_error.as_deref()))
+                        .await?;
                     found.map_or((own, KeySource::Missing), |found| {
                         (found.key.clone(), KeySource::Found(found))
                     })

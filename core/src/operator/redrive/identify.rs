@@ -11,9 +11,12 @@ pub(super) async fn identify(
     flow: &Flow,
     StoredDeadLetter { metadata, delivery, .. }: &StoredDeadLetter,
     reason: &str,
+    error: Option<&str>,
 ) -> Result<Option<Identity>, StoreError> {
     let identifier = &flow.identifier;
     let can_identify = match reason {
+        // A worker has saved it near the broker's delivery limit, with its original position.
+        FOREIGN if error.is_some_and(|error| error.starts_with("backup of a message")) => true,
         // Its original position is unknown. An ID that depends on it would be new, and the message would run again.
         FOREIGN => {
             !identifier.identify.is_per_topic()

@@ -31,7 +31,7 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// A scan reads all dead letters of the scope, so the pause after it is this many times as long as it took.
-const SCAN_PAUSE_FACTOR: u32 = 20;
+const SCAN_PAUSE_FACTOR: u32 = 4;
 const MAX_FOUND: usize = 100_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]

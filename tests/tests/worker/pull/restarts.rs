@@ -175,3 +175,21 @@ async fn held_and_delayed_messages_are_lag_but_no_sign_of_starvation() {
     assert_eq!(drive(&test.clock, test.operator().workers()).await.unwrap()[0].lag, Some(7));
     assert!(!running.has_issue("no deliveries"));
 }
+
+#[tokio::test]
+async fn backup_is_redriven_if_its_id_includes_the_queue() {
+    let test = Fixture::with_limit(1);
+    let builder = || test.ordered().identify(einmal::Identify::default().per_topic());
+    test.publish("stuck", 1);
+    let handler = |is_stuck| {
+        move |_: Context| async move {
+            if is_stuck { std::future::pending().await } else { Ok::<(), Failure>(()) }
+        }
+    };
+    for is_stuck in [true, false] {
+        let running = Running::spawn(builder().build(test.store.clone(), handler(is_stuck)).unwrap());
+        test.redrive().await;
+        test.wait(10 * SECOND).await;
+        assert_eq!(test.stop(running).await.ran_ok, u64::from(!is_stuck));
+    }
+}
