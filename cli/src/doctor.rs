@@ -9,6 +9,7 @@ mod nats;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
 mod report;
+mod scope;
 #[cfg(feature = "sqs")]
 mod sqs;
 
@@ -50,6 +51,8 @@ pub(crate) struct DoctorArgs {
     #[arg(value_parser = humantime::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
+    scope: scope::ScopeArgs,
+    #[command(flatten)]
     worker: WorkerArgs,
 }
 
@@ -83,7 +86,7 @@ impl WorkerArgs {
 pub(crate) async fn run(global: &GlobalArgs, args: &DoctorArgs) -> Result<Exit> {
     // Refuse an invalid policy even if no check reads it.
     args.worker.policy()?;
-    let store = store::is_given(global).then(|| Box::pin(store::check(global)));
+    let store = store::is_given(global).then(|| Box::pin(check_store(global, args)));
     let broker = args.broker.as_ref().map(|broker| Box::pin(broker.check(&args.worker)));
     let omitted = match (&store, &broker) {
         (None, None) => {
@@ -103,6 +106,19 @@ pub(crate) async fn run(global: &GlobalArgs, args: &DoctorArgs) -> Result<Exit> 
         report::print(&targets)?;
     }
     Ok(exit)
+}
+
+async fn check_store(global: &GlobalArgs, args: &DoctorArgs) -> Result<Checked> {
+    let (name, mut findings) = store::check(global).await?;
+    let scopes = if findings.iter().any(Finding::is_failure) {
+        Err(anyhow::anyhow!("an earlier check failed"))
+    } else {
+        let subscription = args.broker.as_ref().and_then(Broker::subscription);
+        let read = async |operator: &_| scope::check(operator, &args.scope, subscription).await;
+        Box::pin(store::read_unchanged(global, read)).await
+    };
+    findings.extend(scopes.unwrap_or_else(|error| vec![scope::unchecked(error)]));
+    Ok((name, findings))
 }
 
 async fn check(

@@ -8,6 +8,7 @@ mod directory_check;
 mod postgres;
 #[cfg(feature = "redis")]
 mod redis;
+mod unchanged;
 
 use anyhow::{Result, bail};
 use einmal::operator::Operator;
@@ -17,6 +18,7 @@ pub(crate) use self::address::{is_given, may_contain_password};
 pub(crate) use self::connection::ConnectionArgs;
 use self::connection::{Backend, check_flags};
 pub(crate) use self::directory::has_store;
+pub(crate) use self::unchanged::read_unchanged;
 use crate::args::GlobalArgs;
 
 /// How to open an embedded store, which depends on how long the command runs.

@@ -4,6 +4,7 @@
 
 use anyhow::Result;
 
+use super::scope::Subscription;
 use super::{Checked, WorkerArgs};
 
 #[derive(clap::Subcommand)]
@@ -35,6 +36,21 @@ pub(super) enum Broker {
 }
 
 impl Broker {
+    pub(super) fn subscription(&self) -> Option<Subscription> {
+        match self {
+            #[cfg(feature = "kafka")]
+            Self::Kafka(args) => Some(super::kafka::subscription(args)),
+            #[cfg(feature = "rabbitmq")]
+            Self::Rabbitmq(args) => Some(super::rabbitmq::subscription(args)),
+            #[cfg(feature = "nats")]
+            Self::Nats(args) => Some(super::nats::subscription(args)),
+            #[cfg(feature = "sqs")]
+            Self::Sqs(args) => Some(super::sqs::subscription(args)),
+            #[allow(unreachable_patterns, reason = "only for the brokers that a build lacks")]
+            _ => None,
+        }
+    }
+
     pub(super) async fn check(&self, worker: &WorkerArgs) -> Result<Checked> {
         match self {
             #[cfg(feature = "kafka")]

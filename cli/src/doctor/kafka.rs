@@ -7,6 +7,7 @@ use einmal::check::Finding;
 use einmal_kafka::DeadLetterTopic;
 
 use super::WorkerArgs;
+use super::scope::{SourceName, Subscription};
 use crate::collect::KafkaConnectionArgs;
 use crate::collect::kafka_connection::BOOTSTRAP_SERVERS;
 
@@ -48,4 +49,15 @@ pub(super) async fn check(args: &Args, worker: &WorkerArgs) -> Result<(String, V
     let by_suffix = args.dead_letter_suffix.clone().map(DeadLetterTopic::Suffix);
     let dead_letters = args.dead_letter_topic.clone().map(DeadLetterTopic::Fixed).or(by_suffix);
     Ok((name, einmal_kafka::check(&config, worker.retention_or(RETENTION)?, dead_letters).await))
+}
+
+pub(super) fn subscription(args: &Args) -> Subscription {
+    let configured = || std::env::var("KAFKA_GROUP_ID").ok().filter(|group| !group.is_empty());
+    let source = |topic: &String| {
+        if topic.starts_with('^') { SourceName::Pattern } else { SourceName::Exact(topic.clone()) }
+    };
+    Subscription {
+        scopes: Vec::from_iter(args.group.clone().or_else(configured)),
+        sources: args.topics.iter().map(source).collect(),
+    }
 }

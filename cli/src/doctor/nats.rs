@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use einmal_nats::{DeadLetterSubject, NatsConfig, NatsConfigBuilder as Builder};
 
+use super::scope::{SourceName, Subscription};
 use super::{Checked, WorkerArgs};
 use crate::nats::ConnectionArgs;
 use crate::store::may_contain_password;
@@ -59,4 +60,11 @@ pub(super) async fn check(args: &Args, worker: &WorkerArgs) -> Result<Checked> {
     let policy = worker.policy()?.or_retention(RETENTION);
     let findings = Box::pin(einmal_nats::check(&config, &policy, dead_letters.as_ref())).await;
     Ok((format!("NATS at {}", config.broker()), findings))
+}
+
+pub(super) fn subscription(args: &Args) -> Subscription {
+    let Args { stream, consumer, .. } = args;
+    // `Nats::subscribe` and `Nats::consumer` have different default scopes.
+    let scopes = vec![consumer.clone(), format!("{stream}.{consumer}")];
+    Subscription { scopes, sources: vec![SourceName::Prefix(format!("{stream}."))] }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use einmal_amqp::{AmqpConfigBuilder as Builder, DeadLetterQueue, Queues};
 
+use super::scope::Subscription;
 use super::{Checked, WorkerArgs};
 use crate::collect::LoginArgs;
 use crate::store::may_contain_password;
@@ -61,4 +62,8 @@ const fn queues(args: &Args) -> Queues {
     let queues = if args.classic { Queues::classic() } else { Queues::quorum() };
     let queues = if args.single_active_consumer { queues.single_active_consumer() } else { queues };
     if args.only_beside { queues.only_beside() } else { queues }
+}
+
+pub(super) fn subscription(args: &Args) -> Subscription {
+    Subscription::from_queue(&args.queue)
 }

@@ -6,6 +6,7 @@ use anyhow::Result;
 use einmal::check::Finding;
 use einmal_sqs::{DeadLetterQueue, SqsConfig, SqsConfigBuilder as Builder};
 
+use super::scope::Subscription;
 use super::{Checked, WorkerArgs};
 
 #[derive(clap::Args)]
@@ -31,4 +32,8 @@ pub(super) async fn check(args: &Args, worker: &WorkerArgs) -> Result<Checked> {
         findings.push(Finding::unchecked("dead_letters", "the worker's dead-letter queue is not known", fix));
     }
     Ok((format!("SQS in {}", config.broker()), findings))
+}
+
+pub(super) fn subscription(args: &Args) -> Subscription {
+    Subscription::from_queue(args.queue.trim_end_matches('/').rsplit('/').next().unwrap_or_default())
 }

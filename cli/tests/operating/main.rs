@@ -15,4 +15,5 @@ mod brokers;
 mod doctor;
 mod harness;
 mod redrive_with_crashes;
+mod renamed_consumer;
 mod terminal;
