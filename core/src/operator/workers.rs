@@ -87,7 +87,7 @@ pub struct Report {
     pub obeys_pause: bool,
     /// Its circuit breaker, while that is open.
     pub breaker: Option<OpenBreaker>,
-    /// The consumer lag of its Kafka partitions, or the number of ready messages in its RabbitMQ queue.
+    /// The consumer lag of its Kafka partitions, or the number of unacknowledged messages in its queue.
     pub lag: Option<u64>,
     /// Whether `lag` counts messages that the scope's other workers count too. See [`total_lag`](Self::total_lag).
     #[serde(default)]
