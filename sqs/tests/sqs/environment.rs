@@ -50,3 +50,18 @@ async fn profile_for_single_sign_on_looks_for_its_cached_token() {
     let Some((output, was_used)) = child.await else { return };
     assert!(output.contains("cached SSO token; run `aws sso login`") && was_used == [false; 2], "{output}");
 }
+
+#[tokio::test]
+async fn credentials_of_a_role_are_fetched_without_the_proxy() {
+    let credentials =
+        r#"{"AccessKeyId":"x","SecretAccessKey":"x","Token":"x","Expiration":"2100-01-01T00:00:00Z"}"#;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/role", listener.local_addr().unwrap());
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(credentials)).into_future());
+    let child = check_in_child(|command| {
+        let command = command.env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY");
+        command.env_remove("NO_PROXY").env("AWS_CONTAINER_CREDENTIALS_FULL_URI", url)
+    });
+    let Some((output, was_used)) = child.await else { return };
+    assert!(output.contains("exists") && was_used == [false, true], "{output}");
+}
