@@ -108,6 +108,13 @@ impl Settings {
         self
     }
 
+    /// For adapters: returns what was set with [`identify`](Self::identify).
+    #[doc(hidden)]
+    #[must_use = "this only reads the setting"]
+    pub const fn id_sources(&self) -> &Identify {
+        &self.identify
+    }
+
     /// Sets which parts of a message must match for it to count as a duplicate.
     pub fn fingerprint(mut self, fingerprint: FingerprintPolicy) -> Self {
         self.fingerprint = fingerprint;

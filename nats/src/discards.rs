@@ -88,6 +88,10 @@ impl Watch {
 
         let has_changed = if is_dense {
             count_gaps(&then, &mut now, &stream.state, &after);
+            if is_first {
+                // A gap between stored messages may be older than the consumer.
+                now.counted = stream.state.removed_up_to().saturating_sub(now.position);
+            }
             now.position.wrapping_sub(now.deliveries) != then.position.wrapping_sub(then.deliveries)
         } else {
             self.count_backlog(&then, &mut now, &stream.state, &after);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use einmal::worker::pull::{
     Backlog, Discards, EntryResults, PullClient, PullError, Pulled, Receipt, Subscription,
 };
-use einmal::{Clock, Delivery, Origin, Policy, Position, SystemClock, Timestamp};
+use einmal::{Clock, Delivery, Identify, NoId, Origin, Policy, Position, SystemClock, Timestamp};
 use futures_util::StreamExt;
 use serde_json::json;
 use tokio::time::timeout;
@@ -39,6 +39,7 @@ pub(crate) struct Source {
     dead_letters: Option<String>,
     /// `None` for a collector of dead letters.
     policy: Option<Policy>,
+    identify: Identify,
     state: Mutex<State>,
     discards: tokio::sync::Mutex<Watch>,
 }
@@ -61,13 +62,19 @@ struct State {
 }
 
 impl Source {
-    pub(crate) fn new(config: NatsConfig, dead_letters: Option<String>, policy: Option<Policy>) -> Self {
+    pub(crate) fn new(
+        config: NatsConfig,
+        dead_letters: Option<String>,
+        policy: Option<Policy>,
+        identify: Identify,
+    ) -> Self {
         let connector = Arc::new(Connector::new(config.connection.clone()));
         Self {
             connector,
             config,
             dead_letters,
             policy,
+            identify,
             state: Mutex::default(),
             discards: Watch::default().into(),
         }
@@ -180,6 +187,10 @@ impl Source {
         pulled
     }
 
+    fn may_have_id(&self, delivery: &Delivery) -> bool {
+        matches!(self.identify.identify(delivery), Ok(_) | Err(NoId::NotNow(_)))
+    }
+
     /// Sends one reply for each receipt. The server handles them in order, so only the last needs a confirmation.
     async fn reply(&self, entries: Vec<(&Receipt, Bytes)>) -> EntryResults {
         let (session, now) = (self.connector.session().await?, SystemClock.monotonic());
@@ -267,15 +278,21 @@ impl PullClient for Source {
             }
         }
         batch.last().inspect(|last| self.state().last_received = last.sequence);
-        for marker in batch.extract_if(.., |message| message.is_delete_marker()).collect::<Vec<_>>() {
-            // If this is lost, the marker returns after its deadline.
-            _ = session.client.publish(marker.reply, "+ACK".into()).await;
-        }
         // The creation time identifies a consumer that workers reach through different addresses.
         let origin =
             Origin::new("NATS consumer", [self.config.broker(), self.state().consumer.created.clone()])
                 .with_source_prefix(format!("{}.", self.config.stream));
-        Ok(batch.into_iter().map(|message| self.pulled(message, generation, &origin)).collect())
+        let mut messages = Vec::with_capacity(batch.len());
+        for message in batch {
+            let marker_reply = message.is_delete_marker().then(|| message.reply.clone());
+            let pulled = self.pulled(message, generation, &origin);
+            match marker_reply.filter(|_| !self.may_have_id(&pulled.delivery)) {
+                // If this is lost, the marker returns after its deadline.
+                Some(reply) => _ = session.client.publish(reply, "+ACK".into()).await,
+                None => messages.push(pulled),
+            }
+        }
+        Ok(messages)
     }
 
     async fn extend(&self, receipts: &[Receipt], _: Duration) -> EntryResults {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use einmal::worker::pull::{PullAdapter, PullCollector, PullError, PullWorker};
 use einmal::worker::{Adapter, Chosen, Worker, WorkerBuilder};
-use einmal::{InvalidSetting, Settings};
+use einmal::{Identify, InvalidSetting, Settings};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::client::{Connector, Error};
@@ -36,7 +36,8 @@ impl Adapter for NatsConfig {
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<NatsWorker, InvalidSetting> {
         let (mut settings, dead_letters) = (chosen.settings, chosen.letters.map(|to| to.subject(&self)));
-        let source = Source::new(self, dead_letters.clone(), Some(chosen.policy));
+        let source =
+            Source::new(self, dead_letters.clone(), Some(chosen.policy), settings.id_sources().clone());
         if let Some(subject) = dead_letters {
             subject::check("dead_letters", &subject)?;
             settings = settings.dead_letters(Publisher { connector: Arc::clone(&source.connector), subject });
@@ -70,5 +71,5 @@ pub async fn collector(nats: impl Into<NatsConnection>, subject: &str) -> Result
     let name = format!("einmal-collect-{encoded}").replace("%2D", "-").replace('%', "_");
     let config = NatsConfig::builder(nats, stream, name).declare().filter(subject).build()?;
     let count = session.unacknowledged(&config, subject).await.map_err(failed)?;
-    Ok(PullCollector::new(Arc::new(Source::new(config, None, None)), count))
+    Ok(PullCollector::new(Arc::new(Source::new(config, None, None, Identify::default())), count))
 }

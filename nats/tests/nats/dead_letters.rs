@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use async_nats::datetime::parse_rfc3339;
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
-use einmal::{Context, Failure, MemoryStore};
+use einmal::{Context, Failure, IdSource, Identify, MemoryStore};
 use einmal_nats::collector;
 use einmal_services::wait::until_async;
 use einmal_tests::running::{Running, Runs, WAIT_TIMEOUT};
@@ -158,4 +158,16 @@ async fn delete_marker_is_acknowledged_without_a_run_or_a_dead_letter() {
     let _running = start(nats.config().declare(), runs.counter());
     nats.until_settled().await;
     assert_eq!((nats.read(DEAD_LETTERS).await.len(), runs.count("forwarded")), (1, 1));
+}
+
+/// This is how a consumer of a key-value bucket learns that a key has expired.
+#[tokio::test]
+async fn delete_marker_runs_if_the_worker_finds_an_id_for_it() {
+    let Some(nats) = Nats::start("").await else { return };
+    nats.send("orders.a", &[("Nats-Marker-Reason", "MaxAge")], b"").await;
+    let worker =
+        builder(nats.config().declare()).identify(Identify::new([IdSource::header("stream-position")]));
+    let running = Running::start(worker.build(MemoryStore::default(), Runs::default().counter()).unwrap());
+    nats.until_settled().await;
+    assert_eq!(running.stop().await.unwrap().ran_ok, 1);
 }

@@ -146,6 +146,8 @@ async fn each_unread_message_is_counted_once_and_no_other() {
         ),
         (five(), &[Publish(A, 5), Take(5), Purge("")]),
         (five(), &[Publish(A, 8), RecreateConsumer, NOTHING, Take(5)]),
+        (five(), &[Publish(A, 5), Delete(3), RecreateConsumer, NOTHING, Restart, NOTHING, Take(4)]),
+        (five(), &[Publish(A, 5), Delete(3), RecreateConsumer, NOTHING, Purge(""), Expect(4, 0)]),
         (five(), &[Publish(A, 5), Take(2), Delete(2), Delete(4), Take(2), Expect(1, 0)]),
         (
             json!({ "max_msgs_per_subject": 1 }),
