@@ -54,14 +54,21 @@ impl LossChecks<'_> {
                 format!("collect its dead letters, and declare it again without {limits}{alternative}"),
             ));
         }
-        findings.extend(self.dead_letter_route(CHECK, queue, &arguments).await);
+        // Without a limit, waiting dead letters never reach the exchange.
+        if !limits.is_empty() {
+            findings.extend(self.dead_letter_route(CHECK, queue, &arguments).await);
+        }
         Some(or_passed(findings, CHECK, queue))
     }
 
     /// Checks that the delay queues return their messages to the consumed queue, which has the arguments `consumed`.
     pub(crate) async fn delay_queues(&self, consumed: Option<&Arguments>) -> Vec<Finding> {
-        let overflow = consumed.and_then(|arguments| arguments.get("x-overflow"));
-        let rejects = overflow.is_some_and(|overflow| overflow == "reject-publish");
+        let rejects =
+            consumed.is_some_and(|arguments| match arguments.get("x-overflow").map(String::as_str) {
+                Some("reject-publish") => true,
+                Some("reject-publish-dlx") => !arguments.contains_key(EXCHANGE),
+                _ => false,
+            });
         let mut findings = Vec::new();
         for queue in self.config.delay_queues() {
             if !self.is_as_declared(&queue).await {
@@ -107,10 +114,13 @@ impl LossChecks<'_> {
                 &format!("declare it with {TTL}, an empty {EXCHANGE}, and {main:?} as {ROUTING_KEY}"),
             ));
         }
-        if main_rejects && get("x-dead-letter-strategy") != Some("at-least-once") {
+        // With any other overflow setting, the broker falls back to at-most-once.
+        let retains = get("x-dead-letter-strategy") == Some("at-least-once")
+            && get("x-overflow") == Some("reject-publish");
+        if main_rejects && !retains {
             findings.push(warning(
                 &format!("loses its messages while {main:?} is full"),
-                "make it a quorum queue with x-dead-letter-strategy at-least-once",
+                "make it a quorum queue with x-dead-letter-strategy at-least-once and x-overflow reject-publish",
             ));
         }
         or_passed(findings, CHECK, queue)

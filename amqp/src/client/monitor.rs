@@ -142,21 +142,21 @@ impl ConsumerState {
                 Some(problem) => self.health.degrade(STARVED_ISSUE, problem),
                 None => self.health.clear(STARVED_ISSUE),
             }
+            if is_consuming {
+                // Require messages too, because a quorum queue with a slow leader reports 0 for both counts.
+                if stats.consumer_count() == 0 && stats.message_count() > 0 {
+                    return ChannelError::ConsumerMissing;
+                }
+                if stats.consumer_count() > 0 && stats.message_count() == 0 && !window.has_at_risk() {
+                    self.rescue.report_missing();
+                }
+                if window.widen() {
+                    return ChannelError::PrefetchIncreased;
+                }
+            }
+            // This waits for the broker, so it must follow the decisions that rely on `stats` and `is_consuming`.
             let undelayed = u64::from(stats.message_count()) + subscription.unsettled();
             self.report_lag(undelayed, Box::pin(delayed.count(&self.broker, connection)).await);
-            if !is_consuming {
-                continue;
-            }
-            // Require messages too, because a quorum queue with a slow leader reports neither messages nor consumers.
-            if stats.consumer_count() == 0 && stats.message_count() > 0 {
-                return ChannelError::ConsumerMissing;
-            }
-            if stats.consumer_count() > 0 && stats.message_count() == 0 && !window.has_at_risk() {
-                self.rescue.report_missing();
-            }
-            if window.widen() {
-                return ChannelError::PrefetchIncreased;
-            }
         }
     }
 
@@ -168,7 +168,7 @@ impl ConsumerState {
     }
 
     fn report_length(&self, ready: u64) {
-        let problem = self.deleting_length().filter(|limit| ready >= *limit).map(|limit| {
+        let problem = self.deleting_length().filter(|limit| ready > 0 && ready >= *limit).map(|limit| {
             format!(
                 "the queue {:?} has reached its x-max-length of {limit}, so the broker deletes an unread message for \
                  each new one: give it x-overflow reject-publish or a dead-letter exchange",

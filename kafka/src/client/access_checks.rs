@@ -143,6 +143,8 @@ fn check_acls(
     let (mut client, group) = (config.probe_settings(), config.group());
     client.set("group.id", group).set("enable.auto.commit", "false");
     client.set("enable.partition.eof", "true").set("fetch.wait.max.ms", "10");
+    // An offset is valid up to the high watermark, even beyond the start of an open transaction.
+    client.set("isolation.level", "read_uncommitted");
     let consumer = auxiliary::consumer(client, config.tokens.clone()).map_err(|error| error.to_string())?;
     for topic in topics {
         findings.push(

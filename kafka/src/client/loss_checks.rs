@@ -68,7 +68,9 @@ pub(crate) fn deletion(topic: &str, settings: Settings<'_>, has_dead_letters: bo
 pub(crate) fn replication(topic: &str, settings: Settings<'_>, metadata: Option<&Metadata>) -> Vec<Finding> {
     let described = metadata.and_then(|all| all.topics().iter().find(|described| described.name() == topic));
     let partitions = described.map(|described| described.partitions()).unwrap_or_default();
-    let Some(replicas) = partitions.iter().map(|partition| partition.replicas().len()).min() else {
+    let replicas = partitions.iter().map(|partition| partition.replicas().len()).min();
+    // A service that only speaks Kafka's protocol may list no replicas.
+    let Some(replicas) = replicas.filter(|replicas| *replicas > 0) else {
         return vec![Finding::unchecked(
             REPLICATION,
             format!("the replicas of topic {topic} are unknown"),

@@ -9,6 +9,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use crate::client::auxiliary::AuxiliaryConsumer;
 use crate::client::health::partitions::format_list;
 use crate::client::probe::offset_in;
+use crate::client::resets::may_be_marker;
 use crate::client::topic_checks::REQUEST_TIMEOUT;
 use crate::config::KafkaConfig;
 
@@ -42,11 +43,15 @@ pub(crate) fn committed(
         .into_iter()
         .flat_map(TopicPartitionList::elements)
         .try_for_each(|found| found.error())?;
-    let mut invalid = Vec::new();
+    let (mut invalid, mut markers) = (Vec::new(), 0);
     for element in committed.elements() {
         let (topic, partition) = (element.topic(), element.partition());
         let problem = match [&committed, &starts, &ends].map(|list| offset_in(list, topic, partition)) {
             [None, ..] if config.requires_committed_offset() => "it has none".to_owned(),
+            [Some(at), Some(start), _] if may_be_marker(at, start) => {
+                markers += 1;
+                "one message or transaction marker was deleted unread".to_owned()
+            }
             [Some(at), Some(start), _] if at < start => {
                 format!("up to {} messages were deleted unread", start - at)
             }
@@ -60,6 +65,12 @@ pub(crate) fn committed(
         Finding::passed(OFFSETS, "the group has no offset outside its partition's log")
     } else if config.requires_committed_offset() {
         Finding::failed(OFFSETS, found, "set an offset, because auto.offset.reset is error")
+    } else if markers == invalid.len() {
+        Finding::unchecked(
+            OFFSETS,
+            found,
+            "unless the producer uses transactions, have it resend the message",
+        )
     } else {
         Finding::warning(OFFSETS, found, "have the producer resend the missing messages")
     })

@@ -51,7 +51,8 @@ impl Reset {
             Ok((first, end)) => {
                 let text = format!("{topic} [{partition}]: {}", describe(*at, first, end, resets_to_end));
                 tracing::warn!(topic, partition, at, first, end, "{text}");
-                (*at < first).then_some(text)
+                let skips_more = resets_to_end && first < end;
+                (*at < first && (skips_more || !may_be_marker(*at, first))).then_some(text)
             }
             Err(error) => {
                 tracing::warn!(
@@ -66,6 +67,12 @@ impl Reset {
             }
         }
     }
+}
+
+/// Returns whether only a transaction marker may have been deleted. A group that has read everything rests before the
+/// last marker, so this happens to every idle partition of a transactional producer.
+pub(crate) const fn may_be_marker(at: i64, first: i64) -> bool {
+    first.saturating_sub(at) == 1
 }
 
 /// Describes the reset of a group at offset `at`, for a log from `first` up to `end`.

@@ -18,7 +18,8 @@ const DLQ: &str = ".dead-letter";
 const DELAY: &str = ".delay-5000";
 
 /// The queue that differs from a sound setup, its flags and arguments, and the problem. `@` is the main queue.
-const SETUPS: [(&str, &str, &str); 19] = [
+/// Arguments after `|` are added to the delay queue.
+const SETUPS: [(&str, &str, &str); 23] = [
     (MAIN, "", ""),
     (MAIN, "transient", "is transient"),
     (MAIN, "auto-delete", "is auto-delete"),
@@ -42,6 +43,18 @@ const SETUPS: [(&str, &str, &str); 19] = [
     (DELAY, "dead-letter-exchange= dead-letter-routing-key=@", "never return"),
     (DELAY, "transient message-ttl=5000 dead-letter-exchange= dead-letter-routing-key=@", "is transient"),
     (MAIN, "max-length=9 overflow=reject-publish", "loses its messages while"),
+    (MAIN, "max-length=9 overflow=reject-publish-dlx", "loses its messages while"),
+    (
+        MAIN,
+        "max-length=9 overflow=reject-publish | queue-type=quorum dead-letter-strategy=at-least-once",
+        "loses its messages while",
+    ),
+    (
+        MAIN,
+        "overflow=reject-publish | queue-type=quorum dead-letter-strategy=at-least-once overflow=reject-publish",
+        "",
+    ),
+    (DLQ, "queue-type=quorum dead-letter-exchange=@.typo", ""),
 ];
 
 async fn declare(channel: &Channel, name: &str, setup: &str) {
@@ -74,8 +87,9 @@ async fn check_and_worker_agree_on_each_queue_setup() {
     let (channel, mut wrong) = (connection.create_channel().await.unwrap(), Vec::new());
     for (differing, setup, expected) in SETUPS {
         let name = format!("q-{:08x}", rand::random::<u32>());
-        let delay = "message-ttl=5000 dead-letter-exchange= dead-letter-routing-key=@";
-        for (suffix, sound) in [(MAIN, ""), (DLQ, ""), (DELAY, delay)] {
+        let (setup, added) = setup.split_once('|').unwrap_or((setup, ""));
+        let delay = format!("message-ttl=5000 dead-letter-exchange= dead-letter-routing-key=@{added}");
+        for (suffix, sound) in [(MAIN, ""), (DLQ, ""), (DELAY, delay.as_str())] {
             let setup = if suffix == differing { setup } else { sound };
             declare(&channel, &format!("{name}{suffix}"), &setup.replace('@', &name)).await;
         }

@@ -100,6 +100,53 @@ async fn check_and_worker_agree_on_a_group_without_offsets() {
     worker.stop().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transactions_are_not_mistaken_for_lost_messages() {
+    use einmal_tests::kafka::{WAIT_TIMEOUT, options, send, until};
+    use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
+    use rdkafka::producer::{DefaultProducerContext, Producer, ThreadedProducer};
+    use rdkafka::{Offset, TopicPartitionList};
+
+    let (logs, test) = (Logs::capture(), "transactions_are_not_mistaken_for_lost_messages");
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let at = |offset| {
+        let mut list = TopicPartitionList::new();
+        list.add_partition_offset(&topic.name, 0, Offset::Offset(offset)).unwrap();
+        list
+    };
+    let config = topic.config(topic.member()).build().unwrap();
+    let severity = async || {
+        let findings = einmal_kafka::check(&config, RETENTION, None).await;
+        findings.iter().filter(|finding| finding.check == "offsets").map(|finding| finding.severity).max()
+    };
+    let producer: ThreadedProducer<DefaultProducerContext> =
+        topic.client().set("transactional.id", &topic.name).create().unwrap();
+    producer.init_transactions(WAIT_TIMEOUT).unwrap();
+    producer.begin_transaction().unwrap();
+    send(&producer, &topic.name, 0, 0, "").unwrap();
+    producer.flush(WAIT_TIMEOUT).unwrap();
+    // Kafka's tools move a group to the high watermark, even past an open transaction.
+    let tool: BaseConsumer = topic.client().set("group.id", config.group()).create().unwrap();
+    until("the commit", || Ok(tool.commit(&at(1), CommitMode::Sync).is_ok())).await.unwrap();
+    let while_open = severity().await;
+
+    // The group rests before the marker, which retention deletes in the end.
+    producer.commit_transaction(WAIT_TIMEOUT).unwrap();
+    until("the marker", || Ok(topic.bounds(0)? == (0, 2))).await.unwrap();
+    topic.admin().unwrap().delete_records(&at(2), &options()).await.unwrap();
+    let after_deletion = severity().await;
+    let (worker, _) = Running::counting(KafkaWorker::builder(config.clone())).unwrap();
+    worker.until("the reset", || Ok(!logs.lines(&[&topic.name, "continues at 2"]).is_empty())).await.unwrap();
+    topic.produce(1..2).unwrap();
+    worker.until_committed(&topic, &[3]).await.unwrap();
+    let reports_loss = worker.worker().health().read().reasons.concat().contains("deleted");
+    assert_eq!(
+        (while_open, after_deletion, reports_loss),
+        (Some(Severity::Passed), Some(Severity::Unchecked), false)
+    );
+    worker.stop().await.unwrap();
+}
+
 /// With an old version of the metadata request, librdkafka logs no topic ID, as if it had reworded the line.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_topic_id_is_logged_and_degrades_health_if_the_cluster_has_ids() {
