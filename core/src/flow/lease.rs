@@ -61,6 +61,10 @@ impl Write {
     pub(super) const fn ignored() -> Self {
         Self { transition: Transition::Release { delay: Duration::ZERO }, is_final: true }
     }
+
+    const fn is_ignored(&self) -> bool {
+        self.is_final && matches!(self.transition, Transition::Release { .. })
+    }
 }
 
 impl From<Transition> for Write {
@@ -245,6 +249,9 @@ impl Lease {
         let (write, mut claim) = (write.into(), self.claim().clone());
         if let Some(entry) = self.entry_removed_by(&write) {
             claim.rules.retention = entry.retention;
+        } else if write.is_ignored() && claim.counters == Default::default() {
+            // The record holds only a fingerprint, which would turn a corrected message into a conflict.
+            claim.rules.retention = Duration::from_millis(1);
         }
         SettleRequest { claim, verb: write.transition, group }
     }

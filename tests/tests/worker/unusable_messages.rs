@@ -68,3 +68,16 @@ async fn quiet_source_is_reported_after_three_unusable_messages() {
     assert_eq!(health_after(&messages, Duration::ZERO).await, "");
     assert!(health_after(&messages, 40 * SECOND).await.contains("3 of the last 3"));
 }
+
+#[tokio::test]
+async fn skipped_message_runs_when_it_is_sent_again_with_corrected_content() {
+    let clock = ManualClock::new();
+    let settings = settings(&clock, &MemoryDeadLetters::default());
+    let mut running = start(store(&clock), handle, settings, config(Lanes::Partition));
+    for (offset, payload) in (0..).zip([r#""s""#, r#"".""#]) {
+        let delivery = Delivery::new(Position::in_log("orders", 0, offset), Some(payload.into()));
+        with_timeout(running.source.push(delivery.with_headers(vec![header("id", "1")])).wait()).await;
+        advance_time(&clock, SECOND).await;
+    }
+    assert_eq!(running.worker.summary().ran_ok, 1);
+}
