@@ -167,6 +167,8 @@ impl Adapter for AmqpConfig {
     ) -> Result<AmqpWorker, InvalidSetting> {
         let Chosen { mut settings, policy, letters: dead_letters, worker: worker_config, .. } = chosen;
         self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
+        let queue = self.queue().to_owned();
+        settings = settings.consuming(move |source| source == queue);
         let publisher = Arc::new(Publisher::new(Broker::new(&self)));
         let (expectations, in_order) =
             (Some(Expectations::from_policy(&policy)), worker_config.lanes != Lanes::None);

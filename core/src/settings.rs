@@ -23,7 +23,7 @@ use crate::outbox::{Outbox, OutboxMonitor};
 use crate::policy::{OnLate, OnUnknown, Policy};
 use crate::store::DedupStore;
 use crate::store::local::TrackedStore;
-use crate::store::local::origins::Tracker;
+use crate::store::local::origins::{Sources, Tracker};
 use crate::store::queue::QueueName;
 use crate::store::system_tables::consumer_queue;
 
@@ -57,6 +57,7 @@ pub struct Settings {
     originals: Originals,
     /// Set for the worker of a job queue.
     job_queue: Option<QueueName>,
+    sources: Option<Sources>,
     spans: Spans,
     mode: ModeSwitch,
     /// Only a worker applies flow control, so only its builder sets this.
@@ -81,6 +82,7 @@ impl Default for Settings {
             stores_dead_letters: false,
             originals: Originals::default(),
             job_queue: None,
+            sources: None,
             spans: Spans::default(),
             mode: ModeSwitch::default(),
             control: ControlSettings::default(),
@@ -113,6 +115,14 @@ impl Settings {
     #[must_use = "this only reads the setting"]
     pub const fn id_sources(&self) -> &Identify {
         &self.identify
+    }
+
+    /// For adapters: selects the worker's topics or queues by name, so that it can warn of a renamed consumer before
+    /// the first message arrives.
+    #[doc(hidden)]
+    pub fn consuming(mut self, is_source: impl Fn(&str) -> bool + Send + Sync + 'static) -> Self {
+        self.sources = Some(Sources(Arc::new(is_source)));
+        self
     }
 
     /// Sets which parts of a message must match for it to count as a duplicate.
@@ -293,7 +303,8 @@ impl Settings {
             self.mode.clone(),
             retention,
             is_shared,
-        );
+        )
+        .with_sources(self.sources);
         let recovers = self.recover.is_some() || self.policy.on_unknown() == OnUnknown::Park;
         let (clock, next_warning_at) = (Arc::clone(&self.clock), 0.into());
         Ok(Flow {

@@ -356,17 +356,18 @@ impl Worker {
         let spawner = tasks.spawner();
         let process = async {
             tokio::select! {
-                biased;
-                () = shutdown.cancelled() => shared.closing.raise(),
-                () = tasks.panicked() => shared.closing.raise(),
-                () = shared.closing.raised() => {}
-                () = housekeeping::run_housekeeping(shared) => {}
-                () = agent.serve_redrives() => {}
-                () = async {
-                    Box::pin(agent.read_initial_pause()).await;
-                    intake::run_intake(shared, source, redriven, self.config.lanes, spawner).await;
-                } => {}
-            }
+                            biased;
+                            () = shutdown.cancelled() => shared.closing.raise(),
+                            () = tasks.panicked() => shared.closing.raise(),
+                            () = shared.closing.raised() => {}
+                            () = housekeeping::run_housekeeping(shared) => {}
+                            () = agent.serve_redrives() => {}
+                            () = async {
+                                let rename_check = shared.flow.origins.warn_if_new(&shared.flow.identifier.scope);
+            tokio::join!(Box::pin(agent.read_initial_pause()), Box::pin(rename_check));
+                                intake::run_intake(shared, source, redriven, self.config.lanes, spawner).await;
+                            } => {}
+                        }
             tokio::join!(self.drain(&tasks, &shutdown), Box::pin(agent.release_leases())).0
         };
         let panicked = tokio::select! {

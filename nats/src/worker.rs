@@ -36,6 +36,8 @@ impl Adapter for NatsConfig {
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<NatsWorker, InvalidSetting> {
         let (mut settings, dead_letters) = (chosen.settings, chosen.letters.map(|to| to.subject(&self)));
+        let prefix = format!("{}.", self.stream);
+        settings = settings.consuming(move |source| source.starts_with(&prefix));
         let source =
             Source::new(self, dead_letters.clone(), Some(chosen.policy), settings.id_sources().clone());
         if let Some(subject) = dead_letters {

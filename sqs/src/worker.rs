@@ -42,7 +42,8 @@ impl Adapter for SqsConfig {
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<SqsWorker, InvalidSetting> {
         let policy = chosen.policy.or_retention(DEFAULT_RETENTION);
-        let mut settings = chosen.settings.policy(policy);
+        let queue = self.queue().to_owned();
+        let mut settings = chosen.settings.policy(policy).consuming(move |source| source == queue);
         if let Some(queue) = &chosen.letters {
             settings = settings.dead_letters(SqsDeadLetters::new(&self, queue.clone())?);
         }

@@ -190,7 +190,7 @@ async fn run_in_scope(directory: &std::path::Path, scope: &str, delivery: &Deliv
     einmal_services::wait::until_async("the origin's row", 60 * SECOND, async || last_row().await != before)
         .await;
     store.close().await.unwrap();
-    capture.messages("is new on")
+    capture.messages("is new, and")
 }
 
 fn stream_consumer(name: &str) -> Delivery {
@@ -228,4 +228,16 @@ async fn renamed_consumer_of_a_stream_that_keeps_its_scope_has_one_origin() {
         process(store.clone(), settings_with(Identify::default()), &stream_consumer(name)).await;
     }
     assert_eq!(warnings(&capture), [""; 0]);
+}
+
+#[tokio::test]
+async fn renamed_worker_warns_before_it_receives_a_message() {
+    let directory = tempfile::tempdir().unwrap();
+    run_in_scope(directory.path(), "ledger", &topic("orders")).await;
+    let capture = TraceCapture::start();
+    let store = SledStore::open(SledConfig::new(directory.path()).unwrap()).await.unwrap();
+    let settings = settings_with(Identify::default()).consuming(|source| source == "orders");
+    let _running = start(store, succeed, settings, config(Lanes::Partition));
+    let is_warned = || !capture.messages(r#"`.scope("ledger")`"#).is_empty();
+    einmal_services::wait::until("the warning", 20 * SECOND, is_warned).await;
 }

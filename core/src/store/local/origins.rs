@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::feed::Feed;
 pub(crate) use self::registry::Registry;
-pub(crate) use self::renames::StoredFeeds;
+pub(crate) use self::renames::{Sources, StoredFeeds};
 use crate::clock::Clock;
 use crate::dead_letter::DeadLetter;
 use crate::health::HealthCell;
@@ -45,6 +45,7 @@ pub(crate) struct Tracker {
     /// Whether the user has declared that equal IDs mean the same operation in all origins. The feeds are still
     /// recorded, because other consumers of the scope may not have declared that.
     is_shared: bool,
+    sources: Option<Sources>,
     state: RwLock<TrackerState>,
 }
 
@@ -83,7 +84,7 @@ impl Tracker {
         retention: Duration,
         is_shared: bool,
     ) -> Self {
-        Self { store, clock, mode, retention, is_shared, state: RwLock::default() }
+        Self { store, clock, mode, retention, is_shared, sources: None, state: RwLock::default() }
     }
 
     /// Observes a delivery from a broker.

@@ -137,17 +137,25 @@ impl Registry {
     pub(super) fn abandon_exchange(&self) {
         self.lock().is_exchanging = false;
     }
+
+    pub(super) fn is_new_warning(&self, warning: &str) -> bool {
+        self.lock().is_new_warning(warning)
+    }
 }
 
 impl RegistryState {
     fn warn(&mut self, warning: Option<String>) {
-        if let Some(warning) = warning.filter(|warning| !self.warned.contains(warning)) {
+        if let Some(warning) = warning.filter(|warning| self.is_new_warning(warning)) {
             tracing::warn!(issue = super::HEALTH_ISSUE, "{warning}");
-            if self.warned.len() >= MAX_WARNINGS {
-                self.warned.clear();
-            }
-            self.warned.insert(warning);
         }
+    }
+
+    /// Remembers `warning`, and returns whether it has not been logged yet.
+    fn is_new_warning(&mut self, warning: &str) -> bool {
+        if self.warned.len() >= MAX_WARNINGS && !self.warned.contains(warning) {
+            self.warned.clear();
+        }
+        self.warned.insert(warning.to_owned())
     }
 }
 

@@ -2,16 +2,50 @@
 //! runs again. A second consumer looks the same to the store, so this is only reported.
 
 use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
 
 use super::feed::Feed;
 use super::table::read_live;
+use super::{Registry, Tracker};
 use crate::check::{Finding, log_finding};
 use crate::error::StoreError;
+use crate::message::id::Scope;
 use crate::store::timed::TimedStore;
 
 const CHECK: &str = "scope";
 /// The maximum number of scopes that a finding names.
 const MAX_NAMED: usize = 4;
+/// How long the check may delay a worker's start. If the store is slower, the first message causes the warning.
+const START_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Selects the topics or queues of a worker by name.
+#[derive(Clone)]
+pub(crate) struct Sources(pub(crate) Arc<dyn Fn(&str) -> bool + Send + Sync>);
+
+impl fmt::Debug for Sources {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Sources")
+    }
+}
+
+impl Tracker {
+    pub(crate) fn with_sources(self, sources: Option<Sources>) -> Self {
+        Self { sources, ..self }
+    }
+
+    /// Logs a warning if the starting worker of `scope` may have been renamed.
+    pub(crate) async fn warn_if_new(&self, scope: &Scope) {
+        let Some(Sources(is_source)) = self.sources.as_ref().filter(|_| self.mode.get().is_enforced()) else {
+            return;
+        };
+        let store = TimedStore::new(self.store.inner(), Arc::clone(&self.clock), START_TIMEOUT);
+        if let Ok(stored) = StoredFeeds::read(&store).await {
+            stored.warn_if_new(self.store.local().origins(), scope.as_str(), |feed| is_source(&feed.source));
+        }
+    }
+}
 
 /// The feeds that workers have recorded in a store, the most recently active first.
 pub(crate) struct StoredFeeds(Vec<Feed>);
@@ -21,10 +55,12 @@ impl StoredFeeds {
         read_live(store).await.map(Self)
     }
 
-    /// Logs a warning if `feed`, which this process has not recorded yet, may belong to a renamed consumer.
-    pub(super) fn warn_if_new(&self, feed: &Feed) {
-        let feeds: Vec<_> = self.0.iter().filter(|other| feed.has_messages_of(other)).collect();
-        if let Some(finding) = new_scope(&feed.scope, &feeds) {
+    /// Logs a warning, once, if only scopes other than `scope` have consumed an origin.
+    pub(super) fn warn_if_new(&self, registry: &Registry, scope: &str, has_origin: impl Fn(&Feed) -> bool) {
+        let feeds: Vec<_> = self.0.iter().filter(|feed| has_origin(feed)).collect();
+        if let Some(finding) =
+            new_scope(scope, &feeds).filter(|finding| registry.is_new_warning(&finding.found))
+        {
             log_finding!(finding);
         }
     }
@@ -53,8 +89,8 @@ impl StoredFeeds {
 fn new_scope(scope: &str, feeds: &[&Feed]) -> Option<Finding> {
     let latest = feeds.first().filter(|_| feeds.iter().all(|feed| feed.scope != scope))?;
     let found = format!(
-        "the scope {scope:?} is new on {latest}, whose messages were handled under {}. Scopes share no outcomes, so \
-         each of those messages runs again if it is delivered to the new scope",
+        "the scope {scope:?} is new, and can get the same messages that {latest} delivered to {}. \
+         Scopes share no outcomes, so each of those messages runs again if it is delivered to the new scope",
         names(feeds)
     );
     Some(Finding::warning(CHECK, found, advice(latest)))

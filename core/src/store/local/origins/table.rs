@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::feed::Feed;
-use super::registry::Exchange;
+use super::registry::{Exchange, Registry};
 use super::renames::StoredFeeds;
 use crate::clock::Clock;
 use crate::error::StoreError;
@@ -51,7 +51,7 @@ async fn exchange_all(local: &LocalState, store: &Weak<TrackedStore>, clock: &Ar
             local.origins().put_back(next);
             return None;
         };
-        let exchanged = exchange(&timed, &mut next).await;
+        let exchanged = exchange(local.origins(), &timed, &mut next).await;
         drop(timed);
         match exchanged {
             Ok(Some(feeds)) => local.origins().add_stored(feeds, clock.monotonic()),
@@ -72,12 +72,15 @@ async fn exchange_all(local: &LocalState, store: &Weak<TrackedStore>, clock: &Ar
 /// Writes the feeds in `next`. If `next.read` is set, also returns the stored feeds with their remaining lifetimes,
 /// and removes expired and superseded rows.
 async fn exchange(
+    registry: &Registry,
     store: &TimedStore,
     next: &mut Exchange,
 ) -> Result<Option<Vec<(Feed, Duration)>>, StoreError> {
     if !next.new.is_empty() {
         let stored = StoredFeeds::read(store).await?;
-        next.new.drain(..).for_each(|feed| stored.warn_if_new(&feed));
+        next.new
+            .drain(..)
+            .for_each(|feed| stored.warn_if_new(registry, &feed.scope, |other| feed.has_messages_of(other)));
     }
     while let Some(feed) = next.write.last() {
         ORIGINS.append(store, feed).await?;
