@@ -19,6 +19,7 @@ pub(super) struct ScopeArgs {
 }
 
 /// What a worker consumes, according to the flags of its broker.
+#[derive(Default)]
 pub(super) struct Subscription {
     /// The scopes that the worker can have by default. It is empty if the program usually chooses the scope.
     pub(super) scopes: Vec<String>,
@@ -47,14 +48,11 @@ pub(super) async fn check(
     args: &ScopeArgs,
     subscription: Option<Subscription>,
 ) -> Result<Vec<Finding>> {
-    let Some(Subscription { scopes, sources }) = subscription else {
-        return Ok(operator.check_shared_origins().await?);
-    };
+    let Subscription { scopes, sources } = subscription.unwrap_or_default();
     let scopes = args.scope.clone().map_or(scopes, |scope| vec![scope]);
-    if scopes.is_empty() {
-        return Ok(
-            [operator.check_shared_origins().await?, vec![unchecked("pass the worker's --scope")]].concat()
-        );
+    if sources.is_empty() || scopes.is_empty() {
+        let reason = if sources.is_empty() { "no broker was given" } else { "pass the worker's --scope" };
+        return Ok([operator.check_shared_origins().await?, vec![unchecked(reason)]].concat());
     }
     let mut findings = Vec::new();
     for source in &sources {

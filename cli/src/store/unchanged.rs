@@ -26,7 +26,7 @@ pub(crate) async fn read_unchanged<T>(
     if let Some(store) = einmal::store::embedded::SocketStore::connect(path).await? {
         return read(&Operator::new(store)).await;
     }
-    let copy = copy(path)?;
+    let copy = tokio::task::spawn_blocking(|| copy(path)).await??;
     let mut store = Box::pin(directory::open(copy.path(), global.engine(path), OpenMode::Short)).await?;
     let result = read(&store.operator).await;
     store.close().await?;
@@ -34,7 +34,7 @@ pub(crate) async fn read_unchanged<T>(
 }
 
 fn copy(store: &Path) -> Result<tempfile::TempDir> {
-    let walk = walkdir::WalkDir::new(store).min_depth(1).into_iter();
+    let walk = walkdir::WalkDir::new(store).follow_links(true).min_depth(1).into_iter();
     let entries: Vec<_> =
         walk.filter_entry(|entry| entry.file_name() != "lost+found").collect::<Result<_, _>>()?;
     let bytes: u64 = entries.iter().filter_map(|entry| Some(entry.metadata().ok()?.len())).sum();

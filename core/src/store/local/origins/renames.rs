@@ -68,10 +68,11 @@ impl StoredFeeds {
     pub(crate) fn check_scope(&self, scope: &str, is_source: impl Fn(&str) -> bool) -> Finding {
         let feeds: Vec<_> = self.0.iter().filter(|feed| is_source(&feed.source)).collect();
         new_scope(scope, &feeds).or_else(|| several_scopes(&feeds)).unwrap_or_else(|| {
-            Finding::passed(
-                CHECK,
-                format!("no scope other than {scope:?} has recorded this source in the store"),
-            )
+            if feeds.is_empty() {
+                let found = "the store has no record of who has consumed this source";
+                return Finding::unchecked(CHECK, found, "if this consumer has run before, make sure that its scope is unchanged");
+            }
+            Finding::passed(CHECK, format!("only the scope {scope:?} has consumed this source, so the worker must keep that scope"))
         })
     }
 
