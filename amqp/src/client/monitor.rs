@@ -60,7 +60,7 @@ impl ConsumerState {
             Err(error) if error.has_code(ACCESS_REFUSED) => {
                 einmal::log_finding!(refused_stats(self.config.queue()), %error);
                 self.inspection().are_stats_refused = true;
-                self.health.set_lag(None, true);
+                self.clear_lag();
                 self.health.clear(STARVED_ISSUE);
                 self.health.clear(FULL_ISSUE);
                 Ok(None)
@@ -167,6 +167,11 @@ impl ConsumerState {
         self.health.set_lag((lag > 0 || delayed.is_some()).then_some(lag), true);
     }
 
+    fn clear_lag(&self) {
+        metrics::gauge!(names::LAG, "queue" => Arc::clone(&self.config.queue)).set(f64::NAN);
+        self.health.set_lag(None, true);
+    }
+
     fn report_length(&self, ready: u64) {
         let problem = self.deleting_length().filter(|limit| ready > 0 && ready >= *limit).map(|limit| {
             format!(
@@ -180,7 +185,7 @@ impl ConsumerState {
 
     /// Clears the lag and the health issues that describe the deliveries of a channel that has ended.
     pub(crate) fn clear_channel_issues(&self) {
-        self.health.set_lag(None, true);
+        self.clear_lag();
         [WAITING_ISSUE, STARVED_ISSUE, FULL_ISSUE].into_iter().for_each(|issue| self.health.clear(issue));
     }
 }

@@ -46,7 +46,8 @@ async fn renamed_consumer_is_told_its_old_scope_whether_or_not_the_worker_runs()
     let stop = einmal_app::CancellationToken::new();
     let service = Service::new(store).consume(consumer, handler(|| async {}));
     let running = tokio::spawn(service.run_until(stop.clone().cancelled_owned()));
-    let is_recorded = async || operator.check_scope("other", |_| true).await.unwrap().severity == Severity::Warning;
+    let is_recorded =
+        async || operator.check_scope("other", |_| true).await.unwrap().severity == Severity::Warning;
     until_async("the recorded origin", TIMEOUT, is_recorded).await;
     check_all();
     stop.cancel();

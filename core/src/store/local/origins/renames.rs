@@ -70,9 +70,18 @@ impl StoredFeeds {
         new_scope(scope, &feeds).or_else(|| several_scopes(&feeds)).unwrap_or_else(|| {
             if feeds.is_empty() {
                 let found = "the store has no record of who has consumed this source";
-                return Finding::unchecked(CHECK, found, "if this consumer has run before, make sure that its scope is unchanged");
+                return Finding::unchecked(
+                    CHECK,
+                    found,
+                    "if this consumer has run before, make sure that its scope is unchanged",
+                );
             }
-            Finding::passed(CHECK, format!("only the scope {scope:?} has consumed this source, so the worker must keep that scope"))
+            Finding::passed(
+                CHECK,
+                format!(
+                    "only the scope {scope:?} has consumed this source, so the worker must keep that scope"
+                ),
+            )
         })
     }
 
