@@ -133,7 +133,9 @@ fn event_type_is_part_of_the_fingerprint_and_other_metadata_is_not() {
         let forwarded =
             notification("n", &replay, &json!({ "type": { "Type": "String", "Value": "event" } }));
         assert!(!conflict(EVENT, &replay) && !conflict(EVENT, &forwarded));
-        for name in ["type", "eventType", "event_type", "Message-Type"] {
+        for name in
+            ["type", "eventType", "event_type", "Message-Type", "X-Event-Type", "x_event_name", "MsgType"]
+        {
             assert!(conflict(&sns("1", name, "Paid"), &sns("2", name, "Cancelled")), "{name}");
             assert!(!conflict(&sns("1", name, "Paid"), &sns("2", name, "Paid")), "{name}");
         }

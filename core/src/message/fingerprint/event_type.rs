@@ -10,8 +10,18 @@ use crate::message::delivery::Delivery;
 /// The headers that the adapters add to each message.
 const NATS_MARKER: &str = "stream-position";
 const SQS_MARKER: &str = "sqs-message-id";
-/// In the order of precedence, and without `-`, `_` and `.`.
-const TYPE_HEADERS: [&str; 6] = ["cetype", "eventtype", "messagetype", "eventname", "type", "event"];
+/// In the order of precedence, and without `-`, `_`, `.` and the prefix `X-`.
+const TYPE_HEADERS: [&str; 9] = [
+    "cetype",
+    "eventtype",
+    "messagetype",
+    "msgtype",
+    "detailtype",
+    "eventname",
+    "messagename",
+    "type",
+    "event",
+];
 
 /// A type's namespace, which may be empty, and its name.
 pub(super) type EventType<'a> = [&'a [u8]; 2];
@@ -27,6 +37,7 @@ pub(super) fn stated(delivery: &Delivery) -> Option<EventType<'_>> {
     }
     [NATS_MARKER, SQS_MARKER, "sns-TopicArn"].into_iter().find_map(|marker| header(delivery, marker))?;
     let candidates = delivery.headers().iter().filter_map(|(name, value)| {
+        let name = name.strip_prefix(['x', 'X']).unwrap_or(name);
         let letters =
             || name.bytes().filter(|byte| !b"-_.".contains(byte)).map(|byte| byte.to_ascii_lowercase());
         Some((TYPE_HEADERS.iter().position(|known| letters().eq(known.bytes()))?, value.as_deref()?))
