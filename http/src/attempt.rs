@@ -246,9 +246,10 @@ where
                     AttemptResult::TxConflict,
                 );
             }
-            Err(RunError::NotCommitted(problem)) => {
+            Err(RunError::NotCommitted(error)) => {
+                let problem = problem::describe_commit_error(&error);
                 tracing::error!(%key, %problem, "failed to commit the handler's transaction or outbox messages");
-                return AttemptResult::Refused(problem::from_commit_error(&problem));
+                return AttemptResult::Refused(problem::from_commit_error(&error));
             }
             Err(RunError::Unsettled(problem)) => {
                 // The effect has happened, so the client must get the response.

@@ -230,12 +230,23 @@ pub(crate) fn not_committed() -> Problem {
 /// The problem for a failed commit. If the database refused the handler's writes, a retry would fail in the same way,
 /// so the client is not asked for one.
 pub(crate) fn from_commit_error(error: &Unsettled) -> Problem {
+    refusal(error).map_or_else(not_committed, |_| {
+        internal_error("commit-refused", "the database refused to commit; the request had no known effect")
+    })
+}
+
+/// Describes a failed commit for the log.
+pub(crate) fn describe_commit_error(error: &Unsettled) -> String {
+    refusal(error).map_or_else(
+        || error.to_string(),
+        |cause| format!("the database refused to commit, so the writes were rolled back: {cause}"),
+    )
+}
+
+fn refusal(error: &Unsettled) -> Option<&StoreError> {
     match error {
-        Unsettled::OutcomeUnknown(Some(error)) if error.kind() == StoreErrorKind::Misuse => internal_error(
-            "commit-refused",
-            "the database refused to commit; the request had no known effect",
-        ),
-        _ => not_committed(),
+        Unsettled::OutcomeUnknown(Some(error)) if error.kind() == StoreErrorKind::Misuse => Some(error),
+        _ => None,
     }
 }
 
@@ -248,4 +259,21 @@ pub(crate) fn panicked() -> Problem {
 
 pub(crate) fn internal_error(code: &'static str, detail: &'static str) -> Problem {
     Problem::new(StatusCode::INTERNAL_SERVER_ERROR, code, "The request failed", detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_refused_commit_is_logged_as_rolled_back() {
+        for (kind, is_definite) in [(StoreErrorKind::Misuse, true), (StoreErrorKind::Unavailable, false)] {
+            let text =
+                describe_commit_error(&Unsettled::OutcomeUnknown(Some(StoreError::new(kind, "the cause"))));
+            assert_eq!(
+                ["rolled back", "not known", "the cause"].map(|part| text.contains(part)),
+                [is_definite, !is_definite, true]
+            );
+        }
+    }
 }

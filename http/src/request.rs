@@ -165,7 +165,8 @@ where
             }
         };
         if !matches!(committed, Ok(true)) {
-            tracing::error!(?committed, "failed to commit the handler's transaction or outbox messages");
+            let problem = committed.as_ref().err().map(problem::describe_commit_error);
+            tracing::error!(problem, "failed to commit the handler's transaction or outbox messages");
             let problem =
                 committed.as_ref().err().map_or_else(problem::not_committed, problem::from_commit_error);
             return Ok(route.refuse(&problem));
