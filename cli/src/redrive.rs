@@ -134,7 +134,7 @@ async fn redrive(
     let (preview, sample) = preview.map_err(|error| match error {
         OperatorError::Invalid(_) => {
             anyhow!(
-                "--as needs exactly one dead letter that has no ID of its own: select it with --dead-letter"
+                "--as needs exactly one dead letter whose ID is missing or in conflict: select it with --dead-letter"
             )
         }
         error => error.into(),
@@ -222,12 +222,28 @@ async fn redrive(
         errln!("Skipped {} that can't be read.", text::count_dead_letters(left));
     }
     if needs_id > 0 && output.redrives.iter().any(|redrive| redrive.counts.refused > 0) {
+        explain_skipped(&selection, needs_id);
+    }
+    Ok(if *left > 0 && exit == Exit::Success { Exit::Partial } else { exit })
+}
+
+/// Says why a worker may have skipped the `needs_id` dead letters whose ID is missing or taken.
+fn explain_skipped(selection: &Selection, needs_id: u64) {
+    let conflicts: u64 =
+        selection.groups().iter().filter(|group| group.reason == "conflict").map(|group| group.count).sum();
+    if conflicts > 0 {
+        errln!(
+            "A conflict is skipped because its ID was already used for a message with different content. If it is a \
+             separate message, redrive it under a new ID with --dead-letter and --as. If it is a duplicate, archive \
+             it. If the ID is not unique by design, give the workers one that is, and redrive again."
+        );
+    }
+    if needs_id > conflicts {
         errln!(
             "A dead letter without an ID is skipped if the worker finds no new ID, or is older than version 0.1.3. \
              Redrive again when all workers have the right ID setting, or assign an ID with --dead-letter and --as."
         );
     }
-    Ok(if *left > 0 && exit == Exit::Success { Exit::Partial } else { exit })
 }
 
 /// Returns the preview, and the size of the sample if it is an estimate.
@@ -276,7 +292,10 @@ fn describe_preview(preview: &Preview) -> String {
             "were dead-lettered by the broker or another program: a worker will extract their IDs, and run \
              those that are not completed",
         ),
-        (needs_id, "have no ID of their own: a worker will identify them again, and run each new ID once"),
+        (
+            needs_id,
+            "have an ID that is missing or used by a different message: they run only if a worker now finds a new ID",
+        ),
         (unreadable, "will be skipped: they can't be read"),
         (resent, "will be resent through the outbox, without a rate limit"),
         (gone, "were just redriven or archived by someone else"),

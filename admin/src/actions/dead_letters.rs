@@ -243,7 +243,7 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
         (
             "needs-id",
             preview.needs_id,
-            "have no ID of their own. A worker of version 0.1.3 or later will identify them again, and run each new ID once.",
+            "have an ID that is missing or used by a different message. A worker of version 0.1.3 or later will identify them again, and run each new ID once.",
         ),
         ("unreadable", preview.unreadable, "will be skipped: they cannot be read."),
         ("gone", preview.gone, "were redriven or archived by someone else just now."),

@@ -26,6 +26,11 @@ fn dead_letters_without_an_id_run_once_after_the_id_setting_is_fixed() {
     let remaining = [r#"{"id":"m-39","differs":true}"#, "{}"];
     same_customer.iter().chain(&remaining).for_each(|payload| worker.deliver_record("", "", payload));
     assert_eq!(worker.json(3, "redrive --yes")["redrives"][0]["refused"], 123);
+    for (reason, is_conflict) in [("conflict", true), ("bad_id", false)] {
+        let shown = worker.expect_exit(3, &format!("redrive --reason {reason} --yes"));
+        assert_eq!(shown.contains("different content"), is_conflict, "{shown}");
+        assert_eq!(shown.contains("ID setting"), !is_conflict, "{shown}");
+    }
 
     worker.stop();
     worker.identify = id_at("/id");

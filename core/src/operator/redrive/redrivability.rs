@@ -58,7 +58,8 @@ impl Redrivability {
                  redrive this one."
             }
             Self::NeedsId => {
-                "This message has no ID of its own. Fix the worker's ID setting and redrive it, or assign an ID."
+                "This message's ID is missing or used by a different message. Assign an ID, or, if the worker's ID \
+                 setting is wrong, fix it and redrive the message."
             }
             Self::Archived => "This dead letter is in the archive. Restore it to redrive it.",
             Self::Unreadable => "This dead letter can't be decoded, so it can only be archived.",
