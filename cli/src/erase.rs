@@ -93,22 +93,49 @@ fn print(global: &GlobalArgs, title: &str, report: &ErasureReport) -> Result<()>
 
 fn describe(title: &str, report: &ErasureReport) -> String {
     let counts = [
-        (report.dead_letters, "dead letters are deleted"),
-        (report.cancelled, "jobs and outbox messages are cancelled"),
-        (report.outcomes, "outcomes lose their result or error; their duplicates are still detected"),
-        (report.forgotten, "IDs contain the text and are forgotten; their duplicates will run again"),
-        (report.log_entries, "audit entries, redrives, pauses and worker reports are redacted"),
+        (report.dead_letters, "dead letter is", "dead letters are", "deleted"),
+        (report.cancelled, "job or outbox message is", "jobs and outbox messages are", "cancelled"),
+        (
+            report.outcomes,
+            "outcome loses its",
+            "outcomes lose their",
+            "result or error; duplicates are still detected",
+        ),
+        (
+            report.forgotten,
+            "ID contains the text and is",
+            "IDs contain the text and are",
+            "forgotten; duplicates will run again",
+        ),
+        (
+            report.log_entries,
+            "audit entry, redrive, pause or worker report is",
+            "audit entries, redrives, pauses and worker reports are",
+            "redacted",
+        ),
         (
             report.within_words,
-            "places have the text only within a longer word, and stay unless you pass --within-words",
+            "place has",
+            "places have",
+            "the text only within a longer word, and will stay",
         ),
-        (report.unchecked, "messages and results are compressed, and were not searched"),
-        (report.remaining, "matches remain for the reasons below, so repeat the command later"),
+        (
+            report.unchecked,
+            "message or result is",
+            "messages and results are",
+            "compressed, and can't be searched",
+        ),
+        (
+            report.remaining,
+            "match remains",
+            "matches remain",
+            "for the reasons below, so repeat the command later",
+        ),
     ];
     let mut lines = vec![title.to_owned()];
-    lines.extend(
-        counts.iter().filter(|(count, _)| *count > 0).map(|(count, text)| format!("{count:>7} {text}")),
-    );
+    for (count, one, many, rest) in counts.into_iter().filter(|(count, ..)| *count > 0) {
+        lines.push(format!("{count:>7} {} {rest}", if count == 1 { one } else { many }));
+    }
     let mut examples = Vec::from_iter(&report.examples);
     examples.sort_by_key(|example| example.obstacle.is_some());
     lines.extend(examples.first().map(|_| "The matches include:".to_owned()));
@@ -119,6 +146,12 @@ fn describe(title: &str, report: &ErasureReport) -> String {
             Some(obstacle) => format!(" remains: {obstacle}"),
         };
         lines.push(format!("  {}{reason}", sanitize(&example.name)));
+    }
+    if !report.near_matches.is_empty() {
+        lines.push("The places with a longer word include:".to_owned());
+        lines.extend(report.near_matches.iter().map(|name| format!("  {}", sanitize(name))));
+        lines.push("Inspect them with `einmal get` or `einmal dead-letters --payload`. To erase one, pass its longer word \
+             as a text. To erase all, pass --within-words.".to_owned());
     }
     lines.join("\n")
 }

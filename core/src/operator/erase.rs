@@ -108,6 +108,8 @@ pub struct ErasureReport {
     pub remaining: u64,
     /// Places that were left alone, because they have a text only [within a longer word](Erasure::within_words).
     pub within_words: u64,
+    /// The first 1000 of those places. Their IDs are not redacted, so that you can inspect them.
+    pub near_matches: Vec<String>,
     /// Messages and results that could not be searched, because they are compressed.
     pub unchecked: u64,
     /// The first 20 erased messages and records, and the first 20 matches for each obstacle.
@@ -181,10 +183,10 @@ impl Operator {
     /// When the store fails, `erasure` is empty or has too short a text, or more than a million messages match.
     pub async fn erase(&self, erasure: &Erasure, actor: &Actor) -> Result<ErasureReport> {
         erasure.check()?;
-        let (mut redaction, mut actor) = (Redaction::new(erasure, false), actor.clone());
-        redaction.actor(&mut actor);
+        let mut actor = actor.clone();
+        Redaction::new(erasure, false).actor(&mut actor);
         self.record(&actor, "erase", "everything that matches a search".to_owned(), None).await?;
-        Box::pin(self.run_erasure(redaction)).await
+        Box::pin(self.run_erasure(Redaction::new(erasure, false))).await
     }
 
     /// Removes the errors of one message from past redrives and the audit log, as
@@ -216,9 +218,13 @@ impl Operator {
         }
         self.erase_records(&mut redaction).await?;
         self.redact_redrives(&mut redaction).await?;
+        redaction.end_place(|| "the redrives".to_owned());
         self.redact_audit(&mut redaction).await?;
+        redaction.end_place(|| "the audit log".to_owned());
         self.redact_pauses(&mut redaction).await?;
+        redaction.end_place(|| "the pauses".to_owned());
         self.redact_history(&mut redaction).await?;
+        redaction.end_place(|| "the workers' history".to_owned());
         // Dead letters go last, because a repeated erasure needs them to find their messages' other traces.
         if !redaction.is_preview {
             for (table, numbers) in dead_letters {
@@ -226,6 +232,7 @@ impl Operator {
             }
         }
         self.redact_reports(&mut redaction).await?;
+        redaction.end_place(|| "the workers' reports".to_owned());
         Ok(redaction.report)
     }
 
@@ -249,6 +256,11 @@ impl Operator {
                 redaction.add_key(found.key.filter(|_| found.kind == DeadLetterKind::Operation))?;
                 numbers.push(row.number);
             }
+            redaction.end_place(|| {
+                let (found, _) = DeadLetterInfo::read(&queue, &row, self.now());
+                let state = if is_internal(&table.queue) { "archived " } else { "" };
+                format!("{state}dead letter \"{}\" of \"{}\"", found.message_id(), found.scope)
+            });
         }
         Ok(numbers)
     }

@@ -1,5 +1,5 @@
 //! Searches bytes for a text in the spellings that producers use: any case, UTF-16, Latin-1, Base64, and the escapes
-//! of JSON, Rust, URLs and XML.
+//! of JSON, Rust, URLs, XML and HTML.
 
 use std::borrow::Cow;
 
@@ -7,6 +7,14 @@ use std::borrow::Cow;
 const MAX_DEPTH: u8 = 4;
 /// A shorter text occurs by chance, in random bytes or at the end of a truncated error.
 const MIN_DISTINCTIVE_LEN: usize = 8;
+/// The names that HTML has for the characters from U+00C0 to U+00FF.
+const LATIN_1_ENTITIES: &str = "Agrave Aacute Acirc Atilde Auml Aring AElig Ccedil Egrave Eacute Ecirc Euml Igrave Iacute Icirc Iuml ETH \
+    Ntilde Ograve Oacute Ocirc Otilde Ouml times Oslash Ugrave Uacute Ucirc Uuml Yacute THORN szlig agrave \
+    aacute acirc atilde auml aring aelig ccedil egrave eacute ecirc euml igrave iacute icirc iuml eth ntilde \
+    ograve oacute ocirc otilde ouml divide oslash ugrave uacute ucirc uuml yacute thorn yuml";
+/// None of these is a top-level domain, so an email address ends before them.
+const FILE_EXTENSIONS: [&str; 10] =
+    [".pdf", ".csv", ".txt", ".json", ".xml", ".htm", ".eml", ".png", ".jpg", ".xls"];
 
 /// How a text occurs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,6 +96,9 @@ impl Needle {
                     (text.get(..at).unwrap_or_default(), text.get(at + spelling.len()..).unwrap_or_default());
                 let is_joined = spelling.starts_with(is_word_char) && self.continues(before.chars().rev())
                     || spelling.ends_with(is_word_char) && self.continues(after.chars())
+ && !FILE_EXTENSIONS.iter().any(|extension| after.starts_with(extension))
+ // As in O'Neil, but not in a literal such as b'Neil'.
+ || before.strip_suffix('\'').is_some_and(|rest| rest.ends_with(is_word_char)) && !after.starts_with('\'')
                     || is_uuid_group(&text, at, spelling.len());
                 if !is_joined
                     || self.follows_its_length(before)
@@ -103,10 +114,15 @@ impl Needle {
         found
     }
 
-    /// Returns whether the characters beside a match make it a part of another word or email address.
+    /// Returns whether the characters beside a match make it a part of another word, name or email address.
     fn continues(&self, mut beside: impl Iterator<Item = char>) -> bool {
         match beside.next() {
             Some('.' | '-' | '_' | '+') if self.0.contains('@') => beside.next(),
+            Some('-' | '\u{2010}' | '\u{2011}')
+                if self.0.chars().all(|c| c.is_alphabetic() || " .'-".contains(c)) =>
+            {
+                beside.next().filter(|c| c.is_alphabetic())
+            }
             next => next,
         }
         .is_some_and(is_word_char)
@@ -137,7 +153,11 @@ fn is_word_char(c: char) -> bool {
 
 fn fold_case(text: &str) -> String {
     let lower = text.to_lowercase();
-    if lower.is_ascii() { lower } else { lower.replace('ς', "σ").replace('ß', "ss") }
+    if lower.is_ascii() {
+        lower
+    } else {
+        lower.replace('ς', "σ").replace('ß', "ss").replace('’', "'").replace('\u{a0}', " ")
+    }
 }
 
 /// Reads UTF-8, and any other bytes as Latin-1.
@@ -240,13 +260,23 @@ fn backslash_escape(text: &str) -> Option<(char, &str)> {
 /// The same, for the text after an ampersand.
 fn entity(text: &str) -> Option<(char, &str)> {
     let (name, rest) = split_near(text, b';')?;
-    let c = match (name, name.strip_prefix("#x")) {
+    let c = match (name, name.strip_prefix("#x").or_else(|| name.strip_prefix("#X"))) {
         ("amp", _) => '&',
-        ("apos", _) => '\'',
+        ("apos" | "rsquo", _) => '\'',
         ("quot", _) => '"',
         ("lt", _) => '<',
         ("gt", _) => '>',
+        ("nbsp", _) => ' ',
+        ("commat", _) => '@',
+        ("period", _) => '.',
+        ("plus", _) => '+',
+        ("OElig" | "oelig", _) => 'œ',
+        ("Scaron" | "scaron", _) => 'š',
+        ("Yuml", _) => 'ÿ',
         (_, Some(digits)) => code_point(digits, 16)?,
+        _ if !name.starts_with('#') => {
+            LATIN_1_ENTITIES.split(' ').zip('À'..='ÿ').find(|(known, _)| *known == name)?.1
+        }
         _ => code_point(name.strip_prefix('#')?, 10)?,
     };
     Some((c, rest))

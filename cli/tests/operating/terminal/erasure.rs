@@ -408,3 +408,30 @@ fn payloads_and_record_keys_are_found_in_ordinary_spellings() {
     assert_eq!(column(&worker.json(0, "dead-letters --list --archived"), "/key/id"), ["longer"]);
     assert_eq!(worker.json(0, "erase ada@example.com --within-words --yes")["dead_letters"], 1);
 }
+
+#[test]
+fn longer_names_stay_and_are_listed_so_that_each_can_be_erased() {
+    let mut worker = TestWorker::with_dead_letters(&[]);
+    for (id, payload) in [
+        ("first", "Hans-Jörg Müller"),
+        ("last", "Jörg Müller-Lang"),
+        ("irish", "o'ada@example.com"),
+        ("invoice", "invoice_ada@example.com.pdf"),
+        ("file", "/ada@example.com.pdf"),
+        ("html", "J&ouml;rg&nbsp;M&Uuml;ller"),
+        ("dash", "Jörg Müller - Berlin"),
+        ("literal", "b'ada@example.com'"),
+    ] {
+        worker.deliver_record(id, "", payload);
+    }
+    let shown = expect_exit(0, worker.command("erase --yes ada@example.com").arg("Jörg Müller"));
+    assert_contains(
+        &shown,
+        &["4 dead letters are deleted", "dead letter \"invoice\" of", "dead letter \"last\" of"],
+    );
+    assert_contains(
+        &worker.expect_exit(0, "erase invoice_ada@example.com --yes"),
+        &["1 dead letter is deleted"],
+    );
+    assert_eq!(column(&worker.json(0, "dead-letters --list"), "/key/id"), ["first", "last", "irish"]);
+}

@@ -64,6 +64,7 @@ impl Operator {
                 }
                 _ => false,
             };
+        redaction.end_place(|| format!("record \"{}\" of \"{}\"", key.id().as_str(), key.scope().as_str()));
         // The queue entry of an accepted key has already been reported.
         if !matches || is_known && record.is_accepted() {
             return Ok(());

@@ -17,6 +17,7 @@ pub(super) const ERASED: &str = "[erased]";
 /// The prefixes of the scopes that never name a caller.
 const FIXED_SCOPES: [&str; 4] = ["einmal:", "jobs:", "outbox:", "webhook:"];
 const MAX_EXAMPLES: usize = 20;
+const MAX_NEAR_MATCHES: usize = 1000;
 /// The first bytes of gzip, zlib, Zstandard, LZ4, Snappy and ZIP data.
 const COMPRESSED: [&[u8]; 7] = [
     b"\x1f\x8b",
@@ -36,6 +37,8 @@ pub(crate) struct Redaction<'a> {
     pub(crate) keys: HashSet<DedupKey>,
     /// The descriptions of the redrives that ran those messages.
     pub(crate) descriptions: Vec<String>,
+    /// Whether a text was within a longer word since the last call of `end_place`.
+    is_near: bool,
 }
 
 impl<'a> Redaction<'a> {
@@ -46,6 +49,7 @@ impl<'a> Redaction<'a> {
             report: ErasureReport::default(),
             keys: HashSet::new(),
             descriptions: Vec::new(),
+            is_near: false,
         }
     }
 
@@ -61,11 +65,21 @@ impl<'a> Redaction<'a> {
         let is_compressed = |part: &&[u8]| COMPRESSED.iter().any(|start| part.starts_with(start));
         match parts.iter().map(|part| self.find(part)).max().unwrap_or_default() {
             Found::Whole => return true,
-            Found::WithinWord => self.report.within_words += 1,
+            Found::WithinWord => self.is_near = true,
             Found::Nowhere if self.erasure.texts.is_empty() => {}
             Found::Nowhere => self.report.unchecked += u64::from(parts.iter().any(is_compressed)),
         }
         false
+    }
+
+    /// Reports the place that was just searched, if it has a text within a longer word.
+    pub(crate) fn end_place(&mut self, name: impl FnOnce() -> String) {
+        if std::mem::take(&mut self.is_near) {
+            self.report.within_words += 1;
+            if self.report.near_matches.len() < MAX_NEAR_MATCHES {
+                self.report.near_matches.push(name());
+            }
+        }
     }
 
     /// Searches a stored text, which may have been truncated.

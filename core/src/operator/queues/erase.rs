@@ -23,6 +23,7 @@ impl Operator {
             let notes = join_calls(page.iter().map(|stored| self.progress_note(stored)).collect()).await?;
             for (stored, note) in page.into_iter().zip(notes) {
                 if !redaction.is_in_message(queue, &stored.listed, &note) {
+                    redaction.end_place(|| format!("entry \"{}\" of \"{}\"", stored.id(), queue.as_str()));
                     continue;
                 }
                 let name =
