@@ -17,7 +17,8 @@ type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
 /// What a [`Service`](crate::Service) consumes, and how. Get one from `Kafka::topic`, `RabbitMq::queue`,
 /// `Nats::consumer`, `Sqs::queue` or [`Consumer::jobs`], and pass it to [`Service::consume`](crate::Service::consume).
 ///
-/// ```
+#[cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
+#[cfg_attr(any(not(doctest), feature = "kafka"), doc = "```")]
 /// use einmal_app::{Kafka, Lanes, RateLimit};
 ///
 /// let payments = Kafka::new("localhost:9092")
@@ -131,7 +132,8 @@ impl<K: Source> Consumer<K> {
 
     /// Sets how a PostgreSQL inbox stores its claims and outcomes. The default is [`InboxMode::SingleWrite`].
     ///
-    /// ```
+    #[cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
+    #[cfg_attr(any(not(doctest), feature = "kafka"), doc = "```")]
     /// use einmal_app::{InboxMode, Kafka};
     ///
     /// let payments = Kafka::new("localhost:9092").topic("payments").inbox_mode(InboxMode::DeferredFsync);

@@ -39,7 +39,8 @@ pub trait IntoHandler<S: DedupStore>: Send + 'static {
 
 /// Adapts an [`einmal::Handler`].
 ///
-/// ```
+#[cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
+#[cfg_attr(any(not(doctest), feature = "kafka"), doc = "```")]
 /// use einmal_app::{Context, Failure, Kafka, Plain, Service};
 ///
 /// async fn record(context: Context) -> Result<(), Failure> {
@@ -134,7 +135,8 @@ impl<F, Args, Kind, St, Given> HandlerFn<F, Args, Kind, St, Given> {
     /// failure ends the attempt, with the whole error as its cause. Errors of the commit itself, such as a deferred
     /// constraint, are not classified.
     ///
-    /// ```
+    #[cfg_attr(all(doctest, not(feature = "sqlx")), doc = "```text")]
+    #[cfg_attr(any(not(doctest), feature = "sqlx"), doc = "```")]
     /// # use einmal_app::{Failure, handler};
     /// # async fn record(tx: &mut sqlx::PgTransaction<'static>) -> anyhow::Result<()> { Ok(()) }
     /// let record = handler(record).classify(|error| {

@@ -14,7 +14,8 @@
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
 //!
-//! ```no_run
+#![cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
+#![cfg_attr(any(not(doctest), feature = "kafka"), doc = "```no_run")]
 //! use einmal_app::einmal::SledTx;
 //! use einmal_app::{Json, Message, Sender, Service, handler, store};
 //!

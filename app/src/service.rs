@@ -44,7 +44,8 @@ type BuildPart<S> = Box<dyn FnOnce(&mut Wiring<S>) -> anyhow::Result<()> + Send>
 /// The methods only collect the parts, in any order. [`run`](Self::run) validates and builds all of them before it
 /// starts any. See the [crate's front page](crate) for a complete program.
 ///
-/// ```no_run
+#[cfg_attr(all(doctest, not(feature = "amqp")), doc = "```text")]
+#[cfg_attr(any(not(doctest), feature = "amqp"), doc = "```no_run")]
 /// use einmal_app::{Json, RabbitMq, Service, handler, store};
 ///
 /// async fn ship(Json(order): Json<serde_json::Value>) {

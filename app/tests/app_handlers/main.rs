@@ -6,6 +6,5 @@ mod common;
 mod errors;
 mod extractors;
 mod middleware;
-mod postgres;
 mod routing;
 mod transactions;

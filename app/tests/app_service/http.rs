@@ -46,12 +46,18 @@ async fn probes_follow_the_health_of_the_parts_and_the_shutdown() {
 #[tokio::test]
 async fn metrics_have_descriptions_and_buckets() {
     let ((ops, address), store, sent) = (listener(), MemoryStore::default(), Collect::default());
-    let service = Service::new(store.clone()).consume(jobs_with(&store, &["a"]).await, Plain(forward));
+    // All tests of this process share the recorder, so the queue's name is unique.
+    let jobs = einmal_app::Jobs::builder(store.clone(), "metered").build().unwrap();
+    jobs.enqueue(einmal_app::Job::new("a", "1")).await.unwrap();
+    let service = Service::new(store).consume(jobs, Plain(forward));
     let running = Running::start(service.destination("out", sent.clone()).serve_ops(ops));
     until("the message", || sent.messages().len() == 1).await;
     let (_, page) = get(address, "/metrics").await;
-    assert!(page.contains("einmal_handler_seconds_bucket{scope=\"jobs:work\",le=\"0.005\"}"), "{page}");
-    assert!(page.contains("einmal_dead_lettered_total{scope=\"jobs:work\",reason=\"attempts\"} 0"), "{page}");
+    assert!(page.contains("einmal_handler_seconds_bucket{scope=\"jobs:metered\",le=\"0.005\"}"), "{page}");
+    assert!(
+        page.contains("einmal_dead_lettered_total{scope=\"jobs:metered\",reason=\"attempts\"} 0"),
+        "{page}"
+    );
     for name in page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()) {
         assert!(page.contains(&format!("# HELP {name} ")), "{name} has no description");
     }

@@ -1,4 +1,5 @@
-//! Tests of `Service`: its runner, its HTTP servers, its settings, and its first run against each broker.
+//! Tests of `Service`: its runner, its HTTP servers and its settings. Tests that need the client of a broker or
+//! a database are in `tests/tests/app`.
 
 #![allow(
     clippy::unwrap_used,
@@ -7,12 +8,8 @@
     reason = "tests report failures by panicking"
 )]
 
-mod brokers;
 mod common;
-mod environment;
 mod http;
-mod postgres;
-mod pull;
 mod rollout;
 mod runner;
 mod traces;

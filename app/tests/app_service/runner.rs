@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
-use einmal::{Context, DedupStore, Failure, InvalidSetting, MemoryStore, StoreErrorKind};
-use einmal_app::{CancellationToken, Consumer, Job, Jobs, Kafka, Plain, Service, store};
+use einmal::{Context, DedupStore, Failure, MemoryStore, StoreErrorKind};
+use einmal_app::{CancellationToken, Consumer, Job, Jobs, Plain, Service, store};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
@@ -142,36 +142,6 @@ async fn concurrency_limits_the_handlers_of_a_consumer() {
     until("all jobs", || counts[2].load(SeqCst) == 6).await;
     running.stop().await.unwrap();
     assert!(counts[1].load(SeqCst) <= 2);
-}
-
-#[tokio::test]
-async fn invalid_setting_is_named_with_its_part_before_anything_starts() {
-    let service = || Service::new(MemoryStore::default());
-    let topic = |name: &str| Kafka::new("127.0.0.1:1").topic(name);
-    let consume = |consumer: Consumer<_>| {
-        service().task("early", async |_| panic!("a part has started")).consume(consumer, Plain(forward))
-    };
-    let grouped = || topic("a").group("g");
-    for (service, expected) in [
-        (service(), "service has nothing to run"),
-        (service().shutdown_timeout(Duration::ZERO), "shutdown_timeout must be between 1s and 3600s"),
-        (consume(topic("a")), "the Kafka consumer of a can't start: group must be set"),
-        (consume(grouped().id_at("id")), "identify"),
-        (consume(grouped().concurrency(0)), "must be between 1 and 100000"),
-        (consume(grouped().drain(Duration::from_secs(16))), "drain must be at most 15s"),
-        (
-            consume(grouped()).consume(topic("b").group("g"), Plain(forward)),
-            "scope \"g\" is used by two consumers",
-        ),
-        (
-            service().destination("x", Collect::default()).destination("x", Collect::default()),
-            "registered twice",
-        ),
-    ] {
-        let error = service.run_until(async {}).await.unwrap_err();
-        assert!(format!("{error:#}").contains(expected), "{error:#}");
-        assert!(error.downcast_ref::<InvalidSetting>().is_some(), "{error:#}");
-    }
 }
 
 #[test]

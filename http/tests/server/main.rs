@@ -25,7 +25,6 @@ mod modes;
 mod options;
 mod other_layers;
 mod outbox;
-mod redis;
 mod responses;
 mod sent_ids;
 #[cfg(feature = "webhook")]

@@ -9,7 +9,7 @@ use http::{Request, StatusCode};
 use http_body_util::Full;
 use tokio_util::sync::CancellationToken;
 
-use crate::common::{GatedHandler, fetch, post, send, serve, serve_payments};
+use crate::http_common::{GatedHandler, fetch, post, send, serve, serve_payments};
 
 #[tokio::test]
 async fn key_sent_to_two_servers_concurrently_runs_once() {

@@ -93,7 +93,7 @@ fn tested_programs_are_the_readmes_except_for_the_brokers_line() {
     let words = |text: &str| Vec::from_iter(text.split_whitespace()).join(" ");
     let readme = include_str!("../../../../README.md").split_once("```rust,no_run").unwrap().1;
     let readme = words(readme.split_once("```").unwrap().0);
-    assert!(words(include_str!("../../../examples/minimal.rs")).ends_with(&readme));
+    assert!(words(include_str!("../../../../app/examples/minimal.rs")).ends_with(&readme));
     let changed = readme.replacen("einmal_app::Kafka::from_env()?", "$broker", 1);
     assert!(words(include_str!("readme.rs")).contains(&changed));
     let _compiles = program!(einmal_app::RabbitMq::from_env()?);

@@ -13,7 +13,7 @@ use einmal_services::{Service, address_or_skip};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor, PgPool, PgTransaction};
 
-use crate::common::dead_letter;
+use crate::handler_common::dead_letter;
 
 const DEADLOCK: &str = "DO $$ BEGIN RAISE EXCEPTION 'deadlock detected' USING ERRCODE = '40P01'; END $$";
 

@@ -22,7 +22,6 @@ use einmal::jobs::{Job, Jobs};
 use einmal::worker::{Lanes, Limits, Worker};
 use einmal::{Answers, Context, DedupStore, DedupStoreExt, Failure, Fingerprint, Idempotent, Mode, Reply};
 use einmal_testkit::{Fault, ManualClock, Settlement};
-use einmal_tests::logs::Logs;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -341,13 +340,18 @@ async fn each_accepted_job_finishes_once_despite_store_faults() {
 
 #[tokio::test]
 async fn jobs_left_under_an_old_queue_name_are_logged_once() {
-    let (_serial, logs) = (SERIAL.lock().await, Logs::capture());
+    let (_serial, logs) = (SERIAL.lock().await, trace_capture::TraceCapture::start());
     let clock = ManualClock::new();
     let store = outbox::store(&clock);
     Jobs::builder(store.clone(), "old").build().unwrap().enqueue(Job::new("a", "a")).await.unwrap();
     let _job_worker = spawn_job_worker(&store, &clock, "new", &Journal::default(), &Gates::default());
     for (seconds, expected) in [(50, 0), (20, 1), (200, 1)] {
         outbox::run_for(&clock, seconds * SECOND).await;
-        assert_eq!(logs.lines(&["jobs:old", "renamed"]).len(), expected);
+        let events = logs.events.lock().unwrap().clone();
+        let lines = events.iter().map(|fields| format!("{fields:?}"));
+        assert_eq!(
+            lines.filter(|line| line.contains("jobs:old") && line.contains("renamed")).count(),
+            expected
+        );
     }
 }

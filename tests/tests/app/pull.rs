@@ -145,7 +145,7 @@ async fn postgres_transactions_write_each_row_once(broker: &impl Broker) {
         sqlx::query(&sql).bind("sqlx").bind(id.as_str()).execute(&mut **tx).await?;
         Ok(())
     }
-    let Some(url) = address_or_skip(einmal_services::Service::Postgres, "app_service::pull") else { return };
+    let Some(url) = address_or_skip(einmal_services::Service::Postgres, "app::pull") else { return };
     let (pool, schema) = (PgPool::connect(&url).await.unwrap(), unique_name().replace('-', "_"));
     let config = PostgresConfig::builder(&url).schema(&schema).build().unwrap();
     let store = PostgresStore::migrate_and_connect(config).await.unwrap();

@@ -91,7 +91,7 @@ impl Broker for ElasticMq {
     const ORDERED: &str = ".fifo";
 
     async fn start() -> Option<Self> {
-        address_or_skip(Service::Sqs, "app_service::pull").map(Self)
+        address_or_skip(Service::Sqs, "app::pull").map(Self)
     }
 
     fn variables(&self) -> Vec<(&'static str, String)> {
