@@ -132,10 +132,20 @@ pub(super) const MAX_EVENTS: usize = 10_000;
 fn array<'a>(body: &'a [u8], pointer: &str) -> Option<Vec<&'a RawValue>> {
     let mut value: &RawValue = einmal::json::read(body).ok()?;
     for name in pointer.strip_prefix('/').unwrap_or(pointer).split('/').filter(|_| !pointer.is_empty()) {
-        let mut members: HashMap<String, &RawValue> = serde_json::from_str(value.get()).ok()?;
-        value = members.remove(&name.replace("~1", "/").replace("~0", "~"))?;
+        value = child(value, name)?;
     }
     serde_json::from_str(value.get()).ok()
+}
+
+/// Returns the member or element that one segment of a JSON pointer selects.
+fn child<'a>(parent: &'a RawValue, segment: &str) -> Option<&'a RawValue> {
+    if parent.get().starts_with('[') {
+        // RFC 6901 allows neither a sign nor leading zeros.
+        let index = segment.parse::<usize>().ok().filter(|index| index.to_string() == segment)?;
+        return serde_json::from_str::<Vec<&RawValue>>(parent.get()).ok()?.get(index).copied();
+    }
+    let mut members: HashMap<String, &RawValue> = serde_json::from_str(parent.get()).ok()?;
+    members.remove(&segment.replace("~1", "/").replace("~0", "~"))
 }
 
 #[cfg(test)]

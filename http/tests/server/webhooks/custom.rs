@@ -118,3 +118,18 @@ async fn handshake_works_by_get_and_by_json_post() {
         204
     );
 }
+
+#[tokio::test]
+async fn pointer_to_the_events_may_contain_array_indexes() {
+    let body = r#"{"entry": [ {"0": [{"id":1}]}, {"changes": [{"id":2}, {"id":3}]} ]}"#;
+    for (pointer, events) in
+        [("/entry/1/changes", 2), ("/entry/0/0", 1), ("/entry/2/changes", 0), ("/entry/01/changes", 0)]
+    {
+        let provider =
+            Provider::custom("acme", move |webhook| webhook.events(pointer, |event| event.id_at("/id")));
+        let fixture = Fixture::new(provider).await;
+        fixture.work.release(10);
+        fetch(fixture.server, fixture.signed("unused", body)).await;
+        assert_eq!(fixture.work.effects(), events, "{pointer}");
+    }
+}
