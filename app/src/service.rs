@@ -234,7 +234,7 @@ impl<S: DedupStore + Clone> Service<S> {
             Ok(parts) => Box::pin(parts.run(store, shutdown)).await,
             Err(error) => {
                 // The cause of the failed start matters more than an error from closing.
-                let _ = crate::store::close(&store).await;
+                let _ = store.close_store().await;
                 Err(error)
             }
         }

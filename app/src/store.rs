@@ -11,7 +11,6 @@
 //! For other settings, or for another store, open the store yourself and pass it to
 //! [`Service::new`](crate::Service::new).
 
-use einmal::{DedupStore, StoreError};
 #[cfg(feature = "sqlx")]
 pub use einmal_postgres::inbox;
 
@@ -64,28 +63,4 @@ pub async fn postgres(url: impl Into<String>) -> anyhow::Result<einmal_postgres:
 #[cfg(feature = "redis")]
 pub async fn redis(url: impl AsRef<str>) -> anyhow::Result<einmal_redis::RedisStore> {
     Ok(einmal_redis::RedisStore::connect(einmal_redis::RedisConfig::new(url)?).await?)
-}
-
-/// Finishes the pending writes of a store that this crate knows. `DedupStore` has no such method, and requiring a
-/// trait for it would keep other stores out of a service.
-pub(crate) async fn close(store: &impl DedupStore) -> Result<(), StoreError> {
-    #[allow(unused_variables, reason = "every kind of store is optional")]
-    let store: &(dyn std::any::Any + Send + Sync) = store;
-    #[cfg(feature = "sled")]
-    if let Some(store) = store.downcast_ref::<einmal::SledStore>() {
-        store.close().await?;
-    }
-    #[cfg(feature = "fjall")]
-    if let Some(store) = store.downcast_ref::<einmal::FjallStore>() {
-        store.close().await?;
-    }
-    #[cfg(feature = "postgres")]
-    if let Some(store) = store.downcast_ref::<einmal_postgres::PostgresStore>() {
-        store.rest().await;
-    }
-    #[cfg(feature = "sqlx")]
-    if let Some(inbox) = store.downcast_ref::<einmal_postgres::Inbox<sqlx::PgPool>>() {
-        inbox.store().rest().await;
-    }
-    Ok(())
 }

@@ -240,6 +240,17 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Returns an error if the store cannot be read.
     async fn stats(&self) -> Result<Stats, StoreError>;
+
+    /// Finishes pending writes and releases resources such as a file lock. A `Service` calls this as the last step of
+    /// its shutdown. Later calls may fail, also on clones of the store. The default does nothing.
+    ///
+    /// # Errors
+    /// Returns an error if a pending write has failed.
+    // On an `Arc`, a trait method named `close` would hide the inner store's own method of that name.
+    #[doc(alias = "close")]
+    async fn close_store(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
 }
 
 /// Single-key convenience methods, built on the batch methods of [`DedupStore`]. Every store has them.
@@ -407,6 +418,10 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
 
     async fn stats(&self) -> Result<Stats, StoreError> {
         (**self).stats().await
+    }
+
+    async fn close_store(&self) -> Result<(), StoreError> {
+        (**self).close_store().await
     }
 }
 

@@ -453,4 +453,8 @@ impl<P: TxPool> DedupStore for Inbox<P> {
     async fn stats(&self) -> Result<Stats, StoreError> {
         self.store.stats().await
     }
+
+    async fn close_store(&self) -> Result<(), StoreError> {
+        self.store.close_store().await
+    }
 }

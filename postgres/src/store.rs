@@ -391,4 +391,9 @@ impl DedupStore for PostgresStore {
         stats.keys_left = Some(limits.keys.saturating_sub(stats.keys).min(in_scope));
         Ok(stats)
     }
+
+    async fn close_store(&self) -> Result<(), StoreError> {
+        self.rest().await;
+        Ok(())
+    }
 }

@@ -231,4 +231,9 @@ impl DedupStore for RedisStore {
         }
         Ok(stats)
     }
+
+    async fn close_store(&self) -> Result<(), StoreError> {
+        // The connections close when the last clone is dropped.
+        Ok(())
+    }
 }

@@ -186,6 +186,10 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
     async fn stats(&self) -> Result<Stats, StoreError> {
         self.call_with_faults(Method::Stats, self.inner.stats()).await
     }
+
+    async fn close_store(&self) -> Result<(), StoreError> {
+        self.inner.close_store().await
+    }
 }
 
 /// Converts to a trait object, like any other store.

@@ -138,7 +138,7 @@ impl Parts {
             );
         }
 
-        let closed = timeout_at(started + deadline.timeout, crate::store::close(&store)).await;
+        let closed = timeout_at(started + deadline.timeout, store.close_store()).await;
         let closed = closed.context("`shutdown_timeout` has passed").and_then(|closed| Ok(closed?));
         if let Err(error) = closed {
             errors.report(error.context("the store could not be closed"));

@@ -12,5 +12,6 @@ mod common;
 mod http;
 mod rollout;
 mod runner;
+mod settings;
 mod traces;
 mod unusable;

@@ -318,4 +318,8 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
             keys_left: Some(shared.counts.keys_left() as u64),
         })
     }
+
+    async fn close_store(&self) -> Result<(), StoreError> {
+        self.close().await
+    }
 }
