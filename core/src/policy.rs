@@ -126,6 +126,10 @@ pub enum OnLate {
 pub struct Policy {
     rules: Rules,
     is_retention_set: IsSet,
+    is_max_attempts_set: IsSet,
+    is_max_crashes_set: IsSet,
+    is_backoff_set: IsSet,
+    is_max_result_set: IsSet,
     /// Set if the user called the old setters `max_run` or `max_failures`, so that errors use those names too.
     uses_old_names: IsSet,
     time_limit: Duration,
@@ -165,6 +169,10 @@ impl Default for Policy {
                 max_result: 8 * 1024,
             },
             is_retention_set: IsSet(false),
+            is_max_attempts_set: IsSet(false),
+            is_max_crashes_set: IsSet(false),
+            is_backoff_set: IsSet(false),
+            is_max_result_set: IsSet(false),
             uses_old_names: IsSet(false),
             time_limit: Duration::from_secs(300),
             backoff,
@@ -193,6 +201,26 @@ impl Policy {
     pub fn or_retention(mut self, retention: Duration) -> Self {
         if !self.is_retention_set.0 {
             self.rules.retention = retention.clamp(self.rules.retention, 10 * YEAR);
+        }
+        self
+    }
+
+    /// For adapters with their own defaults: takes `max_attempts`, `max_crashes`, `backoff` and `max_result` from
+    /// `defaults`, except for those that the user has set.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn or_defaults(mut self, defaults: Self) -> Self {
+        if !self.is_max_attempts_set.0 {
+            self.rules.max_failures = defaults.rules.max_failures;
+        }
+        if !self.is_max_crashes_set.0 {
+            self.rules.max_crashes = defaults.rules.max_crashes;
+        }
+        if !self.is_backoff_set.0 {
+            (self.backoff, self.rules.max_delay) = (defaults.backoff, defaults.rules.max_delay);
+        }
+        if !self.is_max_result_set.0 {
+            self.rules.max_result = defaults.rules.max_result;
         }
         self
     }
@@ -332,12 +360,14 @@ impl PolicyBuilder {
     #[doc(alias("retries", "max_failures"))]
     pub const fn max_attempts(mut self, attempts: u32) -> Self {
         self.0.rules.max_failures = attempts;
+        self.0.is_max_attempts_set = IsSet(true);
         self
     }
 
     /// Sets the number of crashes after which a message is dead-lettered, from 1 to 1,000. The default is 5.
     pub const fn max_crashes(mut self, crashes: u32) -> Self {
         self.0.rules.max_crashes = crashes;
+        self.0.is_max_crashes_set = IsSet(true);
         self
     }
 
@@ -352,6 +382,7 @@ impl PolicyBuilder {
     /// Sets the [`Backoff`] between attempts. Its delays can be up to 24 h.
     pub const fn backoff(mut self, backoff: Backoff) -> Self {
         self.0.backoff = backoff;
+        self.0.is_backoff_set = IsSet(true);
         self
     }
 
@@ -441,6 +472,7 @@ impl PolicyBuilder {
     /// store's own limit applies. With a larger result, only the completion is stored.
     pub const fn max_result(mut self, bytes: usize) -> Self {
         self.0.rules.max_result = bytes;
+        self.0.is_max_result_set = IsSet(true);
         self
     }
 

@@ -121,7 +121,7 @@ impl WebhookReceiverBuilder {
         self
     }
 
-    /// Sets the handler's timeouts and limits, replacing the default policy.
+    /// Sets the handler's timeouts and limits. Values that `policy` does not set keep the receiver's defaults.
     ///
     /// In `wait` mode, the default is that of [`Policy`] without a backoff, because the sender has its own. Without
     /// [`dead_letters`](Self::dead_letters), the default failure and crash limits are at their maximum. For `accept`
@@ -247,7 +247,7 @@ impl WebhookReceiverBuilder {
     /// Builds a receiver in `accept` mode, which responds as soon as a webhook's events are stored. They are stored
     /// in one atomic write. The returned worker runs `handler` afterwards, in no particular order.
     ///
-    /// Unless a [`policy`](Self::policy) is set, an event gets 30 attempts, up to an hour apart. Unless
+    /// Unless the [`policy`](Self::policy) says otherwise, an event gets 30 attempts, up to an hour apart. Unless
     /// [`dead_letters`](Self::dead_letters) is set, dead letters [stay in the
     /// store](einmal::jobs::Jobs::dead_letters).
     ///
@@ -395,11 +395,10 @@ impl WebhookReceiverBuilder {
         if self.is_shared_across_origins { identify.shared_across_origins() } else { identify }
     }
 
-    /// Returns the configured policy or `default`, with a retention that outlasts the sender's redeliveries unless
-    /// the policy sets one.
+    /// Completes the configured policy with `default`, and with a retention that outlasts the sender's redeliveries.
     fn policy_or(&self, default: Policy) -> Policy {
         self.policy
-            .unwrap_or(default)
+            .map_or(default, |policy| policy.or_defaults(default))
             .or_retention(self.provider.repeats_for.saturating_add(DAY).max(7 * DAY))
     }
 

@@ -286,3 +286,15 @@ fn settings_incompatible_with_accept_mode_are_rejected_at_build() {
     assert_eq!(build(WebhookReceiver::builder(batch_provider(), "e").mode(Mode::Observe)), Err("mode"));
     assert_eq!(build(WebhookReceiver::builder(batch_provider(), "e").max_body(32 << 20)), Err("max_body"));
 }
+
+#[tokio::test]
+async fn event_gets_thirty_attempts_unless_the_policy_sets_a_number() {
+    let policy = einmal::Policy::builder().time_limit(Duration::from_secs(60));
+    for (policy, handled) in [(policy, 1), (policy.max_attempts(5), 0)] {
+        let mut fixture =
+            AcceptFixture::new(batch_provider(), |builder| builder.policy(policy.build().unwrap())).await;
+        fixture.start_worker();
+        assert_eq!(fixture.status(post("/hook", "none", r#"[{"id":1,"fails":6}]"#)).await, 204);
+        assert_eq!(fixture.run_until_empty().await, handled);
+    }
+}

@@ -133,3 +133,15 @@ async fn pointer_to_the_events_may_contain_array_indexes() {
         assert_eq!(fixture.work.effects(), events, "{pointer}");
     }
 }
+
+#[tokio::test]
+async fn time_limit_leaves_the_attempts_and_backoff_of_wait_mode_unchanged() {
+    let policy = einmal::Policy::builder().time_limit(HOUR).build().unwrap();
+    let failing = async |_: Context| Err::<(), _>(Failure::retry("the bank is down"));
+    let receiver = WebhookReceiver::builder(acme(), "payments").policy(policy);
+    let receiver = receiver.build(einmal::MemoryStore::default(), failing).unwrap();
+    let server = serve(Router::new().route_service("/hook", receiver)).await;
+    for _ in 0..7 {
+        assert_eq!(fetch(server, post("/hook", "none", r#"{"id":1}"#)).await.status.as_u16(), 500);
+    }
+}
