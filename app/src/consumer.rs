@@ -118,7 +118,8 @@ impl<K: Source> Consumer<K> {
         self.configure(move |builder| builder.concurrency(handlers))
     }
 
-    /// Sets all limits on what is in flight, including the [concurrency](Self::concurrency).
+    /// Sets all limits on what is in flight. An earlier [`concurrency`](Self::concurrency) remains if
+    /// [`Limits::handlers`] has its default value.
     pub fn limits(self, limits: Limits) -> Self {
         self.configure(move |builder| builder.limits(limits))
     }

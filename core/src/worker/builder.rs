@@ -71,6 +71,32 @@ pub struct Chosen<L> {
     pub worker: WorkerConfig,
     /// The dead-letter destination. With `None`, a message that fails permanently stays unsettled.
     pub letters: Option<L>,
+    pub(crate) explicit: Explicit,
+}
+
+/// The parts of a [`WorkerConfig`] that were set through their own setters.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Explicit {
+    pub(crate) lanes: Option<Lanes>,
+    concurrency: Option<usize>,
+    limits: Option<Limits>,
+    drain: Option<Duration>,
+    stalled_after: Option<Duration>,
+}
+
+impl Explicit {
+    /// Puts the explicit values into those fields of `config` that have their default. Such a field usually comes from
+    /// `..Default::default()`. The lanes are left alone, because their default may be an order that the user needs.
+    fn restore(self, config: &mut WorkerConfig) {
+        fn restore<T: Copy + PartialEq>(field: &mut T, default: T, explicit: Option<T>) {
+            *field = explicit.filter(|_| *field == default).unwrap_or(*field);
+        }
+        let default = WorkerConfig::default();
+        restore(&mut config.limits, default.limits, self.limits);
+        restore(&mut config.limits.handlers, default.limits.handlers, self.concurrency);
+        restore(&mut config.drain, default.drain, self.drain);
+        restore(&mut config.stalled_after, default.stalled_after, self.stalled_after);
+    }
 }
 
 /// Builds the worker of an adapter.
@@ -109,6 +135,7 @@ impl<A: Adapter> WorkerBuilder<A> {
             policy: Policy::default(),
             worker,
             letters: Some(A::Letters::default()),
+            explicit: Explicit::default(),
         };
         Self { adapter, scope: None, chosen }
     }
@@ -156,32 +183,45 @@ impl<A: Adapter> WorkerBuilder<A> {
 
     /// Replaces all settings for ordering and concurrency, including the adapter's own defaults. To change one
     /// setting, use a setter such as [`lanes`](Self::lanes) or [`concurrency`](Self::concurrency).
+    ///
+    /// Except for `lanes`, a field that has its default value does not undo an earlier call of its setter.
     pub fn worker(mut self, worker: WorkerConfig) -> Self {
+        if let Some(earlier) = self.chosen.explicit.lanes.take().filter(|&lanes| lanes != worker.lanes) {
+            tracing::warn!(?earlier, now = ?worker.lanes, "`lanes` has no effect before `worker`: call it afterwards");
+        }
         self.chosen.worker = worker;
+        self.chosen.explicit.restore(&mut self.chosen.worker);
         self
     }
 
     /// Sets which deliveries are processed in order. The default depends on the adapter.
     pub fn lanes(mut self, lanes: Lanes) -> Self {
         self.chosen.worker.lanes = lanes;
+        self.chosen.explicit.lanes = Some(lanes);
         self
     }
 
     /// Sets the maximum number of concurrent handlers. See [`Limits::handlers`].
     pub fn concurrency(mut self, handlers: usize) -> Self {
         self.chosen.worker.limits.handlers = handlers;
+        self.chosen.explicit.concurrency = Some(handlers);
+        self.chosen.explicit.limits.iter_mut().for_each(|limits| limits.handlers = handlers);
         self
     }
 
-    /// Sets all concurrency and memory limits. This replaces an earlier [`concurrency`](Self::concurrency).
+    /// Sets all concurrency and memory limits. An earlier [`concurrency`](Self::concurrency) remains if
+    /// [`Limits::handlers`] has its default value.
     pub fn limits(mut self, limits: Limits) -> Self {
         self.chosen.worker.limits = limits;
+        self.chosen.explicit.limits = Some(limits);
+        self.chosen.explicit.restore(&mut self.chosen.worker);
         self
     }
 
     /// Sets how long running handlers may continue after a shutdown request. See [`WorkerConfig::drain`].
     pub fn drain(mut self, drain: Duration) -> Self {
         self.chosen.worker.drain = drain;
+        self.chosen.explicit.drain = Some(drain);
         self
     }
 
@@ -189,6 +229,7 @@ impl<A: Adapter> WorkerBuilder<A> {
     /// [`WorkerConfig::stalled_after`].
     pub fn stalled_after(mut self, stalled_after: Duration) -> Self {
         self.chosen.worker.stalled_after = stalled_after;
+        self.chosen.explicit.stalled_after = Some(stalled_after);
         self
     }
 
