@@ -225,8 +225,8 @@ impl<A: Adapter> WorkerBuilder<A> {
         self
     }
 
-    /// Sets how long a delivery may be in flight before the worker fails readiness. See
-    /// [`WorkerConfig::stalled_after`].
+    /// Sets how long a delivery may be in flight before the worker fails readiness. The default is three times the
+    /// policy's `time_limit`, and at least 15 min. See [`WorkerConfig::stalled_after`].
     pub fn stalled_after(mut self, stalled_after: Duration) -> Self {
         self.chosen.worker.stalled_after = stalled_after;
         self.chosen.explicit.stalled_after = Some(stalled_after);
@@ -362,6 +362,11 @@ impl<A: Adapter> WorkerBuilder<A> {
             })?,
         };
         chosen.settings = chosen.settings.scope(scope).policy(chosen.policy);
+        let stalled_after = &mut chosen.worker.stalled_after;
+        if chosen.explicit.stalled_after.is_none() && *stalled_after == WorkerConfig::default().stalled_after
+        {
+            *stalled_after = (3 * chosen.policy.time_limit()).max(*stalled_after);
+        }
         let config = chosen.worker;
         adapter.join(chosen, |settings| {
             let idempotent = idempotent(settings)?;
