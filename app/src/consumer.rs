@@ -205,6 +205,14 @@ impl<K: Source> Consumer<K> {
         let Self { source, dead_letters, scope, id_sources, drain, changes } = self;
         source.check()?;
         let (name, is_jobs, hook) = (source.describe(), source.job_queue().is_some(), source.span_fields());
+        if is_jobs && scope.is_some() {
+            tracing::warn!("`scope` has no effect on {name}: enqueue through `Jobs::in_scope` instead");
+        }
+        if is_jobs && !id_sources.is_empty() {
+            tracing::warn!(
+                "`id_at` and `id_header` have no effect on {name}, because each job has its own ID"
+            );
+        }
         let scope = scope.filter(|_| !is_jobs);
         reserve_scope(&mut wiring.scopes, scope.as_deref().unwrap_or(source.scope()))?;
         let drain = drain.unwrap_or(wiring.drain);

@@ -412,6 +412,12 @@ impl Run for RouterRun {
                 format!("is set twice for {twice:?}: remove one of them"),
             ));
         }
+        if self.handlers().any(|handler| handler.batch(&Policy::default()).is_some()) {
+            tracing::warn!(
+                routes = ?self.0.types,
+                "a router forms no batches, so its batch handlers get one message at a time"
+            );
+        }
         self.0.routes.iter().chain([&self.0.fallback]).try_for_each(|route| route.check(policy))
     }
 }

@@ -17,6 +17,7 @@ use crate::flow::writer::WaitLimit;
 use crate::flow::{self, Flow, Handled, Message, Observed, RunPermit};
 use crate::handler::{BatchHandler, BatchTxHandler, Batched, BatchedInTx, Handler, InTx, Run, TxHandler};
 use crate::message::delivery::Delivery;
+use crate::policy::Policy;
 use crate::settings::Settings;
 use crate::store::DedupStore;
 use crate::store::transactional::TransactionalStore;
@@ -149,6 +150,7 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
         let inbox_mode = settings.inbox_mode;
         let mut flow = settings.flow(Arc::<S>::clone(&store))?;
         handler.check(&flow.policy)?;
+        warn_of_unused_batching(&flow, &handler);
         flow.single_write = SingleWrite::new(&flow, inbox_mode, &handler)?;
         Ok(Self { flow: Arc::new(flow), store, handler: Arc::new(handler) })
     }
@@ -188,5 +190,19 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
             }
             Handled::Decided(disposition) => disposition,
         }
+    }
+}
+
+fn warn_of_unused_batching(flow: &Flow, handler: &dyn Run) {
+    let (scope, policy, default) = (&flow.identifier.scope, &flow.policy, Policy::default());
+    let takes_batches = handler.batch(&default).is_some();
+    if policy.batch() != default.batch() && !takes_batches {
+        tracing::warn!(%scope, "`batch` has no effect, because the handler or router takes one message at a time");
+    }
+    if policy.shared_tx() > 1 && (takes_batches || handler.batch(policy).is_none()) {
+        tracing::warn!(
+            %scope,
+            "`shared_tx` has no effect: it needs a transactional handler of single messages, without a router or `prepare`"
+        );
     }
 }

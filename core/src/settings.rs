@@ -59,7 +59,7 @@ pub struct Settings {
     job_queue: Option<QueueName>,
     sources: Option<Sources>,
     spans: Spans,
-    mode: ModeSwitch,
+    pub(crate) mode: ModeSwitch,
     /// Only a worker applies flow control, so only its builder sets this.
     pub(crate) control: ControlSettings,
     pub(crate) inbox_mode: InboxMode,

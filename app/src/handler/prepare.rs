@@ -135,6 +135,10 @@ impl<S: TransactionalStore, H: TwoParts<S>> Run for StepThenTx<S, H> {
             InTx::new(Arc::clone(&self.store), rest).run_within(context, claim, timer).await
         })
     }
+
+    fn commits_on_server(&self) -> bool {
+        self.store.commits_many() && self.store.capabilities().shared
+    }
 }
 
 /// The transactional part of one run, so that it takes the same path as every other [`TxHandler`].

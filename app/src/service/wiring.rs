@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use einmal::outbox::Outbox;
 use einmal::relay::Outgoing;
-use einmal::worker::{Adapter, CircuitBreaker, HealthCell, Summary, WorkerBuilder};
+use einmal::worker::{Adapter, CircuitBreaker, HealthCell, Summary, WorkerBuilder, WorkerConfig};
 use einmal::{DedupStore, Delivery};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
@@ -64,6 +64,13 @@ impl<S: DedupStore> Wiring<S> {
 
     /// Applies the defaults that every worker of a service has.
     pub(crate) fn with_defaults<A: Adapter>(&self, builder: WorkerBuilder<A>) -> WorkerBuilder<A> {
+        let drain = builder.worker_config().drain;
+        if drain != self.drain && drain != WorkerConfig::default().drain {
+            tracing::warn!(
+                ?drain,
+                "a webhook's `drain` has no effect in a service: set `shutdown_timeout` instead"
+            );
+        }
         let builder = builder.drain(self.drain).circuit_breaker(CircuitBreaker::default());
         self.outbox.clone().into_iter().fold(builder, WorkerBuilder::outbox)
     }

@@ -4,11 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::worker::{Limits, WorkerConfig};
-use einmal::{Clock, Context, Failure, MemoryConfig, MemoryStore};
-use einmal_app::{CancellationToken, Job, Jobs, Policy, Service, store};
+use einmal::{Clock, Context, Failure, MemoryConfig, MemoryStore, Mode, SledStore, SledTx};
+use einmal_app::{
+    CancellationToken, Consumer, Job, Jobs, Json, Lanes, Policy, Router, Service, Unknown, axum, handler,
+    store,
+};
 use einmal_testkit::{FaultyStore, ManualClock};
+use tracing::instrument::WithSubscriber;
 
-use crate::common::{Collect, forward, jobs_with};
+use crate::common::{Collect, forward, jobs_with, listener};
+use crate::http::receiver;
 
 #[tokio::test]
 async fn wrapped_store_is_closed() {
@@ -80,4 +85,47 @@ async fn long_job_fails_readiness_only_under_an_explicit_stall_limit() {
 #[tokio::test(start_paused = true)]
 async fn backlog_of_long_jobs_is_not_a_stall() {
     assert!(stays_ready(9, Some(Duration::from_secs(30 * 60))).await);
+}
+
+/// Starts and stops a service, and returns its warnings.
+async fn warnings(add: impl FnOnce(Service<SledStore>, Consumer<Jobs>) -> Service<SledStore>) -> String {
+    let (directory, log) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+    let store = store::sled(directory.path()).await.unwrap();
+    let jobs = Consumer::jobs(&jobs_with(&store, &[]).await);
+    let service = add(Service::new(store), jobs).serve(listener().0, axum::Router::new());
+    let subscriber =
+        tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(log.reopen().unwrap());
+    service.run_until(async {}).with_subscriber(subscriber.finish()).await.unwrap();
+    std::fs::read_to_string(log).unwrap()
+}
+
+#[tokio::test]
+async fn setting_without_effect_is_reported_and_the_service_starts() {
+    async fn one(_: &mut SledTx) {}
+    async fn many(_: Vec<Json<u32>>) {}
+    let shared = Policy::builder().shared_tx(8);
+    let log = warnings(|service, jobs| {
+        let policy = shared.batch(7, Duration::ZERO).build().unwrap();
+        let jobs = jobs.mode(Mode::Observe).lanes(Lanes::Partition).scope("s").id_at("/id").policy(policy);
+        let router = Router::by_topic().route("a", handler(one)).route("b", handler(many));
+        let hook = receiver("a").worker(WorkerConfig { drain: Duration::ZERO, ..WorkerConfig::default() });
+        service.consume(jobs, router.unknown(Unknown::Skip)).accept_webhook("/a", hook, handler(one))
+    })
+    .await;
+    for setting in
+        ["`mode`", "`lanes`", "`scope`", "`id_at`", "`batch`", "`shared_tx`", "`drain`", "no batches"]
+    {
+        assert_eq!(log.matches(setting).count(), 1, "{setting}: {log}");
+    }
+
+    let log = warnings(|service, jobs| {
+        let hook = receiver("a").policy(Policy::builder().batch(7, Duration::ZERO).build().unwrap());
+        service.consume(jobs.policy(shared.build().unwrap()), handler(one)).accept_webhook(
+            "/a",
+            hook,
+            handler(many),
+        )
+    })
+    .await;
+    assert!(!log.contains("no effect"), "{log}");
 }

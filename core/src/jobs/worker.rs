@@ -114,6 +114,14 @@ impl Adapter for Jobs {
         chosen: Chosen<JobLetters>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<JobWorker, InvalidSetting> {
+        let queue = self.name();
+        if !chosen.settings.mode.get().is_enforced() {
+            tracing::warn!(queue, "`mode` has no effect, because jobs are always deduplicated");
+        }
+        let lanes = chosen.worker.lanes;
+        if lanes != Lanes::None && (lanes != Lanes::default() || chosen.explicit.lanes.is_some()) {
+            tracing::warn!(queue, "`lanes` has no effect, because jobs run in no particular order");
+        }
         let settings = chosen
             .settings
             .clock(Arc::clone(&self.shared.store.clock))

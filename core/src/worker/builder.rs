@@ -144,6 +144,12 @@ impl<A: Adapter> WorkerBuilder<A> {
         &self.adapter
     }
 
+    /// For `einmal-app`: returns the ordering and concurrency settings so far.
+    #[doc(hidden)]
+    pub const fn worker_config(&self) -> WorkerConfig {
+        self.chosen.worker
+    }
+
     /// Sets the scope within which a message ID is handled once. The default is the consumer group or the queue.
     pub fn scope(mut self, scope: Scope) -> Self {
         self.scope = Some(scope);

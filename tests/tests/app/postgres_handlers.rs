@@ -159,5 +159,6 @@ async fn single_writes_need_a_transaction_on_every_route_and_none_is_begun_ahead
     assert_eq!(abilities(store, router().route("b", handler(call)).unknown(Unknown::Skip)), (false, false));
     assert_eq!(abilities(store, router().fallback(handler(call))), (false, false));
     assert_eq!(abilities(store, handler(prepared).prepare(step)), (false, false));
+    assert!(handler(prepared).prepare(step).into_run(store).commits_on_server());
     database.remove().await;
 }
