@@ -9,6 +9,7 @@ use einmal::{
 };
 
 use crate::handler::IntoHandler;
+use crate::service::scopes::ScopeUser;
 use crate::service::wiring::Wiring;
 use crate::source::Source;
 
@@ -214,7 +215,7 @@ impl<K: Source> Consumer<K> {
             );
         }
         let scope = scope.filter(|_| !is_jobs);
-        reserve_scope(&mut wiring.scopes, scope.as_deref().unwrap_or(source.scope()))?;
+        let declared_scope = scope.as_deref().unwrap_or(source.scope()).to_owned();
         let drain = drain.unwrap_or(wiring.drain);
         if drain > wiring.drain {
             let problem =
@@ -249,8 +250,10 @@ impl<K: Source> Consumer<K> {
             });
         }
         let builder = changes.into_iter().fold(builder, |builder, change| change(builder));
-        let worker =
-            builder.build_run(wiring.store.clone(), handler.into_run(&wiring.store)).map_err(K::explain)?;
+        let run = handler.into_run(&wiring.store);
+        let user =
+            ScopeUser::consumer(&name, declared_scope, builder.explicit_scope().filter(|_| !is_jobs), &run);
+        let worker = builder.build_run(wiring.store.clone(), run).map_err(K::explain)?;
 
         if !is_jobs && !wiring.store.capabilities().shared {
             tracing::info!(
@@ -258,19 +261,8 @@ impl<K: Source> Consumer<K> {
             );
         }
         let (health, run) = K::start(worker, wiring.stop.clone());
+        wiring.scopes.add(user, &health)?;
         wiring.add_worker(name, health, run);
         Ok(())
     }
-}
-
-fn reserve_scope(scopes: &mut Vec<String>, scope: &str) -> Result<(), InvalidSetting> {
-    if scopes.iter().any(|other| other == scope) {
-        let problem = format!(
-            "{scope:?} is used by two consumers, so a redriven dead letter could reach the wrong handler: give each its \
-             own `scope`, or use one consumer with a router"
-        );
-        return Err(InvalidSetting::new("scope", problem));
-    }
-    scopes.push(scope.to_owned());
-    Ok(())
 }

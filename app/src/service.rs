@@ -13,6 +13,7 @@ mod metrics;
 #[cfg(feature = "ops")]
 mod ops;
 mod runner;
+pub(crate) mod scopes;
 mod signals;
 #[cfg(feature = "opentelemetry")]
 mod traces;

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::Service;
+use super::scopes::ScopeUser;
 use super::wiring::Wiring;
 use crate::handler::IntoHandler;
 use crate::service::failure::without_repeats;
@@ -56,6 +57,9 @@ impl<S: DedupStore + Clone> Service<S> {
     /// gets its response as soon as the event is stored, and a worker runs `handler` afterwards.
     ///
     /// That worker has the service's circuit breaker and drain period.
+    ///
+    /// Receivers with the same provider and endpoint name share one queue. If their handlers differ, the service
+    /// reports that in its health.
     pub fn accept_webhook(
         self,
         path: impl Into<String>,
@@ -64,9 +68,11 @@ impl<S: DedupStore + Clone> Service<S> {
     ) -> Self {
         self.add_webhook(path.into(), receiver, move |receiver, wiring, path| {
             let (store, run) = (wiring.store.clone(), handler.into_run(&wiring.store));
+            let handler = std::any::Any::type_id(&run);
             let (receiver, worker) =
                 receiver.build_accepting_run(store, run, |worker| wiring.with_defaults(worker))?;
             let (health, stop) = (worker.health().clone(), wiring.stop_serving.clone());
+            wiring.scopes.add(ScopeUser::webhook(path, worker.jobs().name(), handler), &health)?;
             let run = async move { Box::pin(worker.run(stop)).await.map_err(without_repeats) };
             wiring.add_worker(format!("the worker of the webhook {path}"), health, run);
             Ok(receiver)

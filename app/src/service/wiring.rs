@@ -11,6 +11,8 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
+use super::scopes::Scopes;
+
 /// The name under which the health of the store is reported.
 pub(super) const STORE: &str = "the store";
 
@@ -38,8 +40,8 @@ pub(crate) struct Wiring<S> {
     pub(crate) stop_serving: CancellationToken,
     pub(crate) parts: Vec<Part>,
     pub(crate) health: Vec<(String, HealthCell)>,
-    /// The scopes of the consumers so far.
-    pub(crate) scopes: Vec<String>,
+    /// The scopes of the workers so far.
+    pub(crate) scopes: Scopes,
     #[cfg(feature = "webhook")]
     pub(crate) webhooks: Vec<(String, einmal_http::webhook::WebhookReceiver)>,
 }
@@ -56,7 +58,7 @@ impl<S: DedupStore> Wiring<S> {
             stop_serving: CancellationToken::new(),
             parts: Vec::new(),
             health: health.into_iter().collect(),
-            scopes: Vec::new(),
+            scopes: Scopes::default(),
             #[cfg(feature = "webhook")]
             webhooks: Vec::new(),
         }

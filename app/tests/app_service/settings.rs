@@ -12,7 +12,7 @@ use einmal_app::{
 use einmal_testkit::{FaultyStore, ManualClock};
 use tracing::instrument::WithSubscriber;
 
-use crate::common::{Collect, forward, jobs_with, listener};
+use crate::common::{Collect, Running, forward, get, jobs_with, listener};
 use crate::http::receiver;
 
 #[tokio::test]
@@ -128,4 +128,21 @@ async fn setting_without_effect_is_reported_and_the_service_starts() {
     })
     .await;
     assert!(!log.contains("no effect"), "{log}");
+}
+
+#[tokio::test]
+async fn webhooks_that_share_a_queue_degrade_the_service_if_their_handlers_differ() {
+    async fn bill() {}
+    async fn ship() {}
+    let (ops, address) = listener();
+    let service = Service::new(MemoryStore::default())
+        .accept_webhook("/old", receiver("moved"), handler(bill))
+        .accept_webhook("/new", receiver("moved"), handler(bill))
+        .accept_webhook("/bill", receiver("shop"), handler(bill))
+        .accept_webhook("/ship", receiver("shop"), handler(ship));
+    let running = Running::start(service.serve(listener().0, axum::Router::new()).serve_ops(ops));
+    let (status, text) = get(address, "/ready").await;
+    assert!(status == 200 && text.contains("the webhook /bill and the webhook /ship share"), "{text}");
+    assert!(!text.contains("/old and"), "{text}");
+    running.stop().await.unwrap();
 }

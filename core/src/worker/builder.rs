@@ -150,6 +150,12 @@ impl<A: Adapter> WorkerBuilder<A> {
         self.chosen.worker
     }
 
+    /// For `einmal-app`: returns what was set with [`scope`](Self::scope).
+    #[doc(hidden)]
+    pub const fn explicit_scope(&self) -> Option<&Scope> {
+        self.scope.as_ref()
+    }
+
     /// Sets the scope within which a message ID is handled once. The default is the consumer group or the queue.
     pub fn scope(mut self, scope: Scope) -> Self {
         self.scope = Some(scope);

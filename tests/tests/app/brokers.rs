@@ -108,3 +108,20 @@ async fn first_run_on_an_existing_queue_stores_its_dead_letter_and_logs_no_other
 async fn first_run_on_a_declared_queue_stores_its_dead_letter_and_logs_no_other_warning() {
     first_run_on_rabbitmq(true).await;
 }
+
+#[tokio::test]
+async fn scope_that_is_shared_through_configure_is_reported() {
+    let Some(url) = address_or_skip(Server::RabbitMq, "scope_that_is_shared") else { return };
+    let (ops, address) = crate::common::listener();
+    let consumer = || {
+        let consumer = RabbitMq::new(&url).queue(unique_name()).declare();
+        consumer.configure(|builder| builder.scope(einmal::Scope::new("ledger").unwrap()))
+    };
+    let service = Service::new(einmal::MemoryStore::default())
+        .consume(consumer(), einmal_app::handler(|| async {}))
+        .consume(consumer(), Plain(forward));
+    let running = Running::start(service.serve_ops(ops));
+    let (_, text) = crate::common::get(address, "/ready").await;
+    assert!(text.contains("share the scope"), "{text}");
+    running.stop().await.unwrap();
+}
