@@ -19,17 +19,19 @@
 //! ```
 #![allow(clippy::panic, reason = "a test fails by panicking")]
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::outbox::Outbox;
 use einmal::relay::Outgoing;
-use einmal::store::queue::{ListKind, QueueName};
+use einmal::store::LocalState;
+use einmal::store::queue::{EntryId, ListKind, QueueName};
 use einmal::{
-    Backoff, DeadLetter, DeadLetterError, DeadLetters, DedupStore, Delivery, Disposition, Idempotent, Later,
-    MemoryStore, Policy, Position, Run, Scope, Settings, Settled,
+    Backoff, DeadLetter, DeadLetterError, DeadLetters, DedupStore, Delivery, Disposition, Idempotent,
+    Identify, InboxMode, Later, MemoryStore, Policy, Position, Run, Scope, Settings, Settled,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -38,6 +40,9 @@ use tokio_util::sync::CancellationToken;
 use crate::handler::IntoHandler;
 
 const BACKOFF: Duration = Duration::from_millis(1);
+
+/// The messages that earlier test runs left in the outbox of a shared store, by the ID of this run and the destination.
+static LEFTOVERS: Mutex<BTreeMap<(u64, String), BTreeSet<EntryId>>> = Mutex::new(BTreeMap::new());
 
 /// What became of one delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +67,8 @@ pub enum Outcome {
 
 /// Delivers messages to a handler through the same claims, retries, transactions and outbox as a worker.
 ///
-/// There is no backoff between attempts. A batch handler receives one message at a time. Every method panics if the
+/// It finds IDs and writes to an inbox as a [`Service`](crate::Service) does, but has no circuit breaker, and no
+/// backoff unless your policy sets one. A batch handler receives one message at a time. Every method panics if the
 /// settings are invalid or the store can't be read.
 ///
 /// ```
@@ -83,6 +89,8 @@ pub enum Outcome {
 #[must_use]
 pub struct Harness<S, R> {
     store: S,
+    /// Identifies this test run on a shared store, whose contents outlive it.
+    run_id: Option<u64>,
     settings: Settings,
     destinations: Vec<String>,
     dead_letters: Recorded,
@@ -99,14 +107,21 @@ impl<R: Run> Harness<MemoryStore, R> {
 }
 
 impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
-    /// Runs a handler on `store`, in the scope `test`. Use an empty store, such as sled in a temporary directory.
+    /// Runs a handler on `store`, in the scope `test`. Open an embedded store in a temporary directory.
+    ///
+    /// A shared store, such as PostgreSQL, need not be empty. Each time you connect, the scope gets a new random
+    /// suffix, and [`sent`](Self::sent) omits the messages from before the first delivery. Harnesses on clones of one
+    /// store see each other's outcomes and messages.
     pub fn with_store(store: S, handler: impl IntoHandler<S, Run = R>) -> Self {
-        let backoff = Backoff { initial: BACKOFF, factor: 1.0, max: BACKOFF };
-        let policy = or_panic(Policy::builder().backoff(backoff).build());
+        let run_id = store.local_state().filter(|_| store.capabilities().shared).map(LocalState::id);
+        let scope = run_id.map_or_else(|| "test".to_owned(), |id| format!("test-{id:016x}"));
         Self {
             handler: Mutex::new(Some(handler.into_run(&store))),
             store,
-            settings: Settings::new(or_panic(Scope::new("test"))).policy(policy),
+            run_id,
+            settings: Settings::new(or_panic(Scope::new(&scope)))
+                .identify(Identify::default().strict_json())
+                .inbox_mode(InboxMode::SingleWrite),
             destinations: Vec::new(),
             dead_letters: Recorded::default(),
             idempotent: OnceLock::new(),
@@ -134,12 +149,15 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
     /// Delivers `payload` as JSON from the queue `test`, with `id` in the header `message-id`.
     pub async fn deliver(&self, id: &str, payload: &(impl Serialize + ?Sized)) -> Outcome {
         let payload = or_panic(serde_json::to_vec(payload));
-        let delivery = Delivery::new(Position::in_queue("test"), Some(payload.into()));
+        // Single writes apply only to messages that have a redelivery flag or an offset.
+        let delivery =
+            Delivery::new(Position::in_queue("test"), Some(payload.into())).with_redelivered(false);
         self.process(&delivery.with_headers(vec![("message-id".into(), Some(id.to_owned().into()))])).await
     }
 
     /// Delivers a message with any topic, headers and payload.
     pub async fn process(&self, delivery: &Delivery) -> Outcome {
+        self.note_leftovers().await;
         match self.idempotent().process(delivery, &CancellationToken::new()).await {
             Disposition::Settle(Settled::Duplicate(_) | Settled::FailedBefore(_)) => Outcome::Duplicate,
             Disposition::Settle(Settled::DeadLettered { .. }) => Outcome::DeadLettered,
@@ -163,32 +181,57 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
 
     /// Returns the messages that are stored for `destination`, with their keys and headers.
     pub async fn sent_messages(&self, destination: &str) -> Vec<Outgoing> {
-        let queue = or_panic(self.store.queue().ok_or("the store has no outbox"));
-        let (name, mut entries, mut after) = (or_panic(QueueName::new(destination)), Vec::new(), None);
-        loop {
-            let page = or_panic(queue.list(&name, ListKind::Waiting, after, 100).await);
-            entries.extend(page.entries);
-            after = page.next;
-            if after.is_none() {
-                entries.sort_by_key(|entry| entry.number);
-                return entries.iter().filter_map(Outgoing::from_listed).collect();
-            }
+        let mut messages = or_panic(self.stored_messages(destination).await);
+        if let Some(run_id) = self.run_id
+            && let Some(leftovers) = lock(&LEFTOVERS).get(&(run_id, destination.to_owned()))
+        {
+            messages.retain(|message| !leftovers.contains(&message.id()));
         }
+        messages
     }
 
     /// Returns the dead letters so far, each with its reason and the handler's last error.
     #[must_use]
     pub fn dead_letters(&self) -> Vec<DeadLetter> {
-        self.dead_letters.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.dead_letters.0).clone()
+    }
+
+    async fn stored_messages(&self, destination: &str) -> anyhow::Result<Vec<Outgoing>> {
+        let queue = self.store.queue().ok_or_else(|| anyhow::anyhow!("the store has no outbox"))?;
+        let (name, mut entries, mut after) = (QueueName::new(destination)?, Vec::new(), None);
+        loop {
+            let page = queue.list(&name, ListKind::Waiting, after, 100).await?;
+            entries.extend(page.entries);
+            after = page.next;
+            if after.is_none() {
+                entries.sort_by_key(|entry| entry.number);
+                return Ok(entries.iter().filter_map(Outgoing::from_listed).collect());
+            }
+        }
+    }
+
+    async fn note_leftovers(&self) {
+        let Some(run_id) = self.run_id else { return };
+        for destination in &self.destinations {
+            let key = (run_id, destination.clone());
+            let is_noted = lock(&LEFTOVERS).contains_key(&key);
+            // A test may begin with a store outage, which its delivery reports.
+            if !is_noted && let Ok(messages) = self.stored_messages(destination).await {
+                lock(&LEFTOVERS).entry(key).or_insert_with(|| messages.iter().map(Outgoing::id).collect());
+            }
+        }
     }
 
     fn idempotent(&self) -> &Idempotent<S, R> {
         self.idempotent.get_or_init(|| {
-            let mut settings = self.settings.clone().dead_letters(self.dead_letters.clone());
+            let backoff = Backoff { initial: BACKOFF, factor: 1.0, max: BACKOFF };
+            let defaults = or_panic(Policy::builder().backoff(backoff).build());
+            let mut settings =
+                self.settings.clone().or_policy(defaults).dead_letters(self.dead_letters.clone());
             if !self.destinations.is_empty() {
                 settings = settings.outbox(Outbox::new(&self.destinations));
             }
-            let handler = self.handler.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let handler = lock(&self.handler).take();
             let handler = or_panic(handler.ok_or("its settings are invalid"));
             or_panic(Idempotent::from_run(self.store.clone(), handler, settings))
         })
@@ -201,6 +244,10 @@ impl<S, R> fmt::Debug for Harness<S, R> {
     }
 }
 
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 fn or_panic<T>(result: Result<T, impl fmt::Display>) -> T {
     result.unwrap_or_else(|error| panic!("the test harness failed: {error}"))
 }
@@ -211,7 +258,7 @@ struct Recorded(Arc<Mutex<Vec<DeadLetter>>>);
 #[async_trait]
 impl DeadLetters for Recorded {
     async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(dead_letter);
+        lock(&self.0).push(dead_letter);
         Ok(())
     }
 }

@@ -143,6 +143,13 @@ impl Settings {
         self
     }
 
+    /// For adapters: completes the policy with [`Policy::or_defaults`].
+    #[doc(hidden)]
+    pub const fn or_policy(mut self, defaults: Policy) -> Self {
+        self.policy = self.policy.or_defaults(defaults);
+        self
+    }
+
     /// Sets the dead-letter queue. Without one, a message that fails permanently stays unsettled, with its
     /// dead letter pending.
     pub fn dead_letters(mut self, dead_letters: impl DeadLetters) -> Self {

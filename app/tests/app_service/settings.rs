@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use einmal::worker::{Limits, WorkerConfig};
 use einmal::{Clock, Context, Failure, MemoryConfig, MemoryStore, Mode, SledStore, SledTx};
+use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{
     CancellationToken, Consumer, Job, Jobs, Json, Lanes, Policy, Router, Service, Unknown, axum, handler,
     store,
@@ -145,4 +146,14 @@ async fn webhooks_that_share_a_queue_degrade_the_service_if_their_handlers_diffe
     assert!(status == 200 && text.contains("the webhook /bill and the webhook /ship share"), "{text}");
     assert!(!text.contains("/old and"), "{text}");
     running.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn policy_without_a_backoff_adds_none_to_the_harness() {
+    let policy = Policy::builder().max_attempts(3).build().unwrap();
+    let failing = handler(|| async { Err::<(), _>(Failure::retry("the bank is down")) });
+    let test = Harness::new(failing).settings(|settings| settings.policy(policy));
+    for expected in [Outcome::Retry, Outcome::Retry, Outcome::DeadLettered] {
+        assert_eq!(test.deliver("a", &1).await, expected);
+    }
 }

@@ -37,6 +37,7 @@ pub struct LocalState(Arc<State>);
 
 #[derive(Default)]
 struct State {
+    id: std::sync::OnceLock<u64>,
     keys: Keys,
     maintenance: Maintenance,
     writes: Arc<writes::PendingWrites>,
@@ -51,6 +52,13 @@ impl LocalState {
     #[must_use]
     pub fn health(&self) -> &HealthCell {
         &self.0.health
+    }
+
+    /// For `einmal-app`: returns a random number that is the same for all clones of an opened store.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        *self.0.id.get_or_init(rand::random)
     }
 
     pub(crate) fn origins(&self) -> &Registry {

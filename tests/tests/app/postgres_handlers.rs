@@ -20,6 +20,7 @@ const DEADLOCK: &str = "DO $$ BEGIN RAISE EXCEPTION 'deadlock detected' USING ER
 /// A schema of its own with a store, and a pool of one connection.
 struct Database {
     schema: String,
+    config: PostgresConfig,
     store: PostgresStore,
     pool: PgPool,
 }
@@ -35,7 +36,12 @@ impl Database {
         );
         pool.execute(tables.as_str()).await.unwrap();
         let config = PostgresConfig::builder(address).schema(&schema).build().unwrap();
-        Some(Self { schema, store: PostgresStore::migrate_and_connect(config).await.unwrap(), pool })
+        Some(Self {
+            schema,
+            store: PostgresStore::migrate_and_connect(config.clone()).await.unwrap(),
+            config,
+            pool,
+        })
     }
 
     async fn inbox(&self) -> Inbox<PgPool> {
@@ -160,5 +166,36 @@ async fn single_writes_need_a_transaction_on_every_route_and_none_is_begun_ahead
     assert_eq!(abilities(store, router().fallback(handler(call))), (false, false));
     assert_eq!(abilities(store, handler(prepared).prepare(step)), (false, false));
     assert!(handler(prepared).prepare(step).into_run(store).commits_on_server());
+    database.remove().await;
+}
+
+#[tokio::test]
+async fn harness_uses_single_writes_as_a_service_does() {
+    async fn check(context: einmal::Context, State(store): State<PostgresStore>, _: &mut PostgresTx) {
+        let record = einmal::DedupStore::get(&store, context.key()).await.unwrap();
+        assert!(record.is_none(), "a claim was committed first");
+    }
+    let Some(database) = Database::new("harness_uses_single_writes").await else { return };
+    let test = Harness::with_store(database.store.clone(), handler(check).with_state(database.store.clone()));
+    assert_eq!(test.deliver("a", &1).await, Outcome::Handled);
+    assert_eq!(test.deliver("a", &1).await, Outcome::Duplicate);
+    database.remove().await;
+}
+
+#[tokio::test]
+async fn harness_passes_twice_on_one_database() {
+    async fn send(out: Sender, _: &mut PostgresTx) -> anyhow::Result<()> {
+        out.send(Message::to("receipts").json(&1)?)?;
+        Ok(())
+    }
+    let Some(database) = Database::new("harness_passes_twice").await else { return };
+    for _ in 0..2 {
+        let store = PostgresStore::migrate_and_connect(database.config.clone()).await.unwrap();
+        for expected in [Outcome::Handled, Outcome::Duplicate] {
+            let test = Harness::with_store(store.clone(), handler(send)).destination("receipts");
+            assert_eq!(test.deliver("a", &1).await, expected);
+            assert_eq!(test.sent::<i64>("receipts").await, [1]);
+        }
+    }
     database.remove().await;
 }
