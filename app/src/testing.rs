@@ -55,6 +55,7 @@ pub enum Outcome {
     /// The message was skipped without an outcome.
     Skipped,
     /// The handler failed, and an attempt was counted. Deliver the message again for the next attempt.
+    /// [`Harness::last_error`] has the cause.
     Retry,
     /// The message has to wait, and no attempt was counted: it snoozed, a dependency is unavailable, or its retry is
     /// not due yet.
@@ -94,6 +95,7 @@ pub struct Harness<S, R> {
     settings: Settings,
     destinations: Vec<String>,
     dead_letters: Recorded,
+    last_error: Mutex<Option<String>>,
     /// The handler, until the first delivery has fixed the settings.
     handler: Mutex<Option<R>>,
     idempotent: OnceLock<Idempotent<S, R>>,
@@ -124,6 +126,7 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
                 .inbox_mode(InboxMode::SingleWrite),
             destinations: Vec::new(),
             dead_letters: Recorded::default(),
+            last_error: Mutex::default(),
             idempotent: OnceLock::new(),
         }
     }
@@ -158,7 +161,10 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
     /// Delivers a message with any topic, headers and payload.
     pub async fn process(&self, delivery: &Delivery) -> Outcome {
         self.note_leftovers().await;
-        match self.idempotent().process(delivery, &CancellationToken::new()).await {
+        let disposition = self.idempotent().process(delivery, &CancellationToken::new()).await;
+        let error = self.idempotent().take_latest_error();
+        *lock(&self.last_error) = error.inspect(|error| eprintln!("the attempt failed: {error}"));
+        match disposition {
             Disposition::Settle(Settled::Duplicate(_) | Settled::FailedBefore(_)) => Outcome::Duplicate,
             Disposition::Settle(Settled::DeadLettered { .. }) => Outcome::DeadLettered,
             Disposition::Settle(Settled::Ignored) => Outcome::Skipped,
@@ -171,6 +177,13 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
             Disposition::Later { .. } => Outcome::Postponed,
             Disposition::Unsettled(cause) => Outcome::Unsettled(cause.to_string()),
         }
+    }
+
+    /// Returns the error and its causes if the latest delivery ended in a failed attempt. The error is also printed,
+    /// so that it appears in the output of a failing test.
+    #[must_use]
+    pub fn last_error(&self) -> Option<String> {
+        lock(&self.last_error).clone()
     }
 
     /// Returns the JSON payloads that are stored for `destination`.

@@ -138,6 +138,13 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         Arc::clone(&self.flow.unusable)
     }
 
+    /// For `einmal-app`: returns the error of the latest attempt that has failed since the previous call.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn take_latest_error(&self) -> Option<String> {
+        self.flow.dead_letters.take_latest_error()
+    }
+
     /// Returns the counters of [`Observe`](crate::Mode::Observe) mode.
     #[must_use]
     pub fn observed(&self) -> Observed {

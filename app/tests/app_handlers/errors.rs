@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use einmal::{StoreError, StoreErrorKind};
 use einmal_app::testing::{Harness, Outcome};
-use einmal_app::{Failure, HandlerError, ResultExt, handler};
+use einmal_app::{Failure, HandlerError, Json, ResultExt, handler};
 
 use crate::common::dead_letter;
 
@@ -95,4 +95,21 @@ async fn classifier_sees_every_cause_of_a_retry_and_no_marked_error() {
         let test = Harness::new(handler(move || async move { body() }).classify(reject_io));
         assert_eq!(test.deliver("a", &1).await, expected);
     }
+}
+
+#[tokio::test]
+async fn harness_shows_the_error_of_the_latest_attempt() {
+    async fn charge(Json(cents): Json<i64>) -> anyhow::Result<()> {
+        assert!(cents != 0, "no amount");
+        if cents < 0 { Err(anyhow::anyhow!("refused").context("charging")) } else { Ok(()) }
+    }
+    let test = Harness::new(handler(charge));
+    for (cents, error) in
+        [(-1, Some("charging: refused")), (0, Some("the handler panicked: no amount")), (1, None)]
+    {
+        test.deliver(&cents.to_string(), &cents).await;
+        assert_eq!(test.last_error().as_deref(), error);
+    }
+    assert_eq!(test.deliver("text", "text").await, Outcome::DeadLettered);
+    assert!(test.last_error().is_some());
 }

@@ -107,6 +107,10 @@ impl Publisher {
         self.failed_attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) fn take_latest_error(&self) -> Option<String> {
+        self.failed_attempts().latest.take()
+    }
+
     /// Remembers the `error` of the attempt under `claim`.
     pub(super) fn note_attempt(&self, claim: &Claim, error: ErrorChain, at: Timestamp) {
         if !error.parts.is_empty() {

@@ -26,6 +26,8 @@ pub(super) struct FailedAttempts {
     recent: HashMap<Operation, Vec<FailedAttempt>>,
     recent_bytes: usize,
     older: HashMap<Operation, Vec<FailedAttempt>>,
+    /// The error of the latest attempt of any operation.
+    pub(super) latest: Option<String>,
 }
 
 impl FailedAttempts {
@@ -40,6 +42,7 @@ impl FailedAttempts {
             shorten(&mut previous.chain, MAX_EARLIER_LEN);
         }
         shorten(&mut failed.chain, MAX_LAST_LEN);
+        self.latest = Some(failed.chain.join(": "));
         attempts.push(failed);
         if self.recent_bytes >= MAX_RECENT_BYTES {
             (self.older, self.recent_bytes) = (std::mem::take(&mut self.recent), 0);
