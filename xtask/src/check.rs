@@ -28,7 +28,7 @@ const STEPS: &[Step] = &[
     ("format", format),
     ("format of the benchmarks", bench::format),
     ("file length", length::run),
-    ("the dependencies of core and the quickstart", graph::run),
+    ("the dependencies of core, the quickstart and `cargo test`", graph::run),
     ("core's layers", layers::run),
     ("the adapters' features", features::run),
     ("build profiles", profiles::run),

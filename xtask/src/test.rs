@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use einmal_services::Service;
 use einmal_services::postgres::{BIN, Cluster, Programs};
 use einmal_services::redis::Flavour;
@@ -29,6 +29,12 @@ pub(crate) struct Args {
     /// second build of librdkafka. Those tests always run if services are required.
     #[arg(long)]
     services: bool,
+    /// Leave out what plain `cargo test` runs.
+    #[arg(long)]
+    servers_only: bool,
+    /// Also repeat the PostgreSQL store's tests on PostgreSQL 18. Use it when you change that store.
+    #[arg(long)]
+    all_versions: bool,
     /// Also run the benchmarks' own tests, which need a second build of nearly everything.
     #[arg(long)]
     benches: bool,
@@ -43,6 +49,13 @@ pub(crate) struct Args {
 /// The services that the tests use. They are found, or else installed and started, before the tests run.
 pub(crate) const NEEDED_SERVICES: &[Service] =
     &[Service::Kafka, Service::RabbitMq, Service::Postgres, Service::Sqs];
+
+/// The packages that plain `cargo test` tests. `cargo xtask check` compares this list with the root manifest.
+pub(crate) const DEFAULT_MEMBERS: [&str; 6] =
+    ["einmal", "einmal-admin", APP, "einmal-http", "einmal-local-tests", "einmal-testkit"];
+
+/// The only default member with doc tests that need a broker's client, which plain `cargo test` does not build.
+const APP: &str = "einmal-app";
 
 /// All optional features of the clients. Some of them build C libraries.
 pub(crate) const ALL_CLIENT_FEATURES: &str =
@@ -61,10 +74,14 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let named_postgres = std::env::var_os("EINMAL_POSTGRES_18").map(PathBuf::from);
     let postgres_18 = scratch.path().join("postgres-18");
     if !args.no_install {
-        let is_wanted = args.tests_all_features() && args.filter.is_empty() && named_postgres.is_none();
+        let is_wanted = args.all_versions && named_postgres.is_none();
         setup::run(root, is_wanted.then_some(&postgres_18))?;
     }
     let postgres_18 = named_postgres.or_else(|| Some(postgres_18.join("bin")).filter(|bin| bin.is_dir()));
+    ensure!(
+        postgres_18.is_some() || !args.all_versions,
+        "--all-versions needs PostgreSQL 18: let micromamba install it, or set EINMAL_POSTGRES_18 to its `bin` folder"
+    );
     let skips = Skips::begin(root, setup::exemptions(), are_required() || !args.no_install)?;
     let needed = if args.services { &Service::ALL } else { NEEDED_SERVICES };
     let mut session = Session::for_tests(root, needed, !args.no_install)?;
@@ -82,7 +99,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     };
     let workspace_tests = |arguments: &[&str]| {
         let mut command = runner.command(root);
-        command.arg("--workspace").args(arguments);
+        command.args(args.packages()).args(arguments);
         configure(command)
     };
     timed("build", || run_command(cargo_test(root, args).arg("--no-run")))?;
@@ -108,7 +125,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
         tests = tests.and(captured.show("tests of librdkafka without TLS, SASL and zstd"));
     }
     interrupt::check()?;
-    if let Some(bin) = postgres_18.filter(|_| args.filter.is_empty()) {
+    if let Some(bin) = postgres_18.filter(|_| args.all_versions) {
         tests = tests.and(timed("tests on PostgreSQL 18", || on_other_postgres(root, args, &skips, &bin)));
     }
     // Print these before the doc tests' output, so that a successful run ends with cargo's own summary.
@@ -135,7 +152,18 @@ pub(crate) fn fetch_redis_servers() -> Result<()> {
         .try_for_each(|mut install| run_command(&mut install))
 }
 
+fn exclude(package: &str) -> String {
+    format!("--exclude={package}")
+}
+
 impl Args {
+    /// Returns the arguments that select the packages. All steps use them, because they decide the features of the
+    /// dependencies, and other features would cause another build.
+    fn packages(&self) -> impl Iterator<Item = String> {
+        let excluded = DEFAULT_MEMBERS.into_iter().filter(|_| self.servers_only).map(exclude);
+        std::iter::once("--workspace".to_owned()).chain(excluded)
+    }
+
     fn tests_all_features(&self) -> bool {
         self.services || are_required()
     }
@@ -153,7 +181,7 @@ impl Args {
 /// Returns a `cargo test` command with this task's features and optimisations, so that both share one build.
 pub(crate) fn cargo_test(root: &Path, args: &Args) -> Command {
     let mut command = cargo(root);
-    command.args(["test", "--workspace"]).args(args.features());
+    command.arg("test").args(args.packages()).args(args.features());
     if args.release {
         command.arg("--release");
     } else if std::env::var_os(WRAPPER_VARIABLE).is_none() {
@@ -172,20 +200,31 @@ fn on_other_postgres(root: &Path, args: &Args, skips: &Skips, bin: &Path) -> Res
     )?;
     server.start(&["max_connections=500"])?;
     let mut command = Runner::find(root).command(root);
-    command.args(["--workspace", "--test", "store"]).args(args.features());
+    command.args(args.packages()).args(["--test", "store"]).args(args.features());
     skips.set_env(&mut command).env(Service::Postgres.variable(), server.address()).env(BIN, bin);
     run_command(args.add_to(command).args(["--skip", "language::"]))
 }
 
 fn doc_tests(root: &Path, args: &Args) -> Command {
     let mut command = cargo(root);
-    command.args(["test", "--workspace", "--doc", "--no-fail-fast", "--quiet"]).args(args.features());
+    command.arg("test").args(args.packages().filter(|argument| *argument != exclude(APP)));
+    command.args(["--doc", "--no-fail-fast", "--quiet"]).args(args.features());
     args.add_to(command)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn servers_only_leaves_out_the_default_members_except_for_the_doc_tests_of_app() {
+        let (root, args) = (Path::new("/"), Args { servers_only: true, ..Args::default() });
+        for member in DEFAULT_MEMBERS {
+            let excludes = |command: Command| command.get_args().any(|word| word == exclude(member).as_str());
+            assert!(excludes(cargo_test(root, &args)) && !excludes(cargo_test(root, &Args::default())));
+            assert_eq!(excludes(doc_tests(root, &args)), member != APP);
+        }
+    }
 
     #[test]
     fn filters_go_to_the_test_binaries() {

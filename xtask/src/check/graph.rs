@@ -1,5 +1,5 @@
-//! Checks that `core` does not depend on any broker client, HTTP crate or SQL crate, and that the quickstart builds no
-//! client that it does not use.
+//! Checks that `core` does not depend on any broker client, HTTP crate or SQL crate, and that the quickstart and plain
+//! `cargo test` build no client that they do not use.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,6 +7,7 @@ use std::path::Path;
 use anyhow::{Result, bail};
 
 use crate::command::{capture, cargo};
+use crate::test::DEFAULT_MEMBERS;
 
 /// The crates that `core` must not depend on. Names are compared exactly, not by prefix.
 const FORBIDDEN: &[&str] = &[
@@ -89,7 +90,22 @@ pub(super) fn run(root: &Path) -> Result<()> {
     if !found.is_empty() {
         bail!("core depends on {}", found.join(", "));
     }
-    check_quickstart(root)
+    check_quickstart(root)?;
+    // Without a package, `cargo tree` shows the default members, including their dev-dependencies.
+    let members = capture(cargo(root).args(["tree", "--depth", "0", "--prefix", "none"]))?;
+    check_default_members(&members, &capture(cargo(root).args(["tree", "--prefix", "none"]))?)
+}
+
+fn check_default_members(members: &str, tree: &str) -> Result<()> {
+    let members = names(members);
+    if members != BTreeSet::from(DEFAULT_MEMBERS) {
+        bail!("the default members are {members:?}: update DEFAULT_MEMBERS in xtask/src/test.rs");
+    }
+    let is_slow = |name: &&str| name.starts_with("aws-") || ["rdkafka-sys", "openssl-sys"].contains(name);
+    if let Some(name) = names(tree).into_iter().find(is_slow) {
+        bail!("plain `cargo test` builds {name}: move the tests that need it to einmal-tests");
+    }
+    Ok(())
 }
 
 fn check_quickstart(root: &Path) -> Result<()> {
@@ -127,6 +143,16 @@ bytes v1.12.2 (*)
     fn crate_names_are_parsed_from_cargo_tree() {
         let expected = BTreeSet::from(["einmal", "async-trait", "bytes", "sled"]);
         assert_eq!(names(TREE), expected);
+    }
+
+    #[test]
+    fn default_members_must_be_listed_and_build_no_slow_client() {
+        let members = DEFAULT_MEMBERS.join("\n");
+        assert!(check_default_members(&members, TREE).is_ok());
+        assert!(check_default_members("einmal v0.1.0", TREE).is_err());
+        for client in ["rdkafka-sys", "aws-sdk-sqs"] {
+            assert!(check_default_members(&members, &format!("{TREE}{client} v1.0.0")).is_err());
+        }
     }
 
     #[test]
