@@ -60,7 +60,7 @@ fn child(role: &str, path: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     // Test names do not include the crate name, so strip it from the module path.
     let test = concat!(module_path!(), "::child_process").split_once("::").unwrap().1;
-    command.args(["--exact", test, "--nocapture"]).env(ROLE_VAR, role).env(PATH_VAR, path);
+    command.args(["--ignored", "--exact", test, "--nocapture"]).env(ROLE_VAR, role).env(PATH_VAR, path);
     command.stdout(Stdio::piped()).stderr(Stdio::null());
     command
 }
@@ -97,9 +97,9 @@ fn acknowledge(detail: &str) {
     out.flush().unwrap();
 }
 
-/// The entry point of the child process. In a normal test run the environment variables are unset, and it does
-/// nothing.
+/// The entry point of the child process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "not a test: other tests start it as a child process"]
 async fn child_process() {
     let (Ok(role), Ok(path)) = (std::env::var(ROLE_VAR), std::env::var(PATH_VAR)) else { return };
     println!();

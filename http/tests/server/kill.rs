@@ -17,9 +17,9 @@ use tokio::net::TcpStream;
 /// The first request with this key aborts the server process.
 const CRASH_KEY: &str = "dies";
 
-/// The server that the other tests start in a child process. It appends one line to a file per effect. In a normal
-/// test run it does nothing.
+/// The server that the other tests start in a child process. It appends one line to a file per effect.
 #[tokio::test]
+#[ignore = "not a test: other tests start it as a child process"]
 async fn server() {
     let Some(directory) = &process::directory() else { return };
     let store = SledStore::open(SledConfig::new(directory.join("store")).unwrap()).await.unwrap();

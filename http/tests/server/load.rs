@@ -24,8 +24,9 @@ async fn open(directory: &Path) -> SledStore {
     SledStore::open(SledConfig::new(directory.join("store")).unwrap()).await.unwrap()
 }
 
-/// The server that the load test starts in a child process. In a normal test run it does nothing.
+/// The server that the load test starts in a child process.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "not a test: other tests start it as a child process"]
 async fn server() {
     let Some(directory) = &process::directory() else { return };
     let layer = IdempotencyLayer::builder_in_tx(open(directory).await).unscoped();

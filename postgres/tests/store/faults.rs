@@ -46,7 +46,7 @@ fn delivery(id: &str) -> Delivery {
 fn child(schema: &Schema, task: &str) -> Child {
     let mut command = Command::new(env::current_exe().unwrap());
     command
-        .args(["--exact", &format!("faults::{task}"), "--nocapture"])
+        .args(["--ignored", "--exact", &format!("faults::{task}"), "--nocapture"])
         .env(CHILD_ENV, format!("{} {}", schema.sql("@"), schema.address()));
     command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap()
 }
@@ -62,6 +62,7 @@ async fn child_store() -> Option<(PostgresStore, String)> {
 /// The body of a child process. It completes every key that it acquires, and records each run outside the store's
 /// transactions.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "not a test: other tests start it as a child process"]
 async fn claimer() {
     let Some((store, schema)) = child_store().await else { return };
     let (record_runs, address) =
@@ -129,6 +130,7 @@ async fn duplicate_claim_leaves_the_handler_transaction_usable() {
 
 /// The body of a child process. It writes a row, prints that it did, and never commits.
 #[tokio::test]
+#[ignore = "not a test: other tests start it as a child process"]
 async fn writer() {
     let Some((store, schema)) = child_store().await else { return };
     let held = acquire(&store, "m").await;

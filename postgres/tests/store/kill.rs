@@ -16,8 +16,9 @@ const KILLS: usize = 20;
 /// The environment variable that passes the schema and address to a child process.
 const CHILD_ENV: &str = "EINMAL_KILLED_WORKER";
 
-/// The body of a child process, which books every ID through the inbox. As an ordinary test it does nothing.
+/// The body of a child process, which books every ID through the inbox.
 #[tokio::test]
+#[ignore = "not a test: other tests start it as a child process"]
 async fn worker() {
     let Ok(target) = env::var(CHILD_ENV) else { return };
     let (schema, address) = target.split_once(' ').unwrap();
@@ -68,7 +69,7 @@ async fn worker() {
 fn start(schema: &Schema) -> Child {
     let target = format!("{} {}", schema.sql("@"), schema.address());
     let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["--exact", "kill::worker"]).env(CHILD_ENV, target);
+    command.args(["--ignored", "--exact", "kill::worker"]).env(CHILD_ENV, target);
     command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
 

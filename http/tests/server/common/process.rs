@@ -24,7 +24,10 @@ pub async fn serve(router: Router) {
 /// Starts the test named `test` in a child process, and waits for the address that it prints.
 pub fn start(test: &str, directory: &Path) -> (Child, SocketAddr) {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", test, "--nocapture"]).env(DIRECTORY, directory).stdout(Stdio::piped());
+    command
+        .args(["--ignored", "--exact", test, "--nocapture"])
+        .env(DIRECTORY, directory)
+        .stdout(Stdio::piped());
     let mut child = command.spawn().unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let address =
