@@ -32,7 +32,7 @@
 //!     }
 //! }
 //!
-//! einmal_testkit::conformance!(Memory::default());
+//! einmal_testkit::conformance!(Memory::default(), without = [durability, sharing, step_wall, hold_sync, damage]);
 //! ```
 #![allow(
     clippy::unwrap_used,
@@ -59,6 +59,7 @@ pub mod interruption;
 pub mod isolation;
 mod list;
 pub mod operator;
+mod optional;
 pub mod queue;
 pub mod records;
 pub mod release;
@@ -71,4 +72,6 @@ pub use crate::released_names::case_name;
 pub use crate::released_names::test_name;
 pub use harness::{Bounds, Harness};
 pub use list::{Case, cases};
+#[doc(hidden)]
+pub use optional::applies;
 pub use run::{block_on, failing};

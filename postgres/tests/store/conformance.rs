@@ -19,10 +19,13 @@ async fn single_writes_conform_at_every_isolation_level<D: Driver>() {
     }
 }
 
-einmal_testkit::conformance!({
-    let test = std::thread::current().name().unwrap_or("conformance").to_owned();
-    if address_or_skip(Service::Postgres, &test).is_none() {
-        return;
-    }
-    crate::common::PostgresHarness::default()
-});
+einmal_testkit::conformance!(
+    {
+        let test = std::thread::current().name().unwrap_or("conformance").to_owned();
+        if address_or_skip(Service::Postgres, &test).is_none() {
+            return;
+        }
+        crate::common::PostgresHarness::default()
+    },
+    without = [step_wall, hold_sync]
+);

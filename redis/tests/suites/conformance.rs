@@ -70,16 +70,22 @@ macro_rules! suites {
         mod $name {
             use super::{Flavour, RedisHarness};
 
-            einmal_testkit::conformance!(if let Some(harness) = RedisHarness::new($flavour) {
-                harness
-            } else {
-                return;
-            });
-            einmal_testkit::queue_conformance!(if let Some(harness) = RedisHarness::new($flavour) {
-                harness
-            } else {
-                return;
-            });
+            einmal_testkit::conformance!(
+                if let Some(harness) = RedisHarness::new($flavour) {
+                    harness
+                } else {
+                    return;
+                },
+                without = [key_counts, step_wall, hold_sync]
+            );
+            einmal_testkit::queue_conformance!(
+                if let Some(harness) = RedisHarness::new($flavour) {
+                    harness
+                } else {
+                    return;
+                },
+                without = [key_counts]
+            );
         }
     };
 }

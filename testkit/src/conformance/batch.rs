@@ -6,6 +6,7 @@ use einmal::{DedupStore, StoreErrorKind};
 
 use super::Harness;
 use super::fixture::*;
+use crate::conformance::optional::not_applicable;
 #[doc(hidden)]
 pub use crate::released_names::batch::*;
 
@@ -176,7 +177,7 @@ pub async fn undecodable_record_fails_only_its_own_key<H: Harness>(harness: &H) 
     test.run_to_completion("bad", "r").await;
     test.run_to_completion("good", "r").await;
     if !harness.damage(&test.store, &key("scope", "bad")).await {
-        return;
+        return not_applicable();
     }
     for round in 0..2 {
         let id = |name: &str| format!("{name} {round}");

@@ -5,6 +5,7 @@ use einmal::{DedupStore, DedupStoreExt, StoreErrorKind};
 
 use super::fixture::*;
 use super::{Bounds, Harness};
+use crate::conformance::optional::not_applicable;
 #[doc(hidden)]
 pub use crate::released_names::bounds::*;
 
@@ -18,7 +19,7 @@ async fn assert_full<H: Harness>(test: &Fixture<'_, H>, scope: &str, id: &str, l
 /// A full store refuses new keys, keeps serving its existing keys, and evicts none of them.
 pub async fn full_store_refuses_only_new_keys<H: Harness>(harness: &H) {
     let bounds = Bounds { max_keys: 4, ..Bounds::default() };
-    let Some(test) = Fixture::open_if_bounded(harness, bounds).await else { return };
+    let Some(test) = Fixture::open_if_bounded(harness, bounds).await else { return not_applicable() };
     test.run_to_completion("completed", "r").await;
     let pending = test.run_to_pending_dead_letter("pending").await;
     let live = test.start("live").await;
@@ -45,7 +46,7 @@ pub async fn full_store_refuses_only_new_keys<H: Harness>(harness: &H) {
 /// In a batch, a full store refuses only the new keys.
 pub async fn full_store_serves_existing_keys_in_a_batch<H: Harness>(harness: &H) {
     let bounds = Bounds { max_keys: 2, ..Bounds::default() };
-    let Some(test) = Fixture::open_if_bounded(harness, bounds).await else { return };
+    let Some(test) = Fixture::open_if_bounded(harness, bounds).await else { return not_applicable() };
     test.run_to_completion("done", "r").await;
     let batch = ["new", "one too many", "done", "new"].map(|id| test.request(id)).to_vec();
     let [new, refused, done, again] = test.store.claim_many(batch).await.try_into().unwrap();
@@ -58,7 +59,7 @@ pub async fn full_store_serves_existing_keys_in_a_batch<H: Harness>(harness: &H)
 /// A full scope refuses only its own new keys, so it cannot block other scopes.
 pub async fn full_scope_does_not_affect_other_scopes<H: Harness>(harness: &H) {
     let bounds = Bounds { max_keys_per_scope: 2, ..Bounds::default() };
-    let Some(test) = Fixture::open_if_bounded(harness, bounds).await else { return };
+    let Some(test) = Fixture::open_if_bounded(harness, bounds).await else { return not_applicable() };
     let claim = expect_acquired(test.send_claim(test.request_in("full", "1")).await);
     expect_acquired(test.send_claim(test.request_in("full", "2")).await);
     assert_full(&test, "full", "3", 2).await;
@@ -77,7 +78,7 @@ pub async fn full_scope_does_not_affect_other_scopes<H: Harness>(harness: &H) {
 /// have many records that expired earlier.
 pub async fn full_scope_purges_its_expired_records<H: Harness>(harness: &H) {
     let bounds = Bounds { max_keys_per_scope: 2, ..Bounds::default() };
-    let Some(test) = Fixture::open_if_bounded(harness, bounds).await else { return };
+    let Some(test) = Fixture::open_if_bounded(harness, bounds).await else { return not_applicable() };
     let older: Vec<String> = (0..200).map(|n| format!("older {n}")).collect();
     let older = older.iter().map(|scope| test.request_in(scope, "1")).collect();
     let claims =
@@ -102,7 +103,7 @@ pub async fn full_scope_purges_its_expired_records<H: Harness>(harness: &H) {
 pub async fn forget_and_expiry_free_capacity<H: Harness>(harness: &H) {
     let Some(test) = Fixture::open_if_bounded(harness, Bounds { max_keys: 2, max_keys_per_scope: 2 }).await
     else {
-        return;
+        return not_applicable();
     };
     let one = test.run_to_completion("1", "r").await;
     test.run_to_completion("2", "r").await;
@@ -122,11 +123,11 @@ pub async fn forget_and_expiry_free_capacity<H: Harness>(harness: &H) {
 pub async fn limits_apply_after_a_restart<H: Harness>(harness: &H) {
     let Some(test) = Fixture::open_if_bounded(harness, Bounds { max_keys: 2, max_keys_per_scope: 2 }).await
     else {
-        return;
+        return not_applicable();
     };
     test.run_to_completion("1", "r").await;
     test.run_to_completion("2", "r").await;
-    let Some(test) = test.reopen().await else { return };
+    let Some(test) = test.reopen().await else { return not_applicable() };
     assert_full(&test, "scope", "3", 2).await;
     expect_completed(test.claim("1").await);
     assert_eq!(test.stats().await.keys, 2);

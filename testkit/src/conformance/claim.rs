@@ -5,6 +5,7 @@ use einmal::claim::{ClaimAnswer, ClaimRequest, Counters, Refusal, Stage, Standin
 
 use super::Harness;
 use super::fixture::*;
+use crate::conformance::optional::not_applicable;
 #[doc(hidden)]
 pub use crate::released_names::claim::*;
 
@@ -233,7 +234,7 @@ pub async fn wall_clock_jump_does_not_expire_a_lease<H: Harness>(harness: &H) {
     test.acquire("m").await;
     for seconds in [300, -600, 300] {
         if !harness.step_wall(seconds).await {
-            return;
+            return not_applicable();
         }
         let retry_after = expect_in_progress(test.claim("m").await);
         assert!(!retry_after.is_zero() && retry_after <= test.rules.lease, "{seconds}: {retry_after:?}");

@@ -10,6 +10,7 @@ use tokio::sync::Barrier;
 
 use super::Harness;
 use super::fixture::*;
+use crate::conformance::optional::not_applicable;
 #[doc(hidden)]
 pub use crate::released_names::concurrency::*;
 
@@ -138,7 +139,7 @@ pub async fn two_processes_share_one_claim<H: Harness>(harness: &H) {
         test.store.capabilities().shared,
         "`Harness::another` must return a store if and only if the store is shared"
     );
-    let Some(other) = another else { return };
+    let Some(other) = another else { return not_applicable() };
     let claim = test.start("m").await;
     expect_in_progress(other.claim(test.request("m")).await.unwrap());
     test.apply(&claim, completion("r")).await;

@@ -8,6 +8,7 @@ use futures_util::future::poll_immediate;
 
 use super::Harness;
 use super::fixture::*;
+use crate::conformance::optional::not_applicable;
 #[doc(hidden)]
 pub use crate::released_names::durability::*;
 
@@ -15,7 +16,7 @@ pub use crate::released_names::durability::*;
 pub async fn acknowledged_writes_survive_a_crash<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     if !test.store.capabilities().durable {
-        return;
+        return not_applicable();
     }
     test.run_to_completion("completed", "r").await;
     test.run_to_dead_letter("failed").await;
@@ -34,7 +35,7 @@ pub async fn acknowledged_writes_survive_a_crash<H: Harness>(harness: &H) {
     let forced = test.store.force(&done.key, test.rules.retention).await.unwrap();
     let ForceAnswer::Forced(generation) = forced else { panic!("{forced:?}") };
 
-    let Some(test) = test.crash().await else { return };
+    let Some(test) = test.crash().await else { return not_applicable() };
     assert_eq!(expect_completed(test.claim("completed").await).result.bytes().unwrap(), "r");
     assert_eq!(expect_failed(test.claim("failed").await).reason, FailReason::Rejected("no".into()));
     assert_eq!(test.start("pending").await.stage, Stage::DeadLetter(FailReason::Rejected("no".into())));
@@ -58,7 +59,7 @@ pub async fn killed_claim_is_an_interruption<H: Harness>(harness: &H) {
     let started_later = test.acquire("started later").await;
     test.apply(&started_later, Transition::Started).await;
     for interruptions in 1..=3 {
-        let Some(again) = test.crash().await else { return };
+        let Some(again) = test.crash().await else { return not_applicable() };
         test = again;
         if shared {
             expect_in_progress(test.claim("started").await);
@@ -86,7 +87,7 @@ pub async fn crash_loop_ends_across_kills<H: Harness>(harness: &H) {
         }
         assert_eq!(claim.alone, run > 2, "run {run}");
         assert!(run < 20, "the crash loop does not end");
-        let Some(again) = test.crash().await else { return };
+        let Some(again) = test.crash().await else { return not_applicable() };
         test = again;
         test.expire_leases().await;
     }
@@ -96,7 +97,7 @@ pub async fn crash_loop_ends_across_kills<H: Harness>(harness: &H) {
 pub async fn owner_from_before_a_restart_is_stale<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let old = test.start("m").await;
-    let Some(test) = test.crash().await else { return };
+    let Some(test) = test.crash().await else { return not_applicable() };
     test.expire_leases().await;
     let new = test.start("m").await;
     assert!(new.fence > old.fence);
@@ -109,7 +110,7 @@ pub async fn outcomes_survive_a_restart_and_still_expire<H: Harness>(harness: &H
     let test = Fixture::open(harness).await;
     test.run_to_completion("m", "r").await;
     test.advance(test.rules.retention / 2).await;
-    let Some(test) = test.reopen().await else { return };
+    let Some(test) = test.reopen().await else { return not_applicable() };
     assert_eq!(expect_completed(test.claim("m").await).result.bytes().unwrap(), "r");
     test.advance(test.rules.retention / 2).await;
     assert_eq!(test.phase("m").await, "absent");
@@ -123,7 +124,7 @@ pub async fn completion_is_not_seen_before_its_sync<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
     if !harness.hold_sync(&test.store).await {
-        return;
+        return not_applicable();
     }
     let Fixture { store, rules, .. } = test;
     let store = Arc::new(store);
@@ -177,7 +178,7 @@ pub async fn group_is_durable_as_a_prefix<H: Harness>(harness: &H) {
             tokio::task::yield_now().await;
         }
         drop(call);
-        let Some(again) = test.crash().await else { return };
+        let Some(again) = test.crash().await else { return not_applicable() };
         test = again;
         let mut stored = Vec::new();
         for n in 0..8 {

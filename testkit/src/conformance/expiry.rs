@@ -7,6 +7,7 @@ use einmal::claim::{Counters, ForceAnswer, ForgetAnswer, Refusal, Stage, Standin
 
 use super::Harness;
 use super::fixture::*;
+use crate::conformance::optional::not_applicable;
 #[doc(hidden)]
 pub use crate::released_names::expiry::*;
 
@@ -107,7 +108,7 @@ pub async fn records_expire_in_every_state<H: Harness>(harness: &H) {
 pub async fn purge_is_bounded<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     if !test.counts_keys() {
-        return;
+        return not_applicable();
     }
     for n in 0..10 {
         test.run_to_completion(&format!("old {n}"), "r").await;
@@ -195,7 +196,7 @@ pub async fn expired_claims_lists_only_expired_leases<H: Harness>(harness: &H) {
 pub async fn stats_count_keys_and_claims<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     if !test.counts_keys() {
-        return;
+        return not_applicable();
     }
     let counts = async |keys, claims| {
         let stats = test.stats().await;

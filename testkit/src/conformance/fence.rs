@@ -7,6 +7,7 @@ use einmal::claim::{Claim, ForceAnswer, ForgetAnswer};
 
 use super::Harness;
 use super::fixture::*;
+use crate::conformance::optional::not_applicable;
 
 /// Each claim has a higher fencing token than all earlier claims, whether they expired, failed or were released.
 pub async fn fence_grows<H: Harness>(harness: &H) {
@@ -84,7 +85,7 @@ pub async fn fence_grows_after_a_restart<H: Harness>(harness: &H) {
         test.apply(&last, completion("r")).await;
         test.store.forget(&last.key).await.unwrap();
         let again = if is_crash { test.crash().await } else { test.reopen().await };
-        let Some(again) = again else { return };
+        let Some(again) = again else { return not_applicable() };
         test = again;
         let claim = test.acquire("m").await;
         assert!(claim.fence > last.fence, "{} then {}", last.fence, claim.fence);

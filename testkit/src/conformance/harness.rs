@@ -26,7 +26,7 @@ impl Default for Bounds {
 /// Opens a store, advances its time, and optionally injects crashes and other faults.
 ///
 /// Each case gets its own harness. The optional methods default to "unsupported", and a case that needs such a method
-/// passes without checking anything. There are two exceptions, based on the store's
+/// [does not apply](crate::conformance!). There are two exceptions, based on the store's
 /// [capabilities](einmal::Capabilities). A durable store must implement [`reopen`](Harness::reopen), and a shared
 /// store must implement [`another`](Harness::another).
 #[async_trait]

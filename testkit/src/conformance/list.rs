@@ -38,20 +38,20 @@ macro_rules! __conformance_cases {
             claim::first_fingerprint_is_stored,
             claim::fingerprint_survives_release_and_take_over,
             claim::fingerprints_of_two_versions_are_not_compared,
-            claim::wall_clock_jump_does_not_expire_a_lease,
+            claim::wall_clock_jump_does_not_expire_a_lease [step_wall],
             claim::zero_lease_does_not_mean_infinite,
             concurrency::claim_is_atomic,
             concurrency::batch_claim_is_atomic,
             concurrency::take_over_is_atomic,
             concurrency::concurrent_identical_writes_are_applied_once,
             concurrency::concurrent_conflicting_writes_have_one_winner,
-            concurrency::two_processes_share_one_claim,
+            concurrency::two_processes_share_one_claim [sharing],
             concurrency::dropped_call_leaves_no_stuck_key,
             fence::fence_grows,
             fence::fence_grows_after_forget,
             fence::fence_grows_after_expiry,
             fence::fence_grows_after_force,
-            fence::fence_grows_after_a_restart,
+            fence::fence_grows_after_a_restart [durability],
             renew::renewed_claim_stays_live,
             renew::claim_is_taken_over_after_renewal_stops,
             renew::renewal_preserves_the_started_flag,
@@ -99,43 +99,43 @@ macro_rules! __conformance_cases {
             operator::forced_key_runs_as_a_new_generation,
             operator::live_key_is_not_forced,
             operator::forced_key_keeps_its_fingerprint,
-            records::records_are_listed_by_state,
-            records::pagination_returns_every_record,
-            records::listing_filters_by_exact_scope_and_id,
-            records::listing_continues_past_large_and_corrupt_records,
-            records::listing_uses_the_store_clock,
+            records::records_are_listed_by_state [listing],
+            records::pagination_returns_every_record [listing],
+            records::listing_filters_by_exact_scope_and_id [listing],
+            records::listing_continues_past_large_and_corrupt_records [listing],
+            records::listing_uses_the_store_clock [listing],
             expiry::expired_record_is_absent_before_purge,
             expiry::expired_history_is_forgotten,
             expiry::live_claim_never_expires,
             expiry::unfinished_records_expire_after_their_last_update,
             expiry::records_expire_in_every_state,
-            expiry::purge_is_bounded,
+            expiry::purge_is_bounded [key_counts],
             expiry::retention_starts_at_the_last_write,
             expiry::purge_skips_a_record_that_was_updated,
             expiry::expired_claims_lists_only_expired_leases,
-            expiry::stats_count_keys_and_claims,
+            expiry::stats_count_keys_and_claims [key_counts],
             batch::batch_responses_are_in_request_order,
             batch::repeated_key_in_a_batch_is_handled_sequentially,
             batch::blocked_claim_stops_its_group,
             batch::outcomes_do_not_stop_a_group,
             batch::refused_write_stops_its_group,
-            batch::undecodable_record_fails_only_its_own_key,
-            bounds::full_store_refuses_only_new_keys,
-            bounds::full_store_serves_existing_keys_in_a_batch,
-            bounds::full_scope_does_not_affect_other_scopes,
-            bounds::full_scope_purges_its_expired_records,
-            bounds::forget_and_expiry_free_capacity,
-            bounds::limits_apply_after_a_restart,
+            batch::undecodable_record_fails_only_its_own_key [damage],
+            bounds::full_store_refuses_only_new_keys [key_counts],
+            bounds::full_store_serves_existing_keys_in_a_batch [key_counts],
+            bounds::full_scope_does_not_affect_other_scopes [key_counts],
+            bounds::full_scope_purges_its_expired_records [key_counts],
+            bounds::forget_and_expiry_free_capacity [key_counts],
+            bounds::limits_apply_after_a_restart [key_counts durability],
             isolation::scopes_are_isolated,
             isolation::distinct_keys_never_collide,
             isolation::maximum_length_keys_are_accepted,
-            durability::acknowledged_writes_survive_a_crash,
-            durability::killed_claim_is_an_interruption,
-            durability::crash_loop_ends_across_kills,
-            durability::owner_from_before_a_restart_is_stale,
-            durability::outcomes_survive_a_restart_and_still_expire,
-            durability::completion_is_not_seen_before_its_sync,
-            durability::group_is_durable_as_a_prefix,
+            durability::acknowledged_writes_survive_a_crash [durability],
+            durability::killed_claim_is_an_interruption [durability],
+            durability::crash_loop_ends_across_kills [durability],
+            durability::owner_from_before_a_restart_is_stale [durability],
+            durability::outcomes_survive_a_restart_and_still_expire [durability],
+            durability::completion_is_not_seen_before_its_sync [hold_sync],
+            durability::group_is_durable_as_a_prefix [durability],
         }
     };
 }
@@ -144,29 +144,30 @@ macro_rules! __conformance_cases {
 ///
 /// The argument is an expression that creates a harness. It is evaluated once per test, inside an async block. The
 /// tests are generated in the current module, so use a separate module for each harness.
+///
+/// List what the store or its harness lacks, as in `conformance!(harness, without = [sharing, damage])`. Cases that
+/// need it then get no test, and the suite fails if the list is too short or too long. If there is no list, such
+/// cases pass without checking anything.
+///
+/// | name | what is missing |
+/// |---|---|
+/// | `durability`, `sharing`, `key_counts` | the [capability](einmal::Capabilities) `durable`, `shared` or `counts_keys` |
+/// | `listing` | [`list_records`](einmal::DedupStore::list_records) |
+/// | `step_wall`, `hold_sync`, `damage` | that method of the [`Harness`] |
 #[macro_export]
 macro_rules! conformance {
     ($harness:expr $(,)?) => {
         $crate::__conformance_cases! { $crate::__conformance_tests, $harness }
     };
-}
-
-#[doc(hidden)]
-#[macro_export]
-macro_rules! __conformance_tests {
-    ([$harness:expr] $($group:ident::$case:ident,)*) => {$(
-        #[test]
-        fn $case() {
-            $crate::conformance::block_on(async {
-                let harness = $harness;
-                $crate::conformance::$group::$case(&harness).await;
-            });
+    ($harness:expr, without = [$($missing:ident),* $(,)?] $(,)?) => {
+        $crate::__conformance_cases! {
+            $crate::__conformance_tests, $harness; store omitted_store_cases_do_not_apply [$($missing)*]
         }
-    )*};
+    };
 }
 
 macro_rules! listed {
-    ([] $($group:ident::$case:ident,)*) => {
+    ([] $($group:ident::$case:ident $([$($need:ident)+])?,)*) => {
         vec![$(Case {
             name: super::case_name(stringify!($case)),
             run: |harness: Arc<H>| Box::pin(async move { super::$group::$case(&*harness).await }),

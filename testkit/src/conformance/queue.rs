@@ -27,11 +27,17 @@ use super::fixture::Fixture;
 
 /// Generates a test for each case of the [queue suite](mod@crate::conformance::queue). It is used like
 /// [`conformance!`](crate::conformance!).
+///
+/// `without` can list `key_counts`, `pools`, and these methods of [`QueueStore`]: `amend`, `end_delay`,
+/// `list_waiting` and `dead_letter_numbers`.
 #[macro_export]
 macro_rules! queue_conformance {
-    ($harness:expr $(,)?) => {
-        $crate::queue_conformance! {
-            [$harness]
+    ([$harness:expr] $($group:ident::$case:ident,)+) => {
+        $crate::__conformance_tests! { [$harness; queue] $($group::$case,)+ }
+    };
+    ($harness:expr $(, without = [$($missing:ident),* $(,)?])? $(,)?) => {
+        $crate::__conformance_tests! {
+            [$harness; queue $(omitted_queue_cases_do_not_apply [$($missing)*])?]
             outcome::entries_are_stored_with_their_outcome,
             outcome::refused_outcome_stores_no_entry,
             outcome::retried_outcome_stores_its_entries_once,
@@ -50,39 +56,30 @@ macro_rules! queue_conformance {
             shards::due_flag_reports_available_work,
             dead::dead_letter_retains_the_message_and_unblocks_its_key,
             dead::dead_letters_are_resent_or_discarded,
-            dead::dead_letters_are_listed_and_read_by_number,
+            dead::dead_letters_are_listed_and_read_by_number [dead_letter_numbers],
             dead::queue_listing_is_paginated,
             accept::accepted_key_has_one_entry,
             accept::accepted_key_does_not_expire,
-            accept::keys_are_accepted_all_or_none,
+            accept::keys_are_accepted_all_or_none [key_counts],
             accept::abandoned_key_can_be_accepted,
             accept::redrive_reopens_only_the_failed_generation,
             accept::concurrent_accepts_of_a_key_create_one_entry,
             accept::notes_live_as_long_as_their_entry,
-            amend::cancelled_entry_is_removed_in_any_state,
-            amend::waiting_entries_are_listed_with_their_delays,
-            amend::rescheduled_entry_is_due_at_its_new_time,
-            amend::only_waiting_work_is_amended,
-            delay::only_a_delayed_entry_without_a_key_has_its_delay_ended,
-            delay::operator_cancels_and_hurries_outbox_messages,
-            delay::operator_cancels_and_hurries_jobs,
-            pool::members_take_the_oldest_entry_and_hand_it_back,
-            pool::concurrent_members_get_different_entries,
-            pool::reservations_end_with_the_membership,
-            pool::pooled_entries_are_finished_without_shards,
-            pool::pool_gives_way_to_a_holder_of_an_earlier_version,
+            amend::cancelled_entry_is_removed_in_any_state [amend],
+            amend::waiting_entries_are_listed_with_their_delays [list_waiting],
+            amend::rescheduled_entry_is_due_at_its_new_time [amend],
+            amend::only_waiting_work_is_amended [amend],
+            delay::only_a_delayed_entry_without_a_key_has_its_delay_ended [end_delay],
+            delay::operator_cancels_and_hurries_outbox_messages [end_delay],
+            delay::operator_cancels_and_hurries_jobs [end_delay],
+            pool::members_take_the_oldest_entry_and_hand_it_back [pools],
+            pool::concurrent_members_get_different_entries [pools],
+            pool::reservations_end_with_the_membership [pools],
+            pool::pooled_entries_are_finished_without_shards [pools],
+            pool::pool_gives_way_to_a_holder_of_an_earlier_version [pools],
             model::any_sequence_of_calls_keeps_order_and_counts,
         }
     };
-    ([$harness:expr] $($group:ident::$case:ident,)+) => {$(
-        #[test]
-        fn $case() {
-            $crate::conformance::block_on(async {
-                let harness = $harness;
-                $crate::conformance::queue::$group::$case(&harness).await;
-            });
-        }
-    )+};
 }
 
 const LEASE: Duration = Duration::from_secs(3600);

@@ -1,6 +1,6 @@
 //! Cases for listing records and reading the store's time.
 //!
-//! Listing is optional. A store that does not support it passes these cases, unless its harness [requires
+//! Listing is optional. These cases do not apply to a store without it, unless its harness [requires
 //! listing](Harness::lists).
 
 use std::collections::BTreeMap;
@@ -12,6 +12,7 @@ use einmal::{DedupKey, DedupStore, MessageId, Scope, StoreErrorKind, StoredResul
 
 use super::Harness;
 use super::fixture::*;
+use crate::conformance::optional::not_applicable;
 #[doc(hidden)]
 pub use crate::released_names::records::*;
 
@@ -52,7 +53,7 @@ fn query(scope: Option<&str>, id: Option<&str>, state: Option<State>) -> RecordQ
 
 /// Each record is listed under exactly one state, and equals the record that `get` returns.
 pub async fn records_are_listed_by_state<H: Harness>(harness: &H) {
-    let Some(test) = open_if_listing_is_supported(harness).await else { return };
+    let Some(test) = open_if_listing_is_supported(harness).await else { return not_applicable() };
     test.run_to_completion("completed", "r").await;
     test.run_to_dead_letter("failed").await;
     test.run_to_pending_dead_letter("pending, held").await;
@@ -94,7 +95,7 @@ pub async fn records_are_listed_by_state<H: Harness>(harness: &H) {
 
 /// Pagination returns every record for any page size, even if listed records are deleted between pages.
 pub async fn pagination_returns_every_record<H: Harness>(harness: &H) {
-    let Some(test) = open_if_listing_is_supported(harness).await else { return };
+    let Some(test) = open_if_listing_is_supported(harness).await else { return not_applicable() };
     let requests = (0..60).map(|n| test.request(&n.to_string())).collect();
     let claims: Vec<_> =
         test.store.claim_many(requests).await.into_iter().map(|a| expect_acquired(a.unwrap())).collect();
@@ -126,7 +127,7 @@ pub async fn pagination_returns_every_record<H: Harness>(harness: &H) {
 
 /// The scope and ID filters match whole values, and treat no character as a wildcard.
 pub async fn listing_filters_by_exact_scope_and_id<H: Harness>(harness: &H) {
-    let Some(test) = open_if_listing_is_supported(harness).await else { return };
+    let Some(test) = open_if_listing_is_supported(harness).await else { return not_applicable() };
     let special = r"[ä]*?\%_";
     for (scope, id) in [("a", "1"), ("a", "x:1"), ("ab", "1"), ("b", "11"), (special, "1"), ("b", special)] {
         let claim = expect_acquired(test.send_claim(test.request_in(scope, id)).await);
@@ -150,7 +151,7 @@ pub async fn listing_filters_by_exact_scope_and_id<H: Harness>(harness: &H) {
 
 /// A large result is listed either in full or as its length. An undecodable record does not hide other records.
 pub async fn listing_continues_past_large_and_corrupt_records<H: Harness>(harness: &H) {
-    let Some(test) = open_if_listing_is_supported(harness).await else { return };
+    let Some(test) = open_if_listing_is_supported(harness).await else { return not_applicable() };
     let long = "x".repeat(20_000);
     test.run_to_completion("long", &long).await;
     test.run_to_completion("damaged", "r").await;
@@ -168,7 +169,7 @@ pub async fn listing_continues_past_large_and_corrupt_records<H: Harness>(harnes
 
 /// `store_time` uses the same clock as the records, and records that have expired by that clock are not listed.
 pub async fn listing_uses_the_store_clock<H: Harness>(harness: &H) {
-    let Some(mut test) = open_if_listing_is_supported(harness).await else { return };
+    let Some(mut test) = open_if_listing_is_supported(harness).await else { return not_applicable() };
     test.run_to_completion("stays", "r").await;
     // Use a short retention, in case the store uses real time.
     test.rules.retention = test.rules.lease;

@@ -1,5 +1,11 @@
 //! Runs the store and queue suites against the embedded store on fjall.
 use crate::embedded;
 
-einmal_testkit::conformance!(embedded::Embedded::<einmal::store::fjall::Fjall>::default());
-einmal_testkit::queue_conformance!(embedded::Embedded::<einmal::store::fjall::Fjall>::default());
+einmal_testkit::conformance!(
+    embedded::Embedded::<einmal::store::fjall::Fjall>::default(),
+    without = [sharing, hold_sync, damage]
+);
+einmal_testkit::queue_conformance!(
+    embedded::Embedded::<einmal::store::fjall::Fjall>::default(),
+    without = []
+);

@@ -51,19 +51,28 @@ impl<S: DedupStore> Harness for Memory<S> {
 mod typed {
     use super::*;
 
-    einmal_testkit::conformance!(Memory::new(|store| store));
-    einmal_testkit::queue_conformance!(Memory::new(|store| store));
+    einmal_testkit::conformance!(
+        Memory::new(|store| store),
+        without = [durability, sharing, hold_sync, damage]
+    );
+    einmal_testkit::queue_conformance!(Memory::new(|store| store), without = []);
 }
 
 mod erased {
     use super::*;
 
-    einmal_testkit::conformance!(Memory::<Arc<dyn DedupStore>>::new(|store| Arc::new(store)));
+    einmal_testkit::conformance!(
+        Memory::<Arc<dyn DedupStore>>::new(|store| Arc::new(store)),
+        without = [durability, sharing, hold_sync, damage]
+    );
 }
 
 mod wrapped {
     use super::*;
 
-    einmal_testkit::conformance!(Memory::new(FaultyStore::new));
-    einmal_testkit::queue_conformance!(Memory::new(FaultyStore::new));
+    einmal_testkit::conformance!(
+        Memory::new(FaultyStore::new),
+        without = [durability, sharing, hold_sync, damage]
+    );
+    einmal_testkit::queue_conformance!(Memory::new(FaultyStore::new), without = []);
 }

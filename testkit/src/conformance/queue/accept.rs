@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use super::{Fixture, Harness, MINUTE, body_texts, dead_letter_verdict, entry, wait_verdict};
 use crate::conformance::Bounds;
 use crate::conformance::fixture::{completion, expect_acquired, fingerprint_of, key, retryable_failure};
+use crate::conformance::optional::not_applicable;
 #[doc(hidden)]
 pub use crate::released_names::queue_accept::*;
 
@@ -91,7 +92,7 @@ pub async fn accepted_key_does_not_expire<H: Harness>(harness: &H) {
 pub async fn keys_are_accepted_all_or_none<H: Harness>(harness: &H) {
     let Some(test) = Fixture::open_if_bounded(harness, Bounds { max_keys: 2, max_keys_per_scope: 2 }).await
     else {
-        return;
+        return not_applicable();
     };
     let error = test.queue().accept(["a", "b", "c"].map(request).into()).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Full, "{error}");

@@ -7,6 +7,7 @@ use einmal::store::queue::{AcceptRequest, AmendRequest, Amendment, Entry, NoteRe
 
 use super::{Fixture, Harness, MINUTE, body_texts, entry, name, text, wait_verdict};
 use crate::conformance::fixture::{expect_acquired, expect_failed, expect_not_yet, immediate_release, key};
+use crate::conformance::optional::not_applicable;
 
 impl<H: Harness> Fixture<'_, H> {
     pub(super) async fn accept_entry(&self, entry: Entry) -> Entry {
@@ -49,7 +50,7 @@ pub async fn cancelled_entry_is_removed_in_any_state<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let entries = test.accept_in_every_state(&test.holder().await).await;
     for entry in &entries {
-        let Some(is_cancelled) = test.cancel(entry).await else { return };
+        let Some(is_cancelled) = test.cancel(entry).await else { return not_applicable() };
         assert_eq!((is_cancelled, test.cancel(entry).await), (true, Some(false)), "{}", text(&entry.body));
     }
     let test = test.crash_if_durable().await;
@@ -73,7 +74,7 @@ pub async fn rescheduled_entry_is_due_at_its_new_time<H: Harness>(harness: &H) {
     for entry in &entries {
         let note = test.queue().note(entry.id, NoteRequest::Write("half".into())).await.unwrap();
         let Some(is_moved) = test.amend(entry, Amendment::Reschedule { delay: 10 * MINUTE }).await else {
-            return;
+            return not_applicable();
         };
         assert!(is_moved, "{}", text(&entry.body));
         expect_not_yet(test.claim(text(&entry.body)).await);
@@ -91,7 +92,8 @@ pub async fn rescheduled_entry_is_due_at_its_new_time<H: Harness>(harness: &H) {
 /// Work that is unknown, in another queue or running is not amended, and interrupted work is not cancelled.
 pub async fn only_waiting_work_is_amended<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    assert_ne!(test.cancel(&entry(1, "a")).await, Some(true));
+    let Some(is_cancelled) = test.cancel(&entry(1, "a")).await else { return not_applicable() };
+    assert!(!is_cancelled);
     let entry = test.accept_entry(entry(1, "a")).await;
     assert_ne!(test.cancel(&Entry { queue: name("other"), ..entry.clone() }).await, Some(true));
     let request = || ClaimRequest {
@@ -112,7 +114,10 @@ pub async fn waiting_entries_are_listed_with_their_delays<H: Harness>(harness: &
     let test = Fixture::open(harness).await;
     let [_, delayed, ..] = test.accept_in_every_state(&test.holder().await).await;
     let (page, delays) = test.queue().list_waiting(&delayed.queue, None, 100).await.unwrap();
-    assert!(delays.is_empty() || delays.len() == page.entries.len());
+    if delays.is_empty() {
+        return not_applicable();
+    }
+    assert_eq!(delays.len(), page.entries.len());
     for (listed, delay) in page.entries.iter().zip(delays) {
         let expected =
             if listed.id == delayed.id { 20 * MINUTE..=30 * MINUTE } else { Duration::ZERO..=Duration::ZERO };

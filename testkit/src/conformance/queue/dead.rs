@@ -8,6 +8,7 @@ use einmal::store::queue::{Entry, History, ListKind, Listed};
 use super::{
     Fixture, Harness, MINUTE, body_texts, dead_letter_verdict, entry, history, name, text, wait_verdict,
 };
+use crate::conformance::optional::not_applicable;
 #[doc(hidden)]
 pub use crate::released_names::queue_dead::*;
 
@@ -72,7 +73,9 @@ pub async fn dead_letters_are_resent_or_discarded<H: Harness>(harness: &H) {
 /// A store that lists the numbers of dead letters returns exactly those that exist, and never reuses one.
 pub async fn dead_letters_are_listed_and_read_by_number<H: Harness>(harness: &H) {
     let (test, queue) = (Fixture::open(harness).await, name("q"));
-    let Some(none) = test.queue().dead_letter_numbers(&queue, 0).await.unwrap() else { return };
+    let Some(none) = test.queue().dead_letter_numbers(&queue, 0).await.unwrap() else {
+        return not_applicable();
+    };
     assert!(none.is_empty());
     test.push(["late", "waiting"].map(|text| entry(1, text))).await;
     let holder = test.holder().await;

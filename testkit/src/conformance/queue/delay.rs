@@ -13,6 +13,7 @@ use einmal::relay::Outgoing;
 use einmal::store::queue::{DelayEnd, EndDelayRequest, Entry, ListKind};
 
 use super::{Fixture, Harness, Holder, MINUTE, Taken, body_texts, entry, name, text, wait_verdict};
+use crate::conformance::optional::not_applicable;
 
 const DELAY: Duration = Duration::from_secs(1800);
 
@@ -44,7 +45,7 @@ fn payloads(taken: &[Taken]) -> Vec<String> {
 
 /// The change is durable, keeps the statistics right, and works with a wrong hint.
 pub async fn only_a_delayed_entry_without_a_key_has_its_delay_ended<H: Harness>(harness: &H) {
-    let Some(test) = open_if_supported(harness).await else { return };
+    let Some(test) = open_if_supported(harness).await else { return not_applicable() };
     let delayed = |text| Entry { delay: DELAY, ..entry(1, text) };
     test.push([delayed("removed"), delayed("due"), delayed("dead"), entry(1, "ready")]).await;
     test.accept_entry(delayed("accepted")).await;
@@ -68,7 +69,7 @@ pub async fn only_a_delayed_entry_without_a_key_has_its_delay_ended<H: Harness>(
 
 /// A message that runs early overtakes no due message of its key, and only a certain cancellation counts as applied.
 pub async fn operator_cancels_and_hurries_outbox_messages<H: Harness>(harness: &H) {
-    let Some(test) = open_if_supported(harness).await else { return };
+    let Some(test) = open_if_supported(harness).await else { return not_applicable() };
     let (store, actor): (Arc<dyn DedupStore>, _) = (Arc::new(test.store), Actor::new("ada", ""));
     let (operator, producer) =
         (Operator::new(Arc::clone(&store)), Producer::new(Arc::clone(&store), ["q"]).unwrap());
@@ -103,7 +104,7 @@ pub async fn operator_cancels_and_hurries_outbox_messages<H: Harness>(harness: &
 
 /// Jobs that were sent through the outbox are cancelled and run early just like enqueued ones.
 pub async fn operator_cancels_and_hurries_jobs<H: Harness>(harness: &H) {
-    let Some(test) = open_if_supported(harness).await else { return };
+    let Some(test) = open_if_supported(harness).await else { return not_applicable() };
     let (store, actor): (Arc<dyn DedupStore>, _) = (Arc::new(test.store), Actor::new("ada", ""));
     let operator = Operator::new(Arc::clone(&store));
     for kind in ["sent", "enqueued"] {

@@ -10,6 +10,7 @@ use super::{
     Fixture, Harness, Holder, LEASE, MINUTE, body_texts, dead_letter_verdict, entry, history, name,
     wait_verdict,
 };
+use crate::conformance::optional::not_applicable;
 
 impl<H: Harness> Fixture<'_, H> {
     /// Returns a new member of the pool, or `None` if the store tells it to use shards.
@@ -44,7 +45,7 @@ impl Holder<'_> {
 /// Each take returns the oldest entry that is not reserved. An entry that its worker no longer lists is handed back.
 pub async fn members_take_the_oldest_entry_and_hand_it_back<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let Some(one) = test.member().await else { return };
+    let Some(one) = test.member().await else { return not_applicable() };
     let other = test.member().await.unwrap();
     test.push([entry(1, "a"), entry(2, "b"), entry(3, "c")]).await;
     let (a, b) = (one.next(&[], 1).await, other.next(&[], 1).await);
@@ -66,7 +67,7 @@ pub async fn concurrent_members_get_different_entries<H: Harness>(harness: &H) {
     let Some(members) =
         join_all((0..20).map(|_| test.member())).await.into_iter().collect::<Option<Vec<_>>>()
     else {
-        return;
+        return not_applicable();
     };
     test.push((0..60).map(|key| entry(key, "a"))).await;
     let taken = join_all(members.iter().map(|member| member.next(&[], 3))).await.concat();
@@ -77,7 +78,7 @@ pub async fn concurrent_members_get_different_entries<H: Harness>(harness: &H) {
 /// Reservations last while their worker renews its membership, and end when it expires or the worker leaves.
 pub async fn reservations_end_with_the_membership<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let Some(killed) = test.member().await else { return };
+    let Some(killed) = test.member().await else { return not_applicable() };
     test.push([entry(1, "a")]).await;
     assert_eq!(killed.next(&[], 1).await.len(), 1);
     for _ in 0..3 {
@@ -97,7 +98,7 @@ pub async fn reservations_end_with_the_membership<H: Harness>(harness: &H) {
 /// Verdicts need no shard, and a deferred or delayed entry goes to any member when it is due.
 pub async fn pooled_entries_are_finished_without_shards<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let Some(one) = test.member().await else { return };
+    let Some(one) = test.member().await else { return not_applicable() };
     let other = test.member().await.unwrap();
     test.push([entry(1, "a"), entry(2, "b"), entry(3, "c"), Entry { delay: 5 * MINUTE, ..entry(4, "d") }])
         .await;
@@ -117,7 +118,7 @@ pub async fn pooled_entries_are_finished_without_shards<H: Harness>(harness: &H)
 /// The pool is suspended while there is a holder that is not a member.
 pub async fn pool_gives_way_to_a_holder_of_an_earlier_version<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let Some(mut member) = test.member().await else { return };
+    let Some(mut member) = test.member().await else { return not_applicable() };
     test.push([entry(1, "a")]).await;
     let old = test.holder().await;
     assert_eq!((member.join(LEASE).await, old.take().await.len()), (None, 1));

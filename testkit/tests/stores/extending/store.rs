@@ -165,4 +165,7 @@ impl Harness for MapHarness {
     }
 }
 
-einmal_testkit::conformance!(MapHarness(ManualClock::new()));
+einmal_testkit::conformance!(
+    MapHarness(ManualClock::new()),
+    without = [durability, sharing, listing, step_wall, hold_sync, damage]
+);
