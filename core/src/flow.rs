@@ -6,7 +6,7 @@
 //! | 1. Claim a batch of keys. A single message is a batch of one. | `claim` |
 //! | 2a. Without a claim, replay the stored outcome or wait. | `unclaimed` |
 //! | 2b. With a claim, run the handler. | `attempt`, `batch`, `recover`, `late_messages` |
-//! | 3. Decide what to store. | `completion`, `failure`, `dead_letters` |
+//! | 3. Decide what to store. | `completion`, `end`, `failure`, `dead_letters` |
 //! | 4. Store it, together with other finished outcomes. | `writer`, `background` |
 //!
 //! The `handle` function drives one message through steps 2 and 3. These modules support the steps:
@@ -33,6 +33,7 @@ pub(crate) mod control;
 mod dead_letters;
 mod deferral;
 pub(crate) mod disposition;
+mod end;
 mod failed_attempts;
 mod failure;
 mod handle;

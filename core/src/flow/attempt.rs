@@ -69,14 +69,10 @@ pub(super) async fn attempt(
     }
     lease.start();
     let _running = flow.client.activity.progressing();
-    let mut attempt = match recover::is_needed(flow, lease) {
+    let attempt = match recover::is_needed(flow, lease) {
         true => Box::pin(recover::attempt(flow, handler, lease, delivery, stop)).await,
         false => run(flow, handler, lease, delivery, stop).await,
     };
-    match &mut attempt {
-        Ok(_) => flow.record_success(),
-        Err(attempt_error) => flow.record_error(lease, attempt_error),
-    }
     if !lease.runs_in_isolation() {
         lease.permit = None;
     }

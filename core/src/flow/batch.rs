@@ -18,6 +18,7 @@ use super::attempt::{AbortGuard, classify_failure, stop_reason, unless_stopped, 
 use super::claim::{Claimed, Unclaimed};
 use super::completion::{attach, commit_many};
 use super::disposition::Unsettled;
+use super::end::AttemptEnd;
 use super::single_write::promote::{self, Purpose};
 use super::single_write::{self, SingleWrite};
 use super::{
@@ -373,12 +374,10 @@ async fn record_results(
             }
             Ok(reply) => {
                 lease.set_effect_possible(true);
-                flow.record_success();
                 BatchRole::Ran(Box::new(Ok((reply, context))))
             }
             Err(failure) => {
-                let mut attempt_error = span.in_scope(|| classify_failure(flow, lease, failure));
-                flow.record_error(lease, &mut attempt_error);
+                let attempt_error = span.in_scope(|| classify_failure(flow, lease, failure));
                 // In a shared transaction, the failure counts only if the other messages' writes are committed.
                 if tx.is_none() {
                     lease.retain_rejection(flow, &attempt_error);
@@ -387,9 +386,28 @@ async fn record_results(
             }
         };
     }
-    match tx {
-        Some(tx) => commit(flow, batch, tx).await,
-        None => Ok(()),
+    if let Some(tx) = tx {
+        commit(flow, batch, tx).await?;
+    }
+    batch.iter_mut().for_each(|member| record_end(flow, member.claimed));
+    Ok(())
+}
+
+/// Records the result that the batch has left in `claimed`, if there is one.
+fn record_end(flow: &Flow, claimed: &mut Claimed) {
+    match claimed {
+        Ok(lease) => {
+            let mut batch_role = std::mem::take(&mut lease.batch_role);
+            if let BatchRole::Ran(ran) = &mut batch_role {
+                match &mut **ran {
+                    Ok(_) => AttemptEnd::Succeeded.record(flow),
+                    Err(attempt_error) => AttemptEnd::Failed(lease, attempt_error).record(flow),
+                }
+            }
+            lease.batch_role = batch_role;
+        }
+        Err(Unclaimed::Committed(_)) => AttemptEnd::Succeeded.record(flow),
+        Err(_) => {}
     }
 }
 

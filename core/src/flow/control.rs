@@ -147,7 +147,7 @@ impl Control {
 
     /// Shows an unsuccessful run to the breaker. If the breaker is open, the failure is replaced by a delay that does
     /// not count as an attempt.
-    fn record_error(&self, lease: &Lease, attempt_error: &mut AttemptError) {
+    pub(super) fn record_error(&self, lease: &Lease, attempt_error: &mut AttemptError) {
         let (key, now, mut state) = (&lease.claim().key, self.clock.monotonic(), self.state());
         let Some(breaker) = &mut state.breaker else { return };
         let (is_open, age) = (breaker.is_open(), deferral::age(&*self.clock, lease));
@@ -174,21 +174,6 @@ impl Control {
             }
             _ => {}
         }
-    }
-}
-
-impl Flow {
-    pub(super) fn record_success(&self) {
-        self.unusable.record_usable();
-        self.control.iter().for_each(|control| control.record_success(self));
-    }
-
-    /// Counts an unsuccessful run, and shows it to the breaker.
-    pub(super) fn record_error(&self, lease: &Lease, attempt_error: &mut AttemptError) {
-        if matches!(attempt_error, AttemptError::Failed { .. } | AttemptError::Unavailable { .. }) {
-            self.unreported_failures.fetch_add(1, Ordering::Relaxed);
-        }
-        self.control.iter().for_each(|control| control.record_error(lease, attempt_error));
     }
 }
 

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::attempt::attempt;
+use super::batch::BatchRole;
 use super::claim::Claimed;
 use super::completion::count_conflict;
 use super::disposition::{Disposition, Unsettled};
+use super::end::AttemptEnd;
 use super::single_write::promote::{self, Purpose};
 use super::unclaimed::dispose;
 use super::{AttemptError, CommitResult, Completion, Flow, Lease, Message, SHORT_TIMEOUT, failure};
@@ -19,6 +21,7 @@ use crate::mode::Mode;
 
 /// Up to this many consecutive transaction conflicts are treated as ordinary contention.
 const MAX_ORDINARY_CONFLICTS: u32 = 24;
+const CANCELLED: AttemptError = AttemptError::Stopped(Unsettled::Cancelled);
 
 /// Determines the key of `message` before its claim. Only `Enforce` waits the full timeout for an ID lookup.
 pub(crate) async fn identify(
@@ -90,11 +93,28 @@ pub(crate) async fn handle(
             Ok(lease) => lease,
             Err(unclaimed) => break unclaimed,
         };
+        // A batch records the results of its messages after its own commit.
+        let is_recorded = matches!(lease.batch_role, BatchRole::Ran(_));
+        let record = move |end: AttemptEnd<'_>| {
+            if !is_recorded {
+                end.record(flow);
+            }
+        };
         let mut lease = match run_and_commit(flow, handler, message, lease, stop, caller, conflicts).await {
-            RunEnd::Handled(handled) => return handled,
+            RunEnd::Succeeded(handled) => {
+                record(AttemptEnd::Succeeded);
+                return handled;
+            }
             RunEnd::Conflict(lease) => lease,
-            RunEnd::Failed(lease, attempt_error) => {
+            RunEnd::Failed(mut lease, mut attempt_error) => {
                 drop(conflict_wait);
+                record(AttemptEnd::Failed(&lease, &mut attempt_error));
+                lease.retain_rejection(flow, &attempt_error);
+                // A stopped run skips `before_write`, because there may be little time left to release the claim.
+                let is_stopped = matches!(attempt_error, AttemptError::Stopped(_));
+                if !is_stopped && !caller.before_write(Some(&mut attempt_error)).await {
+                    attempt_error = CANCELLED;
+                }
                 return Handled::Decided(Box::pin(failure::store(flow, lease, message, attempt_error)).await);
             }
         };
@@ -114,9 +134,9 @@ pub(crate) async fn handle(
     Handled::Decided(dispose(flow, message, unclaimed).await)
 }
 
-/// How one run of the handler ended.
+/// How one run of the handler ended, including its commit.
 enum RunEnd {
-    Handled(Handled),
+    Succeeded(Handled),
     /// The transaction conflicted with another, so the handler must run again.
     Conflict(Lease),
     Failed(Lease, AttemptError),
@@ -132,7 +152,6 @@ async fn run_and_commit(
     caller: &mut impl Caller,
     conflicts: u32,
 ) -> RunEnd {
-    const CANCELLED: AttemptError = AttemptError::Stopped(Unsettled::Cancelled);
     let ran = tokio::select! {
         biased;
         ran = attempt(flow, handler, &mut lease, &message.delivery, stop) => ran,
@@ -150,18 +169,14 @@ async fn run_and_commit(
             }
             return RunEnd::Conflict(lease);
         }
-        // Skip `before_write`, because there may be little time left to release the claim.
-        Err(stopped @ AttemptError::Stopped(_)) => return RunEnd::Failed(lease, stopped),
-        Err(mut failure) => {
-            lease.retain_rejection(flow, &failure);
-            let may_write = caller.before_write(Some(&mut failure)).await;
-            return RunEnd::Failed(lease, if may_write { failure } else { CANCELLED });
-        }
+        Err(attempt_error) => return RunEnd::Failed(lease, attempt_error),
     };
     let is_deferred = completion.try_defer(|| caller.confirms_later());
     let stored = match completion.is_in_tx() {
         false => match completion.send_without_outcome(flow).await {
-            Ok(()) if completion.needs_write(flow) => return RunEnd::Handled(Handled::Succeeded(completion)),
+            Ok(()) if completion.needs_write(flow) => {
+                return RunEnd::Succeeded(Handled::Succeeded(completion));
+            }
             sent => sent.map(|()| CommitResult::Committed),
         },
         true if is_deferred || caller.before_write(None).await => {
@@ -174,10 +189,10 @@ async fn run_and_commit(
         Ok(CommitResult::Committed) if is_deferred => {
             // This matters only if the commit is lost, and the message runs again.
             message.mark_interrupted();
-            RunEnd::Handled(Handled::Succeeded(completion))
+            RunEnd::Succeeded(Handled::Succeeded(completion))
         }
         Ok(CommitResult::Committed) => {
-            RunEnd::Handled(Handled::Decided(Disposition::Settle(completion.finish(flow))))
+            RunEnd::Succeeded(Handled::Decided(Disposition::Settle(completion.finish(flow))))
         }
         // The earlier deferred commits may be lost, and this message must not overtake them.
         _ if is_deferred && !caller.before_write(None).await => RunEnd::Failed(completion.lease, CANCELLED),

@@ -20,7 +20,9 @@ const RESUME_STEPS: u32 = 10;
 /// something that its handler depends on is unavailable. The handler only needs to return its errors with `?`.
 ///
 /// The breaker opens after [several failures](Self::failures) in a row, of at least two different messages. Errors,
-/// panics and timeouts are failures. A message that is rejected, parked, ignored, snoozed or waiting for an
+/// panics and timeouts are failures, and so is a transaction that the database refuses to commit.
+///
+/// A message that is rejected, parked, ignored, snoozed or waiting for an
 /// [unavailable](crate::Failure::unavailable) dependency is neither a failure nor a success. A single poison message
 /// never opens the breaker, and is dead-lettered as usual. Nor does [`retry_after`](crate::Failure::retry_after) open
 /// it for a broker's message, because the handler has then chosen how long that one message waits.

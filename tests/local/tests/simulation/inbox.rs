@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::FAULT_PHASE;
 use crate::checks::parse_id;
-use crate::database::{Client, Network, Tx, connection_lost};
+use crate::database::{Client, Network, Tx, connection_lost, is_commit};
 use crate::process::App;
 use crate::world::{SECOND, World};
 
@@ -88,7 +88,7 @@ impl App {
 #[async_trait]
 impl Network for App {
     async fn request(&self, call: &str) -> Result<(), StoreError> {
-        self.transmit(["write", "update", "commit", "defer"].iter().any(|name| call.starts_with(name))).await
+        self.transmit(call.starts_with("write") || is_commit(call)).await
     }
 
     async fn response(&self, call: &str) -> Result<(), StoreError> {

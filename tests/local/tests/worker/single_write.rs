@@ -2,6 +2,7 @@
 
 mod deferred;
 mod fixture;
+mod refused_commits;
 
 use einmal::worker::Lanes;
 use einmal::{Delivery, Idempotent, InboxMode, OnUnknown, Position, Recovered};

@@ -30,6 +30,11 @@ pub(crate) fn connection_lost() -> StoreError {
     StoreError::new(StoreErrorKind::Unavailable, "the connection was lost")
 }
 
+/// Returns whether `call` commits a handler's transaction.
+pub(crate) fn is_commit(call: &str) -> bool {
+    ["update", "commit", "defer"].iter().any(|name| call.starts_with(name))
+}
+
 /// Observes, delays and fails the calls of one client.
 #[async_trait]
 pub(crate) trait Network: Debug + Send + Sync {

@@ -1,6 +1,7 @@
 //! Workers on the model database, whose calls and handler runs can be read and paused.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -8,11 +9,11 @@ use einmal::outbox::{Message, Outbox};
 use einmal::worker::{Lanes, Worker};
 use einmal::{
     Answers, BatchTxHandler, Context, Failure, Idempotent, InboxMode, MemoryConfig, MemoryStore, Reply,
-    Settings, StoreError, TxHandler,
+    Settings, StoreError, StoreErrorKind, TxHandler,
 };
 use einmal_testkit::{ManualClock, Settlement};
 
-use crate::common::database::{Client, Database, Network, Tx, connection_lost};
+use crate::common::database::{Client, Database, Network, Tx, connection_lost, is_commit};
 use crate::common::*;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,6 +137,8 @@ pub(super) struct Probe {
     pub(super) gates: Gates,
     /// The calls whose first responses are lost.
     pub(super) lost_responses: Journal,
+    /// While this is set, the server refuses to commit, as it does if a deferred trigger fails.
+    pub(super) refuses_commits: Arc<AtomicBool>,
     rollback_time: Duration,
 }
 
@@ -155,6 +158,9 @@ impl Network for Probe {
     async fn request(&self, call: &str) -> Result<(), StoreError> {
         self.calls.append(call);
         self.gates.wait(call).await;
+        if is_commit(call) && self.refuses_commits.load(Ordering::Relaxed) {
+            return Err(StoreError::new(StoreErrorKind::Misuse, "a deferred trigger failed"));
+        }
         Ok(())
     }
 

@@ -1,0 +1,35 @@
+//! The end of an attempt: its one result, from which the circuit breaker, the history and the retry follow.
+//!
+//! If the handler has a transaction, the result is known only after the commit, because the database can still refuse
+//! the handler's writes. A run that is repeated after a conflict, or in a smaller batch, has no result.
+
+use std::sync::atomic::Ordering;
+
+use super::{AttemptError, Flow, Lease};
+
+/// The result of one attempt.
+pub(super) enum AttemptEnd<'a> {
+    /// The handler succeeded, and its transaction is committed if it had one.
+    Succeeded,
+    /// An open breaker replaces this error with a delay, so record it before it is stored.
+    Failed(&'a Lease, &'a mut AttemptError),
+}
+
+impl AttemptEnd<'_> {
+    pub(super) fn record(self, flow: &Flow) {
+        match self {
+            Self::Succeeded => {
+                flow.unusable.record_usable();
+                flow.control.iter().for_each(|control| control.record_success(flow));
+            }
+            // The message ended without a run, for example because it is late.
+            Self::Failed(lease, _) if !lease.has_started() => {}
+            Self::Failed(lease, attempt_error) => {
+                if matches!(attempt_error, AttemptError::Failed { .. } | AttemptError::Unavailable { .. }) {
+                    flow.unreported_failures.fetch_add(1, Ordering::Relaxed);
+                }
+                flow.control.iter().for_each(|control| control.record_error(lease, attempt_error));
+            }
+        }
+    }
+}
