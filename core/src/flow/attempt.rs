@@ -68,6 +68,7 @@ pub(super) async fn attempt(
         });
     }
     lease.start();
+    lease.admission.spend();
     let _running = flow.client.activity.progressing();
     let attempt = match recover::is_needed(flow, lease) {
         true => Box::pin(recover::attempt(flow, handler, lease, delivery, stop)).await,

@@ -359,6 +359,7 @@ async fn record_results(
     let Ran { effects: Effects { results, tx, is_rolled_back }, contexts, spans } = ran;
     for (((member, result), context), span) in batch.iter_mut().zip(results).zip(contexts).zip(spans) {
         let Ok(lease) = member.claimed else { continue };
+        lease.admission.spend();
         if let Err(failure) = &result {
             flow.spans.record_failure(&span, failure);
         }

@@ -1,8 +1,8 @@
 //! Flow control: pauses, the circuit breaker and the rate limit decide when messages may start.
 //!
-//! A worker asks for an [`Admission`] before it claims, so a waiting message holds no claim and no run permit. The
-//! admissions of messages that turn out not to run, such as duplicates, are refunded.
+//! A worker asks for an [`Admission`] before it claims, so a waiting message holds no claim and no run permit.
 
+mod admission;
 mod breaker;
 mod pause;
 mod rate;
@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use self::admission::Grant;
 use self::breaker::{Breaker, MIN_PROBE_INTERVAL, OpenBreaker};
 use self::rate::Limiter;
 use super::{AttemptError, Flow, Lease, deferral};
@@ -20,6 +21,7 @@ use crate::claim::Failing;
 use crate::clock::{Clock, timeout};
 use crate::error::InvalidSetting;
 
+pub(crate) use admission::Admission;
 pub use breaker::CircuitBreaker;
 pub(crate) use pause::PauseState;
 pub use pause::PauseSwitch;
@@ -117,21 +119,26 @@ impl Control {
         Ok(by_breaker.min(limiter.as_ref().map_or(Ok(usize::MAX), |limiter| limiter.available(at))?))
     }
 
-    /// Admits one message and returns whether it is a probe, or returns how long to wait.
-    fn try_admit(&self) -> Result<bool, Duration> {
+    /// Admits one message, or returns how long to wait.
+    fn try_admit(&self) -> Result<Grant, Duration> {
         let (now, mut state) = (self.clock.monotonic(), self.state());
-        state.take(1, false, now).map(|_| state.is_open())
+        state.take(1, false, now)?;
+        Ok(match &state.breaker {
+            Some(breaker) if breaker.is_open() => Grant::Probe,
+            Some(breaker) if state.limiter.is_none() && breaker.limits_since(|| now).is_none() => Grant::Free,
+            _ => Grant::Limited,
+        })
     }
 
-    /// Waits until one message is admitted, and returns whether it is a probe.
-    async fn wait_for_turn(&self, pause: &PauseState) -> bool {
+    /// Waits until one message is admitted.
+    async fn wait_for_turn(&self, pause: &PauseState) -> Grant {
         let _turn = self.turn.lock().await;
         self.has_waiters.store(true, Ordering::Relaxed);
         let _waiting = scopeguard::guard((), |()| self.has_waiters.store(false, Ordering::Relaxed));
         loop {
             pause.resumed().await;
             match self.try_admit() {
-                Ok(is_probe) => return is_probe,
+                Ok(grant) => return grant,
                 Err(wait) => _ = timeout(&*self.clock, wait, self.changed.notified()).await,
             }
         }
@@ -174,77 +181,5 @@ impl Control {
             }
             _ => {}
         }
-    }
-}
-
-/// The permission to claim and start messages. Without flow control, it is unlimited.
-#[derive(Debug)]
-pub(crate) struct Admission {
-    control: Option<Arc<Control>>,
-    is_probe: bool,
-}
-
-impl Admission {
-    /// Waits until one message may start. This is cancel safe.
-    pub(crate) async fn acquire(flow: &Flow) -> Self {
-        let Some(control) = &flow.control else {
-            if flow.pause.is_paused() {
-                let _scheduled = flow.client.activity.progressing();
-                Box::pin(flow.pause.resumed()).await;
-            }
-            return Self { control: None, is_probe: false };
-        };
-        let may_skip_queue = !control.has_waiters() && !flow.pause.is_paused();
-        let is_probe = match may_skip_queue.then(|| control.try_admit()) {
-            Some(Ok(is_probe)) => is_probe,
-            _ => {
-                let _scheduled = flow.client.activity.progressing();
-                Box::pin(control.wait_for_turn(&flow.pause)).await
-            }
-        };
-        Self { control: Some(Arc::clone(control)), is_probe }
-    }
-
-    /// While the breaker limits the worker, lets only one suspect lane queue up for admission, so that a new message
-    /// does not wait behind a whole run of poison messages. A lane is suspect if its head has been tried, or arrived
-    /// before the breaker's last transition. The caller holds the guard until it is admitted.
-    pub(crate) async fn suspects_turn(
-        flow: &Flow,
-        is_retry: bool,
-        received_at: Duration,
-    ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        let control = flow.control.as_ref()?;
-        let limits_since = || control.state().breaker.as_ref()?.limits_since(|| control.clock.monotonic());
-        limits_since().filter(|since| is_retry || received_at <= *since)?;
-        let turn = Box::pin(control.suspects_turn.lock()).await;
-        limits_since().map(|_| turn)
-    }
-
-    pub(crate) const fn is_probe(&self) -> bool {
-        self.is_probe
-    }
-
-    /// Extends the admission from one message to at most `max`, without waiting. Returns the new number.
-    pub(crate) fn extend_to(&self, max: usize, is_batch: bool) -> usize {
-        let Some(control) = self.control.as_ref().filter(|_| max > 1) else { return max };
-        let (now, mut state) = (control.clock.monotonic(), control.state());
-        if state.is_open() { 1 } else { 1 + state.take(max - 1, is_batch, now).unwrap_or(0) }
-    }
-
-    /// Returns the admissions of messages whose handler does not run. They are counted only if there is flow control.
-    pub(crate) fn refund(&self, count: impl FnOnce() -> usize) {
-        let Some(control) = &self.control else { return };
-        if let count @ 1.. = count() {
-            let mut state = control.state();
-            state.limiter.iter_mut().for_each(|limiter| limiter.refund(count));
-            state.breaker.iter_mut().for_each(|breaker| breaker.refund(count, self.is_probe));
-            control.changed.notify_one();
-        }
-    }
-
-    /// Returns whether the worker was paused or its breaker has opened since, so that no further message may start.
-    pub(crate) fn is_revoked(&self, flow: &Flow) -> bool {
-        !self.is_probe
-            && (flow.pause.is_paused() || self.control.as_deref().is_some_and(Control::is_breaker_open))
     }
 }

@@ -16,6 +16,7 @@ use bytes::Bytes;
 
 use super::background::{self, Finished};
 use super::batch::BatchRole;
+use super::control::Admission;
 use super::isolation::RunPermit;
 use super::{AttemptError, Flow, Leases, Order};
 use crate::cancellation::Signal;
@@ -86,6 +87,8 @@ pub(crate) struct Lease {
     progress: Progress,
     /// The permission to run the handler, if this lease has it.
     pub(super) permit: Option<RunPermit>,
+    /// Refunded if the lease ends before its handler has run.
+    pub(super) admission: Admission,
     pub(super) batch_role: BatchRole,
     /// Where duplicates in the same batch find the outcome once it is durable.
     pub(super) shared_outcome: Option<Arc<OnceLock<Outcome>>>,
@@ -122,7 +125,7 @@ impl Lease {
         Self::from_parts(held, mode, None, Progress::Started)
     }
 
-    const fn from_parts(
+    fn from_parts(
         held: Arc<HeldClaim>,
         mode: Mode,
         renewal: Option<(Arc<Leases>, usize)>,
@@ -135,6 +138,7 @@ impl Lease {
             renewal,
             progress,
             permit,
+            admission: Admission::default(),
             batch_role: BatchRole::Open,
             shared_outcome,
             unstored_transition,

@@ -128,7 +128,7 @@ impl Lane<'_> {
         };
         let head = self.window.front().filter(|_| !self.pipeline.has_failed_write())?;
         let (closing, is_retry, received_at) = (head.closing(), head.is_retry(), head.received_at);
-        let (slot, admission, permit) = tokio::select! {
+        let (slot, mut admission, permit) = tokio::select! {
             biased;
             acquired = async {
                 let _turn = Admission::suspects_turn(flow, is_retry, received_at).await;
@@ -144,8 +144,7 @@ impl Lane<'_> {
         if mode != self.mode
             || (!mode.is_enforced() && key.is_some_and(|key| self.pipeline.contains_key(key)))
         {
-            drop((slot, slow_permit, permit));
-            admission.refund(|| 1);
+            drop((slot, slow_permit, admission, permit));
             self.pipeline.drain_to(0).await;
             self.mode = mode;
             return None;
@@ -161,11 +160,9 @@ impl Lane<'_> {
         };
         let permit = Some((permit, starting_count)).filter(|_| starting_count > 0);
         let any_ran = self.pipeline.len() > 0;
-        let claims =
+        let mut claims =
             self.pipeline.write_during(claim::many(flow, mode, &subjects, Order::Strict, permit)).await;
-        admission.refund(|| {
-            count.saturating_sub(claims.iter().filter(|claimed| batch::awaits_run(claimed)).count())
-        });
+        admission.assign(&mut claims);
         self.window.iter_mut().zip(&claims).for_each(|(item, claimed)| item.offer_claim(claimed));
         let unclaimed_count = self.window.len().saturating_sub(claims.len());
         self.claims = claims.into_iter();
@@ -173,7 +170,6 @@ impl Lane<'_> {
         let wait_reason = self.run(any_ran, &admission).await;
         self.record_speed(began, runnable_count.saturating_sub(self.runnable_count()));
         let mut claims = std::mem::take(&mut self.claims);
-        admission.refund(|| claims.as_slice().iter().filter(|claimed| batch::awaits_run(claimed)).count());
         // A batch handler may have continued after a failure. The messages that it completed must not run again.
         let mut index = self.window.len().saturating_sub(unclaimed_count + claims.len());
         for claimed in claims.as_mut_slice() {

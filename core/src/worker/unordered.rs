@@ -114,7 +114,7 @@ impl Unordered {
             (VecDeque::new(), self.shared.flow.clock.monotonic() + SWEEP_INTERVAL);
         loop {
             self.wait_for_full_batch(queue, &mut ready).await;
-            let Some((mut slots, admission, permit)) =
+            let Some((mut slots, mut admission, permit)) =
                 self.acquire_slot(queue, &mut ready, &mut sweep_at).await
             else {
                 if self.ready.remove_if_empty(&queue) { return } else { continue }
@@ -201,20 +201,18 @@ impl Unordered {
     async fn claim(
         &self,
         items: &mut Vec<InFlight>,
-        admission: &Admission,
+        admission: &mut Admission,
         permit: RunPermit,
     ) -> Vec<Claimed> {
-        let (flow, admitted) = (&self.shared.flow, items.len());
+        let flow = &self.shared.flow;
         items.retain(|item| !item.is_closing());
         for item in &mut *items {
             item.message.try_identify(flow);
         }
         let subjects: Vec<_> = items.iter().map(|item| Subject::Message(&item.message)).collect();
-        let claims =
+        let mut claims =
             claim::many(flow, flow.mode.get(), &subjects, Order::Any, Some((permit, subjects.len()))).await;
-        admission.refund(|| {
-            admitted.saturating_sub(claims.iter().filter(|claimed| flow::batch::awaits_run(claimed)).count())
-        });
+        admission.assign(&mut claims);
         items.iter_mut().zip(&claims).for_each(|(item, claimed)| item.offer_claim(claimed));
         claims
     }
@@ -224,11 +222,11 @@ impl Unordered {
         self: Arc<Self>,
         mut items: Vec<InFlight>,
         _slot: OwnedSemaphorePermit,
-        admission: Admission,
+        mut admission: Admission,
         permit: RunPermit,
     ) {
         let Shared { flow, handler, .. } = &*self.shared;
-        let claims = self.claim(&mut items, &admission, permit).await;
+        let claims = self.claim(&mut items, &mut admission, permit).await;
         let mut remaining: Vec<_> = items.into_iter().zip(claims).collect();
         loop {
             // Before any await, so that no finished result is lost if this task is dropped.
@@ -271,7 +269,6 @@ impl Unordered {
             self.route_result(item, handled);
         }
         if !held_back.is_empty() {
-            admission.refund(|| held_back.len());
             Lease::release_all(leases).await;
             self.enqueue(held_back);
         }
@@ -281,10 +278,10 @@ impl Unordered {
         self: Arc<Self>,
         mut items: Vec<InFlight>,
         slots: OwnedSemaphorePermit,
-        admission: Admission,
+        mut admission: Admission,
         permit: RunPermit,
     ) {
-        let claims = self.claim(&mut items, &admission, permit).await;
+        let claims = self.claim(&mut items, &mut admission, permit).await;
         self.run(Arc::new(Batch::new(items, claims, slots))).await;
     }
 

@@ -1,7 +1,7 @@
 //! Tests the pause switch and the rate limit.
 
 use einmal::worker::{Lanes, PauseSwitch, RateLimit};
-use einmal::{Context, DedupStore, Failure, Policy};
+use einmal::{Context, DedupStore, Failure, OnLate, Policy, Timestamp};
 
 use crate::common::controlled::*;
 use crate::common::*;
@@ -55,6 +55,24 @@ async fn rate_limit_spaces_runs_and_ignores_duplicates_and_the_time_limit() {
         assert!(took <= SECOND / 10, "{lanes:?}: {took:?}");
         let summary = running.worker.summary();
         assert_eq!((summary.ran_ok, summary.duplicate), (31, 31));
+    }
+}
+
+#[tokio::test]
+async fn claimed_message_that_never_reaches_its_handler_does_not_count_against_the_rate_limit() {
+    let in_2004 = Some(Timestamp::from_micros(1_100_000_000_000_000));
+    for start in [Rig::start, Rig::start_batch] {
+        for lanes in ALL_LANES {
+            let rig = Rig::default();
+            let policy = Policy::builder().on_late(OnLate::DeadLetter).build().unwrap();
+            let builder = rig.builder(lanes).policy(policy).rate_limit(RateLimit::per_minute(6));
+            let mut running = start(&rig, builder, plain_error);
+            let late = running.source.push(delivery(0, "late").with_sent_at(in_2004));
+            rig.settle(&running, &[late]).await;
+            assert!(rig.process(&mut running, "first", 1, 1).await < 2 * SECOND, "{lanes:?}");
+            assert!(rig.process(&mut running, "second", 1, 1).await > 8 * SECOND, "{lanes:?}");
+            assert_eq!(rig.dead_ids(), ["late"]);
+        }
     }
 }
 

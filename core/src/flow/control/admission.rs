@@ -1,0 +1,125 @@
+//! [`Admission`], the permission to claim and start messages.
+//!
+//! After the claim, each lease that is due to run carries its own part of the admission, and spends it when its handler
+//! runs. Whatever is dropped unspent is refunded to the rate limit and the circuit breaker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Control;
+use crate::flow::Flow;
+use crate::flow::batch::awaits_run;
+use crate::flow::claim::Claimed;
+
+/// The terms on which messages were admitted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Grant {
+    /// Nothing limited the worker, so there is nothing to refund.
+    #[default]
+    Free,
+    /// They count against the rate limit, or against a breaker that is resuming.
+    Limited,
+    /// The message is the probe of an open breaker.
+    Probe,
+}
+
+/// The permission to claim and start messages. The default is that of a flow without limits.
+#[derive(Debug, Default)]
+pub(crate) struct Admission {
+    control: Option<Arc<Control>>,
+    grant: Grant,
+    /// The number of messages that are refunded on drop.
+    unspent: usize,
+}
+
+impl Admission {
+    /// Waits until one message may start. This is cancel safe.
+    pub(crate) async fn acquire(flow: &Flow) -> Self {
+        let Some(control) = &flow.control else {
+            if flow.pause.is_paused() {
+                let _scheduled = flow.client.activity.progressing();
+                Box::pin(flow.pause.resumed()).await;
+            }
+            return Self::default();
+        };
+        let may_skip_queue = !control.has_waiters() && !flow.pause.is_paused();
+        let grant = match may_skip_queue.then(|| control.try_admit()) {
+            Some(Ok(grant)) => grant,
+            _ => {
+                let _scheduled = flow.client.activity.progressing();
+                Box::pin(control.wait_for_turn(&flow.pause)).await
+            }
+        };
+        Self { control: Some(Arc::clone(control)), grant, unspent: 1 }
+    }
+
+    /// While the breaker limits the worker, lets only one suspect lane queue up for admission, so that a new message
+    /// does not wait behind a whole run of poison messages. A lane is suspect if its head has been tried, or arrived
+    /// before the breaker's last transition. The caller holds the guard until it is admitted.
+    pub(crate) async fn suspects_turn(
+        flow: &Flow,
+        is_retry: bool,
+        received_at: Duration,
+    ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        let control = flow.control.as_ref()?;
+        let limits_since = || control.state().breaker.as_ref()?.limits_since(|| control.clock.monotonic());
+        limits_since().filter(|since| is_retry || received_at <= *since)?;
+        let turn = Box::pin(control.suspects_turn.lock()).await;
+        limits_since().map(|_| turn)
+    }
+
+    pub(crate) fn is_probe(&self) -> bool {
+        self.grant == Grant::Probe
+    }
+
+    /// Extends the admission from one message to at most `max`, without waiting. Returns the new number.
+    pub(crate) fn extend_to(&mut self, max: usize, is_batch: bool) -> usize {
+        let Some(control) = self.control.as_ref().filter(|_| max > 1) else { return max };
+        let (now, mut state) = (control.clock.monotonic(), control.state());
+        if !state.is_open() {
+            self.unspent += state.take(max - 1, is_batch, now).unwrap_or(0);
+        }
+        self.unspent
+    }
+
+    /// Moves one message's part into each lease that is due to run. The rest, such as the parts of duplicates, is
+    /// refunded now, so that other messages don't wait for these handlers.
+    pub(crate) fn assign(&mut self, claims: &mut [Claimed]) {
+        if self.grant == Grant::Free {
+            return;
+        }
+        for lease in claims.iter_mut().filter(|claimed| awaits_run(claimed)).flatten() {
+            lease.admission = self.split(1);
+        }
+        drop(self.split(self.unspent));
+    }
+
+    fn split(&mut self, count: usize) -> Self {
+        let unspent = count.min(self.unspent);
+        self.unspent -= unspent;
+        Self { control: self.control.clone(), grant: self.grant, unspent }
+    }
+
+    /// Records that the message has reached its handler.
+    pub(in crate::flow) const fn spend(&mut self) {
+        self.unspent = 0;
+    }
+
+    /// Returns whether the worker was paused or its breaker has opened since, so that no further message may start.
+    pub(crate) fn is_revoked(&self, flow: &Flow) -> bool {
+        !self.is_probe()
+            && (flow.pause.is_paused() || self.control.as_deref().is_some_and(Control::is_breaker_open))
+    }
+}
+
+impl Drop for Admission {
+    fn drop(&mut self) {
+        if let Some(control) = self.control.as_ref().filter(|_| self.unspent > 0 && self.grant != Grant::Free)
+        {
+            let mut state = control.state();
+            state.limiter.iter_mut().for_each(|limiter| limiter.refund(self.unspent));
+            state.breaker.iter_mut().for_each(|breaker| breaker.refund(self.unspent, self.is_probe()));
+            control.changed.notify_one();
+        }
+    }
+}
