@@ -32,7 +32,7 @@ use crate::clock::timeout;
 use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
 use crate::flow::control::Admission;
 use crate::flow::disposition::{Disposition, Later};
-use crate::flow::{self, AttemptError, Caller, Handled, Lease, Order, RunPermit, SHORT_TIMEOUT, batch};
+use crate::flow::{self, AttemptError, Caller, Handled, Lease, Order, SHORT_TIMEOUT, batch};
 use crate::message::delivery::Position;
 use crate::mode::Mode;
 
@@ -128,11 +128,11 @@ impl Lane<'_> {
         };
         let head = self.window.front().filter(|_| !self.pipeline.has_failed_write())?;
         let (closing, is_retry, received_at) = (head.closing(), head.is_retry(), head.received_at);
-        let (slot, mut admission, permit) = tokio::select! {
+        let (slot, (mut admission, permit)) = tokio::select! {
             biased;
             acquired = async {
                 let _turn = Admission::suspects_turn(flow, is_retry, received_at).await;
-                (slots.acquire().await, Admission::acquire(flow).await, RunPermit::shared().await)
+                (slots.acquire().await, Admission::acquire(flow).await)
             } => acquired,
             () = closing.requested() => return None,
             () = self.pipeline.write_until_failure() => return None,
@@ -266,6 +266,9 @@ impl Lane<'_> {
     async fn run(&mut self, mut any_ran: bool, admission: &Admission) -> Option<Disposition> {
         let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
         let (began, mut handled_count) = (flow.clock.monotonic(), 0);
+        let others = self.depth.saturating_sub(1);
+        let max_pending =
+            move |claimed: &Claimed| if in_batches && batch::can_join_batch(claimed) { 0 } else { others };
         loop {
             match self.claims.as_slice().first()? {
                 _ if self.window.front().is_some_and(InFlight::is_offloaded) => break,
@@ -284,9 +287,15 @@ impl Lane<'_> {
                     continue;
                 }
                 Err(_) => {}
+                // This wait can last as long as a store outage, so the admission is checked after it.
+                claimed if self.pipeline.len() > max_pending(claimed) => {
+                    let max = max_pending(claimed);
+                    self.pipeline.drain_to(max).await;
+                    continue;
+                }
+                Ok(_) if self.pipeline.has_failed_write() => return None,
                 claimed if admission.is_revoked(flow) && batch::awaits_run(claimed) => break,
                 claimed if in_batches && batch::can_join_batch(claimed) => {
-                    self.pipeline.drain_to(0).await.then_some(())?;
                     let members = self.window.iter_mut().zip(self.claims.as_mut_slice());
                     let members = members.map(|(item, claimed)| item.batch_member(claimed)).collect();
                     let offloading = self.backlog.offload_after(OFFLOAD_AFTER, &mut [], InFlight::offload);
@@ -297,8 +306,7 @@ impl Lane<'_> {
                     }
                     any_ran = true;
                 }
-                Ok(_) if self.pipeline.drain_to(self.depth.saturating_sub(1)).await => any_ran = true,
-                Ok(_) => return None,
+                Ok(_) => any_ran = true,
             }
             if let Some(wait_reason) = self.run_head().await {
                 return Some(wait_reason);

@@ -179,7 +179,8 @@ impl Unordered {
         let Shared { flow, slots, .. } = &*self.shared;
         let mut slot = pin!(async {
             let slot = Arc::clone(slots).acquire_owned().await.ok()?;
-            Some((slot, Admission::acquire(flow).await, RunPermit::shared().await))
+            let (admission, permit) = Admission::acquire(flow).await;
+            Some((slot, admission, permit))
         });
         loop {
             self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));

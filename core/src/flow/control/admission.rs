@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Control;
-use crate::flow::Flow;
 use crate::flow::batch::awaits_run;
 use crate::flow::claim::Claimed;
+use crate::flow::{Flow, RunPermit};
 
 /// The terms on which messages were admitted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,20 @@ pub(crate) struct Admission {
 
 impl Admission {
     /// Waits until one message may start. This is cancel safe.
-    pub(crate) async fn acquire(flow: &Flow) -> Self {
+    pub(crate) async fn acquire(flow: &Flow) -> (Self, RunPermit) {
+        loop {
+            let admission = Self::wait(flow).await;
+            if let Some(permit) = RunPermit::try_shared() {
+                return (admission, permit);
+            }
+            // An isolated run can take minutes. An admission from before it would ignore a later pause, and all
+            // waiting messages would start together, whatever the rate limit.
+            drop(admission);
+            drop(RunPermit::shared().await);
+        }
+    }
+
+    async fn wait(flow: &Flow) -> Self {
         let Some(control) = &flow.control else {
             if flow.pause.is_paused() {
                 let _scheduled = flow.client.activity.progressing();
@@ -107,8 +120,8 @@ impl Admission {
 
     /// Returns whether the worker was paused or its breaker has opened since, so that no further message may start.
     pub(crate) fn is_revoked(&self, flow: &Flow) -> bool {
-        !self.is_probe()
-            && (flow.pause.is_paused() || self.control.as_deref().is_some_and(Control::is_breaker_open))
+        flow.pause.is_paused()
+            || (!self.is_probe() && self.control.as_deref().is_some_and(Control::is_breaker_open))
     }
 }
 
