@@ -56,12 +56,10 @@ fn report(consumer: &Consumer, backlog: Option<Backlog>) {
     let health = &consumer.shared.health;
     let lag = backlog.map(|backlog| backlog.ready.saturating_add(backlog.unacknowledged));
     if lag.or(health.lag().0).is_some() {
-        for (name, count) in
-            [(names::PULL_LAG, lag), (names::PULL_READY, backlog.map(|backlog| backlog.ready))]
-        {
-            metrics::gauge!(name, "broker" => consumer.client.broker(), "queue" => consumer.queue.clone())
-                .set(count.map_or(f64::NAN, |count| count as f64));
-        }
+        let (broker, queue) = (consumer.client.broker(), &consumer.queue);
+        let gauge = |name| metrics::gauge!(name, "broker" => broker, "queue" => queue.clone());
+        gauge(names::PULL_LAG).set(lag.map_or(f64::NAN, |lag| lag as f64));
+        gauge(names::PULL_READY).set(backlog.map_or(f64::NAN, |backlog| backlog.ready as f64));
     }
     health.set_lag(lag, true);
 }
