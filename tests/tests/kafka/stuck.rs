@@ -43,7 +43,9 @@ struct Fixture {
 impl Fixture {
     async fn new(partitions: usize, lanes: Lanes) -> Option<Self> {
         let topic = Topic::for_test("stuck", partitions, &[]).await.unwrap()?;
-        let producer = topic.client().set("enable.idempotence", "true").create().unwrap();
+        // A partition that is still being created can refuse the first batch, and accept a later one that is in flight.
+        let producer =
+            topic.client().set("enable.idempotence", "true").set("max.in.flight", "1").create().unwrap();
         let (store, release, seen, expected) = Default::default();
         Some(Self { topic, producer, store, lanes, release, seen, expected, ends: vec![0; partitions] })
     }
