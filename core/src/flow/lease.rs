@@ -253,8 +253,8 @@ impl Lease {
         let (write, mut claim) = (write.into(), self.claim().clone());
         if let Some(entry) = self.entry_removed_by(&write) {
             claim.rules.retention = entry.retention;
-        } else if write.is_ignored() && claim.counters == Default::default() {
-            // The record holds only a fingerprint, which would turn a corrected message into a conflict.
+        } else if write.is_ignored() {
+            // The record must go, because its fingerprint would turn a corrected message into a conflict.
             claim.rules.retention = Duration::from_millis(1);
         }
         SettleRequest { claim, verb: write.transition, group }

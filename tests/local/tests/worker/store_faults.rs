@@ -175,12 +175,14 @@ fn logging_handler(
 fn expected_phase(id: &str) -> &'static str {
     match id.trim_end_matches(char::is_numeric) {
         "reject" => "failed",
-        "ignore" => "released",
+        "ignore" => "absent",
         _ => "completed",
     }
 }
 
-async fn phase(store: &TestStore, id: &str) -> &'static str {
+async fn phase(clock: &ManualClock, store: &TestStore, id: &str) -> &'static str {
+    // The record of an ignored message expires after this time.
+    clock.advance(SECOND / 1000);
     let record = store.inner().get(&key(id)).await.unwrap();
     record.map_or("absent", |record| record.phase_name())
 }
@@ -206,10 +208,10 @@ async fn single_store_fault_causes_no_extra_run_and_counts_no_attempt() {
                 let settlements = drive(&clock, running.source.wait_all()).await;
                 assert_eq!(settlements, [Settlement::Settled; 6], "{case}");
                 for id in ids {
-                    assert_eq!(phase(&store, id).await, expected_phase(id), "{id}: {case}");
+                    assert_eq!(phase(&clock, &store, id).await, expected_phase(id), "{id}: {case}");
                     let runs = if id == "retry1" { 2 } else { 1 };
                     assert_eq!(journal.count(id), runs, "runs of {id}: {case}");
-                    let record = store.inner().get(&key(id)).await.unwrap().unwrap();
+                    let Some(record) = store.inner().get(&key(id)).await.unwrap() else { continue };
                     let failures = u32::from(id == "retry1");
                     assert_eq!(
                         (record.counters.failures, record.counters.interruptions),
@@ -258,7 +260,7 @@ async fn random_store_faults_leave_each_message_recorded_or_unsettled() {
         for (id, settlement) in ids.iter().zip(&settlements) {
             match settlement {
                 Settlement::Settled => {
-                    assert_eq!(phase(&store, id).await, expected_phase(id), "{id}, seed {seed}")
+                    assert_eq!(phase(&clock, &store, id).await, expected_phase(id), "{id}, seed {seed}")
                 }
                 Settlement::Dropped => {}
                 other => panic!("{other:?}"),
@@ -278,8 +280,8 @@ async fn random_store_faults_leave_each_message_recorded_or_unsettled() {
         let mut outcomes: HashMap<String, usize> = HashMap::new();
         store.inner().outcomes().into_iter().for_each(|id| *outcomes.entry(id).or_default() += 1);
         for id in &ids {
-            assert_eq!(phase(&store, id).await, expected_phase(id), "{id}, seed {seed}");
-            let times = usize::from(expected_phase(id) != "released");
+            assert_eq!(phase(&clock, &store, id).await, expected_phase(id), "{id}, seed {seed}");
+            let times = usize::from(expected_phase(id) != "absent");
             assert_eq!(outcomes.get(id).copied().unwrap_or_default(), times, "{id}, seed {seed}");
         }
     }
