@@ -213,8 +213,9 @@ async fn jobs_run_once_while_a_shard_only_worker_joins_and_leaves(fixture: &Fixt
     assert_eq!(fixture.runs().len(), fixture.enqueued.load(Ordering::Relaxed));
 }
 
-/// The body of a child process, whose handlers hang after twenty jobs. As an ordinary test it does nothing.
+/// The body of a child process, whose handlers hang after twenty jobs.
 #[tokio::test]
+#[ignore = "not a test: other tests start it as a child process"]
 async fn child_worker() {
     let Ok(target) = std::env::var(CHILD_ENV) else { return };
     let (name, address) = target.split_once(' ').unwrap();
@@ -237,7 +238,7 @@ async fn child_worker() {
 
 fn spawn_child(fixture: &Fixture) -> Child {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "job_pool::child_worker", "--nocapture"]);
+    command.args(["--ignored", "--exact", "job_pool::child_worker", "--nocapture"]);
     command
         .env(CHILD_ENV, format!("{} {}", fixture.name, fixture.address))
         .stdout(Stdio::piped())

@@ -125,7 +125,7 @@ impl ServerConfig {
 
     pub(super) async fn start(&self) -> Server {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "accept::server::serves", "--nocapture"]);
+        command.args(["--ignored", "--exact", "accept::server::serves", "--nocapture"]);
         command
             .env(CONFIG_VARIABLE, serde_json::to_string(self).unwrap())
             .stdin(Stdio::piped())

@@ -34,9 +34,9 @@ pub(super) const PAUSING_BODY: &str = "held";
 pub(super) const RECOVERED_BODY: &str = "found at the bank";
 pub(super) const RETENTION: Duration = Duration::from_secs(36 * 3600);
 
-/// The entry point of the child process, which serves until its standard input closes. As a normal test it does
-/// nothing.
+/// The entry point of the child process, which serves until its standard input closes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "not a test: other tests start it as a child process"]
 async fn serves() {
     let Ok(config) = std::env::var(CONFIG_VARIABLE) else { return };
     let config: ServerConfig = serde_json::from_str(&config).unwrap();
