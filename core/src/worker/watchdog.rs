@@ -6,7 +6,6 @@ use std::time::Duration;
 use super::{Shared, control_report};
 use crate::activity::STALL_AFTER;
 use crate::flow::RunPermit;
-use crate::store::system_tables::consumer_queue;
 
 const STALLED_ISSUE: &str = "stalled";
 const NO_PROGRESS_ISSUE: &str = "no progress";
@@ -42,7 +41,7 @@ impl<'a> Watchdog<'a> {
     pub(super) fn check(&mut self) {
         let Shared { flow, health, budget, stalled_after, .. } = self.shared;
         let now = flow.clock.monotonic();
-        if control_report::update(self.shared) || self.is_busy_with_jobs() {
+        if control_report::update(self.shared) {
             self.last_held_back = now;
         } else if flow.control.as_ref().is_some_and(|control| control.has_waiters()) {
             self.last_throttled = now;
@@ -79,16 +78,6 @@ impl<'a> Watchdog<'a> {
             Some(reason) => _ = health.degrade_quietly(NO_RELAY_ISSUE, reason),
             None => health.clear(NO_RELAY_ISSUE),
         }
-    }
-
-    /// Returns whether every slot runs a job that its time limit ends before it would count as stalled. The jobs that
-    /// wait behind them are a backlog.
-    fn is_busy_with_jobs(&self) -> bool {
-        let Shared { flow, slots, stalled_after, .. } = self.shared;
-        slots.available_permits() == 0
-            && flow.client.activity.idle_mark().is_none()
-            && flow.policy.time_limit() < *stalled_after
-            && flow.queue != consumer_queue(&flow.identifier.scope)
     }
 
     /// Describes the oldest blocked operation if it has stalled. It is reported even if other messages make progress.
