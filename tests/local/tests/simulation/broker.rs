@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::worker::{Ack, Incoming, Lanes, Source};
+use einmal::worker::{Ack, Incoming, Lanes, Refetch, Source};
 use einmal::{Delivery, Position};
 use einmal_testkit::{Handle, ManualAck, Settlement, SourceController, manual_source};
 use tokio::sync::mpsc;
@@ -111,17 +111,49 @@ impl Ack for CheckedAck {
         world.broker.lock().unwrap().partitions[partition].settled.insert(offset);
         ack.settle();
     }
+
+    fn can_offload(&self) -> bool {
+        self.world.scenario.controls.offloads
+    }
+
+    fn offload(&mut self) -> Option<Refetch> {
+        let (world, partition, offset) = (Arc::clone(&self.world), self.partition, self.offset);
+        if world.chance(30) {
+            return None;
+        }
+        world.log(format_args!("{} offloads {partition}/{offset}", self.process));
+        Some(Box::pin(async move {
+            sleep(world.millis(0..if world.chance(2) { 3000 } else { 100 })).await;
+            Some(world.broker.lock().unwrap().read(partition, offset))
+        }))
+    }
 }
 
 impl Broker {
-    fn deliver(&mut self, partition: usize, offset: usize) {
-        let Partition { log, owner, .. } = &mut self.partitions[partition];
-        let (id, Some(owner)) = (log[offset], owner) else { return };
+    fn read(&self, partition: usize, offset: usize) -> Delivery {
+        let id = self.partitions[partition].log[offset];
         let position = Position::in_log("topic", partition as i32, offset as i64);
-        let delivery = Delivery::new(position, Some(id.to_string().into()))
+        Delivery::new(position, Some(id.to_string().into()))
             .with_key(Some(Bytes::from(self.messages[id].key.to_string())))
-            .with_headers(vec![("message-id".into(), Some(format!("m{id}").into()))]);
-        owner.handles.push(owner.controller.push(delivery));
+            .with_headers(vec![("message-id".into(), Some(format!("m{id}").into()))])
+    }
+
+    fn deliver(&mut self, partition: usize, offset: usize) {
+        let delivery = self.read(partition, offset);
+        if let Some(owner) = &mut self.partitions[partition].owner {
+            owner.handles.push(owner.controller.push(delivery));
+        }
+    }
+
+    fn append(&mut self, id: usize) {
+        let partition = self.messages[id].partition;
+        self.partitions[partition].log.push(id);
+        self.deliver(partition, self.partitions[partition].log.len() - 1);
+    }
+
+    pub(crate) fn append_good_message(&mut self, partition: usize) {
+        self.messages.push(Message { partition, key: 0, behaviour: Behaviour::Succeeds });
+        self.append(self.messages.len() - 1);
     }
 
     /// Returns whether `process` owns a partition with unsettled deliveries.
@@ -152,10 +184,7 @@ pub(crate) async fn produce(world: &Arc<World>) {
                 broker.messages.push(message);
                 count
             };
-            let partition = broker.messages[id].partition;
-            broker.partitions[partition].log.push(id);
-            let offset = broker.partitions[partition].log.len() - 1;
-            broker.deliver(partition, offset);
+            broker.append(id);
         }
         sleep(world.millis(1..25_000)).await;
     }

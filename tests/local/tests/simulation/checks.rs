@@ -20,6 +20,7 @@ use einmal::worker::Summary;
 use einmal::{DedupKey, DedupStore, MessageId, Scope};
 use futures_util::FutureExt;
 
+use crate::control;
 use crate::process::{Process, SCOPE};
 use crate::world::{SECOND, World};
 
@@ -41,6 +42,7 @@ pub(crate) struct History {
     /// The outbox ID under which each message was delivered.
     delivered: BTreeMap<usize, String>,
     last_outbox_progress: Duration,
+    pub(crate) has_isolated_run: bool,
 }
 
 struct FinishedRun {
@@ -67,7 +69,7 @@ pub(crate) fn parse_id(payload: &[u8]) -> usize {
 }
 
 /// Returns the durable outcome of a message.
-fn outcome(world: &World, id: usize) -> Option<Phase> {
+pub(crate) fn outcome(world: &World, id: usize) -> Option<Phase> {
     let key = DedupKey::new(Scope::new(SCOPE).unwrap(), MessageId::new(format!("m{id}")).unwrap());
     let record = match world.scenario.inbox {
         Some(_) => world.database.durable_record(&key),
@@ -97,12 +99,16 @@ pub(crate) fn on_claim(world: &World, process: Option<&Process>, claim: &Claim) 
     let id = parse_id(&claim.key.id().as_str().as_bytes()[1..]);
     let by = process.map_or_else(|| "a delayed request".to_owned(), Process::to_string);
     world.log(format_args!("{by} claims m{id}: {:?}, {:?}", claim.stage, claim.counters));
-    world.history.lock().unwrap().claims.push((id, process.map(|process| process.number)));
+    process.iter().for_each(|process| control::check_not_paused(world, process, "claims a message"));
+    let mut history = world.history.lock().unwrap();
+    history.has_isolated_run |= claim.alone;
+    history.claims.push((id, process.map(|process| process.number)));
 }
 
 /// Checks that `id` may run now. `batch` lists the messages that the same batch has already finished.
 pub(crate) fn on_handler_start(world: &World, process: &Process, id: usize, batch: &[usize]) {
     world.log(format_args!("{process} runs m{id}"));
+    control::on_handler_start(world, process);
     if world.scenario.inbox.is_some() {
         return;
     }

@@ -7,10 +7,10 @@ use einmal_testkit::Fault;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::FAULT_PHASE;
 use crate::broker::{self, PARTITIONS, Revocation};
 use crate::process::{self, Process, ProcessState, Stop};
 use crate::world::{Outages, World};
+use crate::{FAULT_PHASE, control};
 
 /// Injects faults throughout the fault phase, and returns when the last fault has ended.
 pub(crate) async fn inject(world: &Arc<World>) {
@@ -39,7 +39,7 @@ async fn one_fault(world: Arc<World>) {
     }
     let store = async |name, counter| store_fault(world, name, &affected, duration, counter).await;
     let outage = async |name, counter| outage(world, name, duration, counter).await;
-    match world.pick(0..100) {
+    match world.pick(0..120) {
         0..14 => store("store outage", |state| &mut state.store_down).await,
         14..22 => store("store write outage", |state| &mut state.writes_down).await,
         22..32 => store("lossy network", |state| &mut state.lossy_network).await,
@@ -50,11 +50,16 @@ async fn one_fault(world: Arc<World>) {
         }
         60..68 => restart_process(world, slot).await,
         68..76 => restart_components(world, slot).await,
-        76..80 => outage("failing handlers", |outages| &mut outages.handlers_fail).await,
+        76..80 => control::pause_by_operator(world, duration).await,
         80..85 => outage("failing dead-letter queue", |outages| &mut outages.dead_letters_fail).await,
         85..90 => outage("hanging dead-letter queue", |outages| &mut outages.dead_letters_hang).await,
         90..95 => outage("failing destination", |outages| &mut outages.destination_fails).await,
-        _ => outage("lost confirmations", |outages| &mut outages.confirmations_lost).await,
+        95..100 => outage("lost confirmations", |outages| &mut outages.confirmations_lost).await,
+        100..110 => control::pause_by_program(world, &affected, duration).await,
+        110..115 if world.scenario.inbox.is_some() => {
+            outage("refused commits", |outages| &mut outages.commits_refused).await
+        }
+        _ => outage("failing handlers", |outages| &mut outages.handlers_fail).await,
     }
 }
 
@@ -69,6 +74,9 @@ async fn store_fault(
         for process in affected.iter().filter(|process| !process.is_dead()) {
             world.log(format_args!("{name} {event} for {process}"));
             let (mut state, faults) = (process.state(), &process.faults);
+            if state.lossy_network > 0 {
+                state.last_lossy_at = Some(world.now());
+            }
             *counter(&mut state) = counter(&mut state).strict_add_signed(by);
             faults.clear();
             faults.down(state.store_down > 0);

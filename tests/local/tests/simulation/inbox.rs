@@ -4,14 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::{Answers, BatchTxHandler, Context, Failure, InboxMode, Reply, StoreError, TxHandler};
+use einmal::{
+    Answers, BatchTxHandler, Context, Failure, InboxMode, Reply, StoreError, StoreErrorKind, TxHandler,
+};
 use tokio::time::sleep;
 
-use crate::FAULT_PHASE;
-use crate::checks::parse_id;
 use crate::database::{Client, Network, Tx, connection_lost, is_commit};
 use crate::process::App;
 use crate::world::{SECOND, World};
+use crate::{FAULT_PHASE, control};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Style {
@@ -88,7 +89,14 @@ impl App {
 #[async_trait]
 impl Network for App {
     async fn request(&self, call: &str) -> Result<(), StoreError> {
-        self.transmit(call.starts_with("write") || is_commit(call)).await
+        if call.starts_with("look_up") {
+            control::check_not_paused(&self.world, &self.process, "claims a message");
+        }
+        self.transmit(call.starts_with("write") || is_commit(call)).await?;
+        if is_commit(call) && self.world.outages().commits_refused > 0 {
+            return Err(StoreError::new(StoreErrorKind::Misuse, "a deferred trigger failed"));
+        }
+        Ok(())
     }
 
     async fn response(&self, call: &str) -> Result<(), StoreError> {
@@ -108,7 +116,7 @@ impl Network for App {
 #[async_trait]
 impl BatchTxHandler<Client> for App {
     async fn handle(&self, batch: Vec<Context>, tx: &mut Tx) -> Result<Answers, Failure> {
-        tx.rows.extend(batch.iter().map(|context| parse_id(context.payload()).to_string()));
+        tx.rows.extend(batch.iter().map(|context| self.message_id(context).to_string()));
         if self.world.chance(2) {
             return Err(StoreError::conflict("a serialization failure").into());
         }

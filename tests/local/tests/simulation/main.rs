@@ -1,8 +1,9 @@
 //! A seeded simulation of the real worker and relay on Tokio's paused clock.
 //!
 //! Several simulated processes share one store and one consumer group. Store outages, lost responses, rebalances,
-//! shutdowns, crashes, and slow or failing handlers overlap at random. The `checks` module lists the rules that every
-//! run must meet. Each seed runs twice: with a plain store, and with an inbox whose server also crashes.
+//! shutdowns, crashes, pauses, and slow or failing handlers overlap at random, with or without a circuit breaker, a
+//! rate limit and offloading. The `checks` and `control` modules list the rules that every run must meet. Each seed
+//! runs twice: with a plain store, and with an inbox whose server also crashes and refuses commits.
 //!
 //! `EINMAL_SIM_SEED` runs one seed and prints its trace. `EINMAL_SIM_SECONDS` runs consecutive seeds for that many
 //! real seconds, starting at `EINMAL_SIM_SEED` or at 0.
@@ -20,6 +21,7 @@
 
 mod broker;
 mod checks;
+mod control;
 #[path = "../worker/common/database.rs"]
 mod database;
 mod faults;
@@ -71,9 +73,11 @@ fn simulate_with(seed: u64, inbox: Option<Inbox>) -> Report {
         let run = async {
             tokio::join!(broker::produce(&world), faults::inject(&world));
             world.log("the faults have ended");
-            if !world.wait_until(RECOVERY_LIMIT, || checks::is_complete(&world)).await {
+            let limit = RECOVERY_LIMIT + control::breaker_delay(&world);
+            if !world.wait_until(limit, || checks::is_complete(&world)).await {
                 return world.violation(format!("the work is not complete: {}", checks::describe(&world)));
             }
+            control::send_good_messages(&world).await;
             if !world.wait_until(HEALTH_LIMIT, || checks::health_issues(&world).is_empty()).await {
                 world.violation(format!("health issues did not clear: {:?}", checks::health_issues(&world)));
             }

@@ -9,9 +9,9 @@ use async_trait::async_trait;
 use einmal::outbox::{self, Outbox};
 use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
 use einmal::store::LocalState;
-use einmal::worker::{Worker, WorkerConfig};
+use einmal::worker::{Adapter, Chosen, PauseSwitch, Worker, WorkerBuilder, WorkerConfig};
 use einmal::{
-    Backoff, Context, DeadLetter, DeadLetterError, DeadLetters, Failure, Idempotent, Policy, Reply, Scope,
+    Backoff, Context, DeadLetter, DeadLetterError, DeadLetters, Failure, InvalidSetting, Policy, Reply,
     Settings,
 };
 use einmal_testkit::{Faults, FaultyStore};
@@ -33,6 +33,7 @@ pub(crate) struct Process {
     /// Unique within a run. A restarted process gets a new number.
     pub(crate) number: usize,
     pub(crate) faults: Faults,
+    pub(crate) pause: PauseSwitch,
     clock: Arc<SimClock>,
     state: Mutex<ProcessState>,
 }
@@ -46,6 +47,10 @@ pub(crate) struct ProcessState {
     sender: Option<DeliverySender>,
     pub(crate) running_handlers: usize,
     pub(crate) last_progress: Duration,
+    pub(crate) last_lossy_at: Option<Duration>,
+    pub(crate) paused_at: Option<Duration>,
+    /// When the current worker started its latest handlers.
+    pub(crate) recent_starts: Vec<Duration>,
     /// This and the next two fields count the active faults of each kind on the process's connection to the store.
     pub(crate) store_down: u32,
     pub(crate) writes_down: u32,
@@ -95,7 +100,13 @@ pub(crate) fn start(world: &Arc<World>, slot: usize) {
         let store = FaultyStore::new(connection);
         let (faults, state) =
             (store.faults(), ProcessState { store: Some(store), ..ProcessState::default() });
-        Process { number, faults, clock: world.process_clock(), state: Mutex::new(state) }
+        Process {
+            number,
+            faults,
+            pause: PauseSwitch::default(),
+            clock: world.process_clock(),
+            state: Mutex::new(state),
+        }
     });
     let network = Arc::new(App { world: Arc::clone(world), process: Arc::clone(&process) });
     process.state().inbox = world.scenario.inbox.map(|_| world.database.connect(network));
@@ -136,6 +147,7 @@ impl Process {
         });
         self.state().worker = Some(Running { component, shutdown, task });
         self.state().sender = Some(sender);
+        self.state().recent_starts.clear();
         self.made_progress(world);
         if world.scenario.has_outbox {
             let builder = Relay::builder(store).clock(self.clock.clone()).destination("out", app);
@@ -200,7 +212,33 @@ impl Drop for HandlerRun<'_> {
     }
 }
 
+impl Adapter for App {
+    type Letters = ();
+    type Worker = Worker;
+    type Error = InvalidSetting;
+
+    fn scope(&self) -> &str {
+        SCOPE
+    }
+
+    fn join(
+        self,
+        chosen: Chosen<()>,
+        worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
+    ) -> Result<Worker, InvalidSetting> {
+        worker(chosen.settings.clock(self.process.clock.clone()).dead_letters(self))
+    }
+}
+
 impl App {
+    /// Returns the ID in the payload. A panic alone would only fail the attempt.
+    pub(crate) fn message_id(&self, context: &Context) -> usize {
+        if context.payload().is_empty() {
+            self.world.violation(format!("{} reached its handler while it was offloaded", context.key()));
+        }
+        parse_id(context.payload())
+    }
+
     fn worker(&self, store: FaultyStore<Connection>) -> Worker {
         let scenario = self.world.scenario;
         let policy = Policy::builder()
@@ -209,33 +247,31 @@ impl App {
             .shared_tx(if scenario.inbox.is_some_and(|inbox| inbox.style == Style::Shared) { 8 } else { 1 })
             .max_attempts(3)
             .backoff(Backoff { max: 4 * SECOND, ..Backoff::default() });
-        let mut settings = Settings::new(Scope::new(SCOPE).unwrap())
+        let config =
+            WorkerConfig { lanes: scenario.lanes, limits: scenario.limits, ..WorkerConfig::default() };
+        let mut builder = scenario
+            .controls
+            .apply(WorkerBuilder::new(self.clone(), config))
             .policy(policy.build().unwrap())
-            .clock(self.process.clock.clone())
-            .dead_letters(self.clone());
+            .pause_switch(self.process.pause.clone());
         if scenario.has_outbox {
-            settings = settings.outbox(Outbox::new(["out"]));
+            builder = builder.outbox(Outbox::new(["out"]));
         }
-        let (app, config) = (
-            self.clone(),
-            WorkerConfig { lanes: scenario.lanes, limits: scenario.limits, ..WorkerConfig::default() },
-        );
-        let inbox = scenario.inbox.zip(self.process.state().inbox.clone());
+        let (app, inbox) = (self.clone(), scenario.inbox.zip(self.process.state().inbox.clone()));
         if let Some((inbox, store)) = inbox {
-            let settings = settings.inbox_mode(inbox.mode);
             match scenario.has_batch_handler {
-                true => Worker::new(&Idempotent::batch_in_tx(store, app, settings).unwrap(), config).unwrap(),
-                false => Worker::new(&Idempotent::in_tx(store, app, settings).unwrap(), config).unwrap(),
+                true => builder.inbox_mode(inbox.mode).build_batch_in_tx(store, app).unwrap(),
+                false => builder.inbox_mode(inbox.mode).build_in_tx(store, app).unwrap(),
             }
         } else if scenario.has_batch_handler {
             let handler = move |batch| app.clone().handle_batch(batch);
-            Worker::new(&Idempotent::batch(store, handler, settings).unwrap(), config).unwrap()
+            builder.build_batch(store, handler).unwrap()
         } else {
             let handler = move |context| {
                 let handled = app.clone().handle_batch(vec![context]);
                 async move { handled.await?.remove(0) }
             };
-            Worker::new(&Idempotent::new(store, handler, settings).unwrap(), config).unwrap()
+            builder.build(store, handler).unwrap()
         }
     }
 
@@ -245,7 +281,7 @@ impl App {
         process.state().running_handlers += 1;
         let (_run, mut results, mut finished) = (HandlerRun(&self), Vec::new(), Vec::new());
         for context in &batch {
-            let id = parse_id(context.payload());
+            let id = self.message_id(context);
             let message = world.broker.lock().unwrap().messages[id];
             checks::on_handler_start(world, process, id, &finished);
             let is_slow = message.behaviour == Behaviour::IsSlow;

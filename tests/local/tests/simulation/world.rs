@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use crate::Report;
 use crate::broker::Broker;
 use crate::checks::History;
+use crate::control::Controls;
 use crate::database::Database;
 use crate::inbox::{Inbox, Style};
 use crate::process::Process;
@@ -34,6 +35,7 @@ pub(crate) struct Scenario {
     pub(crate) has_batch_handler: bool,
     pub(crate) has_outbox: bool,
     pub(crate) inbox: Option<Inbox>,
+    pub(crate) controls: Controls,
 }
 
 impl Scenario {
@@ -47,6 +49,7 @@ impl Scenario {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Outages {
     pub(crate) handlers_fail: u32,
+    pub(crate) commits_refused: u32,
     pub(crate) dead_letters_fail: u32,
     pub(crate) dead_letters_hang: u32,
     pub(crate) destination_fails: u32,
@@ -92,6 +95,7 @@ impl World {
             has_batch_handler: inbox.map_or(one_of(&[0, 0, 1]) == 1, |inbox| inbox.style == Style::Batch),
             has_outbox: one_of(&[0, 1]) == 1,
             inbox,
+            controls: Controls::from_seed(seed),
         };
         let clock = Arc::new(SimClock {
             start: Instant::now(),

@@ -1,0 +1,154 @@
+//! Flow control in the simulation: its settings, the pauses, and the rules that apply to them.
+//!
+//! - A paused worker claims no new message, and starts no single handler.
+//! - A worker starts single handlers no faster than its rate limit allows.
+//! - A good message closes an open circuit breaker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use einmal::Scope;
+use einmal::operator::{Actor, Operator};
+use einmal::worker::{CircuitBreaker, Lanes, RateLimit, WorkerBuilder};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use tokio::time::sleep;
+
+use crate::broker::{self, Behaviour, PARTITIONS, Revocation};
+use crate::process::{App, Process, SCOPE};
+use crate::world::{SECOND, World};
+use crate::{RECOVERY_LIMIT, checks};
+
+/// A message that is admitted reaches its handler within this time, unless its claim fails.
+const CLAIM_TIME: Duration = Duration::from_millis(500);
+const RATE_WINDOW: Duration = Duration::from_secs(3);
+
+/// The flow control that the seed chooses.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Controls {
+    /// Set if there is a circuit breaker.
+    max_open: Option<Duration>,
+    /// The messages per second, and the burst.
+    rate: Option<(u32, u32)>,
+    pub(crate) offloads: bool,
+}
+
+impl Controls {
+    pub(crate) fn from_seed(seed: u64) -> Self {
+        let random = &mut StdRng::seed_from_u64(!seed);
+        Self {
+            // A `Service` has five minutes, which no simulated outage reaches.
+            max_open: *[None, Some(20 * SECOND), Some(300 * SECOND)].choose(random).unwrap(),
+            rate: *[None, None, None, Some((2, 1)), Some((5, 8))].choose(random).unwrap(),
+            offloads: *[false, true].choose(random).unwrap(),
+        }
+    }
+
+    pub(crate) fn apply(self, builder: WorkerBuilder<App>) -> WorkerBuilder<App> {
+        let builder =
+            builder.circuit_breaker(self.max_open.map(|max| CircuitBreaker::default().max_open(max)));
+        match self.rate {
+            Some((rate, burst)) => builder.rate_limit(RateLimit::per_second(rate).burst(burst)),
+            None => builder,
+        }
+    }
+}
+
+/// Returns for how long the breaker may delay the remaining work: each poison message can keep it open for `max_open`.
+pub(crate) fn breaker_delay(world: &World) -> Duration {
+    let messages = world.broker.lock().unwrap().messages.clone();
+    let is_poison = |id: &usize| {
+        messages[*id].behaviour == Behaviour::AlwaysFails && checks::outcome(world, *id).is_none()
+    };
+    world.scenario.controls.max_open.unwrap_or_default()
+        * (0..messages.len()).filter(is_poison).count() as u32
+}
+
+/// Sends good messages to changing workers, while one of them has a health issue that only a success can clear.
+pub(crate) async fn send_good_messages(world: &Arc<World>) {
+    let needs_success = |process: &Arc<Process>| {
+        let worker = Arc::clone(&process.state().worker.as_ref().unwrap().component);
+        worker.health().has_issue("circuit breaker") || worker.health().has_issue("unusable_messages")
+    };
+    for _ in 0..100 {
+        // The health is updated once a second.
+        sleep(2 * SECOND).await;
+        if !world.live_processes().iter().any(needs_success) {
+            return;
+        }
+        broker::rebalance(world, 0, Revocation::Graceful).await;
+        world.broker.lock().unwrap().append_good_message(0);
+        if !world.wait_until(RECOVERY_LIMIT, || checks::is_complete(world)).await {
+            return world.violation(format!("a good message is not handled: {}", checks::describe(world)));
+        }
+    }
+}
+
+/// Pauses with each process's switch. The first of several overlapping pauses to end resumes the worker.
+pub(crate) async fn pause_by_program(world: &World, affected: &[Arc<Process>], duration: Duration) {
+    for process in affected {
+        world.log(format_args!("{process} is paused"));
+        process.pause.pause();
+        process.state().paused_at.get_or_insert(world.now());
+    }
+    sleep(duration).await;
+    for process in affected {
+        world.log(format_args!("{process} is resumed"));
+        process.pause.resume();
+        process.state().paused_at = None;
+    }
+}
+
+/// Pauses the scope. A worker learns of that only while it can reach the store, so only the general rules apply.
+pub(crate) async fn pause_by_operator(world: &World, duration: Duration) {
+    let operator = Operator::new(world.store.clone()).with_clock(world.process_clock());
+    let (scope, actor) = (Scope::new(SCOPE).unwrap(), Actor::new("operator", "maintenance"));
+    world.log("an operator pauses the scope");
+    operator.pause(&scope, &actor).await.unwrap();
+    sleep(duration).await;
+    world.log("an operator resumes the scope");
+    operator.resume(&scope, &actor).await.unwrap();
+}
+
+/// Returns whether a claim can succeed after [`CLAIM_TIME`], because it first waits for a lost read of the outbox's size.
+fn may_claim_slowly(world: &World, process: &Process) -> bool {
+    let was_lossy = process.state().last_lossy_at.is_some_and(|at| world.now() < at + 15 * SECOND);
+    world.scenario.has_outbox && (was_lossy || process.has_lossy_network())
+}
+
+pub(crate) fn check_not_paused(world: &World, process: &Process, action: &str) {
+    let is_paused = process.state().paused_at.is_some_and(|since| world.now() > since + CLAIM_TIME);
+    if is_paused && !may_claim_slowly(world, process) {
+        world.violation(format!("{process} {action} while it is paused"));
+    }
+}
+
+/// Checks the pause and the rate limit. They are not applied again to a claimed message that is repeated after a
+/// conflict or in a smaller batch, or that waits for an isolated run.
+pub(crate) fn on_handler_start(world: &World, process: &Process) {
+    let (scenario, now) = (world.scenario, world.now());
+    if scenario.inbox.is_some()
+        || scenario.has_batch_handler
+        || world.history.lock().unwrap().has_isolated_run
+    {
+        return;
+    }
+    check_not_paused(world, process, "starts a handler");
+    let Some((rate, burst)) = scenario.controls.rate.filter(|_| !may_claim_slowly(world, process)) else {
+        return;
+    };
+    let mut state = process.state();
+    state.recent_starts.retain(|at| now < *at + RATE_WINDOW);
+    state.recent_starts.push(now);
+    // Each lane can hold a burst that was admitted before the window.
+    let lanes = match scenario.lanes {
+        Lanes::None => 0,
+        Lanes::Partition => PARTITIONS,
+        Lanes::Key => 2 * PARTITIONS,
+    };
+    let max = ((RATE_WINDOW + CLAIM_TIME) * rate).as_secs() as usize + burst as usize * (1 + lanes);
+    if state.recent_starts.len() > max {
+        world.violation(format!("{process} starts more than {max} handlers in {RATE_WINDOW:?}"));
+    }
+}
