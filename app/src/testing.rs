@@ -194,6 +194,7 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
 
     /// Returns the messages that are stored for `destination`, with their keys and headers.
     pub async fn sent_messages(&self, destination: &str) -> Vec<Outgoing> {
+        self.note_leftovers().await;
         let mut messages = or_panic(self.stored_messages(destination).await);
         if let Some(run_id) = self.run_id
             && let Some(leftovers) = lock(&LEFTOVERS).get(&(run_id, destination.to_owned()))
