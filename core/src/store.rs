@@ -421,7 +421,8 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
     }
 
     async fn close_store(&self) -> Result<(), StoreError> {
-        (**self).close_store().await
+        // Another owner, such as a second service, may still use the store.
+        if Self::strong_count(self) == 1 { (**self).close_store().await } else { Ok(()) }
     }
 }
 

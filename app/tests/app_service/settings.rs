@@ -17,14 +17,16 @@ use crate::common::{Collect, Running, forward, get, jobs_with, listener};
 use crate::http::receiver;
 
 #[tokio::test]
-async fn wrapped_store_is_closed() {
+async fn wrapped_store_is_closed_unless_its_arc_has_another_owner() {
+    async fn run(store: impl einmal::DedupStore + Clone) {
+        Service::new(store).destination("out", Collect::default()).run_until(async {}).await.unwrap();
+    }
     let directory = tempfile::tempdir().unwrap();
-    let wrapped = Arc::new(FaultyStore::new(store::sled(directory.path()).await.unwrap()));
-    Service::new(Arc::clone(&wrapped))
-        .destination("out", Collect::default())
-        .run_until(async {})
-        .await
-        .unwrap();
+    let sled = store::sled(directory.path()).await.unwrap();
+    let shared = Arc::new(sled.clone());
+    run(Arc::clone(&shared)).await;
+    jobs_with(&shared, &["still open"]).await;
+    run(FaultyStore::new(sled.clone())).await;
     store::sled(directory.path()).await.unwrap();
 }
 
