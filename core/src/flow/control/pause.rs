@@ -1,8 +1,9 @@
 //! [`PauseSwitch`], which pauses and resumes workers from code, and its combination with an operator's pause.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 /// Pauses and resumes every worker that was [built with it](crate::worker::WorkerBuilder::pause_switch). Clones
 /// control the same workers.
@@ -29,28 +30,49 @@ use tokio::sync::{Notify, watch};
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug, Default)]
-pub struct PauseSwitch(watch::Sender<bool>);
+pub struct PauseSwitch(Arc<Flag>);
+
+/// Unlike a `watch` channel, this wakes its waiters in order, which keeps the simulation reproducible.
+#[derive(Debug, Default)]
+struct Flag {
+    is_paused: AtomicBool,
+    resumed: Notify,
+}
+
+impl Flag {
+    fn get(&self) -> bool {
+        self.is_paused.load(Ordering::Acquire)
+    }
+
+    fn set(&self, is_paused: bool) {
+        if self.is_paused.swap(is_paused, Ordering::AcqRel) && !is_paused {
+            self.resumed.notify_waiters();
+        }
+    }
+
+    async fn resumed(&self) {
+        let resumed = self.resumed.notified();
+        if self.get() {
+            resumed.await;
+        }
+    }
+}
 
 impl PauseSwitch {
     /// Stops new handlers from starting. A message that is being claimed at this moment may still run.
     pub fn pause(&self) {
-        self.0.send_replace(true);
+        self.0.set(true);
     }
 
     /// Lets handlers start again.
     pub fn resume(&self) {
-        self.0.send_replace(false);
+        self.0.set(false);
     }
 
     /// Returns whether the workers are paused.
     #[must_use]
     pub fn is_paused(&self) -> bool {
-        *self.0.borrow()
-    }
-
-    async fn resumed(&self) {
-        // This can't fail, because `self` is a sender.
-        let _ = self.0.subscribe().wait_for(|is_paused| !is_paused).await;
+        self.0.get()
     }
 }
 
@@ -58,14 +80,12 @@ impl PauseSwitch {
 #[derive(Debug)]
 pub(crate) struct PauseState {
     switch: Option<PauseSwitch>,
-    /// Every worker reads this for every message, so it takes no lock.
-    by_operator: AtomicBool,
-    operator_resumed: Notify,
+    by_operator: Flag,
 }
 
 impl PauseState {
     pub(crate) fn new(switch: Option<PauseSwitch>) -> Self {
-        Self { switch, by_operator: AtomicBool::new(false), operator_resumed: Notify::new() }
+        Self { switch, by_operator: Flag::default() }
     }
 
     pub(crate) fn by_program(&self) -> bool {
@@ -73,7 +93,7 @@ impl PauseState {
     }
 
     pub(crate) fn by_operator(&self) -> bool {
-        self.by_operator.load(Ordering::Acquire)
+        self.by_operator.get()
     }
 
     pub(crate) fn is_paused(&self) -> bool {
@@ -81,18 +101,14 @@ impl PauseState {
     }
 
     pub(crate) fn set_by_operator(&self, is_paused: bool) {
-        if self.by_operator.swap(is_paused, Ordering::AcqRel) && !is_paused {
-            self.operator_resumed.notify_waiters();
-        }
+        self.by_operator.set(is_paused);
     }
 
     pub(crate) async fn resumed(&self) {
         while self.is_paused() {
-            let operator_resumed = self.operator_resumed.notified();
-            if self.by_operator() {
-                operator_resumed.await;
-            } else if let Some(switch) = &self.switch {
-                switch.resumed().await;
+            self.by_operator.resumed().await;
+            if let Some(switch) = &self.switch {
+                switch.0.resumed().await;
             }
         }
     }
