@@ -263,7 +263,7 @@ impl Failure {
     }
 
     /// Skips the message. It is settled and its key is released, so a later delivery with the same ID is handled as
-    /// new.
+    /// new. Its content may differ once the policy's lease has passed.
     #[must_use]
     pub const fn ignore() -> Self {
         Self::from_kind(FailureKind::Ignore)

@@ -9,7 +9,7 @@ use super::single_write::promote::{self, Purpose};
 use super::unclaimed::dispose;
 use super::writer::write_one;
 use super::{AttemptError, Flow, Lease, Message, Write, dead_letters, modes};
-use crate::claim::{Refusal, Standing, Transition};
+use crate::claim::{Standing, Transition};
 use crate::error::{ErrorChain, StoreErrorKind};
 use crate::message::delivery::Delivery;
 
@@ -57,17 +57,12 @@ async fn write(
     attempt_error: AttemptError,
 ) -> Result<Disposition, Unsettled> {
     let is_declined = lease.held.queued.as_ref().is_some_and(|entry| entry.ticket.is_declined());
-    let is_queued = lease.is_queued();
     let mut write = async |write: Write| write_one(flow, lease, write).await;
     let later = |retry_after| Ok(Disposition::Later { why: Later::Failed, retry_after });
     let (reason, ran) = match attempt_error {
         AttemptError::Stopped(unsettled) => return Err(unsettled),
         AttemptError::Ignored => {
-            match write(Write::ignored()).await {
-                // The record expires immediately, so a write whose response was lost finds none when it is retried.
-                Err(Unsettled::Refused(Refusal::Superseded)) if !is_queued => {}
-                written => drop(written?),
-            }
+            write(Write::ignored()).await?;
             return Ok(Disposition::Settle(Settled::Ignored));
         }
         AttemptError::Postponed(delay) | AttemptError::Unavailable { delay, .. } => {

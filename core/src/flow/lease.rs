@@ -254,8 +254,9 @@ impl Lease {
         if let Some(entry) = self.entry_removed_by(&write) {
             claim.rules.retention = entry.retention;
         } else if write.is_ignored() {
-            // The record must go, because its fingerprint would turn a corrected message into a conflict.
-            claim.rules.retention = Duration::from_millis(1);
+            // The record's fingerprint would turn a corrected message into a conflict. It is retained only for as long
+            // as this write can be retried.
+            claim.rules.retention = claim.rules.retention.min(claim.rules.lease);
         }
         SettleRequest { claim, verb: write.transition, group }
     }

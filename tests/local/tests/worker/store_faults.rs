@@ -181,8 +181,10 @@ fn expected_phase(id: &str) -> &'static str {
 }
 
 async fn phase(clock: &ManualClock, store: &TestStore, id: &str) -> &'static str {
-    // The record of an ignored message expires after this time.
-    clock.advance(SECOND / 1000);
+    // The record of an ignored message expires after one lease.
+    if id.starts_with("ignore") {
+        clock.advance(LEASE);
+    }
     let record = store.inner().get(&key(id)).await.unwrap();
     record.map_or("absent", |record| record.phase_name())
 }

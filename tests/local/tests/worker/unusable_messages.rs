@@ -77,7 +77,7 @@ async fn skipped_message_runs_when_it_is_sent_again_with_corrected_content() {
     for (offset, payload) in (0..).zip([r#""s""#, r#"".""#]) {
         let delivery = Delivery::new(Position::in_log("orders", 0, offset), Some(payload.into()));
         with_timeout(running.source.push(delivery.with_headers(vec![header("id", "1")])).wait()).await;
-        advance_time(&clock, SECOND).await;
+        advance_time(&clock, LEASE).await;
     }
     assert_eq!(running.worker.summary().ran_ok, 1);
 }
