@@ -59,7 +59,7 @@ async fn assert_poisoned<S: Embedded>(store: &S, fault: Fault) {
     assert_poisoned_error(store.purge_expired(1).await.unwrap_err());
     assert_poisoned_error(store.stats().await.unwrap_err());
     assert_poisoned_error(store.entries("ledger").unwrap_err());
-    assert_poisoned_error(store.close_store().await.unwrap_err());
+    assert_poisoned_error(store.close_files().await.unwrap_err());
 }
 
 /// Asserts that the reopened store has every acknowledged write, and that it accepts new writes.
@@ -76,7 +76,7 @@ async fn assert_recovered<S: Embedded>(disk: &FaultyDisk, acks: &Path) {
     let mut load = load(&store, &acks::read(acks).unwrap(), &ack_log);
     until("writes after the restart", TIMEOUT, || acknowledged_writes(acks) > before + 100).await;
     load.shutdown().await;
-    store.close_store().await.unwrap();
+    store.close_files().await.unwrap();
 }
 
 fn check_store<S: Embedded>(fault: Fault, test: &str) {

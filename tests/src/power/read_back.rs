@@ -100,7 +100,7 @@ impl<S: Embedded> Verifier<S> {
         if let Err(error) = verifier.inbox() {
             verifier.violation(format!("could not check the inbox: {error:#}"));
         }
-        if let Err(error) = verifier.store.close_store().await {
+        if let Err(error) = verifier.store.close_files().await {
             verifier.violation(format!("could not close the store: {error}"));
         }
         Ok(verifier.found)

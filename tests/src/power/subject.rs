@@ -71,7 +71,7 @@ pub trait Embedded: TransactionalStore + Clone + Sized {
     ///
     /// # Errors
     /// If the store fails.
-    async fn close_store(&self) -> Result<(), StoreError>;
+    async fn close_files(&self) -> Result<(), StoreError>;
 
     /// Appends a value to a tree.
     ///
@@ -113,7 +113,7 @@ macro_rules! embedded {
                 <$store>::open(config.map_err(misuse)?).await
             }
 
-            async fn close_store(&self) -> Result<(), StoreError> {
+            async fn close_files(&self) -> Result<(), StoreError> {
                 self.close().await
             }
 
