@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
 use einmal::relay::{Destination, Relay};
 use einmal::worker::HealthCell;
@@ -55,7 +56,7 @@ type BuildPart<S> = Box<dyn FnOnce(&mut Wiring<S>) -> anyhow::Result<()> + Send>
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// Service::new(store::sled("shipping-store").await?)
+/// Service::builder(store::sled("shipping-store").await?)
 ///     .consume(RabbitMq::from_env()?.queue("orders").declare().id_at("/id"), handler(ship))
 ///     .serve_ops("0.0.0.0:9464")
 ///     .run()
@@ -82,6 +83,7 @@ type BuildPart<S> = Box<dyn FnOnce(&mut Wiring<S>) -> anyhow::Result<()> + Send>
 #[must_use = "a service does nothing until `run` is awaited"]
 pub struct Service<S> {
     store: S,
+    defaults: &'static Defaults,
     parts: Vec<BuildPart<S>>,
     destinations: Vec<(String, Arc<dyn Destination>)>,
     /// The job queues that have a worker here. Handlers may send to them.
@@ -107,9 +109,16 @@ impl<S: fmt::Debug> fmt::Debug for Service<S> {
 impl<S: DedupStore + Clone> Service<S> {
     /// Creates a service that records its outcomes in `store`. The module [`store`](crate::store) opens the usual
     /// stores in one call.
+    pub fn builder(store: S) -> Self {
+        Self { defaults: &Defaults::RECOMMENDED, ..Self::new(store) }
+    }
+
+    /// Like [`builder`](Self::builder), but with the defaults of version 0.1.2, for programs that rely on them.
+    /// `docs/reference/settings.md` lists the differences.
     pub fn new(store: S) -> Self {
         Self {
             store,
+            defaults: &Defaults::SERVICE,
             parts: Vec::new(),
             destinations: Vec::new(),
             job_queues: Vec::new(),
@@ -256,7 +265,7 @@ impl<S: DedupStore + Clone> Service<S> {
         #[cfg(feature = "ops")]
         let ops = std::mem::take(&mut self.ops).bind()?;
         let outbox = self.build_outbox();
-        let mut wiring = Wiring::new(self.store, outbox, deadline.drain(), self.traces);
+        let mut wiring = Wiring::new(self.store, self.defaults, outbox, deadline.drain(), self.traces);
         self.parts.into_iter().try_for_each(|build| build(&mut wiring))?;
         #[cfg(feature = "http")]
         http::add_servers(self.servers, &mut wiring)?;

@@ -56,6 +56,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use crate::clock::Clock;
+use crate::defaults::Defaults;
 use crate::handler::Recover;
 use crate::message::identify::Identifier;
 use crate::metric::Metric;
@@ -87,6 +88,7 @@ pub use unusable::UnusableMessages;
 pub(crate) struct Flow {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) policy: Policy,
+    pub(crate) defaults: &'static Defaults,
     pub(crate) mode: ModeSwitch,
     /// Whether rejected and parked messages are retried like other failures, instead of being dead-lettered.
     pub(crate) retry_rejected: bool,

@@ -118,6 +118,8 @@ mod unwind;
 pub mod store;
 
 // Processing
+#[doc(hidden)]
+pub mod defaults;
 mod flow;
 mod handler;
 mod idempotent;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::activity::Activity;
 use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
+use crate::defaults::Defaults;
 use crate::error::InvalidSetting;
 use crate::flow::control::{ControlSettings, PauseState};
 use crate::flow::single_write::InboxMode;
@@ -43,6 +44,7 @@ use crate::store::system_tables::consumer_queue;
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Settings {
+    pub(crate) defaults: &'static Defaults,
     scope: Option<Scope>,
     identify: Identify,
     fingerprint: FingerprintPolicy,
@@ -69,6 +71,7 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
+            defaults: &Defaults::BUILDERS,
             scope: None,
             identify: Identify::default(),
             fingerprint: FingerprintPolicy::Message,
@@ -96,6 +99,20 @@ impl Settings {
     /// [`Policy`], no dead-letter queue, and the mode [`Enforce`](crate::Mode::Enforce).
     pub fn new(scope: Scope) -> Self {
         Self::default().scope(scope)
+    }
+
+    /// For `einmal-app`: selects the column of the table of defaults.
+    #[doc(hidden)]
+    pub const fn with_defaults(mut self, defaults: &'static Defaults) -> Self {
+        self.defaults = defaults;
+        self
+    }
+
+    /// For adapters: returns the column of the table of defaults.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn defaults(&self) -> &'static Defaults {
+        self.defaults
     }
 
     /// Sets the scope within which a message ID is handled once.
@@ -318,6 +335,7 @@ impl Settings {
             unusable: Arc::new(UnusableMessages::new(Arc::clone(&scope_label), Arc::clone(&clock))),
             clock: self.clock,
             policy: self.policy,
+            defaults: self.defaults,
             mode: self.mode,
             retry_rejected: self.retry_rejected,
             identifier: Identifier { scope, identify, fingerprint, tombstones, clock, next_warning_at },

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
 use einmal::relay::Outgoing;
 use einmal::worker::{Adapter, CircuitBreaker, HealthCell, Summary, WorkerBuilder, WorkerConfig};
@@ -30,6 +31,7 @@ pub(crate) struct TraceHooks {
 
 pub(crate) struct Wiring<S> {
     pub(crate) store: S,
+    pub(crate) defaults: &'static Defaults,
     pub(crate) outbox: Option<Outbox>,
     /// How long running handlers may continue after `stop`.
     pub(crate) drain: Duration,
@@ -47,10 +49,17 @@ pub(crate) struct Wiring<S> {
 }
 
 impl<S: DedupStore> Wiring<S> {
-    pub(super) fn new(store: S, outbox: Option<Outbox>, drain: Duration, traces: Option<TraceHooks>) -> Self {
+    pub(super) fn new(
+        store: S,
+        defaults: &'static Defaults,
+        outbox: Option<Outbox>,
+        drain: Duration,
+        traces: Option<TraceHooks>,
+    ) -> Self {
         let health = store.local_state().map(|state| (STORE.to_owned(), state.health().clone()));
         Self {
             store,
+            defaults,
             outbox,
             drain,
             traces,
@@ -73,7 +82,10 @@ impl<S: DedupStore> Wiring<S> {
                 "a webhook's `drain` has no effect in a service: set `shutdown_timeout` instead"
             );
         }
-        let builder = builder.drain(self.drain).circuit_breaker(CircuitBreaker::default());
+        let builder = builder
+            .with_defaults(self.defaults)
+            .drain(self.drain)
+            .circuit_breaker(self.defaults.circuit_breaker.then(CircuitBreaker::default));
         self.outbox.clone().into_iter().fold(builder, WorkerBuilder::outbox)
     }
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::defaults::Defaults;
 use crate::error::InvalidSetting;
 use crate::flow::control::{CircuitBreaker, PauseSwitch, RateLimit};
 use crate::flow::single_write::InboxMode;
@@ -142,6 +143,13 @@ impl<A: Adapter> WorkerBuilder<A> {
 
     pub(crate) const fn adapter(&self) -> &A {
         &self.adapter
+    }
+
+    /// For `einmal-app`: selects the column of the table of defaults.
+    #[doc(hidden)]
+    pub const fn with_defaults(mut self, defaults: &'static Defaults) -> Self {
+        self.chosen.settings.defaults = defaults;
+        self
     }
 
     /// For `einmal-app`: returns the ordering and concurrency settings so far.

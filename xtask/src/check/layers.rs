@@ -24,7 +24,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &["claim", "connect", "dead_letter", "message", "mode", "outcome", "policy", "scheduler", "unwind"],
     ),
     ("storage", &["store"]),
-    ("processing", &["flow", "handler", "idempotent", "outbox", "queue_format", "settings"]),
+    ("processing", &["defaults", "flow", "handler", "idempotent", "outbox", "queue_format", "settings"]),
     ("operations", &["operator"]),
     ("runtime", &["jobs", "relay", "released_names", "worker"]),
 ];
