@@ -1,9 +1,13 @@
 //! Health reporting for workers, relays and stores: liveness, readiness, and issues that only degrade a component.
 
+mod issue;
+mod kinds;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::error::StoreError;
+pub use self::issue::HealthIssue;
+pub use self::kinds::{IssueKind, QueueIssueKind};
 use crate::names;
 
 /// The health of a worker or relay.
@@ -90,8 +94,7 @@ impl HealthCell {
     ///
     /// `name` becomes a metric label, so it must not contain message IDs or other unbounded values.
     pub fn fail_readiness(&self, name: impl Into<String>, reason: impl Into<String>) {
-        let issue = Issue { severity: Severity::NotReady, reason: reason.into() };
-        self.with_state(|state| state.issues.insert(name.into(), issue));
+        self.named(name.into()).fail_readiness(reason);
     }
 
     /// Reports an issue that needs attention but does not fail readiness, until `name` is
@@ -99,29 +102,17 @@ impl HealthCell {
     ///
     /// The first report logs a warning, and later ones only update the reason. `name` becomes a metric label.
     pub fn degrade(&self, name: impl Into<String>, reason: impl Into<String>) {
-        let (name, reason) = (name.into(), reason.into());
-        if self.degrade_quietly(name.clone(), reason.clone()) {
-            tracing::warn!(issue = name, "{reason}");
-        }
-    }
-
-    /// [`degrade`](HealthCell::degrade) for callers that log the cause themselves. Returns whether the issue is new.
-    pub(crate) fn degrade_quietly(&self, name: impl Into<String>, reason: String) -> bool {
-        let issue = Issue { severity: Severity::Degraded, reason };
-        self.with_state(|state| state.issues.insert(name.into(), issue)).is_none()
+        self.named(name.into()).degrade(reason);
     }
 
     /// Calls [`degrade`](HealthCell::degrade) if there is a `reason`, and otherwise [`clear`](HealthCell::clear).
     pub fn set_degraded(&self, name: &str, reason: Option<String>) {
-        match reason {
-            Some(reason) => self.degrade(name, reason),
-            None => self.clear(name),
-        }
+        self.named(name).set_degraded(reason);
     }
 
     /// Removes an issue, because its cause is gone.
     pub fn clear(&self, name: &str) {
-        self.with_state(|state| state.issues.remove(name));
+        self.named(name).clear();
     }
 
     /// The names of the issues that currently fail readiness.
@@ -161,29 +152,6 @@ impl HealthCell {
         });
     }
 
-    /// Reports a failed call to a store's queue as the issue `name`, or clears that issue after a success. Only a
-    /// fatal error is returned; any other becomes `None`.
-    pub(crate) fn track_store_call<T>(
-        &self,
-        name: &str,
-        result: Result<T, StoreError>,
-    ) -> Result<Option<T>, StoreError> {
-        match result {
-            Ok(value) => {
-                self.clear(name);
-                Ok(Some(value))
-            }
-            Err(error) if error.is_fatal() => Err(error),
-            Err(error) => {
-                if !self.has_issue(name) {
-                    tracing::warn!(%error, "the store failed; its queue waits for it");
-                }
-                self.fail_readiness(name, format!("the queue's store failed: {error}"));
-                Ok(None)
-            }
-        }
-    }
-
     /// All issues with their names, the most severe first.
     fn issues(&self) -> Vec<(String, Issue)> {
         let included = self.with_state(|state| state.included.clone());
@@ -194,10 +162,9 @@ impl HealthCell {
 
     fn own_issues(&self) -> Vec<(String, Issue)> {
         self.with_state(|state| {
-            let fatal = state
-                .fatal
-                .clone()
-                .map(|reason| ("fatal".to_owned(), Issue { severity: Severity::Fatal, reason }));
+            let fatal = state.fatal.clone().map(|reason| {
+                (IssueKind::Fatal.name().to_owned(), Issue { severity: Severity::Fatal, reason })
+            });
             fatal.into_iter().chain(state.issues.clone()).collect()
         })
     }
@@ -256,6 +223,7 @@ impl Drop for HealthGauges {
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "users name their own issues")]
 mod tests {
     use super::*;
 

@@ -67,7 +67,7 @@ use tracing::Span;
 use crate::claim::Token;
 use crate::clock::{Clock, SystemClock, jittered, timeout};
 use crate::error::{InvalidSetting, StoreError, timeout_error};
-use crate::health::{HealthCell, HealthGauges};
+use crate::health::{HealthCell, HealthGauges, QueueIssueKind};
 use crate::mode::ModeSwitch;
 use crate::operator::Operator;
 use crate::operator::queues::deliveries::Attempt;
@@ -292,12 +292,6 @@ impl RelayContext {
     ) -> Result<T, StoreError> {
         timeout(&*self.clock, limit, call).await.unwrap_or_else(|| Err(timeout_error(limit)))
     }
-
-    /// Raises or clears the health issue `name` according to the result of a store call. Only a fatal error is
-    /// returned. Other errors become `Ok(None)`.
-    fn track_health<T>(&self, name: &str, result: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
-        self.health.track_store_call(name, result)
-    }
 }
 
 impl Relay {
@@ -392,11 +386,11 @@ impl Relay {
         // Renew at least eight times during the shortest lease.
         let interval = queues.iter().map(|(_, lease)| *lease / 8).fold(LEASE_RENEWAL_INTERVAL, Duration::min);
         let label = queues.iter().map(|(queue, _)| queue.as_str()).collect::<Vec<_>>().join(", ");
-        let (issue_name, mut gauges) =
-            (format!("relay {label}"), HealthGauges::new(&context.health, "relay"));
+        let issue = context.health.queue_issue(QueueIssueKind::Relay, &label);
+        let mut gauges = HealthGauges::new(&context.health, "relay");
         // Clear the issues on exit, because the health cell may be shared with a worker that outlives this relay.
         let _clear = scopeguard::guard((), |()| {
-            context.health.clear(&issue_name);
+            issue.clear();
             self.targets.iter().for_each(|target| target.counters.clear_stalled_issue(&context.health));
         });
         loop {
@@ -404,7 +398,7 @@ impl Relay {
             let result = context
                 .call(STORE_CALL_TIMEOUT, async { context.queue()?.hold(holder, queues.clone()).await })
                 .await;
-            let assignments = match context.track_health(&issue_name, result) {
+            let assignments = match issue.track_store_call(result) {
                 Ok(assignments) => assignments.unwrap_or_default(),
                 Err(fatal) => return fatal,
             };

@@ -54,6 +54,7 @@ impl<A: Adapter> WorkerBuilder<A> {
 
 #[doc(hidden)]
 impl HealthCell {
+    #[expect(clippy::disallowed_methods, reason = "the name is the caller's")]
     pub fn trouble(&self, name: impl Into<String>, reason: impl Into<String>) {
         self.fail_readiness(name, reason);
     }

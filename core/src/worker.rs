@@ -67,6 +67,8 @@ use tokio::sync::mpsc::{Receiver, Sender};
 pub use crate::flow::control::{CircuitBreaker, PauseSwitch, RateLimit};
 pub use crate::health::{Health, HealthCell};
 #[doc(hidden)]
+pub use crate::health::{HealthIssue, IssueKind, QueueIssueKind};
+#[doc(hidden)]
 pub use backups::{BackupId, Backups};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
 pub use member::Member;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use einmal::DedupKey;
 use einmal::claim::{Claim, SettleRequest, Transition};
-use einmal::worker::HealthCell;
+use einmal::worker::{HealthCell, IssueKind};
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
@@ -18,8 +18,6 @@ use crate::config::Names;
 use crate::error::CallError;
 use crate::pool::{Connections, Param};
 use crate::record::{fence_to_sql, micros};
-
-const HEALTH_ISSUE: &str = "postgres_data_loss";
 
 /// How long the health issue is reported. Data loss is a one-time event, so it is shown long enough for an alert to
 /// fire.
@@ -109,7 +107,7 @@ impl LossDetector {
     /// Reads the remembered outcomes again. If this fails or is cancelled, they stay for the next check.
     pub(crate) async fn check(&self, connections: &Connections) -> Result<(), CallError> {
         if self.state().lost_at.take_if(|at| at.elapsed() >= SHOWN_FOR).is_some() {
-            self.health.clear(HEALTH_ISSUE);
+            self.health.issue(IssueKind::PostgresDataLoss).clear();
         }
         let checked = self.state().outcomes.clone();
         let mut lost = None;
@@ -128,7 +126,7 @@ impl LossDetector {
                  crash with `fsync = off`, and a TRUNCATE or DELETE of Einmal's records"
             );
             tracing::error!("{problem}");
-            self.health.degrade(HEALTH_ISSUE, problem);
+            self.health.issue(IssueKind::PostgresDataLoss).degrade(problem);
             state.lost_at = Some(Instant::now());
         } else if let Some(last) = checked.last() {
             state.outcomes.insert(0, last.clone());

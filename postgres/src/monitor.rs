@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use einmal::StoreError;
 use einmal::check::{Finding, Severity};
-use einmal::worker::HealthCell;
+use einmal::worker::{HealthCell, IssueKind};
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
@@ -15,9 +15,6 @@ use crate::data_loss::LossDetector;
 use crate::error::{CallError, Cause};
 use crate::pool::{Connections, Param};
 use crate::schema::fill_factor::FillFactor;
-
-const DURABILITY_ISSUE: &str = "postgres_durability";
-const STANDBY_ISSUE: &str = "postgres_standby";
 
 /// A large purge makes many calls in quick succession. During it, the server is checked at most this often.
 const INTERVAL_DURING_PURGE: Duration = Duration::from_secs(1);
@@ -157,14 +154,16 @@ impl Monitor {
         let server = ServerState::read(connections, &self.names).await?;
         let problems = server.durability().into_iter().filter(|finding| finding.severity != Severity::Passed);
         let problems: Vec<_> = problems.map(|finding| finding.to_string()).collect();
-        self.health.set_degraded(DURABILITY_ISSUE, (!problems.is_empty()).then(|| problems.join("; ")));
+        self.health
+            .issue(IssueKind::PostgresDurability)
+            .set_degraded((!problems.is_empty()).then(|| problems.join("; ")));
 
         // One check can catch a slow statement in its brief wait for a healthy standby, so a commit is reported only
         // if two consecutive checks find it waiting.
         let previous = std::mem::replace(&mut self.state().waiting_commit, server.waiting_commit.clone());
         let standby_problem = (previous.is_some() && previous == server.waiting_commit)
             .then(|| server.missing_standby().to_string());
-        self.health.set_degraded(STANDBY_ISSUE, standby_problem);
+        self.health.issue(IssueKind::PostgresStandby).set_degraded(standby_problem);
         Ok(())
     }
 }

@@ -8,7 +8,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use einmal::worker::HealthCell;
+use einmal::worker::{HealthCell, IssueKind};
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};
@@ -17,8 +17,6 @@ use crate::config::PostgresConfig;
 use crate::error::{CallError, classify};
 use crate::server::{CurrentServer, ServerInfo};
 use crate::session::PooledSession;
-
-const HEALTH_ISSUE: &str = "postgres_sequences";
 
 /// The timeout of a check. It is long because a check reads all waiting entries, and sometimes counts all records.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(600);
@@ -175,11 +173,11 @@ impl Sequences {
         let unrepaired =
             if is_known_good { Vec::new() } else { self.repair_all(client).await.map_err(classify)? };
         let recheck_after = if unrepaired.is_empty() {
-            self.health.clear(HEALTH_ISSUE);
+            self.health.issue(IssueKind::PostgresSequences).clear();
             pooler.then_some(RECHECK_BEHIND_POOLER)
         } else {
             let problems: Vec<_> = unrepaired.iter().map(|(_, problem)| problem.as_str()).collect();
-            self.health.degrade(HEALTH_ISSUE, problems.join("; "));
+            self.health.issue(IssueKind::PostgresSequences).degrade(problems.join("; "));
             Some(RECHECK_UNREPAIRED)
         };
         let recheck_at = recheck_after.map(|delay| Instant::now() + delay);

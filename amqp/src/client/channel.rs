@@ -35,10 +35,6 @@ use crate::message;
 use crate::names;
 use crate::source::{AckContext, AckMailbox, AmqpAck, DeliveryQueue};
 
-/// The health issue of a consumer that is not subscribed to its queue.
-pub(crate) const CONSUMER_ISSUE: &str = "consumer";
-/// The health issue of a message that can be neither parsed nor dead-lettered.
-pub(crate) const UNREADABLE_ISSUE: &str = "unreadable";
 /// A settled delivery behind an unsettled one waits for one to two of these intervals, so that one ack can cover
 /// both.
 const STRAGGLER_INTERVAL: Duration = Duration::from_millis(4);

@@ -9,17 +9,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::Backoff;
-use einmal::worker::{Backups, HealthCell, Member, Worker};
+use einmal::worker::{Backups, HealthCell, IssueKind, Member, Worker};
 use futures_util::FutureExt;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::client::arguments::Expectations;
-use crate::client::channel::{CONSUMER_ISSUE, ChannelEnd, ConsumerState, UNREADABLE_ISSUE};
+use crate::client::channel::{ChannelEnd, ConsumerState};
 use crate::client::channel_error::ChannelError;
 use crate::client::connection::Broker;
-use crate::client::monitor::TIMED_OUT_ISSUE;
 use crate::client::prefetch::PrefetchWindow;
 use crate::client::publisher::{PublishError, Publisher};
 use crate::client::replies::Replies;
@@ -221,7 +220,10 @@ impl Member for AmqpConsumer {
 /// Consumes on one channel after another, until shutdown or a permanent failure.
 async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
     let queue = || Arc::clone(&state.config.queue);
-    state.health.fail_readiness(CONSUMER_ISSUE, format!("not consuming {:?} yet", state.config.queue()));
+    state
+        .health
+        .issue(IssueKind::AmqpConsumer)
+        .fail_readiness(format!("not consuming {:?} yet", state.config.queue()));
     let mut failures = 0;
     loop {
         let began = Instant::now();
@@ -244,7 +246,7 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
                  long in the prefetch buffer or a handler ran too long. The prefetch is now {prefetch}. Raise the \
                  broker's consumer_timeout, or set a smaller prefetch"
             );
-            state.health.degrade(TIMED_OUT_ISSUE, problem);
+            state.health.issue(IssueKind::AmqpConsumerTimeout).degrade(problem);
         }
         let is_unreadable = cause.is_unreadable();
         failures = if began.elapsed() > STABLE_AFTER { 1 } else { failures + 1 };
@@ -253,7 +255,7 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
             let report = |error: &PublishError| {
                 let problem = format!("the client can't read a message, which blocks the queue: {error}");
                 tracing::warn!(queue = state.config.queue(), "{problem}");
-                state.health.fail_readiness(UNREADABLE_ISSUE, problem);
+                state.health.issue(IssueKind::AmqpUnreadable).fail_readiness(problem);
             };
             let (broker, dead_letters, stop) =
                 (&state.broker, state.dead_letters.as_ref(), &state.stopping.intake);
@@ -262,7 +264,7 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
                 _ if stop.is_cancelled() => return Ok(()),
                 // The messages that broke the channel are dead-lettered, so reconnect immediately.
                 Ok(1..) => {
-                    state.health.clear(UNREADABLE_ISSUE);
+                    state.health.issue(IssueKind::AmqpUnreadable).clear();
                     failures = 0;
                     continue;
                 }
@@ -278,7 +280,8 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
         tracing::warn!(queue = state.config.queue(), error = %cause, ?wait, "not consuming the queue; reconnecting");
         state
             .health
-            .fail_readiness(CONSUMER_ISSUE, format!("not consuming {:?}: {cause}", state.config.queue()));
+            .issue(IssueKind::AmqpConsumer)
+            .fail_readiness(format!("not consuming {:?}: {cause}", state.config.queue()));
         metrics::counter!(names::RECONNECTS, "queue" => queue()).increment(1);
         tokio::select! {
             () = tokio::time::sleep(wait) => {}

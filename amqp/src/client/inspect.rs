@@ -10,6 +10,7 @@
 use std::sync::{MutexGuard, PoisonError};
 
 use einmal::check::{Finding, Severity};
+use einmal::worker::IssueKind;
 use lapin::Channel;
 
 use crate::client::arguments::{self, QueueProperties};
@@ -18,9 +19,6 @@ use crate::client::channel_error::ChannelError;
 use crate::client::delivery_limit::{DeliveryLimit, Limit};
 use crate::client::loss_checks::{LossChecks, missing_dead_letter_queue};
 use crate::client::subscription::SubscriptionRule;
-
-/// The name of the health issue for a dead-letter queue whose arguments make the broker delete dead letters.
-const DEAD_LETTER_LOSS_ISSUE: &str = "dead-letter queue";
 
 /// The result of the last inspection.
 #[derive(Debug, Default)]
@@ -126,7 +124,9 @@ impl ConsumerState {
                     let loss =
                         findings.into_iter().flatten().find(|finding| finding.severity >= Severity::Warning);
                     self.inspection().loses_dead_letters = loss.is_some();
-                    self.health.set_degraded(DEAD_LETTER_LOSS_ISSUE, loss.map(|loss| loss.to_string()));
+                    self.health
+                        .issue(IssueKind::AmqpDeadLetterQueue)
+                        .set_degraded(loss.map(|loss| loss.to_string()));
                 }
                 let arguments = arguments::probe(broker, &connection, config, config.queue()).await.ok();
                 if let Some((arguments, expectations)) = arguments.as_ref().zip(self.expectations) {

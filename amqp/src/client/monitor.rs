@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::check::Finding;
+use einmal::worker::IssueKind;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::FieldTable;
 use lapin::{Channel, Connection, Queue};
 use tokio::time::{Instant, sleep};
 
-use crate::client::channel::{ConsumerState, UNREADABLE_ISSUE};
+use crate::client::channel::ConsumerState;
 use crate::client::channel_error::ChannelError;
 use crate::client::connection::ACCESS_REFUSED;
 use crate::client::lag::DelayedMessages;
-use crate::client::publisher::BLOCKED_ISSUE;
 use crate::client::starvation::{Poll, Starvation};
 use crate::client::subscription::Subscription;
 use crate::config::short_string;
@@ -21,19 +21,9 @@ use crate::names;
 
 /// How often the broker is asked whether the queue and its consumer still exist.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum time for which [`TIMED_OUT_ISSUE`] is reported. The next channel has a smaller prefetch, so the
+/// The maximum time for which [`IssueKind::AmqpConsumerTimeout`] is reported. The next channel has a smaller prefetch, so the
 /// timeout should not expire again.
 const TIMED_OUT_ISSUE_DURATION: Duration = Duration::from_secs(60);
-/// The health issue of messages that the broker requeued because the consumer timeout expired.
-pub(crate) const TIMED_OUT_ISSUE: &str = "consumer timeout";
-/// The health issue of a message that is close to the queue's delivery limit.
-pub(crate) const DELIVERY_LIMIT_ISSUE: &str = "deliveries";
-/// The health issue of a prefetch that is used up by messages waiting for their retry.
-const WAITING_ISSUE: &str = "waiting";
-/// The health issue of a consumer that receives nothing although messages are ready.
-const STARVED_ISSUE: &str = "no deliveries";
-/// The health issue of a queue that deletes an unread message for each new one.
-const FULL_ISSUE: &str = "queue full";
 
 /// Describes a refused passive declaration.
 pub(crate) fn refused_stats(queue: &str) -> Finding {
@@ -61,8 +51,8 @@ impl ConsumerState {
                 einmal::log_finding!(refused_stats(self.config.queue()), %error);
                 self.inspection().are_stats_refused = true;
                 self.clear_lag();
-                self.health.clear(STARVED_ISSUE);
-                self.health.clear(FULL_ISSUE);
+                self.health.issue(IssueKind::NoDeliveries).clear();
+                self.health.issue(IssueKind::AmqpQueueFull).clear();
                 Ok(None)
             }
             stats => Ok(Some(stats?)),
@@ -88,13 +78,13 @@ impl ConsumerState {
                 Err(error) => return error,
             };
             // Another unparsable message would have closed the channel by now.
-            self.health.clear(UNREADABLE_ISSUE);
+            self.health.issue(IssueKind::AmqpUnreadable).clear();
             if began.elapsed() > window.timeout().min(TIMED_OUT_ISSUE_DURATION) {
-                self.health.clear(TIMED_OUT_ISSUE);
+                self.health.issue(IssueKind::AmqpConsumerTimeout).clear();
             }
             // If a blocked publishing connection is replaced, no "unblocked" event arrives to clear the issue.
             if self.rescue.publisher.blocked().is_none() {
-                self.health.clear(BLOCKED_ISSUE);
+                self.health.issue(IssueKind::AmqpPublishing).clear();
             }
             // Inspect the queues again, so that the issue of a dead-letter queue that loses messages can clear. Do so
             // rarely, because an inspection makes declarations that the broker rejects and logs.
@@ -105,7 +95,7 @@ impl ConsumerState {
                 inspected_at = Instant::now();
             }
             if !window.has_at_risk() {
-                self.health.clear(DELIVERY_LIMIT_ISSUE);
+                self.health.issue(IssueKind::DeliveryLimit).clear();
             }
             if window.was_crowded() && stats.as_ref().is_none_or(|stats| stats.message_count() > 0) {
                 let fix = match self.ack_context.requeuer.may_republish() {
@@ -118,9 +108,9 @@ impl ConsumerState {
                     "so many messages of {queue:?} wait for their retry that they block the others: {fix}, or set a \
                      larger prefetch"
                 );
-                self.health.degrade(WAITING_ISSUE, problem);
+                self.health.issue(IssueKind::AmqpWaiting).degrade(problem);
             } else {
-                self.health.clear(WAITING_ISSUE);
+                self.health.issue(IssueKind::AmqpWaiting).clear();
             }
             let is_consuming =
                 tag.is_some() && tag == subscription.tag() && !self.stopping.intake.is_cancelled();
@@ -139,8 +129,8 @@ impl ConsumerState {
                 can_receive: is_consuming && subscription.has_capacity(),
             };
             match starvation.observe(queue, poll) {
-                Some(problem) => self.health.degrade(STARVED_ISSUE, problem),
-                None => self.health.clear(STARVED_ISSUE),
+                Some(problem) => self.health.issue(IssueKind::NoDeliveries).degrade(problem),
+                None => self.health.issue(IssueKind::NoDeliveries).clear(),
             }
             if is_consuming {
                 // Require messages too, because a quorum queue with a slow leader reports 0 for both counts.
@@ -180,12 +170,14 @@ impl ConsumerState {
                 self.config.queue()
             )
         });
-        self.health.set_degraded(FULL_ISSUE, problem);
+        self.health.issue(IssueKind::AmqpQueueFull).set_degraded(problem);
     }
 
     /// Clears the lag and the health issues that describe the deliveries of a channel that has ended.
     pub(crate) fn clear_channel_issues(&self) {
         self.clear_lag();
-        [WAITING_ISSUE, STARVED_ISSUE, FULL_ISSUE].into_iter().for_each(|issue| self.health.clear(issue));
+        [IssueKind::AmqpWaiting, IssueKind::NoDeliveries, IssueKind::AmqpQueueFull]
+            .into_iter()
+            .for_each(|kind| self.health.issue(kind).clear());
     }
 }

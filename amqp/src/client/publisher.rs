@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use amq_protocol::protocol::basic::gen_properties;
 use einmal::DeadLetter;
-use einmal::worker::HealthCell;
+use einmal::worker::{HealthCell, IssueKind};
 use futures_util::StreamExt;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::FieldTable;
@@ -26,8 +26,6 @@ use crate::config::short_string;
 const CHANNELS: usize = 16;
 /// How long to wait for a confirm. A broker with a memory or disk alarm sends none.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
-/// The name of the health issue that is raised while the broker blocks publishers.
-pub(crate) const BLOCKED_ISSUE: &str = "publishing";
 
 /// The reason why a message was not published, or is not known to be.
 #[derive(Debug, thiserror::Error)]
@@ -262,11 +260,13 @@ fn report_blocking(
         while let Some(event) = events.next().await {
             match event {
                 Event::ConnectionBlocked(reason) => {
-                    health.degrade(BLOCKED_ISSUE, format!("the broker has blocked publishing: {reason}"));
+                    health
+                        .issue(IssueKind::AmqpPublishing)
+                        .degrade(format!("the broker has blocked publishing: {reason}"));
                     *blocked_reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
                 }
                 Event::Connected | Event::ConnectionUnblocked | Event::Error(_) => {
-                    health.clear(BLOCKED_ISSUE)
+                    health.issue(IssueKind::AmqpPublishing).clear()
                 }
                 _ => {}
             }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::worker::HealthCell;
+use einmal::worker::{HealthCell, IssueKind};
 use einmal::{Backoff, DeadLetter, Delivery, Settled};
 use lapin::BasicProperties;
 use tokio_util::task::TaskTracker;
@@ -24,8 +24,6 @@ const BACKOFF: Backoff =
 /// A reply is dropped after this many nacks, for example from a full reply queue, so that one requester can't block
 /// the others. The requester gets the stored result when it repeats the request.
 const MAX_NACKS: u32 = 5;
-/// The health issue of a reply or dead letter that can't be published.
-const PUBLISH_FAILING_ISSUE: &str = "replies and returned letters";
 
 /// Decides whether a settled message needs a publish before its ack, and performs that publish.
 #[derive(Clone, Debug)]
@@ -57,7 +55,7 @@ impl Drop for RetryGuard<'_> {
         let mut failing = self.0.failing.lock().unwrap_or_else(PoisonError::into_inner);
         *failing -= 1;
         if *failing == 0 {
-            self.0.health.clear(PUBLISH_FAILING_ISSUE);
+            self.0.health.issue(IssueKind::AmqpReplies).clear();
         }
     }
 }
@@ -143,7 +141,7 @@ impl Replies {
                 tracing::warn!(queue = %replies.queue, %error, ?wait, "publishing a reply or a returned dead letter failed; retrying");
                 failing.get_or_insert_with(|| RetryGuard::new(&replies));
                 let subject = if outgoing.is_dead_letter { "a returned dead letter" } else { "a reply" };
-                replies.health.degrade(PUBLISH_FAILING_ISSUE, format!("{subject} can't be published: {error}"));
+                replies.health.issue(IssueKind::AmqpReplies).degrade(format!("{subject} can't be published: {error}"));
                 tokio::time::sleep(wait).await;
             }
         });

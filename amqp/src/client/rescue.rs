@@ -13,13 +13,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use einmal::Delivery;
-use einmal::worker::{Ack, BackupId, Backups, HealthCell, Incoming};
+use einmal::worker::{Ack, BackupId, Backups, HealthCell, Incoming, IssueKind};
 use futures_util::future::OptionFuture;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use crate::client::delivery_limit::{Risk, return_count};
-use crate::client::monitor::DELIVERY_LIMIT_ISSUE;
 use crate::client::publisher::Publisher;
 use crate::client::requeue::Requeuer;
 use crate::message::{is_broker_header, republish_properties};
@@ -149,7 +148,7 @@ impl Rescue {
         if backup.is_none() {
             tracing::error!("{problem}");
         }
-        self.health.degrade(DELIVERY_LIMIT_ISSUE, problem);
+        self.health.issue(IssueKind::DeliveryLimit).degrade(problem);
     }
 
     /// Fails early while the broker blocks publishing, because each message would wait for a confirm that never

@@ -7,13 +7,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use einmal::StoreError;
+use einmal::worker::IssueKind;
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Consumer};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use crate::client::channel::{CONSUMER_ISSUE, ConsumerState};
+use crate::client::channel::ConsumerState;
 use crate::client::channel_error::{ChannelError, PRIORITY_ARGUMENT};
 use crate::client::monitor::POLL_INTERVAL;
 use crate::config::short_string;
@@ -123,12 +124,11 @@ impl ConsumerState {
                     if !was_unavailable {
                         tracing::warn!(queue, %error, "not consuming until the store is available");
                     }
-                    self.health.fail_readiness(
-                        CONSUMER_ISSUE,
-                        format!("not consuming {queue:?} while the store is unavailable: {error}"),
-                    );
+                    self.health.issue(IssueKind::AmqpConsumer).fail_readiness(format!(
+                        "not consuming {queue:?} while the store is unavailable: {error}"
+                    ));
                 }
-                None => self.health.clear(CONSUMER_ISSUE),
+                None => self.health.issue(IssueKind::AmqpConsumer).clear(),
             }
             was_unavailable = outage.is_some();
             let interval = POLL_INTERVAL.min(self.ack_context.window.timeout() / 8).max(STORE_CHECK_INTERVAL);

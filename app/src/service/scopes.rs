@@ -2,10 +2,8 @@
 
 use std::any::{Any, TypeId};
 
-use einmal::worker::HealthCell;
+use einmal::worker::{HealthCell, IssueKind};
 use einmal::{InvalidSetting, Scope};
-
-const SHARED_SCOPE_ISSUE: &str = "shared scope";
 
 /// A worker and its scope.
 pub(crate) struct ScopeUser {
@@ -57,7 +55,7 @@ impl Scopes {
             if other.handler == *handler {
                 tracing::warn!("{reason}");
             } else {
-                health.degrade(SHARED_SCOPE_ISSUE, reason);
+                health.issue(IssueKind::SharedScope).degrade(reason);
             }
         }
         self.0.push(user);

@@ -20,6 +20,7 @@ pub(crate) fn receiver(endpoint: &str) -> WebhookReceiverBuilder {
 }
 
 #[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "users name their own issues")]
 async fn probes_follow_the_health_of_the_parts_and_the_shutdown() {
     let ((ops, address), health, may_end) = (listener(), HealthCell::default(), CancellationToken::new());
     let ending = may_end.clone();

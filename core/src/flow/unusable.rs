@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 use crate::handler::adapt::{NO_ROUTE, NO_TYPE, UNREADABLE};
-use crate::health::HealthCell;
+use crate::health::{HealthCell, IssueKind};
 
-const HEALTH_ISSUE: &str = "unusable_messages";
 /// The number of recent messages of which nine tenths must be unusable.
 const WINDOW: u32 = 20;
 const MIN_UNUSABLE: u32 = 5;
@@ -64,8 +63,8 @@ impl UnusableMessages {
     /// Copies the issue to the health of a worker.
     pub(crate) fn update_health(&self, health: &HealthCell) {
         match self.health.read().reasons.pop() {
-            Some(reason) => drop(health.degrade_quietly(HEALTH_ISSUE, reason)),
-            None => health.clear(HEALTH_ISSUE),
+            Some(reason) => health.issue(IssueKind::UnusableMessages).degrade_quietly(reason),
+            None => health.issue(IssueKind::UnusableMessages).clear(),
         }
     }
 
@@ -76,7 +75,7 @@ impl UnusableMessages {
         let mut window = self.window();
         window.push(false);
         if window.bits.trailing_zeros() >= STREAK || window.bits.count_ones() * 2 <= window.len {
-            self.health.clear(HEALTH_ISSUE);
+            self.health.issue(IssueKind::UnusableMessages).clear();
         }
         self.is_clean.store(window.bits == 0 && window.len == WINDOW, Ordering::Relaxed);
     }
@@ -102,7 +101,7 @@ impl UnusableMessages {
              {cause}. Check that the consumer still matches what its producers send",
             self.scope
         );
-        self.health.degrade(HEALTH_ISSUE, reason);
+        self.health.issue(IssueKind::UnusableMessages).degrade(reason);
     }
 
     pub(super) fn record_rejection(&self, reason: &str) {

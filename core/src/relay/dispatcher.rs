@@ -23,6 +23,7 @@ use super::{
 use crate::claim::Token;
 use crate::clock::timeout;
 use crate::error::StoreError;
+use crate::health::{HealthIssue, QueueIssueKind};
 use crate::operator::queues::CANCELLED;
 use crate::operator::queues::deliveries::Attempt;
 use crate::scheduler::Standing;
@@ -92,8 +93,8 @@ pub(super) async fn run(
     mut lease_updates: watch::Receiver<LeaseUpdate>,
     shutdown: CancellationToken,
 ) -> Result<(), StoreError> {
-    let (clock, issue_name) = (&*context.clock, format!("queue {}", target.queue));
-    let _clear = scopeguard::guard((), |()| context.health.clear(&issue_name));
+    let (clock, issue) = (&*context.clock, context.health.queue_issue(QueueIssueKind::Queue, &target.queue));
+    let _clear = scopeguard::guard((), |()| issue.clear());
     let arrivals = context.store.local_state().map(|local| local.arrivals(&target.queue)).unwrap_or_default();
     let mut dispatcher = Dispatcher {
         context: &context,
@@ -126,7 +127,7 @@ pub(super) async fn run(
         let is_poll_due = dispatcher.poll_at.is_some_and(|at| at <= now);
         tokio::select! {
             biased;
-            Some(result) = OptionFuture::from(dispatcher.call.as_mut()) => dispatcher.on_call_result(result, &issue_name)?,
+            Some(result) = OptionFuture::from(dispatcher.call.as_mut()) => dispatcher.on_call_result(result, &issue)?,
             Ok(()) = lease_updates.changed() => dispatcher.on_lease_update(lease_updates.borrow_and_update().as_ref(), clock.monotonic()),
             Some(first) = dispatcher.in_flight.next() => {
                 dispatcher.on_delivery_result(first);
@@ -140,7 +141,7 @@ pub(super) async fn run(
         }
         tokio::task::coop::consume_budget().await;
     }
-    dispatcher.shut_down(&issue_name).await
+    dispatcher.shut_down(&issue).await
 }
 
 impl<'a> Dispatcher<'a> {
@@ -365,7 +366,7 @@ impl<'a> Dispatcher<'a> {
         None
     }
 
-    fn on_call_result(&mut self, result: CallResult, issue_name: &str) -> Result<(), StoreError> {
+    fn on_call_result(&mut self, result: CallResult, issue: &HealthIssue<'_>) -> Result<(), StoreError> {
         let now = self.context.clock.monotonic();
         let result = result.map_err(|(error, verdicts)| {
             self.window.restore_verdicts(verdicts);
@@ -374,7 +375,7 @@ impl<'a> Dispatcher<'a> {
         // After a costly call, leave the store to its other users for about as long.
         let rest = if self.window.is_costly_to_read { self.read_time } else { Duration::ZERO };
         (self.call, self.no_call_before) = (None, now + rest.clamp(MIN_CALL_INTERVAL, CONGESTED_AFTER));
-        let poll_at = match self.context.track_health(issue_name, result)? {
+        let poll_at = match issue.track_store_call(result)? {
             // The call failed with an error that is not fatal.
             None => {
                 self.no_call_before = now + ERROR_BACKOFF;
@@ -401,7 +402,7 @@ impl<'a> Dispatcher<'a> {
     }
 
     /// Waits for the store call and the deliveries in flight, then makes one attempt to store their results.
-    async fn shut_down(mut self, issue_name: &str) -> Result<(), StoreError> {
+    async fn shut_down(mut self, issue: &HealthIssue<'_>) -> Result<(), StoreError> {
         let call = self.call.take().map(|call| timeout(&*self.context.clock, SHUTDOWN_CALL_TIMEOUT, call));
         let (result, delivered) =
             tokio::join!(OptionFuture::from(call), self.in_flight.by_ref().collect::<Vec<_>>());
@@ -419,7 +420,7 @@ impl<'a> Dispatcher<'a> {
             SHUTDOWN_CALL_TIMEOUT,
         )
         .await;
-        self.context.track_health(issue_name, stored).map(drop)
+        issue.track_store_call(stored).map(drop)
     }
 }
 

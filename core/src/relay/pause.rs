@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Undelivered;
 use crate::clock::{Clock, jittered};
-use crate::health::HealthCell;
+use crate::health::{HealthCell, HealthIssue, QueueIssueKind};
 use crate::policy::Backoff;
 use crate::store::queue::QueueName;
 
@@ -43,10 +43,7 @@ impl<'a> Pause<'a> {
                 if before.is_none() {
                     tracing::warn!(destination, why = %error, "the destination is down; deliveries are paused and no attempts are counted");
                 }
-                self.health.degrade_quietly(
-                    self.issue_name(),
-                    format!("the destination {destination:?} is down: {error}"),
-                );
+                self.issue().degrade_quietly(format!("the destination {destination:?} is down: {error}"));
                 (now + jittered(self.clock, PROBE_BACKOFF.ceiling(probes + 1), 0.5..1.0), probes)
             }
         };
@@ -57,24 +54,24 @@ impl<'a> Pause<'a> {
     pub(super) fn record_response(&mut self, started_at: Duration) {
         if self.paused.take_if(|(until, _)| started_at >= *until).is_some() {
             tracing::info!(destination = self.queue.as_str(), "the destination is available again");
-            self.health.clear(&self.issue_name());
+            self.issue().clear();
         }
     }
 
     /// Ends the pause if its probe is long overdue. Call this when no message is left to probe the destination with.
     pub(super) fn end_if_overdue(&mut self, now: Duration) {
         if self.paused.take_if(|(until, _)| now >= *until + PROBE_BACKOFF.max).is_some() {
-            self.health.clear(&self.issue_name());
+            self.issue().clear();
         }
     }
 
-    fn issue_name(&self) -> String {
-        format!("destination {}", self.queue)
+    fn issue(&self) -> HealthIssue<'_> {
+        self.health.queue_issue(QueueIssueKind::Destination, self.queue)
     }
 }
 
 impl Drop for Pause<'_> {
     fn drop(&mut self) {
-        self.health.clear(&self.issue_name());
+        self.issue().clear();
     }
 }

@@ -4,7 +4,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::ErrorClass;
-use crate::health::HealthCell;
+use crate::health::{HealthCell, QueueIssueKind};
 use crate::metric::Metric;
 use crate::names;
 use crate::store::queue::{Counts, QueueName};
@@ -85,12 +85,8 @@ impl Counters {
         at.is_none() && at.replace(now).is_none()
     }
 
-    fn stalled_issue(&self) -> String {
-        format!("stalled {}", self.queue)
-    }
-
     pub(super) fn clear_stalled_issue(&self, health: &HealthCell) {
-        health.clear(&self.stalled_issue());
+        health.queue_issue(QueueIssueKind::Stalled, &self.queue).clear();
     }
 
     /// Publishes the queue statistics, and reports a health issue while the oldest message is older than
@@ -98,18 +94,15 @@ impl Counters {
     pub(super) fn record_stats(&self, counts: &Counts, stalled_after: Option<Duration>, health: &HealthCell) {
         let (queue, oldest) = (&self.queue, counts.oldest.unwrap_or_default());
         counts.export_gauges();
-        let issue = self.stalled_issue();
+        let issue = health.queue_issue(QueueIssueKind::Stalled, queue);
         if stalled_after.is_some_and(|limit| oldest > limit) {
-            health.fail_readiness(
-                issue,
-                format!(
-                    "a message for the destination {:?} has waited for {} s",
-                    queue.as_str(),
-                    oldest.as_secs()
-                ),
-            );
+            issue.fail_readiness(format!(
+                "a message for the destination {:?} has waited for {} s",
+                queue.as_str(),
+                oldest.as_secs()
+            ));
         } else {
-            health.clear(&issue);
+            issue.clear();
         }
         self.lock().queue = counts.clone();
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::activity::STALL_AFTER;
-use crate::health::HealthCell;
+use crate::health::{HealthCell, QueueIssueKind};
 use crate::names;
 use crate::store::queue::{EntryId, History, QueueName};
 
@@ -129,9 +129,9 @@ impl<'a> Watchdog<'a> {
     }
 
     fn report(&self, stall: Option<String>, retries: Option<String>, failing: Option<String>) {
-        self.health.set_degraded(&format!("failing {}", self.queue), failing);
-        self.health.set_degraded(&format!("no progress {}", self.queue), stall);
-        self.health.set_degraded(&format!("retries {}", self.queue), retries);
+        self.health.queue_issue(QueueIssueKind::Failing, self.queue).set_degraded(failing);
+        self.health.queue_issue(QueueIssueKind::NoProgress, self.queue).set_degraded(stall);
+        self.health.queue_issue(QueueIssueKind::Retries, self.queue).set_degraded(retries);
     }
 }
 

@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 
 use super::quota::Amount;
 use super::{HealthCell, Limits};
+use crate::health::IssueKind;
 use crate::message::delivery::{Delivery, Position};
 
 /// The deliveries in flight, measured against the worker's limits.
@@ -70,15 +71,15 @@ pub(super) enum BlockCause {
 }
 
 impl BlockCause {
-    /// Returns the name of the corresponding health issue.
-    const fn issue_name(self) -> Option<&'static str> {
+    /// Returns the corresponding health issue.
+    const fn issue_kind(self) -> Option<IssueKind> {
         match self {
             Self::Waiting | Self::WaitingOffloaded => None,
-            Self::Store => Some("store"),
-            Self::DeadLetters => Some("dead letters"),
-            Self::IdLookup => Some("look-ups of message ids"),
-            Self::Failures => Some("failures"),
-            Self::Retries => Some("retries"),
+            Self::Store => Some(IssueKind::Store),
+            Self::DeadLetters => Some(IssueKind::DeadLetters),
+            Self::IdLookup => Some(IssueKind::IdLookup),
+            Self::Failures => Some(IssueKind::Failures),
+            Self::Retries => Some(IssueKind::Retries),
         }
     }
 
@@ -95,9 +96,9 @@ pub(super) struct Hold(Arc<Budget>, BlockCause);
 impl Hold {
     /// Reports the health issue of this hold's cause, with `reason` as its text.
     pub(super) fn with_reason(self, reason: String) -> Self {
-        match self.1.issue_name() {
-            Some(name) if self.1.fails_readiness() => self.0.health.fail_readiness(name, reason),
-            Some(name) => _ = self.0.health.degrade_quietly(name, reason),
+        match self.1.issue_kind() {
+            Some(kind) if self.1.fails_readiness() => self.0.health.issue(kind).fail_readiness(reason),
+            Some(kind) => self.0.health.issue(kind).degrade_quietly(reason),
             None => {}
         }
         self
@@ -109,8 +110,8 @@ impl Drop for Hold {
         let mut used = self.0.lock();
         let count = used.holds.entry(self.1).or_default();
         *count = count.saturating_sub(1);
-        if let Some(name) = self.1.issue_name().filter(|_| *count == 0) {
-            self.0.health.clear(name);
+        if let Some(kind) = self.1.issue_kind().filter(|_| *count == 0) {
+            self.0.health.issue(kind).clear();
         }
         self.0.wake_intake(used);
     }

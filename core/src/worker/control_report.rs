@@ -3,11 +3,8 @@
 use std::time::Duration;
 
 use super::Shared;
+use crate::health::IssueKind;
 use crate::names;
-
-const PAUSED_ISSUE: &str = "paused";
-const BREAKER_ISSUE: &str = "circuit breaker";
-const DEPENDENCY_ISSUE: &str = "dependency";
 
 /// Updates the health issues and gauges. Returns whether any of these causes holds back deliveries.
 pub(super) fn update(shared: &Shared) -> bool {
@@ -16,7 +13,7 @@ pub(super) fn update(shared: &Shared) -> bool {
         format!("a dependency is unavailable, and messages wait for it without using up attempts: {error}")
     });
     let has_outage = outage.is_some();
-    health.set_degraded(DEPENDENCY_ISSUE, outage);
+    health.issue(IssueKind::Dependency).set_degraded(outage);
     let (is_paused, open) =
         (flow.pause.is_paused(), flow.control.as_ref().and_then(|control| control.open_breaker()));
     let open_since = open.as_ref().map(|open| {
@@ -29,7 +26,7 @@ pub(super) fn update(shared: &Shared) -> bool {
         (false, _) => "`PauseSwitch::resume` is called",
     };
     let paused = is_paused.then(|| format!("the worker is paused, and starts no handler until {until}"));
-    health.set_degraded(PAUSED_ISSUE, paused);
+    health.issue(IssueKind::Paused).set_degraded(paused);
     let reason = open.map(|open| {
         let attempts = match open.counts_in.is_zero() {
             true => "`max_open` has passed, so failed probes count as attempts".to_owned(),
@@ -46,13 +43,15 @@ pub(super) fn update(shared: &Shared) -> bool {
             open.last_error
         )
     });
-    health.set_degraded(BREAKER_ISSUE, reason);
+    health.issue(IssueKind::CircuitBreaker).set_degraded(reason);
     has_outage || is_paused || open_since.is_some()
 }
 
 /// Withdraws the reports of a worker that stops.
 pub(super) fn clear(shared: &Shared) {
-    [PAUSED_ISSUE, BREAKER_ISSUE, DEPENDENCY_ISSUE].into_iter().for_each(|name| shared.health.clear(name));
+    [IssueKind::Paused, IssueKind::CircuitBreaker, IssueKind::Dependency]
+        .into_iter()
+        .for_each(|kind| shared.health.issue(kind).clear());
     export_gauges(shared, false, None);
 }
 

@@ -21,6 +21,7 @@ use crate::claim::Token;
 use crate::clock::timeout;
 use crate::error::StoreError;
 use crate::flow::SHORT_TIMEOUT;
+use crate::health::IssueKind;
 use crate::operator::index::Upkeep;
 use crate::operator::workers::POLL_INTERVAL;
 use crate::operator::{Operator, pause};
@@ -34,7 +35,6 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a starting worker waits to learn whether its scope is paused, and how often it asks.
 const INITIAL_READ_TIMEOUT: Duration = Duration::from_secs(5);
 const INITIAL_READ_ATTEMPTS: usize = 3;
-const REDRIVE_ISSUE: &str = "redrive";
 
 /// The work that the last poll found in the store.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -208,7 +208,8 @@ impl<'a> OperatorAgent<'a> {
 
     async fn execute_redrives(&self) {
         let (mut pending, flow) = (self.pending.subscribe(), &self.shared.flow);
-        let health = scopeguard::guard(&self.shared.health, |health| health.clear(REDRIVE_ISSUE));
+        let health =
+            scopeguard::guard(&self.shared.health, |health| health.issue(IssueKind::Redrive).clear());
         // Every poll notifies the receiver, so a failed redrive is retried once a second.
         while pending.changed().await.is_ok() {
             let has_redrive = pending.borrow_and_update().has_redrive;
@@ -217,7 +218,7 @@ impl<'a> OperatorAgent<'a> {
                 false => Ok(()),
             };
             let reason = result.err().map(|error| format!("a redrive is waiting for the store: {error}"));
-            health.set_degraded(REDRIVE_ISSUE, reason);
+            health.issue(IssueKind::Redrive).set_degraded(reason);
         }
     }
 

@@ -23,7 +23,7 @@ use crate::dead_letter::DeadLetterReason;
 use crate::error::StoreError;
 use crate::flow::disposition::Settled;
 use crate::flow::{Flow, Message};
-use crate::health::HealthCell;
+use crate::health::{HealthCell, HealthIssue, QueueIssueKind};
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId, Scope};
@@ -143,7 +143,9 @@ impl<'a> QueueSource<'a> {
     /// Feeds `worker` until it stops. Returns an error if the store has failed permanently.
     pub(crate) async fn run(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
         let _clear = scopeguard::guard((), |()| {
-            ["hold", "take", "finish"].into_iter().for_each(|call| self.health.clear(&self.issue_name(call)));
+            [QueueIssueKind::Hold, QueueIssueKind::Take, QueueIssueKind::Finish]
+                .into_iter()
+                .for_each(|kind| self.issue(kind).clear());
         });
         tokio::select! {
             biased;
@@ -223,7 +225,7 @@ impl<'a> QueueSource<'a> {
     async fn renew_leases(&self) -> Result<(), StoreError> {
         let (store, lease, mut held) = (&self.in_flight.store, self.flow.policy.rules().lease, None);
         loop {
-            self.track_call("hold", self.renew(lease, &mut held).await)?;
+            self.issue(QueueIssueKind::Hold).track_store_call(self.renew(lease, &mut held).await)?;
             self.report_finish_error();
             // The jitter spreads out workers that started together.
             store.clock.sleep(jittered(&*store.clock, RENEW_INTERVAL.min(lease / 8), 1.0..1.1)).await;
@@ -237,7 +239,7 @@ impl<'a> QueueSource<'a> {
         let reason = last.as_ref().map(|(_, error)| {
             format!("entries can't be removed from the queue {:?}, and are retried: {error}", queue.as_str())
         });
-        self.health.set_degraded(&self.issue_name("finish"), reason);
+        self.issue(QueueIssueKind::Finish).set_degraded(reason);
     }
 
     /// Takes entries and sends them to `worker`, in a loop.
@@ -257,7 +259,7 @@ impl<'a> QueueSource<'a> {
                 None => Ok(None),
             };
             let Some(batch) = batch.transpose() else { continue };
-            let Some(batch) = self.track_call("take", batch)? else {
+            let Some(batch) = self.issue(QueueIssueKind::Take).track_store_call(batch)? else {
                 // The call may have reserved entries. Retry even if nothing new arrives, so that the health issue clears.
                 taken.request_hand_back();
                 store.clock.sleep(POLL_MAX).await;
@@ -318,7 +320,7 @@ impl<'a> QueueSource<'a> {
         if taken.begin_hand_back() {
             // This is a separate call, because skipping a declined entry would keep its reservation.
             take(taken.in_flight(), 0).await?;
-            self.health.clear(&self.issue_name("take"));
+            self.issue(QueueIssueKind::Take).clear();
             self.arrivals.notify_waiters();
         }
         match demand.need() {
@@ -385,13 +387,8 @@ impl<'a> QueueSource<'a> {
         Some(ErasedIncoming { message, assignment, ack: Box::new(ack) })
     }
 
-    /// Updates the health issue of `call` from its result. Only a fatal error is returned.
-    fn track_call<T>(&self, call: &str, result: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
-        self.health.track_store_call(&self.issue_name(call), result)
-    }
-
-    fn issue_name(&self, call: &str) -> String {
-        format!("{call} {}", self.in_flight.queue.as_str())
+    fn issue(&self, kind: QueueIssueKind) -> HealthIssue<'_> {
+        self.health.queue_issue(kind, self.in_flight.queue.as_str())
     }
 }
 

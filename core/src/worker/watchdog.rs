@@ -6,11 +6,7 @@ use std::time::Duration;
 use super::{Shared, control_report};
 use crate::activity::STALL_AFTER;
 use crate::flow::RunPermit;
-
-const STALLED_ISSUE: &str = "stalled";
-const NO_PROGRESS_ISSUE: &str = "no progress";
-const STORE_WRITES_ISSUE: &str = "store writes";
-const NO_RELAY_ISSUE: &str = "no relay";
+use crate::health::IssueKind;
 
 /// Runs the checks. Dropping it clears the health issues that it has reported.
 pub(super) struct Watchdog<'a> {
@@ -53,30 +49,28 @@ impl<'a> Watchdog<'a> {
                 if in_flight > *stalled_after && age(self.last_throttled) <= *stalled_after =>
             {
                 let seconds = in_flight.as_secs();
-                health.degrade(
-                    STALLED_ISSUE,
-                    format!(
-                        "{position} has been in flight for {seconds} s, while the rate limit delays messages"
-                    ),
-                );
+                health.issue(IssueKind::Stalled).degrade(format!(
+                    "{position} has been in flight for {seconds} s, while the rate limit delays messages"
+                ));
             }
             Some((age, position)) if age > *stalled_after => {
-                health.fail_readiness(
-                    STALLED_ISSUE,
-                    format!("{position} has been in flight for {} s", age.as_secs()),
-                );
+                health
+                    .issue(IssueKind::Stalled)
+                    .fail_readiness(format!("{position} has been in flight for {} s", age.as_secs()));
             }
-            _ => health.clear(STALLED_ISSUE),
+            _ => health.issue(IssueKind::Stalled).clear(),
         }
         let no_progress_reason = self.no_progress_reason(now);
-        health.set_degraded(NO_PROGRESS_ISSUE, self.long_wait_reason(now).or(no_progress_reason));
+        health.issue(IssueKind::NoProgress).set_degraded(self.long_wait_reason(now).or(no_progress_reason));
         match self.failing_writes_reason() {
-            Some(reason) if self.is_blocked_by_outage() => health.fail_readiness(STORE_WRITES_ISSUE, reason),
-            reason => health.set_degraded(STORE_WRITES_ISSUE, reason),
+            Some(reason) if self.is_blocked_by_outage() => {
+                health.issue(IssueKind::StoreWrites).fail_readiness(reason)
+            }
+            reason => health.issue(IssueKind::StoreWrites).set_degraded(reason),
         }
         match flow.outbox.as_ref().and_then(|outbox| outbox.missing_relay()) {
-            Some(reason) => _ = health.degrade_quietly(NO_RELAY_ISSUE, reason),
-            None => health.clear(NO_RELAY_ISSUE),
+            Some(reason) => health.issue(IssueKind::NoRelay).degrade_quietly(reason),
+            None => health.issue(IssueKind::NoRelay).clear(),
         }
     }
 
@@ -133,7 +127,7 @@ impl<'a> Watchdog<'a> {
         let error = flow.client.store.writes().error()?;
         match flow.client.store.writes().backlog_len() {
             // An issue that fails readiness already names the cause.
-            0 if health.readiness_issues().iter().any(|name| name != STORE_WRITES_ISSUE) => None,
+            0 if health.readiness_issues().iter().any(|name| name != IssueKind::StoreWrites.name()) => None,
             0 => Some(format!("a write to the store fails and is being retried: {error}")),
             outcomes => Some(format!(
                 "the outcomes of finished handlers are not stored yet ({outcomes}), and those handlers run again if this \
@@ -146,8 +140,8 @@ impl<'a> Watchdog<'a> {
 impl Drop for Watchdog<'_> {
     fn drop(&mut self) {
         control_report::clear(self.shared);
-        [STALLED_ISSUE, NO_PROGRESS_ISSUE, STORE_WRITES_ISSUE, NO_RELAY_ISSUE]
+        [IssueKind::Stalled, IssueKind::NoProgress, IssueKind::StoreWrites, IssueKind::NoRelay]
             .into_iter()
-            .for_each(|name| self.shared.health.clear(name));
+            .for_each(|kind| self.shared.health.issue(kind).clear());
     }
 }

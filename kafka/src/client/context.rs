@@ -5,13 +5,14 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use einmal::worker::IssueKind;
 use rdkafka::TopicPartitionList;
 use rdkafka::client::{ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel as Level;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 
-use crate::client::health::{TOKEN_ISSUE, is_refusal};
+use crate::client::health::is_refusal;
 use crate::client::membership::GroupEvent;
 use crate::client::resets::Reset;
 use crate::client::state::{ConsumerState, RestartReason, lock, now};
@@ -106,7 +107,10 @@ impl ClientContext for GroupContext {
         self.callback_count.fetch_add(1, Ordering::Relaxed);
         let token = token::callback(self.tokens.as_ref());
         // The last token may still work. If it does not, the refused login fails readiness.
-        self.state().health.set_degraded(TOKEN_ISSUE, self.tokens.as_ref().and_then(TokenProvider::failure));
+        self.state()
+            .health
+            .issue(IssueKind::KafkaToken)
+            .set_degraded(self.tokens.as_ref().and_then(TokenProvider::failure));
         token
     }
 

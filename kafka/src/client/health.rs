@@ -6,43 +6,34 @@ pub(crate) mod topics;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use einmal::worker::HealthCell;
+use einmal::worker::{HealthCell, IssueKind};
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use self::partitions::{PartitionHealth, READING_ISSUE, StalledPartition};
-use self::topics::{TOPICS_ISSUE, TopicHealth};
-use crate::client::log_check::LOG_ISSUE;
-use crate::client::membership::GROUP_ISSUE;
+use self::partitions::{PartitionHealth, StalledPartition};
+use self::topics::TopicHealth;
 use crate::names;
 
 /// An error that the client normally repeats is considered resolved when it has not been reported for this long.
 const ISSUE_TTL: Duration = Duration::from_secs(60);
 
-// The names of the health issues.
-const CLIENT_ISSUE: &str = "kafka client";
-pub(crate) const SECURITY_ISSUE: &str = "kafka security";
-pub(crate) const TOKEN_ISSUE: &str = "kafka token";
-const UNREADABLE_ISSUE: &str = "kafka unreadable messages";
-pub(crate) const COMMITS_ISSUE: &str = "kafka commits";
-pub(crate) const TRANSACTION_ISSUE: &str = "kafka open transaction";
-/// The names of all health issues that a consumer's poll thread reports.
-pub(crate) const ISSUES: [&str; 10] = [
-    LOG_ISSUE,
-    CLIENT_ISSUE,
-    SECURITY_ISSUE,
-    TOKEN_ISSUE,
-    UNREADABLE_ISSUE,
-    COMMITS_ISSUE,
-    TRANSACTION_ISSUE,
-    READING_ISSUE,
-    TOPICS_ISSUE,
-    GROUP_ISSUE,
+/// All health issues that a consumer's poll thread reports.
+pub(crate) const ISSUES: [IssueKind; 10] = [
+    IssueKind::KafkaClientLog,
+    IssueKind::KafkaClient,
+    IssueKind::KafkaSecurity,
+    IssueKind::KafkaToken,
+    IssueKind::KafkaUnreadableMessages,
+    IssueKind::KafkaCommits,
+    IssueKind::KafkaOpenTransaction,
+    IssueKind::KafkaReading,
+    IssueKind::KafkaTopics,
+    IssueKind::KafkaGroup,
 ];
 
 /// Reports an issue. It degrades the health if the consumer `can_work` at least partly, and otherwise fails
 /// readiness.
-pub(crate) fn report(health: &HealthCell, name: &str, reason: String, can_work: bool) {
-    if can_work { health.degrade(name, reason) } else { health.fail_readiness(name, reason) }
+pub(crate) fn report(health: &HealthCell, kind: IssueKind, reason: String, can_work: bool) {
+    if can_work { health.issue(kind).degrade(reason) } else { health.issue(kind).fail_readiness(reason) }
 }
 
 /// Returns whether the error is a failed authentication or TLS handshake. With TLS 1.3, a broker rejects the client's
@@ -112,7 +103,7 @@ impl ClientHealth {
                 format!("authentication or the TLS handshake with the broker failed ({code}): {reason}");
             tracing::error!(%code, reason, "authentication or the TLS handshake with the broker failed");
             self.has_connection_issue = true;
-            return self.health.fail_readiness(SECURITY_ISSUE, message);
+            return self.health.issue(IssueKind::KafkaSecurity).fail_readiness(message);
         }
         let advice = advice(code);
         if self.should_log(code, now) {
@@ -136,7 +127,9 @@ impl ClientHealth {
             // A broker that expects TLS just closes a plaintext connection.
             None => " (a wrong security.protocol looks like this, too)".to_owned(),
         };
-        self.health.fail_readiness(CLIENT_ISSUE, format!("the Kafka client reports {code}: {reason}{cause}"));
+        self.health
+            .issue(IssueKind::KafkaClient)
+            .fail_readiness(format!("the Kafka client reports {code}: {reason}{cause}"));
     }
 
     /// Records an error that a poll returned, unless the callback has just reported it.
@@ -203,15 +196,15 @@ impl ClientHealth {
         }
         let message = format!("{cause}; their partition is blocked ({reason})");
         // If no other partition is read either, `PartitionHealth` fails readiness.
-        self.health.degrade(UNREADABLE_ISSUE, message);
+        self.health.issue(IssueKind::KafkaUnreadableMessages).degrade(message);
     }
 
     /// Records a successful request, which clears the connection issues but not those of individual partitions.
     pub(crate) fn observe_success(&mut self) {
         self.last_connection_error = None;
         if std::mem::take(&mut self.has_connection_issue) {
-            self.health.clear(CLIENT_ISSUE);
-            self.health.clear(SECURITY_ISSUE);
+            self.health.issue(IssueKind::KafkaClient).clear();
+            self.health.issue(IssueKind::KafkaSecurity).clear();
         }
     }
 
@@ -226,7 +219,7 @@ impl ClientHealth {
         let before = self.unreadable.len();
         self.unreadable.retain(|_, reported_at| now.saturating_sub(*reported_at) < ISSUE_TTL);
         if self.unreadable.is_empty() && before > 0 {
-            self.health.clear(UNREADABLE_ISSUE);
+            self.health.issue(IssueKind::KafkaUnreadableMessages).clear();
         }
     }
 }

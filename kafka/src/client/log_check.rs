@@ -6,9 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use einmal::worker::HealthCell;
-
-pub(crate) const LOG_ISSUE: &str = "kafka client log";
+use einmal::worker::{HealthCell, IssueKind};
 
 /// The tested release of librdkafka. Before you change it, run the tests `consumer_protocol`, `recreated`,
 /// `static_membership` and `topics`.
@@ -75,7 +73,7 @@ impl LogCheck {
                 Vec::from_iter(missing).join("; and no ")
             )
         });
-        health.set_degraded(LOG_ISSUE, reason);
+        health.issue(IssueKind::KafkaClientLog).set_degraded(reason);
     }
 }
 
@@ -92,10 +90,10 @@ mod tests {
     fn each_missing_line_degrades_health_until_it_appears() {
         let (health, mut check) = (HealthCell::default(), LogCheck::new(true));
         check.report(&health, [], false);
-        assert!(!health.has_issue(LOG_ISSUE));
+        assert!(!health.issue(IssueKind::KafkaClientLog).is_reported());
         for expected in ["heartbeats", "topic IDs", "offset resets"] {
             check.report(&health, [("t", true)], true);
-            assert!(!health.has_issue(LOG_ISSUE));
+            assert!(!health.issue(IssueKind::KafkaClientLog).is_reported());
             check.has_unknown_reset = expected == "offset resets";
             check.report(&health, [("t", expected != "topic IDs")], expected != "heartbeats");
             assert!(health.read().is_degraded() && health.read().reasons.concat().contains(expected));

@@ -9,9 +9,7 @@
 
 use std::time::Duration;
 
-use einmal::worker::HealthCell;
-
-pub(crate) const GROUP_ISSUE: &str = "kafka group";
+use einmal::worker::{HealthCell, IssueKind};
 
 /// How long beyond the session timeout a consumer may stay outside its group. A consumer that replaces a killed one
 /// normally waits for one session timeout.
@@ -104,7 +102,7 @@ impl Membership {
         (self.outside_since, self.was_member) = (None, true);
         (self.rebalancing, self.confirmations) = (false, 0);
         STEADY.clone_into(&mut self.join_state);
-        self.health.clear(GROUP_ISSUE);
+        self.health.issue(IssueKind::KafkaGroup).clear();
     }
 
     /// Records the join state from the client's statistics.
@@ -212,12 +210,12 @@ impl Membership {
         );
         // One blocked member must not fail the readiness of all others.
         if self.rebalancing || has_partitions {
-            return self.health.degrade(GROUP_ISSUE, reason);
+            return self.health.issue(IssueKind::KafkaGroup).degrade(reason);
         }
-        if !self.health.has_issue(GROUP_ISSUE) {
-            tracing::warn!(issue = GROUP_ISSUE, "{reason}");
+        if !self.health.issue(IssueKind::KafkaGroup).is_reported() {
+            tracing::warn!(issue = IssueKind::KafkaGroup.name(), "{reason}");
         }
-        self.health.fail_readiness(GROUP_ISSUE, reason);
+        self.health.issue(IssueKind::KafkaGroup).fail_readiness(reason);
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use einmal::worker::IssueKind;
 use rdkafka::Statistics;
 
 use crate::client::health::partitions::{fetch_problem, format_list, partition_statistics};
-use crate::client::health::{COMMITS_ISSUE, TRANSACTION_ISSUE, report};
+use crate::client::health::report;
 use crate::client::metadata::MetadataRequest;
 use crate::client::probe::{Request, Response};
 use crate::client::resets::Reset;
@@ -56,11 +57,11 @@ impl ConsumerState {
         };
         let failing: Vec<_> = self.ledger.iter().filter(is_failing).map(|partition| &*partition.tp).collect();
         if failing.is_empty() {
-            return self.health.clear(COMMITS_ISSUE);
+            return self.health.issue(IssueKind::KafkaCommits).clear();
         }
         let reason =
             format!("no offset could be committed for {timeout:?} or longer for {}", format_list(&failing));
-        report(&self.health, COMMITS_ISSUE, reason, failing.len() < self.ledger.iter().count());
+        report(&self.health, IssueKind::KafkaCommits, reason, failing.len() < self.ledger.iter().count());
     }
 
     /// Evaluates the client's statistics.
@@ -136,7 +137,7 @@ impl ConsumerState {
                 format_list(blocked)
             )
         });
-        self.health.set_degraded(TRANSACTION_ISSUE, reason);
+        self.health.issue(IssueKind::KafkaOpenTransaction).set_degraded(reason);
     }
 
     /// Sends `request` to the probe thread, unless the request is empty or another one is in flight.

@@ -8,20 +8,19 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::Password;
-use einmal::worker::{Incoming, Member, Source, Worker, WorkerConfig};
+use einmal::worker::{Incoming, IssueKind, Member, Source, Worker, WorkerConfig};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::health::{ISSUES, SECURITY_ISSUE};
+use crate::client::health::ISSUES;
 use crate::client::topics::Expectations;
 use crate::{KafkaAck, KafkaConfig, KafkaConsumer, KafkaError, KafkaErrorKind, KafkaSource};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the password function may take.
 const PASSWORD_TIMEOUT: Duration = Duration::from_secs(10);
-const PASSWORD_ISSUE: &str = "kafka password";
 
 /// Fetches the current password, or returns the reason why that failed.
 pub(crate) async fn fetch_password(password: &Password) -> Result<String, String> {
@@ -82,8 +81,8 @@ impl PasswordRotation {
                 _ if stop_intake.is_cancelled() => return Ok(()),
                 _ => current_password = next,
             }
-            for name in ISSUES {
-                health.clear(name);
+            for kind in ISSUES {
+                health.issue(kind).clear();
             }
         }
     }
@@ -94,18 +93,18 @@ impl PasswordRotation {
         let health = self.worker.health();
         while health.read().live {
             let is_due = current_password.is_none()
-                || health.readiness_issues().iter().any(|name| name == SECURITY_ISSUE);
+                || health.readiness_issues().iter().any(|name| name == IssueKind::KafkaSecurity.name());
             let result = if is_due { fetch_password(&self.password).await.map(Some) } else { Ok(None) };
             match result {
                 Ok(password) => {
-                    health.clear(PASSWORD_ISSUE);
+                    health.issue(IssueKind::KafkaPassword).clear();
                     if password.is_some() && password.as_deref() != current_password {
                         return password;
                     }
                 }
                 Err(reason) => {
                     tracing::warn!("{reason}");
-                    health.fail_readiness(PASSWORD_ISSUE, reason);
+                    health.issue(IssueKind::KafkaPassword).fail_readiness(reason);
                 }
             }
             sleep(CHECK_INTERVAL).await;

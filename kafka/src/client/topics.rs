@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use einmal::check::{Finding, Severity};
-use einmal::worker::HealthCell;
+use einmal::worker::{HealthCell, IssueKind};
 use rdkafka::consumer::Consumer;
 
 use crate::client::auxiliary;
@@ -16,7 +16,6 @@ use crate::client::topic_checks::{REQUEST_TIMEOUT, TopicChecks};
 use crate::config::KafkaConfig;
 use crate::dead_letter::DeadLetterTopic;
 
-const DELETED_ISSUE: &str = "kafka deleted messages";
 /// A deletion is a one-time event, so its health issue is shown long enough for an alert to fire.
 const DELETION_SHOWN_FOR: Duration = Duration::from_secs(15 * 60);
 
@@ -70,7 +69,7 @@ fn run(
         let first = match events.recv_timeout(clear_at.saturating_sub(now())) {
             Ok(event) => event,
             Err(RecvTimeoutError::Timeout) => {
-                health.clear(DELETED_ISSUE);
+                health.issue(IssueKind::KafkaDeletedMessages).clear();
                 clear_at = now() + DELETION_SHOWN_FOR;
                 continue;
             }
@@ -87,10 +86,9 @@ fn run(
         if !resets.is_empty()
             && let Some(deletion) = log_resets(config, &resets)
         {
-            health.degrade(
-                DELETED_ISSUE,
-                format!("{deletion}. Have the producer resend them, and raise the retention"),
-            );
+            health
+                .issue(IssueKind::KafkaDeletedMessages)
+                .degrade(format!("{deletion}. Have the producer resend them, and raise the retention"));
             clear_at = now() + DELETION_SHOWN_FOR;
         }
         let Some(checks) = &checks else { continue };

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use einmal::check::Finding;
-use einmal::worker::HealthCell;
+use einmal::worker::{HealthCell, IssueKind};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -22,9 +22,6 @@ use crate::names;
 /// How long a loss is reported as a health issue. It is a one-time event, so it is shown long enough for an alert to
 /// fire.
 const LOSS_SHOWN_FOR: Duration = Duration::from_secs(15 * 60);
-const DATA_LOSS_ISSUE: &str = "redis_data_loss";
-const EVICTIONS_ISSUE: &str = "redis_evictions";
-const STORE_GONE_ISSUE: &str = "redis_store_gone";
 
 /// A health issue that lasts as long as its cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,12 +37,12 @@ pub(super) enum Issue {
 impl Issue {
     const ALL: [Self; 4] = [Self::Settings, Self::Durability, Self::Replicas, Self::Memory];
 
-    const fn name(self) -> &'static str {
+    const fn kind(self) -> IssueKind {
         match self {
-            Self::Settings => "redis_settings",
-            Self::Durability => "redis_durability",
-            Self::Replicas => "redis_replicas",
-            Self::Memory => "redis_memory",
+            Self::Settings => IssueKind::RedisSettings,
+            Self::Durability => IssueKind::RedisDurability,
+            Self::Replicas => IssueKind::RedisReplicas,
+            Self::Memory => IssueKind::RedisMemory,
         }
     }
 }
@@ -67,7 +64,7 @@ pub(super) struct Monitor {
     prefix: Arc<str>,
     servers: Mutex<BTreeMap<Endpoint, Server>>,
     /// When each kind of loss was last found.
-    losses: Mutex<BTreeMap<&'static str, Instant>>,
+    losses: Mutex<BTreeMap<IssueKind, Instant>>,
 }
 
 impl Monitor {
@@ -97,9 +94,9 @@ impl Monitor {
         let reasons: Vec<_> =
             servers.values().filter_map(|server| server.issues.get(&issue).cloned()).collect();
         match issue {
-            _ if reasons.is_empty() => self.health.clear(issue.name()),
-            Issue::Settings => self.health.fail_readiness(issue.name(), reasons.join("; ")),
-            _ => self.health.degrade(issue.name(), reasons.join("; ")),
+            _ if reasons.is_empty() => self.health.issue(issue.kind()).clear(),
+            Issue::Settings => self.health.issue(issue.kind()).fail_readiness(reasons.join("; ")),
+            _ => self.health.issue(issue.kind()).degrade(reasons.join("; ")),
         }
     }
 
@@ -134,22 +131,22 @@ impl Monitor {
              `maxmemory-policy noeviction`"
         );
         // A server that keeps evicting is logged only once.
-        if !self.health.has_issue(EVICTIONS_ISSUE) {
+        if !self.health.issue(IssueKind::RedisEvictions).is_reported() {
             tracing::error!(prefix = &*self.prefix, "{problem}");
         }
-        self.publish_loss(EVICTIONS_ISSUE, problem);
+        self.publish_loss(IssueKind::RedisEvictions, problem);
     }
 
     /// Reports a loss after which the store keeps working. `extent` is the metric's label: `all` or `recent`.
     pub(super) fn data_lost(&self, extent: &'static str, problem: String) {
         self.count_loss(extent, &problem);
-        self.publish_loss(DATA_LOSS_ISSUE, problem);
+        self.publish_loss(IssueKind::RedisDataLoss, problem);
     }
 
     /// Reports a loss after which the store refuses all calls until the process is restarted.
     pub(super) fn store_gone(&self, problem: &str) {
         self.count_loss("all", problem);
-        self.health.fail_readiness(STORE_GONE_ISSUE, problem);
+        self.health.issue(IssueKind::RedisStoreGone).fail_readiness(problem);
     }
 
     fn count_loss(&self, extent: &'static str, problem: &str) {
@@ -158,17 +155,17 @@ impl Monitor {
             .increment(1);
     }
 
-    fn publish_loss(&self, name: &'static str, problem: String) {
+    fn publish_loss(&self, kind: IssueKind, problem: String) {
         let mut losses = lock(&self.losses);
-        losses.insert(name, Instant::now());
-        self.health.degrade(name, problem);
+        losses.insert(kind, Instant::now());
+        self.health.issue(kind).degrade(problem);
     }
 
     fn clear_old_losses(&self) {
         let mut losses = lock(&self.losses);
         losses
             .extract_if(.., |_, at| at.elapsed() >= LOSS_SHOWN_FOR)
-            .for_each(|(name, _)| self.health.clear(name));
+            .for_each(|(kind, _)| self.health.issue(kind).clear());
     }
 
     /// Forgets the servers that are no longer primaries of this store, with their issues.

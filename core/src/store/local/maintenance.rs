@@ -9,7 +9,7 @@ use super::forecast::Forecast;
 use super::{LocalState, TrackedStore};
 use crate::clock::{Clock, timeout};
 use crate::error::{StoreError, StoreErrorKind, timeout_error};
-use crate::health::HealthGauges;
+use crate::health::{HealthGauges, IssueKind};
 use crate::names;
 
 /// The delay before each round of purging and measuring.
@@ -25,10 +25,6 @@ const MAX_BATCHES_PER_ROUND: usize = 100;
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long purging must keep failing before that is reported as a health issue. Shorter failures are only logged.
 const PURGE_ISSUE_AFTER: Duration = Duration::from_secs(5);
-// The names of the health issues that this task reports.
-const PURGE_ISSUE: &str = "purge";
-pub(super) const UNAVAILABLE_ISSUE: &str = "store unavailable";
-const CAPACITY_ISSUE: &str = "capacity";
 
 #[derive(Default)]
 pub(super) struct Maintenance {
@@ -77,9 +73,9 @@ struct MaintenanceTask(LocalState);
 
 impl Drop for MaintenanceTask {
     fn drop(&mut self) {
-        [PURGE_ISSUE, UNAVAILABLE_ISSUE, CAPACITY_ISSUE]
+        [IssueKind::Purge, IssueKind::StoreUnavailable, IssueKind::Capacity]
             .into_iter()
-            .for_each(|name| self.0.health().clear(name));
+            .for_each(|kind| self.0.health().issue(kind).clear());
         self.0.0.maintenance.is_running.store(false, Ordering::Relaxed);
     }
 }
@@ -118,7 +114,7 @@ impl MaintenanceTask {
     #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
     async fn measure(&self, clock: &dyn Clock, forecast: &mut Forecast) -> bool {
         let Some(handle) = self.handle().filter(|handle| handle.mode.get().uses_store()) else {
-            self.0.health().clear(CAPACITY_ISSUE);
+            self.0.health().issue(IssueKind::Capacity).clear();
             return true;
         };
         let Some(Ok(stats)) = timeout(clock, CALL_TIMEOUT, handle.stats()).await else { return false };
@@ -128,7 +124,7 @@ impl MaintenanceTask {
         }
         if let Some(keys_left) = stats.keys_left {
             let warning = forecast.update(clock.monotonic(), keys_left, self.longest_retention());
-            self.0.health().set_degraded(CAPACITY_ISSUE, warning);
+            self.0.health().issue(IssueKind::Capacity).set_degraded(warning);
         }
         true
     }
@@ -153,20 +149,22 @@ async fn run(task: MaintenanceTask) {
                 now
             });
             if now.saturating_sub(since) >= PURGE_ISSUE_AFTER {
-                let (name, other, problem) = match is_reachable {
+                let (kind, other, problem) = match is_reachable {
                     true => (
-                        PURGE_ISSUE,
-                        UNAVAILABLE_ISSUE,
+                        IssueKind::Purge,
+                        IssueKind::StoreUnavailable,
                         "expired records can't be purged, so the store will fill up",
                     ),
-                    false => (UNAVAILABLE_ISSUE, PURGE_ISSUE, "the store is unavailable"),
+                    false => (IssueKind::StoreUnavailable, IssueKind::Purge, "the store is unavailable"),
                 };
-                health.degrade_quietly(name, format!("{problem}: {error}"));
-                health.clear(other);
+                health.issue(kind).degrade_quietly(format!("{problem}: {error}"));
+                health.issue(other).clear();
             }
         } else {
             failing_since = None;
-            [PURGE_ISSUE, UNAVAILABLE_ISSUE].into_iter().for_each(|name| health.clear(name));
+            [IssueKind::Purge, IssueKind::StoreUnavailable]
+                .into_iter()
+                .for_each(|kind| health.issue(kind).clear());
         }
         gauges.update();
     }

@@ -23,14 +23,13 @@ pub(crate) use self::registry::Registry;
 pub(crate) use self::renames::{Sources, StoredFeeds};
 use crate::clock::Clock;
 use crate::dead_letter::DeadLetter;
-use crate::health::HealthCell;
+use crate::health::{HealthCell, IssueKind};
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::Scope;
 use crate::message::origin::Origin;
 use crate::mode::ModeSwitch;
 use crate::store::local::TrackedStore;
 
-const HEALTH_ISSUE: &str = "mixed_origins";
 /// The maximum number of feeds that one tracker records. Further feeds are ignored.
 const MAX_FEEDS: usize = 1024;
 const MAX_INTERVAL: Duration = Duration::from_secs(600);
@@ -111,8 +110,8 @@ impl Tracker {
         let live = state.feeds.iter().filter(|(_, expires)| !self.is_shared && now < **expires);
         match self.store.local().origins().describe_mix(live.map(|(feed, _)| &**feed), now) {
             // The registry has already logged the warning.
-            Some(reason) => drop(health.degrade_quietly(HEALTH_ISSUE, reason)),
-            None => health.clear(HEALTH_ISSUE),
+            Some(reason) => health.issue(IssueKind::MixedOrigins).degrade_quietly(reason),
+            None => health.issue(IssueKind::MixedOrigins).clear(),
         }
     }
 

@@ -13,7 +13,7 @@ use super::writes::PendingWrites;
 use crate::claim::{ClaimAnswer, ClaimRequest};
 use crate::clock::Clock;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::health::HealthCell;
+use crate::health::{HealthCell, IssueKind};
 use crate::message::id::DedupKey;
 use crate::mode::ModeSwitch;
 use crate::policy::Policy;
@@ -67,7 +67,7 @@ impl TrackedStore {
 
     /// Returns whether the maintenance task has failed to reach the store for several seconds.
     pub(crate) fn is_unavailable(&self) -> bool {
-        self.health().has_issue(super::maintenance::UNAVAILABLE_ISSUE)
+        self.health().issue(IssueKind::StoreUnavailable).is_reported()
     }
 
     pub(crate) fn health(&self) -> &HealthCell {

@@ -12,11 +12,9 @@ use super::client::{
 use super::held::{Batch, Grant, Sweep};
 use super::source::Consumer;
 use crate::clock::timeout;
+use crate::health::IssueKind;
 use crate::names;
 
-const ACKS_ISSUE: &str = "acknowledgements";
-const DEADLINES_ISSUE: &str = "deadlines";
-const DELIVERIES_ISSUE: &str = "deliveries";
 /// How long a failed acknowledgement is reported if no other follows.
 const ACKS_ISSUE_DURATION: Duration = Duration::from_secs(60);
 /// The maximum number of concurrent calls of each kind, so that no kind delays another.
@@ -49,9 +47,9 @@ pub(super) async fn run(consumer: Arc<Consumer>) {
             "the broker did not confirm the last calls in time; their messages are redelivered after their deadlines"
         );
     }
-    [ACKS_ISSUE, DEADLINES_ISSUE, DELIVERIES_ISSUE]
+    [IssueKind::Acknowledgements, IssueKind::Deadlines, IssueKind::DeliveryLimit]
         .into_iter()
-        .for_each(|issue| consumer.shared.health.clear(issue));
+        .for_each(|kind| consumer.shared.health.issue(kind).clear());
 }
 
 async fn send_due_calls(consumer: &Consumer) {
@@ -67,7 +65,7 @@ async fn send_due_calls(consumer: &Consumer) {
             let sweep = consumer.held().sweep(now);
             report(consumer, sweep);
             if ack_failed_at.take_if(|at| now >= *at + ACKS_ISSUE_DURATION).is_some() {
-                consumer.shared.health.clear(ACKS_ISSUE);
+                consumer.shared.health.issue(IssueKind::Acknowledgements).clear();
             }
         }
         {
@@ -107,7 +105,7 @@ async fn send_due_calls(consumer: &Consumer) {
                 let queue = &consumer.queue;
                 let reason = error.map(|error| format!("messages of {queue:?} can't be acknowledged: {error}"));
                 ack_failed_at = reason.as_ref().map(|_| now);
-                consumer.shared.health.set_degraded(ACKS_ISSUE, reason);
+                consumer.shared.health.issue(IssueKind::Acknowledgements).set_degraded(reason);
                 consumer.capacity_freed.notify_one();
             }
             () = consumer.drained.raised(), if !is_drained => {}
@@ -130,14 +128,14 @@ fn report(consumer: &Consumer, Sweep { expired, newly_expired, on_last_delivery,
             )
         }),
     };
-    health.set_degraded(DEADLINES_ISSUE, deadlines);
+    health.issue(IssueKind::Deadlines).set_degraded(deadlines);
     let deliveries = (on_last_delivery > 0).then(|| {
         format!(
             "{on_last_delivery} messages of {queue:?} have reached the broker's delivery limit, and need a \
              redrive if this worker stops before it has finished them; raise or remove the limit"
         )
     });
-    health.set_degraded(DELIVERIES_ISSUE, deliveries);
+    health.issue(IssueKind::DeliveryLimit).set_degraded(deliveries);
 }
 
 /// Makes a call with `count` entries. Its timeout leaves time for another attempt before the deadline.

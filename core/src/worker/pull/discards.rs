@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 use super::client::{CALL_TIMEOUT, SHORT_WAIT, Subscription, with_timeout};
 use super::source::Consumer;
 use crate::error::StoreError;
+use crate::health::IssueKind;
 use crate::names;
 use crate::store::system_tables::Table;
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 
-const ISSUE: &str = "discarded";
 /// A loss has no end that could clear its issue, so the issue stays long enough for an alert to fire.
 const ISSUE_LIFETIME: Duration = Duration::from_mins(15);
 const CHECKPOINTS: Table<Checkpoint> = Table::new("checkpoints");
@@ -76,9 +76,11 @@ impl<'a> Reporter<'a> {
     /// Call this before the first fetch, which moves the consumer past the missing messages.
     pub(super) async fn poll(&mut self, subscription: &Subscription) {
         let consumer = self.consumer;
-        if consumer.now() >= self.clears_at && consumer.shared.health.has_issue(ISSUE) {
+        if consumer.now() >= self.clears_at
+            && consumer.shared.health.issue(IssueKind::Discarded).is_reported()
+        {
             self.total = 0;
-            consumer.shared.health.clear(ISSUE);
+            consumer.shared.health.issue(IssueKind::Discarded).clear();
         }
         if !subscription.reports_discards {
             return;
@@ -115,8 +117,8 @@ impl<'a> Reporter<'a> {
             "the broker has {extent} unread messages of {queue:?}, because of a limit, their age or a purge; publish \
              them again, and raise the limits"
         );
-        tracing::error!(issue = ISSUE, %queue, count, "{reason}");
-        consumer.shared.health.degrade_quietly(ISSUE, reason);
+        tracing::error!(issue = IssueKind::Discarded.name(), %queue, count, "{reason}");
+        consumer.shared.health.issue(IssueKind::Discarded).degrade_quietly(reason);
     }
 
     fn can_use_store(&self) -> bool {

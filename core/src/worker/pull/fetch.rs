@@ -18,9 +18,9 @@ use super::lag;
 use super::source::{Consumer, Sender};
 use crate::check::log_finding;
 use crate::clock::{jittered, timeout};
+use crate::health::IssueKind;
 use crate::worker::{Lanes, Worker};
 
-const BROKER_ISSUE: &str = "broker";
 /// How often a worker without capacity checks for changes that don't wake it, such as a message that begins to wait.
 const CAPACITY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often any other worker checks whether it was paused or resumed.
@@ -37,7 +37,7 @@ pub(super) async fn run(
     sender: Sender,
 ) -> Result<(), PullError> {
     let (health, closing) = (&consumer.shared.health, &consumer.shared.closing);
-    health.fail_readiness(BROKER_ISSUE, format!("not subscribed to {:?} yet", consumer.queue));
+    health.issue(IssueKind::Broker).fail_readiness(format!("not subscribed to {:?} yet", consumer.queue));
     let wait_ends_at = &watch::Sender::new(Duration::ZERO);
     let mut fetcher = Fetcher {
         worker: &worker,
@@ -64,7 +64,7 @@ pub(super) async fn run(
         tracing::error!(queue = %consumer.queue, %error, "the worker stops");
         health.fatal(error.to_string());
     }
-    health.clear(BROKER_ISSUE);
+    health.issue(IssueKind::Broker).clear();
     consumer.fetches_ended.raise();
     consumer.call_due.notify_one();
     result
@@ -108,7 +108,8 @@ impl Fetcher<'_> {
             consumer
                 .shared
                 .health
-                .fail_readiness(BROKER_ISSUE, format!("{queue:?} can't be consumed: {error}"));
+                .issue(IssueKind::Broker)
+                .fail_readiness(format!("{queue:?} can't be consumed: {error}"));
             let delay = jittered(consumer.clock(), BACKOFF.ceiling(self.failures), 0.5..1.0);
             timeout(consumer.clock(), delay, closing.cancelled()).await;
         }
@@ -136,14 +137,14 @@ impl Fetcher<'_> {
         while let Err(error) = self.worker.check_store().await {
             let reason =
                 format!("not consuming {:?} while the store is unavailable: {error}", consumer.queue);
-            consumer.shared.health.fail_readiness(BROKER_ISSUE, reason);
+            consumer.shared.health.issue(IssueKind::Broker).fail_readiness(reason);
             consumer.clock().sleep(STORE_CHECK_INTERVAL).await;
         }
     }
 
     fn report_consuming(&self) {
         tracing::info!(broker = self.consumer.client.broker(), queue = %self.consumer.queue, "consuming");
-        self.consumer.shared.health.clear(BROKER_ISSUE);
+        self.consumer.shared.health.issue(IssueKind::Broker).clear();
     }
 
     /// After a failure, a subscription alone does not restore readiness, because fetches may still be refused.

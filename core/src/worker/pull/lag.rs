@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use super::client::{Backlog, CALL_TIMEOUT, SHORT_WAIT, with_timeout};
 use super::source::Consumer;
+use crate::health::IssueKind;
 use crate::names;
 
-const LAG_ISSUE: &str = "lag";
-const STARVED_ISSUE: &str = "no deliveries";
 const STARVED_AFTER: Duration = Duration::from_secs(40);
 
 /// Runs while the worker is subscribed. Dropping it withdraws its reports.
@@ -17,7 +16,7 @@ pub(super) async fn monitor(consumer: &Consumer, interval: Duration) -> Infallib
     scopeguard::defer! {
         consumer.set_consuming(false);
         report(consumer, None);
-        [LAG_ISSUE, STARVED_ISSUE].into_iter().for_each(|issue| health.clear(issue));
+        [IssueKind::Lag, IssueKind::NoDeliveries].into_iter().for_each(|kind| health.issue(kind).clear());
     }
     let (mut last_ready, mut last_progress) = (0, consumer.now());
     loop {
@@ -25,10 +24,9 @@ pub(super) async fn monitor(consumer: &Consumer, interval: Duration) -> Infallib
         let result = with_timeout(consumer.clock(), CALL_TIMEOUT, consumer.client.backlog()).await;
         let error = result.as_ref().err();
         consumer.count_call("lag", error);
-        health.set_degraded(
-            LAG_ISSUE,
-            error.map(|error| format!("the lag of {queue:?} can't be read: {error}")),
-        );
+        health
+            .issue(IssueKind::Lag)
+            .set_degraded(error.map(|error| format!("the lag of {queue:?} can't be read: {error}")));
         let backlog = result.ok().flatten();
         report(consumer, backlog);
         let (ready, now) = (backlog.map_or(0, |backlog| backlog.ready), consumer.now());
@@ -45,7 +43,7 @@ pub(super) async fn monitor(consumer: &Consumer, interval: Duration) -> Infallib
                 waited.as_secs()
             )
         });
-        health.set_degraded(STARVED_ISSUE, reason);
+        health.issue(IssueKind::NoDeliveries).set_degraded(reason);
         consumer.clock().sleep(interval.max(SHORT_WAIT)).await;
     }
 }

@@ -17,11 +17,10 @@ use super::client::{CLOSE_TIMEOUT, Pulled, Subscription};
 use super::source::Consumer;
 use crate::clock::timeout;
 use crate::error::StoreError;
+use crate::health::IssueKind;
 use crate::message::delivery::Delivery;
 use crate::worker::{BackupId, Backups, Shared, Worker};
 
-const UNSAVED_ISSUE: &str = "backups";
-const DROPPED_ISSUE: &str = "dropped messages";
 /// Workers recognize each other's backups by this text, so it must not change.
 const DETAIL: &str = "backup of a message that is close to the broker's delivery limit; it is removed when the message \
                       is acknowledged, so redrive it if it stays";
@@ -113,7 +112,7 @@ impl Rescue {
                 self.queue
             )
         });
-        self.shared.health.set_degraded(UNSAVED_ISSUE, reason);
+        self.shared.health.issue(IssueKind::Backups).set_degraded(reason);
     }
 
     async fn save_due(&self) -> Result<(), String> {
@@ -176,7 +175,7 @@ impl Rescue {
                 self.backups.scope().as_str()
             )
         });
-        self.shared.health.set_degraded(DROPPED_ISSUE, reason);
+        self.shared.health.issue(IssueKind::DroppedMessages).set_degraded(reason);
         Ok(())
     }
 
@@ -207,7 +206,9 @@ impl Rescue {
                  among the dead letters of the store or the broker, publish it again"
             );
         }
-        [UNSAVED_ISSUE, DROPPED_ISSUE].into_iter().for_each(|issue| self.shared.health.clear(issue));
+        [IssueKind::Backups, IssueKind::DroppedMessages]
+            .into_iter()
+            .for_each(|kind| self.shared.health.issue(kind).clear());
     }
 }
 

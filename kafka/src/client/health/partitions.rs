@@ -7,14 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::worker::HealthCell;
+use einmal::worker::{HealthCell, IssueKind};
 use rdkafka::Statistics;
 use rdkafka::statistics::{Broker, Partition};
 
 use super::report;
 use crate::source::TopicPartition;
-
-pub(super) const READING_ISSUE: &str = "kafka reading";
 
 /// A partition that is stalled for this long is reported, even if the client has reported no error.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -73,7 +71,7 @@ impl PartitionHealth {
         let stalled = || self.stalled.iter().filter(|(_, (since, _))| is_reportable(*since));
         let names = format_list(&stalled().map(|(partition, _)| &**partition).collect::<Vec<_>>());
         let message = match (&self.last_error, stalled().next()) {
-            (None, None) => return self.health.clear(READING_ISSUE),
+            (None, None) => return self.health.issue(IssueKind::KafkaReading).clear(),
             (None, Some((first, (_, cause)))) => {
                 format!(
                     "no messages could be read from {names} for {STALL_TIMEOUT:?} or longer ({first}: {cause})"
@@ -82,10 +80,13 @@ impl PartitionHealth {
             (Some(last_error), None) => last_error.clone(),
             (Some(last_error), Some(_)) => format!("{last_error}; no messages are read from {names}"),
         };
-        if !self.can_work && self.last_error.is_none() && !self.health.has_issue(READING_ISSUE) {
-            tracing::warn!(issue = READING_ISSUE, "{message}");
+        if !self.can_work
+            && self.last_error.is_none()
+            && !self.health.issue(IssueKind::KafkaReading).is_reported()
+        {
+            tracing::warn!(issue = IssueKind::KafkaReading.name(), "{message}");
         }
-        report(&self.health, READING_ISSUE, message, self.can_work);
+        report(&self.health, IssueKind::KafkaReading, message, self.can_work);
     }
 }
 

@@ -3,13 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use einmal::worker::HealthCell;
+use einmal::worker::{HealthCell, IssueKind};
 use rdkafka::error::RDKafkaErrorCode as Code;
 use regex_lite::Regex;
 
 use super::{ISSUE_TTL, report};
-
-pub(super) const TOPICS_ISSUE: &str = "kafka topics";
 
 /// The prefix of librdkafka's error for a subscribed topic that is missing or not authorized. The client reports the
 /// error only once.
@@ -88,7 +86,7 @@ impl TopicHealth {
 
     fn update_health(&self) {
         if self.missing.is_empty() {
-            return self.health.clear(TOPICS_ISSUE);
+            return self.health.issue(IssueKind::KafkaTopics).clear();
         }
         let text = |(topic, missing): (&String, &MissingTopic)| match missing.found_at {
             None => format!("{topic} ({})", missing.reason),
@@ -98,7 +96,7 @@ impl TopicHealth {
         let can_work = self.subscription.iter().any(|topic| !self.missing.contains_key(topic));
         report(
             &self.health,
-            TOPICS_ISSUE,
+            IssueKind::KafkaTopics,
             format!("no messages can be read from {}", all.join(", ")),
             can_work,
         );

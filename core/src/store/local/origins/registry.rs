@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::feed::{Feed, KeySpace};
+use crate::health::IssueKind;
 
 const MAX_KEY_SPACES: usize = 4096;
 /// The maximum number of this process's feeds in one key space. Two feeds are enough to detect mixed origins.
@@ -146,7 +147,7 @@ impl Registry {
 impl RegistryState {
     fn warn(&mut self, warning: Option<String>) {
         if let Some(warning) = warning.filter(|warning| self.is_new_warning(warning)) {
-            tracing::warn!(issue = super::HEALTH_ISSUE, "{warning}");
+            tracing::warn!(issue = IssueKind::MixedOrigins.name(), "{warning}");
         }
     }
 

@@ -1,0 +1,126 @@
+//! Every kind of health issue that Einmal's crates report. `docs/operations/runbook.md` explains each of them.
+//!
+//! The names are metric labels that users' alerts match, so a released name never changes.
+
+macro_rules! kinds {
+    ($(#[$doc:meta])* $kind:ident { $($variant:ident = $name:literal,)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        #[non_exhaustive]
+        pub enum $kind {
+            $(#[doc = concat!("`", $name, "` in the runbook.")] $variant,)*
+        }
+
+        impl $kind {
+            /// All kinds.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// The name in logs, metrics and the runbook.
+            #[must_use]
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name,)*
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    /// A health issue that a component has at most once.
+    IssueKind {
+        // Workers and handlers
+        Fatal = "fatal",
+        Stalled = "stalled",
+        NoProgress = "no progress",
+        Retries = "retries",
+        Failures = "failures",
+        CircuitBreaker = "circuit breaker",
+        Dependency = "dependency",
+        Paused = "paused",
+        DeadLetters = "dead letters",
+        IdLookup = "look-ups of message ids",
+        UnusableMessages = "unusable_messages",
+        SharedScope = "shared scope",
+        MixedOrigins = "mixed_origins",
+        Redrive = "redrive",
+
+        // Any store
+        Store = "store",
+        StoreUnavailable = "store unavailable",
+        StoreWrites = "store writes",
+        Capacity = "capacity",
+        Purge = "purge",
+
+        // Outbox and jobs
+        NoRelay = "no relay",
+
+        // Kafka
+        KafkaClient = "kafka client",
+        KafkaSecurity = "kafka security",
+        KafkaPassword = "kafka password",
+        KafkaToken = "kafka token",
+        KafkaGroup = "kafka group",
+        KafkaTopics = "kafka topics",
+        KafkaReading = "kafka reading",
+        KafkaCommits = "kafka commits",
+        KafkaOpenTransaction = "kafka open transaction",
+        KafkaUnreadableMessages = "kafka unreadable messages",
+        KafkaDeletedMessages = "kafka deleted messages",
+        KafkaClientLog = "kafka client log",
+
+        // RabbitMQ, NATS and SQS
+        DeliveryLimit = "deliveries",
+        NoDeliveries = "no deliveries",
+
+        // RabbitMQ
+        AmqpConsumer = "consumer",
+        AmqpUnreadable = "unreadable",
+        AmqpConsumerTimeout = "consumer timeout",
+        AmqpWaiting = "waiting",
+        AmqpPublishing = "publishing",
+        AmqpReplies = "replies and returned letters",
+        AmqpDeadLetterQueue = "dead-letter queue",
+        AmqpQueueFull = "queue full",
+
+        // NATS and SQS
+        Broker = "broker",
+        Acknowledgements = "acknowledgements",
+        Deadlines = "deadlines",
+        Lag = "lag",
+        Backups = "backups",
+        DroppedMessages = "dropped messages",
+        Discarded = "discarded",
+
+        // PostgreSQL
+        PostgresDataLoss = "postgres_data_loss",
+        PostgresDurability = "postgres_durability",
+        PostgresStandby = "postgres_standby",
+        PostgresSequences = "postgres_sequences",
+
+        // Redis
+        RedisSettings = "redis_settings",
+        RedisStoreGone = "redis_store_gone",
+        RedisDataLoss = "redis_data_loss",
+        RedisEvictions = "redis_evictions",
+        RedisDurability = "redis_durability",
+        RedisReplicas = "redis_replicas",
+        RedisMemory = "redis_memory",
+    }
+}
+
+kinds! {
+    /// A health issue of one queue or destination, whose name follows that of the kind, as in `stalled orders`.
+    QueueIssueKind {
+        Destination = "destination",
+        Failing = "failing",
+        Stalled = "stalled",
+        NoProgress = "no progress",
+        Retries = "retries",
+        Relay = "relay",
+        Queue = "queue",
+        Hold = "hold",
+        Take = "take",
+        Finish = "finish",
+    }
+}
