@@ -42,6 +42,18 @@ impl Default for Backoff {
 }
 
 impl Backoff {
+    /// Starts at `initial` and doubles up to `max`.
+    #[must_use]
+    pub const fn doubling(initial: Duration, max: Duration) -> Self {
+        Self { initial, factor: 2.0, max }
+    }
+
+    /// Returns the [ceiling](Backoff::ceiling) that follows `previous`, which is `initial` after zero.
+    #[must_use]
+    pub fn after(&self, previous: Duration) -> Duration {
+        Self { initial: previous, ..*self }.ceiling(2).max(self.ceiling(1))
+    }
+
     /// Returns the maximum delay after `failures` failures, counted from 1.
     #[must_use]
     pub fn ceiling(&self, failures: u32) -> Duration {

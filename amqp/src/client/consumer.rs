@@ -41,8 +41,7 @@ const STABLE_AFTER: Duration = Duration::from_secs(30);
 const FINAL_CLEAN_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The backoff between connection attempts, which continue forever. The delays have jitter, so that the consumers of
 /// a restarted broker don't all reconnect together.
-pub(crate) const BACKOFF: Backoff =
-    Backoff { initial: Duration::from_millis(200), factor: 2.0, max: Duration::from_secs(5) };
+pub(crate) const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(200), Duration::from_secs(5));
 
 /// The handle of a running consumer, used to stop it.
 ///

@@ -19,8 +19,7 @@ use crate::message::{AmqpMessage, EXCHANGE, PERSISTENT, ROUTING_KEY, republish_p
 use crate::names;
 use crate::source::AckMailbox;
 
-const BACKOFF: Backoff =
-    Backoff { initial: Duration::from_millis(100), max: Duration::from_secs(10), factor: 2.0 };
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(10));
 /// A reply is dropped after this many nacks, for example from a full reply queue, so that one requester can't block
 /// the others. The requester gets the stored result when it repeats the request.
 const MAX_NACKS: u32 = 5;

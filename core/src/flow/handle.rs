@@ -18,9 +18,12 @@ use crate::clock::{jittered, timeout};
 use crate::handler::Run;
 use crate::message::identify::NotNow;
 use crate::mode::Mode;
+use crate::policy::Backoff;
 
 /// Up to this many consecutive transaction conflicts are treated as ordinary contention.
 const MAX_ORDINARY_CONFLICTS: u32 = 24;
+const CONTENTION_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(1), Duration::from_millis(200));
+const LASTING_CONFLICT_BACKOFF: Backoff = Backoff::doubling(CONTENTION_BACKOFF.max, Duration::from_secs(10));
 const CANCELLED: AttemptError = AttemptError::Stopped(Unsettled::Cancelled);
 
 /// Determines the key of `message` before its claim. Only `Enforce` waits the full timeout for an ID lookup.
@@ -209,11 +212,11 @@ async fn run_and_commit(
 /// The waits grow to 200 ms, which is enough for ordinary contention. After [`MAX_ORDINARY_CONFLICTS`] conflicts, the
 /// cause must be something else, and they grow to 10 s.
 pub(crate) async fn after_conflict(flow: &Flow, conflicts: u32) {
-    if let Some(exponent) = conflicts.checked_sub(2) {
-        let ceiling = Duration::from_millis(match conflicts.checked_sub(MAX_ORDINARY_CONFLICTS) {
-            None => 200.min(1 << exponent.min(10)),
-            Some(further) => 10_000.min(200 << (further / 2).min(10)),
-        });
+    if conflicts >= 2 {
+        let ceiling = match conflicts.checked_sub(MAX_ORDINARY_CONFLICTS) {
+            None => CONTENTION_BACKOFF.ceiling(conflicts - 1),
+            Some(further) => LASTING_CONFLICT_BACKOFF.ceiling(further / 2 + 1),
+        };
         let wait = jittered(&*flow.clock, ceiling, 0.0..1.0);
         flow.clock.sleep(wait).await;
     }

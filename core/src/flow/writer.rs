@@ -16,11 +16,11 @@ use crate::cancellation::Stop;
 use crate::claim::{Refusal, SettleAnswer, Standing, Transition};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
+use crate::policy::Backoff;
 use crate::store::local::writes::Retrying;
 use crate::store::queue::{self, QueueChanges};
 
-const RETRY_INITIAL: Duration = Duration::from_millis(20);
-const RETRY_MAX: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(20), Duration::from_secs(1));
 
 /// An outcome that is waiting to be written.
 pub(crate) trait WriterEntry: Send {
@@ -221,11 +221,8 @@ impl<'a, E: WriterEntry> Writer<'a, E> {
             entries.rotate_left(sent_count.min(entries.len()));
         }
         // One outcome that the store keeps failing must not slow down the others.
-        let next_backoff = if entries.len() < entry_count {
-            RETRY_INITIAL
-        } else {
-            (*backoff * 2).clamp(RETRY_INITIAL, RETRY_MAX)
-        };
+        let next_backoff =
+            if entries.len() < entry_count { RETRY_BACKOFF.initial } else { RETRY_BACKOFF.after(*backoff) };
         *backoff = if blocked_by.is_some() { next_backoff } else { Duration::ZERO };
         *retry_guard = blocked_by.clone().map(|error| flow.client.store.writes().retrying(error));
         blocked_by

@@ -10,12 +10,12 @@ use crate::claim::{Phase, Record};
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::outcome::{FailReason, Failed, Outcome};
+use crate::policy::Backoff;
 use crate::queue_format::entry_id;
 use crate::store::queue::{NoteRequest, Progress};
 
 /// While waiting for a job that runs elsewhere, the polling interval doubles from the first value to the second.
-const POLL_INITIAL: Duration = Duration::from_millis(2);
-const POLL_MAX: Duration = Duration::from_millis(250);
+const POLL_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(2), Duration::from_millis(250));
 
 /// The status of a job.
 #[derive(Clone, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl Jobs {
     /// See [`status`](Self::status).
     pub async fn wait(&self, id: &str, max: Duration) -> Result<Option<Status>, JobError> {
         let (key, clock) = (self.key(id)?, &self.shared.store.clock);
-        let (until, mut pause) = (clock.monotonic().saturating_add(max), POLL_INITIAL);
+        let (until, mut pause) = (clock.monotonic().saturating_add(max), POLL_BACKOFF.initial);
         loop {
             // Subscribe before reading, because the job may end in between.
             let key_released = self.shared.local.released(&key);
@@ -109,7 +109,7 @@ impl Jobs {
                 Some(unlock) => drop(unlock.run_until_cancelled(clock.sleep(remaining)).await),
                 None => clock.sleep(pause.min(remaining)).await,
             }
-            pause = (2 * pause).min(POLL_MAX);
+            pause = POLL_BACKOFF.after(pause);
         }
     }
 

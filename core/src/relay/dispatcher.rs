@@ -26,6 +26,7 @@ use crate::error::StoreError;
 use crate::health::{HealthIssue, QueueIssueKind};
 use crate::operator::queues::CANCELLED;
 use crate::operator::queues::deliveries::Attempt;
+use crate::policy::Backoff;
 use crate::scheduler::Standing;
 use crate::store::queue::{
     EntryLocation, History, QueueName, Shard, ShardAssignment, ShardLease, Take, TakenBatch, Verdict,
@@ -388,7 +389,7 @@ impl<'a> Dispatcher<'a> {
                 self.poll_interval = if more || !entries.is_empty() {
                     MIN_CALL_INTERVAL
                 } else {
-                    (2 * self.poll_interval).min(LEASE_RENEWAL_INTERVAL)
+                    Backoff::doubling(MIN_CALL_INTERVAL, LEASE_RENEWAL_INTERVAL).after(self.poll_interval)
                 };
                 if !entries.is_empty() {
                     self.read_time = now.saturating_sub(self.call_started_at);

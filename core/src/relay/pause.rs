@@ -9,8 +9,7 @@ use crate::health::{HealthCell, HealthIssue, QueueIssueKind};
 use crate::policy::Backoff;
 use crate::store::queue::QueueName;
 
-const PROBE_BACKOFF: Backoff =
-    Backoff { initial: Duration::from_millis(100), factor: 2.0, max: Duration::from_secs(10) };
+const PROBE_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(10));
 /// The upper limit for a `retry_after` that the destination requests.
 pub(super) const MAX_PAUSE: Duration = Duration::from_secs(24 * 3600);
 

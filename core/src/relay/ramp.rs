@@ -11,8 +11,7 @@ use crate::policy::Backoff;
 
 /// An ordering key or address whose delivery takes longer than this is slow.
 pub(super) const SLOW_AFTER: Duration = Duration::from_secs(1);
-const PROBE_BACKOFF: Backoff =
-    Backoff { initial: Duration::from_millis(100), factor: 2.0, max: Duration::from_secs(2) };
+const PROBE_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(2));
 
 pub(super) struct Ramp {
     pub(super) limit: usize,

@@ -30,6 +30,7 @@ use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::message::identify::Identity;
 use crate::outbox::FillLevel;
 use crate::outcome::FailReason;
+use crate::policy::Backoff;
 use crate::queue_format::DecodedEntry;
 use crate::store::queue::{
     Counts, EntryLocation, History, QueueName, Shard, Take, Taken, TakenBatch, Verdict,
@@ -43,9 +44,8 @@ const MAX_BATCH: usize = 256;
 const MAX_BATCH_BYTES: usize = 4 << 20;
 /// How often leases are renewed. The same call discovers delayed entries that have become due.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Entries from other processes are found by polling. The interval doubles from the first value to the second while idle.
-const POLL_INITIAL: Duration = Duration::from_millis(4);
-const POLL_MAX: Duration = Duration::from_millis(250);
+/// Entries from other processes are found by polling. The interval grows while idle.
+const POLL_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(4), Duration::from_millis(250));
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an entry that could not be removed waits before it is taken again. Its health issue lasts five times as
 /// long.
@@ -245,7 +245,7 @@ impl<'a> QueueSource<'a> {
     /// Takes entries and sends them to `worker`, in a loop.
     async fn take(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
         let InFlightEntries { store, taken, .. } = &*self.in_flight;
-        let (is_shared, mut poll_after) = (store.capabilities().shared, POLL_INITIAL);
+        let (is_shared, mut poll_after) = (store.capabilities().shared, POLL_BACKOFF.initial);
         let mut demand = self.job_worker.map(|shared| Demand::new(shared, taken));
         while !worker.is_closed() {
             let is_pooled = taken.is_pooled();
@@ -262,10 +262,11 @@ impl<'a> QueueSource<'a> {
             let Some(batch) = self.issue(QueueIssueKind::Take).track_store_call(batch)? else {
                 // The call may have reserved entries. Retry even if nothing new arrives, so that the health issue clears.
                 taken.request_hand_back();
-                store.clock.sleep(POLL_MAX).await;
+                store.clock.sleep(POLL_BACKOFF.max).await;
                 continue;
             };
-            poll_after = if batch.entries.is_empty() { (2 * poll_after).min(POLL_MAX) } else { POLL_INITIAL };
+            poll_after =
+                if batch.entries.is_empty() { POLL_BACKOFF.after(poll_after) } else { POLL_BACKOFF.initial };
             let arrived = batch.entries.into_iter().filter_map(|entry| self.decode(entry, is_pooled));
             arrived.zip(permits.into_iter().flatten()).for_each(|(incoming, permit)| permit.send(incoming));
             if batch.more {
@@ -274,8 +275,8 @@ impl<'a> QueueSource<'a> {
                 tokio::task::coop::consume_budget().await;
             } else if is_shared {
                 // A call costs the server about the same whatever its size, so let a batch accumulate.
-                store.clock.sleep(POLL_INITIAL).await;
-                timeout(&*store.clock, poll_after - POLL_INITIAL, self.wait_for_entries()).await;
+                store.clock.sleep(POLL_BACKOFF.initial).await;
+                timeout(&*store.clock, poll_after - POLL_BACKOFF.initial, self.wait_for_entries()).await;
             } else if is_pooled && !taken.is_empty() {
                 timeout(&*store.clock, SWEEP_INTERVAL, self.wait_for_entries()).await;
             } else {

@@ -17,6 +17,7 @@ use crate::flow::Message;
 use crate::flow::Order;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
 use crate::names;
+use crate::policy::Backoff;
 
 const INITIAL_DELAY: Duration = Duration::from_millis(50);
 const MAX_DELAY: Duration = Duration::from_secs(1);
@@ -208,8 +209,8 @@ impl WaitState {
 
     /// Returns the next delay. It grows exponentially, with jitter to spread out deliveries that wait together.
     fn next_delay(&mut self, shared: &Shared, max: Duration) -> Duration {
-        let ceiling = INITIAL_DELAY.saturating_mul(1 << self.rounds.min(10)).min(max);
         self.rounds = self.rounds.saturating_add(1);
+        let ceiling = Backoff::doubling(INITIAL_DELAY, max).ceiling(self.rounds);
         jittered(&*shared.flow.clock, ceiling, 0.5..1.0)
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use einmal::worker::{Ack, Assignment, Incoming};
-use einmal::{Delivery, Position};
+use einmal::{Backoff, Delivery, Position};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{mpsc, watch};
@@ -23,8 +23,7 @@ use crate::lines::{Line, Lines};
 /// The header that marks a truncated line. Its value is the original length.
 pub(crate) const TRUNCATED_HEADER: &str = "cut-from";
 
-const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
-const MAX_BACKOFF: Duration = Duration::from_secs(15);
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(200), Duration::from_secs(15));
 
 /// A device's address.
 #[derive(Clone, Debug)]
@@ -75,12 +74,12 @@ impl Device {
     }
 
     async fn read_with_reconnect(&self, intake: &Intake) {
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = BACKOFF.initial;
         while !intake.is_closed() {
             let ended = match self.connect().await {
                 Ok(stream) => {
                     tracing::info!(device = ?self, "connected");
-                    backoff = INITIAL_BACKOFF;
+                    backoff = BACKOFF.initial;
                     serve_connection(stream, intake).await
                 }
                 Err(error) => Err(error),
@@ -88,7 +87,7 @@ impl Device {
             let problem = ended.err().map(|error| format!("{error:#}"));
             tracing::warn!(problem, "the device is disconnected; reconnecting in {backoff:?}");
             tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            backoff = BACKOFF.after(backoff);
         }
     }
 

@@ -10,6 +10,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use einmal::Backoff;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -18,8 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::event::Event;
 
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(15);
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(15));
 /// The maximum number of lines per fsync, or of unconfirmed lines on a connection.
 const MAX_BATCH: usize = 256;
 
@@ -92,13 +92,13 @@ async fn append(path: PathBuf, max_bytes: u64, mut outgoing: mpsc::Receiver<Outg
             {
                 Ok(Ok(())) => break,
                 Ok(Err(error)) => {
-                    tracing::warn!(%error, "could not forward events; retrying in {INITIAL_BACKOFF:?}")
+                    tracing::warn!(%error, "could not forward events; retrying in {:?}", BACKOFF.initial)
                 }
                 Err(error) => {
-                    tracing::error!(%error, "could not forward events; retrying in {INITIAL_BACKOFF:?}")
+                    tracing::error!(%error, "could not forward events; retrying in {:?}", BACKOFF.initial)
                 }
             }
-            tokio::time::sleep(INITIAL_BACKOFF).await;
+            tokio::time::sleep(BACKOFF.initial).await;
         }
         for Outgoing { confirm, .. } in batch.drain(..) {
             // The receiver is gone if its handler was cancelled.
@@ -145,11 +145,11 @@ pub(crate) fn sync_directory_of(path: &Path) -> io::Result<()> {
 /// Sends events to a TCP peer, which confirms each event by echoing its key. Unconfirmed events are resent after a
 /// reconnect, and the peer deduplicates them by key.
 async fn deliver(address: String, mut outgoing: mpsc::Receiver<Outgoing>) {
-    let (mut unconfirmed, mut backoff) = (VecDeque::new(), INITIAL_BACKOFF);
+    let (mut unconfirmed, mut backoff) = (VecDeque::new(), BACKOFF.initial);
     loop {
         let problem = match TcpStream::connect(&address).await {
             Ok(stream) => {
-                backoff = INITIAL_BACKOFF;
+                backoff = BACKOFF.initial;
                 exchange(stream, &mut unconfirmed, &mut outgoing).await.err()
             }
             Err(error) => Some(error),
@@ -157,7 +157,7 @@ async fn deliver(address: String, mut outgoing: mpsc::Receiver<Outgoing>) {
         let Some(problem) = problem else { return };
         tracing::warn!(%problem, "the downstream is disconnected; reconnecting in {backoff:?}");
         tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+        backoff = BACKOFF.after(backoff);
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::error::{InvalidSetting, within};
 use crate::message::id::DedupKey;
+use crate::policy::Backoff;
 
 /// The time before the first probe, and between probes once `max_open` has passed.
 pub(super) const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -191,7 +192,8 @@ impl Breaker {
         match &mut self.state {
             State::Closed => {}
             State::Open { counts_from, next_probe, interval, .. } => {
-                *interval = (*interval * 2).min(self.settings.max_probe_interval);
+                *interval =
+                    Backoff::doubling(MIN_PROBE_INTERVAL, self.settings.max_probe_interval).after(*interval);
                 *next_probe = (now + *interval).min(*counts_from).max(now + MIN_PROBE_INTERVAL);
             }
             State::Resuming { started, .. } => *started = started.saturating_add(count),

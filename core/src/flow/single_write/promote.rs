@@ -6,6 +6,7 @@ use crate::claim::{ClaimAnswer, ClaimRequest};
 use crate::flow::claim::{Claimed, Unclaimed, granted};
 use crate::flow::{Flow, Lease, Order};
 use crate::mode::Mode;
+use crate::policy::Backoff;
 
 /// What the ordinary claims are needed for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -51,7 +52,8 @@ pub(in crate::flow) async fn many(flow: &Flow, mut leases: Vec<Lease>, purpose: 
     let reserved = flow.client.store.reserve_locked(&requests);
     let (sent_at, limit) = (flow.clock.monotonic(), flow.client.call_timeout());
     let call = async {
-        let mut pause = Duration::from_millis(2);
+        let backoff = Backoff::doubling(Duration::from_millis(2), limit);
+        let mut pause = backoff.initial;
         loop {
             let responses = state.store.try_claim(requests.clone()).await;
             let may_wait =
@@ -60,7 +62,7 @@ pub(in crate::flow) async fn many(flow: &Flow, mut leases: Vec<Lease>, purpose: 
                 return reserved.resolve(responses);
             }
             flow.clock.sleep(pause).await;
-            pause *= 2;
+            pause = backoff.after(pause);
         }
     };
     let responses = flow.client.call_many(call, leases.len(), limit).await;

@@ -21,8 +21,7 @@ pub(super) const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The wait of a fetch whose end something else may have to wait for.
 pub(super) const SHORT_WAIT: Duration = Duration::from_secs(1);
-pub(super) const BACKOFF: Backoff =
-    Backoff { initial: Duration::from_millis(100), factor: 2.0, max: Duration::from_secs(5) };
+pub(super) const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(5));
 const MIN_DEADLINE: Duration = Duration::from_millis(100);
 /// The crashes that use a delivery without counting towards `max_crashes`: two before the message runs in isolation,
 /// and one that leaves no record in a single-write inbox.
