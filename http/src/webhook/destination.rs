@@ -10,8 +10,7 @@ mod request;
 mod transport;
 
 use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -31,6 +30,8 @@ use super::providers::DAY;
 
 /// The maximum length of an endpoint name in bytes. Names are limited because they are kept in memory.
 const MAX_NAME: usize = 255;
+/// How often a single URL that responds with 410 is tried. The response may come from a bad deployment.
+const GONE_PROBE_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
 /// A [relay](einmal::relay) destination that sends each message as a POST, signed according to [Standard
 /// Webhooks](https://www.standardwebhooks.com). The `webhook-id` header is the message ID.
@@ -50,7 +51,7 @@ const MAX_NAME: usize = 255;
 /// | 2xx | delivered | delivered |
 /// | no response, 429, 502, 503, 504 | the destination is paused | the message is postponed; the endpoint's concurrency is halved |
 /// | a redirect, 401, 403, 404, 405 | the destination is paused | the attempt fails, and the message is retried |
-/// | 410 | dead letter; other messages wait until a restart | dead letter; [`Endpoints::gone`] is called |
+/// | 410 | dead letter; other messages wait, and one is tried every 15 minutes | dead letter; [`Endpoints::gone`] is called |
 /// | any other | the attempt fails, and the message is retried | the attempt fails, and the message is retried |
 ///
 /// `Retry-After` is honored for up to a day. Proxies are not used, and response bodies are ignored.
@@ -67,8 +68,16 @@ pub struct WebhookDestination {
 
 /// Where messages go: to one fixed endpoint, or to endpoints that are looked up by name.
 enum Target {
-    One { endpoint: Endpoint, is_gone: AtomicBool },
-    Many { endpoints: Arc<dyn Endpoints>, limiters: Limiters, per_endpoint: usize },
+    One {
+        endpoint: Endpoint,
+        /// The time of the last 410, unless the endpoint has accepted a later request.
+        gone_at: Mutex<Option<Duration>>,
+    },
+    Many {
+        endpoints: Arc<dyn Endpoints>,
+        limiters: Limiters,
+        per_endpoint: usize,
+    },
 }
 
 /// The reason why an endpoint did not confirm a message.
@@ -122,25 +131,37 @@ impl WebhookDestination {
 
     async fn deliver_to_single(
         &self,
-        (endpoint, is_gone): (&Endpoint, &AtomicBool),
+        (endpoint, gone_at): (&Endpoint, &Mutex<Option<Duration>>),
         message: &Outgoing,
         deadline: Duration,
     ) -> Result<(), Undelivered> {
-        if is_gone.load(Ordering::Relaxed) {
-            // These messages are not dead-lettered. They wait for the operator to set a new URL, and the relay
-            // reports a health issue.
-            return Err(Undelivered::down(format!(
-                "{} responded with 410 and is no longer called; set another URL and restart",
+        let gone_at = || gone_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let still_gone = || {
+            Undelivered::down(format!(
+                "{} responded with 410, and is tried only every 15 minutes; repair it, or set another URL",
                 endpoint.url
-            )));
+            ))
+        };
+        let was_gone_at = *gone_at();
+        if was_gone_at.is_some_and(|at| self.clock.monotonic() < at + GONE_PROBE_INTERVAL) {
+            return Err(still_gone());
         }
-        let Err(mut failure) = self.post(endpoint, message, deadline).await else { return Ok(()) };
+        let Err(mut failure) = self.post(endpoint, message, deadline).await else {
+            gone_at().take_if(|at| Some(*at) == was_gone_at);
+            return Ok(());
+        };
         // The operator has to fix this, so pause the destination, which raises a health issue.
         if failure.kind == FailureKind::Misconfigured {
             failure.kind = FailureKind::Unavailable;
         }
-        if failure.kind == FailureKind::Gone && !is_gone.swap(true, Ordering::Relaxed) {
-            tracing::error!(endpoint = %endpoint.url, "the endpoint responded with 410; it will not be called again until a restart");
+        if failure.kind == FailureKind::Gone {
+            if gone_at().replace(self.clock.monotonic()).is_none() {
+                tracing::error!(endpoint = %endpoint.url, "the endpoint responded with 410; it will be tried again in 15 minutes");
+            }
+            // Probes must not dead-letter the backlog.
+            if was_gone_at.is_some() {
+                return Err(still_gone());
+            }
         }
         Err(failure.undelivered(Undelivered::down))
     }
@@ -245,7 +266,7 @@ impl WebhookDestination {
         let status = response.status;
         let (kind, advice) = match status {
             _ if status.is_success() => return Ok(()),
-            StatusCode::GONE => (FailureKind::Gone, ", so it is no longer called"),
+            StatusCode::GONE => (FailureKind::Gone, ""),
             StatusCode::TOO_MANY_REQUESTS
             | StatusCode::BAD_GATEWAY
             | StatusCode::SERVICE_UNAVAILABLE
@@ -312,8 +333,8 @@ impl Destination for WebhookDestination {
         let limit = self.policy.time_limit;
         let deadline = self.clock.monotonic() + limit - (limit / 5).min(Duration::from_secs(1));
         match &self.to {
-            Target::One { endpoint, is_gone } => {
-                self.deliver_to_single((endpoint, is_gone), message, deadline).await
+            Target::One { endpoint, gone_at } => {
+                self.deliver_to_single((endpoint, gone_at), message, deadline).await
             }
             Target::Many { endpoints, limiters, .. } => {
                 self.deliver_to_named((&**endpoints, limiters), message, deadline).await

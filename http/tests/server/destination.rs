@@ -233,6 +233,26 @@ async fn single_endpoint_statuses_map_to_the_documented_error_classes() {
 }
 
 #[tokio::test]
+async fn single_url_recovers_from_a_410_without_a_restart() {
+    let (mock, clock) = (Mock::new().await, ManualClock::new());
+    let destination = mock.destination(&clock);
+    for (minutes, status, class, requests) in [
+        (0, "410", Some(ErrorClass::Rejected), 1),
+        (14, "200", Some(ErrorClass::Down), 1),
+        (1, "410", Some(ErrorClass::Down), 2),
+        (14, "200", Some(ErrorClass::Down), 2),
+        (1, "200", None, 3),
+        (0, "410", Some(ErrorClass::Rejected), 4),
+    ] {
+        clock.advance(minutes * 60 * SECOND);
+        assert_eq!(
+            (error_class(&destination, message_with(status)).await, mock.requests()),
+            (class, requests)
+        );
+    }
+}
+
+#[tokio::test]
 async fn retry_after_is_obeyed_in_seconds_and_as_a_date_for_up_to_a_day() {
     let (mock, clock) = (Mock::new().await, ManualClock::new());
     clock.set_wall(einmal::Timestamp::from_micros(1_800_000_000_000_000));

@@ -1,8 +1,7 @@
 //! The builder of `WebhookDestination`, and the validation of its settings.
 
 use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 
 use einmal::relay::DeliveryPolicy;
 use einmal::{Clock, InvalidSetting, SystemClock, Tls};
@@ -107,7 +106,7 @@ impl WebhookDestinationBuilder {
                 let (guard, is_plain_http) =
                     (guard.unwrap_or_else(AddressGuard::allow_all), !endpoint.url.is_https);
                 guard.check_without_dns(&endpoint.url)?;
-                (Target::One { endpoint: *endpoint, is_gone: AtomicBool::new(false) }, guard, is_plain_http)
+                (Target::One { endpoint: *endpoint, gone_at: Mutex::default() }, guard, is_plain_http)
             }
             TargetConfig::Many(endpoints) => {
                 let permits = per_endpoint.unwrap_or(policy.at_once.div_ceil(8));
