@@ -6,6 +6,7 @@ mod endpoint;
 mod fetcher;
 mod guard;
 mod limiter;
+mod proxy;
 mod request;
 mod transport;
 
@@ -54,7 +55,7 @@ const GONE_PROBE_INTERVAL: Duration = Duration::from_secs(15 * 60);
 /// | 410 | dead letter; other messages wait, and one is tried every 15 minutes | dead letter; [`Endpoints::gone`] is called |
 /// | any other | the attempt fails, and the message is retried | the attempt fails, and the message is retried |
 ///
-/// `Retry-After` is honored for up to a day. Proxies are not used, and response bodies are ignored.
+/// `Retry-After` is honored for up to a day. Response bodies are ignored.
 ///
 /// `Retry-After` may be a number of seconds or a date. At most 16 KiB of a response body is read. Logs and dead
 /// letters show only the URL's scheme, host and port, and the response's status. Credentials in the URL replace the

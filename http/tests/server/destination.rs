@@ -2,6 +2,7 @@
 
 mod customers;
 mod guard;
+mod proxy;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -347,6 +348,8 @@ fn invalid_settings_are_explained_without_leaking_their_values() {
     }
     let to = |url| WebhookDestination::to(Endpoint::new(url, [SECRET]).unwrap());
     for (builder, field) in [
+        (to(url).proxy("socks5://proxy.test"), "proxy"),
+        (to(url).proxy(""), "proxy"),
         (to(url).per_endpoint(1), "per_endpoint"),
         (to(url).policy(DeliveryPolicy { at_once: 0, ..WebhookDestination::POLICY }), "at_once"),
         (to(url).tls(Tls::default().trust_only("/etc/ca.pem")), "tls"),
@@ -360,15 +363,19 @@ fn invalid_settings_are_explained_without_leaking_their_values() {
 /// A self-signed certificate for `hooks.test`, valid until 2119. Its private key is for tests only.
 const CERTIFICATE: &str = include_str!("destination/hooks.test.pem");
 
-#[tokio::test]
-async fn https_requires_a_trusted_certificate_for_the_host() {
+async fn https_mock() -> Mock {
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("destination/hooks.test.key")).unwrap();
     #[allow(deprecated, reason = "the client uses ring too")]
     let server = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
     let server = server.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let server =
         server.with_single_cert(vec![CertificateDer::from_pem_slice(CERTIFICATE.as_bytes()).unwrap()], key);
-    let mock = Mock::bind("127.0.0.1:0", Some(Arc::new(server.unwrap()).into())).await;
+    Mock::bind("127.0.0.1:0", Some(Arc::new(server.unwrap()).into())).await
+}
+
+#[tokio::test]
+async fn https_requires_a_trusted_certificate_for_the_host() {
+    let mock = https_mock().await;
     let (ip, port, ours) = (mock.address.ip(), mock.address.port(), Tls::default().trust_only(CERTIFICATE));
     let guard =
         AddressGuard::default().allow("127.0.0.1").unwrap().resolver(move |_| async move { Ok(vec![ip]) });

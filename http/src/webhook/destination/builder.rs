@@ -7,6 +7,7 @@ use einmal::relay::DeliveryPolicy;
 use einmal::{Clock, InvalidSetting, SystemClock, Tls};
 
 use super::limiter::Limiters;
+use super::proxy::Proxy;
 use super::transport::{self, Transport};
 use super::{AddressGuard, Endpoint, Endpoints, Target, WebhookDestination};
 
@@ -42,6 +43,7 @@ pub struct WebhookDestinationBuilder {
     policy: DeliveryPolicy,
     guard: Option<AddressGuard>,
     per_endpoint: Option<usize>,
+    proxy: Option<String>,
     tls: Tls,
     clock: Arc<dyn Clock>,
 }
@@ -49,7 +51,7 @@ pub struct WebhookDestinationBuilder {
 impl WebhookDestinationBuilder {
     fn new(target: TargetConfig) -> Self {
         let (policy, clock) = (WebhookDestination::POLICY, Arc::new(SystemClock));
-        Self { target, policy, guard: None, per_endpoint: None, tls: Tls::default(), clock }
+        Self { target, policy, guard: None, per_endpoint: None, proxy: None, tls: Tls::default(), clock }
     }
 
     /// Sets the delivery policy. The default is [`WebhookDestination::POLICY`], or
@@ -84,6 +86,16 @@ impl WebhookDestinationBuilder {
         self
     }
 
+    /// Sends all requests through the HTTP proxy at `url`, such as `http://user:password@proxy:3128`. By default no
+    /// proxy is used, even if `HTTPS_PROXY` is set.
+    ///
+    /// The proxy must allow `CONNECT` to the endpoint's port, also for an `http://` endpoint. For customer endpoints,
+    /// or with a [guard](Self::guard), this process resolves the host and gives the proxy the checked IP address.
+    pub fn proxy(mut self, url: impl Into<String>) -> Self {
+        self.proxy = Some(url.into());
+        self
+    }
+
     /// Sets the clock, for tests.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
@@ -95,8 +107,10 @@ impl WebhookDestinationBuilder {
     /// # Errors
     /// Returns the first setting that is out of range or has no effect.
     pub fn build(self) -> Result<WebhookDestination, InvalidSetting> {
-        let Self { target, policy, guard, per_endpoint, tls, clock } = self;
+        let Self { target, policy, guard, per_endpoint, proxy, tls, clock } = self;
         policy.check()?;
+        let is_unguarded = guard.is_none() && matches!(target, TargetConfig::One(_));
+        let proxy = proxy.map(|url| Proxy::new(&url, is_unguarded)).transpose()?;
         let (to, guard, is_plain_http) = match target {
             TargetConfig::One(_) if per_endpoint.is_some() => {
                 let problem = "has no effect with a single URL; set the policy's `at_once`";
@@ -119,7 +133,7 @@ impl WebhookDestinationBuilder {
         };
         tls.check(is_plain_http.then_some("the URL begins with `http://`"))?;
         let tls = (!is_plain_http).then(|| transport::connector(&tls)).transpose()?;
-        let transport = Transport::new(guard, tls, policy.at_once, Arc::clone(&clock));
+        let transport = Transport::new(guard, tls, policy.at_once, Arc::clone(&clock)).with_proxy(proxy);
         Ok(WebhookDestination { to, transport, policy, clock })
     }
 }

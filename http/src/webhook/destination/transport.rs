@@ -1,5 +1,4 @@
-//! A small pooled HTTP/1 client that connects only to addresses approved by the guard. It has no proxy or redirect
-//! support.
+//! A small pooled HTTP/1 client that connects only to addresses approved by the guard. It follows no redirects.
 //!
 //! A connection has no background task, and makes progress only while a delivery polls it. Nothing is sent after a
 //! delivery is dropped, which the relay's lease relies on.
@@ -29,6 +28,7 @@ use tokio_rustls::TlsConnector;
 use url::Host;
 
 use super::endpoint::Url;
+use super::proxy::Proxy;
 use super::{AddressGuard, RefusedUrl, with_deadline};
 
 /// The size and time limits for draining a response body. The body is read only so that the connection can be reused.
@@ -55,6 +55,7 @@ impl SendError {
 
 pub(super) struct Transport {
     guard: AddressGuard,
+    proxy: Option<Proxy>,
     tls: Option<TlsConnector>,
     clock: Arc<dyn Clock>,
     /// Idle connections, oldest first.
@@ -75,7 +76,11 @@ impl Transport {
         max_idle: usize,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { guard, tls, clock, idle: Mutex::default(), max_idle }
+        Self { guard, proxy: None, tls, clock, idle: Mutex::default(), max_idle }
+    }
+
+    pub(super) fn with_proxy(self, proxy: Option<Proxy>) -> Self {
+        Self { proxy, ..self }
     }
 
     pub(super) async fn send(
@@ -147,12 +152,47 @@ impl Transport {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn connect(&self, url: &Url) -> Result<Connection, SendError> {
-        let addresses = self.guard.addresses(url).await.map_err(|refused| match refused {
+    async fn addresses(&self, url: &Url) -> Result<Vec<IpAddr>, SendError> {
+        self.guard.addresses(url).await.map_err(|refused| match refused {
             RefusedUrl::Unresolved => SendError::from_error(refused),
             refused => SendError::Refused(refused),
-        })?;
-        let stream = self.connect_to_any(addresses, url.port).await.map_err(SendError::from_error)?;
+        })
+    }
+
+    /// Returns a tunnel to the first of the endpoint's addresses that the proxy can reach.
+    async fn connect_through(&self, proxy: &Proxy, url: &Url) -> Result<TcpStream, SendError> {
+        let targets = if proxy.resolves_hosts {
+            vec![format!("{}:{}", url.host, url.port)]
+        } else {
+            let checked = self.addresses(url).await?;
+            checked.into_iter().map(|address| SocketAddr::new(address, url.port).to_string()).collect()
+        };
+        let tunnel = async {
+            let addresses =
+                AddressGuard::allow_all().addresses(&proxy.url).await.map_err(std::io::Error::other)?;
+            let mut last_error = std::io::Error::from(std::io::ErrorKind::AddrNotAvailable);
+            for target in targets {
+                let mut stream = self.connect_to_any(addresses.clone(), proxy.url.port).await?;
+                match proxy.open_tunnel(&mut stream, &target).await {
+                    Ok(()) => return Ok(stream),
+                    Err(error) => last_error = error,
+                }
+            }
+            Err(last_error)
+        };
+        tunnel
+            .await
+            .map_err(|error| SendError::Unreachable(format!("the proxy {} failed: {error}", proxy.url)))
+    }
+
+    async fn connect(&self, url: &Url) -> Result<Connection, SendError> {
+        let stream = match &self.proxy {
+            Some(proxy) => self.connect_through(proxy, url).await?,
+            None => self
+                .connect_to_any(self.addresses(url).await?, url.port)
+                .await
+                .map_err(SendError::from_error)?,
+        };
         stream.set_nodelay(true).map_err(SendError::from_error)?;
         if !url.is_https {
             return Connection::handshake(stream).await;
