@@ -14,6 +14,8 @@ pub struct Defaults {
     pub inbox_mode: InboxMode,
     /// Whether a worker has a circuit breaker.
     pub circuit_breaker: bool,
+    /// Whether dead letters count towards the default limit of all queues. Only an operator removes them.
+    pub dead_letters_fill_queues: bool,
 }
 
 impl Defaults {
@@ -22,6 +24,8 @@ impl Defaults {
         // Consumers
         inbox_mode: InboxMode::ClaimFirst,
         circuit_breaker: false,
+        // Outbox
+        dead_letters_fill_queues: true,
     };
 
     /// The column of `Service::new`.
@@ -35,6 +39,8 @@ impl Defaults {
     /// The column of `Service::builder`.
     pub const RECOMMENDED: Self = Self {
         // Consumers
+        // Outbox
+        dead_letters_fill_queues: false,
         ..Self::SERVICE
     };
 }

@@ -87,6 +87,7 @@ type Trace = dyn Fn() -> Vec<(String, String)> + Send + Sync;
 pub struct Outbox {
     destinations: Vec<(String, Bound)>,
     total: Bound,
+    is_total_explicit: bool,
     trace: Option<Arc<Trace>>,
 }
 
@@ -94,7 +95,12 @@ impl Outbox {
     /// Creates an outbox with these destinations. Each is limited to a million waiting messages and 1 GiB.
     pub fn new(destinations: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let destinations = destinations.into_iter().map(|name| (name.into(), Bound::default())).collect();
-        Self { destinations, total: Bound { messages: 10_000_000, bytes: 10 << 30 }, trace: None }
+        Self {
+            destinations,
+            total: Bound { messages: 10_000_000, bytes: 10 << 30 },
+            is_total_explicit: false,
+            trace: None,
+        }
     }
 
     /// Adds a destination, or changes the limit of an existing one.
@@ -106,15 +112,16 @@ impl Outbox {
     }
 
     /// Sets the limit for all queues in the store together, including their dead letters. The default is ten million
-    /// messages and 10 GiB.
+    /// messages and 10 GiB. Under `Service::builder`, that default does not count dead letters.
     pub const fn total(mut self, bound: Bound) -> Self {
         self.total = bound;
+        self.is_total_explicit = true;
         self
     }
 
     pub(crate) fn total_at_least(self, Bound { messages, bytes }: Bound) -> Self {
         let total = Bound { messages: self.total.messages.max(messages), bytes: self.total.bytes.max(bytes) };
-        self.total(total)
+        Self { total, ..self }
     }
 
     pub(crate) fn without_limit_for(mut self, destination: &str) -> Self {

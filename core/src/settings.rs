@@ -315,7 +315,8 @@ impl Settings {
         let (clock, lease) = (Arc::clone(&self.clock), self.policy.rules().lease);
         let new_monitor =
             |outbox| OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock)).map(Arc::new);
-        let outbox = self.outbox.map(new_monitor).transpose()?;
+        let outbox =
+            self.outbox.map(new_monitor).transpose()?.inspect(|monitor| monitor.apply(self.defaults));
         let store = TrackedStore::new(store, &self.policy, Arc::clone(&clock), self.mode.clone());
         let activity = Arc::new(Activity::new(Arc::clone(&clock)));
         let client = StoreClient { store, clock, activity, lease, scope_label: Arc::clone(&scope_label) };

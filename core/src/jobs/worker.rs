@@ -114,6 +114,7 @@ impl Adapter for Jobs {
         chosen: Chosen<JobLetters>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<JobWorker, InvalidSetting> {
+        self.shared.monitor.apply(chosen.settings.defaults);
         let queue = self.name();
         if !chosen.settings.mode.get().is_enforced() {
             tracing::warn!(queue, "`mode` has no effect, because jobs are always deduplicated");

@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 
 use super::{Bound, Outbox};
 use crate::clock::{Clock, timeout};
+use crate::defaults::Defaults;
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind, timeout_error, within};
 use crate::store::DedupStore;
 use crate::store::queue::{Counts, Entry, QueueName};
@@ -31,6 +32,7 @@ pub(crate) struct OutboxMonitor {
     store: Arc<dyn DedupStore>,
     destinations: Vec<DeclaredDestination>,
     total: Level,
+    counts_dead_letters: AtomicBool,
     /// Set if this guards a job queue, which changes the wording of errors and warnings.
     is_job_queue: bool,
     /// Set when the queue's worker has been told to stop.
@@ -119,6 +121,7 @@ impl OutboxMonitor {
         let destinations = outbox.destinations.iter().map(declared).collect::<Result<_, InvalidSetting>>()?;
         Ok(Self {
             total: Level::new(outbox.total)?,
+            counts_dead_letters: AtomicBool::new(true),
             outbox,
             store,
             destinations,
@@ -135,6 +138,12 @@ impl OutboxMonitor {
     pub(crate) const fn for_jobs(mut self) -> Self {
         self.is_job_queue = true;
         self
+    }
+
+    /// Applies a worker's defaults. A job queue's monitor exists before its worker.
+    pub(crate) fn apply(&self, defaults: &Defaults) {
+        let counts = defaults.dead_letters_fill_queues || self.outbox.is_total_explicit;
+        self.counts_dead_letters.store(counts, Ordering::Relaxed);
     }
 
     /// Suppresses the warning about a missing worker, because the worker is shutting down.
@@ -248,13 +257,15 @@ impl OutboxMonitor {
             .filter(|queue_counts| !is_internal(&queue_counts.queue))
             .cloned()
             .collect::<Vec<_>>();
-        let with_dead = |(messages, bytes): (u64, u64), queue_counts: &Counts| {
-            (
-                messages + queue_counts.waiting + queue_counts.dead_letters(),
-                bytes + queue_counts.bytes + queue_counts.dead_bytes,
-            )
-        };
-        self.total.set(counts.iter().fold((0, 0), with_dead));
+        let counts_dead_letters = self.counts_dead_letters.load(Ordering::Relaxed);
+        let waiting = counts.iter().map(|queue| (queue.waiting, queue.bytes));
+        let dead = counts
+            .iter()
+            .filter(|_| counts_dead_letters)
+            .map(|queue| (queue.dead_letters(), queue.dead_bytes));
+        self.total.set(
+            waiting.chain(dead).fold((0, 0), |sum, (messages, bytes)| (sum.0 + messages, sum.1 + bytes)),
+        );
         for DeclaredDestination { queue, level, is_unattended, .. } in &self.destinations {
             let counts = counts.iter().find(|queue_counts| queue_counts.queue == *queue);
             level.set(counts.map_or((0, 0), |queue_counts| (queue_counts.waiting, queue_counts.bytes)));
@@ -317,9 +328,10 @@ impl OutboxMonitor {
         });
         let message = full_destination.or_else(|| {
             let (max, unit) = self.total.reached_limit()?;
+            let counts_dead_letters = self.counts_dead_letters.load(Ordering::Relaxed);
+            let discard = if counts_dead_letters { "resend or discard dead letters, " } else { "" };
             Some(format!(
-                "the {component} is full: the store's queues hold {max} {unit}; run their {reader}s, resend or discard dead letters, \
-                 or raise {total}"
+                "the {component} is full: the store's queues hold {max} {unit}; run their {reader}s, {discard}or raise {total}"
             ))
         });
         Some(StoreError::new(StoreErrorKind::Full, message?).without_advice())
@@ -331,7 +343,29 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::{MemoryStore, SystemClock};
+    use crate::{Idempotent, MemoryStore, Scope, Settings, SystemClock};
+
+    #[tokio::test]
+    async fn dead_letters_fill_only_an_explicit_or_released_total() {
+        let outbox = || Outbox::new(["mail"]);
+        let empty = || Counts::empty(QueueName::new("other").unwrap());
+        for (outbox, defaults, is_full) in [
+            (outbox(), &Defaults::RECOMMENDED, false),
+            (outbox().total_at_least(Bound::default()), &Defaults::RECOMMENDED, false),
+            (outbox().total(Bound::default()), &Defaults::RECOMMENDED, true),
+            (outbox(), &Defaults::SERVICE, true),
+        ] {
+            let settings =
+                Settings::new(Scope::new("orders").unwrap()).with_defaults(defaults).outbox(outbox);
+            let idempotent = Idempotent::without_handler(MemoryStore::default(), settings).unwrap();
+            let monitor = idempotent.flow.outbox.as_ref().unwrap();
+            let dead = [("attempts".to_owned(), 10_000_000)].into();
+            monitor.update(&[Counts { dead, dead_bytes: 10 << 30, ..empty() }]);
+            assert_eq!(monitor.full_error().is_some(), is_full);
+            monitor.update(&[Counts { waiting: 10_000_000, ..empty() }]);
+            assert!(monitor.full_error().is_some());
+        }
+    }
 
     #[tokio::test]
     async fn fresh_counts_are_read_without_taking_the_lock() {

@@ -44,7 +44,9 @@ impl Proxy {
         match first.split(' ').nth(1).and_then(|status| status.parse::<u16>().ok()) {
             Some(200..300) => {}
             Some(407) => {
-                return Err(io::Error::other("it responded with 407; check the user and password in its URL"));
+                return Err(io::Error::other(
+                    "it responded with 407; check the user and password in its URL",
+                ));
             }
             Some(status) => return Err(io::Error::other(format!("it responded to CONNECT with {status}"))),
             None => return Err(io::Error::other("it sent no HTTP response")),
