@@ -153,6 +153,11 @@ async fn missing_relay_is_logged_and_a_relay_emits_metrics_and_spans_without_con
     outbox::run_for(&clock, 60 * SECOND).await;
     let lines = || format!("{:?}", capture.events.lock().unwrap());
     assert_eq!(lines().matches("no relay is running for them").count(), 1);
+    let mut gauges = snapshotter.snapshot().into_vec().into_iter();
+    assert!(
+        gauges.any(|(key, .., value)| key.key().name() == names::QUEUE_WAITING
+            && value == DebugValue::Gauge(2.0.into()))
+    );
 
     let destination = outbox::ScriptedDestination::new(&clock);
     destination
@@ -172,6 +177,7 @@ async fn missing_relay_is_logged_and_a_relay_emits_metrics_and_spans_without_con
         .snapshot()
         .into_vec()
         .into_iter()
+        .filter(|(key, ..)| key.key().labels().any(|label| label.value() == "out"))
         .map(|(key, _, _, value)| (key.key().name().to_owned(), value))
         .collect();
     for (name, count) in [(names::RELAY_SENT, 1), (names::RELAY_FAILED, 5), (names::RELAY_BURIED, 1)] {
