@@ -40,6 +40,7 @@ pub(super) struct Window {
     /// The verdicts (the results of deliveries) that the next store call writes.
     verdicts: Vec<(EntryLocation, Verdict)>,
     any_stopped: bool,
+    has_warned_of_shared_key: bool,
     /// Whether the latest store call had to skip thousands of unloaded entries.
     pub(super) is_costly_to_read: bool,
 }
@@ -70,6 +71,7 @@ impl Window {
             slots: Slots::new(Amount { messages: policy.at_once, bytes: MAX_BYTES }),
             verdicts: Vec::new(),
             any_stopped: false,
+            has_warned_of_shared_key: false,
             is_costly_to_read: false,
         }
     }
@@ -78,6 +80,15 @@ impl Window {
         let address =
             self.max_per_address.map(|_| xxh3_64(Content::decode_address(&taken.body).unwrap_or_default()));
         let chain = self.chains.entry(taken.place.order).or_insert_with(|| Chain::new(taken.place.shard));
+        if chain.loaded.back().is_some_and(|previous| previous.address != address)
+            && !std::mem::replace(&mut self.has_warned_of_shared_key, true)
+        {
+            tracing::warn!(
+                id = %taken.id,
+                "messages for different addresses share an ordering key, so an unavailable address blocks the others: \
+                 send them with `in_order_per_address` instead of `in_order_of`"
+            );
+        }
         if chain.add(WindowEntry { taken, taken_at: now, down_at: None, address }) {
             self.slots.push(chain);
         }

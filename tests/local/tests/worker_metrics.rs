@@ -256,3 +256,20 @@ async fn relay_is_not_stalled_by_one_dead_address() {
         assert!(stalled_for().is_infinite());
     }
 }
+
+#[tokio::test]
+async fn ordering_key_that_independent_addresses_share_is_logged_once() {
+    for (max_per_address, is_shared, warnings) in [(Some(4), true, 1), (Some(4), false, 0), (None, true, 0)] {
+        let (capture, clock) = (TraceCapture::start(), ManualClock::new());
+        let (store, mut destination) = (outbox::store(&clock), outbox::ScriptedDestination::new(&clock));
+        destination.max_per_address = max_per_address;
+        let messages = ["ann", "bob", "ann"].map(|address| outbox::message("a").address(address));
+        let messages =
+            messages.map(|message| if is_shared { message } else { message.in_order_per_address("a") });
+        outbox::send(&store, &clock, messages).await;
+        let _relay = outbox::RunningRelay::for_destination(&store, &clock, &destination);
+        outbox::run_until(&clock, async || destination.confirmed_count() == 3).await;
+        let lines = format!("{:?}", capture.events.lock().unwrap());
+        assert_eq!(lines.matches("`in_order_per_address`").count(), warnings);
+    }
+}
