@@ -142,3 +142,17 @@ async fn quarantined_snapshot_and_empty_journal_are_logged() {
     assert!(logged[0].contains("aside=einmal.aside.snap.0FFFFFFFFFFFFFFF.generating"), "{logged:?}");
     assert!(logged[1].contains("einmal.started is empty"), "{logged:?}");
 }
+
+#[tokio::test]
+async fn no_empty_store_is_created_between_the_renames_of_a_restore() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name);
+    let open = |name: &str| SledStore::open(SledConfig::builder(path(name)).build().unwrap());
+    for name in ["a.sled.old", "a.sled.new"] {
+        open(name).await.unwrap().close().await.unwrap();
+    }
+    let error = open("a.sled").await.unwrap_err().to_string();
+    assert!(error.contains("`.new`") && !path("a.sled").exists(), "{error}");
+    std::fs::create_dir(path("a.sled")).unwrap();
+    open("a.sled").await.unwrap().close().await.unwrap();
+}

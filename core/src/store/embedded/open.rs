@@ -70,6 +70,11 @@ pub(super) fn open<E: Engine>(
         let detail = "its path is a file; give the path of a directory";
         return Err(base.error(StoreErrorKind::Unavailable, detail).without_advice());
     }
+    if is_being_swapped(&base.path) {
+        let detail = "its directory is missing, but stores with the suffixes `.old` and `.new` are beside it: rename \
+                      one of them, or create the directory to start with an empty store";
+        return Err(base.error(StoreErrorKind::Unavailable, detail).without_advice());
+    }
     fs::create_dir_all(&base.path).map_err(io("its directory cannot be created or read"))?;
     let directory_lock = lock_for_creation(&base)?;
     let creating =
@@ -229,6 +234,17 @@ fn prepare_directory<E: Engine>(path: &Path) -> io::Result<Option<bool>> {
     File::create_new(path.join(CREATING_MARKER))?.sync_all()?;
     sync_directory(path)?;
     Ok(Some(true))
+}
+
+/// Returns whether a restore is between its two renames. An empty store would run every duplicate again, and the second
+/// `mv` would move the restored store into it.
+fn is_being_swapped(path: &Path) -> bool {
+    let has_store = |suffix: &str| {
+        let mut name = path.file_name().unwrap_or_default().to_owned();
+        name.push(suffix);
+        detect_engine(&path.with_file_name(name)).is_some()
+    };
+    !path.exists() && has_store(".old") && has_store(".new")
 }
 
 /// Returns the name of the engine whose files are in `path`. It works even if that engine's feature is off.
