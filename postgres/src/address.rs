@@ -4,6 +4,7 @@
 //! extracts or drops the parameters that tokio-postgres does not support.
 
 use std::error::Error;
+use std::net::IpAddr;
 
 use einmal::connect::address::{check_name, check_start, file, has_host, shown, unescaped};
 use einmal::connect::unquoted;
@@ -58,10 +59,14 @@ impl Address {
         }
         check_name(&display_server(&server))?;
         check_name(server.get_user().unwrap_or_default())?;
-        // `sslmode=prefer` accepts any server and so protects nothing. It means no TLS, unless certificates are
-        // given.
+        // `sslmode=prefer` accepts any server, which is not what someone who names a certificate wants.
         let encrypted = extra.encrypted.unwrap_or(extra.root.is_some() || extra.certificate.is_some());
-        server.ssl_mode(if encrypted { SslMode::Require } else { SslMode::Disable });
+        let mode = match extra.encrypted {
+            _ if encrypted => SslMode::Require,
+            None if !server.get_hosts().iter().all(is_local) => SslMode::Prefer,
+            _ => SslMode::Disable,
+        };
+        server.ssl_mode(mode);
         if let Some(root) =
             extra.root.filter(|root| encrypted && root != "system" && tls.roots(false).own.is_none())
         {
@@ -91,6 +96,15 @@ impl Address {
         // name.
         let skip_hostname_check = extra.skip_hostname_check && !tls.roots(false).system;
         Ok(Self { server, tls, skip_hostname_check, pooler })
+    }
+}
+
+/// Returns whether connections to `host` stay on this machine, where unverified TLS would only cost time.
+fn is_local(host: &Host) -> bool {
+    match host {
+        Host::Tcp(name) => name == "localhost" || name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()),
+        #[cfg(unix)]
+        Host::Unix(_) => true,
     }
 }
 

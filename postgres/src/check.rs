@@ -7,7 +7,6 @@ mod privileges;
 mod replication;
 
 use einmal::check::{Finding, with_skipped};
-use tokio_postgres::config::SslMode;
 
 use crate::config::PostgresConfig;
 use crate::error::{CallError, Cause, READ_ONLY_REMEDY};
@@ -113,8 +112,8 @@ async fn connection(connections: &Connections, config: &PostgresConfig) -> Resul
         return Ok(Finding::failed("connection", "the server does not allow writes", READ_ONLY_REMEDY));
     }
     let role: String = connections.value("SELECT current_user::text").await?;
-    let tls = if config.server.get_ssl_mode() == SslMode::Require { "with" } else { "without" };
-    Ok(Finding::passed("connection", format!("connected as {role}, {tls} TLS")))
+    let tls = crate::tls::describe(&config.server);
+    Ok(Finding::passed("connection", format!("connected as {role}, {tls}")))
 }
 
 async fn connection_limit(connections: &Connections, config: &PostgresConfig) -> Result<Finding, CallError> {

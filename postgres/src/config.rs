@@ -89,7 +89,7 @@ impl PostgresConfig {
     /// |---|---|
     /// | `sslmode=require`, `sslmode=verify-full`, `ssl=true` | uses TLS, and verifies certificate and hostname |
     /// | `sslmode=verify-ca` | skips the hostname check if only your own root is trusted |
-    /// | `sslmode=prefer`, or no mode | uses no TLS, unless the address names a certificate |
+    /// | `sslmode=prefer`, or no mode | is `require` if the address names a certificate; otherwise, with the feature `tls`, uses unverified TLS if a remote server accepts it |
     /// | `sslrootcert` | names a file with the only roots to trust, or `system` |
     /// | `sslcert`, `sslkey` | name the client certificate and its key |
     /// | `pooler=true`, `pgbouncer=true` | turns `pooler` on |

@@ -148,6 +148,11 @@ pub(crate) fn refuses_options(state: &str, message: &str) -> bool {
     }
 }
 
+/// Returns whether the server has refused a connection because it is not encrypted.
+pub(crate) fn is_tls_required(error: &tokio_postgres::Error) -> bool {
+    error.as_db_error().is_some_and(|db| requires_tls(db.message()))
+}
+
 /// Recognizes the messages of PostgreSQL, PgBouncer, Supavisor and Neon, in this order.
 fn requires_tls(message: &str) -> bool {
     ["no encryption", "SSL required", "SSL connection is required", "connection is insecure"]

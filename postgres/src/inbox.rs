@@ -125,8 +125,8 @@ impl<P> fmt::Debug for Inbox<P> {
 /// Creates an [`Inbox`] in the database of a sqlx pool, and creates or updates the schema `einmal` if the role may do
 /// so.
 ///
-/// The store opens four connections of its own, with the pool's address and login. Unlike sqlx, it always verifies
-/// the server's certificate, and it treats `sslmode=prefer` as no TLS. For other settings, use
+/// The store opens four connections of its own, with the pool's address and login. Unlike sqlx, it verifies
+/// the server's certificate under `sslmode=require`. For other settings, use
 /// [`Inbox::new`].
 ///
 /// Handlers run at the pool's default [isolation level](crate::Isolation). To raise it, add

@@ -14,11 +14,12 @@ use deadpool_postgres::ClientWrapper;
 use einmal::Password;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use tokio_postgres::config::SslMode;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Config, Error, Socket};
 
 use crate::begin::{EarlyBegin, TimeLimits};
-use crate::error::{CallError, connect_error, error_chain};
+use crate::error::{CallError, connect_error, error_chain, is_tls_required};
 use crate::heartbeat::Heartbeat;
 use crate::server::{CurrentServer, ServerInfo};
 
@@ -77,7 +78,15 @@ impl Manager {
                     );
                 }
                 let refused = |error| connect_error(error, context.has_connected.load(Ordering::Relaxed));
-                let (client, mut connection) = server.connect(tls.clone()).await.map_err(refused)?;
+                let connected = match server.connect(tls.clone()).await {
+                    // A server can offer TLS, and then fail the handshake or admit this role only without it.
+                    Err(first) if server.get_ssl_mode() == SslMode::Prefer => {
+                        let plain = server.ssl_mode(SslMode::Disable).connect(tls.clone()).await;
+                        plain.map_err(|second| if is_tls_required(&second) { first } else { second })
+                    }
+                    connected => connected,
+                };
+                let (client, mut connection) = connected.map_err(refused)?;
                 context.has_connected.store(true, Ordering::Relaxed);
                 let close_reason = Arc::new(OnceLock::new());
                 let close_error = Arc::clone(&close_reason);

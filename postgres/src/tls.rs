@@ -1,7 +1,7 @@
 //! Chooses between plain and TLS connections, according to the address.
 //!
-//! `sslmode=prefer` is treated as no TLS unless the address names a certificate, because it would encrypt without
-//! authenticating the server. `sslmode=require` verifies both the certificate and the host name.
+//! As in libpq, `sslmode=prefer` encrypts if it can, without authenticating the server. `sslmode=require` verifies both
+//! the certificate and the host name.
 
 #[cfg(feature = "tls")]
 mod client_config;
@@ -25,7 +25,7 @@ pub(crate) fn check(server: &Config, tls: &Tls) -> Result<(), InvalidSetting> {
 }
 
 pub(crate) fn manager(
-    server: Config,
+    mut server: Config,
     config: &PostgresConfig,
     context: ConnectContext,
 ) -> Result<Manager, InvalidSetting> {
@@ -33,8 +33,24 @@ pub(crate) fn manager(
         SslMode::Require => {
             Manager::new(server, connector(&config.tls, config.skip_hostname_check)?, context)
         }
-        _ => Manager::new(server, NoTls, context),
+        #[cfg(feature = "tls")]
+        SslMode::Prefer => Manager::new(server, client_config::unverified_connector()?, context),
+        _ => {
+            server.ssl_mode(SslMode::Disable);
+            Manager::new(server, NoTls, context)
+        }
     })
+}
+
+/// Describes how connections to `server` are protected.
+pub(crate) fn describe(server: &Config) -> &'static str {
+    match server.get_ssl_mode() {
+        SslMode::Require => "with TLS",
+        SslMode::Prefer if cfg!(feature = "tls") => {
+            "with unverified TLS if the server accepts it (`sslmode=require` verifies)"
+        }
+        _ => "without TLS",
+    }
 }
 
 #[cfg(not(feature = "tls"))]

@@ -2,31 +2,46 @@
 
 use std::sync::Arc;
 
-use einmal::connect::rustls_config::{UnusableRoot, client_config, root_store};
+use einmal::connect::rustls_config::{UnusableRoot, client_config, client_config_with_roots, root_store};
 use einmal::{InvalidSetting, Tls};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 pub(super) fn connector(tls: &Tls, skip_hostname_check: bool) -> Result<MakeRustlsConnect, InvalidSetting> {
     let mut client = client_config(tls, UnusableRoot::Skip)?;
     if skip_hostname_check {
-        let algorithms = client.crypto_provider().signature_verification_algorithms;
-        let verifier = CaOnlyVerifier { roots: root_store(tls, UnusableRoot::Skip)?, algorithms };
-        client.dangerous().set_certificate_verifier(Arc::new(verifier));
+        verify_only_chain(&mut client, Some(root_store(tls, UnusableRoot::Skip)?));
     }
+    Ok(from_config(client))
+}
+
+/// Returns the connector for `sslmode=prefer`, whose alternative is no encryption at all.
+pub(super) fn unverified_connector() -> Result<MakeRustlsConnect, InvalidSetting> {
+    let mut client = client_config_with_roots(&Tls::default(), RootCertStore::empty())?;
+    verify_only_chain(&mut client, None);
+    Ok(from_config(client))
+}
+
+fn verify_only_chain(client: &mut ClientConfig, roots: Option<RootCertStore>) {
+    let algorithms = client.crypto_provider().signature_verification_algorithms;
+    client.dangerous().set_certificate_verifier(Arc::new(CaOnlyVerifier { roots, algorithms }));
+}
+
+fn from_config(mut client: ClientConfig) -> MakeRustlsConnect {
     // libpq sets this protocol too, and `sslnegotiation=direct` requires it.
     client.alpn_protocols = vec![b"postgresql".to_vec()];
-    Ok(MakeRustlsConnect::new(client))
+    MakeRustlsConnect::new(client)
 }
 
 /// The verifier for `sslmode=verify-ca`, which checks the certificate chain but not the host name.
 #[derive(Debug)]
 struct CaOnlyVerifier {
-    roots: RootCertStore,
+    /// `None` accepts any chain, for `sslmode=prefer`.
+    roots: Option<RootCertStore>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -39,13 +54,15 @@ impl ServerCertVerifier for CaOnlyVerifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        verify_server_cert_signed_by_trust_anchor(
-            &server.try_into()?,
-            &self.roots,
-            intermediates,
-            now,
-            self.algorithms.all,
-        )?;
+        if let Some(roots) = &self.roots {
+            verify_server_cert_signed_by_trust_anchor(
+                &server.try_into()?,
+                roots,
+                intermediates,
+                now,
+                self.algorithms.all,
+            )?;
+        }
         Ok(ServerCertVerified::assertion())
     }
 

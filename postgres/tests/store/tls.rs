@@ -112,6 +112,41 @@ async fn hosted_database_address_works_and_its_password_can_rotate() {
     assert_eq!(write().await.unwrap(), 1);
 }
 
+#[tokio::test]
+async fn remote_address_without_a_mode_is_encrypted_if_the_server_accepts_that() {
+    let test = "remote_address_without_a_mode_is_encrypted_if_the_server_accepts_that";
+    let Some((dir, server)) = dedicated::cluster(test) else { return };
+    let (pem, key) = certificate(&dir, "server");
+    Programs::find().unwrap().chown_dir(key.as_ref()).unwrap();
+    let rules = "host all einmal 127.0.0.1/32 trust\nhostnossl all plain 127.0.0.1/32 trust\n\
+                 hostssl all app 127.0.0.1/32 scram-sha-256\n";
+    fs::write(dir.path().join("data/pg_hba.conf"), rules).unwrap();
+    server.start(&["ssl=on", &format!("ssl_cert_file={pem}"), &format!("ssl_key_file={key}")]).unwrap();
+    let schema = Schema::at(server.address()).await;
+    schema
+        .run_as_is("CREATE ROLE plain SUPERUSER LOGIN; CREATE ROLE app SUPERUSER LOGIN PASSWORD 'right'")
+        .await;
+    let connect = async |login: &str| {
+        // With `hostaddr`, the host's name is not resolved.
+        let address =
+            format!("host=db.test hostaddr=127.0.0.1 port={} dbname=postgres {login}", server.port());
+        PostgresStore::connect(schema.config_at(&address).build().unwrap()).await
+    };
+    for (login, encrypted) in [
+        ("user=einmal", 1),
+        ("user=app password=right sslmode=prefer", 1),
+        ("user=einmal sslmode=disable", 0),
+        ("user=plain", 0),
+    ] {
+        let store = connect(login).await.unwrap();
+        let claim = crate::common::claim(&store, login).await;
+        let sql = "SELECT 1 FROM pg_stat_ssl WHERE ssl AND pid = pg_backend_pid()";
+        assert_eq!(store.begin(&claim).await.unwrap().execute(sql, &[]).await.unwrap(), encrypted, "{login}");
+    }
+    let error = connect("user=app password=wrong").await.unwrap_err().to_string();
+    assert!(error.contains("28P01"), "{error}");
+}
+
 /// A cancel request uses a separate connection, which needs TLS too.
 #[tokio::test]
 async fn dropped_statement_is_cancelled_over_tls() {
