@@ -111,9 +111,16 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
 
     // The doc tests and the tests without C libraries mostly compile, on one core. Run them in the background, while
     // the main tests mostly wait.
-    let without_c = args
-        .tests_all_features()
-        .then(|| workspace_tests(&["--test", "features", "--features", FEATURES_WITHOUT_C_LIBRARIES]));
+    let without_c = args.tests_all_features().then(|| {
+        // The default features of `einmal-app` would add zstd.
+        workspace_tests(&[
+            "--exclude=einmal-app",
+            "--test",
+            "features",
+            "--features",
+            FEATURES_WITHOUT_C_LIBRARIES,
+        ])
+    });
     let (main, background) = thread::scope(|scope| {
         let background =
             scope.spawn(|| (CapturedRun::run(doc_tests(root, args)), without_c.map(CapturedRun::run)));

@@ -18,7 +18,9 @@ const C_LIBRARIES: [&str; 7] =
 
 /// Each row has a package, a crate that the package always depends on, a list of features, and the C libraries that
 /// those features must pull in.
-const EXPECTED_C_LIBRARIES: [(&str, &str, &str, &[&str]); 16] = [
+const EXPECTED_C_LIBRARIES: [(&str, &str, &str, &[&str]); 18] = [
+    ("einmal-app", "sled", "", &[]),
+    ("einmal-app", "rdkafka-sys", "kafka", &["zstd-sys"]),
     ("einmal-kafka", "rdkafka-sys", "", &[]),
     ("einmal-kafka", "rdkafka-sys", "tls", &["openssl-sys"]),
     ("einmal-kafka", "rdkafka-sys", "sasl", &["openssl-sys"]),
