@@ -64,7 +64,8 @@
 //! | NATS JetStream | `Nats::from_env()?.consumer("payments", "ledger").declare()` | `nats.destination("receipts")?` |
 //! | Amazon SQS | `Sqs::from_env().await?.queue("payments")` | `sqs.destination("receipts")?` |
 //! | jobs in the store | `Consumer::jobs(&jobs)` | none; send [`Jobs::message`] |
-//! | webhooks | none; call `Service::webhook` | |
+//! | another broker | [`Consumer::from_adapter`] | a [`relay::Destination`] |
+//! | webhooks, idempotent routes | none; call `Service::webhook` or `Service::api` | |
 //!
 //! **The [`handler()`]** is an async function whose arguments are [extractors](extract), optionally followed by the
 //! store's transaction. A [`Router`] chooses among several handlers by message type, [`middleware`] wraps them, and
@@ -144,17 +145,21 @@
 //! | `sled` (default), `fjall` | the embedded stores |
 //! | `postgres`, `postgres-tls` | the PostgreSQL store |
 //! | `sqlx` | `store::inbox`, for a pool of sqlx 0.8 |
+//! | `sqlx-0_9`, `diesel-async` | other clients for `postgres::Inbox` |
 //! | `redis`, `redis-tls` | the Redis store |
 //! | `kafka`, `kafka-tls`, `kafka-zstd` | `Kafka`; it builds librdkafka, which needs a C compiler, and OpenSSL for TLS or SCRAM |
 //! | `schema-registry` | decoding of Kafka's schema registry format |
 //! | `amqp`, `amqp-tls` | `RabbitMq` |
 //! | `nats`, `sqs` | `Nats` and `Sqs`, both with TLS |
 //! | `http` | `Service::serve`, for your axum router |
+//! | `api`, `api-client` | `Service::api`, for idempotent routes and long-running operations, and a client for them |
 //! | `webhook` | `Service::webhook` and `Service::accept_webhook` |
+//! | `webhook-keys`, `webhook-fetch` | providers that sign with a key pair, and a fetcher for their keys |
 //! | `webhook-destination` | a destination that sends webhooks |
 //! | `ops` | `Service::serve_ops`: `/live`, `/ready` and `/metrics` |
 //! | `admin` | `Service::admin`, the admin page |
 //! | `opentelemetry` | `Service::continue_traces` |
+//! | `testkit` | a manual clock and source, and a store that injects faults |
 //! | `logs` (default) | the plain `tracing` subscriber |
 //!
 //! The underlying crates are re-exported as [`einmal`], `kafka`, `amqp`, `nats`, `sqs`, `postgres`, `redis`, `webhook`
@@ -163,6 +168,8 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 // Handlers
+#[cfg(feature = "api")]
+pub mod api;
 mod error;
 pub mod extract;
 mod handler;
@@ -185,6 +192,28 @@ pub use extract::{Attempt, FromContext, Headers, Json, Prepared, State};
 pub use handler::{HandlerFn, IntoHandler, IntoReply, Plain, handler};
 pub use route::{Router, Unknown};
 
+// The rest of the core crate that programs use.
+#[cfg(any(feature = "sled", feature = "fjall"))]
+pub use einmal::Durability;
+pub use einmal::{
+    Answer, Backoff, Clock, DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters, DedupKey, DedupStore,
+    DedupStoreExt, Delivery, Disposition, Fingerprint, FingerprintPolicy, Handler, Header, IdSource,
+    Idempotent, Identify, InvalidSetting, Later, MemoryConfig, MemoryStore, MissingIdPolicy, Mode,
+    ModeSwitch, OnLate, OnUnknown, Origin, Password, PolicyBuilder, Position, Recovered, RunError, Scope,
+    Settings, Settled, StoreError, StoreErrorKind, Timestamp, Tls, Tombstones, TransactionalStore, Unsettled,
+    jobs, operator, outbox, relay, worker,
+};
+#[cfg(feature = "fjall")]
+pub use einmal::{FjallConfig, FjallStore, FjallTx, FjallView};
+#[cfg(feature = "sled")]
+pub use einmal::{SledConfig, SledStore, SledTx, SledView};
+#[cfg(feature = "testkit")]
+pub use einmal_testkit as testkit;
+
+/// The store that [`store::inbox`] returns for a pool of sqlx 0.8.
+#[cfg(feature = "sqlx")]
+pub type SqlxStore = einmal_postgres::Inbox<sqlx::PgPool>;
+
 pub use consumer::Consumer;
 pub use einmal::InboxMode;
 pub use einmal::Policy;
@@ -199,7 +228,9 @@ pub use einmal_postgres as postgres;
 #[cfg(feature = "redis")]
 pub use einmal_redis as redis;
 pub use service::Service;
+pub use service::publisher::Publisher;
 pub use source::Source;
+pub use source::custom::CustomSource;
 pub use tokio_util::sync::CancellationToken;
 #[cfg(feature = "http")]
 pub use {axum, service::http::Listen};

@@ -12,6 +12,7 @@ mod logs;
 mod metrics;
 #[cfg(feature = "ops")]
 mod ops;
+pub(crate) mod publisher;
 mod runner;
 pub(crate) mod scopes;
 mod signals;
@@ -30,7 +31,7 @@ use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
 use einmal::relay::{Destination, Relay};
 use einmal::worker::HealthCell;
-use einmal::{DedupStore, InvalidSetting};
+use einmal::{Clock, DedupStore, InvalidSetting};
 use tokio_util::sync::CancellationToken;
 
 use self::runner::{Deadline, Parts};
@@ -89,8 +90,10 @@ pub struct Service<S> {
     /// The job queues that have a worker here. Handlers may send to them.
     job_queues: Vec<String>,
     outbox_changes: Vec<Box<dyn FnOnce(Outbox) -> Outbox + Send>>,
+    publishers: publisher::Publishers,
     shutdown_timeout: Duration,
     shutdown_delay: Option<Duration>,
+    clock: Option<Arc<dyn Clock>>,
     traces: Option<TraceHooks>,
     #[cfg(feature = "http")]
     servers: Vec<(http::Listen, axum::Router)>,
@@ -123,8 +126,10 @@ impl<S: DedupStore + Clone> Service<S> {
             destinations: Vec::new(),
             job_queues: Vec::new(),
             outbox_changes: Vec::new(),
+            publishers: publisher::Publishers::default(),
             shutdown_timeout: Duration::from_secs(25),
             shutdown_delay: None,
+            clock: None,
             traces: None,
             #[cfg(feature = "http")]
             servers: Vec::new(),
@@ -213,6 +218,13 @@ impl<S: DedupStore + Clone> Service<S> {
         self
     }
 
+    /// Sets the clock of all parts, for tests. Give the store and the job queues the same clock. The shutdown uses
+    /// Tokio's timers.
+    pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
+        self.clock = Some(clock);
+        self
+    }
+
     /// Runs the service until SIGTERM or Ctrl-C, and then [shuts it down](Self#graceful-shutdown). A second signal
     /// exits the process immediately, with the code 130.
     ///
@@ -250,7 +262,10 @@ impl<S: DedupStore + Clone> Service<S> {
         }
     }
 
-    fn add(mut self, build: impl FnOnce(&mut Wiring<S>) -> anyhow::Result<()> + Send + 'static) -> Self {
+    pub(crate) fn add(
+        mut self,
+        build: impl FnOnce(&mut Wiring<S>) -> anyhow::Result<()> + Send + 'static,
+    ) -> Self {
         self.parts.push(Box::new(build));
         self
     }
@@ -266,10 +281,12 @@ impl<S: DedupStore + Clone> Service<S> {
         let ops = std::mem::take(&mut self.ops).bind()?;
         let outbox = self.build_outbox();
         let mut wiring = Wiring::new(self.store, self.defaults, outbox, deadline.drain(), self.traces);
+        wiring.clock = self.clock;
         self.parts.into_iter().try_for_each(|build| build(&mut wiring))?;
         #[cfg(feature = "http")]
         http::add_servers(self.servers, &mut wiring)?;
         let relay = build_relay(self.destinations, &mut wiring).context("the relay can't start")?;
+        self.publishers.start(&wiring)?;
         if wiring.parts.is_empty() && relay.is_none() {
             let problem = "has nothing to run: call `consume`, `destination`, `serve` or `task`";
             return Err(InvalidSetting::new("service", problem).into());
@@ -317,7 +334,7 @@ fn build_relay<S: DedupStore + Clone>(
     if let Some(traces) = wiring.traces {
         relay = relay.on_span(traces.on_outgoing);
     }
-    let relay = relay.build()?;
+    let relay = wiring.clock.clone().into_iter().fold(relay, |relay, clock| relay.clock(clock)).build()?;
     wiring.health.push((runner::RELAY.to_owned(), relay.health().clone()));
     Ok(Some((relay, names)))
 }

@@ -1,5 +1,6 @@
 //! [`Source`], the trait that lets one [`Consumer`](crate::Consumer) type serve all brokers and job queues.
 
+pub(crate) mod custom;
 mod jobs;
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka;
@@ -26,8 +27,8 @@ pub(crate) type SpanFields = Box<dyn Fn(&Span, &Delivery) + Send + Sync>;
 
 /// Where the messages of a [`Consumer`](crate::Consumer) come from: a broker's topics, stream or queue, or a job queue.
 ///
-/// Use it as a bound, for a function that configures any consumer. Its methods are not public API. To run a worker
-/// of another adapter, use [`Service::task`](crate::Service::task).
+/// Use it as a bound, for a function that configures any consumer. Its methods are not public API. For another
+/// broker, use [`Consumer::from_adapter`](crate::Consumer::from_adapter).
 pub trait Source: Adapter<Letters: Send> + Send + 'static {
     /// The default ordering.
     #[doc(hidden)]

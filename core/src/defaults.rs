@@ -10,6 +10,13 @@ use crate::flow::single_write::InboxMode;
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Defaults {
+    /// Whether an HTTP error response rolls back the handler's writes and messages.
+    pub error_response_rolls_back: bool,
+    /// Whether the fingerprint of a multipart request ignores its boundary.
+    pub ignores_multipart_boundary: bool,
+    /// Whether a long-running operation responds with 202 instead of waiting for its handler.
+    pub operations_respond_immediately: bool,
+
     /// How an inbox stores its claims and outcomes.
     pub inbox_mode: InboxMode,
     /// Whether a worker has a circuit breaker.
@@ -21,6 +28,10 @@ pub struct Defaults {
 impl Defaults {
     /// The column of [`Settings`](crate::Settings) and the worker builders.
     pub const BUILDERS: Self = Self {
+        // HTTP routes
+        error_response_rolls_back: false,
+        ignores_multipart_boundary: false,
+        operations_respond_immediately: false,
         // Consumers
         inbox_mode: InboxMode::ClaimFirst,
         circuit_breaker: false,
@@ -30,6 +41,10 @@ impl Defaults {
 
     /// The column of `Service::new`.
     pub const SERVICE: Self = Self {
+        // HTTP routes
+        error_response_rolls_back: true,
+        ignores_multipart_boundary: true,
+        operations_respond_immediately: true,
         // Consumers
         inbox_mode: InboxMode::SingleWrite,
         circuit_breaker: true,

@@ -47,6 +47,7 @@ use crate::store::local::TrackedStore;
 use crate::store::local::origins::{Arrival, Tracker};
 use crate::store::queue::{self, AcceptAnswer, AcceptRequest, Entry, QueueName};
 use crate::store::timed::TimedStore;
+use crate::store::transactional::TransactionalStore;
 
 pub use builder::JobsBuilder;
 pub use dead_letters::DeadJob;
@@ -216,6 +217,22 @@ impl Jobs {
         let (key, delay) = (self.key(&job.id)?, job.delay(&*self.shared.store.clock)?);
         self.observe_origin(&job);
         Ok(Message::from_content(self.name().to_owned(), job.content(&key), delay))
+    }
+
+    /// Adds `job` to `tx`, a transaction in the queue's `store` that you commit yourself. It is deduplicated like a
+    /// [message](Self::message).
+    ///
+    /// # Errors
+    /// Fails if the job is invalid, the queue is full, or the transaction is unusable.
+    pub async fn enqueue_in<S: TransactionalStore>(
+        &self,
+        store: &S,
+        tx: &mut S::Tx,
+        job: Job,
+    ) -> Result<(), JobError> {
+        let entry = self.entry(job)?;
+        self.shared.monitor.check_capacity().await?;
+        Ok(store.attach(tx, vec![entry].into()).await?)
     }
 
     /// Converts `job` into an entry that can be [attached](crate::TransactionalStore::attach) to a transaction. It is

@@ -119,6 +119,22 @@ impl Outbox {
         self
     }
 
+    /// For `einmal-app`: combines a part's `own` outbox with that of its `service`. The part's limits take precedence,
+    /// unless they are the defaults.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn merged(own: Option<Self>, service: Option<&Self>) -> Option<Self> {
+        let Some(mut merged) = service.cloned() else { return own };
+        let Some(own) = own else { return Some(merged) };
+        for (name, bound) in own.destinations {
+            if bound != Bound::default() || merged.destinations.iter().all(|(other, _)| *other != name) {
+                merged = merged.destination(name, bound);
+            }
+        }
+        merged.trace = own.trace.or(merged.trace);
+        Some(if own.is_total_explicit { merged.total(own.total) } else { merged })
+    }
+
     pub(crate) fn total_at_least(self, Bound { messages, bytes }: Bound) -> Self {
         let total = Bound { messages: self.total.messages.max(messages), bytes: self.total.bytes.max(bytes) };
         Self { total, ..self }

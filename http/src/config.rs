@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
 use einmal::{Clock, DedupStore, InvalidSetting, MAX_LEN, ModeSwitch, SystemClock};
 use futures_util::future::BoxFuture;
@@ -32,6 +33,7 @@ pub(crate) enum ScopeRule {
 /// The layer's settings. The builder's methods document the fields.
 #[derive(Clone)]
 pub(crate) struct Config {
+    pub(crate) defaults: &'static Defaults,
     pub(crate) store: Arc<dyn DedupStore>,
     pub(crate) inboxes: Option<Arc<dyn InboxFactory>>,
     pub(crate) outbox: Option<Outbox>,
@@ -85,6 +87,7 @@ impl From<Config> for IdempotencyLayerBuilder {
 impl IdempotencyLayerBuilder {
     pub(crate) fn new(store: Arc<dyn DedupStore>, inboxes: Option<Arc<dyn InboxFactory>>) -> Self {
         Self(Config {
+            defaults: &Defaults::BUILDERS,
             store,
             inboxes,
             outbox: None,
@@ -311,6 +314,21 @@ impl IdempotencyLayerBuilder {
     /// Sets the clock, for tests.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.0.clock = clock;
+        self
+    }
+
+    /// For `einmal-app`: completes the user's settings with the defaults and the outbox of a service.
+    #[doc(hidden)]
+    pub fn in_service(mut self, defaults: &'static Defaults, outbox: Option<&Outbox>) -> Self {
+        let config = &mut self.0;
+        config.defaults = defaults;
+        config.outbox = Outbox::merged(config.outbox.take(), outbox);
+        if defaults.error_response_rolls_back && (config.inboxes.is_some() || config.outbox.is_some()) {
+            config.on_error_response.get_or_insert(Writes::RollBack);
+        }
+        if defaults.ignores_multipart_boundary {
+            config.fingerprint = config.fingerprint.without_boundary();
+        }
         self
     }
 

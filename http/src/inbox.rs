@@ -13,7 +13,7 @@ use einmal::claim::Claim;
 use einmal::outbox::Sender;
 use einmal::{Effect, StoreError, StoreErrorKind, TransactionalStore};
 use http::Extensions;
-use tokio::sync::{Mutex, MutexGuard};
+use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
 
 use crate::writes::is_store_failure;
 
@@ -49,7 +49,7 @@ pub struct Inbox<S: TransactionalStore>(Arc<InboxInner<S>>);
 struct InboxInner<S: TransactionalStore> {
     store: Arc<S>,
     claim: Claim,
-    tx: Mutex<TxState<S::Tx>>,
+    tx: Arc<Mutex<TxState<S::Tx>>>,
     /// The outbox sender, if the route has an outbox.
     sender: Option<Sender>,
 }
@@ -74,12 +74,22 @@ impl<S: TransactionalStore> Inbox<S> {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn tx(&self) -> Result<impl DerefMut<Target = S::Tx> + Send, StoreError> {
+        self.begin().await
+    }
+
+    /// For `einmal-app`: like [`tx`](Self::tx), but the guard does not borrow the inbox.
+    #[doc(hidden)]
+    pub async fn owned_tx(&self) -> Result<Box<dyn DerefMut<Target = S::Tx> + Send>, StoreError> {
+        Ok(Box::new(self.begin().await?))
+    }
+
+    async fn begin(&self) -> Result<OwnedMappedMutexGuard<TxState<S::Tx>, S::Tx>, StoreError> {
         let mut state = self.lock()?;
         if matches!(*state, TxState::Unused | TxState::BeginFailed(_)) {
             let begun = self.0.store.begin(&self.0.claim).await;
             *state = TxState::Begun(begun.inspect_err(|error| *state = TxState::BeginFailed(error.clone()))?);
         }
-        let begun = MutexGuard::try_map(state, |state| match state {
+        let begun = OwnedMutexGuard::try_map(state, |state| match state {
             TxState::Begun(tx) => Some(tx),
             TxState::Unused | TxState::BeginFailed(_) | TxState::Closed => None,
         });
@@ -106,10 +116,9 @@ impl<S: TransactionalStore> Inbox<S> {
 
     /// Locks the state, or fails if it is already locked. Waiting could deadlock a handler on its own guard, which
     /// would keep its key claimed forever.
-    fn lock(&self) -> Result<MutexGuard<'_, TxState<S::Tx>>, StoreError> {
-        self.0
-            .tx
-            .try_lock()
+    fn lock(&self) -> Result<OwnedMutexGuard<TxState<S::Tx>>, StoreError> {
+        Arc::clone(&self.0.tx)
+            .try_lock_owned()
             .map_err(|_| misuse("the transaction is in use; drop the guard returned by `Inbox::tx` first"))
     }
 }
@@ -172,7 +181,12 @@ impl<S: TransactionalStore> InboxFactory for StoreInboxes<S> {
         sender: Option<Sender>,
         extensions: &mut Extensions,
     ) -> Box<dyn PendingWrites> {
-        let inner = InboxInner { store: Arc::clone(&self.0), claim, tx: Mutex::new(TxState::Unused), sender };
+        let inner = InboxInner {
+            store: Arc::clone(&self.0),
+            claim,
+            tx: Arc::new(Mutex::new(TxState::Unused)),
+            sender,
+        };
         let inbox = Inbox(Arc::new(inner));
         extensions.insert(inbox.clone());
         Box::new(inbox)

@@ -1,7 +1,7 @@
 //! Einmal for HTTP: a duplicate request gets the stored response of the first request, and the effect happens once.
 //!
 //! [`IdempotencyLayer`] is a tower layer for the `Idempotency-Key` header. It works with axum, and with any other
-//! tower service that uses the `http` types.
+//! tower service that uses the `http` types. With `einmal-app`, use its `Service::api` instead.
 //!
 //! ```no_run
 //! use axum::{Extension, Router, routing::post};

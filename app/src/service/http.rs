@@ -1,6 +1,7 @@
 //! Serves the user's axum routers as parts of a service, and drains them at shutdown.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use axum::Router;
@@ -8,7 +9,8 @@ use axum::extract::State;
 use axum::http::{HeaderValue, Version, header};
 use axum::middleware::map_response_with_state;
 use axum::response::Response;
-use einmal::DedupStore;
+use einmal::{DedupStore, InvalidSetting};
+use futures_util::future::{BoxFuture, join_all};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -83,23 +85,38 @@ impl<S: DedupStore + Clone> Service<S> {
     /// Serves an axum router. Requests have [`ConnectInfo<SocketAddr>`](axum::extract::ConnectInfo).
     ///
     /// After the [shutdown delay](Self::shutdown_delay), the server stops accepting connections, and requests in
-    /// flight get the same drain period as handlers. Call this once for each address. Webhook receivers are mounted on
-    /// the first.
+    /// flight get the same drain period as handlers. Call this once for each address. APIs and webhook receivers are
+    /// mounted on the first.
     pub fn serve(mut self, address: impl Into<Listen>, router: Router) -> Self {
         self.servers.push((address.into(), router));
         self
     }
 }
 
+/// Routes that the service adds to its first server.
+#[cfg_attr(not(any(feature = "api", feature = "webhook")), allow(dead_code, reason = "nothing is mounted"))]
+pub(crate) struct Mount {
+    /// Completes the sentence "`serve` must be called to".
+    pub(crate) purpose: &'static str,
+    pub(crate) add_to: Box<dyn FnOnce(Router) -> Router + Send>,
+    /// Waits for the handlers whose clients have disconnected, and returns how many still run after the timeout.
+    pub(crate) drain: Box<dyn FnOnce(Duration) -> BoxFuture<'static, usize> + Send>,
+}
+
 pub(super) fn add_servers<S: DedupStore>(
     servers: Vec<(Listen, Router)>,
     wiring: &mut Wiring<S>,
 ) -> anyhow::Result<()> {
-    #[cfg(feature = "webhook")]
-    super::webhook::require_server(!servers.is_empty(), wiring)?;
-    for (listen, router) in servers {
-        #[cfg(feature = "webhook")]
-        let (router, receivers) = super::webhook::mount(router, wiring);
+    if let Some(Mount { purpose, .. }) = wiring.mounts.first().filter(|_| servers.is_empty()) {
+        let problem = format!("must be called to {purpose}, as in `serve(\"0.0.0.0:8080\", Router::new())`");
+        return Err(InvalidSetting::new("serve", problem).into());
+    }
+    for (listen, mut router) in servers {
+        let mut drains = Vec::new();
+        for mount in wiring.mounts.drain(..) {
+            router = (mount.add_to)(router);
+            drains.push(mount.drain);
+        }
         let (listener, address) = listen.bind("serve")?;
         let router = router.layer(map_response_with_state(wiring.stop.clone(), close_if_stopping));
         let (stop, drain) = (wiring.stop_serving.clone(), wiring.drain);
@@ -118,8 +135,12 @@ pub(super) fn add_servers<S: DedupStore>(
                 tracing::warn!(%address, "the drain period has ended, and some HTTP requests are still in flight");
                 Ok(())
             })?;
-            #[cfg(feature = "webhook")]
-            super::webhook::drain(&receivers, deadline).await;
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            let draining: Vec<_> = drains.into_iter().map(|drain| drain(time_left)).collect();
+            let running: usize = join_all(draining).await.iter().sum();
+            if running > 0 {
+                tracing::warn!(running, "the drain period has ended, and some HTTP handlers are still running");
+            }
             Ok(())
         });
     }

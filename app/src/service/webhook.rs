@@ -1,13 +1,11 @@
 //! Mounts webhook receivers on a service's HTTP server, and drains their handlers at shutdown.
 
 use anyhow::Context as _;
-use axum::Router;
 use einmal::{DedupStore, InvalidSetting};
 use einmal_http::webhook::{WebhookReceiver, WebhookReceiverBuilder};
-use futures_util::future::join_all;
-use tokio::time::Instant;
 
 use super::Service;
+use super::http::Mount;
 use super::scopes::ScopeUser;
 use super::wiring::Wiring;
 use crate::handler::IntoHandler;
@@ -20,8 +18,8 @@ impl<S: DedupStore + Clone> Service<S> {
     /// An event that fails or is rejected gets a 500, so that its sender retries it. For retries and dead letters in
     /// the store, use [`accept_webhook`](Self::accept_webhook).
     ///
-    /// The receiver uses the service's outbox. Layers of your router do not apply to `path`, and your router must
-    /// not have that path itself, because axum panics on overlapping routes.
+    /// The service's outbox is added to the receiver's own. Layers of your router do not apply to `path`, and your
+    /// router must not have that path itself, because axum panics on overlapping routes.
     ///
     /// ```no_run
     /// use einmal_app::webhook::{Provider, WebhookReceiver};
@@ -85,56 +83,33 @@ impl<S: DedupStore + Clone> Service<S> {
         B: Send + 'static,
     {
         self.add(move |wiring| {
-            receiver = wiring.outbox.clone().into_iter().fold(receiver, WebhookReceiverBuilder::outbox);
+            receiver = receiver.add_outbox(wiring.outbox.as_ref());
+            receiver = wiring.clock.clone().into_iter().fold(receiver, WebhookReceiverBuilder::clock);
             if let Some(traces) = wiring.traces {
-                receiver = receiver.on_span(move |span, delivery| {
+                receiver = receiver.add_span_hook(move |span, delivery| {
                     span.record("messaging.system", "webhook");
                     (traces.on_delivery)(span, delivery);
                 });
             }
             let built = check_path(&path, wiring).and_then(|()| build(receiver, wiring, &path));
             let receiver = built.with_context(|| format!("the webhook {path} can't start"))?;
-            wiring.webhooks.push((path, receiver));
+            let route = receiver.clone();
+            wiring.mounts.push(Mount {
+                purpose: "receive webhooks",
+                add_to: Box::new(move |router| router.route_service(&path, route)),
+                drain: Box::new(move |timeout| Box::pin(async move { receiver.drain(timeout).await })),
+            });
             Ok(())
         })
     }
 }
 
-fn check_path<S>(path: &str, wiring: &Wiring<S>) -> Result<(), InvalidSetting> {
+fn check_path<S>(path: &str, wiring: &mut Wiring<S>) -> Result<(), InvalidSetting> {
     if !path.starts_with('/') {
         return Err(InvalidSetting::new("path", "must start with `/`"));
     }
-    if wiring.webhooks.iter().any(|(other, _)| other == path) {
+    if !wiring.paths.insert(path.to_owned()) {
         return Err(InvalidSetting::new("path", "is used twice: give each webhook its own path"));
     }
     Ok(())
-}
-
-pub(super) fn require_server<S>(has_server: bool, wiring: &Wiring<S>) -> Result<(), InvalidSetting> {
-    if has_server || wiring.webhooks.is_empty() {
-        return Ok(());
-    }
-    Err(InvalidSetting::new(
-        "serve",
-        "must be called to receive webhooks, as in `serve(\"0.0.0.0:8080\", Router::new())`",
-    ))
-}
-
-/// Adds the receivers that are not mounted yet to `router`, and returns them too.
-pub(super) fn mount<S>(router: Router, wiring: &mut Wiring<S>) -> (Router, Vec<WebhookReceiver>) {
-    let route = |router: Router, (path, receiver): &(String, WebhookReceiver)| {
-        router.route_service(path, receiver.clone())
-    };
-    let router = wiring.webhooks.iter().fold(router, route);
-    (router, wiring.webhooks.drain(..).map(|(_, receiver)| receiver).collect())
-}
-
-/// Waits for the handlers whose senders have disconnected, which the HTTP server no longer knows about.
-pub(super) async fn drain(receivers: &[WebhookReceiver], deadline: Instant) {
-    let time_left = deadline.saturating_duration_since(Instant::now());
-    let running: usize =
-        join_all(receivers.iter().map(|receiver| receiver.drain(time_left))).await.iter().sum();
-    if running > 0 {
-        tracing::warn!(running, "the drain period has ended, and some webhook handlers are still running");
-    }
 }

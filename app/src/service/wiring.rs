@@ -1,13 +1,14 @@
 //! [`Wiring`]: what a service provides to each part that is built, and what it collects from them.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
 use einmal::relay::Outgoing;
 use einmal::worker::{Adapter, CircuitBreaker, HealthCell, Summary, WorkerBuilder, WorkerConfig};
-use einmal::{DedupStore, Delivery};
+use einmal::{Clock, DedupStore, Delivery};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
@@ -36,6 +37,7 @@ pub(crate) struct Wiring<S> {
     /// How long running handlers may continue after `stop`.
     pub(crate) drain: Duration,
     pub(crate) traces: Option<TraceHooks>,
+    pub(crate) clock: Option<Arc<dyn Clock>>,
     /// Cancelled when the shutdown starts.
     pub(crate) stop: CancellationToken,
     /// Cancelled after the shutdown delay. It stops the HTTP servers, and the parts that their requests may need.
@@ -44,8 +46,11 @@ pub(crate) struct Wiring<S> {
     pub(crate) health: Vec<(String, HealthCell)>,
     /// The scopes of the workers so far.
     pub(crate) scopes: Scopes,
-    #[cfg(feature = "webhook")]
-    pub(crate) webhooks: Vec<(String, einmal_http::webhook::WebhookReceiver)>,
+    #[cfg(feature = "http")]
+    pub(crate) mounts: Vec<super::http::Mount>,
+    /// The paths of the webhooks and long-running operations so far.
+    #[cfg(any(feature = "api", feature = "webhook"))]
+    pub(crate) paths: std::collections::BTreeSet<String>,
 }
 
 impl<S: DedupStore> Wiring<S> {
@@ -63,23 +68,27 @@ impl<S: DedupStore> Wiring<S> {
             outbox,
             drain,
             traces,
+            clock: None,
             stop: CancellationToken::new(),
             stop_serving: CancellationToken::new(),
             parts: Vec::new(),
             health: health.into_iter().collect(),
             scopes: Scopes::default(),
-            #[cfg(feature = "webhook")]
-            webhooks: Vec::new(),
+            #[cfg(feature = "http")]
+            mounts: Vec::new(),
+            #[cfg(any(feature = "api", feature = "webhook"))]
+            paths: std::collections::BTreeSet::new(),
         }
     }
 
     /// Applies the defaults that every worker of a service has.
     pub(crate) fn with_defaults<A: Adapter>(&self, builder: WorkerBuilder<A>) -> WorkerBuilder<A> {
+        let builder = self.clock.clone().into_iter().fold(builder, WorkerBuilder::clock);
         let drain = builder.worker_config().drain;
         if drain != self.drain && drain != WorkerConfig::default().drain {
             tracing::warn!(
                 ?drain,
-                "a webhook's `drain` has no effect in a service: set `shutdown_timeout` instead"
+                "the `drain` of a webhook or a long-running operation has no effect in a service: set `shutdown_timeout` instead"
             );
         }
         let builder = builder

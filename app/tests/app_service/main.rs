@@ -8,8 +8,11 @@
     reason = "tests report failures by panicking"
 )]
 
+mod api;
 mod common;
+mod custom_sources;
 mod http;
+mod outbox;
 mod rollout;
 mod runner;
 mod settings;

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use super::{Message, Outbox, SendError, Sender};
 use crate::claim::Fence;
-use crate::error::InvalidSetting;
+use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::idempotent::{Answer, Idempotent, RunError};
 use crate::message::id::{DedupKey, InvalidId, MessageId, Scope};
 use crate::settings::Settings;
 use crate::store::DedupStore;
+use crate::store::transactional::TransactionalStore;
 
 /// The prefix of each destination's scope. It is part of the stored keys.
 const SCOPE: &str = "outbox";
@@ -122,6 +123,25 @@ impl Producer {
             }
             self.0.wait_for(&key, left).await;
         }
+    }
+
+    /// Adds `message` to `tx`, a transaction in the producer's `store` that you commit yourself. Each call sends a
+    /// message with a new ID.
+    ///
+    /// # Errors
+    /// Fails if the outbox is full or the transaction is unusable. An invalid message or an undeclared destination is
+    /// a [`Misuse`](StoreErrorKind::Misuse).
+    pub async fn send_in<S: TransactionalStore>(
+        &self,
+        store: &S,
+        tx: &mut S::Tx,
+        message: Message,
+    ) -> Result<(), StoreError> {
+        let sender = self.0.unique_sender().await?;
+        sender
+            .send(message)
+            .map_err(|error| StoreError::new(StoreErrorKind::Misuse, error.to_string()).without_advice())?;
+        store.attach(tx, sender.close().into()).await
     }
 
     /// Compares `message` with the stored fingerprint, which the store does not do if their versions differ.

@@ -303,6 +303,12 @@ impl<A: Adapter> WorkerBuilder<A> {
         self
     }
 
+    /// Sets the clock, for tests.
+    pub fn clock(mut self, clock: std::sync::Arc<dyn crate::clock::Clock>) -> Self {
+        self.chosen.settings = self.chosen.settings.clock(clock);
+        self
+    }
+
     /// Passes each span of a message to `hook`, which can continue the producer's trace. See [`Settings::on_span`].
     pub fn on_span(mut self, hook: impl Fn(&tracing::Span, &Delivery) + Send + Sync + 'static) -> Self {
         self.chosen.settings = self.chosen.settings.on_span(hook);

@@ -35,7 +35,7 @@ pub(crate) async fn accept<R>(
     });
 
     let (prefer, is_first) = (Prefer::from_headers(&request.headers), existing_status.is_none());
-    let max_wait = prefer.max_wait().or(match acceptor.settings.respond {
+    let max_wait = prefer.max_wait().or(match acceptor.settings.respond.unwrap_or_default() {
         Respond::WhenDone => None,
         Respond::AtOnce => Some(Duration::ZERO),
         Respond::Within(time) => Some(time),

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::jobs::Jobs;
+use einmal::jobs::{JobWorkerBuilder, Jobs};
 use einmal::outbox::Bound;
 use einmal::worker::{Limits, WorkerConfig};
 use einmal::{Backoff, Failure, InvalidSetting, OnUnknown, Recovered};
@@ -47,10 +47,10 @@ const RECOVER_ATTEMPTS: u32 = 9;
 /// the worker stops or `max_waiting` is reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Respond {
-    /// Respond when the handler has finished. The client never gets a 202. This is the default.
+    /// Respond when the handler has finished. The client never gets a 202. This is the default outside a `Service`.
     #[default]
     WhenDone,
-    /// Respond immediately with 202.
+    /// Respond immediately with 202. This is the default in a `Service`.
     #[doc(alias = "Immediately")]
     AtOnce,
     /// Respond when the handler has finished, or with 202 after this time.
@@ -87,7 +87,7 @@ type Recover =
 pub struct Accept {
     name: String,
     base: String,
-    pub(super) respond: Respond,
+    pub(super) respond: Option<Respond>,
     pub(super) retry_after: Duration,
     pub(super) headers: Vec<HeaderName>,
     pub(super) caller: Option<Caller>,
@@ -121,7 +121,7 @@ impl Accept {
         Self {
             name: name.into(),
             base: operations.into(),
-            respond: Respond::default(),
+            respond: None,
             retry_after: Duration::from_secs(1),
             headers: stored_request::DEFAULT_HEADERS.to_vec(),
             caller: None,
@@ -137,7 +137,7 @@ impl Accept {
 
     /// Sets when to respond to a request that has no `Prefer` header.
     pub const fn respond(mut self, respond: Respond) -> Self {
-        self.respond = respond;
+        self.respond = Some(respond);
         self
     }
 
@@ -240,6 +240,13 @@ impl Accept {
         self
     }
 
+    /// For `einmal-app`: returns the path or URL at which clients poll.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn operations(&self) -> &str {
+        self.base.trim()
+    }
+
     /// Returns whether an interrupted run needs special handling, rather than simply running again.
     pub(super) fn needs_recovery(&self) -> bool {
         self.recover.is_some() || self.on_unknown == OnUnknown::Park
@@ -278,8 +285,25 @@ impl IdempotencyLayerBuilder {
     /// than a day.
     pub fn build_accepting<S, R>(
         self,
+        accept: Accept,
+        routes: impl FnOnce(IdempotencyLayer) -> S,
+    ) -> Result<Accepting<S>, InvalidSetting>
+    where
+        S: Service<Request<Full<Bytes>>, Response = Response<R>> + Clone + Send + 'static,
+        S::Future: Send,
+        S::Error: Into<Box<dyn std::error::Error + Send + Sync>> + Send,
+        R: http_body::Body<Data = Bytes> + Send + 'static,
+    {
+        self.build_accepting_with(accept, routes, |worker| worker)
+    }
+
+    /// For `einmal-app`: like [`build_accepting`](Self::build_accepting). `configure` changes the worker's builder.
+    #[doc(hidden)]
+    pub fn build_accepting_with<S, R>(
+        self,
         mut accept: Accept,
         routes: impl FnOnce(IdempotencyLayer) -> S,
+        configure: impl FnOnce(JobWorkerBuilder) -> JobWorkerBuilder,
     ) -> Result<Accepting<S>, InvalidSetting>
     where
         S: Service<Request<Full<Bytes>>, Response = Response<R>> + Clone + Send + 'static,
@@ -303,6 +327,9 @@ impl IdempotencyLayerBuilder {
             ));
         }
         InvalidSetting::unless_within("max_request_body", &config.max_request, 0..=super::MAX_BODY)?;
+        if config.defaults.operations_respond_immediately {
+            accept.respond.get_or_insert(Respond::AtOnce);
+        }
         accept.headers.push(config.header.clone());
 
         let (store, clock) = (Arc::clone(&config.store), Arc::clone(&config.clock));
@@ -317,8 +344,7 @@ impl IdempotencyLayerBuilder {
             .worker()
             .policy(policy)
             .worker(WorkerConfig { stalled_after: Duration::MAX, ..accept.worker });
-        let mut worker =
-            config.outbox.clone().into_iter().fold(worker, |worker, outbox| worker.outbox(outbox));
+        let mut worker = config.outbox.clone().into_iter().fold(configure(worker), JobWorkerBuilder::outbox);
 
         let (addresses, recovers) =
             (Addresses::new(&accept.base, config, jobs.name())?, accept.recover.is_some());

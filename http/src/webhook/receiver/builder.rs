@@ -276,6 +276,23 @@ impl WebhookReceiverBuilder {
         self.accepting(Arc::new(store.clone()), |worker| worker.build_in_tx(store, handler))
     }
 
+    /// For `einmal-app`: adds the outbox of a service to the receiver's own.
+    #[doc(hidden)]
+    pub fn add_outbox(mut self, outbox: Option<&Outbox>) -> Self {
+        self.outbox = Outbox::merged(self.outbox.take(), outbox);
+        self
+    }
+
+    /// For `einmal-app`: runs `hook` before the receiver's own [`on_span`](Self::on_span).
+    #[doc(hidden)]
+    pub fn add_span_hook(mut self, hook: impl Fn(&Span, &Delivery) + Send + Sync + 'static) -> Self {
+        let own = self.on_span.take();
+        self.on_span(move |span, delivery| {
+            hook(span, delivery);
+            own.iter().for_each(|OnSpan(own)| own(span, delivery));
+        })
+    }
+
     /// For `einmal-app`: like [`build`](Self::build), for any kind of handler.
     #[doc(hidden)]
     pub fn build_run<S: DedupStore, H: einmal::Run>(
@@ -289,7 +306,7 @@ impl WebhookReceiverBuilder {
     }
 
     /// For `einmal-app`: like [`build_accepting`](Self::build_accepting), for any kind of handler. `configure` changes
-    /// the worker's builder.
+    /// the worker's builder, except for the receiver's outbox.
     #[doc(hidden)]
     pub fn build_accepting_run<S: DedupStore + Clone, H: einmal::Run>(
         self,
@@ -297,7 +314,10 @@ impl WebhookReceiverBuilder {
         handler: H,
         configure: impl FnOnce(JobWorkerBuilder) -> JobWorkerBuilder,
     ) -> Result<(WebhookReceiver, JobWorker), InvalidSetting> {
-        self.accepting(Arc::new(store.clone()), |worker| configure(worker).build_run(store, handler))
+        let outbox = self.outbox.clone();
+        self.accepting(Arc::new(store.clone()), |worker| {
+            outbox.into_iter().fold(configure(worker), JobWorkerBuilder::outbox).build_run(store, handler)
+        })
     }
 
     fn build_waiting<S: DedupStore, H: einmal::Run>(

@@ -1,0 +1,110 @@
+//! Builds an [`Api`], and adds its routes and its worker to a service.
+
+use anyhow::Context as _;
+use axum::Router;
+use axum::http::Uri;
+use axum::middleware::map_request;
+use einmal::{DedupStore, InvalidSetting, TransactionalStore};
+use einmal_http::{Accept, Accepting, IdempotencyLayer, IdempotencyLayerBuilder};
+
+use super::Api;
+use super::extract::offer_tx;
+use crate::Service;
+use crate::service::failure::without_repeats;
+use crate::service::http::Mount;
+use crate::service::wiring::Wiring;
+
+impl<S: DedupStore + Clone> Service<S> {
+    /// Serves [idempotent routes](crate::api) on the first address that the service [serves](Self::serve). Their
+    /// handlers may send to the service's destinations and job queues. A shutdown waits for them, even if their
+    /// clients have disconnected.
+    ///
+    /// The layers of the served router do not apply to these routes; see [`Api::layer`]. That router must not have the
+    /// same method and path, because axum panics on overlapping routes.
+    pub fn api(self, api: Api) -> Self {
+        self.add(|wiring| {
+            let layer = IdempotencyLayer::builder(wiring.store.clone());
+            api.build(layer, wiring).context("the API can't start")
+        })
+    }
+}
+
+impl<S: TransactionalStore + Clone> Service<S> {
+    /// Like [`api`](Self::api), but handlers can also take the [transaction](super::Tx) that stores their response.
+    pub fn api_in_tx(self, mut api: Api) -> Self {
+        api.router = api.router.layer(map_request(offer_tx::<S>));
+        self.add(|wiring| {
+            let layer = IdempotencyLayer::builder_in_tx(wiring.store.clone());
+            api.build(layer, wiring).context("the API can't start")
+        })
+    }
+}
+
+impl Api {
+    fn build<S: DedupStore>(
+        self,
+        layer: IdempotencyLayerBuilder,
+        wiring: &mut Wiring<S>,
+    ) -> Result<(), InvalidSetting> {
+        let Self { router, changes, outer_layers, accept, operations_path } = self;
+        if !router.has_routes() {
+            return Err(InvalidSetting::new("router", "must have at least one route"));
+        }
+        let layer = wiring.clock.clone().into_iter().fold(layer, IdempotencyLayerBuilder::clock);
+        let layer = changes.into_iter().fold(layer, |layer, change| change(layer));
+        let layer = layer.in_service(wiring.defaults, wiring.outbox.as_ref());
+        let (routes, layer) = match (accept, operations_path) {
+            (Some(accept), path) => add_operations(router, layer, accept, path, wiring)?,
+            (None, Some(_)) => return Err(InvalidSetting::new("operations_at", "needs `long_running`")),
+            (None, None) => {
+                let layer = layer.build()?;
+                (router.route_layer(layer.clone()), layer)
+            }
+        };
+        let routes = outer_layers.into_iter().fold(routes, |routes, wrap| wrap(routes));
+        wiring.mounts.push(Mount {
+            purpose: "serve an API",
+            // In this order, unknown paths still pass through the layers of the served router.
+            add_to: Box::new(|served| routes.merge(served)),
+            drain: Box::new(move |timeout| Box::pin(async move { layer.drain(timeout).await })),
+        });
+        Ok(())
+    }
+}
+
+/// Adds the worker of long-running operations, and returns their routes together with those that clients poll.
+fn add_operations<S: DedupStore>(
+    router: Router,
+    layer: IdempotencyLayerBuilder,
+    accept: Accept,
+    path: Option<String>,
+    wiring: &mut Wiring<S>,
+) -> Result<(Router, IdempotencyLayer), InvalidSetting> {
+    let path = path.or_else(|| Some(accept.operations().parse::<Uri>().ok()?.path().to_owned()));
+    let Accepting { routes, layer, operations, worker } = layer.build_accepting_with(
+        accept,
+        |layer| router.route_layer(layer),
+        |worker| {
+            // With a breaker, the failing requests of one caller would delay those of all others.
+            let worker = wiring.with_defaults(worker).circuit_breaker(None);
+            wiring.traces.into_iter().fold(worker, |worker, traces| worker.on_span(traces.on_delivery))
+        },
+    )?;
+
+    let path = path.as_deref().unwrap_or_default().trim_end_matches('/');
+    if !path.starts_with('/') || path.contains(['{', '}', '*']) || path.contains("/:") {
+        return Err(InvalidSetting::new("operations", "must have a fixed path, such as `/operations`"));
+    }
+    if !wiring.paths.insert(path.to_owned()) {
+        let problem = format!("uses {path:?} twice: give each `Accept` its own path");
+        return Err(InvalidSetting::new("operations", problem));
+    }
+    let name = format!("the worker of {}", worker.jobs().name());
+    if wiring.parts.iter().any(|(other, _)| *other == name) {
+        let problem = format!("{:?} is used twice: give each `Accept` its own name", worker.jobs().name());
+        return Err(InvalidSetting::new("name", problem));
+    }
+    let (health, stop) = (worker.health().clone(), wiring.stop_serving.clone());
+    wiring.add_worker(name, health, async move { Box::pin(worker.run(stop)).await.map_err(without_repeats) });
+    Ok((routes.nest_service(path, operations), layer))
+}
