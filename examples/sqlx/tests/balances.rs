@@ -1,4 +1,4 @@
-//! End-to-end test of the sqlx example against real Kafka and PostgreSQL servers.
+//! End-to-end tests of the sqlx examples against real Kafka and PostgreSQL servers.
 
 #![allow(
     dead_code,
@@ -8,6 +8,7 @@
     reason = "tests report failures by panicking"
 )]
 
+mod saas;
 #[path = "../../tests/common/worker.rs"]
 mod worker;
 

@@ -1,0 +1,9 @@
+CREATE TABLE IF NOT EXISTS public.tenants (
+    name text PRIMARY KEY,
+    api_key text NOT NULL UNIQUE DEFAULT gen_random_uuid(),
+    credits int8 NOT NULL DEFAULT 0,
+    webhook_url text NOT NULL,
+    webhook_secret text NOT NULL
+);
+CREATE TABLE IF NOT EXISTS public.builds (id bigserial PRIMARY KEY, tenant text NOT NULL, done bool NOT NULL DEFAULT false);
+CREATE TABLE IF NOT EXISTS public.pushes (revision text NOT NULL);
