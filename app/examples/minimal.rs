@@ -1,7 +1,6 @@
 //! Books each payment once and sends its receipt. It needs no server but the broker: set `KAFKA_BROKERS`.
 
-use einmal_app::einmal::SledTx;
-use einmal_app::{Json, Message, Sender, Service, handler, store};
+use einmal_app::{Json, Message, Sender, Service, SledTx, handler, store};
 
 #[derive(serde::Deserialize)]
 struct Payment {
@@ -19,7 +18,7 @@ async fn record(Json(payment): Json<Payment>, out: Sender, tx: &mut SledTx) -> a
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let broker = einmal_app::Kafka::from_env()?;
-    Service::new(store::sled("ledger-store").await?)
+    Service::builder(store::sled("ledger-store").await?)
         .consume(broker.subscribe("payments", "ledger").id_at("/id"), handler(record))
         .destination("receipts", broker.destination("receipts")?)
         .serve_ops("0.0.0.0:9464")

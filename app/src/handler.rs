@@ -50,7 +50,7 @@ pub trait IntoHandler<S: DedupStore>: Send + 'static {
 ///
 /// # let store = einmal::MemoryStore::default();
 /// let payments = Kafka::new("localhost:9092").topic("payments").group("ledger");
-/// let service = Service::new(store).consume(payments, Plain(record));
+/// let service = Service::builder(store).consume(payments, Plain(record));
 /// ```
 #[derive(Clone, Debug)]
 pub struct Plain<H>(pub H);

@@ -16,8 +16,7 @@
 //!
 #![cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
 #![cfg_attr(any(not(doctest), feature = "kafka"), doc = "```no_run")]
-//! use einmal_app::einmal::SledTx;
-//! use einmal_app::{Json, Message, Sender, Service, handler, store};
+//! use einmal_app::{Json, Message, Sender, Service, SledTx, handler, store};
 //!
 //! #[derive(serde::Deserialize)]
 //! struct Payment {
@@ -35,7 +34,7 @@
 //! #[tokio::main]
 //! async fn main() -> anyhow::Result<()> {
 //!     let broker = einmal_app::Kafka::from_env()?;
-//!     Service::new(store::sled("ledger-store").await?)
+//!     Service::builder(store::sled("ledger-store").await?)
 //!         .consume(broker.subscribe("payments", "ledger").id_at("/id"), handler(record))
 //!         .destination("receipts", broker.destination("receipts")?)
 //!         .serve_ops("0.0.0.0:9464")
@@ -123,7 +122,7 @@
 //!         jobs.enqueue(job).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
 //!         Ok::<_, StatusCode>(StatusCode::ACCEPTED)
 //!     };
-//!     Service::new(store)
+//!     Service::builder(store)
 //!         .consume(mails, handler(welcome))
 //!         .serve("0.0.0.0:8080", Router::new().route("/sign-up", post(sign_up)))
 //!         .run()

@@ -87,6 +87,31 @@ fn every_page_is_in_the_readme_and_compiled() {
     }
 }
 
+/// The code blocks compile in a package that has every crate, so compiling them does not show this.
+#[test]
+fn guides_need_only_einmal_app() {
+    let names_other_crate = |line: &str| {
+        let words = line.split(|c: char| !c.is_alphanumeric() && !"_:".contains(c));
+        let mut modules = words.flat_map(|path| path.rsplit("::").skip(1));
+        let is_dependency =
+            line.starts_with("einmal") && line.contains(" = ") && !line.starts_with("einmal-app ");
+        is_dependency || modules.any(|module| module.starts_with("einmal") && module != "einmal_app")
+    };
+    let mut found = Vec::new();
+    for page in manual().into_iter().chain([root().join("README.md")]) {
+        let is_guide = page.parent().unwrap().ends_with("guides")
+            || ["README.md", "tutorial.md"].iter().any(|name| page.ends_with(name));
+        for line in read(&page).lines() {
+            if line.contains("einmal_app::einmal")
+                || is_guide && (names_other_crate(line) || line.contains("Service::new("))
+            {
+                found.push(format!("{}: {line}", page.display()));
+            }
+        }
+    }
+    assert!(found.is_empty(), "use `Service::builder` and the re-exports of `einmal-app`: {found:#?}");
+}
+
 #[test]
 fn every_metric_is_described() {
     let page = read(&root().join("docs/reference/metrics.md"));

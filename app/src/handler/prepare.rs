@@ -49,7 +49,7 @@ impl<F, Args, T, Tx, St, Given> HandlerFn<F, Args, NeedsStep<T, Tx>, St, Given> 
     /// }
     ///
     /// let book = handler(book).prepare(fetch_rate).with_state(bank);
-    /// # fn check(_: impl einmal_app::IntoHandler<einmal_app::einmal::SledStore>) {}
+    /// # fn check(_: impl einmal_app::IntoHandler<einmal_app::SledStore>) {}
     /// # check(book);
     /// ```
     pub fn prepare<G, StepArgs>(self, step: G) -> Steps<G, F, StepArgs, Args, T, Tx, St, Given>

@@ -28,7 +28,7 @@ use super::wiring::Wiring;
 /// // With port 0, the operating system chooses a free port.
 /// let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
 /// let ready_url = format!("http://{}/ready", listener.local_addr()?);
-/// let service = Service::new(store).serve_ops(listener);
+/// let service = Service::builder(store).serve_ops(listener);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]

@@ -31,7 +31,7 @@ impl<S: DedupStore + Clone> Service<S> {
     ///
     /// # async fn example() -> anyhow::Result<()> {
     /// let stripe = Provider::stripe([std::env::var("STRIPE_WEBHOOK_SECRET")?])?;
-    /// Service::new(store::sled("data").await?)
+    /// Service::builder(store::sled("data").await?)
     ///     .webhook("/hooks/stripe", WebhookReceiver::builder(stripe, "billing"), handler(on_event))
     ///     .serve("0.0.0.0:8080", Router::new())
     ///     .run()

@@ -17,7 +17,7 @@ const SECOND: Duration = Duration::from_secs(1);
 pub(crate) async fn book(cli: &Cli, payments: &str, group: &str, topic: &str) -> Result<()> {
     create_topics(cli, topic).await?;
     let orders = Kafka::new(&cli.brokers).destination_builder(topic).policy(delivery_policy(cli)).build()?;
-    Service::new(postgres(cli).await?)
+    Service::builder(postgres(cli).await?)
         .consume(by_account(cli, payments, group)?.id_at("/id"), handler(handlers::book))
         .destination("orders", orders)
         .run()
@@ -27,7 +27,7 @@ pub(crate) async fn book(cli: &Cli, payments: &str, group: &str, topic: &str) ->
 pub(crate) async fn ship(cli: &Cli, name: &str) -> Result<()> {
     let shipments =
         RabbitMq::new(&cli.amqp).destination_builder(name).policy(delivery_policy(cli)).build()?;
-    Service::new(postgres(cli).await?)
+    Service::builder(postgres(cli).await?)
         .consume(by_account(cli, name, name)?, handler(handlers::ship))
         .destination("shipments", shipments)
         .run()
@@ -36,7 +36,7 @@ pub(crate) async fn ship(cli: &Cli, name: &str) -> Result<()> {
 
 pub(crate) async fn notify(cli: &Cli, folder: &Path, queue: &str) -> Result<()> {
     let shipments = RabbitMq::new(&cli.amqp).queue(queue).declare().order_by_header("account");
-    Service::new(store::sled(folder).await?)
+    Service::builder(store::sled(folder).await?)
         .consume(shipments.policy(policy(cli)?), handler(handlers::notify))
         .destination("notices", handlers::Print)
         .run()

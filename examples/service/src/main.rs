@@ -27,7 +27,7 @@ async fn record(
 async fn main() -> anyhow::Result<()> {
     let pool = PgPool::connect(&std::env::var("DATABASE_URL")?).await?;
     let kafka = Kafka::from_env()?;
-    Service::new(store::inbox(pool).await?)
+    Service::builder(store::inbox(pool).await?)
         .consume(kafka.topic("payments").group("ledger").id_at("/id"), handler(record).with_state(25_i64))
         .destination("receipts", kafka.destination("receipts")?)
         .serve_ops("0.0.0.0:9464")

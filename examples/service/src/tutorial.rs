@@ -4,8 +4,8 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context, Result};
 use einmal_app::axum::{Router, http::StatusCode, routing::get, routing::post};
-use einmal_app::einmal::{SledStore, SledTx, jobs::Enqueued};
-use einmal_app::{Consumer, Job, Jobs, Json, ResultExt, Service, handler, store};
+use einmal_app::jobs::Enqueued;
+use einmal_app::{Consumer, Job, Jobs, Json, ResultExt, Service, SledStore, SledTx, handler, store};
 
 #[derive(serde::Deserialize)]
 struct Payment {
@@ -56,7 +56,7 @@ async fn main() -> Result<()> {
 
     let jobs = Jobs::builder(store.clone(), "payments").build()?;
     let payments = Consumer::jobs(&jobs);
-    let service = Service::new(store.clone()).consume(payments, handler(book));
+    let service = Service::builder(store.clone()).consume(payments, handler(book));
 
     let routes = Router::new()
         .route("/payments", post(async move |body| submit(&jobs, body).await))

@@ -35,5 +35,5 @@ async fn main() -> Result<()> {
     sqlx::query(CREATE_TABLE).execute(&pool).await?;
 
     let payments = Kafka::from_env()?.topic(&topic).group(format!("balances-of-{topic}")).id_at("/id");
-    Service::new(store::inbox(pool).await?).consume(payments, handler(add)).run().await
+    Service::builder(store::inbox(pool).await?).consume(payments, handler(add)).run().await
 }

@@ -17,8 +17,7 @@ const PAYMENT: &str = r#"{"id": "p1", "account": 7, "cents": 100, "note": "hunte
 #[rustfmt::skip]
 macro_rules! program {
     ($broker:expr) => {{
-        use einmal_app::einmal::SledTx;
-        use einmal_app::{Json, Message, Sender, Service, handler, store};
+        use einmal_app::{Json, Message, Sender, Service, SledTx, handler, store};
 
         #[derive(serde::Deserialize)]
         struct Payment {
@@ -36,7 +35,7 @@ macro_rules! program {
         #[tokio::main]
         async fn main() -> anyhow::Result<()> {
             let broker = $broker;
-            Service::new(store::sled("ledger-store").await?)
+            Service::builder(store::sled("ledger-store").await?)
                 .consume(broker.subscribe("payments", "ledger").id_at("/id"), handler(record))
                 .destination("receipts", broker.destination("receipts")?)
                 .serve_ops("0.0.0.0:9464")
