@@ -17,6 +17,7 @@ mod common;
 
 mod after_completion;
 mod background_writes;
+mod backoff;
 mod batch_handlers;
 mod batching;
 mod circuit_breaker;
@@ -25,6 +26,7 @@ mod dead_letters;
 mod deferrals;
 mod error_chains;
 mod handler_failures;
+mod health_issues;
 mod idempotent_run;
 mod inbox;
 mod jobs;
