@@ -29,6 +29,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use einmal::adapt::{AttemptTimer, Batch, Effects, LookupStore, Running};
 use einmal::claim::Claim;
+use einmal::store::tx_capacity::TxCapacity;
 use einmal::{
     Answers, BatchHandler, BatchTxHandler, Context, DedupStore, Effect, Failure, Handler, InvalidSetting,
     Policy, Reply, Run, TransactionalStore, TxHandler,
@@ -285,6 +286,10 @@ impl<R: Run, M: for<'a> Middleware<'a>> Run for LayeredRun<R, M> {
 
     fn lookup_store(&self) -> Option<Arc<dyn LookupStore>> {
         self.0.inner.lookup_store()
+    }
+
+    fn tx_capacity(&self, context: &Context) -> Option<&TxCapacity> {
+        self.0.inner.tx_capacity(context)
     }
 
     fn check(&self, policy: &Policy) -> Result<(), InvalidSetting> {

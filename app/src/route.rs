@@ -9,6 +9,7 @@ use std::sync::{Arc, Once};
 use async_trait::async_trait;
 use einmal::adapt::{AttemptTimer, LookupStore, NO_ROUTE, NO_TYPE, Running};
 use einmal::claim::Claim;
+use einmal::store::tx_capacity::TxCapacity;
 use einmal::{
     Context, DedupStore, Effect, Failure, Handler, InvalidSetting, Policy, Reply, Run, TransactionalStore,
     TxHandler,
@@ -402,6 +403,16 @@ impl Run for RouterRun {
 
     fn begins_immediately(&self) -> bool {
         self.handlers().all(Run::begins_immediately)
+    }
+
+    fn tx_capacity(&self, context: &Context) -> Option<&TxCapacity> {
+        let capacity = self.handlers().find_map(|handler| handler.tx_capacity(context))?;
+        // Selecting a route can parse the payload, so it is avoided if all routes agree.
+        if self.handlers().all(|handler| handler.tx_capacity(context).is_some()) {
+            return Some(capacity);
+        }
+        let route = self.0.select(context).ok()?.and_then(|index| self.0.routes.get(index));
+        route.unwrap_or(&self.0.fallback).tx_capacity(context)
     }
 
     fn check(&self, policy: &Policy) -> Result<(), InvalidSetting> {

@@ -16,6 +16,7 @@ pub(crate) const STALL_AFTER: Duration = Duration::from_secs(55);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Wait {
     Store,
+    Connection,
     Transaction,
     Conflicts,
     DeadLetter,
@@ -26,6 +27,9 @@ impl Wait {
     pub(crate) const fn describe(self) -> &'static str {
         match self {
             Self::Store => "the store has not responded to a call; check its server and the network",
+            Self::Connection => {
+                "a message is waiting for a database connection, because other handlers hold them; enlarge the pool"
+            }
             Self::Transaction => {
                 "a handler is waiting for a database transaction; check the database, and whether the pool is exhausted"
             }

@@ -21,6 +21,8 @@ pub struct Defaults {
     pub inbox_mode: InboxMode,
     /// Whether a worker has a circuit breaker.
     pub circuit_breaker: bool,
+    /// Whether handlers leave a fifth of the user's pool free, and one more connection for a consumer that has none.
+    pub reserves_connections: bool,
     /// Whether dead letters count towards the default limit of all queues. Only an operator removes them.
     pub dead_letters_fill_queues: bool,
 }
@@ -35,6 +37,7 @@ impl Defaults {
         // Consumers
         inbox_mode: InboxMode::ClaimFirst,
         circuit_breaker: false,
+        reserves_connections: false,
         // Outbox
         dead_letters_fill_queues: true,
     };
@@ -54,6 +57,7 @@ impl Defaults {
     /// The column of `Service::builder`.
     pub const RECOMMENDED: Self = Self {
         // Consumers
+        reserves_connections: true,
         // Outbox
         dead_letters_fill_queues: false,
         ..Self::SERVICE

@@ -5,9 +5,9 @@
 //! |---|---|
 //! | 1. Claim a batch of keys. A single message is a batch of one. | `claim` |
 //! | 2a. Without a claim, replay the stored outcome or wait. | `unclaimed` |
-//! | 2b. With a claim, run the handler. | `attempt`, `batch`, `recover`, `late_messages` |
+//! | 2b. With a claim, run the handler. | `start`, `attempt`, `batch`, `recover`, `late_messages` |
 //! | 3. Decide what to store. | `completion`, `end`, `failure`, `dead_letters` |
-//! | 4. Store it, together with other finished outcomes. | `writer`, `background` |
+//! | 4. Store it, together with other finished outcomes. | `commit`, `writer`, `background` |
 //!
 //! The `handle` function drives one message through steps 2 and 3. These modules support the steps:
 //!
@@ -28,6 +28,7 @@ mod attempt;
 pub(crate) mod background;
 pub(crate) mod batch;
 pub(crate) mod claim;
+mod commit;
 mod completion;
 pub(crate) mod control;
 mod dead_letters;
@@ -47,6 +48,7 @@ mod recover;
 mod renewal;
 pub(crate) mod single_write;
 mod span;
+mod start;
 mod store_client;
 mod unclaimed;
 mod unusable;
@@ -65,9 +67,11 @@ use crate::outbox::OutboxMonitor;
 use crate::policy::Policy;
 use crate::store::local::origins::Tracker;
 use crate::store::queue::QueueName;
+use crate::store::tx_capacity::TxShare;
 
 pub(crate) use attempt::AttemptError;
-pub(crate) use completion::{CommitResult, Completion};
+pub(crate) use commit::CommitResult;
+pub(crate) use completion::Completion;
 pub(crate) use dead_letters::{Originals, Publisher, Routes};
 pub(crate) use deferral::Outage;
 pub(crate) use handle::{Caller, Handled, after_conflict, handle, identify};
@@ -79,6 +83,7 @@ pub use observed::Observed;
 pub(crate) use observed::Observer;
 pub(crate) use renewal::Leases;
 pub(crate) use span::Spans;
+pub(crate) use start::Starter;
 pub(crate) use store_client::StoreClient;
 pub(crate) use unclaimed::settle_duplicate;
 pub use unusable::UnusableMessages;
@@ -109,6 +114,7 @@ pub(crate) struct Flow {
     /// `None` unless a circuit breaker or a rate limit is set.
     pub(crate) control: Option<Arc<control::Control>>,
     pub(crate) outage: Outage,
+    pub(crate) tx_share: TxShare,
     /// `None` if every message gets an ordinary claim.
     pub(crate) single_write: Option<single_write::SingleWrite>,
     /// Counts the runs of the handler.

@@ -190,12 +190,15 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
             return Disposition::Unsettled(Unsettled::Cancelled);
         };
         let claimed = claim::one(flow, mode, Subject::Message(&message), Some(permit)).await;
-        match flow::handle(flow, &*self.handler, &message, claimed, stop, &mut ()).await {
+        match flow::handle(flow, &*self.handler, &message, claimed, (flow::Starter::Request, stop), &mut ())
+            .await
+        {
             Handled::Succeeded(completion) => {
                 let written = completion.write(flow, WaitLimit::Stopped(stop)).await;
                 written.map_or_else(Disposition::Unsettled, Disposition::Settle)
             }
             Handled::Decided(disposition) => disposition,
+            Handled::HeldBack => Disposition::Unsettled(Unsettled::Cancelled),
         }
     }
 }

@@ -351,6 +351,7 @@ impl Settings {
             spans: self.spans,
             pause,
             control,
+            tx_share: Default::default(),
             outage: Outage::default(),
             single_write: None,
             runs: Metric::new(names::RUNS, &scope_label),

@@ -27,6 +27,8 @@ pub(crate) mod taken_entries;
 mod time;
 pub(crate) mod timed;
 pub mod transactional;
+#[doc(hidden)]
+pub mod tx_capacity;
 
 use std::fmt;
 use std::pin::Pin;

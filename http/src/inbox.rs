@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::Claim;
 use einmal::outbox::Sender;
+use einmal::store::tx_capacity::TxSlot;
 use einmal::{Effect, StoreError, StoreErrorKind, TransactionalStore};
 use http::Extensions;
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
@@ -54,10 +55,20 @@ struct InboxInner<S: TransactionalStore> {
     sender: Option<Sender>,
 }
 
+impl<S: TransactionalStore> InboxInner<S> {
+    async fn begin(&self) -> Result<(S::Tx, Option<TxSlot>), StoreError> {
+        let slot = match self.store.tx_capacity() {
+            Some(capacity) => Some(capacity.acquire_for_route().await?),
+            None => None,
+        };
+        Ok((self.store.begin(&self.claim).await?, slot))
+    }
+}
+
 enum TxState<T> {
     /// The handler has not asked for the transaction yet, so no connection is in use.
     Unused,
-    Begun(T),
+    Begun((T, Option<TxSlot>)),
     /// The store failed to begin the transaction.
     BeginFailed(StoreError),
     /// The handler has responded, and the transaction was taken for the commit.
@@ -86,11 +97,11 @@ impl<S: TransactionalStore> Inbox<S> {
     async fn begin(&self) -> Result<OwnedMappedMutexGuard<TxState<S::Tx>, S::Tx>, StoreError> {
         let mut state = self.lock()?;
         if matches!(*state, TxState::Unused | TxState::BeginFailed(_)) {
-            let begun = self.0.store.begin(&self.0.claim).await;
+            let begun = self.0.begin().await;
             *state = TxState::Begun(begun.inspect_err(|error| *state = TxState::BeginFailed(error.clone()))?);
         }
         let begun = OwnedMutexGuard::try_map(state, |state| match state {
-            TxState::Begun(tx) => Some(tx),
+            TxState::Begun((tx, _)) => Some(tx),
             TxState::Unused | TxState::BeginFailed(_) | TxState::Closed => None,
         });
         begun.map_err(|_| misuse("the transaction has ended, because the handler has already responded"))
@@ -198,14 +209,14 @@ impl<S: TransactionalStore> PendingWrites for Inbox<S> {
     fn commit_effect(&self, record: Bytes) -> Option<Effect> {
         let mut state = self.lock().ok()?;
         Some(match std::mem::replace(&mut *state, TxState::Closed) {
-            TxState::Begun(tx) => Effect::in_tx(record, Arc::clone(&self.0.store), tx),
+            TxState::Begun((tx, slot)) => Effect::in_tx(record, Arc::clone(&self.0.store), tx).holding(slot),
             TxState::Unused | TxState::BeginFailed(_) | TxState::Closed => record.into(),
         })
     }
 
     fn store_failure(&self) -> Option<StoreError> {
         let error = match &*self.lock().ok()? {
-            TxState::Begun(tx) => self.0.store.failure_of(tx),
+            TxState::Begun((tx, _)) => self.0.store.failure_of(tx),
             TxState::BeginFailed(error) => Some(error.clone()),
             TxState::Unused | TxState::Closed => None,
         };
@@ -214,7 +225,7 @@ impl<S: TransactionalStore> PendingWrites for Inbox<S> {
 
     async fn check(&self) -> Result<(), StoreError> {
         let Ok(mut state) = self.lock() else { return Ok(()) };
-        let TxState::Begun(tx) = &mut *state else { return Ok(()) };
+        let TxState::Begun((tx, _)) = &mut *state else { return Ok(()) };
         self.0.store.check_tx(tx, &self.0.claim).await
     }
 

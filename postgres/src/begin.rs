@@ -127,11 +127,17 @@ pub(crate) async fn check_isolation(connections: &Connections) -> Option<Finding
     })
 }
 
+/// How long a transaction that was begun for a waiting handler stays usable. That handler may never start, and a
+/// caller without a slot would then find the transaction.
+const MAX_HANDOVER: Duration = Duration::from_millis(250);
+
 /// A transaction that was begun with the previous commit, before its handler asked for it.
 pub(crate) struct EarlyBegin {
     sent_at: Instant,
     /// The token of the claim that the previous commit marked as started, if any.
     next: Option<Token>,
+    /// The newest request for a slot at that time, if handlers were waiting for one.
+    ticket: Option<u64>,
 }
 
 impl EarlyBegin {
@@ -143,15 +149,22 @@ impl EarlyBegin {
             .last()
             .filter(|_| store.has_session_state() && store.isolation == Isolation::ReadCommitted)?;
         let next = (last.verb == Transition::Started).then_some(last.claim.token);
-        (next.is_some() || store.connections.has_waiting_handlers())
-            .then(|| Self { sent_at: Instant::now(), next })
+        let ticket = store.tx_capacity.waiting_ticket();
+        (next.is_some() || ticket.is_some() || store.connections.has_waiting_handlers()).then(|| Self {
+            sent_at: Instant::now(),
+            next,
+            ticket,
+        })
     }
 
     /// Returns whether `claim` may use this transaction. PostgreSQL fixes `now()` at `BEGIN`, and the handler must
     /// not see a time from before its turn. So the transaction must have been begun for this claim, or after its
     /// request.
-    fn is_usable_for(&self, claim: &Claim, requested_at: Instant) -> bool {
-        self.next == Some(claim.token) || requested_at <= self.sent_at
+    fn is_usable_for(&self, store: &StoreInner, claim: &Claim, requested_at: Instant) -> bool {
+        self.next == Some(claim.token)
+            || requested_at <= self.sent_at
+            || (requested_at < self.sent_at + MAX_HANDOVER
+                && self.ticket.is_some_and(|ticket| store.tx_capacity.has_granted_only_up_to(ticket)))
     }
 }
 
@@ -166,7 +179,10 @@ pub(crate) async fn begin(
     let mut client = acquire(connections, new_connection).await?;
     let limits = limits.within(&client.server);
     if client.time_limits == Some(limits)
-        && client.early_begin.take_if(|early_begin| early_begin.is_usable_for(claim, requested_at)).is_some()
+        && client
+            .early_begin
+            .take_if(|early_begin| early_begin.is_usable_for(store, claim, requested_at))
+            .is_some()
     {
         return Ok(client);
     }

@@ -24,6 +24,7 @@ use einmal::claim::{
 };
 use einmal::store::queue::{QueueChanges, QueueStore};
 use einmal::store::single_write::SingleWriteStore;
+use einmal::store::tx_capacity::{PoolSize, TxCapacity};
 use einmal::store::{LocalState, RecordPage, RecordQuery};
 use einmal::{
     Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, TransactionalStore,
@@ -93,6 +94,7 @@ const SETTLE: &str = "SELECT 1 FROM @@settle(
 pub struct Inbox<P> {
     store: PostgresStore,
     pool: Arc<P>,
+    capacity: TxCapacity,
     settle: Arc<str>,
     sql: Arc<TextStatements>,
     stale: Arc<StaleStatements>,
@@ -106,6 +108,7 @@ impl<P> Clone for Inbox<P> {
         Self {
             store: self.store.clone(),
             pool: Arc::clone(&self.pool),
+            capacity: self.capacity.clone(),
             settle: Arc::clone(&self.settle),
             sql: Arc::clone(&self.sql),
             stale: Arc::clone(&self.stale),
@@ -177,7 +180,9 @@ impl<P: TxPool> Inbox<P> {
             return misuse("store_connections must be at least 2 when the inbox uses your own pool");
         }
         let server = store.inner.connections.identify_server().await.map_err(|failure| failure.error)?;
+        let size = pool.max_connections().map_or(PoolSize::Unknown, PoolSize::Shared);
         let mut inbox = Self {
+            capacity: TxCapacity::new(size, store.inner.connections.timeout, store.inner.local.clone()),
             settle: preserve_commit_level(&store.inner.names.render(&format!("{SETTLE} AND {IS_OPEN}")))
                 .into(),
             sql: Arc::new(TextStatements::new(&store.inner)),
@@ -312,6 +317,10 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
             return Ok(tx);
         }
         self.begin_for_handler(limits, is_retry).await
+    }
+
+    fn tx_capacity(&self) -> Option<&TxCapacity> {
+        Some(&self.capacity)
     }
 
     fn single_write(&self) -> Option<&dyn SingleWriteStore<Tx = P::Tx>> {

@@ -16,6 +16,7 @@ use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
 use einmal::store::queue::QueueStore;
+use einmal::store::tx_capacity::{PoolSize, TxCapacity};
 use einmal::store::{LocalState, RecordPage, RecordQuery};
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, Timestamp};
 use tokio_postgres::Row;
@@ -86,7 +87,8 @@ pub(crate) struct StoreInner {
     pub(crate) reclaimer: Reclaimer,
     pub(crate) suspects: SuspectKeys,
     pub(crate) monitor: Monitor,
-    local: LocalState,
+    pub(crate) local: LocalState,
+    pub(crate) tx_capacity: TxCapacity,
 }
 
 impl StoreInner {
@@ -220,6 +222,11 @@ impl PostgresStore {
             reclaimer: Reclaimer::new(&config.names),
             suspects: SuspectKeys::default(),
             monitor,
+            tx_capacity: TxCapacity::new(
+                PoolSize::Dedicated(config.tx_connections),
+                config.timeout,
+                local.clone(),
+            ),
             local,
         };
         Ok(Self { inner: Arc::new(inner), pool_check: None })

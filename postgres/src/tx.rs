@@ -18,6 +18,7 @@ use bytes::Bytes;
 use einmal::claim::{Claim, SettleRequest, Token};
 use einmal::store::queue::QueueChanges;
 use einmal::store::single_write::SingleWriteStore;
+use einmal::store::tx_capacity::TxCapacity;
 use einmal::{DedupKey, StoreError, StoreErrorKind, TransactionalStore, TxAnswer};
 use futures_util::FutureExt;
 use tokio_postgres::error::SqlState;
@@ -326,6 +327,10 @@ impl TransactionalStore for PostgresStore {
         }
         let begun = begin(store, first, TimeLimits::new(first, time_limit), is_suspect).await;
         Ok(PostgresTx::new(store, begun.map_err(|failure| failure.error)?, first, is_suspect))
+    }
+
+    fn tx_capacity(&self) -> Option<&TxCapacity> {
+        Some(&self.inner.tx_capacity)
     }
 
     fn single_write(&self) -> Option<&dyn SingleWriteStore<Tx = PostgresTx>> {

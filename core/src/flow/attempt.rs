@@ -6,7 +6,7 @@ use tracing::Instrument;
 
 use super::batch::BatchRole;
 use super::disposition::Unsettled;
-use super::{Flow, Lease, RunPermit, deferral, late_messages, recover};
+use super::{Flow, Lease, RunPermit, Starter, deferral, late_messages, recover};
 use crate::cancellation::Stop;
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Transition};
 use crate::clock::jittered;
@@ -16,7 +16,11 @@ use crate::message::delivery::Delivery;
 use crate::outcome::{CANCELLED, FailReason};
 use crate::policy::OnLate;
 use crate::store::only;
+use crate::store::tx_capacity::TxSlot;
 use crate::unwind::{Caught, drop_caught, panic_text};
+
+const POOL_HINT: &str = "; if it uses its pool besides its transaction, it may have waited for a connection while \
+    handlers held all of them";
 
 /// Why an attempt produced no completion.
 #[derive(Debug)]
@@ -32,6 +36,8 @@ pub(crate) enum AttemptError {
     Unavailable { delay: Duration, error: Option<String> },
     /// The operation failed permanently before this claim, and its dead letter is still pending.
     DeadLetterPending(FailReason),
+    /// The handler did not [start](super::start), and the message needs a new admission.
+    HeldBack,
     /// The run was cancelled or could not start. No attempt is counted.
     Stopped(Unsettled),
 }
@@ -46,15 +52,22 @@ pub(super) async fn attempt(
     lease: &mut Lease,
     delivery: &Delivery,
     stop: Stop<'_>,
+    starter: Starter<'_>,
 ) -> Attempt {
-    if let BatchRole::Ran(ran) = std::mem::take(&mut lease.batch_role) {
-        return ran.map(|(reply, context)| (reply.into(), context));
+    match std::mem::take(&mut lease.batch_role) {
+        BatchRole::Ran(ran) => return ran.map(|(reply, context)| (reply.into(), context)),
+        BatchRole::HeldBack => return Err(AttemptError::HeldBack),
+        BatchRole::Open | BatchRole::Last | BatchRole::Single => {}
     }
     if let Stage::DeadLetter(reason) = &lease.claim().stage {
         return Err(AttemptError::DeadLetterPending(reason.clone()));
     }
     if let Some(stopped) = stop_reason(lease, stop) {
         return Err(stopped);
+    }
+    // The start decides. This only saves the waits and the store calls that lead up to it.
+    if starter.holds_back(flow, lease) {
+        return Err(AttemptError::HeldBack);
     }
     if late_messages::check_before_run(flow, lease, delivery) == Some(OnLate::DeadLetter) {
         lease.permit = None;
@@ -68,12 +81,15 @@ pub(super) async fn attempt(
         });
     }
     lease.start();
-    lease.admission.spend();
     let _running = flow.client.activity.progressing();
     let attempt = match recover::is_needed(flow, lease) {
-        true => Box::pin(recover::attempt(flow, handler, lease, delivery, stop)).await,
-        false => run(flow, handler, lease, delivery, stop).await,
+        true => Box::pin(recover::attempt(flow, handler, lease, delivery, stop, starter)).await,
+        false => run(flow, handler, lease, delivery, stop, starter).await,
     };
+    // `recover` can end the attempt without a run.
+    if !matches!(attempt, Err(AttemptError::HeldBack)) {
+        lease.admission.spend();
+    }
     if !lease.runs_in_isolation() {
         lease.permit = None;
     }
@@ -103,14 +119,28 @@ pub(super) async fn run(
     lease: &mut Lease,
     delivery: &Delivery,
     stop: Stop<'_>,
+    starter: Starter<'_>,
 ) -> Attempt {
+    let (context, inherited) = (lease.context(flow, delivery), lease.tx_slot.take());
+    let slot = tokio::select! {
+        biased;
+        slot = starter.start(flow, handler, (lease, &context), inherited) => slot?,
+        stopped = wait_for_stop(lease, stop) => return Err(stopped),
+    };
+    // The start may have waited.
+    if let Some(stopped) = stop_reason(lease, stop) {
+        return Err(stopped);
+    }
+    lease.admission.spend();
     lease.set_effect_possible(true);
     let (claim, time_limit) = (lease.claim(), flow.policy.time_limit());
-    let context = lease.context(flow, delivery);
+    let holds_back = || starter.holds_back(flow, lease);
     let abort_guard = AbortGuard(std::slice::from_ref(&context));
     let span = flow.spans.attempt(claim, delivery);
     let began = flow.clock.monotonic();
-    let timer = AttemptTimer::new(&*flow.clock, time_limit, began).reporting_to(&flow.client.activity);
+    let timer = AttemptTimer::new(&*flow.clock, time_limit, began)
+        .reporting_to(&flow.client.activity)
+        .with_slot(slot, &flow.tx_share, &holds_back);
     let run = Caught::new(handler.run_within(context.clone(), claim, &timer)).instrument(span.clone());
     flow.runs.add(1);
     let run_result = tokio::select! {
@@ -118,14 +148,22 @@ pub(super) async fn run(
         run_result = timer.run(run) => run_result,
         stopped = wait_for_stop(lease, stop) => return Err(stopped),
     };
+    if timer.is_held_back() {
+        lease.set_effect_possible(false);
+        return Err(AttemptError::HeldBack);
+    }
+    let slot = timer.into_slot();
     flow.handler_seconds.record(flow.clock.monotonic().saturating_sub(began));
     flow.spans.record_run(std::slice::from_ref(&span), run_result.as_ref());
     let _in_span = span.enter();
     let has_returned = matches!(run_result, Some(Ok(_)));
     let attempt_error = match run_result {
-        Some(Ok(Ok(effect))) => {
+        Some(Ok(Ok(mut effect))) => {
             std::mem::forget(abort_guard);
-            return Ok((effect, context));
+            if let Some(tx) = &mut effect.commit {
+                tx.guards().spans = flow.spans.until_commit(std::slice::from_ref(&span));
+            }
+            return Ok((effect.holding(slot), context));
         }
         Some(Ok(Err(failure))) => classify_failure(flow, lease, failure),
         Some(Err(panic)) => {
@@ -135,8 +173,9 @@ pub(super) async fn run(
             retry_error(flow, claim, None, Some(ErrorChain::from_display(&error)))
         }
         None => {
-            tracing::error!(?time_limit, "the handler exceeded its time limit and was cancelled");
-            let error = format!("the handler exceeded its time limit of {time_limit:?}");
+            let hint = if slot.as_ref().is_some_and(TxSlot::may_exhaust_pool) { POOL_HINT } else { "" };
+            tracing::error!(?time_limit, "the handler exceeded its time limit and was cancelled{hint}");
+            let error = format!("the handler exceeded its time limit of {time_limit:?}{hint}");
             retry_error(flow, claim, None, Some(ErrorChain::from_display(&error)))
         }
     };

@@ -8,6 +8,7 @@
 //! failure counts. A batch that snoozes, or whose dependency is unavailable, is delayed as a whole instead.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -16,20 +17,22 @@ use tracing::{Instrument, Span};
 
 use super::attempt::{AbortGuard, classify_failure, stop_reason, unless_stopped, wait_for_stop};
 use super::claim::{Claimed, Unclaimed};
-use super::completion::{attach, commit_many};
+use super::commit::{self, Contents};
 use super::disposition::Unsettled;
 use super::end::AttemptEnd;
+use super::single_write::SingleWrite;
 use super::single_write::promote::{self, Purpose};
-use super::single_write::{self, SingleWrite};
 use super::{
-    AttemptError, CommitResult, Completion, Flow, Lease, Message, Order, RunPermit, late_messages, recover,
+    AttemptError, CommitResult, Completion, Flow, Lease, Message, Order, RunPermit, Starter, late_messages,
+    recover,
 };
 use crate::cancellation::Stop;
 use crate::claim::Stage;
-use crate::error::{StoreError, StoreErrorKind};
-use crate::handler::{AttemptTimer, Batch, Commit, Context, Effects, Failure, FailureKind, Reply, Run};
+use crate::error::StoreError;
+use crate::handler::{
+    AttemptTimer, Batch, Commit, Context, Effects, Failure, FailureKind, Reply, Run, TxGuards,
+};
 use crate::policy::OnLate;
-use crate::store::single_write::Finish;
 use crate::unwind::{Caught, drop_caught, panic_text};
 
 /// The cause of a conflict with another transaction, which is routine at a high isolation level.
@@ -45,6 +48,8 @@ pub(super) enum BatchRole {
     Last,
     /// It must run by itself.
     Single,
+    /// Its batch did not [start](super::start).
+    HeldBack,
     /// It has run in a batch, with this result.
     Ran(Box<Result<(Reply, Context), AttemptError>>),
 }
@@ -54,6 +59,7 @@ pub(crate) struct BatchMember<'a> {
     pub(crate) claimed: &'a mut Claimed,
     pub(crate) message: &'a Message,
     pub(crate) stop: Stop<'a>,
+    pub(crate) starter: Starter<'a>,
 }
 
 impl BatchMember<'_> {
@@ -71,6 +77,11 @@ impl BatchMember<'_> {
 /// Returns whether `claimed` can still join a batch.
 pub(crate) const fn can_join_batch(claimed: &Claimed) -> bool {
     matches!(claimed, Ok(Lease { batch_role: BatchRole::Open | BatchRole::Last, .. }))
+}
+
+/// Returns whether the batch of `claimed` did not start, so that it needs a new admission.
+pub(crate) const fn is_held_back(claimed: &Claimed) -> bool {
+    matches!(claimed, Ok(Lease { batch_role: BatchRole::HeldBack, .. }))
 }
 
 /// Returns whether the handler has yet to run for `claimed`.
@@ -121,20 +132,25 @@ pub(crate) async fn run(
         let is_half = batch
             .last()
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
-        let began = flow.clock.monotonic();
-        let batch_result = match run_handler(flow, handler, &mut batch, order, permit.take()).await {
-            BatchEnd::Ran(ran) => record_results(flow, &mut batch, ran).await,
-            BatchEnd::Failed(cause) => Err(cause),
-            BatchEnd::Contended => {
-                permit = Some(Box::pin(promote_batch(flow, &mut batch, order)).await);
-                Ok(())
-            }
-            BatchEnd::Interrupted(cause) => {
-                let leases = batch.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
-                leases.for_each(|lease| lease.set_effect_possible(true));
-                cause.map_or(Ok(()), Err)
-            }
-        };
+        let mut began = flow.clock.monotonic();
+        let batch_result =
+            match run_handler(flow, handler, &mut batch, order, permit.take(), &mut began).await {
+                BatchEnd::Ran(ran) => record_results(flow, &mut batch, ran).await,
+                BatchEnd::HeldBack => {
+                    let waiting = members.iter_mut().filter(|member| awaits_run(member.claimed));
+                    return waiting.for_each(|member| member.set_role(BatchRole::HeldBack));
+                }
+                BatchEnd::Failed(cause) => Err(cause),
+                BatchEnd::Contended => {
+                    permit = Some(Box::pin(promote_batch(flow, &mut batch, order)).await);
+                    Ok(())
+                }
+                BatchEnd::Interrupted(cause) => {
+                    let leases = batch.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
+                    leases.for_each(|lease| lease.set_effect_possible(true));
+                    cause.map_or(Ok(()), Err)
+                }
+            };
         if let Err(cause) = batch_result {
             let (scope, messages) = (&flow.identifier.scope, batch.len());
             let position =
@@ -242,6 +258,7 @@ struct Ran {
 /// How the run of a batch ended.
 enum BatchEnd {
     Ran(Ran),
+    HeldBack,
     /// The batch failed as a whole, with this cause.
     Failed(String),
     /// The transaction could not begin under provisional claims.
@@ -250,12 +267,14 @@ enum BatchEnd {
     Interrupted(Option<String>),
 }
 
+/// Runs the batch once, and sets `began` to the time at which its handler starts.
 async fn run_handler(
     flow: &Flow,
     handler: &dyn Run,
     batch: &mut [&mut BatchMember<'_>],
     order: Order,
     permit: Option<RunPermit>,
+    began: &mut Duration,
 ) -> BatchEnd {
     let single_write =
         flow.single_write.as_ref().filter(|_| batch.first().is_some_and(|first| first.is_provisional()));
@@ -263,7 +282,7 @@ async fn run_handler(
     let (mut contexts, mut spans, mut stops) =
         (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()), FuturesUnordered::new());
     let span = tracing::error_span!("einmal.batch", scope = %flow.identifier.scope, messages = batch.len());
-    let mut last_stop = None;
+    let (mut last_stop, mut head) = (None, None);
     for member in batch {
         let Ok(lease) = member.claimed else { continue };
         late_messages::check_before_run(flow, lease, &member.message.delivery);
@@ -271,6 +290,8 @@ async fn run_handler(
         // slow rollback would end its bisection every time.
         member.message.mark_tried();
         lease.start();
+        let lease = &*lease;
+        head.get_or_insert((lease, member.starter));
         contexts.push(lease.context(flow, &member.message.delivery));
         spans.push(flow.spans.attempt(lease.claim(), &member.message.delivery));
         span.follows_from(spans.last().and_then(Span::id));
@@ -279,30 +300,56 @@ async fn run_handler(
             stops.push(wait_for_stop(lease, member.stop));
         }
     }
-    let Some(first) = contexts.first().map(Context::claim) else { return BatchEnd::Interrupted(None) };
+    let Some(((lease, starter), context)) = head.zip(contexts.first()) else {
+        return BatchEnd::Interrupted(None);
+    };
     let (abort_guard, clock, time_limit) = (AbortGuard(&contexts), &*flow.clock, flow.policy.time_limit());
-    let run = async {
-        let _permit = match permit {
+    let start = async {
+        let permit = match permit {
             Some(permit) => permit,
             None => RunPermit::shared().await,
         };
-        let (began, in_order) = (clock.monotonic(), order == Order::Strict);
-        let time_limit = &AttemptTimer::new(clock, time_limit, began).reporting_to(&flow.client.activity);
-        let _running = flow.client.activity.progressing();
-        let batch =
-            Batch { first, contexts: &contexts, spans: &spans, in_order, has_savepoints, clock, time_limit };
-        let run_result = time_limit.run(Caught::new(handler.run_batch(batch)).instrument(span)).await;
-        flow.handler_seconds.record(clock.monotonic().saturating_sub(began));
-        let ran =
-            if let Some(Ok(Ok(effects))) = &run_result { effects.results.len() } else { contexts.len() };
-        flow.runs.add(ran as u64);
-        run_result
+        let running = flow.client.activity.progressing();
+        starter.start(flow, handler, (lease, context), None).await.ok().map(|slot| (slot, permit, running))
     };
-    let run_result = tokio::select! {
+    let started = tokio::select! {
         biased;
-        run_result = run => run_result,
+        _ = stops.next() => None,
+        started = start => started,
+    };
+    let Some((slot, _permit, _running)) = started else { return BatchEnd::HeldBack };
+    *began = clock.monotonic();
+    let holds_back = || starter.holds_back(flow, lease);
+    let timer = AttemptTimer::new(clock, time_limit, *began).reporting_to(&flow.client.activity).with_slot(
+        slot,
+        &flow.tx_share,
+        &holds_back,
+    );
+    let (first, in_order) = (lease.claim(), order == Order::Strict);
+    let batch = Batch {
+        first,
+        contexts: &contexts,
+        spans: &spans,
+        in_order,
+        has_savepoints,
+        clock,
+        time_limit: &timer,
+    };
+    let mut run_result = tokio::select! {
+        biased;
+        run_result = timer.run(Caught::new(handler.run_batch(batch)).instrument(span)) => run_result,
         _ = stops.next() => return BatchEnd::Interrupted(None),
     };
+    if timer.is_held_back() {
+        return BatchEnd::HeldBack;
+    }
+    flow.handler_seconds.record(clock.monotonic().saturating_sub(*began));
+    let ran = if let Some(Ok(Ok(effects))) = &run_result { effects.results.len() } else { contexts.len() };
+    flow.runs.add(ran as u64);
+    if let Some(Ok(Ok(Effects { tx: Some(tx), .. }))) = &mut run_result {
+        let spans = flow.spans.until_commit(spans.get(..ran).unwrap_or_default());
+        *tx.guards() = TxGuards { slot: timer.into_slot(), spans };
+    }
     flow.spans.record_run(&spans, run_result.as_ref());
     match run_result {
         Some(Ok(Ok(effects))) if single_write.is_some() && is_contended(&effects) => BatchEnd::Contended,
@@ -413,11 +460,7 @@ fn record_end(flow: &Flow, claimed: &mut Claimed) {
 }
 
 /// Commits the batch's transaction together with the outcomes of its successful messages.
-async fn commit(
-    flow: &Flow,
-    batch: &mut [&mut BatchMember<'_>],
-    mut tx: Box<dyn Commit>,
-) -> Result<(), String> {
+async fn commit(flow: &Flow, batch: &mut [&mut BatchMember<'_>], tx: Box<dyn Commit>) -> Result<(), String> {
     let leases = batch.iter().filter_map(|member| member.claimed.as_ref().ok());
     let unused: Vec<_> =
         leases.filter(|lease| !has_succeeded(lease)).map(|lease| Arc::clone(&lease.held)).collect();
@@ -431,16 +474,17 @@ async fn commit(
     let queue_changes: Vec<_> =
         completions.iter().filter_map(|(completion, _)| completion.queue_changes()).collect();
     let Some((Completion { lease: first, .. }, _)) = completions.first_mut() else { return Ok(()) };
-    let committed = match attach(flow, &mut *tx, queue_changes).await {
-        Ok(()) if first.is_provisional() => {
-            let unused: Vec<_> = unused.iter().map(|held| &held.claim).collect();
-            let finish = Finish { completed: &requests, unused: &unused, is_deferred: false, next: None };
-            single_write::commit::many(flow, tx, first, finish).await
-        }
-        Ok(()) => commit_many(flow, tx, first, requests).await,
-        Err(unsettled) => Err(unsettled),
+    let unused: Vec<_> = unused.iter().map(|held| &held.claim).collect();
+    let contents = Contents {
+        first,
+        completed: requests.into(),
+        queue_changes,
+        unused: &unused,
+        next: None,
+        is_deferred: false,
     };
-    let is_refused = matches!(&committed, Err(Unsettled::OutcomeUnknown(Some(error))) if error.kind() == StoreErrorKind::Misuse);
+    let committed = commit::commit(flow, tx, contents).await;
+    let is_refused = committed.as_ref().is_err_and(|unsettled| commit::refusal(unsettled).is_some());
     for (mut completion, member) in completions {
         completion.lease.set_effect_possible(committed.is_err() && !is_refused);
         *member.claimed = match committed {

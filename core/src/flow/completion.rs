@@ -9,30 +9,14 @@ use bytes::Bytes;
 use scopeguard::ScopeGuard;
 
 use super::background::{self, Finished};
+use super::commit::{CommitResult, Contents, commit};
 use super::disposition::{Settled, Unsettled};
 use super::writer::{self, SingleWrite, WaitLimit};
-use super::{Flow, Lease, Order, RunPermit, modes, single_write};
-use crate::claim::{Claim, Ended, EndedBy, SettleAnswer, SettleRequest, Transition};
-use crate::error::StoreError;
+use super::{Flow, Lease, Order, modes};
+use crate::claim::Transition;
 use crate::handler::{Commit, Context, Effect};
 use crate::mode::Mode;
-use crate::names;
 use crate::store::queue::{Entry, QueueChanges};
-use crate::store::transactional::TxAnswer;
-
-/// The result of a commit that did not fail.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CommitResult {
-    Committed,
-    /// Nothing was written, because the claim or data that the transaction had read has changed. The work must run again.
-    Conflict,
-}
-
-impl From<bool> for CommitResult {
-    fn from(is_committed: bool) -> Self {
-        if is_committed { Self::Committed } else { Self::Conflict }
-    }
-}
 
 /// Finished work whose outcome is not durable yet.
 pub(crate) struct Completion {
@@ -165,51 +149,30 @@ impl Completion {
         flow: &Flow,
         next: Option<&mut Lease>,
     ) -> Result<CommitResult, Unsettled> {
-        let Some(mut tx) = self.tx.take() else {
+        let Some(tx) = self.tx.take() else {
             return self.send_without_outcome(flow).await.map(|()| CommitResult::Committed);
         };
-        attach(flow, &mut *tx, self.queue_changes().into_iter().collect()).await?;
-        let (lease, client) = (&self.lease, &flow.client);
-        if let Some(series) = lease.held.series() {
-            let completion = lease.request(self.transition(), None);
-            return single_write::commit::one(flow, tx, (lease, series), completion, next, self.is_deferred)
-                .await;
-        }
-        let (claim, unknown) = (lease.claim(), |error| Unsettled::OutcomeUnknown(Some(error)));
-        // A transaction can be large, so its commit gets a whole lease as its timeout.
-        let limit = client.lease;
-        if !lease.is_enforced() && lease.remaining().is_none() {
-            return client.call(tx.commit_alone(), limit).await.map(CommitResult::from).map_err(unknown);
-        }
-        if let Some(next) = next.filter(|next| next.must_announce() && next.runs_concurrently())
-            && let Some(permit) = RunPermit::try_shared()
-        {
-            let requests =
-                vec![lease.request(self.transition(), None), next.request(Transition::Started, None)];
-            let result = commit_many(flow, tx, lease, requests).await?;
-            next.permit = (result == CommitResult::Committed).then_some(permit);
-            return Ok(result);
-        }
-        let request = lease.request(self.transition(), None);
-        let response = tokio::select! {
-            biased;
-            response = client.call(tx.commit(&request.claim, self.result.clone()), limit) => response,
-            () = lease.held.lost.raised() => return Err(Unsettled::OutcomeUnknown(None)),
+        let request = self.lease.request(self.transition(), None);
+        let contents = Contents {
+            first: &self.lease,
+            completed: std::slice::from_ref(&request).into(),
+            queue_changes: self.queue_changes().into_iter().collect(),
+            unused: &[],
+            next,
+            is_deferred: self.is_deferred,
         };
-        match response {
-            Ok(TxAnswer::Settled(SettleAnswer::Applied(_))) => Ok(CommitResult::Committed),
-            Ok(TxAnswer::Settled(SettleAnswer::Refused(refusal))) => {
-                let refused = client.count_refusal(refusal);
-                if lease.is_enforced() {
-                    return Err(refused);
-                }
-                // Someone else holds the claim by now, and nothing was written. Run again without a claim.
-                self.lease =
-                    Lease::unclaimed(flow, claim.key.clone(), lease.held.position.clone(), lease.mode);
+        match commit(flow, tx, contents).await {
+            // Someone else holds the claim by now, and nothing was written. Run again without a claim.
+            Err(Unsettled::Refused(_)) if !self.lease.is_enforced() => {
+                self.lease = Lease::unclaimed(
+                    flow,
+                    request.claim.key,
+                    self.lease.held.position.clone(),
+                    self.lease.mode,
+                );
                 Ok(CommitResult::Conflict)
             }
-            Ok(TxAnswer::Conflict) => Ok(count_conflict(flow)),
-            Err(error) => check_committed(flow, claim, error).await,
+            result => result,
         }
     }
 
@@ -229,69 +192,8 @@ impl Completion {
     }
 }
 
-/// Adds queue changes to `tx`. An error is reported like a failed commit.
-pub(super) async fn attach(
-    flow: &Flow,
-    tx: &mut dyn Commit,
-    mut all_changes: Vec<QueueChanges>,
-) -> Result<(), Unsettled> {
-    if all_changes.len() > 1 {
-        // Each call can cost a statement, so all outbox messages are merged into one call. Only the removals of queue
-        // entries need a call each.
-        let outbox_entries = all_changes
-            .iter_mut()
-            .flat_map(|queue_changes| std::mem::take(&mut queue_changes.entries).to_vec());
-        let outbox_entries = QueueChanges::from(outbox_entries.collect::<Vec<_>>());
-        all_changes.push(outbox_entries);
-    }
-    for queue_changes in all_changes.into_iter().filter(|queue_changes| !queue_changes.is_empty()) {
-        let attach = flow.client.call(tx.attach(queue_changes), flow.client.lease);
-        attach.await.map_err(|error| Unsettled::OutcomeUnknown(Some(error)))?;
-    }
-    Ok(())
-}
-
-/// Commits `tx` with `requests`, the first of which completes the lease `first`.
-pub(super) async fn commit_many(
-    flow: &Flow,
-    tx: Box<dyn Commit>,
-    first: &Lease,
-    requests: Vec<SettleRequest>,
-) -> Result<CommitResult, Unsettled> {
-    let response = tokio::select! {
-        biased;
-        response = flow.client.call(tx.commit_many(requests), flow.client.lease) => response,
-        () = first.held.lost.raised() => return Err(Unsettled::OutcomeUnknown(None)),
-    };
-    match response {
-        Ok(true) => Ok(CommitResult::Committed),
-        Ok(false) => Ok(count_conflict(flow)),
-        Err(error) => check_committed(flow, first.claim(), error).await,
-    }
-}
-
 fn notify_outbox(flow: &Flow, entries: &[Entry]) {
     flow.outbox.iter().for_each(|outbox| outbox.record_stored(entries));
-}
-
-/// Counts a transaction conflict in the metrics, and returns [`CommitResult::Conflict`].
-pub(super) fn count_conflict(flow: &Flow) -> CommitResult {
-    metrics::counter!(names::TX_CONFLICTS, "scope" => flow.client.scope_label.clone()).increment(1);
-    CommitResult::Conflict
-}
-
-/// Reads the record to find out whether a commit that reported `error` was applied anyway.
-pub(super) async fn check_committed(
-    flow: &Flow,
-    claim: &Claim,
-    error: StoreError,
-) -> Result<CommitResult, Unsettled> {
-    match flow.client.get(&claim.key).await.map(|record| record?.ended) {
-        Ok(Some(Ended { token, by: EndedBy::Complete, .. })) if token == claim.token => {
-            Ok(CommitResult::Committed)
-        }
-        _ => Err(Unsettled::OutcomeUnknown(Some(error))),
-    }
 }
 
 /// Spawns the run's `after_completion` tasks, and returns how its delivery is settled.

@@ -1,6 +1,7 @@
 //! Flow control: pauses, the circuit breaker and the rate limit decide when messages may start.
 //!
 //! A worker asks for an [`Admission`] before it claims, so a waiting message holds no claim and no run permit.
+//! The [start](super::start) of its handler has the last word.
 
 mod admission;
 mod breaker;
@@ -51,6 +52,7 @@ impl ControlSettings {
             suspects_turn: tokio::sync::Mutex::default(),
             changed: Notify::new(),
             has_waiters: AtomicBool::new(false),
+            is_open: AtomicBool::new(false),
         })))
     }
 }
@@ -66,6 +68,8 @@ pub(crate) struct Control {
     /// Wakes the first waiter when it may be admitted earlier than it had expected.
     changed: Notify,
     has_waiters: AtomicBool,
+    /// A copy of the breaker's state, written under its lock, so that a start needs no lock.
+    is_open: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -108,7 +112,7 @@ impl Control {
     }
 
     pub(crate) fn is_breaker_open(&self) -> bool {
-        self.state().is_open()
+        self.is_open.load(Ordering::Relaxed)
     }
 
     /// Returns how many messages the breaker and the rate limit would admit at the time `at`, or else how much longer
@@ -146,7 +150,10 @@ impl Control {
 
     pub(super) fn record_success(&self, flow: &Flow) {
         let now = || self.clock.monotonic();
-        if self.state().breaker.as_mut().is_some_and(|breaker| breaker.record_success(now)) {
+        let mut state = self.state();
+        if state.breaker.as_mut().is_some_and(|breaker| breaker.record_success(now)) {
+            self.is_open.store(false, Ordering::Relaxed);
+            drop(state);
             tracing::info!(scope = %flow.identifier.scope, "a handler succeeded, so the circuit breaker closes");
             self.changed.notify_one();
         }
@@ -181,5 +188,6 @@ impl Control {
             }
             _ => {}
         }
+        self.is_open.store(breaker.is_open(), Ordering::Relaxed);
     }
 }

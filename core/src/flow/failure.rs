@@ -8,9 +8,9 @@ use super::disposition::{Disposition, Later, Settled, Unsettled};
 use super::single_write::promote::{self, Purpose};
 use super::unclaimed::dispose;
 use super::writer::write_one;
-use super::{AttemptError, Flow, Lease, Message, Write, dead_letters, modes};
+use super::{AttemptError, Flow, Lease, Message, Write, commit, dead_letters, modes};
 use crate::claim::{Standing, Transition};
-use crate::error::{ErrorChain, StoreErrorKind};
+use crate::error::ErrorChain;
 use crate::message::delivery::Delivery;
 
 /// Records the unsuccessful attempt in the store, and returns what to do with the delivery.
@@ -61,6 +61,7 @@ async fn write(
     let later = |retry_after| Ok(Disposition::Later { why: Later::Failed, retry_after });
     let (reason, ran) = match attempt_error {
         AttemptError::Stopped(unsettled) => return Err(unsettled),
+        AttemptError::HeldBack => return Err(Unsettled::Cancelled),
         AttemptError::Ignored => {
             write(Write::ignored()).await?;
             return Ok(Disposition::Settle(Settled::Ignored));
@@ -86,15 +87,10 @@ async fn write(
     dead_letters::publish_failed_operation(flow, lease, delivery, reason, ran).await.map(Disposition::Settle)
 }
 
-/// Classifies a failed commit. If the database refused the handler's writes, for example because of a deferred
-/// constraint, nothing was written and the attempt counts as a failure.
+/// Classifies a failed commit. Only a [refusal](commit::refusal) counts as a failed attempt.
 pub(super) fn from_commit_error(flow: &Flow, lease: &Lease, unsettled: Unsettled) -> AttemptError {
-    match unsettled {
-        Unsettled::OutcomeUnknown(Some(error)) if error.kind() == StoreErrorKind::Misuse => {
-            let (key, position, attempt) = lease.log_fields();
-            tracing::warn!(%key, position, attempt, %error, "the handler's transaction was refused");
-            retry_error(flow, lease.claim(), None, Some(ErrorChain::from_display(&error.to_string())))
-        }
-        other => AttemptError::Stopped(other),
-    }
+    let Some(error) = commit::refusal(&unsettled) else { return AttemptError::Stopped(unsettled) };
+    let (key, position, attempt) = lease.log_fields();
+    tracing::warn!(%key, position, attempt, %error, "the handler's transaction was refused");
+    retry_error(flow, lease.claim(), None, Some(ErrorChain::from_display(&error.to_string())))
 }

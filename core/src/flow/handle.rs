@@ -6,12 +6,12 @@ use std::time::Duration;
 use super::attempt::attempt;
 use super::batch::BatchRole;
 use super::claim::Claimed;
-use super::completion::count_conflict;
+use super::commit::count_conflict;
 use super::disposition::{Disposition, Unsettled};
 use super::end::AttemptEnd;
 use super::single_write::promote::{self, Purpose};
 use super::unclaimed::dispose;
-use super::{AttemptError, CommitResult, Completion, Flow, Lease, Message, SHORT_TIMEOUT, failure};
+use super::{AttemptError, CommitResult, Completion, Flow, Lease, Message, SHORT_TIMEOUT, Starter, failure};
 use crate::activity::Wait;
 use crate::cancellation::Stop;
 use crate::clock::{jittered, timeout};
@@ -52,6 +52,8 @@ pub(crate) enum Handled {
     Succeeded(Completion),
     /// Nothing is left to store, and the delivery has this disposition.
     Decided(Disposition),
+    /// A worker's handler did not start, and the claim is released. The message must queue for a new admission.
+    HeldBack,
 }
 
 /// Hooks through which a lane coordinates this message with its neighbours. The defaults suit a single message.
@@ -86,7 +88,7 @@ pub(crate) async fn handle(
     handler: &dyn Run,
     message: &Message,
     mut claimed: Claimed,
-    stop: Stop<'_>,
+    (starter, stop): (Starter<'_>, Stop<'_>),
     caller: &mut impl Caller,
 ) -> Handled {
     message.mark_tried();
@@ -103,24 +105,33 @@ pub(crate) async fn handle(
                 end.record(flow);
             }
         };
-        let mut lease = match run_and_commit(flow, handler, message, lease, stop, caller, conflicts).await {
-            RunEnd::Succeeded(handled) => {
-                record(AttemptEnd::Succeeded);
-                return handled;
-            }
-            RunEnd::Conflict(lease) => lease,
-            RunEnd::Failed(mut lease, mut attempt_error) => {
-                drop(conflict_wait);
-                record(AttemptEnd::Failed(&lease, &mut attempt_error));
-                lease.retain_rejection(flow, &attempt_error);
-                // A stopped run skips `before_write`, because there may be little time left to release the claim.
-                let is_stopped = matches!(attempt_error, AttemptError::Stopped(_));
-                if !is_stopped && !caller.before_write(Some(&mut attempt_error)).await {
-                    attempt_error = CANCELLED;
+        let mut lease =
+            match run_and_commit(flow, handler, message, lease, (starter, stop), caller, conflicts).await {
+                RunEnd::Succeeded(handled) => {
+                    record(AttemptEnd::Succeeded);
+                    return handled;
                 }
-                return Handled::Decided(Box::pin(failure::store(flow, lease, message, attempt_error)).await);
-            }
-        };
+                RunEnd::Conflict(lease) => lease,
+                RunEnd::Failed(mut lease, AttemptError::HeldBack) => {
+                    lease.permit = None;
+                    lease.release().await;
+                    message.wait_for_slot();
+                    return Handled::HeldBack;
+                }
+                RunEnd::Failed(mut lease, mut attempt_error) => {
+                    drop(conflict_wait);
+                    record(AttemptEnd::Failed(&lease, &mut attempt_error));
+                    lease.retain_rejection(flow, &attempt_error);
+                    // A stopped run skips `before_write`, because there may be little time left to release the claim.
+                    let is_stopped = matches!(attempt_error, AttemptError::Stopped(_));
+                    if !is_stopped && !caller.before_write(Some(&mut attempt_error)).await {
+                        attempt_error = CANCELLED;
+                    }
+                    return Handled::Decided(
+                        Box::pin(failure::store(flow, lease, message, attempt_error)).await,
+                    );
+                }
+            };
         lease.set_effect_possible(false);
         conflicts += 1;
         // A single conflict is normal, and the handler may run for a long time after it.
@@ -151,13 +162,13 @@ async fn run_and_commit(
     handler: &dyn Run,
     message: &Message,
     mut lease: Lease,
-    stop: Stop<'_>,
+    (starter, stop): (Starter<'_>, Stop<'_>),
     caller: &mut impl Caller,
     conflicts: u32,
 ) -> RunEnd {
     let ran = tokio::select! {
         biased;
-        ran = attempt(flow, handler, &mut lease, &message.delivery, stop) => ran,
+        ran = attempt(flow, handler, &mut lease, &message.delivery, stop, starter) => ran,
         () = caller.cancelled() => Err(CANCELLED),
     };
     let mut completion = match ran {

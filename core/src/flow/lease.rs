@@ -30,6 +30,7 @@ use crate::mode::Mode;
 use crate::outcome::{Outcome, StoredResult};
 use crate::store::queue::{Entry, QueueChanges};
 use crate::store::queued_entry::QueuedEntry;
+use crate::store::tx_capacity::TxSlot;
 
 /// The timeout of a release, and the pause before it is retried.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -87,6 +88,8 @@ pub(crate) struct Lease {
     progress: Progress,
     /// The permission to run the handler, if this lease has it.
     pub(super) permit: Option<RunPermit>,
+    /// The slot of the transaction that the previous commit began for this lease.
+    pub(super) tx_slot: Option<TxSlot>,
     /// Refunded if the lease ends before its handler has run.
     pub(super) admission: Admission,
     pub(super) batch_role: BatchRole,
@@ -138,6 +141,7 @@ impl Lease {
             renewal,
             progress,
             permit,
+            tx_slot: None,
             admission: Admission::default(),
             batch_role: BatchRole::Open,
             shared_outcome,

@@ -139,7 +139,7 @@ pub(super) fn dispose_failure(flow: &Flow, lease: &Lease, attempt_error: Attempt
             Duration::ZERO
         }
         AttemptError::Postponed(delay) | AttemptError::Unavailable { delay, .. } => delay,
-        AttemptError::DeadLetterPending(_) => Duration::ZERO,
+        AttemptError::DeadLetterPending(_) | AttemptError::HeldBack => Duration::ZERO,
     };
     Disposition::Later { why: Later::FailedUncharged, retry_after }
 }

@@ -11,7 +11,7 @@ use tracing::Instrument;
 
 use super::attempt::{AbortGuard, Attempt, classify_failure, retry_error, run, wait_for_stop};
 use super::disposition::Unsettled;
-use super::{AttemptError, Flow, Lease, late_messages};
+use super::{AttemptError, Flow, Lease, Starter, late_messages};
 use crate::cancellation::Stop;
 use crate::claim::{Failing, SettleAnswer, Transition};
 use crate::clock::timeout;
@@ -45,6 +45,7 @@ pub(super) async fn attempt(
     lease: &mut Lease,
     delivery: &Delivery,
     stop: Stop<'_>,
+    starter: Starter<'_>,
 ) -> Attempt {
     let is_queued = lease.is_queued();
     let mut permit = lease.permit.take_if(|_| is_queued);
@@ -57,7 +58,7 @@ pub(super) async fn attempt(
     };
     let attempt = tokio::select! {
         biased;
-        attempt = run_with_recovery(flow, handler, lease, delivery, stop) => attempt,
+        attempt = run_with_recovery(flow, handler, lease, delivery, stop, starter) => attempt,
         never = release_permit => never,
     };
     lease.permit = lease.permit.take().or(permit);
@@ -70,6 +71,7 @@ async fn run_with_recovery(
     lease: &mut Lease,
     delivery: &Delivery,
     stop: Stop<'_>,
+    starter: Starter<'_>,
 ) -> Attempt {
     let parks_unknown = flow.policy.on_unknown() == OnUnknown::Park;
     let needs_recovery =
@@ -92,7 +94,7 @@ async fn run_with_recovery(
     }
     sync_starts(flow, &[lease]).await.map_err(AttemptError::Stopped)?;
     lease.set_effect_possible(false);
-    match run(flow, handler, lease, delivery, stop).await {
+    match run(flow, handler, lease, delivery, stop, starter).await {
         // The handler panicked or timed out. That is stored as an ordinary failure, so the next attempt would not
         // call `recover`. Call it now instead.
         Err(failure @ AttemptError::Failed { .. }) if lease.is_effect_possible() && flow.recovers() => {

@@ -4,7 +4,6 @@
 //! A message needs an ordinary claim if it has a record, was tried before, or is a suspect. A suspect may have been
 //! running when another worker crashed. With an ordinary claim, its next crash is counted.
 
-pub(super) mod commit;
 mod markers;
 pub(super) mod promote;
 
@@ -67,12 +66,12 @@ pub(crate) struct SingleWrite {
     store: Arc<dyn LookupStore>,
     defers: bool,
     /// Whether a commit may begin the next message's transaction, which a batch could not use.
-    begins_ahead: bool,
+    pub(super) begins_ahead: bool,
     worker: Token,
     open: OpenSeries,
     suspended_messages: AtomicUsize,
     batches_with_savepoints: AtomicUsize,
-    commits: Metric,
+    pub(super) commits: Metric,
 }
 
 /// The kind of claim that a lookup chose for a message.

@@ -139,7 +139,12 @@ impl Spans {
         self.record_error(span, error_type);
     }
 
-    fn record_error(&self, span: &Span, error_type: &str) {
+    /// Returns the spans that must stay open until their commit, because its failure would be recorded in them.
+    pub(super) fn until_commit(&self, spans: &[Span]) -> Vec<Span> {
+        if self.0.is_some() { spans.to_vec() } else { Vec::new() }
+    }
+
+    pub(super) fn record_error(&self, span: &Span, error_type: &str) {
         if self.0.is_some() {
             span.record("error.type", error_type).record("otel.status_code", "error");
         }

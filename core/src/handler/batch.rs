@@ -11,6 +11,7 @@ use crate::claim::Claim;
 use crate::error::InvalidSetting;
 use crate::policy::Policy;
 use crate::store::transactional::TransactionalStore;
+use crate::store::tx_capacity::TxCapacity;
 
 /// The results ("answers") of a batch handler: one for each message, in order. The list may end early with a failure.
 /// The remaining messages are then retried without an attempt being counted.
@@ -171,6 +172,10 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
 
     fn lookup_store(&self) -> Option<Arc<dyn LookupStore>> {
         self.0.single_write_store()
+    }
+
+    fn tx_capacity(&self, _: &Context) -> Option<&TxCapacity> {
+        self.0.store.tx_capacity()
     }
 
     fn check(&self, _: &Policy) -> Result<(), InvalidSetting> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use tracing::Span;
 
 use super::Reply;
 use super::provisional::{AnyTx, require_single_write};
@@ -14,6 +15,7 @@ use crate::outbox::Sender;
 use crate::store::queue::QueueChanges;
 use crate::store::single_write::{Finish, Finished};
 use crate::store::transactional::{TransactionalStore, TxAnswer};
+use crate::store::tx_capacity::TxSlot;
 
 /// The output of successful work that is about to be stored: its result, and its transaction and outbox messages if
 /// it has any.
@@ -28,7 +30,20 @@ impl Effect {
     /// Combines a result with the writes in `tx`, so that both are stored or neither is. `tx` must have been begun in
     /// `store` for this work's claim.
     pub fn in_tx<S: TransactionalStore>(result: impl Into<Reply>, store: Arc<S>, tx: S::Tx) -> Self {
-        Self { reply: result.into(), commit: Some(Box::new(OpenTransaction { store, tx })), sender: None }
+        Self {
+            reply: result.into(),
+            commit: Some(Box::new(OpenTransaction { store, tx, guards: TxGuards::default() })),
+            sender: None,
+        }
+    }
+
+    /// Holds `slot` until the transaction has ended.
+    #[must_use]
+    pub fn holding(mut self, slot: Option<TxSlot>) -> Self {
+        if let (Some(tx), Some(slot)) = (&mut self.commit, slot) {
+            tx.guards().slot = Some(slot);
+        }
+        self
     }
 
     /// Adds the outbox messages of `sender`, which must have been [created](crate::Idempotent::sender) for this
@@ -53,9 +68,18 @@ impl fmt::Debug for Effect {
     }
 }
 
+/// What lives as long as a transaction does.
+#[derive(Default)]
+pub(crate) struct TxGuards {
+    pub(crate) slot: Option<TxSlot>,
+    pub(crate) spans: Vec<Span>,
+}
+
 /// An open transaction that is ready to be committed.
 #[async_trait]
 pub(crate) trait Commit: Send {
+    fn guards(&mut self) -> &mut TxGuards;
+
     /// Adds queue changes to the transaction.
     async fn attach(&mut self, queue_changes: QueueChanges) -> Result<(), StoreError>;
 
@@ -75,10 +99,15 @@ pub(crate) trait Commit: Send {
 pub(super) struct OpenTransaction<S: TransactionalStore> {
     pub(super) store: Arc<S>,
     pub(super) tx: S::Tx,
+    pub(super) guards: TxGuards,
 }
 
 #[async_trait]
 impl<S: TransactionalStore> Commit for OpenTransaction<S> {
+    fn guards(&mut self) -> &mut TxGuards {
+        &mut self.guards
+    }
+
     async fn attach(&mut self, queue_changes: QueueChanges) -> Result<(), StoreError> {
         self.store.attach(&mut self.tx, queue_changes).await
     }

@@ -8,13 +8,14 @@ use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use tracing::{Instrument, Span};
 
-use super::effect::{Commit, OpenTransaction};
+use super::effect::{Commit, OpenTransaction, TxGuards};
 use super::{Answers, AttemptTimer, Context, Effect, Failure, Handler, LookupStore, TxHandler};
 use crate::claim::Claim;
 use crate::clock::Clock;
 use crate::error::{ErrorChain, InvalidSetting, StoreError, StoreErrorKind};
 use crate::policy::Policy;
 use crate::store::transactional::TransactionalStore;
+use crate::store::tx_capacity::TxCapacity;
 
 /// A shared transaction takes no more messages after this time, because it holds the locks of all of them.
 const MAX_SHARED_TX_TIME: Duration = Duration::from_millis(100);
@@ -68,6 +69,13 @@ pub trait Run: Send + Sync + 'static {
     #[doc(hidden)]
     fn begins_immediately(&self) -> bool {
         false
+    }
+
+    /// Returns the pool in which this message needs a slot before its handler starts. A handler that begins its
+    /// transaction later returns `None`, and takes its slot then.
+    #[doc(hidden)]
+    fn tx_capacity(&self, _: &Context) -> Option<&TxCapacity> {
+        None
     }
 
     /// Checks that the handler can run with its store under this policy.
@@ -163,7 +171,11 @@ impl<S: TransactionalStore, H> InTx<S, H> {
     /// Returns `results` together with the transaction that is still to be committed.
     pub(super) fn effects(&self, results: Answers, tx: S::Tx) -> Effects {
         Effects {
-            tx: Some(Box::new(OpenTransaction { store: Arc::clone(&self.store), tx })),
+            tx: Some(Box::new(OpenTransaction {
+                store: Arc::clone(&self.store),
+                tx,
+                guards: TxGuards::default(),
+            })),
             ..Effects::new(results)
         }
     }
@@ -267,6 +279,10 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
 
     fn begins_immediately(&self) -> bool {
         true
+    }
+
+    fn tx_capacity(&self, _: &Context) -> Option<&TxCapacity> {
+        self.store.tx_capacity()
     }
 
     fn check(&self, policy: &Policy) -> Result<(), InvalidSetting> {

@@ -1,35 +1,80 @@
 //! Enforces the time limit of one run of a handler.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use super::{Context, provisional};
 use crate::activity::{Activity, Wait};
 use crate::claim::Claim;
 use crate::clock::{Clock, SystemClock, timeout};
-use crate::error::{StoreError, timeout_error};
+use crate::error::{StoreError, StoreErrorKind, timeout_error};
 use crate::store::transactional::TransactionalStore;
+use crate::store::tx_capacity::{TxShare, TxSlot};
 
 /// The timer of one run. It pauses while the handler waits for its transaction, because waiting for a connection
 /// is not the message's fault.
-#[derive(Debug)]
 pub struct AttemptTimer<'a> {
     clock: &'a dyn Clock,
     limit: Duration,
     /// When the measurement started; `None` while waiting for a transaction.
     started_at: Mutex<Option<Duration>>,
     activity: Option<&'a Activity>,
+    share: Option<&'a TxShare>,
+    slot: OnceLock<TxSlot>,
+    /// Set if the handler starts with its transaction. Returns whether flow control holds it back.
+    holds_back: Option<&'a (dyn Fn() -> bool + Sync)>,
+    is_held_back: AtomicBool,
+}
+
+impl fmt::Debug for AttemptTimer<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AttemptTimer").field("limit", &self.limit).finish_non_exhaustive()
+    }
 }
 
 impl<'a> AttemptTimer<'a> {
     pub(crate) const fn new(clock: &'a dyn Clock, limit: Duration, started_at: Duration) -> Self {
-        Self { clock, limit, started_at: Mutex::new(Some(started_at)), activity: None }
+        Self {
+            clock,
+            limit,
+            started_at: Mutex::new(Some(started_at)),
+            activity: None,
+            share: None,
+            slot: OnceLock::new(),
+            holds_back: None,
+            is_held_back: AtomicBool::new(false),
+        }
     }
 
     /// Reports a long wait for a transaction to `activity` as a stall.
     pub(crate) const fn reporting_to(mut self, activity: &'a Activity) -> Self {
         self.activity = Some(activity);
         self
+    }
+
+    /// Passes on what the start of the run has acquired. Without a `slot`, a transaction takes one for `share`.
+    pub(crate) fn with_slot(
+        mut self,
+        slot: Option<TxSlot>,
+        share: &'a TxShare,
+        holds_back: &'a (dyn Fn() -> bool + Sync),
+    ) -> Self {
+        self.share = Some(share);
+        if let Some(slot) = slot {
+            (self.slot, self.holds_back) = (slot.into(), Some(holds_back));
+        }
+        self
+    }
+
+    /// Returns whether the run ended before its handler started.
+    pub(crate) fn is_held_back(&self) -> bool {
+        self.is_held_back.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn into_slot(self) -> Option<TxSlot> {
+        self.slot.into_inner()
     }
 
     /// Returns a timer that never expires.
@@ -56,6 +101,13 @@ impl<'a> AttemptTimer<'a> {
     ) -> Result<S::Tx, StoreError> {
         let started_at = self.started_at().take();
         let elapsed = started_at.map_or(Duration::ZERO, |at| self.clock.monotonic().saturating_sub(at));
+        if let (None, Some(capacity), Some(share)) = (self.slot.get(), store.tx_capacity(), self.share) {
+            let mut slot = capacity.request(share);
+            let activity = self.activity.filter(|_| !slot.is_granted());
+            let _waiting = activity.map(|activity| activity.waiting(Wait::Connection));
+            slot.granted().await;
+            self.slot.get_or_init(|| slot);
+        }
         let _waiting = self.activity.map(|activity| activity.waiting(Wait::Transaction));
         let deadline = self.limit.max(claim.rules.lease);
         let begin = async {
@@ -67,6 +119,13 @@ impl<'a> AttemptTimer<'a> {
         };
         let begun = timeout(self.clock, deadline, begin).await;
         *self.started_at() = Some(self.clock.monotonic().saturating_sub(elapsed));
+        // Even a handler with a slot waits in the pool if the rest of the program holds the connections.
+        if self.holds_back.is_some_and(|holds_back| holds_back()) {
+            self.is_held_back.store(true, Ordering::Relaxed);
+            let reason =
+                "the handler did not start, because its worker is paused or its circuit breaker is open";
+            return Err(StoreError::new(StoreErrorKind::Unavailable, reason).without_advice());
+        }
         begun.unwrap_or_else(|| Err(timeout_error(deadline)))
     }
 

@@ -16,6 +16,7 @@ pub(crate) mod writes;
 
 use std::collections::HashMap;
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::Notify;
@@ -39,6 +40,7 @@ pub struct LocalState(Arc<State>);
 struct State {
     id: std::sync::OnceLock<u64>,
     keys: Keys,
+    reserves_connections: AtomicBool,
     maintenance: Maintenance,
     writes: Arc<writes::PendingWrites>,
     health: HealthCell,
@@ -59,6 +61,16 @@ impl LocalState {
     #[must_use]
     pub fn id(&self) -> u64 {
         *self.0.id.get_or_init(rand::random)
+    }
+
+    /// For `einmal-app`: makes all handlers on this store leave some connections of their pool free.
+    #[doc(hidden)]
+    pub fn reserve_connections(&self) {
+        self.0.reserves_connections.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn reserves_connections(&self) -> bool {
+        self.0.reserves_connections.load(Ordering::Relaxed)
     }
 
     pub(crate) fn origins(&self) -> &Registry {

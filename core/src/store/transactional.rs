@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::DedupStore;
 use super::queue::QueueChanges;
 use super::single_write::SingleWriteStore;
+use super::tx_capacity::TxCapacity;
 use crate::claim::{Claim, SettleAnswer, SettleRequest};
 use crate::error::{StoreError, StoreErrorKind};
 
@@ -64,6 +65,12 @@ pub trait TransactionalStore: DedupStore {
         time_limit: Duration,
     ) -> Result<Self::Tx, StoreError> {
         self.begin_for(first, time_limit).await
+    }
+
+    /// Returns the limit on open transactions, if they come from a connection pool.
+    #[doc(hidden)]
+    fn tx_capacity(&self) -> Option<&TxCapacity> {
+        None
     }
 
     /// Returns the methods with which the store writes each record only once, if it has them.

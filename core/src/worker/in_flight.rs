@@ -90,7 +90,7 @@ impl InFlight {
 
     pub(super) fn batch_member<'a>(&'a mut self, claimed: &'a mut Claimed) -> BatchMember<'a> {
         self.record_claim(claimed);
-        BatchMember { claimed, message: &self.message, stop: self.stop() }
+        BatchMember { claimed, message: &self.message, stop: self.stop(), starter: self.starter() }
     }
 
     /// Lingers for more messages while the batch is not full. This delivery is the first of its `batch_len` messages.
@@ -114,6 +114,10 @@ impl InFlight {
     /// Returns the signal that no more work may start for this delivery.
     pub(super) fn closing(&self) -> Stop<'_> {
         Stop(&self.assignment.closing, Some(&self.shared.closing))
+    }
+
+    pub(super) fn starter(&self) -> flow::Starter<'_> {
+        flow::Starter::Worker(self.closing())
     }
 
     /// Returns whether this worker has tried the delivery before.

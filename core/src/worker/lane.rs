@@ -78,6 +78,13 @@ pub(super) async fn process(shared: Arc<Shared>, queues: Arc<TaskQueues<LaneId, 
     }
 }
 
+/// Why the head of a lane is not finished.
+enum Blocked {
+    Waiting(Disposition),
+    /// It needs a new admission.
+    HeldBack,
+}
+
 /// The state of one lane. Its head is the first delivery in `window`.
 ///
 /// A method that returns `Some(Disposition)` says why the head must wait. These methods return `None` early if a
@@ -167,7 +174,7 @@ impl Lane<'_> {
         let unclaimed_count = self.window.len().saturating_sub(claims.len());
         self.claims = claims.into_iter();
         let (began, runnable_count) = (flow.clock.monotonic(), self.runnable_count());
-        let wait_reason = self.run(any_ran, &admission).await;
+        let wait_reason = self.run(any_ran).await;
         self.record_speed(began, runnable_count.saturating_sub(self.runnable_count()));
         let mut claims = std::mem::take(&mut self.claims);
         // A batch handler may have continued after a failure. The messages that it completed must not run again.
@@ -263,7 +270,7 @@ impl Lane<'_> {
 
     /// Handles the claimed messages in order, until the batch's time is used up. `any_ran` says whether outcomes were
     /// in flight during the claim.
-    async fn run(&mut self, mut any_ran: bool, admission: &Admission) -> Option<Disposition> {
+    async fn run(&mut self, mut any_ran: bool) -> Option<Disposition> {
         let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
         let (began, mut handled_count) = (flow.clock.monotonic(), 0);
         let others = self.depth.saturating_sub(1);
@@ -287,14 +294,12 @@ impl Lane<'_> {
                     continue;
                 }
                 Err(_) => {}
-                // This wait can last as long as a store outage, so the admission is checked after it.
                 claimed if self.pipeline.len() > max_pending(claimed) => {
                     let max = max_pending(claimed);
                     self.pipeline.drain_to(max).await;
                     continue;
                 }
                 Ok(_) if self.pipeline.has_failed_write() => return None,
-                claimed if admission.is_revoked(flow) && batch::awaits_run(claimed) => break,
                 claimed if in_batches && batch::can_join_batch(claimed) => {
                     let members = self.window.iter_mut().zip(self.claims.as_mut_slice());
                     let members = members.map(|(item, claimed)| item.batch_member(claimed)).collect();
@@ -308,8 +313,10 @@ impl Lane<'_> {
                 }
                 Ok(_) => any_ran = true,
             }
-            if let Some(wait_reason) = self.run_head().await {
-                return Some(wait_reason);
+            match self.run_head().await {
+                Some(Blocked::Waiting(wait_reason)) => return Some(wait_reason),
+                Some(Blocked::HeldBack) => break,
+                None => {}
             }
             handled_count += 1;
             // After slow handlers, store their outcomes before starting anything else.
@@ -327,13 +334,13 @@ impl Lane<'_> {
     }
 
     /// Handles the head with its claim, and then either settles it or passes its outcome to the pipeline.
-    async fn run_head(&mut self) -> Option<Disposition> {
+    async fn run_head(&mut self) -> Option<Blocked> {
         let Self { shared, window, backlog, claims, pipeline, streak, mode, .. } = self;
         let (mut claimed, (head, behind)) = (claims.next()?, window.make_contiguous().split_first_mut()?);
         // A batch handler may have run the messages behind the head already.
         let behind = if shared.batch(*mode).is_some() { &mut [] } else { behind };
         head.record_claim(&claimed);
-        let (message, stop) = (&head.message, head.stop());
+        let (message, signals) = (&head.message, (head.starter(), head.stop()));
         let mut caller = LaneCaller {
             shared,
             later_claims: claims.as_mut_slice(),
@@ -346,7 +353,7 @@ impl Lane<'_> {
             Some(completion) => Handled::Succeeded(completion),
             None => tokio::select! {
                 biased;
-                handled = flow::handle(&shared.flow, &*shared.handler, message, claimed, stop, &mut caller) => handled,
+                handled = flow::handle(&shared.flow, &*shared.handler, message, claimed, signals, &mut caller) => handled,
                 never = backlog.offload_after(OFFLOAD_AFTER, behind, InFlight::offload) => match never {},
             },
         };
@@ -363,7 +370,8 @@ impl Lane<'_> {
                 streak.record_settled(&settled);
                 window.pop_front()?.settle(&settled);
             }
-            Handled::Decided(wait_reason) => return Some(wait_reason),
+            Handled::Decided(wait_reason) => return Some(Blocked::Waiting(wait_reason)),
+            Handled::HeldBack => return Some(Blocked::HeldBack),
         }
         None
     }

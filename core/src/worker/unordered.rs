@@ -254,14 +254,14 @@ impl Unordered {
             }
             let open = remaining.iter_mut().filter(|(_, claimed)| flow::batch::can_join_batch(claimed));
             let members: Vec<_> = open.map(|(item, claimed)| item.batch_member(claimed)).collect();
-            if members.is_empty() || admission.is_revoked(flow) {
+            if members.is_empty() {
                 break;
             }
             flow::batch::run(flow, &**handler, members, Order::Any).await;
         }
         let (mut held_back, mut leases) = (Vec::new(), Vec::new());
         for (mut item, claimed) in remaining {
-            if admission.is_revoked(flow) && flow::batch::awaits_run(&claimed) {
+            if flow::batch::is_held_back(&claimed) {
                 held_back.push(item);
                 leases.extend(claimed);
                 continue;
@@ -271,6 +271,7 @@ impl Unordered {
         }
         if !held_back.is_empty() {
             Lease::release_all(leases).await;
+            held_back.iter().for_each(|item| item.message.wait_for_slot());
             self.enqueue(held_back);
         }
     }
@@ -329,8 +330,7 @@ impl Unordered {
             item.offer_claim(&claimed);
         }
         item.record_claim(&claimed);
-        let stop = item.stop();
-        flow::handle(flow, &**handler, &item.message, claimed, stop, &mut slot).await
+        flow::handle(flow, &**handler, &item.message, claimed, (item.starter(), item.stop()), &mut slot).await
     }
 
     /// Passes on the result of `item`. Returns whether that may have woken another task.
@@ -344,6 +344,7 @@ impl Unordered {
             }
             Handled::Decided(Disposition::Settle(settled)) => item.settle(&settled),
             Handled::Decided(wait_reason) => self.prepare(item, Some(wait_reason)),
+            Handled::HeldBack => self.enqueue([item]),
         }
         true
     }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::{Shared, control_report};
-use crate::activity::STALL_AFTER;
+use crate::activity::{STALL_AFTER, Wait};
 use crate::flow::RunPermit;
 use crate::health::IssueKind;
 
@@ -17,7 +17,7 @@ pub(super) struct Watchdog<'a> {
     last_progress: Duration,
     /// When deliveries were last held back on purpose, which is not a stall.
     last_held_back: Duration,
-    /// When a delivery last waited for its admission, usually because of the rate limit.
+    /// When a delivery last waited for its admission, usually because of the rate limit, or for a connection.
     last_throttled: Duration,
 }
 
@@ -39,7 +39,9 @@ impl<'a> Watchdog<'a> {
         let now = flow.clock.monotonic();
         if control_report::update(self.shared) {
             self.last_held_back = now;
-        } else if flow.control.as_ref().is_some_and(|control| control.has_waiters()) {
+        } else if flow.control.as_ref().is_some_and(|control| control.has_waiters())
+            || self.lacks_connections(now)
+        {
             self.last_throttled = now;
         }
         let age = |since: Duration| now.saturating_sub(since.max(self.last_held_back));
@@ -50,7 +52,7 @@ impl<'a> Watchdog<'a> {
             {
                 let seconds = in_flight.as_secs();
                 health.issue(IssueKind::Stalled).degrade(format!(
-                    "{position} has been in flight for {seconds} s, while the rate limit delays messages"
+                    "{position} has been in flight for {seconds} s, while the rate limit or a full connection pool delays messages"
                 ));
             }
             Some((age, position)) if age > *stalled_after => {
@@ -72,6 +74,12 @@ impl<'a> Watchdog<'a> {
             Some(reason) => health.issue(IssueKind::NoRelay).degrade_quietly(reason),
             None => health.issue(IssueKind::NoRelay).clear(),
         }
+    }
+
+    /// Short waits don't count, because they are normal under load and would hide a real stall.
+    fn lacks_connections(&self, now: Duration) -> bool {
+        let oldest = self.shared.flow.client.activity.oldest_wait();
+        matches!(oldest, Some((since, Wait::Connection)) if now >= since + Duration::from_secs(1))
     }
 
     /// Describes the oldest blocked operation if it has stalled. It is reported even if other messages make progress.

@@ -164,7 +164,8 @@ impl<P: TxPool> Inbox<P> {
             Ok(Err(ended)) => error_chain(&ended),
             Err(_) => {
                 format!(
-                    "no connection within {timeout:?}; the server is unavailable, or the pool is too small"
+                    "no connection within {timeout:?}; either all of them are in use and the pool is too small, or it \
+                     cannot reach the server"
                 )
             }
         };

@@ -28,11 +28,15 @@ type Connection = Box<dyn DerefMut<Target = AsyncPgConnection> + Send>;
 /// use einmal_postgres::{DieselPool, Inbox, PostgresStore};
 ///
 /// async fn connect(store: PostgresStore, pool: Pool<AsyncPgConnection>) -> anyhow::Result<Inbox<DieselPool>> {
-///     let pool = DieselPool::new(pool, async |pool| pool.get().await);
+///     let size = pool.status().max_size;
+///     let pool = DieselPool::new(pool, async |pool| pool.get().await).max_size(size);
 ///     Ok(Inbox::new(store, pool).await?)
 /// }
 /// ```
-pub struct DieselPool(Box<dyn Fn() -> BoxFuture<'static, Result<Connection, String>> + Send + Sync>);
+pub struct DieselPool {
+    get: Box<dyn Fn() -> BoxFuture<'static, Result<Connection, String>> + Send + Sync>,
+    max_size: Option<usize>,
+}
 
 impl DieselPool {
     /// Wraps `pool`. `get` checks out a connection, for example `async |pool| pool.get().await`, or `get_owned` with
@@ -45,18 +49,27 @@ impl DieselPool {
         E: fmt::Display,
     {
         let boxed = |connection: C| -> Connection { Box::new(connection) };
-        Self(Box::new(move || {
+        let get = Box::new(move || {
             get(pool.clone())
                 .map_ok(boxed)
                 .map_err(|error| einmal::ErrorChain::from_display(&error).to_string())
                 .boxed()
-        }))
+        });
+        Self { get, max_size: None }
+    }
+
+    /// States the maximum size of the wrapped pool, which Einmal can't read. Without it, Einmal can neither share the
+    /// connections fairly among its consumers nor leave any free.
+    #[must_use]
+    pub const fn max_size(mut self, connections: usize) -> Self {
+        self.max_size = Some(connections);
+        self
     }
 
     async fn check_out(&self) -> Result<DieselTx, Error> {
         let no_connection =
             |reason| Error::DatabaseError(DatabaseErrorKind::UnableToSendCommand, Box::new(reason));
-        let connection = self.0().await.map_err(no_connection)?;
+        let connection = (self.get)().await.map_err(no_connection)?;
         Ok(DieselTx {
             connection: scopeguard::guard(connection, roll_back),
             before_next_use: Cell::new(None),
@@ -167,6 +180,10 @@ impl TxPool for DieselPool {
         tx.resume_timeouts();
         tx.send(pause);
         tx.before_next_use.set(Some(resume));
+    }
+
+    fn max_connections(&self) -> Option<usize> {
+        self.max_size
     }
 
     fn explain(error: &Error) -> ClientError {

@@ -12,6 +12,9 @@ use crate::error::{ErrorClass, IDLE_REMEDY, error_chain, error_class_of_sqlstate
 /// has lost it.
 const MAY_BE_STALE: [&str; 5] = ["0A000", "26000", "42804", "42P05", "XX000"];
 const STALE_PLAN: &str = "cached plan must not change result type";
+pub(super) const POOL_REMEDY: &str = "each running handler holds one connection, so a handler that also uses the pool \
+    can find none free: use its transaction instead, make the pool larger than the combined `concurrency`, or use \
+    `Service::builder`, which leaves connections free";
 
 /// Iterates over an error and its sources. The limit guards against a cycle.
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
@@ -76,6 +79,7 @@ impl<P: TxPool> Inbox<P> {
                 }
                 error_class_of_sqlstate(state)
             }
+            ClientError::Connection(cause) if cause.contains(POOL_REMEDY) => ErrorClass::Ambiguous,
             ClientError::Connection(_) => {
                 // The server's reason for closing the connection is often lost.
                 text =

@@ -51,6 +51,12 @@ pub trait TxPool: Send + Sync + 'static {
     /// By default it sends neither, which is right for a client that can't tell when its transaction is used.
     fn pause_until_next_use(_tx: &mut Self::Tx, _pause: &'static str, _resume: &'static str) {}
 
+    /// Returns the maximum size of the pool, within which Einmal shares the connections among its consumers. By default
+    /// it returns `None`, and handlers then queue in the pool itself.
+    fn max_connections(&self) -> Option<usize> {
+        None
+    }
+
     /// Returns the configuration of a store in the pool's database, with the pool's login, for
     /// [`inbox`](fn@crate::inbox). By default it returns `None`, for a client that does not reveal them.
     fn store_config(&self) -> Option<PostgresConfigBuilder> {

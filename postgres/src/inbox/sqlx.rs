@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use einmal::Tls;
 use percent_encoding::percent_decode_str;
 
+use super::errors::POOL_REMEDY;
 use super::{ClientError, TxPool};
 use crate::config::{PostgresConfig, PostgresConfigBuilder};
 
@@ -65,6 +66,10 @@ macro_rules! pool {
                 $sqlx::Connection::clear_cached_statements(&mut **tx).await
             }
 
+            fn max_connections(&self) -> Option<usize> {
+                self.options().get_max_connections().try_into().ok()
+            }
+
             fn store_config(&self) -> Option<PostgresConfigBuilder> {
                 let options = self.connect_options();
                 // Only the URL reveals the password and the certificates. sqlx panics when it formats some hosts and
@@ -90,7 +95,8 @@ macro_rules! pool {
                         state: server_error.code().unwrap_or_default().into_owned(),
                         message: server_error.message().to_owned(),
                     },
-                    Io(_) | Tls(_) | PoolTimedOut | PoolClosed => ClientError::Connection(error.to_string()),
+                    PoolTimedOut => ClientError::Connection(format!("{error}; {POOL_REMEDY}")),
+                    Io(_) | Tls(_) | PoolClosed => ClientError::Connection(error.to_string()),
                     _ => ClientError::Other(error.to_string()),
                 }
             }

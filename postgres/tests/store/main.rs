@@ -35,6 +35,7 @@ mod lists;
 mod lookup;
 mod managed;
 mod monitor;
+mod pool_capacity;
 mod pooler;
 mod purge;
 mod queue;

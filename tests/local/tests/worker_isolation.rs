@@ -355,3 +355,28 @@ async fn jobs_left_under_an_old_queue_name_are_logged_once() {
         );
     }
 }
+
+#[tokio::test]
+async fn message_that_waited_for_isolation_does_not_start_in_a_pause() {
+    let _serial = SERIAL.lock().await;
+    for lanes in [Lanes::Partition, Lanes::None] {
+        let (rig, journal, gates) = (controlled::Rig::default(), Journal::default(), Gates::default());
+        let (store, switch) = (store(&rig.clock), einmal::worker::PauseSwitch::default());
+        interrupt(&store, &rig.clock, "poison", 2).await;
+        gates.close("neighbour");
+        let builder = rig.builder(lanes).pause_switch(switch.clone());
+        let mut running = run(builder.build(store.clone(), gated_handler(&journal, &gates)).unwrap());
+        running.source.push(delivery_from(0, 0, "neighbour"));
+        journal.wait_len(1).await;
+        let poison = running.source.push(delivery_from(1, 0, "poison"));
+        run_until_idle().await;
+        switch.pause();
+        gates.open("neighbour");
+        rig.wait(SECOND).await;
+        assert_eq!(journal.count("run poison"), 0, "{lanes:?}");
+        switch.resume();
+        rig.settle(&running, &[poison]).await;
+        assert_eq!(journal.count("run poison"), 1, "{lanes:?}");
+        assert_eq!(counters(&store, "poison").await, Counters { failures: 0, interruptions: 2, crashes: 0 });
+    }
+}

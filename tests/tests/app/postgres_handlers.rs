@@ -13,6 +13,7 @@ use einmal_services::{Service, address_or_skip};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor, PgPool, PgTransaction};
 
+use crate::common::{Collect, Running, jobs_with, until};
 use crate::handler_common::dead_letter;
 
 const DEADLOCK: &str = "DO $$ BEGIN RAISE EXCEPTION 'deadlock detected' USING ERRCODE = '40P01'; END $$";
@@ -198,4 +199,32 @@ async fn harness_passes_twice_on_one_database() {
         }
     }
     database.remove().await;
+}
+
+#[tokio::test]
+async fn handlers_of_a_service_can_also_query_their_pool_and_a_pool_of_one_works() {
+    async fn query(
+        State(pool): State<PgPool>,
+        sender: Sender,
+        _: &mut PgTransaction<'static>,
+    ) -> anyhow::Result<()> {
+        if pool.options().get_max_connections() > 1 {
+            pool.execute("SELECT 1").await?;
+        }
+        sender.send(Message::to("out"))?;
+        Ok(())
+    }
+    for size in [1, 2, 10] {
+        let Some(database) = Database::new("handlers_of_a_service_can_also_query").await else { return };
+        let options = PgPoolOptions::new().max_connections(size).acquire_timeout(2 * crate::common::TIMEOUT);
+        let pool = options.connect_lazy_with((*database.pool.connect_options()).clone());
+        let inbox = Inbox::new(database.store.clone(), pool.clone()).await.unwrap();
+        let (ids, sent) = (Vec::from_iter((0..70).map(|id| id.to_string())), Collect::default());
+        let jobs = jobs_with(&inbox, &Vec::from_iter(ids.iter().map(String::as_str))).await;
+        let service = einmal_app::Service::builder(inbox).consume(jobs, handler(query).with_state(pool));
+        let running = Running::start(service.destination("out", sent.clone()));
+        until("all jobs", || sent.messages().len() == ids.len()).await;
+        running.stop().await.unwrap();
+        database.remove().await;
+    }
 }

@@ -4,6 +4,7 @@
 //! runs. Whatever is dropped unspent is refunded to the rate limit and the circuit breaker.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::Control;
@@ -30,6 +31,9 @@ pub(crate) struct Admission {
     grant: Grant,
     /// The number of messages that are refunded on drop.
     unspent: usize,
+    /// The size of a batch until its first run, which pays for all of its messages. If the rate limit held back the
+    /// later runs, a bisection would never end.
+    unstarted_batch: Option<Arc<AtomicUsize>>,
 }
 
 impl Admission {
@@ -63,7 +67,7 @@ impl Admission {
                 Box::pin(control.wait_for_turn(&flow.pause)).await
             }
         };
-        Self { control: Some(Arc::clone(control)), grant, unspent: 1 }
+        Self { control: Some(Arc::clone(control)), grant, unspent: 1, unstarted_batch: None }
     }
 
     /// While the breaker limits the worker, lets only one suspect lane queue up for admission, so that a new message
@@ -91,6 +95,7 @@ impl Admission {
         let (now, mut state) = (control.clock.monotonic(), control.state());
         if !state.is_open() {
             self.unspent += state.take(max - 1, is_batch, now).unwrap_or(0);
+            self.unstarted_batch = (is_batch && state.limiter.is_some()).then(Arc::default);
         }
         self.unspent
     }
@@ -103,6 +108,7 @@ impl Admission {
         }
         for lease in claims.iter_mut().filter(|claimed| awaits_run(claimed)).flatten() {
             lease.admission = self.split(1);
+            self.unstarted_batch.iter().for_each(|size| _ = size.fetch_add(1, Ordering::Relaxed));
         }
         drop(self.split(self.unspent));
     }
@@ -110,7 +116,24 @@ impl Admission {
     fn split(&mut self, count: usize) -> Self {
         let unspent = count.min(self.unspent);
         self.unspent -= unspent;
-        Self { control: self.control.clone(), grant: self.grant, unspent }
+        Self {
+            control: self.control.clone(),
+            grant: self.grant,
+            unspent,
+            unstarted_batch: self.unstarted_batch.clone(),
+        }
+    }
+
+    /// Returns after which delay the rate limit lets this message or its batch start, or `None` to hold it back.
+    pub(in crate::flow) fn schedule_start(&self) -> Option<Duration> {
+        let count = self.unstarted_batch.as_ref().map_or(self.unspent, |size| size.load(Ordering::Relaxed));
+        let Some(control) = self.control.as_ref().filter(|_| count > 0) else { return Some(Duration::ZERO) };
+        let delay = match &mut control.state().limiter {
+            Some(limiter) => limiter.schedule_start(count, control.clock.monotonic())?,
+            None => Duration::ZERO,
+        };
+        self.unstarted_batch.iter().for_each(|size| size.store(0, Ordering::Relaxed));
+        Some(delay)
     }
 
     /// Records that the message has reached its handler.
@@ -119,9 +142,9 @@ impl Admission {
     }
 
     /// Returns whether the worker was paused or its breaker has opened since, so that no further message may start.
-    pub(crate) fn is_revoked(&self, flow: &Flow) -> bool {
+    pub(in crate::flow) fn is_revoked(&self, flow: &Flow) -> bool {
         flow.pause.is_paused()
-            || (!self.is_probe() && self.control.as_deref().is_some_and(Control::is_breaker_open))
+            || (!self.is_probe() && flow.control.as_deref().is_some_and(Control::is_breaker_open))
     }
 }
 

@@ -59,7 +59,7 @@ impl Flag {
 }
 
 impl PauseSwitch {
-    /// Stops new handlers from starting. A message that is being claimed at this moment may still run.
+    /// Stops new handlers from starting.
     pub fn pause(&self) {
         self.0.set(true);
     }

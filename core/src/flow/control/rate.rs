@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use crate::error::{InvalidSetting, within};
 
+/// How long a claimed message may wait for the rate limit. This absorbs the varying duration of claims.
+const MAX_START_DELAY: Duration = Duration::from_millis(100);
+
 /// The maximum rate at which [one worker](crate::worker::WorkerBuilder::rate_limit) passes messages to its handler.
 ///
 /// Retries count against the limit, and duplicates don't. A batch counts as its size: it starts as a whole, and the
@@ -63,17 +66,24 @@ pub(super) struct Limiter {
     tolerance: Duration,
     /// The time at which the messages so far would have ended, had they been evenly spaced.
     paid_until: Duration,
+    /// The same for the messages that have started. Admitted messages can pile up, for example behind a full pool.
+    started_until: Duration,
 }
 
 impl Limiter {
     pub(super) fn new(limit: RateLimit) -> Self {
         let interval = limit.period / limit.messages.max(1);
-        Self { interval, tolerance: interval.saturating_mul(limit.burst), paid_until: Duration::ZERO }
+        Self {
+            interval,
+            tolerance: interval.saturating_mul(limit.burst),
+            paid_until: Duration::ZERO,
+            started_until: Duration::ZERO,
+        }
     }
 
     /// Returns how many messages may start now, or else how long to wait for one.
     pub(super) fn available(&self, now: Duration) -> Result<usize, Duration> {
-        let debt = self.paid_until.saturating_sub(now);
+        let debt = self.due().saturating_sub(now);
         match self.tolerance.saturating_sub(debt).as_nanos() / self.interval.as_nanos().max(1) {
             0 => Err((debt + self.interval).saturating_sub(self.tolerance)),
             count => Ok(usize::try_from(count).unwrap_or(usize::MAX)),
@@ -81,7 +91,21 @@ impl Limiter {
     }
 
     pub(super) fn take(&mut self, count: usize, now: Duration) {
-        self.paid_until = self.paid_until.max(now).saturating_add(self.cost(count));
+        self.paid_until = self.due().max(now).saturating_add(self.cost(count));
+    }
+
+    /// Reserves the start of `count` messages and returns its delay, or `None` if that would be too long.
+    pub(super) fn schedule_start(&mut self, count: usize, now: Duration) -> Option<Duration> {
+        let delay = (self.started_until.saturating_sub(now) + self.interval).saturating_sub(self.tolerance);
+        (delay <= MAX_START_DELAY).then(|| {
+            self.started_until = self.started_until.max(now).saturating_add(self.cost(count));
+            delay
+        })
+    }
+
+    /// Returns `paid_until`, raised so that no message is admitted whose start would be held back.
+    fn due(&self) -> Duration {
+        self.paid_until.max(self.started_until.saturating_sub(MAX_START_DELAY))
     }
 
     pub(super) fn refund(&mut self, count: usize) {

@@ -67,7 +67,7 @@ impl Driver for Diesel {
 
         let manager = AsyncDieselConnectionManager::<diesel_async::AsyncPgConnection>::new(address);
         let pool = Pool::builder(manager).max_size(POOL_SIZE).build().unwrap();
-        let pool = einmal_postgres::DieselPool::new(pool, async |pool| pool.get().await);
+        let pool = einmal_postgres::DieselPool::new(pool, async |pool| pool.get().await).max_size(POOL_SIZE);
         einmal_postgres::Inbox::new(store, pool).await.unwrap()
     }
 }

@@ -42,7 +42,6 @@ pub(crate) struct History {
     /// The outbox ID under which each message was delivered.
     delivered: BTreeMap<usize, String>,
     last_outbox_progress: Duration,
-    pub(crate) has_isolated_run: bool,
 }
 
 struct FinishedRun {
@@ -101,14 +100,12 @@ pub(crate) fn on_claim(world: &World, process: Option<&Process>, claim: &Claim) 
     world.log(format_args!("{by} claims m{id}: {:?}, {:?}", claim.stage, claim.counters));
     process.iter().for_each(|process| control::check_not_paused(world, process, "claims a message"));
     let mut history = world.history.lock().unwrap();
-    history.has_isolated_run |= claim.alone;
     history.claims.push((id, process.map(|process| process.number)));
 }
 
 /// Checks that `id` may run now. `batch` lists the messages that the same batch has already finished.
 pub(crate) fn on_handler_start(world: &World, process: &Process, id: usize, batch: &[usize]) {
     world.log(format_args!("{process} runs m{id}"));
-    control::on_handler_start(world, process);
     if world.scenario.inbox.is_some() {
         return;
     }

@@ -1,27 +1,32 @@
 //! Flow control in the simulation: its settings, the pauses, and the rules that apply to them.
 //!
-//! - A paused worker claims no new message, and starts no single handler.
+//! - A paused worker claims no new message, and starts no handler.
 //! - A worker starts single handlers no faster than its rate limit allows.
+//! - A worker runs no more transactional handlers than its part of the connection pool allows.
 //! - A good message closes an open circuit breaker.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::Scope;
 use einmal::operator::{Actor, Operator};
-use einmal::worker::{CircuitBreaker, Lanes, RateLimit, WorkerBuilder};
+use einmal::worker::{CircuitBreaker, RateLimit, WorkerBuilder};
+use einmal::{Context, Scope};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::time::sleep;
 
-use crate::broker::{self, Behaviour, PARTITIONS, Revocation};
+use crate::broker::{self, Behaviour, Revocation};
+use crate::database::Client;
+use crate::inbox::Style;
 use crate::process::{App, Process, SCOPE};
 use crate::world::{SECOND, World};
 use crate::{RECOVERY_LIMIT, checks};
 
-/// A message that is admitted reaches its handler within this time, unless its claim fails.
+/// A message that is admitted is claimed within this time, unless its claim fails.
 const CLAIM_TIME: Duration = Duration::from_millis(500);
+/// A shared transaction starts its last handler within this time, including the savepoint.
+const SHARED_TX_TIME: Duration = Duration::from_millis(120);
 const RATE_WINDOW: Duration = Duration::from_secs(3);
 
 /// The flow control that the seed chooses.
@@ -32,6 +37,8 @@ pub(crate) struct Controls {
     /// The messages per second, and the burst.
     rate: Option<(u32, u32)>,
     pub(crate) offloads: bool,
+    /// The size of an inbox's pool, and how much of it the worker may use.
+    pool: (usize, usize),
 }
 
 impl Controls {
@@ -42,7 +49,13 @@ impl Controls {
             max_open: *[None, Some(20 * SECOND), Some(300 * SECOND)].choose(random).unwrap(),
             rate: *[None, None, None, Some((2, 1)), Some((5, 8))].choose(random).unwrap(),
             offloads: *[false, true].choose(random).unwrap(),
+            pool: *[(1, 1), (2, 2), (5, 3), (100, 100)].choose(random).unwrap(),
         }
+    }
+
+    pub(crate) fn limit_pool(self, client: Client) -> Client {
+        let (size, usable) = self.pool;
+        client.with_pool(size, usable < size)
     }
 
     pub(crate) fn apply(self, builder: WorkerBuilder<App>) -> WorkerBuilder<App> {
@@ -124,31 +137,30 @@ pub(crate) fn check_not_paused(world: &World, process: &Process, action: &str) {
     }
 }
 
-/// Checks the pause and the rate limit. They are not applied again to a claimed message that is repeated after a
-/// conflict or in a smaller batch, or that waits for an isolated run.
-pub(crate) fn on_handler_start(world: &World, process: &Process) {
-    let (scenario, now) = (world.scenario, world.now());
-    if scenario.inbox.is_some()
-        || scenario.has_batch_handler
-        || world.history.lock().unwrap().has_isolated_run
+/// Checks the pause, the pool and the rate limit when a handler is called. `first` is its first message.
+pub(crate) fn on_handler_start(world: &World, process: &Process, first: &Context) {
+    let (scenario, now, mut state) = (world.scenario, world.now(), process.state());
+    let is_shared = scenario.inbox.is_some_and(|inbox| inbox.style == Style::Shared);
+    let grace = if is_shared { SHARED_TX_TIME } else { Duration::ZERO };
+    let mut violations = Vec::new();
+    if state.paused_at.is_some_and(|since| now > since + grace) {
+        violations.push("starts a handler while it is paused".to_owned());
+    }
+    if scenario.inbox.is_some() && state.running_handlers > scenario.controls.pool.1 {
+        violations.push(format!("holds {} connections", state.running_handlers));
+    }
+    if let Some((rate, burst)) = scenario.controls.rate.filter(|_| !is_shared && !scenario.has_batch_handler)
     {
-        return;
+        // A run that is repeated after a conflict is the same attempt.
+        let attempt = format!("{} {}", first.key(), first.attempt());
+        if scenario.inbox.is_none() || state.recent_starts.iter().all(|(_, other)| *other != attempt) {
+            state.recent_starts.push((now, attempt));
+        }
+        let max = (RATE_WINDOW * rate).as_secs() as usize + burst as usize;
+        if state.recent_starts.iter().filter(|(at, _)| now < *at + RATE_WINDOW).count() > max {
+            violations.push(format!("starts more than {max} handlers in {RATE_WINDOW:?}"));
+        }
     }
-    check_not_paused(world, process, "starts a handler");
-    let Some((rate, burst)) = scenario.controls.rate.filter(|_| !may_claim_slowly(world, process)) else {
-        return;
-    };
-    let mut state = process.state();
-    state.recent_starts.retain(|at| now < *at + RATE_WINDOW);
-    state.recent_starts.push(now);
-    // Each lane can hold a burst that was admitted before the window.
-    let lanes = match scenario.lanes {
-        Lanes::None => 0,
-        Lanes::Partition => PARTITIONS,
-        Lanes::Key => 2 * PARTITIONS,
-    };
-    let max = ((RATE_WINDOW + CLAIM_TIME) * rate).as_secs() as usize + burst as usize * (1 + lanes);
-    if state.recent_starts.len() > max {
-        world.violation(format!("{process} starts more than {max} handlers in {RATE_WINDOW:?}"));
-    }
+    drop(state);
+    violations.iter().for_each(|violation| world.violation(format!("{process} {violation}")));
 }

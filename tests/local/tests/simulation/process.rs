@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::broker::{self, Behaviour, DeliverySender};
 use crate::checks::{self, parse_id};
+use crate::control;
 use crate::database::Client;
 use crate::inbox::{self, Style};
 use crate::store::Connection;
@@ -49,8 +50,8 @@ pub(crate) struct ProcessState {
     pub(crate) last_progress: Duration,
     pub(crate) last_lossy_at: Option<Duration>,
     pub(crate) paused_at: Option<Duration>,
-    /// When the current worker started its latest handlers.
-    pub(crate) recent_starts: Vec<Duration>,
+    /// When the current worker started its latest handlers, and for which key and attempt.
+    pub(crate) recent_starts: Vec<(Duration, String)>,
     /// This and the next two fields count the active faults of each kind on the process's connection to the store.
     pub(crate) store_down: u32,
     pub(crate) writes_down: u32,
@@ -109,7 +110,8 @@ pub(crate) fn start(world: &Arc<World>, slot: usize) {
         }
     });
     let network = Arc::new(App { world: Arc::clone(world), process: Arc::clone(&process) });
-    process.state().inbox = world.scenario.inbox.map(|_| world.database.connect(network));
+    process.state().inbox =
+        world.scenario.inbox.map(|_| world.scenario.controls.limit_pool(world.database.connect(network)));
     world.log(format_args!("{process} starts"));
     world.processes().insert(slot, Arc::clone(&process));
     process.start_components(world);
@@ -279,6 +281,7 @@ impl App {
     pub(crate) async fn handle_batch(self, batch: Vec<Context>) -> Result<einmal::Answers, Failure> {
         let Self { world, process } = &self;
         process.state().running_handlers += 1;
+        control::on_handler_start(world, process, &batch[0]);
         let (_run, mut results, mut finished) = (HandlerRun(&self), Vec::new(), Vec::new());
         for context in &batch {
             let id = self.message_id(context);

@@ -3,6 +3,7 @@
 mod deferred;
 mod fixture;
 mod refused_commits;
+mod start;
 
 use einmal::worker::Lanes;
 use einmal::{Delivery, Idempotent, InboxMode, OnUnknown, Position, Recovered};

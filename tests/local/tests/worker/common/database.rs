@@ -17,6 +17,7 @@ use einmal::store::queue::{Entry, QueueChanges, QueueStore};
 use einmal::store::single_write::{
     Begin, Finish, Finished, Found, Lookup, LookupResponse, Marker, NewKey, SingleWriteStore,
 };
+use einmal::store::tx_capacity::{PoolSize, TxCapacity};
 use einmal::store::{Groups, LocalState};
 use einmal::{
     Capabilities, Clock, DedupKey, DedupStore, MemoryStore, Purged, Stats, StoreError, StoreErrorKind,
@@ -82,7 +83,7 @@ impl Database {
 
     /// Returns the store of one process.
     pub(crate) fn connect(self: &Arc<Self>, network: Arc<dyn Network>) -> Client {
-        Client { database: Arc::clone(self), network, local: LocalState::default() }
+        Client { database: Arc::clone(self), network, local: LocalState::default(), capacity: None }
     }
 
     /// Crashes and restarts the server.
@@ -195,9 +196,19 @@ pub(crate) struct Client {
     database: Arc<Database>,
     network: Arc<dyn Network>,
     local: LocalState,
+    capacity: Option<TxCapacity>,
 }
 
 impl Client {
+    /// Takes the transactions from a user's pool of this size.
+    pub(crate) fn with_pool(self, size: usize, reserves: bool) -> Self {
+        if reserves {
+            self.local.reserve_connections();
+        }
+        let capacity = TxCapacity::new(PoolSize::Shared(size), Duration::from_secs(10), self.local.clone());
+        Self { capacity: Some(capacity), ..self }
+    }
+
     async fn call<T>(&self, call: String, apply: impl FnOnce(&mut Tables, Timestamp) -> T) -> Result<T> {
         self.network.request(&call).await?;
         let response = apply(&mut self.database.tables(), self.database.clock.wall());
@@ -307,6 +318,10 @@ impl TransactionalStore for Client {
 
     async fn begin(&self, claim: &Claim) -> Result<Tx> {
         self.call(describe("begin", [&claim.key]), |tables, _| self.tx(tables.open(HashMap::new()))).await
+    }
+
+    fn tx_capacity(&self) -> Option<&TxCapacity> {
+        self.capacity.as_ref()
     }
 
     fn single_write(&self) -> Option<&dyn SingleWriteStore<Tx = Tx>> {

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use tracing::field::{Field, Visit};
-use tracing::span::{Attributes, Id};
+use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, SubscriberExt};
@@ -18,6 +18,8 @@ pub type Fields = BTreeMap<String, String>;
 pub struct TraceCapture {
     pub events: Arc<Mutex<Vec<Fields>>>,
     pub spans: Arc<Mutex<Vec<(&'static str, Fields)>>>,
+    /// The fields that were recorded in an attempt's span after its creation.
+    pub recorded: Arc<Mutex<Fields>>,
     /// Events and spans that are less severe than this level are filtered out.
     min_level: Arc<Mutex<Option<Level>>>,
 }
@@ -61,6 +63,13 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for Ca
         context.span(id).unwrap().extensions_mut().insert(fields);
     }
 
+    fn on_record(&self, id: &Id, values: &Record<'_>, context: Context<'_, S>) {
+        if context.span(id).unwrap().name() != "einmal.attempt" {
+            return;
+        }
+        CAPTURE.with(|capture| values.record(&mut Visitor(&mut capture.recorded.lock().unwrap())));
+    }
+
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let mut fields = Fields::new();
         for span in context.event_scope(event).into_iter().flatten() {
@@ -87,6 +96,7 @@ impl TraceCapture {
         });
         CAPTURE.with(|capture| {
             capture.events.lock().unwrap().clear();
+            capture.recorded.lock().unwrap().clear();
             capture.spans.lock().unwrap().clear();
             *capture.min_level.lock().unwrap() = Some(min_level);
             capture.clone()

@@ -9,6 +9,7 @@ use einmal::{InboxMode, Policy};
 
 use super::fixture::{Probe, Server, Style, variants};
 use crate::common::controlled::*;
+use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
 
 const MODES: [InboxMode; 3] = [InboxMode::ClaimFirst, InboxMode::SingleWrite, InboxMode::DeferredFsync];
@@ -68,5 +69,19 @@ async fn history_counts_each_failed_attempt_once_if_commits_are_refused() {
             let failed: u64 = points.iter().map(|point| point.failed_attempts).sum();
             assert_eq!(failed, 5 + 1 + 5, "{mode:?} {variant:?}");
         }
+    }
+}
+
+#[tokio::test]
+async fn refused_commit_marks_the_span_of_its_attempt() {
+    for mode in MODES {
+        let (server, capture) = (Server::new(mode), TraceCapture::start());
+        let settings = server.settings().on_span(|_, _| ());
+        let (mut process, probe) = server.start_with(Style::Single, Lanes::Partition, settings);
+        process.consume("a").await;
+        assert_eq!(capture.recorded.lock().unwrap().get("error.type"), None);
+        probe.refuses_commits.store(true, Ordering::Relaxed);
+        process.push("b").await;
+        assert_eq!(capture.recorded.lock().unwrap()["error.type"], "commit_refused");
     }
 }

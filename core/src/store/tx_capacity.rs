@@ -1,0 +1,233 @@
+//! [`TxCapacity`] shares the connections of one pool among everything that runs handlers in this process.
+//!
+//! A handler takes a [`TxSlot`] before it asks the pool for a connection. It therefore waits here, where waiting is
+//! no error and flow control can still hold it back, and not in the pool.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use super::LocalState;
+use crate::clock::{Clock, SystemClock, timeout};
+use crate::error::{StoreError, StoreErrorKind};
+
+/// Limits the open transactions of one pool. A free slot goes to the waiting consumer that holds the fewest.
+#[derive(Clone, Debug)]
+pub struct TxCapacity(Arc<Inner>);
+
+/// The size of a pool, and who else uses it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PoolSize {
+    /// Only handlers use the pool.
+    Dedicated(usize),
+    /// The user's program also uses the pool.
+    Shared(usize),
+    /// The pool does not reveal its size.
+    Unknown,
+}
+
+#[derive(Debug)]
+struct Inner {
+    size: PoolSize,
+    max_request_wait: Duration,
+    local: LocalState,
+    /// All HTTP routes count as one consumer.
+    routes: TxShare,
+    unknown_size_warning: Once,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    in_use: usize,
+    /// In the order of their tickets, which number the requests for slots.
+    waiters: VecDeque<Waiter>,
+    last_ticket: u64,
+    highest_granted: u64,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    ticket: u64,
+    share: TxShare,
+    waker: Option<Waker>,
+}
+
+/// The number of slots that one consumer holds.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TxShare(Arc<AtomicUsize>);
+
+impl TxShare {
+    fn held(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl State {
+    fn grant(&mut self, ticket: u64, share: &TxShare) {
+        share.0.fetch_add(1, Ordering::Relaxed);
+        self.in_use += 1;
+        self.highest_granted = self.highest_granted.max(ticket);
+    }
+
+    fn waiter_index(&self, ticket: u64) -> Option<usize> {
+        self.waiters.binary_search_by_key(&ticket, |waiter| waiter.ticket).ok()
+    }
+}
+
+impl TxCapacity {
+    /// Creates the capacity of a pool for the store that has `local`. A worker waits for as long as it takes, and a
+    /// request for at most `max_request_wait`.
+    #[must_use]
+    pub fn new(size: PoolSize, max_request_wait: Duration, local: LocalState) -> Self {
+        let (routes, state) = Default::default();
+        Self(Arc::new(Inner {
+            size,
+            max_request_wait,
+            local,
+            routes,
+            unknown_size_warning: Once::new(),
+            state,
+        }))
+    }
+
+    /// Waits for the slot of an HTTP route's transaction.
+    ///
+    /// # Errors
+    /// Fails if none became free in time.
+    pub async fn acquire_for_route(&self) -> Result<TxSlot, StoreError> {
+        let mut slot = self.request(&self.0.routes);
+        slot.granted_in_time(&SystemClock).await.map(|()| slot)
+    }
+
+    /// Returns the newest ticket if any handler is waiting for a slot.
+    #[must_use]
+    pub fn waiting_ticket(&self) -> Option<u64> {
+        let state = self.state();
+        (!state.waiters.is_empty()).then_some(state.last_ticket)
+    }
+
+    /// Returns whether every slot so far was requested no later than `ticket`.
+    #[must_use]
+    pub fn has_granted_only_up_to(&self, ticket: u64) -> bool {
+        self.state().highest_granted <= ticket
+    }
+
+    /// Takes a slot, or joins the queue for one.
+    pub(crate) fn request(&self, share: &TxShare) -> TxSlot {
+        if self.0.size == PoolSize::Unknown && self.0.local.reserves_connections() {
+            self.0.unknown_size_warning.call_once(|| {
+                tracing::warn!(
+                    "handlers can take every connection of the pool, because its size is unknown: call \
+                     `DieselPool::max_size`, or implement `TxPool::max_connections`"
+                );
+            });
+        }
+        let mut state = self.state();
+        state.last_ticket += 1;
+        let (ticket, is_granted) = (state.last_ticket, state.in_use < self.limit_for(share));
+        match is_granted {
+            true => state.grant(ticket, share),
+            false => state.waiters.push_back(Waiter { ticket, share: share.clone(), waker: None }),
+        }
+        TxSlot { capacity: self.clone(), share: share.clone(), ticket, is_granted }
+    }
+
+    /// Returns the number of slots in use at which this consumer must wait.
+    fn limit_for(&self, share: &TxShare) -> usize {
+        let reserves = self.0.local.reserves_connections();
+        let limit = match self.0.size {
+            PoolSize::Shared(size) if reserves => size - size.div_ceil(5),
+            PoolSize::Shared(size) | PoolSize::Dedicated(size) => size,
+            PoolSize::Unknown => usize::MAX,
+        };
+        // The last slot is for a consumer that has none, which would otherwise wait for another's slow handlers.
+        limit.max(1) - usize::from(reserves && limit > 2 && share.held() > 0)
+    }
+
+    /// Grants a slot to the next waiter, if it may have one.
+    fn grant_next(&self, state: &mut State) -> Option<Waiter> {
+        let (index, next) = state.waiters.iter().enumerate().min_by_key(|(_, waiter)| waiter.share.held())?;
+        (state.in_use < self.limit_for(&next.share)).then_some(())?;
+        state.waiters.remove(index).inspect(|next| state.grant(next.ticket, &next.share))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The permission to hold one connection, or a position in the queue for it. Dropping it gives up either.
+#[derive(Debug)]
+pub struct TxSlot {
+    capacity: TxCapacity,
+    share: TxShare,
+    ticket: u64,
+    is_granted: bool,
+}
+
+impl TxSlot {
+    pub(crate) const fn is_granted(&self) -> bool {
+        self.is_granted
+    }
+
+    pub(crate) async fn granted(&mut self) {
+        poll_fn(|context| {
+            if !self.is_granted {
+                let mut state = self.capacity.state();
+                if let Some(waiter) =
+                    state.waiter_index(self.ticket).and_then(|index| state.waiters.get_mut(index))
+                {
+                    waiter.waker = Some(context.waker().clone());
+                    return Poll::Pending;
+                }
+            }
+            Poll::Ready(())
+        })
+        .await;
+        self.is_granted = true;
+    }
+
+    /// Waits on behalf of a request, whose client needs a response eventually.
+    pub(crate) async fn granted_in_time(&mut self, clock: &dyn Clock) -> Result<(), StoreError> {
+        let limit = self.capacity.0.max_request_wait;
+        timeout(clock, limit, self.granted()).await.ok_or_else(|| {
+            let problem = format!(
+                "no connection became free within {limit:?}, because other handlers hold them: enlarge the pool \
+                 (`max_connections` or `tx_connections`), or check why their transactions are slow"
+            );
+            StoreError::new(StoreErrorKind::Unavailable, problem).without_advice()
+        })
+    }
+
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.capacity.waiting_ticket().is_some()
+    }
+
+    /// Returns whether handlers may hold every connection of a pool that they can also use directly.
+    pub(crate) fn may_exhaust_pool(&self) -> bool {
+        match self.capacity.0.size {
+            PoolSize::Dedicated(_) => false,
+            PoolSize::Shared(size) => self.capacity.state().in_use >= size,
+            PoolSize::Unknown => true,
+        }
+    }
+}
+
+impl Drop for TxSlot {
+    fn drop(&mut self) {
+        let mut state = self.capacity.state();
+        if let Some(index) = state.waiter_index(self.ticket) {
+            state.waiters.remove(index);
+            return;
+        }
+        self.share.0.fetch_sub(1, Ordering::Relaxed);
+        state.in_use -= 1;
+        let next = self.capacity.grant_next(&mut state);
+        drop(state);
+        next.and_then(|next| next.waker).into_iter().for_each(Waker::wake);
+    }
+}

@@ -1,0 +1,156 @@
+//! Tests that flow control applies when a handler really starts, and how consumers share a connection pool.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use einmal::worker::{CircuitBreaker, Lanes, PauseSwitch, RateLimit, WorkerBuilder};
+use einmal::{InboxMode, Policy};
+
+use super::fixture::{Probe, Server, Style, variants};
+use crate::common::controlled::*;
+use crate::common::database::Client;
+use crate::common::*;
+
+struct Pool {
+    rig: Rig,
+    store: Client,
+    probe: Probe,
+    pause: PauseSwitch,
+}
+
+impl Pool {
+    fn new(size: usize, reserves: bool) -> Self {
+        let (server, mut rig) = (Server::new(InboxMode::SingleWrite), Rig::default());
+        rig.clock = server.clock.clone();
+        let (store, probe) = server.connect();
+        Self { rig, store: store.with_pool(size, reserves), probe, pause: PauseSwitch::default() }
+    }
+
+    fn builder(&self, lanes: Lanes) -> WorkerBuilder<Rig> {
+        self.rig.builder(lanes).inbox_mode(InboxMode::SingleWrite).pause_switch(self.pause.clone())
+    }
+
+    fn start(&self, builder: WorkerBuilder<Rig>) -> RunningWorker {
+        run(builder.build_in_tx(self.store.clone(), self.probe.clone()).unwrap())
+    }
+
+    fn start_variant(&self, (style, lanes): (Style, Lanes)) -> RunningWorker {
+        let policy = Policy::builder().time_limit(2 * SECOND).batch(32, Duration::ZERO);
+        let policy = policy.shared_tx(if style == Style::Shared { 32 } else { 1 }).build().unwrap();
+        let builder = self.builder(lanes).policy(policy).stalled_after(5 * SECOND);
+        match style {
+            Style::Batch => run(builder.build_batch_in_tx(self.store.clone(), self.probe.clone()).unwrap()),
+            _ => self.start(builder),
+        }
+    }
+
+    /// Starts another consumer, with `count` messages whose handlers wait at their gates.
+    async fn occupy(&self, prefix: &str, count: i32) -> RunningWorker {
+        let mut running = self.start(self.rig.builder(Lanes::None));
+        (0..count).for_each(|number| self.probe.gates.close(&format!("{prefix}{number}")));
+        push_many(&mut running, prefix, count, 1);
+        run_until_idle().await;
+        running
+    }
+
+    async fn open(&self, gate: &str) {
+        self.probe.gates.open(gate);
+        run_until_idle().await;
+    }
+
+    fn runs(&self, prefix: &str) -> Vec<String> {
+        self.probe.runs.lines().into_iter().filter(|id| id.starts_with(prefix)).collect()
+    }
+}
+
+#[tokio::test]
+async fn message_that_waits_for_a_connection_stays_ready_and_does_not_start_in_a_pause() {
+    for variant in variants() {
+        let pool = Pool::new(1, true);
+        let (_busy, mut running) = (pool.occupy("busy", 1).await, pool.start_variant(variant));
+        let handles = push_many(&mut running, "m", 6, 2);
+        pool.rig.wait(40 * SECOND).await;
+        assert_degraded(&running, &["connection pool"]);
+        pool.pause.pause();
+        pool.open("busy0").await;
+        assert_eq!(pool.runs("m"), [""; 0], "{variant:?}");
+        pool.pause.resume();
+        pool.rig.settle(&running, &handles).await;
+        assert_eq!((pool.runs("m").len(), running.worker.summary().ran_ok), (6, 6), "{variant:?}");
+    }
+}
+
+#[tokio::test]
+async fn pause_holds_a_message_after_a_conflict_a_bisection_or_a_slow_begin() {
+    for variant in variants() {
+        for (id, gate) in [("conflict", "conflict0"), ("panic", "panic0"), ("m", "insert m0")] {
+            let pool = Pool::new(10, false);
+            let mut running = pool.start_variant(variant);
+            pool.probe.gates.close(gate);
+            let count = if id == "panic" { 4 } else { 1 };
+            let handles = push_many(&mut running, id, count, 1);
+            run_until_idle().await;
+            pool.pause.pause();
+            let before = pool.runs("");
+            pool.open(gate).await;
+            pool.rig.wait(SECOND).await;
+            assert_eq!(pool.runs(""), before, "{variant:?} {gate}");
+            pool.pause.resume();
+            pool.rig.settle(&running, &handles).await;
+            assert_eq!(running.worker.summary().ran_ok, handles.len() as u64, "{variant:?} {gate}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn messages_that_waited_for_a_connection_start_at_the_rate_limit() {
+    for lanes in ALL_LANES {
+        let pool = Pool::new(1, false);
+        let _busy = pool.occupy("busy", 1).await;
+        let mut running = pool.start(pool.builder(lanes).rate_limit(RateLimit::per_second(2)));
+        let handles = push_many(&mut running, "m", 10, 10);
+        pool.rig.wait(6 * SECOND).await;
+        pool.open("busy0").await;
+        assert_eq!(pool.runs("m").len(), 1, "{lanes:?}");
+        assert_eq!(pool.rig.settle(&running, &handles).await.as_secs(), 4, "{lanes:?}");
+    }
+}
+
+#[tokio::test]
+async fn open_breaker_holds_the_messages_that_waited_for_a_connection() {
+    let pool = Pool::new(1, false);
+    let _busy = pool.occupy("busy", 1).await;
+    let mut running = pool.start(pool.builder(Lanes::None).circuit_breaker(CircuitBreaker::default()));
+    let handles = push_many(&mut running, "m", 20, 1);
+    run_until_idle().await;
+    pool.probe.refuses_commits.store(true, Ordering::Relaxed);
+    pool.open("busy0").await;
+    assert_eq!(pool.runs("m").len(), 5);
+    pool.probe.refuses_commits.store(false, Ordering::Relaxed);
+    pool.rig.settle(&running, &handles).await;
+}
+
+#[tokio::test]
+async fn shutdown_does_not_wait_for_a_connection() {
+    for variant in variants() {
+        let pool = Pool::new(1, false);
+        let (_busy, mut running) = (pool.occupy("busy", 1).await, pool.start_variant(variant));
+        push_many(&mut running, "m", 6, 2);
+        run_until_idle().await;
+        running.shutdown.cancel();
+        assert_eq!(with_timeout(running.ended()).await.unwrap().unsettled, 6, "{variant:?}");
+    }
+}
+
+#[tokio::test]
+async fn consumers_leave_connections_free_and_share_the_rest_evenly() {
+    let pool = Pool::new(10, true);
+    let (_first, mut quick) = (pool.occupy("a", 20).await, pool.start(pool.builder(Lanes::Partition)));
+    assert_eq!(pool.rig.process(&mut quick, "m", 10, 1).await, Duration::ZERO);
+    let _second = pool.occupy("b", 20).await;
+    assert_eq!((pool.runs("a").len(), pool.runs("b").len()), (7, 1));
+    for id in &pool.runs("a")[..3] {
+        pool.open(id).await;
+    }
+    assert_eq!((pool.runs("a").len(), pool.runs("b").len()), (7, 3));
+}
