@@ -63,10 +63,8 @@ async fn build(Json(id): Json<i64>, out: Sender, tx: &mut Db) -> Result<()> {
 
 async fn paid(Json(checkout): Json<Value>, tx: &mut Db) -> Result<()> {
     let tenant = checkout.pointer("/data/object/client_reference_id").and_then(Value::as_str);
-    query("UPDATE tenants SET credits = credits + 10 WHERE name = $1")
-        .bind(tenant)
-        .execute(&mut **tx)
-        .await?;
+    let top_up = query("UPDATE tenants SET credits = credits + 10 WHERE name = $1").bind(tenant);
+    top_up.execute(&mut **tx).await?;
     Ok(())
 }
 
@@ -79,9 +77,15 @@ async fn pushed(Json(push): Json<Value>, tx: &mut Db) -> Result<()> {
 #[async_trait::async_trait]
 impl webhook::Endpoints for App {
     async fn find(&self, tenant: &str) -> Result<Option<Endpoint>, EndpointsError> {
-        let find = query_as("SELECT webhook_url, webhook_secret FROM tenants WHERE name = $1").bind(tenant);
-        let row: Option<(String, String)> = find.fetch_optional(&self.pool).await?;
+        let find =
+            query_as("SELECT webhook_url, webhook_secret FROM tenants WHERE name = $1 AND NOT is_gone");
+        let row: Option<(String, String)> = find.bind(tenant).fetch_optional(&self.pool).await?;
         Ok(row.map(|(url, secret)| Endpoint::new(url, [secret])).transpose()?)
+    }
+
+    async fn gone(&self, tenant: &str) -> Result<(), EndpointsError> {
+        query("UPDATE tenants SET is_gone = true WHERE name = $1").bind(tenant).execute(&self.pool).await?;
+        Ok(())
     }
 }
 
