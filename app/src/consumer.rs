@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use einmal::worker::{CircuitBreaker, Lanes, Limits, PauseSwitch, RateLimit, WorkerBuilder, WorkerConfig};
 use einmal::{
-    DedupStore, FingerprintPolicy, IdSource, Identify, InboxMode, InvalidSetting, ModeSwitch, Policy, Scope,
+    DedupStore, FingerprintPolicy, IdSource, Identify, InboxMode, InvalidSetting, Mode, ModeSwitch, Policy,
+    Scope, Settings,
 };
 
 use crate::handler::IntoHandler;
+use crate::service::environment::PartKind;
 use crate::service::scopes::ScopeUser;
 use crate::service::wiring::Wiring;
 use crate::source::Source;
@@ -37,9 +39,9 @@ type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
 /// | [order](Self::lanes) | by partition | none | none | FIFO: by group | none |
 /// | [scope](Self::scope) | the group | the queue | `<stream>.<consumer>` | the queue | the queue |
 /// | [message ID](Self::id_at) | [well-known headers](Identify::default) | the same, or `message_id` | the same, or `Nats-Msg-Id` | the same, in attributes | the job's ID |
-/// | [retention](Self::policy) of outcomes | 8 days | 1 day | 8 days | 5 days | 1 day |
 ///
-/// Up to 64 handlers run concurrently, a message gets five attempts, and the
+/// Outcomes are [retained](Self::policy) for eight days. Under `Service::new`, that is five days on SQS, and one day
+/// on RabbitMQ and for jobs. Up to 64 handlers run concurrently, a message gets five attempts, and the
 /// [circuit breaker](Self::circuit_breaker) is on.
 ///
 /// Dead letters are stored in the store, with their payloads, where the admin page and the `einmal` command can
@@ -52,6 +54,9 @@ pub struct Consumer<K: Source> {
     pub(crate) dead_letters: Option<K::Letters>,
     scope: Option<String>,
     id_sources: Vec<IdSource>,
+    /// The first header among `id_sources`.
+    pub(crate) id_header: Option<String>,
+    has_identify: bool,
     drain: Option<Duration>,
     changes: Vec<Change<K>>,
 }
@@ -69,6 +74,8 @@ impl<K: Source> Consumer<K> {
             dead_letters: None,
             scope: None,
             id_sources: Vec::new(),
+            id_header: None,
+            has_identify: false,
             drain: None,
             changes: Vec::new(),
         }
@@ -86,6 +93,7 @@ impl<K: Source> Consumer<K> {
     /// Reads the message ID from the header `name`. See [`id_at`](Self::id_at).
     pub fn id_header(mut self, name: &str) -> Self {
         self.id_sources.push(IdSource::header(name));
+        self.id_header.get_or_insert_with(|| name.to_owned());
         self
     }
 
@@ -93,7 +101,8 @@ impl<K: Source> Consumer<K> {
     ///
     /// `identify` is used as it is, whereas the other ID settings of a consumer are [strict](Identify::strict_json).
     /// A program that moves to `Service` therefore keeps its IDs if it passes its previous value here.
-    pub fn identify(self, identify: Identify) -> Self {
+    pub fn identify(mut self, identify: Identify) -> Self {
+        self.has_identify = true;
         self.configure(|builder| builder.identify(identify))
     }
 
@@ -125,8 +134,9 @@ impl<K: Source> Consumer<K> {
         self.configure(move |builder| builder.limits(limits))
     }
 
-    /// Sets the handler's time limit, attempts, backoff and batch size, and the retention of its outcomes. If the
-    /// policy sets no retention, the [default](Self#defaults) of the source applies.
+    /// Sets the handler's time limit, attempts, backoff and batch size, and the retention of its outcomes. Values
+    /// that the policy does not set keep their [defaults](Self#defaults), or, under `Service::builder`, the values of
+    /// an earlier policy.
     #[doc(alias("retries", "retention", "timeout"))]
     pub fn policy(self, policy: Policy) -> Self {
         self.configure(move |builder| builder.policy(policy))
@@ -197,21 +207,38 @@ impl<K: Source> Consumer<K> {
         self
     }
 
+    /// Adds the settings that apply to a single delivery to those of a test harness.
+    pub(crate) fn apply_to(self, mut settings: Settings) -> Settings {
+        let Self { source, id_sources, changes, .. } = self;
+        let (is_jobs, identify) = (source.job_queue().is_some(), settings.id_sources().clone());
+        if !id_sources.is_empty() {
+            settings = settings.identify(Identify::new(id_sources).strict_json());
+        }
+        let settings = WorkerBuilder::new(source, WorkerConfig::default()).apply_to(settings, |builder| {
+            changes.into_iter().fold(builder, |builder, change| change(builder))
+        });
+        if is_jobs { settings.identify(identify).mode(Mode::Enforce) } else { settings }
+    }
+
     /// Builds the worker, and adds it to the service.
     pub(crate) fn build<S: DedupStore + Clone>(
         self,
         wiring: &mut Wiring<S>,
         handler: impl IntoHandler<S>,
     ) -> anyhow::Result<()> {
-        let Self { source, dead_letters, scope, id_sources, drain, changes } = self;
+        let Self { source, dead_letters, scope, id_sources, has_identify, drain, changes, .. } = self;
         source.check()?;
         let (name, is_jobs, hook) = (source.describe(), source.job_queue().is_some(), source.span_fields());
         if is_jobs && scope.is_some() {
             tracing::warn!("`scope` has no effect on {name}: enqueue through `Jobs::in_scope` instead");
         }
-        if is_jobs && !id_sources.is_empty() {
+        if is_jobs && (has_identify || !id_sources.is_empty()) {
             tracing::warn!(
-                "`id_at` and `id_header` have no effect on {name}, because each job has its own ID"
+                "`id_at`, `id_header` and `identify` have no effect on {name}, because each job has its own ID"
+            );
+        } else if has_identify && !id_sources.is_empty() {
+            tracing::warn!(
+                "`id_at` and `id_header` have no effect on {name}, because `identify` overrides them"
             );
         }
         let scope = scope.filter(|_| !is_jobs);
@@ -224,10 +251,7 @@ impl<K: Source> Consumer<K> {
         }
 
         let config = WorkerConfig { lanes: K::LANES, ..WorkerConfig::default() };
-        let mut builder = wiring
-            .with_defaults(WorkerBuilder::new(source, config))
-            .drain(drain)
-            .inbox_mode(InboxMode::SingleWrite);
+        let mut builder = wiring.with_defaults(WorkerBuilder::new(source, config)).drain(drain);
         if let Some(scope) = scope {
             let scope = Scope::new(&scope)
                 .map_err(|error| InvalidSetting::new("scope", format!("is invalid: {error}")));
@@ -250,9 +274,11 @@ impl<K: Source> Consumer<K> {
             });
         }
         let builder = changes.into_iter().fold(builder, |builder, change| change(builder));
-        let run = handler.into_run(&wiring.store);
-        let user =
-            ScopeUser::consumer(&name, declared_scope, builder.explicit_scope().filter(|_| !is_jobs), &run);
+        let set_scope = builder.explicit_scope().filter(|_| !is_jobs);
+        let overrides =
+            wiring.variables.overrides(set_scope.map_or(&declared_scope, Scope::as_str), PartKind::Consumer);
+        let user = ScopeUser::consumer(&name, declared_scope, set_scope, &handler);
+        let (builder, run) = (builder.with_overrides(overrides), handler.into_run(&wiring.store));
         let worker = builder.build_run(wiring.store.clone(), run).map_err(K::explain)?;
 
         if !is_jobs && !wiring.store.capabilities().shared {
@@ -261,7 +287,7 @@ impl<K: Source> Consumer<K> {
             );
         }
         let (health, run) = K::start(worker, wiring.stop.clone());
-        wiring.scopes.add(user, &health)?;
+        wiring.scopes.add(user, &health, wiring.defaults)?;
         wiring.add_worker(name, health, run);
         Ok(())
     }

@@ -48,8 +48,7 @@ pub struct Router<Routes = NoRoutes, Fallback = NeedsUnknownOrFallback> {
     selector: Selector,
     /// The types of the routes, in the order in which they were added.
     types: Vec<String>,
-    /// `None` leaves messages without a type to the fallback.
-    missing: Option<Unknown>,
+    missing: MissingType,
     routes: Routes,
     fallback: Fallback,
 }
@@ -78,6 +77,15 @@ pub enum Unknown {
     DeadLetter,
 }
 
+/// What a router does with a message that has no type.
+#[derive(Clone, Copy, Debug)]
+enum MissingType {
+    Fallback,
+    /// The choice for unknown types applies, unless the table of defaults says otherwise.
+    LikeUnknown(Unknown),
+    Explicit(Unknown),
+}
+
 /// The start of a list of routes.
 #[derive(Clone, Debug)]
 pub struct NoRoutes;
@@ -104,7 +112,7 @@ impl Router {
         Self {
             selector,
             types: Vec::new(),
-            missing: None,
+            missing: MissingType::Fallback,
             routes: NoRoutes,
             fallback: NeedsUnknownOrFallback,
         }
@@ -155,7 +163,9 @@ impl<Routes> Router<Routes> {
 
     /// Skips, retries or dead-letters all other messages.
     pub fn unknown(mut self, unknown: Unknown) -> Router<Routes, OnUnknown> {
-        self.missing.get_or_insert(unknown);
+        if matches!(self.missing, MissingType::Fallback) {
+            self.missing = MissingType::LikeUnknown(unknown);
+        }
         let fallback =
             OnUnknown { choice: unknown, selector: self.selector.clone(), first_skip: Arc::new(Once::new()) };
         self.fallback(fallback)
@@ -166,10 +176,11 @@ impl<Routes, Fallback> Router<Routes, Fallback> {
     /// Skips, retries or dead-letters the messages that have no type, for example because their producer has renamed
     /// the field. Choose [`Unknown::DeadLetter`] unless you expect such messages, so that you can redrive them.
     ///
-    /// Without this setting, they are treated like messages of an unknown type. A tombstone always is. A skip is
+    /// That is the default under [`Service::builder`](crate::Service::builder), for a router without a fallback.
+    /// Otherwise, they are treated like messages of an unknown type. A tombstone always is. A skip is
     /// logged, and the consumer's health is degraded while nearly all messages have no type.
     pub const fn missing_type(mut self, choice: Unknown) -> Self {
-        self.missing = Some(choice);
+        self.missing = MissingType::Explicit(choice);
         self
     }
 
@@ -199,7 +210,14 @@ impl<Routes, Fallback> Router<Routes, Fallback> {
         let is_missing = route.is_none()
             && message_type.is_none_or(|found| found.is_empty())
             && context.delivery().payload().is_some();
-        match self.missing.filter(|_| is_missing) {
+        let choice = match self.missing {
+            MissingType::Fallback => None,
+            MissingType::LikeUnknown(_) if context.defaults().dead_letters_missing_type => {
+                Some(Unknown::DeadLetter)
+            }
+            MissingType::LikeUnknown(choice) | MissingType::Explicit(choice) => Some(choice),
+        };
+        match choice.filter(|_| is_missing) {
             Some(choice) => {
                 Err(choice.failure(format!("{NO_TYPE} {} (see `Router::missing_type`)", self.selector)))
             }

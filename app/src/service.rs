@@ -3,10 +3,11 @@
 // - `runner` runs the parts and shuts them down in order, and `signals` tells it when.
 // - `wiring` is what the service passes to each part when it is built.
 // - `http`, `ops`, `metrics` and `webhook` are the HTTP servers, and `traces` and `logs` the telemetry.
+// - `environment` reads the `EINMAL_` variables.
+pub(crate) mod environment;
 pub(crate) mod failure;
 #[cfg(feature = "http")]
 pub(crate) mod http;
-#[cfg(feature = "logs")]
 mod logs;
 #[cfg(feature = "ops")]
 mod metrics;
@@ -34,6 +35,7 @@ use einmal::worker::HealthCell;
 use einmal::{Clock, DedupStore, InvalidSetting};
 use tokio_util::sync::CancellationToken;
 
+use self::environment::Variables;
 use self::runner::{Deadline, Parts};
 use self::wiring::{TraceHooks, Wiring};
 use crate::consumer::Consumer;
@@ -112,6 +114,9 @@ impl<S: fmt::Debug> fmt::Debug for Service<S> {
 impl<S: DedupStore + Clone> Service<S> {
     /// Creates a service that records its outcomes in `store`. The module [`store`](crate::store) opens the usual
     /// stores in one call.
+    ///
+    /// The variables `EINMAL_CONCURRENCY`, `EINMAL_RATE_LIMIT` and `EINMAL_RETENTION` override the settings of all
+    /// consumers, or of one if its scope is appended. `EINMAL_LOG_FORMAT=json` selects JSON logs.
     pub fn builder(store: S) -> Self {
         Self { defaults: &Defaults::RECOMMENDED, ..Self::new(store) }
     }
@@ -249,8 +254,6 @@ impl<S: DedupStore + Clone> Service<S> {
     /// # Errors
     /// The same as for [`run`](Self::run).
     pub async fn run_until(self, shutdown: impl Future) -> anyhow::Result<()> {
-        #[cfg(feature = "logs")]
-        logs::install_default();
         let store = self.store.clone();
         match self.build() {
             Ok(parts) => Box::pin(parts.run(store, shutdown)).await,
@@ -271,6 +274,10 @@ impl<S: DedupStore + Clone> Service<S> {
     }
 
     fn build(mut self) -> anyhow::Result<Parts> {
+        let variables = Variables::from_process();
+        logs::start(variables.json_logs());
+        variables.check(self.defaults)?;
+        crate::store::apply_defaults(&self.store, self.defaults);
         #[cfg(feature = "http")]
         let serves_http = !self.servers.is_empty();
         #[cfg(not(feature = "http"))]
@@ -280,11 +287,13 @@ impl<S: DedupStore + Clone> Service<S> {
         #[cfg(feature = "ops")]
         let ops = std::mem::take(&mut self.ops).bind()?;
         let outbox = self.build_outbox();
-        let mut wiring = Wiring::new(self.store, self.defaults, outbox, deadline.drain(), self.traces);
+        let mut wiring =
+            Wiring::new(self.store, self.defaults, variables, outbox, deadline.drain(), self.traces);
         wiring.clock = self.clock;
         self.parts.into_iter().try_for_each(|build| build(&mut wiring))?;
         #[cfg(feature = "http")]
         http::add_servers(self.servers, &mut wiring)?;
+        wiring.variables.warn_of_unused();
         let relay = build_relay(self.destinations, &mut wiring).context("the relay can't start")?;
         self.publishers.start(&wiring)?;
         if wiring.parts.is_empty() && relay.is_none() {

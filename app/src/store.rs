@@ -9,12 +9,14 @@
 //! | `redis(url)` | `redis` | Redis or Valkey; it has no transaction for handlers | any number |
 //!
 //! For other settings, or for another store, open the store yourself and pass it to
-//! [`Service::new`](crate::Service::new).
+//! [`Service::builder`](crate::Service::builder).
 
+use einmal::DedupStore;
+use einmal::defaults::Defaults;
 #[cfg(feature = "sqlx")]
 pub use einmal_postgres::inbox;
 
-/// The key limit of an embedded store. It is ten times the store's own default, because a Kafka consumer of a service
+/// The key limit of an embedded store. It is ten times the store's own default, because a consumer of a service
 /// retains its outcomes for eight days instead of one. It fits within the default size limit of 16 GiB.
 #[cfg(any(feature = "sled", feature = "fjall"))]
 const MAX_KEYS: usize = 10_000_000;
@@ -63,4 +65,10 @@ pub async fn postgres(url: impl Into<String>) -> anyhow::Result<einmal_postgres:
 #[cfg(feature = "redis")]
 pub async fn redis(url: impl AsRef<str>) -> anyhow::Result<einmal_redis::RedisStore> {
     Ok(einmal_redis::RedisStore::connect(einmal_redis::RedisConfig::new(url)?).await?)
+}
+
+pub(crate) fn apply_defaults(store: &impl DedupStore, defaults: &Defaults) {
+    if let Some(state) = store.local_state().filter(|_| defaults.derives_store_limits) {
+        state.derive_limits();
+    }
 }

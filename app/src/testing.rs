@@ -22,24 +22,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::defaults::{Defaults, HARNESS_BACKOFF};
 use einmal::outbox::Outbox;
 use einmal::relay::Outgoing;
 use einmal::store::LocalState;
 use einmal::store::queue::{EntryId, ListKind, QueueName};
 use einmal::{
-    Backoff, DeadLetter, DeadLetterError, DeadLetters, DedupStore, Delivery, Disposition, Idempotent,
-    Identify, InboxMode, Later, MemoryStore, Policy, Position, Run, Scope, Settings, Settled,
+    DeadLetter, DeadLetterError, DeadLetters, DedupStore, Delivery, Disposition, Idempotent, Identify, Later,
+    MemoryStore, Policy, Position, Run, Scope, Settings, Settled,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
+use crate::consumer::Consumer;
 use crate::handler::IntoHandler;
-
-const BACKOFF: Duration = Duration::from_millis(1);
+use crate::source::Source;
 
 /// The messages that earlier test runs left in the outbox of a shared store, by the ID of this run and the destination.
 static LEFTOVERS: Mutex<BTreeMap<(u64, String), BTreeSet<EntryId>>> = Mutex::new(BTreeMap::new());
@@ -93,7 +93,8 @@ pub struct Harness<S, R> {
     /// Identifies this test run on a shared store, whose contents outlive it.
     run_id: Option<u64>,
     settings: Settings,
-    destinations: Vec<String>,
+    id_header: String,
+    destinations: BTreeSet<String>,
     dead_letters: Recorded,
     last_error: Mutex<Option<String>>,
     /// The handler, until the first delivery has fixed the settings.
@@ -123,17 +124,35 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
             run_id,
             settings: Settings::new(or_panic(Scope::new(&scope)))
                 .identify(Identify::default().strict_json())
-                .inbox_mode(InboxMode::SingleWrite),
-            destinations: Vec::new(),
+                .with_defaults(&Defaults::SERVICE),
+            id_header: "message-id".to_owned(),
+            destinations: BTreeSet::new(),
             dead_letters: Recorded::default(),
             last_error: Mutex::default(),
             idempotent: OnceLock::new(),
         }
     }
 
+    /// Takes the settings of the consumer that you run in production, with the defaults of
+    /// [`Service::builder`](crate::Service::builder). Call this before the first delivery.
+    ///
+    /// The harness uses its ID sources, policy, fingerprint, modes and `recover` function, and does not connect to its
+    /// broker. It keeps its own scope, and ignores the backoff and flow control.
+    pub fn consumer<K: Source>(mut self, consumer: impl Into<Consumer<K>>) -> Self {
+        let (consumer, defaults) = (consumer.into(), &Defaults::RECOMMENDED);
+        match consumer.source.job_queue() {
+            Some(queue) => self.destinations.extend([queue.to_owned()]),
+            None => self.id_header = consumer.id_header.clone().unwrap_or(self.id_header),
+        }
+        crate::store::apply_defaults(&self.store, defaults);
+        self.settings(|settings| {
+            consumer.apply_to(settings.with_defaults(defaults)).policy(without_backoff())
+        })
+    }
+
     /// Declares a destination that the handler sends to. Call this before the first delivery.
     pub fn destination(mut self, name: impl Into<String>) -> Self {
-        self.destinations.push(name.into());
+        self.destinations.insert(name.into());
         self
     }
 
@@ -149,13 +168,17 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
         &self.store
     }
 
-    /// Delivers `payload` as JSON from the queue `test`, with `id` in the header `message-id`.
+    /// Delivers `payload` as JSON from the queue `test`, with `id` in the header `message-id`, or in the
+    /// [consumer](Self::consumer)'s `id_header`. A consumer that reads the ID from the payload ignores `id`.
     pub async fn deliver(&self, id: &str, payload: &(impl Serialize + ?Sized)) -> Outcome {
         let payload = or_panic(serde_json::to_vec(payload));
         // Single writes apply only to messages that have a redelivery flag or an offset.
         let delivery =
             Delivery::new(Position::in_queue("test"), Some(payload.into())).with_redelivered(false);
-        self.process(&delivery.with_headers(vec![("message-id".into(), Some(id.to_owned().into()))])).await
+        self.process(
+            &delivery.with_headers(vec![(self.id_header.clone().into(), Some(id.to_owned().into()))]),
+        )
+        .await
     }
 
     /// Delivers a message with any topic, headers and payload.
@@ -171,7 +194,7 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
             Disposition::Settle(_) => Outcome::Handled,
             Disposition::Later { why: Later::Failed, .. } => {
                 // Stores count in whole milliseconds, so the next attempt is due after twice the backoff.
-                tokio::time::sleep(2 * BACKOFF).await;
+                tokio::time::sleep(2 * HARNESS_BACKOFF.max).await;
                 Outcome::Retry
             }
             Disposition::Later { .. } => Outcome::Postponed,
@@ -238,10 +261,8 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
 
     fn idempotent(&self) -> &Idempotent<S, R> {
         self.idempotent.get_or_init(|| {
-            let backoff = Backoff { initial: BACKOFF, factor: 1.0, max: BACKOFF };
-            let defaults = or_panic(Policy::builder().backoff(backoff).build());
             let mut settings =
-                self.settings.clone().or_policy(defaults).dead_letters(self.dead_letters.clone());
+                self.settings.clone().or_policy(without_backoff()).dead_letters(self.dead_letters.clone());
             if !self.destinations.is_empty() {
                 settings = settings.outbox(Outbox::new(&self.destinations));
             }
@@ -256,6 +277,10 @@ impl<S, R> fmt::Debug for Harness<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Harness").field("destinations", &self.destinations).finish_non_exhaustive()
     }
+}
+
+fn without_backoff() -> Policy {
+    or_panic(Policy::builder().backoff(HARNESS_BACKOFF).build())
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

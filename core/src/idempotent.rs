@@ -12,7 +12,7 @@ use crate::cancellation::Stop;
 use crate::error::InvalidSetting;
 use crate::flow::claim::{self, Subject};
 use crate::flow::disposition::{Disposition, Unsettled};
-use crate::flow::single_write::SingleWrite;
+use crate::flow::single_write::{InboxMode, SingleWrite};
 use crate::flow::writer::WaitLimit;
 use crate::flow::{self, Flow, Handled, Message, Observed, RunPermit};
 use crate::handler::{BatchHandler, BatchTxHandler, Batched, BatchedInTx, Handler, InTx, Run, TxHandler};
@@ -154,11 +154,19 @@ impl<S: DedupStore, H> Idempotent<S, H> {
 
 impl<S: DedupStore, H: Run> Idempotent<S, H> {
     fn checked(store: Arc<S>, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
-        let inbox_mode = settings.inbox_mode;
+        let chosen_mode = settings.inbox_mode;
+        let inbox_mode = chosen_mode.unwrap_or(settings.defaults.inbox_mode);
         let mut flow = settings.flow(Arc::<S>::clone(&store))?;
         handler.check(&flow.policy)?;
         warn_of_unused_batching(&flow, &handler);
         flow.single_write = SingleWrite::new(&flow, inbox_mode, &handler)?;
+        if chosen_mode == Some(InboxMode::SingleWrite) && flow.single_write.is_none() {
+            tracing::warn!(
+                scope = %flow.identifier.scope,
+                "`inbox_mode` has no effect: single writes need a PostgreSQL store and a handler that runs entirely in \
+                 its transaction, without `recover` or `OnUnknown::Park`"
+            );
+        }
         Ok(Self { flow: Arc::new(flow), store, handler: Arc::new(handler) })
     }
 

@@ -1,11 +1,15 @@
 //! [`Policy`]: the timeouts, retry rules and limits of a handler, validated when it is built.
 
+mod explicit;
+
 use std::time::Duration;
 
 use rand::RngExt;
 
 use crate::claim::Rules;
 use crate::error::{InvalidSetting, within};
+use explicit::Explicit;
+pub(crate) use explicit::Field;
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -137,13 +141,7 @@ pub enum OnLate {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Policy {
     rules: Rules,
-    is_retention_set: IsSet,
-    is_max_attempts_set: IsSet,
-    is_max_crashes_set: IsSet,
-    is_backoff_set: IsSet,
-    is_max_result_set: IsSet,
-    /// Set if the user called the old setters `max_run` or `max_failures`, so that errors use those names too.
-    uses_old_names: IsSet,
+    explicit: Explicit,
     time_limit: Duration,
     backoff: Backoff,
     max_wait: Duration,
@@ -155,17 +153,6 @@ pub struct Policy {
     fail_fast: Option<(u32, Duration)>,
     on_unknown: OnUnknown,
     on_late: OnLate,
-}
-
-/// Whether the user has set a value explicitly. All `IsSet`s compare equal, so that policies with the same values are
-/// equal.
-#[derive(Clone, Copy, Debug)]
-struct IsSet(bool);
-
-impl PartialEq for IsSet {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
 }
 
 impl Default for Policy {
@@ -180,12 +167,7 @@ impl Default for Policy {
                 max_delay: backoff.max,
                 max_result: 8 * 1024,
             },
-            is_retention_set: IsSet(false),
-            is_max_attempts_set: IsSet(false),
-            is_max_crashes_set: IsSet(false),
-            is_backoff_set: IsSet(false),
-            is_max_result_set: IsSet(false),
-            uses_old_names: IsSet(false),
+            explicit: Explicit::default(),
             time_limit: Duration::from_secs(300),
             backoff,
             max_wait: Duration::from_secs(5),
@@ -207,43 +189,13 @@ impl Policy {
         PolicyBuilder(Self::default())
     }
 
-    /// For adapters whose senders retry for longer: raises the default retention, unless the user has set one.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn or_retention(mut self, retention: Duration) -> Self {
-        if !self.is_retention_set.0 {
-            self.rules.retention = retention.clamp(self.rules.retention, 10 * YEAR);
-        }
-        self
-    }
-
-    /// For adapters with their own defaults: takes `max_attempts`, `max_crashes`, `backoff` and `max_result` from
-    /// `defaults`, except for those that the user has set.
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn or_defaults(mut self, defaults: Self) -> Self {
-        if !self.is_max_attempts_set.0 {
-            self.rules.max_failures = defaults.rules.max_failures;
-        }
-        if !self.is_max_crashes_set.0 {
-            self.rules.max_crashes = defaults.rules.max_crashes;
-        }
-        if !self.is_backoff_set.0 {
-            (self.backoff, self.rules.max_delay) = (defaults.backoff, defaults.rules.max_delay);
-        }
-        if !self.is_max_result_set.0 {
-            self.rules.max_result = defaults.rules.max_result;
-        }
-        self
-    }
-
     /// For adapters: if the user called a setter by its old name, such as `max_run`, makes `error` use that name too.
     #[doc(hidden)]
     #[must_use]
     pub fn name_as_set(&self, error: InvalidSetting) -> InvalidSetting {
         match error.field() {
-            "time_limit" if self.uses_old_names.0 => error.renamed("max_run"),
-            "max_attempts" if self.uses_old_names.0 => error.renamed("max_failures"),
+            "time_limit" if self.explicit.uses_old_names => error.renamed("max_run"),
+            "max_attempts" if self.explicit.uses_old_names => error.renamed("max_failures"),
             _ => error,
         }
     }
@@ -354,7 +306,7 @@ impl PolicyBuilder {
     /// After a worker dies, a shared store blocks its keys for this long.
     pub const fn lease(mut self, lease: Duration) -> Self {
         self.0.rules.lease = lease;
-        self
+        self.mark(Field::Lease)
     }
 
     /// Sets how long an outcome is replayed to duplicates, from the lease up to 10 years. The default is 24 h.
@@ -364,23 +316,20 @@ impl PolicyBuilder {
     #[doc(alias = "ttl")]
     pub const fn retention(mut self, retention: Duration) -> Self {
         self.0.rules.retention = retention;
-        self.0.is_retention_set = IsSet(true);
-        self
+        self.mark(Field::Retention)
     }
 
     /// Sets the number of failed attempts after which a message is dead-lettered, from 1 to 1,000. The default is 5.
     #[doc(alias("retries", "max_failures"))]
     pub const fn max_attempts(mut self, attempts: u32) -> Self {
         self.0.rules.max_failures = attempts;
-        self.0.is_max_attempts_set = IsSet(true);
-        self
+        self.mark(Field::MaxAttempts)
     }
 
     /// Sets the number of crashes after which a message is dead-lettered, from 1 to 1,000. The default is 5.
     pub const fn max_crashes(mut self, crashes: u32) -> Self {
         self.0.rules.max_crashes = crashes;
-        self.0.is_max_crashes_set = IsSet(true);
-        self
+        self.mark(Field::MaxCrashes)
     }
 
     /// Sets how long a handler may run before it is cancelled, from 1 ms to 12 h. The default is 5 min. Exceeding the
@@ -388,14 +337,13 @@ impl PolicyBuilder {
     #[doc(alias("timeout", "max_run"))]
     pub const fn time_limit(mut self, time_limit: Duration) -> Self {
         self.0.time_limit = time_limit;
-        self
+        self.mark(Field::TimeLimit)
     }
 
     /// Sets the [`Backoff`] between attempts. Its delays can be up to 24 h.
     pub const fn backoff(mut self, backoff: Backoff) -> Self {
         self.0.backoff = backoff;
-        self.0.is_backoff_set = IsSet(true);
-        self
+        self.mark(Field::Backoff)
     }
 
     /// Sets how long a duplicate waits for the message that is running, up to 5 min. The default is 5 s. After that,
@@ -403,7 +351,7 @@ impl PolicyBuilder {
     /// waiting.
     pub const fn max_wait(mut self, max_wait: Duration) -> Self {
         self.0.max_wait = max_wait;
-        self
+        self.mark(Field::MaxWait)
     }
 
     /// Sets the age up to which a message may [snooze](crate::Failure::snooze) or wait for an
@@ -414,21 +362,21 @@ impl PolicyBuilder {
     /// the time at which it became due. In [`Observe` and `Off`](crate::Mode), nothing is dead-lettered.
     pub const fn max_age(mut self, max_age: Duration) -> Self {
         self.0.max_age = max_age;
-        self
+        self.mark(Field::MaxAge)
     }
 
     /// Sets how many outcomes of an ordered lane may be in flight to the store while the next handler runs, from 1 to
     /// 4,096. The default is 64. That many effects of a lane can repeat after a crash.
     pub const fn pipeline(mut self, depth: usize) -> Self {
         self.0.pipeline = depth;
-        self
+        self.mark(Field::Pipeline)
     }
 
     /// Sets the batch size and linger time of a [batch handler](crate::BatchHandler). A batch has up to `max`
     /// messages (1 to 10,000) that arrived within `wait` (up to 1 min) of the first. The defaults are 100 and 10 ms.
     pub const fn batch(mut self, max: usize, wait: Duration) -> Self {
         self.0.batch = (max, wait);
-        self
+        self.mark(Field::Batch)
     }
 
     /// Lets up to `max` messages that are ready at the same time share one transaction, from 1 to 32. The default is
@@ -445,7 +393,7 @@ impl PolicyBuilder {
     /// them, a failure rolls back the whole transaction, and its handlers run again.
     pub const fn shared_tx(mut self, max: usize) -> Self {
         self.0.shared_tx = max;
-        self
+        self.mark(Field::SharedTx)
     }
 
     /// Caps the backoff of an ordered lane at `wait` once `after` consecutive messages (at least 1) have exhausted
@@ -455,21 +403,21 @@ impl PolicyBuilder {
     /// messages then sends the backlog to the dead-letter queue.
     pub const fn fail_fast(mut self, after: u32, wait: Duration) -> Self {
         self.0.fail_fast = Some((after, wait));
-        self
+        self.mark(Field::FailFast)
     }
 
     /// Sets what happens after an interrupted run if [`recover`](crate::Settings::recover) is not set or can't
     /// determine the result. By default, the handler runs again. [`OnUnknown::Park`] has the same cost as `recover`.
     pub const fn on_unknown(mut self, on_unknown: OnUnknown) -> Self {
         self.0.on_unknown = on_unknown;
-        self
+        self.mark(Field::OnUnknown)
     }
 
     /// Sets what happens to a message that was [sent](crate::Delivery::sent_at) more than one retention period ago
     /// and has no stored outcome. By default, the handler runs. Jobs and redrives are never late.
     pub const fn on_late(mut self, on_late: OnLate) -> Self {
         self.0.on_late = on_late;
-        self
+        self.mark(Field::OnLate)
     }
 
     /// Declares that no other process uses this shared store. A handler is then not cancelled when its lease expires
@@ -477,15 +425,14 @@ impl PolicyBuilder {
     /// always behaves this way.
     pub const fn only_process(mut self, only_process: bool) -> Self {
         self.0.only_process = only_process;
-        self
+        self.mark(Field::OnlyProcess)
     }
 
     /// Sets the maximum size of a result that is stored for duplicates, in bytes. The default is 8 KiB, and the
     /// store's own limit applies. With a larger result, only the completion is stored.
     pub const fn max_result(mut self, bytes: usize) -> Self {
         self.0.rules.max_result = bytes;
-        self.0.is_max_result_set = IsSet(true);
-        self
+        self.mark(Field::MaxResult)
     }
 
     /// Validates the settings and returns the policy.
@@ -497,7 +444,7 @@ impl PolicyBuilder {
     }
 
     pub(crate) const fn with_old_names(mut self) -> Self {
-        self.0.uses_old_names = IsSet(true);
+        self.0.explicit.uses_old_names = true;
         self
     }
 

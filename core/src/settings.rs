@@ -45,11 +45,11 @@ use crate::store::system_tables::consumer_queue;
 #[must_use]
 pub struct Settings {
     pub(crate) defaults: &'static Defaults,
-    scope: Option<Scope>,
+    pub(crate) scope: Option<Scope>,
     identify: Identify,
     fingerprint: FingerprintPolicy,
     tombstones: Tombstones,
-    policy: Policy,
+    pub(crate) policy: Policy,
     clock: Arc<dyn Clock>,
     dead_letters: Option<Arc<dyn DeadLetters>>,
     outbox: Option<Outbox>,
@@ -58,13 +58,13 @@ pub struct Settings {
     stores_dead_letters: bool,
     originals: Originals,
     /// Set for the worker of a job queue.
-    job_queue: Option<QueueName>,
+    pub(crate) job_queue: Option<QueueName>,
     sources: Option<Sources>,
     spans: Spans,
     pub(crate) mode: ModeSwitch,
     /// Only a worker applies flow control, so only its builder sets this.
     pub(crate) control: ControlSettings,
-    pub(crate) inbox_mode: InboxMode,
+    pub(crate) inbox_mode: Option<InboxMode>,
 }
 
 /// The defaults without a scope, for an adapter that derives the scope from its consumer.
@@ -89,7 +89,7 @@ impl Default for Settings {
             spans: Spans::default(),
             mode: ModeSwitch::default(),
             control: ControlSettings::default(),
-            inbox_mode: InboxMode::default(),
+            inbox_mode: None,
         }
     }
 }
@@ -156,14 +156,14 @@ impl Settings {
 
     /// Sets the timeouts, retries and limits.
     pub const fn policy(mut self, policy: Policy) -> Self {
-        self.policy = policy;
+        self.policy = policy.after(self.policy);
         self
     }
 
     /// For adapters: completes the policy with [`Policy::or_defaults`].
     #[doc(hidden)]
-    pub const fn or_policy(mut self, defaults: Policy) -> Self {
-        self.policy = self.policy.or_defaults(defaults);
+    pub fn or_policy(mut self, defaults: Policy) -> Self {
+        self.policy = self.defaults.resolve(self.policy).or_defaults(defaults);
         self
     }
 
@@ -268,7 +268,7 @@ impl Settings {
 
     /// Sets how an inbox stores its claims and outcomes. The default is [`InboxMode::ClaimFirst`].
     pub const fn inbox_mode(mut self, mode: InboxMode) -> Self {
-        self.inbox_mode = mode;
+        self.inbox_mode = Some(mode);
         self
     }
 
@@ -279,7 +279,9 @@ impl Settings {
     }
 
     /// Validates the settings against `store`, and builds the flow.
-    pub(crate) fn flow(self, store: Arc<dyn DedupStore>) -> Result<Flow, InvalidSetting> {
+    pub(crate) fn flow(mut self, store: Arc<dyn DedupStore>) -> Result<Flow, InvalidSetting> {
+        self.policy = self.defaults.resolve(self.policy);
+        self.policy.check()?;
         self.identify.check()?;
         self.fingerprint.check()?;
         let pause = PauseState::new(self.control.pause.clone());

@@ -71,6 +71,8 @@ pub use crate::health::{HealthIssue, IssueKind, QueueIssueKind};
 #[doc(hidden)]
 pub use backups::{BackupId, Backups};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
+#[doc(hidden)]
+pub use builder::{Overrides, log_settings};
 pub use member::Member;
 pub use ordering::Lanes;
 pub use source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};

@@ -308,7 +308,8 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         others: &[&Claim],
         time_limit: Duration,
     ) -> Result<P::Tx, StoreError> {
-        let (limits, is_retry) = (TimeLimits::new(first, time_limit), first.counters.failures > 0);
+        let (limits, is_retry) =
+            (TimeLimits::new(&self.store.inner, first, time_limit), first.counters.failures > 0);
         // If a claim is lost, no lock is needed, because the commit refuses it.
         if self.locks_claims()
             && let Some(tx) =

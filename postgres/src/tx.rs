@@ -50,6 +50,8 @@ use crate::store::{PostgresStore, StoreInner};
 /// the first statement, or set a longer lease. Until the first statement, or the first call of
 /// [`client`](PostgresTx::client), only `time_limit` applies.
 ///
+/// Under `Service::builder`, both limits are raised to `time_limit`.
+///
 /// # Timeouts
 /// `time_limit` starts when the handler has its transaction. Waiting for a connection does not count as an attempt.
 /// A statement may run for the lease or `time_limit` (at least a second), whichever is shorter. It waits for a lock
@@ -325,7 +327,7 @@ impl TransactionalStore for PostgresStore {
                 return Ok(tx);
             }
         }
-        let begun = begin(store, first, TimeLimits::new(first, time_limit), is_suspect).await;
+        let begun = begin(store, first, TimeLimits::new(store, first, time_limit), is_suspect).await;
         Ok(PostgresTx::new(store, begun.map_err(|failure| failure.error)?, first, is_suspect))
     }
 

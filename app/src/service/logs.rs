@@ -1,27 +1,32 @@
-//! Installs a plain `tracing` subscriber in a program that has none, so that Einmal's warnings are seen.
+//! Sets up a service's logs, and warns if its errors would not be seen.
 
-use std::io::{IsTerminal, stderr};
+#[cfg(feature = "logs")]
+mod subscriber;
 
+use std::io::{Write, stderr};
+
+use einmal::connect::unquoted;
 use tracing::Level;
-use tracing_subscriber::filter::{FilterExt, Targets};
-use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::{EnvFilter, Layer};
 
-/// The adapters report the real errors of these libraries. A directive that names one in `RUST_LOG` takes precedence.
-/// RabbitMQ reveals a queue's arguments only in its refusals of other arguments, and lapin logs each as an error.
-const QUIET: &str = "lapin=off,async_nats=off";
+const HIDDEN: &str = "RUST_LOG hides Einmal's errors, such as a store outage: add `einmal=warn` to it";
 
-/// The prefixes of libraries that log payloads or credentials below the level `warn`. `RUST_LOG` can't enable that.
-const REVEALING: [&str; 7] =
-    ["async_nats", "aws_config", "aws_credential_types", "aws_runtime", "aws_sdk", "aws_sigv4", "aws_smithy"];
-
-pub(super) fn install_default() {
-    let chosen = std::env::var("RUST_LOG").ok().filter(|chosen| !chosen.trim().is_empty());
-    let filter = EnvFilter::new(format!("{QUIET},{}", chosen.as_deref().unwrap_or("info")));
-    let limits =
-        Targets::new().with_default(Level::TRACE).with_targets(REVEALING.map(|name| (name, Level::WARN)));
-    let output = tracing_subscriber::fmt::layer().with_writer(stderr).with_ansi(stderr().is_terminal());
-    let subscriber = tracing_subscriber::registry().with(output.with_filter(filter.and(limits)));
-    // This fails if the program has its own subscriber, which then stays.
-    let _ = tracing::subscriber::set_global_default(subscriber);
+pub(super) fn start(is_json: bool) {
+    let filter = std::env::var("RUST_LOG").ok();
+    let filter = filter.as_deref().map(unquoted).filter(|filter| !filter.is_empty());
+    #[cfg(feature = "logs")]
+    let is_installed = subscriber::install_once(filter, is_json);
+    #[cfg(not(feature = "logs"))]
+    let is_installed = false;
+    if is_json && !is_installed {
+        tracing::warn!("EINMAL_LOG_FORMAT has no effect, because the program sets up its own logs");
+    }
+    // The filter would hide this warning too, so it bypasses the subscriber.
+    if filter.is_some() && !tracing::event_enabled!(target: "einmal::worker", Level::ERROR) {
+        let line = if is_json {
+            serde_json::json!({ "level": "WARN", "target": module_path!(), "message": HIDDEN }).to_string()
+        } else {
+            format!("warning: {HIDDEN}")
+        };
+        let _ = writeln!(stderr(), "{line}");
+    }
 }

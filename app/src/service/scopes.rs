@@ -2,6 +2,7 @@
 
 use std::any::{Any, TypeId};
 
+use einmal::defaults::Defaults;
 use einmal::worker::{HealthCell, IssueKind};
 use einmal::{InvalidSetting, Scope};
 
@@ -30,9 +31,14 @@ impl ScopeUser {
 pub(crate) struct Scopes(Vec<ScopeUser>);
 
 impl Scopes {
-    /// Refuses two consumers that declare the same scope. Other sharing is only reported, in the log or in `health`,
-    /// because it works if the handlers do the same, as when a webhook has an old and a new path.
-    pub(crate) fn add(&mut self, user: ScopeUser, health: &HealthCell) -> Result<(), InvalidSetting> {
+    /// Refuses two consumers that declare the same scope. Other sharing is only logged if the handler is the same,
+    /// as when a webhook has an old and a new path. Otherwise it is refused, or reported in `health`.
+    pub(crate) fn add(
+        &mut self,
+        user: ScopeUser,
+        health: &HealthCell,
+        defaults: &Defaults,
+    ) -> Result<(), InvalidSetting> {
         let ScopeUser { name, scope, declared, handler } = &user;
         for other in self.0.iter().filter(|other| other.scope == *scope) {
             if declared.is_some() && other.declared == *declared {
@@ -54,6 +60,8 @@ impl Scopes {
             );
             if other.handler == *handler {
                 tracing::warn!("{reason}");
+            } else if defaults.refuses_shared_scopes {
+                return Err(InvalidSetting::new("scope", format!("must be unique, but {reason}")));
             } else {
                 health.issue(IssueKind::SharedScope).degrade(reason);
             }

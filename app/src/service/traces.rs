@@ -22,13 +22,16 @@ impl<S: DedupStore + Clone> Service<S> {
     /// your own hook to [`on_span`](einmal::worker::WorkerBuilder::on_span) in [`configure`](crate::Consumer::configure).
     #[doc(alias("opentelemetry", "tracing"))]
     pub fn continue_traces(mut self) -> Self {
+        if self.defaults.conventional_span_names {
+            return self.conventional_span_names();
+        }
         self.traces.get_or_insert(TraceHooks { on_delivery, on_outgoing, headers });
         self
     }
 
     /// Like [`continue_traces`](Self::continue_traces), and also exports spans under the names of OpenTelemetry's
     /// semantic conventions: `process orders` instead of `einmal.attempt`, and `send invoices` instead of
-    /// `einmal.deliver`.
+    /// `einmal.deliver`. Under [`Service::builder`], `continue_traces` already does this.
     pub fn conventional_span_names(mut self) -> Self {
         self.traces = Some(TraceHooks { on_delivery: name_delivery, on_outgoing: name_outgoing, headers });
         self

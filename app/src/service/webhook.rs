@@ -5,6 +5,7 @@ use einmal::{DedupStore, InvalidSetting};
 use einmal_http::webhook::{WebhookReceiver, WebhookReceiverBuilder};
 
 use super::Service;
+use super::environment::PartKind;
 use super::http::Mount;
 use super::scopes::ScopeUser;
 use super::wiring::Wiring;
@@ -45,6 +46,8 @@ impl<S: DedupStore + Clone> Service<S> {
         handler: impl IntoHandler<S>,
     ) -> Self {
         self.add_webhook(path.into(), receiver, move |receiver, wiring, path| {
+            let overrides = |scope: &str| wiring.variables.overrides(scope, PartKind::WaitingWebhook);
+            let receiver = receiver.with_defaults(wiring.defaults, overrides);
             let receiver = receiver.build_run(wiring.store.clone(), handler.into_run(&wiring.store))?;
             wiring.health.push((format!("the webhook {path}"), receiver.health().clone()));
             Ok(receiver)
@@ -57,7 +60,7 @@ impl<S: DedupStore + Clone> Service<S> {
     /// That worker has the service's circuit breaker and drain period.
     ///
     /// Receivers with the same provider and endpoint name share one queue. If their handlers differ, the service
-    /// reports that in its health.
+    /// refuses to start. Under [`Service::new`], it reports that in its health instead.
     pub fn accept_webhook(
         self,
         path: impl Into<String>,
@@ -65,12 +68,18 @@ impl<S: DedupStore + Clone> Service<S> {
         handler: impl IntoHandler<S>,
     ) -> Self {
         self.add_webhook(path.into(), receiver, move |receiver, wiring, path| {
+            let overrides = |scope: &str| wiring.variables.overrides(scope, PartKind::AcceptedWebhook);
+            let receiver = receiver.with_defaults(wiring.defaults, overrides);
+            let handler_type = std::any::Any::type_id(&handler);
             let (store, run) = (wiring.store.clone(), handler.into_run(&wiring.store));
-            let handler = std::any::Any::type_id(&run);
             let (receiver, worker) =
                 receiver.build_accepting_run(store, run, |worker| wiring.with_defaults(worker))?;
             let (health, stop) = (worker.health().clone(), wiring.stop_serving.clone());
-            wiring.scopes.add(ScopeUser::webhook(path, worker.jobs().name(), handler), &health)?;
+            wiring.scopes.add(
+                ScopeUser::webhook(path, worker.jobs().name(), handler_type),
+                &health,
+                wiring.defaults,
+            )?;
             let run = async move { Box::pin(worker.run(stop)).await.map_err(without_repeats) };
             wiring.add_worker(format!("the worker of the webhook {path}"), health, run);
             Ok(receiver)

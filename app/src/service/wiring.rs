@@ -7,12 +7,13 @@ use std::time::Duration;
 use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
 use einmal::relay::Outgoing;
-use einmal::worker::{Adapter, CircuitBreaker, HealthCell, Summary, WorkerBuilder, WorkerConfig};
+use einmal::worker::{Adapter, HealthCell, Summary, WorkerBuilder, WorkerConfig};
 use einmal::{Clock, DedupStore, Delivery};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
+use super::environment::Variables;
 use super::scopes::Scopes;
 
 /// The name under which the health of the store is reported.
@@ -33,6 +34,7 @@ pub(crate) struct TraceHooks {
 pub(crate) struct Wiring<S> {
     pub(crate) store: S,
     pub(crate) defaults: &'static Defaults,
+    pub(crate) variables: Variables,
     pub(crate) outbox: Option<Outbox>,
     /// How long running handlers may continue after `stop`.
     pub(crate) drain: Duration,
@@ -57,6 +59,7 @@ impl<S: DedupStore> Wiring<S> {
     pub(super) fn new(
         store: S,
         defaults: &'static Defaults,
+        variables: Variables,
         outbox: Option<Outbox>,
         drain: Duration,
         traces: Option<TraceHooks>,
@@ -68,6 +71,7 @@ impl<S: DedupStore> Wiring<S> {
         Self {
             store,
             defaults,
+            variables,
             outbox,
             drain,
             traces,
@@ -94,10 +98,7 @@ impl<S: DedupStore> Wiring<S> {
                 "the `drain` of a webhook or a long-running operation has no effect in a service: set `shutdown_timeout` instead"
             );
         }
-        let builder = builder
-            .with_defaults(self.defaults)
-            .drain(self.drain)
-            .circuit_breaker(self.defaults.circuit_breaker.then(CircuitBreaker::default));
+        let builder = builder.with_defaults(self.defaults).drain(self.drain);
         self.outbox.clone().into_iter().fold(builder, WorkerBuilder::outbox)
     }
 

@@ -1,8 +1,8 @@
 //! [`Kafka`], the connection settings of a cluster, and its topics as the source of a consumer.
 
 use std::fmt;
-use std::time::Duration;
 
+use einmal::defaults::LOG_RETENTION;
 use einmal::worker::{Adapter, Chosen, Lanes, Worker};
 use einmal::{InvalidSetting, Password, Settings, Tls};
 use einmal_kafka::environment::Connection;
@@ -17,9 +17,6 @@ use super::environment::Environment;
 use super::{Source, SpanFields, Started};
 use crate::consumer::Consumer;
 use crate::service::failure::without_repeats;
-
-/// Outcomes must outlast the messages, which a topic retains for seven days by default.
-const RETENTION: Duration = Duration::from_secs(8 * 86_400);
 
 /// The connection settings of a Kafka cluster. It creates consumers and destinations, and does not connect itself.
 ///
@@ -242,7 +239,7 @@ impl Adapter for KafkaTopics {
         let config = password.into_iter().fold(config, KafkaConfigBuilder::password);
         let config = tokens.into_iter().fold(config, KafkaConfigBuilder::token_provider);
         let config = changes.into_iter().fold(config, |config, change| change(config)).build()?;
-        chosen.policy = chosen.policy.or_retention(RETENTION);
+        chosen.policy = chosen.policy.or_retention(LOG_RETENTION);
         chosen.settings = chosen.settings.policy(chosen.policy);
         config.join(chosen, worker)
     }

@@ -1,9 +1,8 @@
 //! [`Nats`], the connection settings of a server, and its JetStream consumers as the source of a consumer.
 
-use std::time::Duration;
-
 use einmal::connect::environment::{Environment, Names, both_set, missing, read_file};
 use einmal::connect::trimmed;
+use einmal::defaults::LOG_RETENTION;
 use einmal::worker::{Adapter, Chosen, Lanes, Worker};
 use einmal::{InvalidSetting, Settings};
 use einmal_nats::{
@@ -20,8 +19,6 @@ use crate::service::failure::without_repeats;
 const URL: Names = &["NATS_URL", "EINMAL_NATS_URL"];
 const USER: Names = &["NATS_USER", "NATS_USERNAME"];
 const PASSWORD: Names = &["NATS_PASSWORD"];
-/// A recreated consumer reads its stream again. Streams have no default age limit, so this covers one of a week.
-const RETENTION: Duration = Duration::from_hours(8 * 24);
 
 /// The connection settings of NATS JetStream. It creates consumers and destinations, and does not connect itself.
 ///
@@ -219,7 +216,7 @@ impl Adapter for NatsStream {
         mut chosen: Chosen<DeadLetterSubject>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<NatsWorker, InvalidSetting> {
-        chosen.policy = chosen.policy.or_retention(RETENTION);
+        chosen.policy = chosen.policy.or_retention(LOG_RETENTION);
         chosen.settings = chosen.settings.policy(chosen.policy);
         self.config.build()?.join(chosen, worker)
     }

@@ -11,6 +11,8 @@
 mod api;
 mod common;
 mod custom_sources;
+mod defaults;
+mod environment;
 mod http;
 mod outbox;
 mod rollout;

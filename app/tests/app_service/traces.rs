@@ -59,6 +59,11 @@ impl Destination for Refusing {
 
 #[tokio::test]
 async fn spans_follow_the_messaging_conventions() {
+    check_conventions(|store| Service::new(store).conventional_span_names()).await;
+    check_conventions(Service::builder).await;
+}
+
+async fn check_conventions(new: fn(MemoryStore) -> Service<MemoryStore>) {
     let exporter = InMemorySpanExporter::default();
     let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
@@ -68,10 +73,8 @@ async fn spans_follow_the_messaging_conventions() {
         _ => forward(context).await,
     };
     let store = MemoryStore::default();
-    let service =
-        Service::new(store.clone()).consume(jobs_with(&store, &["good", "bad"]).await, Plain(handler));
-    let running =
-        Running::start(service.destination("out", Refusing).conventional_span_names().continue_traces());
+    let service = new(store.clone()).consume(jobs_with(&store, &["good", "bad"]).await, Plain(handler));
+    let running = Running::start(service.destination("out", Refusing).continue_traces());
     let spans = || {
         let mut spans = exporter.get_finished_spans().unwrap();
         spans.retain(|span| span.attributes.iter().any(|pair| pair.key.as_str() == "attempt"));

@@ -155,7 +155,7 @@ impl Lease {
 
     /// Creates the context for one run of the handler.
     pub(super) fn context(&self, flow: &Flow, delivery: &Delivery) -> Context {
-        Context::new(delivery.clone(), Arc::clone(&self.held), flow.outbox.clone(), self.mode)
+        Context::new(delivery.clone(), Arc::clone(&self.held), flow.outbox.clone(), self.mode, flow.defaults)
     }
 
     pub(crate) const fn is_claimed(&self) -> bool {

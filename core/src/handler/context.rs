@@ -12,6 +12,7 @@ use super::adapt::UNREADABLE;
 use super::{Failure, Provisional};
 use crate::cancellation::Signal;
 use crate::claim::{Claim, Fence};
+use crate::defaults::Defaults;
 use crate::error::{InvalidSetting, StoreError};
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::DedupKey;
@@ -46,6 +47,7 @@ struct Inner {
     completion_tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
     outbox: Option<Arc<OutboxMonitor>>,
     mode: Mode,
+    defaults: &'static Defaults,
     /// Created when the first message is sent. It holds `None` if the run ended without sending.
     sender: OnceLock<Option<Sender>>,
 }
@@ -63,9 +65,17 @@ impl Context {
         held: Arc<HeldClaim>,
         outbox: Option<Arc<OutboxMonitor>>,
         mode: Mode,
+        defaults: &'static Defaults,
     ) -> Self {
         let (cancelled, completion_tasks, sender) = Default::default();
-        Self(Arc::new(Inner { delivery, held, cancelled, completion_tasks, outbox, mode, sender }))
+        Self(Arc::new(Inner { delivery, held, cancelled, completion_tasks, outbox, mode, defaults, sender }))
+    }
+
+    /// For `einmal-app`: returns the consumer's column of the table of defaults.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn defaults(&self) -> &'static Defaults {
+        self.0.defaults
     }
 
     /// Prevents further sends, and returns the run's sender if it has sent anything.

@@ -157,11 +157,11 @@ impl<E: Engine> EmbeddedStore<E> {
         let handle = StoreHandle {
             #[cfg(unix)]
             socket: std::sync::OnceLock::new(),
+            local: LocalState::with_counts(&shared.counts),
             shared,
             jobs,
             thread,
             purging: Mutex::default(),
-            local: LocalState::default(),
         };
         let store = Self { handle: Arc::new(handle), engine: PhantomData };
         #[cfg(unix)]

@@ -1,10 +1,14 @@
 //! Key counters that enforce `max_keys` and `max_keys_per_scope` for the in-memory and embedded stores.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::Scope;
+
+/// The limit of a scope, unless it is set or derived from `max_keys`.
+pub(crate) const MAX_KEYS_PER_SCOPE: usize = 1_000_000;
 
 /// Returns the sizes of the successive purges that a claim runs when it hits a key limit. The caller stops once the
 /// key fits or no expired records remain.
@@ -19,7 +23,8 @@ pub(crate) fn purge_batch_sizes() -> impl Iterator<Item = usize> + Send {
 #[derive(Debug)]
 pub(crate) struct KeyCounts {
     max_keys: usize,
-    max_keys_per_scope: usize,
+    max_keys_per_scope: Option<usize>,
+    pub(super) derives_limits: Arc<AtomicBool>,
     totals: Mutex<Totals>,
 }
 
@@ -30,9 +35,26 @@ struct Totals {
 }
 
 impl KeyCounts {
-    pub(crate) fn new(max_keys: usize, max_keys_per_scope: usize, per_scope: HashMap<Scope, usize>) -> Self {
+    pub(crate) fn new(
+        max_keys: usize,
+        max_keys_per_scope: Option<usize>,
+        per_scope: HashMap<Scope, usize>,
+    ) -> Self {
         let keys = per_scope.values().sum();
-        Self { max_keys, max_keys_per_scope, totals: Mutex::new(Totals { keys, per_scope }) }
+        Self {
+            max_keys,
+            max_keys_per_scope,
+            derives_limits: Arc::default(),
+            totals: Mutex::new(Totals { keys, per_scope }),
+        }
+    }
+
+    fn max_keys_per_scope(&self) -> usize {
+        match self.max_keys_per_scope {
+            Some(max) => max,
+            None if self.derives_limits.load(Ordering::Relaxed) => usize::MAX,
+            None => MAX_KEYS_PER_SCOPE,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Totals> {
@@ -55,11 +77,11 @@ impl KeyCounts {
     pub(crate) fn keys_left(&self) -> usize {
         let totals = self.lock();
         let in_store = self.max_keys.saturating_sub(totals.keys);
-        if self.max_keys_per_scope >= self.max_keys {
+        if self.max_keys_per_scope() >= self.max_keys {
             return in_store;
         }
         let fullest = totals.per_scope.values().max().copied().unwrap_or_default();
-        in_store.min(self.max_keys_per_scope.saturating_sub(fullest))
+        in_store.min(self.max_keys_per_scope().saturating_sub(fullest))
     }
 
     /// Counts a new key, or returns a `Full` error if that would exceed a limit.
@@ -71,8 +93,8 @@ impl KeyCounts {
         let mut totals = self.lock();
         let Totals { keys, per_scope } = &mut *totals;
         let scope_count = per_scope.get_mut(scope);
-        if scope_count.as_ref().is_some_and(|count| **count >= self.max_keys_per_scope) {
-            return full("max_keys_per_scope", self.max_keys_per_scope);
+        if scope_count.as_ref().is_some_and(|count| **count >= self.max_keys_per_scope()) {
+            return full("max_keys_per_scope", self.max_keys_per_scope());
         }
         if *keys >= self.max_keys {
             return full("max_keys", self.max_keys);

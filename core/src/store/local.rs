@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::Notify;
 
 use crate::health::HealthCell;
+use crate::store::key_counts::KeyCounts;
 use crate::store::queue::QueueName;
 use key_table::Keys;
 use maintenance::Maintenance;
@@ -39,6 +40,7 @@ pub struct LocalState(Arc<State>);
 #[derive(Default)]
 struct State {
     id: std::sync::OnceLock<u64>,
+    derives_limits: Arc<AtomicBool>,
     keys: Keys,
     reserves_connections: AtomicBool,
     maintenance: Maintenance,
@@ -71,6 +73,25 @@ impl LocalState {
 
     pub(crate) fn reserves_connections(&self) -> bool {
         self.0.reserves_connections.load(Ordering::Relaxed)
+    }
+
+    /// Creates the state of a store whose `counts` follow [`derive_limits`](Self::derive_limits).
+    pub(crate) fn with_counts(counts: &KeyCounts) -> Self {
+        Self(Arc::new(State { derives_limits: Arc::clone(&counts.derives_limits), ..State::default() }))
+    }
+
+    /// For `einmal-app`: applies the row `derives_store_limits` of the table of defaults. A store is opened before
+    /// its service chooses a column.
+    #[doc(hidden)]
+    pub fn derive_limits(&self) {
+        self.0.derives_limits.store(true, Ordering::Relaxed);
+    }
+
+    /// For stores: returns whether [`derive_limits`](Self::derive_limits) was called.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn derives_limits(&self) -> bool {
+        self.0.derives_limits.load(Ordering::Relaxed)
     }
 
     pub(crate) fn origins(&self) -> &Registry {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::key_counts::{KeyCounts, purge_batch_sizes};
+use super::key_counts::{KeyCounts, MAX_KEYS_PER_SCOPE, purge_batch_sizes};
 use super::pagination::{self, PageCollector};
 use super::queue::QueueStore;
 use super::time::StoreTime;
@@ -50,7 +50,7 @@ pub struct MemoryConfig {
 
 impl Default for MemoryConfig {
     fn default() -> Self {
-        Self { max_keys: 1_000_000, max_keys_per_scope: 1_000_000, max_value: 256 * 1024 }
+        Self { max_keys: 1_000_000, max_keys_per_scope: MAX_KEYS_PER_SCOPE, max_value: 256 * 1024 }
     }
 }
 
@@ -145,15 +145,11 @@ impl MemoryStore {
     /// Creates an empty store.
     #[must_use]
     pub fn new(config: MemoryConfig, clock: Arc<dyn Clock>) -> Self {
-        let counts = KeyCounts::new(config.max_keys, config.max_keys_per_scope, HashMap::new());
+        let per_scope = Some(config.max_keys_per_scope).filter(|&max| max != MAX_KEYS_PER_SCOPE);
+        let counts = KeyCounts::new(config.max_keys, per_scope, HashMap::new());
+        let local = LocalState::with_counts(&counts);
         let keys = ShardedRecords { shards: Default::default(), counts, last_fence: AtomicU64::new(0) };
-        Self {
-            keys: Arc::new(keys),
-            queues: Arc::default(),
-            time: StoreTime::begin(clock),
-            config,
-            local: LocalState::default(),
-        }
+        Self { keys: Arc::new(keys), queues: Arc::default(), time: StoreTime::begin(clock), config, local }
     }
 
     fn claim_one(&self, request: &ClaimRequest, now: Timestamp) -> Result<ClaimAnswer, StoreError> {

@@ -1,6 +1,9 @@
 //! [`WorkerBuilder`], the builder that all adapters share, and the [`Adapter`] trait through which they add their
 //! broker.
 
+mod report;
+mod resolve;
+
 use std::time::Duration;
 
 use crate::defaults::Defaults;
@@ -21,6 +24,9 @@ use crate::store::DedupStore;
 use crate::store::transactional::TransactionalStore;
 
 use super::{Lanes, Limits, Worker, WorkerConfig};
+pub use report::log_settings;
+use resolve::Explicit;
+pub use resolve::Overrides;
 
 /// The broker-specific part of a [`WorkerBuilder`], usually the consumer's configuration.
 pub trait Adapter: Sized {
@@ -73,31 +79,6 @@ pub struct Chosen<L> {
     /// The dead-letter destination. With `None`, a message that fails permanently stays unsettled.
     pub letters: Option<L>,
     pub(crate) explicit: Explicit,
-}
-
-/// The parts of a [`WorkerConfig`] that were set through their own setters.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Explicit {
-    pub(crate) lanes: Option<Lanes>,
-    concurrency: Option<usize>,
-    limits: Option<Limits>,
-    drain: Option<Duration>,
-    stalled_after: Option<Duration>,
-}
-
-impl Explicit {
-    /// Puts the explicit values into those fields of `config` that have their default. Such a field usually comes from
-    /// `..Default::default()`. The lanes are left alone, because their default may be an order that the user needs.
-    fn restore(self, config: &mut WorkerConfig) {
-        fn restore<T: Copy + PartialEq>(field: &mut T, default: T, explicit: Option<T>) {
-            *field = explicit.filter(|_| *field == default).unwrap_or(*field);
-        }
-        let default = WorkerConfig::default();
-        restore(&mut config.limits, default.limits, self.limits);
-        restore(&mut config.limits.handlers, default.limits.handlers, self.concurrency);
-        restore(&mut config.drain, default.drain, self.drain);
-        restore(&mut config.stalled_after, default.stalled_after, self.stalled_after);
-    }
 }
 
 /// Builds the worker of an adapter.
@@ -179,7 +160,7 @@ impl<A: Adapter> WorkerBuilder<A> {
 
     /// Sets how an inbox stores its claims and outcomes. The default is [`InboxMode::ClaimFirst`].
     pub const fn inbox_mode(mut self, mode: InboxMode) -> Self {
-        self.chosen.settings.inbox_mode = mode;
+        self.chosen.settings.inbox_mode = Some(mode);
         self
     }
 
@@ -197,20 +178,17 @@ impl<A: Adapter> WorkerBuilder<A> {
 
     /// Sets the handler's timeouts, retries and limits.
     pub fn policy(mut self, policy: Policy) -> Self {
-        self.chosen.policy = policy;
+        self.chosen.policy = policy.after(self.chosen.policy);
         self
     }
 
-    /// Replaces all settings for ordering and concurrency, including the adapter's own defaults. To change one
-    /// setting, use a setter such as [`lanes`](Self::lanes) or [`concurrency`](Self::concurrency).
+    /// Sets all settings for ordering and concurrency, including those for which the adapter has its own default. To
+    /// change one setting, use a setter such as [`lanes`](Self::lanes) or [`concurrency`](Self::concurrency).
     ///
-    /// Except for `lanes`, a field that has its default value does not undo an earlier call of its setter.
+    /// A field that has its default value does not undo an earlier call of its setter. For `lanes`, that holds only
+    /// under `Service::builder`.
     pub fn worker(mut self, worker: WorkerConfig) -> Self {
-        if let Some(earlier) = self.chosen.explicit.lanes.take().filter(|&lanes| lanes != worker.lanes) {
-            tracing::warn!(?earlier, now = ?worker.lanes, "`lanes` has no effect before `worker`: call it afterwards");
-        }
-        self.chosen.worker = worker;
-        self.chosen.explicit.restore(&mut self.chosen.worker);
+        self.chosen.set_worker(worker);
         self
     }
 
@@ -225,16 +203,14 @@ impl<A: Adapter> WorkerBuilder<A> {
     pub fn concurrency(mut self, handlers: usize) -> Self {
         self.chosen.worker.limits.handlers = handlers;
         self.chosen.explicit.concurrency = Some(handlers);
-        self.chosen.explicit.limits.iter_mut().for_each(|limits| limits.handlers = handlers);
+        self.chosen.explicit.limits.handlers = handlers;
         self
     }
 
     /// Sets all concurrency and memory limits. An earlier [`concurrency`](Self::concurrency) remains if
     /// [`Limits::handlers`] has its default value.
     pub fn limits(mut self, limits: Limits) -> Self {
-        self.chosen.worker.limits = limits;
-        self.chosen.explicit.limits = Some(limits);
-        self.chosen.explicit.restore(&mut self.chosen.worker);
+        self.chosen.set_limits(limits);
         self
     }
 
@@ -257,6 +233,7 @@ impl<A: Adapter> WorkerBuilder<A> {
     /// default, and `None` removes it.
     pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
         self.chosen.settings.control.breaker = breaker.into();
+        self.chosen.explicit.has_breaker_choice = true;
         self
     }
 
@@ -387,14 +364,12 @@ impl<A: Adapter> WorkerBuilder<A> {
                 )
             })?,
         };
-        chosen.settings = chosen.settings.scope(scope).policy(chosen.policy);
-        let stalled_after = &mut chosen.worker.stalled_after;
-        if chosen.explicit.stalled_after.is_none() && *stalled_after == WorkerConfig::default().stalled_after
-        {
-            *stalled_after = (3 * chosen.policy.time_limit()).max(*stalled_after);
-        }
+        chosen.settings.scope = Some(scope);
+        chosen.resolve();
         let config = chosen.worker;
         adapter.join(chosen, |settings| {
+            report::warn_of_unused(&settings, &config);
+            log_settings(&settings, Some(&config));
             let idempotent = idempotent(settings)?;
             if has_broker && !idempotent.store().capabilities().shared {
                 tracing::warn!(

@@ -127,9 +127,9 @@ impl Accept {
             caller: None,
             recover: None,
             on_unknown: OnUnknown::default(),
-            attempts: 1,
+            attempts: einmal::defaults::OPERATION_ATTEMPTS,
             backoff: Backoff::default(),
-            time_limit: HOUR,
+            time_limit: einmal::defaults::OPERATION_TIME_LIMIT,
             bound: Bound::default(),
             worker: WorkerConfig::default(),
         }

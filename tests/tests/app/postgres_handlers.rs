@@ -1,13 +1,15 @@
 //! Transactional handlers with sqlx and tokio-postgres, on a real server.
 
+use std::time::Duration;
+
 use anyhow::Context as _;
 use einmal::Run;
 use einmal_app::middleware::{Request, Response, from_fn};
 use einmal_app::postgres::{Inbox, PostgresConfig, PostgresStore, PostgresTx};
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{
-    Attempt, Failure, HandlerError, IntoHandler, Json, Message, Prepared, ResultExt, Router, Sender, State,
-    Unknown, handler,
+    Attempt, Failure, HandlerError, IntoHandler, Json, Kafka, Message, Policy, Prepared, ResultExt, Router,
+    Sender, State, Unknown, handler,
 };
 use einmal_services::{Service, address_or_skip};
 use sqlx::postgres::PgPoolOptions;
@@ -227,4 +229,23 @@ async fn handlers_of_a_service_can_also_query_their_pool_and_a_pool_of_one_works
         running.stop().await.unwrap();
         database.remove().await;
     }
+}
+
+#[tokio::test]
+async fn transaction_may_outlast_its_lease_within_the_time_limit() {
+    async fn slow(tx: &mut PgTransaction<'static>) -> anyhow::Result<()> {
+        tokio::time::sleep(Duration::from_millis(1200)).await;
+        sqlx::query("SELECT pg_sleep(1.2)").execute(&mut **tx).await?;
+        Ok(())
+    }
+    let Some(database) = Database::new("transaction_may_outlast_its_lease_within_the_time_limit").await
+    else {
+        return;
+    };
+    let policy = Policy::builder().lease(Duration::from_secs(1)).build().unwrap();
+    let consumer = Kafka::new("unused").topic("payments").id_header("event-id").policy(policy);
+    let test = Harness::with_store(database.inbox().await, handler(slow)).consumer(consumer);
+    assert_eq!(test.deliver("a", &1).await, Outcome::Handled);
+    assert_eq!(test.deliver("a", &1).await, Outcome::Duplicate);
+    database.remove().await;
 }

@@ -45,6 +45,17 @@ impl RateLimit {
         Self { messages, period: Duration::from_secs(60), burst: messages.div_ceil(600) }
     }
 
+    /// For `einmal-app`: allows `messages` in each `period`.
+    #[doc(hidden)]
+    pub fn per_period(messages: u32, period: Duration) -> Self {
+        let burst = (u128::from(messages) * 100).div_ceil(period.as_millis().max(100));
+        Self { messages, period, burst: u32::try_from(burst).unwrap_or(messages) }
+    }
+
+    pub(crate) fn describe(self) -> String {
+        format!("{} per {:?}", self.messages, self.period)
+    }
+
     /// Sets how many messages may start together after an idle time, from 1 to 1,000,000. The default is the number
     /// that the rate allows in 100 ms, rounded up.
     pub const fn burst(mut self, messages: u32) -> Self {

@@ -76,7 +76,7 @@ pub struct BaseConfig {
     pub(crate) cache_bytes: u64,
     pub(crate) log_bytes: u64,
     pub(crate) max_keys: usize,
-    pub(crate) max_keys_per_scope: usize,
+    pub(crate) max_keys_per_scope: Option<usize>,
     pub(crate) max_bytes: u64,
     pub(crate) max_value: usize,
     #[cfg_attr(not(unix), allow(dead_code, reason = "only Unix has the socket"))]
@@ -111,7 +111,7 @@ impl<E: Engine> EmbeddedConfig<E> {
                     cache_bytes: 64 << 20,
                     log_bytes: E::LOG_BYTES,
                     max_keys: 1_000_000,
-                    max_keys_per_scope: 1_000_000,
+                    max_keys_per_scope: None,
                     max_bytes: 16 << 30,
                     max_value: DEFAULT_MAX_VALUE,
                     socket: true,
@@ -178,9 +178,10 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
         self
     }
 
-    /// Sets the maximum number of records in one scope, from 1 to 1,000,000,000. The default is one million.
+    /// Sets the maximum number of records in one scope, from 1 to 1,000,000,000. The default is `max_keys` under
+    /// `Service::builder`, and otherwise one million.
     pub const fn max_keys_per_scope(mut self, keys: usize) -> Self {
-        self.config.base.max_keys_per_scope = keys;
+        self.config.base.max_keys_per_scope = Some(keys);
         self
     }
 
@@ -235,7 +236,7 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
         within("cache_bytes", &base.cache_bytes, 1 << 20..=64 << 30)?;
         within("log_bytes", &base.log_bytes, 64 << 10..=256 << 20)?;
         within("max_keys", &base.max_keys, 1..=MAX_KEYS)?;
-        within("max_keys_per_scope", &base.max_keys_per_scope, 1..=MAX_KEYS)?;
+        within("max_keys_per_scope", &base.max_keys_per_scope.unwrap_or(base.max_keys), 1..=MAX_KEYS)?;
         let min_bytes = base.log_bytes.saturating_mul(8).max(16 << 20);
         within("max_bytes", &base.max_bytes, min_bytes..=16 << 40)?;
         within("max_value", &base.max_value, 0..=MAX_VALUE_LIMIT)?;

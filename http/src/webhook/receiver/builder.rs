@@ -1,16 +1,16 @@
-//! The builder of `WebhookReceiver`: its settings, their validation, and the default policies of both modes.
+//! The builder of `WebhookReceiver`: its settings and their validation.
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
+use einmal::defaults::{self, Defaults};
 use einmal::jobs::{JobLetters, JobWorker, JobWorkerBuilder, Jobs};
 use einmal::outbox::{Bound, Outbox};
-use einmal::worker::WorkerConfig;
+use einmal::worker::{Overrides, WorkerConfig, log_settings};
 use einmal::{
-    Backoff, Clock, Context, DeadLetters, DedupStore, Delivery, Failure, FingerprintPolicy, Handler,
-    IdSource, Idempotent, Identify, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope, Settings,
-    SystemClock, TransactionalStore, TxHandler, UnusableMessages,
+    Clock, Context, DeadLetters, DedupStore, Delivery, Failure, FingerprintPolicy, Handler, IdSource,
+    Idempotent, Identify, InboxMode, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope,
+    Settings, SystemClock, TransactionalStore, TxHandler, UnusableMessages,
 };
 use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
@@ -21,7 +21,7 @@ use super::{
     Admission, EventId, ProcessEvent, ReceiverMode, ReceiverState, WebhookReceiver, with_json_from_form,
 };
 use crate::tasks::Tasks;
-use crate::webhook::providers::{DAY, HOUR, Provider};
+use crate::webhook::providers::Provider;
 
 impl WebhookReceiver {
     /// Returns a builder for a receiver of the webhooks from `provider`.
@@ -38,7 +38,9 @@ impl WebhookReceiver {
             outbox: None,
             recover: None,
             on_span: None,
-            policy: None,
+            policy: Policy::default(),
+            defaults: &Defaults::BUILDERS,
+            overrides: Overrides::default(),
             dead_letters: None,
             mode: None,
             bound: Bound::default(),
@@ -48,22 +50,6 @@ impl WebhookReceiver {
             is_shared_across_origins: false,
         }
     }
-}
-
-/// Returns the default policy for `wait` mode. It has no backoff, because the sender has its own.
-fn default_policy(has_dead_letters: bool, max_result: usize) -> Policy {
-    let backoff = Backoff { initial: Duration::ZERO, factor: 1.0, max: Duration::ZERO };
-    let policy = Policy::builder().max_result(max_result).backoff(backoff);
-    // Without a dead-letter queue, an event that failed permanently could never be run again, so use the highest
-    // allowed limits.
-    let policy = if has_dead_letters { policy } else { policy.max_attempts(1000).max_crashes(1000) };
-    policy.build().unwrap_or_default()
-}
-
-/// Returns the default policy for `accept` mode. It retries for hours, as the sender would have done.
-fn default_accepting_policy(max_result: usize) -> Policy {
-    let backoff = Backoff { max: HOUR, ..Backoff::default() };
-    Policy::builder().max_result(max_result).backoff(backoff).max_attempts(30).build().unwrap_or_default()
 }
 
 type RecoverFn = dyn Fn(Context) -> BoxFuture<'static, Result<Recovered, Failure>> + Send + Sync;
@@ -96,8 +82,9 @@ pub struct WebhookReceiverBuilder {
     outbox: Option<Outbox>,
     recover: Option<Recover>,
     on_span: Option<OnSpan>,
-    /// `None` selects the default policy of the mode.
-    policy: Option<Policy>,
+    policy: Policy,
+    defaults: &'static Defaults,
+    overrides: Overrides,
     dead_letters: Option<Arc<dyn DeadLetters>>,
     mode: Option<ModeSwitch>,
     bound: Bound,
@@ -130,7 +117,7 @@ impl WebhookReceiverBuilder {
     /// Unless the policy sets a retention, the retention outlasts the sender's redeliveries: 7 days in general, 8 for
     /// CloudEvents, Meta and Pub/Sub, and 31 for Adyen and custom providers.
     pub fn policy(mut self, policy: Policy) -> Self {
-        self.policy = Some(policy);
+        self.policy = policy.after(self.policy);
         self
     }
 
@@ -293,6 +280,19 @@ impl WebhookReceiverBuilder {
         })
     }
 
+    /// For `einmal-app`: selects the column of the table of defaults, and applies the overrides for this scope.
+    #[doc(hidden)]
+    pub fn with_defaults(
+        mut self,
+        defaults: &'static Defaults,
+        overrides: impl FnOnce(&str) -> Overrides,
+    ) -> Self {
+        self.defaults = defaults;
+        self.overrides = overrides(&format!("{}{}", self.prefix(), self.endpoint));
+        self.policy = self.overrides.retention.into_iter().fold(self.policy, Policy::with_retention);
+        self
+    }
+
     /// For `einmal-app`: like [`build`](Self::build), for any kind of handler.
     #[doc(hidden)]
     pub fn build_run<S: DedupStore, H: einmal::Run>(
@@ -325,9 +325,13 @@ impl WebhookReceiverBuilder {
         max_result: usize,
         idempotent: impl FnOnce(Settings) -> Result<Idempotent<S, H>, InvalidSetting>,
     ) -> Result<WebhookReceiver, InvalidSetting> {
-        let (scope, policy) =
-            (self.scope()?, self.policy_or(default_policy(self.dead_letters.is_some(), max_result)));
+        let (scope, policy) = (
+            self.scope()?,
+            self.policy_or(defaults::waiting_webhook(self.dead_letters.is_some(), max_result)),
+        );
         let settings = Settings::new(scope.clone())
+            .with_defaults(self.defaults)
+            .inbox_mode(InboxMode::ClaimFirst)
             .policy(policy)
             .identify(self.identify())
             .fingerprint(self.fingerprint.clone());
@@ -341,6 +345,10 @@ impl WebhookReceiverBuilder {
             .fold(settings, |settings, Recover(recover)| settings.recover(recover));
         let settings =
             self.on_span.take().into_iter().fold(settings, |settings, OnSpan(hook)| settings.on_span(hook));
+        if self.worker != WorkerConfig::default() || self.bound != Bound::default() {
+            tracing::warn!(%scope, "`worker` and `bound` have no effect outside accept mode: set `max_running` instead");
+        }
+        log_settings(&settings, None);
         let idempotent = idempotent(match self.dead_letters.clone() {
             Some(dead_letters) => settings.dead_letters(dead_letters),
             None => settings.retry_rejected(),
@@ -370,12 +378,13 @@ impl WebhookReceiverBuilder {
             ));
         }
         InvalidSetting::unless_within("max_body", &self.max_body, 0..=crate::accept::MAX_BODY)?;
-        let policy = self.policy_or(default_accepting_policy(store.capabilities().max_value));
+        let policy = self.policy_or(defaults::accepted_webhook(store.capabilities().max_value));
         let jobs = Jobs::builder(store, &self.endpoint).prefix(self.prefix()).clock(Arc::clone(&self.clock));
         let jobs = if self.is_shared_across_origins { jobs.shared_across_origins() } else { jobs };
         let jobs = jobs.bound(self.bound).reserve(!self.provider.comes_back).build()?;
         let dead_letters = Arc::clone(self.dead_letters.get_or_insert_with(|| Arc::new(jobs.clone())));
         let worker = jobs.worker().policy(policy).worker(self.worker).fingerprint(self.fingerprint.clone());
+        let worker = worker.inbox_mode(InboxMode::ClaimFirst).with_overrides(self.overrides);
         let worker = worker.dead_letters(Some(JobLetters::To(Arc::clone(&dead_letters))));
         let worker = self.outbox.take().into_iter().fold(worker, JobWorkerBuilder::outbox);
         let worker =
@@ -417,9 +426,8 @@ impl WebhookReceiverBuilder {
 
     /// Completes the configured policy with `default`, and with a retention that outlasts the sender's redeliveries.
     fn policy_or(&self, default: Policy) -> Policy {
-        self.policy
-            .map_or(default, |policy| policy.or_defaults(default))
-            .or_retention(self.provider.repeats_for.saturating_add(DAY).max(7 * DAY))
+        let policy = self.defaults.resolve(self.policy).or_defaults(default);
+        policy.or_retention(defaults::webhook_retention(self.provider.repeats_for))
     }
 
     fn receiver(

@@ -1,0 +1,37 @@
+//! Installs a `tracing` subscriber in a program that has none, so that Einmal's warnings are seen.
+
+use std::io::{IsTerminal, stderr};
+use std::sync::OnceLock;
+
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::{EnvFilter, Layer};
+
+/// The adapters report the real errors of these libraries. A directive that names one in `RUST_LOG` takes precedence.
+/// RabbitMQ reveals a queue's arguments only in its refusals of other arguments, and lapin logs each as an error.
+const QUIET: &str = "lapin=off,async_nats=off";
+
+/// The prefixes of libraries that log payloads or credentials below the level `warn`. `RUST_LOG` can't enable that.
+const REVEALING: [&str; 7] =
+    ["async_nats", "aws_config", "aws_credential_types", "aws_runtime", "aws_sdk", "aws_sigv4", "aws_smithy"];
+
+/// Returns `false` if the program has its own subscriber, which then stays.
+pub(super) fn install_once(chosen: Option<&str>, is_json: bool) -> bool {
+    static IS_INSTALLED: OnceLock<bool> = OnceLock::new();
+    *IS_INSTALLED.get_or_init(|| install(chosen, is_json))
+}
+
+fn install(chosen: Option<&str>, is_json: bool) -> bool {
+    let filter = EnvFilter::new(format!("{QUIET},{}", chosen.unwrap_or("info")));
+    let limits =
+        Targets::new().with_default(Level::TRACE).with_targets(REVEALING.map(|name| (name, Level::WARN)));
+    let output = tracing_subscriber::fmt::layer().with_writer(stderr);
+    let output = if is_json {
+        output.json().flatten_event(true).boxed()
+    } else {
+        output.with_ansi(stderr().is_terminal()).boxed()
+    };
+    let subscriber = tracing_subscriber::registry().with(output).with(limits).with(filter);
+    tracing::subscriber::set_global_default(subscriber).is_ok()
+}

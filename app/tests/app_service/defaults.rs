@@ -1,0 +1,160 @@
+//! The defaults of `Service::builder`, next to the released ones of `Service::new`.
+
+use std::time::Duration;
+
+use einmal::worker::{Limits, WorkerConfig};
+use einmal::{
+    Backoff, DedupStore, Failure, InboxMode, MemoryConfig, MemoryStore, OnLate, SledConfig, SledStore,
+};
+use einmal_app::testing::{Harness, Outcome};
+use einmal_app::{Consumer, Jobs, Lanes, Policy, Router, Service, Unknown, axum, handler};
+use einmal_testkit::ManualClock;
+use serde_json::json;
+use tracing::instrument::WithSubscriber;
+
+use crate::common::{Running, jobs_with, listener, refusal};
+use crate::http::receiver;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+async fn nothing() {}
+
+/// Starts and stops a service of each kind, and returns the logs of `Service::new` and `Service::builder`.
+async fn logs(add: impl Fn(Service<MemoryStore>, Consumer<Jobs>) -> Service<MemoryStore>) -> [String; 2] {
+    let log = async |new: fn(MemoryStore) -> Service<MemoryStore>| {
+        let (store, file) = (MemoryStore::default(), tempfile::NamedTempFile::new().unwrap());
+        let jobs = Consumer::jobs(&jobs_with(&store, &[]).await);
+        let service = add(new(store), jobs).serve(listener().0, axum::Router::new());
+        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(file.reopen().unwrap());
+        service.run_until(async {}).with_subscriber(subscriber.finish()).await.unwrap();
+        std::fs::read_to_string(file).unwrap()
+    };
+    [log(Service::new).await, log(Service::builder).await]
+}
+
+#[track_caller]
+fn assert_count(log: &str, text: &str, count: usize) {
+    assert_eq!(log.matches(text).count(), count, "{text}: {log}");
+}
+
+#[tokio::test]
+async fn second_policy_adds_to_the_first_or_is_reported() {
+    let first = Policy::builder().max_attempts(7).time_limit(2 * HOUR).build().unwrap();
+    let second = Policy::builder().time_limit(HOUR).build().unwrap();
+    let [released, recommended] = logs(|service, jobs| {
+        service
+            .consume(jobs.policy(first).policy(second), handler(nothing))
+            .webhook("/w", receiver("w").policy(first).policy(second), handler(nothing))
+            .accept_webhook("/a", receiver("a").policy(first).policy(second), handler(nothing))
+    })
+    .await;
+    assert_count(&recommended, "time_limit=1h max_attempts=7", 3);
+    assert_count(&recommended, "circuit_breaker=true retention=8d", 1);
+    assert_count(&recommended, "no effect", 0);
+    assert_count(&released, "settings=[\"max_attempts\"]", 3);
+    for expected in ["true retention=1d time_limit=1h max_attempts=5", "max_attempts=30", "max_attempts=1000"]
+    {
+        assert_count(&released, expected, 1);
+    }
+}
+
+#[tokio::test]
+async fn group_of_settings_keeps_every_earlier_value() {
+    logs(|service, jobs| {
+        let jobs = jobs.configure(|builder| {
+            let limits = Limits { waiting: 9, ..Limits::default() };
+            let builder = builder.limits(Limits { bytes: 7, ..Limits::default() });
+            let builder = builder.worker(WorkerConfig { limits, ..WorkerConfig::default() });
+            assert_eq!(builder.worker_config().limits, Limits { bytes: 7, ..limits });
+            builder
+        });
+        service.consume(jobs, handler(nothing))
+    })
+    .await;
+    let [released, recommended] = logs(|service, jobs| {
+        let jobs = jobs
+            .lanes(Lanes::Key)
+            .limits(Limits { handlers: 3, ..Limits::default() })
+            .limits(Limits::default());
+        let jobs = jobs.configure(|builder| {
+            let builder = builder.worker(WorkerConfig::default());
+            tracing::info!(chosen = ?builder.worker_config().lanes);
+            builder
+        });
+        service.consume(jobs, handler(nothing))
+    })
+    .await;
+    assert!(released.contains("chosen=Partition") && released.contains("concurrency=64"), "{released}");
+    assert!(recommended.contains("chosen=Key") && recommended.contains("concurrency=3"), "{recommended}");
+}
+
+#[tokio::test]
+async fn settings_that_do_not_apply_are_reported_once() {
+    let policy =
+        Policy::builder().pipeline(1).fail_fast(1, HOUR).on_late(OnLate::DeadLetter).build().unwrap();
+    let [_, log] = logs(|service, jobs| {
+        let jobs = jobs.policy(policy).concurrency(2000).inbox_mode(InboxMode::SingleWrite);
+        let hook = receiver("w").worker(WorkerConfig { drain: HOUR, ..WorkerConfig::default() });
+        service.consume(jobs, handler(nothing)).webhook("/w", hook, handler(nothing))
+    })
+    .await;
+    for setting in ["`pipeline`", "`fail_fast`", "`on_late`", "`concurrency`", "`inbox_mode`", "`worker`"] {
+        assert_count(&log, setting, 1);
+    }
+}
+
+#[tokio::test]
+async fn different_routers_may_not_share_a_scope() {
+    let service = Service::builder(MemoryStore::default())
+        .accept_webhook("/old", receiver("moved"), handler(nothing))
+        .accept_webhook("/new", receiver("moved"), handler(nothing))
+        .accept_webhook("/a", receiver("shop"), Router::by_topic().fallback(handler(nothing)))
+        .accept_webhook("/b", receiver("shop"), Router::by_topic().fallback(handler(|| async {})));
+    let error = refusal(service.serve(listener().0, axum::Router::new())).await;
+    assert!(error.contains("the webhook /a and the webhook /b share"), "{error}");
+}
+
+#[tokio::test]
+async fn scope_may_fill_its_store_unless_it_has_a_limit() {
+    for (per_scope, expected) in [(None, 5_000_000), (Some(1_000_000), 1_000_000)] {
+        let directory = tempfile::tempdir().unwrap();
+        let config = SledConfig::builder(directory.path()).max_keys(5_000_000);
+        let config = per_scope.into_iter().fold(config, |config, max| config.max_keys_per_scope(max));
+        let store = SledStore::open(config.build().unwrap()).await.unwrap();
+        assert_eq!(store.stats().await.unwrap().keys_left, Some(1_000_000));
+        let (sender, keys_left) = tokio::sync::oneshot::channel();
+        let running = Running::start(Service::builder(store.clone()).task("stats", async move |_| {
+            sender.send(store.stats().await?.keys_left).unwrap();
+            Ok(())
+        }));
+        assert_eq!(keys_left.await.unwrap(), Some(expected));
+        running.stop().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn harness_runs_with_the_settings_and_defaults_of_a_consumer() {
+    let clock = ManualClock::new();
+    let store = MemoryStore::new(MemoryConfig::default(), clock.shared());
+    let backoff = Backoff { initial: 24 * HOUR, factor: 1.0, max: 24 * HOUR };
+    let policy = Policy::builder().max_attempts(2).backoff(backoff).build().unwrap();
+    let consumer = Consumer::jobs(&jobs_with(&store, &[]).await).policy(policy);
+    let router = Router::by_json_field("type")
+        .route("good", handler(nothing))
+        .route("bad", handler(|| async { Err::<(), _>(Failure::retry("the bank is down")) }));
+    let test = Harness::with_store(store, router.unknown(Unknown::Skip))
+        .settings(|settings| settings.clock(clock.shared()))
+        .consumer(consumer);
+    for (hours, id, expected) in [
+        (0, "other", Outcome::Skipped),
+        (0, "bad", Outcome::Retry),
+        (1, "bad", Outcome::DeadLettered),
+        (0, "good", Outcome::Handled),
+        (7 * 24, "good", Outcome::Duplicate),
+        (2 * 24, "good", Outcome::Handled),
+    ] {
+        clock.advance(hours * HOUR);
+        assert_eq!(test.deliver(id, &json!({ "type": id })).await, expected, "{id}");
+    }
+    assert_eq!(test.deliver("renamed", &json!({ "kind": "good" })).await, Outcome::DeadLettered);
+}

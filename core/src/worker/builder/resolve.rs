@@ -1,0 +1,129 @@
+//! Resolves a worker's settings. The environment overrides the user's code, which overrides derived values and the
+//! table of defaults.
+
+use std::time::Duration;
+
+use super::{Adapter, Chosen, WorkerBuilder};
+use crate::flow::control::{CircuitBreaker, RateLimit};
+use crate::settings::Settings;
+use crate::worker::{Lanes, Limits, WorkerConfig};
+
+/// The settings that were set through their own setters, and not as part of a [`WorkerConfig`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Explicit {
+    pub(crate) lanes: Option<Lanes>,
+    pub(super) concurrency: Option<usize>,
+    pub(super) limits: Limits,
+    pub(super) drain: Option<Duration>,
+    pub(super) stalled_after: Option<Duration>,
+    pub(super) has_breaker_choice: bool,
+}
+
+/// For `einmal-app`: the settings that an operator has changed through the environment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Overrides {
+    /// The maximum number of concurrent handlers.
+    pub concurrency: Option<usize>,
+    /// `Some(None)` removes the rate limit.
+    pub rate_limit: Option<Option<RateLimit>>,
+    /// The retention of outcomes.
+    pub retention: Option<Duration>,
+}
+
+/// A field that has its default value counts as not set, because it usually comes from `..Default::default()`.
+fn merge<T: PartialEq>(new: T, default: T, earlier: T) -> T {
+    if new == default { earlier } else { new }
+}
+
+fn merge_limits(new: Limits, earlier: Limits) -> Limits {
+    let default = Limits::default();
+    Limits {
+        deliveries: merge(new.deliveries, default.deliveries, earlier.deliveries),
+        bytes: merge(new.bytes, default.bytes, earlier.bytes),
+        handlers: merge(new.handlers, default.handlers, earlier.handlers),
+        waiting: merge(new.waiting, default.waiting, earlier.waiting),
+    }
+}
+
+impl<L> Chosen<L> {
+    pub(super) fn set_limits(&mut self, limits: Limits) {
+        let default = Limits::default();
+        let earlier = if self.settings.defaults.merges_settings {
+            self.worker.limits
+        } else {
+            Limits { handlers: self.explicit.concurrency.unwrap_or(default.handlers), ..default }
+        };
+        self.worker.limits = merge_limits(limits, earlier);
+        self.explicit.limits = self.worker.limits;
+    }
+
+    pub(super) fn set_worker(&mut self, new: WorkerConfig) {
+        let (default, explicit) = (WorkerConfig::default(), &mut self.explicit);
+        let earlier = if self.settings.defaults.merges_settings {
+            explicit.lanes = merge(Some(new.lanes), Some(default.lanes), explicit.lanes);
+            // The user may need this order, so it wins over the adapter's default.
+            if explicit.lanes.is_none() && self.worker.lanes != new.lanes {
+                tracing::warn!(
+                    "`worker` sets `Lanes::Partition`, which runs a queue's messages one at a time: call `lanes` first \
+                     to choose the order"
+                );
+            }
+            WorkerConfig { lanes: explicit.lanes.unwrap_or(default.lanes), ..self.worker }
+        } else {
+            if let Some(earlier) = explicit.lanes.take().filter(|&lanes| lanes != new.lanes) {
+                tracing::warn!(?earlier, now = ?new.lanes, "`lanes` has no effect before `worker`: call it afterwards");
+            }
+            WorkerConfig {
+                lanes: default.lanes,
+                limits: explicit.limits,
+                drain: explicit.drain.unwrap_or(default.drain),
+                stalled_after: explicit.stalled_after.unwrap_or(default.stalled_after),
+            }
+        };
+        self.worker = WorkerConfig {
+            lanes: merge(new.lanes, default.lanes, earlier.lanes),
+            limits: merge_limits(new.limits, earlier.limits),
+            drain: merge(new.drain, default.drain, earlier.drain),
+            stalled_after: merge(new.stalled_after, default.stalled_after, earlier.stalled_after),
+        };
+    }
+
+    /// Fills in the values that the user has not set.
+    pub(super) fn resolve(&mut self) {
+        let defaults = self.settings.defaults;
+        self.policy = defaults.resolve(self.policy);
+        self.settings.policy = self.policy;
+        if !self.explicit.has_breaker_choice {
+            self.settings.control.breaker = defaults.circuit_breaker.then(CircuitBreaker::default);
+        }
+        let stalled_after = &mut self.worker.stalled_after;
+        if self.explicit.stalled_after.is_none() && *stalled_after == WorkerConfig::default().stalled_after {
+            *stalled_after = (3 * self.policy.time_limit()).max(*stalled_after);
+        }
+    }
+}
+
+impl<A: Adapter> WorkerBuilder<A> {
+    /// For `einmal-app`: applies `overrides`. Call this after the user's setters.
+    #[doc(hidden)]
+    pub fn with_overrides(mut self, overrides: Overrides) -> Self {
+        if let Some(rate) = overrides.rate_limit {
+            self.chosen.settings.control.rate = rate;
+        }
+        if let Some(retention) = overrides.retention {
+            self.chosen.policy = self.chosen.policy.with_retention(retention);
+        }
+        overrides.concurrency.into_iter().fold(self, Self::concurrency)
+    }
+
+    /// For the test harness: lets `change` call the builder's setters on top of `settings`, and returns the result
+    /// without what only a worker applies.
+    #[doc(hidden)]
+    pub fn apply_to(mut self, settings: Settings, change: impl FnOnce(Self) -> Self) -> Settings {
+        (self.chosen.policy, self.chosen.settings) = (settings.policy, settings);
+        let Chosen { mut settings, policy, .. } = change(self).chosen;
+        (settings.policy, settings.control) = (policy, Default::default());
+        settings
+    }
+}
