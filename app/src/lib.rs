@@ -84,7 +84,7 @@
 //! | `Sqs::from_env().await?` | queue | | queue |
 //!
 //! `ledger` is always the [scope](Consumer::scope), so the store still recognizes the IDs that it saw on the previous
-//! broker. The [default order and retention](Consumer#defaults) differ. A queue divides its messages among all of its
+//! broker. The [default order](Consumer#defaults) differs. A queue divides its messages among all of its
 //! consumers, whatever their names, so each service needs a queue of its own.
 //!
 //! # When a handler fails
