@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use tracing::field::{debug, display};
-
 use crate::flow::control::RateLimit;
 use crate::policy::{Field, OnLate};
 use crate::settings::Settings;
