@@ -68,7 +68,11 @@ pub async fn redis(url: impl AsRef<str>) -> anyhow::Result<einmal_redis::RedisSt
 }
 
 pub(crate) fn apply_defaults(store: &impl DedupStore, defaults: &Defaults) {
-    if let Some(state) = store.local_state().filter(|_| defaults.derives_store_limits) {
+    let Some(state) = store.local_state() else { return };
+    if defaults.derives_store_limits {
         state.derive_limits();
+    }
+    if defaults.reserves_connections {
+        state.reserve_connections();
     }
 }

@@ -64,9 +64,6 @@ impl<S: DedupStore> Wiring<S> {
         drain: Duration,
         traces: Option<TraceHooks>,
     ) -> Self {
-        if let Some(state) = store.local_state().filter(|_| defaults.reserves_connections) {
-            state.reserve_connections();
-        }
         let health = store.local_state().map(|state| (STORE.to_owned(), state.health().clone()));
         Self {
             store,
