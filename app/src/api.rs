@@ -71,7 +71,8 @@ impl Api {
     /// Makes the routes of `router` idempotent. You must also call [`scope`](Self::scope) or
     /// [`unscoped`](Self::unscoped).
     ///
-    /// A replay skips the layers of `router`, so add authentication with [`layer`](Self::layer).
+    /// A replay skips the layers of `router`, so add authentication with [`layer`](Self::layer). Its fallback is
+    /// not served: unknown paths go to the router that the service serves.
     pub fn new(router: Router) -> Self {
         Self { router, changes: Vec::new(), outer_layers: Vec::new(), accept: None, operations_path: None }
     }
@@ -80,6 +81,7 @@ impl Api {
     /// response. If the function returns `None`, a request that needs a key gets 401.
     ///
     /// The name appears in logs, so it must not be a secret. [`IdempotencyLayerBuilder::scope`] is the async form.
+    /// All APIs of a store share these names, unless each has a [`key_prefix`](IdempotencyLayerBuilder::key_prefix).
     pub fn scope(self, scope: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static) -> Self {
         self.configure(|layer| {
             layer.scope(move |request| std::future::ready(scope(request).ok_or(NoScope::Unauthorized)))

@@ -153,6 +153,11 @@ pub(crate) fn is_tls_required(error: &tokio_postgres::Error) -> bool {
     error.as_db_error().is_some_and(|db| requires_tls(db.message()))
 }
 
+/// Returns whether the same login might work without TLS. The client does not expose the kind of its errors.
+pub(crate) fn is_tls_refused(error: &tokio_postgres::Error) -> bool {
+    error.code().is_some_and(|code| code.code() == "28000") || error.to_string().contains("TLS handshake")
+}
+
 /// Recognizes the messages of PostgreSQL, PgBouncer, Supavisor and Neon, in this order.
 fn requires_tls(message: &str) -> bool {
     ["no encryption", "SSL required", "SSL connection is required", "connection is insecure"]

@@ -19,7 +19,7 @@ use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Config, Error, Socket};
 
 use crate::begin::{EarlyBegin, TimeLimits};
-use crate::error::{CallError, connect_error, error_chain, is_tls_required};
+use crate::error::{CallError, connect_error, error_chain, is_tls_refused, is_tls_required};
 use crate::heartbeat::Heartbeat;
 use crate::server::{CurrentServer, ServerInfo};
 
@@ -80,7 +80,7 @@ impl Manager {
                 let refused = |error| connect_error(error, context.has_connected.load(Ordering::Relaxed));
                 let connected = match server.connect(tls.clone()).await {
                     // A server can offer TLS, and then fail the handshake or admit this role only without it.
-                    Err(first) if server.get_ssl_mode() == SslMode::Prefer => {
+                    Err(first) if server.get_ssl_mode() == SslMode::Prefer && is_tls_refused(&first) => {
                         let plain = server.ssl_mode(SslMode::Disable).connect(tls.clone()).await;
                         plain.map_err(|second| if is_tls_required(&second) { first } else { second })
                     }

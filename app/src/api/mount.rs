@@ -47,6 +47,8 @@ impl Api {
         wiring: &mut Wiring<S>,
     ) -> Result<(), InvalidSetting> {
         let Self { router, changes, outer_layers, accept, operations_path } = self;
+        // Neither authentication nor idempotency would cover a fallback.
+        let router = router.reset_fallback();
         if !router.has_routes() {
             return Err(InvalidSetting::new("router", "must have at least one route"));
         }

@@ -49,7 +49,8 @@ async fn only_a_success_commits_writes_and_messages() {
         tx.begin().await?.append("ledger", "second")?;
         Ok(())
     };
-    let api = Api::new(Router::new().route("/pay", post(pay)).route("/again", post(again))).unscoped();
+    let routes = Router::new().route("/pay", post(pay)).route("/again", post(again));
+    let api = Api::new(routes.fallback(async || "unprotected")).unscoped();
     let service = Service::builder(store.clone()).api_in_tx(api.layer(map_request(authenticate)));
     let running = Running::start(service.destination("out", sent.clone()).serve(server, Router::new()));
     for (body, status) in [("404", 404), ("7", 500), ("201", 201), ("201", 201)] {

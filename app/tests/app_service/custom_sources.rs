@@ -26,6 +26,7 @@ impl Adapter for Broker {
         "outside"
     }
 
+    #[expect(clippy::disallowed_methods, reason = "users name their own issues")]
     fn join(
         self,
         chosen: Chosen<String>,

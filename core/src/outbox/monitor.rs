@@ -268,8 +268,8 @@ impl OutboxMonitor {
         );
         for DeclaredDestination { queue, level, is_unattended, .. } in &self.destinations {
             let counts = counts.iter().find(|queue_counts| queue_counts.queue == *queue);
-            // Alerts need these gauges most when no relay or worker is there to export them.
-            counts.unwrap_or(&Counts::empty(queue.clone())).export_gauges();
+            // Alerts need the age most when no relay exports it. The other gauges stay absent, which shows the cause.
+            counts.unwrap_or(&Counts::empty(queue.clone())).export_age();
             level.set(counts.map_or((0, 0), |queue_counts| (queue_counts.waiting, queue_counts.bytes)));
             let unattended = counts
                 .filter(|queue_counts| !queue_counts.is_held && queue_counts.oldest >= Some(NO_RELAY_AFTER));

@@ -153,11 +153,12 @@ async fn missing_relay_is_logged_and_a_relay_emits_metrics_and_spans_without_con
     outbox::run_for(&clock, 60 * SECOND).await;
     let lines = || format!("{:?}", capture.events.lock().unwrap());
     assert_eq!(lines().matches("no relay is running for them").count(), 1);
-    let mut gauges = snapshotter.snapshot().into_vec().into_iter();
+    let gauges = snapshotter.snapshot().into_vec();
+    let named = |name| gauges.iter().filter(move |(key, ..)| key.key().name() == name);
     assert!(
-        gauges.any(|(key, .., value)| key.key().name() == names::QUEUE_WAITING
-            && value == DebugValue::Gauge(2.0.into()))
+        named(names::QUEUE_OLDEST).any(|(.., value)| matches!(value, DebugValue::Gauge(age) if age.0 > 0.0))
     );
+    assert_eq!(named(names::QUEUE_WAITING).count(), 0, "released alerts rely on its absence");
 
     let destination = outbox::ScriptedDestination::new(&clock);
     destination

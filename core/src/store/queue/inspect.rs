@@ -58,8 +58,13 @@ impl Counts {
         let gauge = |name, value| metrics::gauge!(name, "destination" => self.queue.label()).set(value);
         gauge(names::QUEUE_WAITING, self.waiting as f64);
         gauge(names::QUEUE_BYTES, self.bytes as f64);
-        gauge(names::QUEUE_OLDEST, self.oldest.unwrap_or_default().as_secs_f64());
         gauge(names::QUEUE_DEAD, self.dead_letters() as f64);
+        self.export_age();
+    }
+
+    pub(crate) fn export_age(&self) {
+        metrics::gauge!(names::QUEUE_OLDEST, "destination" => self.queue.label())
+            .set(self.oldest.unwrap_or_default().as_secs_f64());
     }
 
     /// Returns the total number of dead letters.

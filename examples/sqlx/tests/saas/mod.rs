@@ -86,7 +86,8 @@ fn backend_has_each_effect_once() {
     let order = |key| post("/builds", &format!("api-key: {api_key}\r\nidempotency-key: {key}\r\n"), "");
     assert_eq!(order("unpaid").0, 402);
 
-    let checkout = r#"{"id": "evt_1", "data": {"object": {"client_reference_id": "ada"}}}"#;
+    let checkout =
+        r#"{"id": "evt_1", "data": {"object": {"client_reference_id": "ada", "payment_status": "paid"}}}"#;
     let (push, now) = (r#"{"after": "c0ffee"}"#, UNIX_EPOCH.elapsed().unwrap().as_secs());
     let stripe = format!("stripe-signature: t={now},v1={}\r\n", sign(&format!("{now}.{checkout}")));
     let github = format!("x-github-delivery: 1\r\nx-hub-signature-256: sha256={}\r\n", sign(push));

@@ -40,6 +40,8 @@ const MAX_HEAD: usize = 64 * 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for a connection attempt before also trying the next address (RFC 8305).
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+/// How long a proxy may try one address of a host that has others.
+const TUNNEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason why a request got no response.
 pub(super) enum SendError {
@@ -171,9 +173,14 @@ impl Transport {
             let addresses =
                 AddressGuard::allow_all().addresses(&proxy.url).await.map_err(std::io::Error::other)?;
             let mut last_error = std::io::Error::from(std::io::ErrorKind::AddrNotAvailable);
-            for target in targets {
+            for (left, target) in (0..targets.len()).rev().zip(targets) {
                 let mut stream = self.connect_to_any(addresses.clone(), proxy.url.port).await?;
-                match proxy.open_tunnel(&mut stream, &target).await {
+                let open = proxy.open_tunnel(&mut stream, &target);
+                let opened = match left {
+                    0 => Some(open.await),
+                    _ => with_deadline(&*self.clock, self.clock.monotonic() + TUNNEL_TIMEOUT, open).await,
+                };
+                match opened.unwrap_or_else(|| Err(std::io::ErrorKind::TimedOut.into())) {
                     Ok(()) => return Ok(stream),
                     Err(error) => last_error = error,
                 }

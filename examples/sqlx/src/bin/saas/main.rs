@@ -62,9 +62,9 @@ async fn build(Json(id): Json<i64>, out: Sender, tx: &mut Db) -> Result<()> {
 }
 
 async fn paid(Json(checkout): Json<Value>, tx: &mut Db) -> Result<()> {
-    let tenant = checkout.pointer("/data/object/client_reference_id").and_then(Value::as_str);
-    let top_up = query("UPDATE tenants SET credits = credits + 10 WHERE name = $1").bind(tenant);
-    top_up.execute(&mut **tx).await?;
+    let field = |name| checkout.pointer("/data/object")?.get(name)?.as_str();
+    let top_up = query("UPDATE tenants SET credits = credits + 10 WHERE name = $1 AND $2 = 'paid'");
+    top_up.bind(field("client_reference_id")).bind(field("payment_status")).execute(&mut **tx).await?;
     Ok(())
 }
 
