@@ -13,6 +13,7 @@ use super::summary::FinalResult;
 use super::wait::WaitState;
 use crate::activity::Wait;
 use crate::cancellation::Stop;
+use crate::claim::Stage;
 use crate::flow;
 use crate::flow::Message;
 use crate::flow::batch::BatchMember;
@@ -25,6 +26,8 @@ use crate::unwind::caught_at;
 pub(super) struct InFlight {
     pub(super) message: Message,
     pub(super) wait_state: Option<Box<WaitState>>,
+    /// Whether the store has granted a claim for a run since the delivery last waited.
+    pub(super) was_claimed: bool,
     /// Set while the delivery in `message` is only a placeholder.
     pub(super) offloaded: Option<Box<Offloaded>>,
     pub(super) assignment: Assignment,
@@ -48,6 +51,7 @@ impl InFlight {
             Self {
                 message,
                 wait_state: None,
+                was_claimed: false,
                 offloaded: None,
                 assignment,
                 ack: Some(ack),
@@ -83,6 +87,7 @@ impl InFlight {
     }
 
     pub(super) fn record_claim(&mut self, claimed: &Claimed) {
+        self.was_claimed = claimed.as_ref().is_ok_and(|lease| lease.claim().stage == Stage::Run);
         if let (Some(wait_state), Ok(lease)) = (&mut self.wait_state, claimed) {
             wait_state.record_claim(&lease.claim().stage);
         }

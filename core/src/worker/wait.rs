@@ -67,6 +67,7 @@ pub(super) async fn settle_or_wait(
     order: Order,
 ) -> Option<InFlight> {
     let (flow, mut wait_state) = (&shared.flow, item.wait_state.take().unwrap_or_default());
+    let was_claimed = std::mem::take(&mut item.was_claimed);
     let is_duplicate = matches!(disposition, Disposition::Later { why: Later::InProgress, .. });
     let mut is_scheduled = matches!(disposition, Disposition::Later { .. });
     // Unordered deliveries that wait because of a fault must cause backpressure.
@@ -78,7 +79,7 @@ pub(super) async fn settle_or_wait(
         }
         Disposition::Unsettled(unsettled) => {
             item.record_unsettled(&unsettled);
-            wait_state.record_unsettled(shared, &item.message, unsettled)?
+            wait_state.record_unsettled(shared, &item.message, unsettled, was_claimed)?
         }
         Disposition::Later { why, retry_after } => {
             (wait_state.store, wait_state.dead_letter, wait_state.waiting) =
@@ -232,6 +233,7 @@ impl WaitState {
         shared: &Shared,
         message: &Message,
         unsettled: Unsettled,
+        was_claimed: bool,
     ) -> Option<Duration> {
         let (key, position) = (message.key().map(tracing::field::display), message.delivery.position());
         let hold = |cause| shared.budget.hold(cause);
@@ -252,9 +254,9 @@ impl WaitState {
                 shared.fail(fatal);
                 return None;
             }
-            // The store has just granted the claim, so the cause is elsewhere, such as a lock on the handler's table. If the
+            // The store has just granted the claim, so the cause is elsewhere, such as a full pool or a lock. If the
             // store is unavailable by now, the next claim fails readiness.
-            Unsettled::Store(error) if self.has_run => {
+            Unsettled::Store(error) if was_claimed => {
                 tracing::warn!(key, %position, %error, "the store failed; the message waits for it");
                 let reason = || {
                     format!(

@@ -46,8 +46,10 @@ async fn backlog_behind_a_full_pool_is_no_outage_and_obeys_a_pause<D: Driver>() 
         (|| slow.starts.load(Ordering::Relaxed), || worker.health().read().reasons.join("; "));
     let scenario = async {
         until("a backlog", TIMEOUT, || starts() == POOL_SIZE && worker.summary().in_flight == 30).await;
-        tokio::time::sleep(pool_timeout + Duration::from_millis(300)).await;
-        assert!(worker.health().read().ready && !issues().contains("connection"), "{}", issues());
+        for _ in 0..330 {
+            tokio::time::sleep(pool_timeout / 300).await;
+            assert!(worker.health().read().ready && !issues().contains("connection"), "{}", issues());
+        }
         pause.pause();
         slow.release.cancel();
         until("the pause", TIMEOUT, || {

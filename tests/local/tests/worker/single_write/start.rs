@@ -154,3 +154,15 @@ async fn consumers_leave_connections_free_and_share_the_rest_evenly() {
     }
     assert_eq!((pool.runs("a").len(), pool.runs("b").len()), (7, 3));
 }
+
+/// The pool itself can time out, if the rest of the program holds its connections.
+#[tokio::test]
+async fn first_failure_to_begin_a_transaction_does_not_fail_readiness() {
+    let pool = Pool::new(10, true);
+    let mut running = pool.start(pool.builder(Lanes::None));
+    pool.probe.lost_responses.append("insert m0");
+    let handles = push_many(&mut running, "m", 1, 1);
+    run_until_idle().await;
+    assert_degraded(&running, &["without an attempt being counted"]);
+    pool.rig.settle(&running, &handles).await;
+}
