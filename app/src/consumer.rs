@@ -273,10 +273,14 @@ impl<K: Source> Consumer<K> {
                 (traces.on_delivery)(span, delivery);
             });
         }
-        let builder = changes.into_iter().fold(builder, |builder, change| change(builder));
+        let mut builder = changes.into_iter().fold(builder, |builder, change| change(builder));
+        let code = builder.resolve_code();
         let set_scope = builder.explicit_scope().filter(|_| !is_jobs);
-        let overrides =
-            wiring.variables.overrides(set_scope.map_or(&declared_scope, Scope::as_str), PartKind::Consumer);
+        let overrides = wiring.variables.overrides(
+            set_scope.map_or(&declared_scope, Scope::as_str),
+            code,
+            PartKind::Consumer,
+        );
         let user = ScopeUser::consumer(&name, declared_scope, set_scope, &handler);
         let (builder, run) = (builder.with_overrides(overrides), handler.into_run(&wiring.store));
         let worker = builder.build_run(wiring.store.clone(), run).map_err(K::explain)?;

@@ -29,7 +29,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use einmal::adapt::{AttemptTimer, Batch, Effects, LookupStore, Running};
 use einmal::claim::Claim;
-use einmal::store::tx_capacity::TxCapacity;
 use einmal::{
     Answers, BatchHandler, BatchTxHandler, Context, DedupStore, Effect, Failure, Handler, InvalidSetting,
     Policy, Reply, Run, TransactionalStore, TxHandler,
@@ -245,7 +244,8 @@ impl<S: DedupStore, H: IntoHandler<S>, M: for<'a> Middleware<'a>> IntoHandler<S>
     }
 }
 
-/// Adapts a [`Layered`] handler to [`Run`].
+/// Adapts a [`Layered`] handler to [`Run`]. It does not forward `tx_capacity`, because middleware must not hold a slot
+/// while it waits, for example for a lock.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct LayeredRun<R, M>(Layered<R, M>);
@@ -286,10 +286,6 @@ impl<R: Run, M: for<'a> Middleware<'a>> Run for LayeredRun<R, M> {
 
     fn lookup_store(&self) -> Option<Arc<dyn LookupStore>> {
         self.0.inner.lookup_store()
-    }
-
-    fn tx_capacity(&self, context: &Context) -> Option<&TxCapacity> {
-        self.0.inner.tx_capacity(context)
     }
 
     fn check(&self, policy: &Policy) -> Result<(), InvalidSetting> {

@@ -424,11 +424,8 @@ impl Run for RouterRun {
     }
 
     fn tx_capacity(&self, context: &Context) -> Option<&TxCapacity> {
-        let capacity = self.handlers().find_map(|handler| handler.tx_capacity(context))?;
-        // Selecting a route can parse the payload, so it is avoided if all routes agree.
-        if self.handlers().all(|handler| handler.tx_capacity(context).is_some()) {
-            return Some(capacity);
-        }
+        // Selecting a route can parse the payload, so it is avoided if no route needs a slot.
+        self.handlers().find_map(|handler| handler.tx_capacity(context))?;
         let route = self.0.select(context).ok()?.and_then(|index| self.0.routes.get(index));
         route.unwrap_or(&self.0.fallback).tx_capacity(context)
     }

@@ -274,7 +274,7 @@ impl<S: DedupStore + Clone> Service<S> {
     }
 
     fn build(mut self) -> anyhow::Result<Parts> {
-        let variables = Variables::from_process();
+        let mut variables = Variables::from_process(self.defaults);
         logs::start(variables.json_logs());
         variables.check(self.defaults)?;
         crate::store::apply_defaults(&self.store, self.defaults);
@@ -293,6 +293,7 @@ impl<S: DedupStore + Clone> Service<S> {
         self.parts.into_iter().try_for_each(|build| build(&mut wiring))?;
         #[cfg(feature = "http")]
         http::add_servers(self.servers, &mut wiring)?;
+        wiring.variables.check(wiring.defaults)?;
         wiring.variables.warn_of_unused();
         let relay = build_relay(self.destinations, &mut wiring).context("the relay can't start")?;
         self.publishers.start(&wiring)?;

@@ -37,6 +37,8 @@ pub struct Defaults {
     pub refuses_shared_scopes: bool,
     /// Whether an invalid `EINMAL_` variable prevents the start, instead of being ignored with a warning.
     pub refuses_invalid_variables: bool,
+    /// Whether an `EINMAL_` variable that names no scope overrides a value that is set in code.
+    pub unscoped_variables_override_code: bool,
     /// Whether exported spans are named by OpenTelemetry's conventions.
     pub conventional_span_names: bool,
     /// Whether each part logs its effective settings when it is built.
@@ -49,6 +51,8 @@ pub struct Defaults {
     pub reserves_connections: bool,
     /// Whether dead letters count towards the default limit of all queues. Only an operator removes them.
     pub dead_letters_fill_queues: bool,
+    /// Whether the limits of a webhook receiver's own outbox take precedence over those of its service.
+    pub prefers_webhook_outbox: bool,
 }
 
 impl Defaults {
@@ -65,6 +69,7 @@ impl Defaults {
         dead_letters_missing_type: false,
         refuses_shared_scopes: false,
         refuses_invalid_variables: false,
+        unscoped_variables_override_code: false,
         conventional_span_names: false,
         logs_settings: false,
         inbox_mode: InboxMode::ClaimFirst,
@@ -72,6 +77,7 @@ impl Defaults {
         reserves_connections: false,
         // Outbox
         dead_letters_fill_queues: true,
+        prefers_webhook_outbox: false,
     };
 
     /// The column of `Service::new`.
@@ -97,9 +103,11 @@ impl Defaults {
         dead_letters_missing_type: true,
         refuses_shared_scopes: true,
         refuses_invalid_variables: true,
+        unscoped_variables_override_code: true,
         conventional_span_names: true,
         // Outbox
         dead_letters_fill_queues: false,
+        prefers_webhook_outbox: true,
         ..Self::SERVICE
     };
 }

@@ -31,7 +31,7 @@ pub(crate) use recover::Recover;
 pub use recover::Recovered;
 pub(crate) use run::{Batch, Effects};
 pub use run::{InTx, Run};
-pub(crate) use timer::AttemptTimer;
+pub(crate) use timer::{AttemptTimer, Hold, TxGate};
 
 /// Handles one message. Any async function that takes a [`Context`] is a handler.
 ///

@@ -135,6 +135,13 @@ impl Outbox {
         Some(if own.is_total_explicit { merged.total(own.total) } else { merged })
     }
 
+    /// For `einmal-app`: drops the limits and the trace function, so that those of a service apply.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn names_only(self) -> Self {
+        Self::new(self.destinations.into_iter().map(|(name, _)| name))
+    }
+
     pub(crate) fn total_at_least(self, Bound { messages, bytes }: Bound) -> Self {
         let total = Bound { messages: self.total.messages.max(messages), bytes: self.total.bytes.max(bytes) };
         Self { total, ..self }

@@ -72,7 +72,7 @@ pub use crate::health::{HealthIssue, IssueKind, QueueIssueKind};
 pub use backups::{BackupId, Backups};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
 #[doc(hidden)]
-pub use builder::{Overrides, log_settings};
+pub use builder::{InCode, Overrides, log_settings};
 pub use member::Member;
 pub use ordering::Lanes;
 pub use source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};

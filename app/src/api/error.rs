@@ -50,10 +50,15 @@ impl IntoResponse for Error {
         };
         tracing::error!("an HTTP handler failed: {}", describe(&error));
         if error.chain().any(is_temporary) {
-            return (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")]).into_response();
+            return ([(header::RETRY_AFTER, "1")], problem(StatusCode::SERVICE_UNAVAILABLE)).into_response();
         }
-        StatusCode::INTERNAL_SERVER_ERROR.into_response()
+        problem(StatusCode::INTERNAL_SERVER_ERROR)
     }
+}
+
+fn problem(status: StatusCode) -> Response {
+    let body = serde_json::json!({ "status": status.as_u16(), "title": status.canonical_reason() });
+    (status, [(header::CONTENT_TYPE, "application/problem+json")], body.to_string()).into_response()
 }
 
 fn is_temporary(cause: &(dyn std::error::Error + 'static)) -> bool {

@@ -10,6 +10,7 @@ use einmal_http::{Accept, Accepting, IdempotencyLayer, IdempotencyLayerBuilder};
 use super::Api;
 use super::extract::offer_tx;
 use crate::Service;
+use crate::service::environment::PartKind;
 use crate::service::failure::without_repeats;
 use crate::service::http::Mount;
 use crate::service::wiring::Wiring;
@@ -34,6 +35,7 @@ impl<S: TransactionalStore + Clone> Service<S> {
     pub fn api_in_tx(self, mut api: Api) -> Self {
         api.router = api.router.layer(map_request(offer_tx::<S>));
         self.add(|wiring| {
+            wiring.store.tx_capacity().inspect(|capacity| capacity.reserve_for_routes());
             let layer = IdempotencyLayer::builder_in_tx(wiring.store.clone());
             api.build(layer, wiring).context("the API can't start")
         })
@@ -83,12 +85,15 @@ fn add_operations<S: DedupStore>(
     wiring: &mut Wiring<S>,
 ) -> Result<(Router, IdempotencyLayer), InvalidSetting> {
     let path = path.or_else(|| Some(accept.operations().parse::<Uri>().ok()?.path().to_owned()));
+    let scope = format!("http:{}", accept.name());
     let Accepting { routes, layer, operations, worker } = layer.build_accepting_with(
         accept,
         |layer| router.route_layer(layer),
         |worker| {
             // With a breaker, the failing requests of one caller would delay those of all others.
-            let worker = wiring.with_defaults(worker).circuit_breaker(None);
+            let mut worker = wiring.with_defaults(worker).circuit_breaker(None);
+            let overrides = wiring.variables.overrides(&scope, worker.resolve_code(), PartKind::Operations);
+            let worker = worker.with_overrides(overrides);
             wiring.traces.into_iter().fold(worker, |worker, traces| worker.on_span(traces.on_delivery))
         },
     )?;
@@ -98,7 +103,7 @@ fn add_operations<S: DedupStore>(
         return Err(InvalidSetting::new("operations", "must have a fixed path, such as `/operations`"));
     }
     if !wiring.paths.insert(path.to_owned()) {
-        let problem = format!("uses {path:?} twice: give each `Accept` its own path");
+        let problem = format!("is {path:?} for two APIs: give each `Accept` its own path");
         return Err(InvalidSetting::new("operations", problem));
     }
     let name = format!("the worker of {}", worker.jobs().name());

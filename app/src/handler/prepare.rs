@@ -130,6 +130,7 @@ impl<S: TransactionalStore, H: TwoParts<S>> Run for StepThenTx<S, H> {
         timer: &'a AttemptTimer<'a>,
     ) -> Running<'a> {
         Box::pin(async move {
+            timer.mark_started();
             let value = Mutex::new(Some(self.handler.before_tx(&context).await?));
             let rest = AfterStep { handler: Arc::clone(&self.handler), value };
             InTx::new(Arc::clone(&self.store), rest).run_within(context, claim, timer).await

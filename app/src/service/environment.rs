@@ -7,17 +7,18 @@ use std::collections::BTreeSet;
 
 use einmal::connect::unquoted;
 use einmal::defaults::Defaults;
-use einmal::worker::Overrides;
+use einmal::worker::{InCode, Overrides};
 
 use self::values::Value;
 
 /// What a part of a service is, which decides the variables that apply to it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-#[cfg_attr(not(feature = "webhook"), allow(dead_code))]
+#[cfg_attr(not(all(feature = "api", feature = "webhook")), allow(dead_code))]
 pub(crate) enum PartKind {
     Consumer,
     AcceptedWebhook,
     WaitingWebhook,
+    Operations,
 }
 
 struct Variable {
@@ -29,9 +30,19 @@ struct Variable {
 }
 
 impl Variable {
+    const fn is_set_in(&self, code: InCode) -> bool {
+        match self.value {
+            Value::Concurrency(_) => code.has_concurrency,
+            Value::RateLimit(_) => code.has_rate_limit,
+            Value::Retention(_) => code.has_retention,
+            Value::JsonLogs(_) => false,
+        }
+    }
+
     fn applies_to(&self, kind: PartKind) -> bool {
         match self.value {
             Value::Concurrency(_) | Value::RateLimit(_) => kind != PartKind::WaitingWebhook,
+            Value::Retention(_) if kind == PartKind::Operations => false,
             // A webhook's retention covers its sender's redeliveries, so it must not be shortened by accident.
             Value::Retention(_) => kind == PartKind::Consumer || !self.target.is_empty(),
             Value::JsonLogs(_) => false,
@@ -42,6 +53,7 @@ impl Variable {
 /// The variables of the process. Their problems are reported later, because the logs depend on them.
 #[derive(Default)]
 pub(crate) struct Variables {
+    unscoped_override_code: bool,
     valid: Vec<Variable>,
     errors: Vec<String>,
     warnings: Vec<String>,
@@ -50,8 +62,9 @@ pub(crate) struct Variables {
 }
 
 impl Variables {
-    pub(super) fn from_process() -> Self {
-        let mut variables = Self::default();
+    pub(super) fn from_process(defaults: &Defaults) -> Self {
+        let mut variables =
+            Self { unscoped_override_code: defaults.unscoped_variables_override_code, ..Self::default() };
         for (name, text) in BTreeSet::from_iter(std::env::vars_os()) {
             variables.add(&name.to_string_lossy(), unquoted(&text.to_string_lossy()));
         }
@@ -62,6 +75,9 @@ impl Variables {
         let normalized = names::normalize(name);
         // Templates leave empty variables behind.
         let Some(rest) = normalized.strip_prefix("EINMAL_").filter(|_| !text.is_empty()) else { return };
+        if names::is_service_link(rest, text) {
+            return;
+        }
         let Some((parse, target)) = names::find(rest) else {
             return self.warnings.extend(names::warning(name, rest));
         };
@@ -84,36 +100,51 @@ impl Variables {
         self.valid.iter().any(|variable| variable.value == Value::JsonLogs(true))
     }
 
-    /// Reports the variables that are unknown or invalid.
-    pub(super) fn check(&self, defaults: &Defaults) -> anyhow::Result<()> {
-        self.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    /// Reports the variables that were found to be unknown or invalid since the last call.
+    pub(super) fn check(&mut self, defaults: &Defaults) -> anyhow::Result<()> {
+        self.warnings.drain(..).for_each(|warning| tracing::warn!("{warning}"));
         if defaults.refuses_invalid_variables && !self.errors.is_empty() {
             anyhow::bail!(self.errors.join("; "));
         }
-        self.errors.iter().for_each(|error| tracing::warn!("a variable is ignored: {error}"));
+        self.errors.drain(..).for_each(|error| tracing::warn!("a variable is ignored: {error}"));
         Ok(())
     }
 
     /// Returns the overrides for the part with this scope. The variable that names it most precisely wins.
-    pub(crate) fn overrides(&mut self, scope: &str, kind: PartKind) -> Overrides {
+    pub(crate) fn overrides(&mut self, scope: &str, code: InCode, kind: PartKind) -> Overrides {
         let full = names::normalize(scope);
         let short = names::normalize(scope.rsplit([':', '/']).next().unwrap_or(scope));
         let mut overrides = Overrides::default();
-        for target in ["", &short, &full] {
+        let (mut targets, mut too_short) = (vec!["", &short, &full], None);
+        targets.dedup();
+        for target in targets {
             for variable in self
                 .valid
                 .iter_mut()
                 .filter(|variable| variable.target == target && variable.applies_to(kind))
             {
                 variable.is_used = true;
+                let name = &variable.name;
+                if target.is_empty() && !self.unscoped_override_code && variable.is_set_in(code) {
+                    self.warnings.push(format!(
+                        "{name} does not override the value that the code sets for {scope}: set {name}_{full}, or use \
+                         `Service::builder`"
+                    ));
+                    continue;
+                }
                 match variable.value {
+                    Value::Retention(retention) if retention < code.lease => {
+                        too_short =
+                            Some(format!("{name} must be at least {:?}, the lease of {scope}", code.lease));
+                    }
                     Value::Concurrency(handlers) => overrides.concurrency = Some(handlers),
                     Value::RateLimit(limit) => overrides.rate_limit = Some(limit),
-                    Value::Retention(retention) => overrides.retention = Some(retention),
+                    Value::Retention(retention) => (overrides.retention, too_short) = (Some(retention), None),
                     Value::JsonLogs(_) => {}
                 }
             }
         }
+        self.errors.extend(too_short);
         self.targets.insert(full);
         overrides
     }

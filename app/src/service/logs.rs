@@ -8,7 +8,8 @@ use std::io::{Write, stderr};
 use einmal::connect::unquoted;
 use tracing::Level;
 
-const HIDDEN: &str = "RUST_LOG hides Einmal's errors, such as a store outage: add `einmal=warn` to it";
+const HIDDEN: &str =
+    "RUST_LOG hides Einmal's errors and warnings, such as a misspelt variable: add `einmal=warn` to it";
 
 pub(super) fn start(is_json: bool) {
     let filter = std::env::var("RUST_LOG").ok();

@@ -46,7 +46,8 @@ impl<S: DedupStore + Clone> Service<S> {
         handler: impl IntoHandler<S>,
     ) -> Self {
         self.add_webhook(path.into(), receiver, move |receiver, wiring, path| {
-            let overrides = |scope: &str| wiring.variables.overrides(scope, PartKind::WaitingWebhook);
+            let overrides =
+                |scope: &str, code| wiring.variables.overrides(scope, code, PartKind::WaitingWebhook);
             let receiver = receiver.with_defaults(wiring.defaults, overrides);
             let receiver = receiver.build_run(wiring.store.clone(), handler.into_run(&wiring.store))?;
             wiring.health.push((format!("the webhook {path}"), receiver.health().clone()));
@@ -68,7 +69,8 @@ impl<S: DedupStore + Clone> Service<S> {
         handler: impl IntoHandler<S>,
     ) -> Self {
         self.add_webhook(path.into(), receiver, move |receiver, wiring, path| {
-            let overrides = |scope: &str| wiring.variables.overrides(scope, PartKind::AcceptedWebhook);
+            let overrides =
+                |scope: &str, code| wiring.variables.overrides(scope, code, PartKind::AcceptedWebhook);
             let receiver = receiver.with_defaults(wiring.defaults, overrides);
             let handler_type = std::any::Any::type_id(&handler);
             let (store, run) = (wiring.store.clone(), handler.into_run(&wiring.store));
@@ -92,7 +94,7 @@ impl<S: DedupStore + Clone> Service<S> {
         B: Send + 'static,
     {
         self.add(move |wiring| {
-            receiver = receiver.add_outbox(wiring.outbox.as_ref());
+            receiver = receiver.add_outbox(wiring.outbox.as_ref(), wiring.defaults);
             receiver = wiring.clock.clone().into_iter().fold(receiver, WebhookReceiverBuilder::clock);
             if let Some(traces) = wiring.traces {
                 receiver = receiver.add_span_hook(move |span, delivery| {

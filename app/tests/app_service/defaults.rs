@@ -84,6 +84,7 @@ async fn group_of_settings_keeps_every_earlier_value() {
         service.consume(jobs, handler(nothing))
     })
     .await;
+    assert_count(&recommended, "has no effect after `lanes`", 1);
     assert!(released.contains("chosen=Partition") && released.contains("concurrency=64"), "{released}");
     assert!(recommended.contains("chosen=Key") && recommended.contains("concurrency=3"), "{recommended}");
 }

@@ -1,9 +1,10 @@
 //! The `EINMAL_` variables and `RUST_LOG`, which each case sets for a child process.
 
 use std::process::Command;
+use std::time::Duration;
 
 use einmal::MemoryStore;
-use einmal_app::{Consumer, Jobs, RateLimit, Service, axum, handler};
+use einmal_app::{Consumer, Jobs, Policy, RateLimit, Service, axum, handler};
 use serde_json::{Value, json};
 
 use crate::common::listener;
@@ -19,10 +20,11 @@ async fn start_and_stop(constructor: &str) {
         let jobs = Jobs::builder(store.clone(), name).build().unwrap();
         Consumer::jobs(&jobs).concurrency(2).rate_limit(RateLimit::per_second(1))
     };
+    let policy = Policy::builder().retention(Duration::from_secs(7200)).build().unwrap();
     let new = if constructor == "new" { Service::new } else { Service::builder };
     let service = new(store.clone())
         .consume(jobs("send-mail"), handler(nothing))
-        .consume(jobs("exports"), handler(nothing))
+        .consume(jobs("exports").policy(policy), handler(nothing))
         .accept_webhook("/a", receiver("shop"), handler(nothing))
         .webhook("/w", receiver("billing"), handler(nothing));
     if let Err(error) = service.serve(listener().0, axum::Router::new()).run_until(async {}).await {
@@ -30,17 +32,28 @@ async fn start_and_stop(constructor: &str) {
     }
 }
 
-/// Returns the standard error of a service that runs with the space-separated `variables`.
+/// Returns the standard error of a service that runs with the space-separated `variables`. `~` is a space.
 fn log(constructor: &str, variables: &str) -> String {
     let output = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "environment::variables_override_the_code", "--nocapture"])
         .env_clear()
         .env(CONSTRUCTOR, constructor)
-        .envs(variables.split(' ').map(|pair| pair.split_once('=').unwrap()))
+        .envs(
+            variables
+                .split(' ')
+                .map(|pair| pair.split_once('=').unwrap())
+                .map(|(name, value)| (name, value.replace('~', " "))),
+        )
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stderr).unwrap()
+}
+
+fn settings(log: &str) -> Value {
+    let lines = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let settings = lines.filter(|line| line["message"] == "effective settings");
+    settings.map(|line| json!([line["concurrency"], line["rate_limit"], line["retention"]])).collect()
 }
 
 #[tokio::test]
@@ -53,14 +66,8 @@ async fn variables_override_the_code() {
         "EINMAL_LOG_FORMAT=JSON EINMAL_CONCURRENCY=\"8\" EINMAL_CONCURRENCY_SEND_MAIL=3 EINMAL_RATE_LIMIT=600/min \
          einmal_jobs_exports__rate_limit=off EINMAL_RETENTION=36h EINMAL_RETENTION_BILLING=40d EINMAL_RETENTION_SHOP=",
     );
-    let lines = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    let settings = lines.filter(|line| line["message"] == "effective settings");
     assert_eq!(
-        Value::from_iter(settings.map(|line| json!([
-            line["concurrency"],
-            line["rate_limit"],
-            line["retention"]
-        ]))),
+        settings(&log),
         json!([[3, "600 per 60s", "36h"], [8, "off", "36h"], [8, "600 per 60s", "31d"], [null, null, "40d"]])
     );
     assert!(!log.contains("EINMAL_"), "{log}");
@@ -71,7 +78,10 @@ fn mistakes_are_named() {
     for (constructor, variables, expected) in [
         ("builder", "EINMAL_RETENTION=7", "refused: EINMAL_RETENTION must be a duration with a unit"),
         ("new", "EINMAL_RETENTION=7", "ignored: EINMAL_RETENTION must be"),
-        ("builder", "EINMAL_RETENTION=5s", "retention must be between 30s"),
+        ("builder", "EINMAL_RETENTION=5s", "refused: EINMAL_RETENTION must be at least 30s"),
+        ("new", "EINMAL_RETENTION=10s", "ignored: EINMAL_RETENTION must be at least 30s"),
+        ("new", "EINMAL_RETENTION_SHOP=10s", "ignored: EINMAL_RETENTION_SHOP must be at least 30s"),
+        ("builder", "EINMAL_RATE_LIMIT=5k/s", "refused: EINMAL_RATE_LIMIT must be"),
         ("builder", "EINMAL_SHOP_CONCURRENCY=1 EINMAL_CONCURRENCY_SHOP=2", "have different values"),
         ("builder", "EINMAL_CONCURENCY=7", "did you mean EINMAL_CONCURRENCY?"),
         ("builder", "EINMAL_MAX_ATTEMPTS=7", "does not read EINMAL_MAX_ATTEMPTS"),
@@ -81,9 +91,39 @@ fn mistakes_are_named() {
         ("new", "RUST_LOG=einmal_app=info", "RUST_LOG hides"),
     ] {
         let log = log(constructor, variables);
+        assert!(constructor != "new" || !log.contains("refused"), "{log}");
         assert!(log.contains(expected), "{variables}: {log}");
     }
     let log =
         log("builder", "RUST_LOG=shop=debug,einmal=warn EINMAL_STORE=data EINMAL_ADMIN_SERVICE_PORT=80");
     assert!(!log.contains("EINMAL_") && !log.contains("RUST_LOG") && !log.contains("INFO"), "{log}");
+}
+
+#[test]
+fn unscoped_variables_yield_to_the_code_of_a_released_service() {
+    let log = log(
+        "new",
+        "EINMAL_LOG_FORMAT=json EINMAL_CONCURRENCY=8 EINMAL_CONCURRENCY_SEND_MAIL=3 EINMAL_RATE_LIMIT=9 \
+         EINMAL_RETENTION=36h",
+    );
+    assert_eq!(
+        settings(&log),
+        json!([[3, "1 per 1s", "36h"], [2, "1 per 1s", "2h"], [8, "9 per 1s", "31d"], [null, null, "31d"]])
+    );
+    assert!(log.contains("set EINMAL_RETENTION_JOBS_EXPORTS"), "{log}");
+}
+
+#[test]
+fn rates_may_name_what_they_count_and_service_links_are_ignored() {
+    let links = "EINMAL_RETENTION_PORT=tcp://127.0.0.1:80 EINMAL_RETENTION_SERVICE_HOST=127.0.0.1 \
+        EINMAL_RETENTION_SERVICE_PORT_HTTP=80 EINMAL_RATE_LIMIT_PORT_80_TCP_PROTO=tcp";
+    for (rate, expected) in [
+        ("100~req/s", "100 per 1s"),
+        ("100~requests/s", "100 per 1s"),
+        ("10r/s", "10 per 1s"),
+        ("5~jobs/min", "5 per 60s"),
+    ] {
+        let log = log("builder", &format!("EINMAL_RATE_LIMIT={rate} {links}"));
+        assert!(log.contains(expected) && !log.contains("EINMAL_"), "{log}");
+    }
 }

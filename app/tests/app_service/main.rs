@@ -11,10 +11,14 @@
 mod api;
 mod common;
 mod custom_sources;
+#[allow(dead_code, reason = "the worker tests use the rest")]
+#[path = "../../../tests/local/tests/worker/common/database.rs"]
+mod database;
 mod defaults;
 mod environment;
 mod http;
 mod outbox;
+mod pool;
 mod rollout;
 mod runner;
 mod settings;

@@ -1,10 +1,10 @@
 //! The service's outbox, as publishers and webhook receivers use it.
 
 use einmal_app::axum::Router;
-use einmal_app::outbox::{Outbox, Produced};
+use einmal_app::outbox::{Bound, Outbox, Produced};
 use einmal_app::{MemoryStore, Message, Sender, Service, handler};
 
-use crate::common::{Collect, Running, listener, response, send, until};
+use crate::common::{Collect, Running, forward, listener, response, send, until};
 use crate::http::receiver;
 
 #[tokio::test]
@@ -39,4 +39,19 @@ async fn publisher_sends_to_a_destination_that_is_added_later() {
     }
     running.stop().await.unwrap();
     assert_eq!(sent.messages().len(), 1);
+}
+
+#[tokio::test]
+async fn limits_of_a_webhook_receiver_apply_only_under_the_builder() {
+    let store = MemoryStore::default;
+    for (service, is_sent) in [(Service::new(store()), true), (Service::builder(store()), false)] {
+        let (server, address) = listener();
+        let own = Outbox::new(["remote"]).destination("out", Bound { messages: 1, bytes: 1 });
+        let service = service.webhook("/w", receiver("w").outbox(own), handler(forward));
+        let running =
+            Running::start(service.destination("out", Collect::default()).serve(server, Router::new()));
+        let (status, text) = response(send(address, "POST /w", "id: 1\r\n").await).await;
+        assert_eq!(status == 200, is_sent, "{text}");
+        running.stop().await.unwrap();
+    }
 }

@@ -6,6 +6,7 @@ use tracing::Instrument;
 
 use super::batch::BatchRole;
 use super::disposition::Unsettled;
+use super::start::Gate;
 use super::{Flow, Lease, RunPermit, Starter, deferral, late_messages, recover};
 use crate::cancellation::Stop;
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Transition};
@@ -122,25 +123,29 @@ pub(super) async fn run(
     starter: Starter<'_>,
 ) -> Attempt {
     let (context, inherited) = (lease.context(flow, delivery), lease.tx_slot.take());
+    let mut gate = Gate::new(starter, flow, lease);
     let slot = tokio::select! {
         biased;
-        slot = starter.start(flow, handler, (lease, &context), inherited) => slot?,
+        slot = gate.start(handler, &context, inherited) => slot,
         stopped = wait_for_stop(lease, stop) => return Err(stopped),
     };
+    let reservation = gate.reservation;
+    let slot = slot.inspect_err(|_| lease.admission.refund(0))?;
     // The start may have waited.
     if let Some(stopped) = stop_reason(lease, stop) {
         return Err(stopped);
     }
-    lease.admission.spend();
+    let spent = lease.admission.spend();
     lease.set_effect_possible(true);
     let (claim, time_limit) = (lease.claim(), flow.policy.time_limit());
-    let holds_back = || starter.holds_back(flow, lease);
+    let mut gate = Gate::new(starter, flow, lease);
+    gate.reservation = reservation;
     let abort_guard = AbortGuard(std::slice::from_ref(&context));
     let span = flow.spans.attempt(claim, delivery);
     let began = flow.clock.monotonic();
     let timer = AttemptTimer::new(&*flow.clock, time_limit, began)
         .reporting_to(&flow.client.activity)
-        .with_slot(slot, &flow.tx_share, &holds_back);
+        .with_slot(slot, &gate);
     let run = Caught::new(handler.run_within(context.clone(), claim, &timer)).instrument(span.clone());
     flow.runs.add(1);
     let run_result = tokio::select! {
@@ -148,9 +153,13 @@ pub(super) async fn run(
         run_result = timer.run(run) => run_result,
         stopped = wait_for_stop(lease, stop) => return Err(stopped),
     };
-    if timer.is_held_back() {
+    if let Some(hold) = timer.hold() {
+        if !timer.has_started() {
+            gate.cancel();
+            lease.admission.refund(spent);
+        }
         lease.set_effect_possible(false);
-        return Err(AttemptError::HeldBack);
+        return Err(hold.into());
     }
     let slot = timer.into_slot();
     flow.handler_seconds.record(flow.clock.monotonic().saturating_sub(began));

@@ -22,6 +22,7 @@ use super::disposition::Unsettled;
 use super::end::AttemptEnd;
 use super::single_write::SingleWrite;
 use super::single_write::promote::{self, Purpose};
+use super::start::Gate;
 use super::{
     AttemptError, CommitResult, Completion, Flow, Lease, Message, Order, RunPermit, Starter, late_messages,
     recover,
@@ -304,13 +305,14 @@ async fn run_handler(
         return BatchEnd::Interrupted(None);
     };
     let (abort_guard, clock, time_limit) = (AbortGuard(&contexts), &*flow.clock, flow.policy.time_limit());
+    let mut gate = Gate::new(starter, flow, lease);
     let start = async {
         let permit = match permit {
             Some(permit) => permit,
             None => RunPermit::shared().await,
         };
         let running = flow.client.activity.progressing();
-        starter.start(flow, handler, (lease, context), None).await.ok().map(|slot| (slot, permit, running))
+        gate.start(handler, context, None).await.ok().map(|slot| (slot, permit, running))
     };
     let started = tokio::select! {
         biased;
@@ -319,12 +321,9 @@ async fn run_handler(
     };
     let Some((slot, _permit, _running)) = started else { return BatchEnd::HeldBack };
     *began = clock.monotonic();
-    let holds_back = || starter.holds_back(flow, lease);
-    let timer = AttemptTimer::new(clock, time_limit, *began).reporting_to(&flow.client.activity).with_slot(
-        slot,
-        &flow.tx_share,
-        &holds_back,
-    );
+    let timer = AttemptTimer::new(clock, time_limit, *began)
+        .reporting_to(&flow.client.activity)
+        .with_slot(slot, &gate);
     let (first, in_order) = (lease.claim(), order == Order::Strict);
     let batch = Batch {
         first,
@@ -340,7 +339,8 @@ async fn run_handler(
         run_result = timer.run(Caught::new(handler.run_batch(batch)).instrument(span)) => run_result,
         _ = stops.next() => return BatchEnd::Interrupted(None),
     };
-    if timer.is_held_back() {
+    if timer.hold().is_some() {
+        gate.cancel();
         return BatchEnd::HeldBack;
     }
     flow.handler_seconds.record(clock.monotonic().saturating_sub(*began));

@@ -27,6 +27,7 @@ pub use breaker::CircuitBreaker;
 pub(crate) use pause::PauseState;
 pub use pause::PauseSwitch;
 pub use rate::RateLimit;
+pub(super) use rate::Reservation;
 
 /// The flow control that the user has chosen.
 #[derive(Clone, Debug, Default)]
@@ -100,6 +101,19 @@ impl State {
 impl Control {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn cancel_start(&self, reservation: &Reservation) {
+        self.state().limiter.iter_mut().for_each(|limiter| limiter.cancel_start(reservation));
+    }
+
+    /// Returns the delay of a start that has waited since its reservation, or `None` to hold it back.
+    pub(super) fn reschedule_start(&self, reservation: &Reservation) -> Option<Duration> {
+        let now = self.clock.monotonic();
+        self.state()
+            .limiter
+            .as_mut()
+            .map_or(Some(Duration::ZERO), |limiter| limiter.reschedule_start(reservation, now))
     }
 
     /// Returns whether a message is waiting for its admission.

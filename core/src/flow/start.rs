@@ -3,19 +3,28 @@
 //! A message is admitted before its claim, and can then wait for minutes: for an isolated run, for a connection, or
 //! for another run after a conflict or a bisection. So the pause, the circuit breaker and the rate limit are applied
 //! here, after all of those waits. A message that is held back releases its claim and queues for a new admission.
+//!
+//! Middleware and a `prepare` step run without a slot, so such a run returns here when it begins its transaction.
 
 use std::time::Duration;
 
+use async_trait::async_trait;
+
+use super::control::Reservation;
 use super::disposition::Unsettled;
 use super::{AttemptError, Flow, Lease, RunPermit, recover};
 use crate::activity::Wait;
 use crate::cancellation::Stop;
-use crate::handler::{Context, Run};
-use crate::store::tx_capacity::TxSlot;
+use crate::handler::{Context, Hold, Run, TxGate};
+use crate::store::tx_capacity::{TxCapacity, TxSlot};
 use crate::unwind::caught;
 
 /// How often a message that waits for a connection checks whether it should give up its claim.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an isolated run waits for a connection. No other handler in the process can start meanwhile.
+const MAX_ISOLATED_WAIT: Duration = Duration::from_secs(5);
+/// How long the other handlers then run before it tries again.
+const ISOLATION_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Who starts a run.
 #[derive(Clone, Copy)]
@@ -31,57 +40,128 @@ impl Starter<'_> {
     pub(super) fn holds_back(self, flow: &Flow, lease: &Lease) -> bool {
         matches!(self, Self::Worker(_)) && lease.admission.is_revoked(flow)
     }
+}
 
-    /// Waits until the handler may start, and returns the slot for its transaction if it needs one. `inherited` is
-    /// the slot of a transaction that is already begun. A batch passes the lease and context of its first message.
+impl From<Hold> for AttemptError {
+    fn from(hold: Hold) -> Self {
+        match hold {
+            Hold::Readmit => Self::HeldBack,
+            Hold::Postpone(delay) => Self::Postponed(delay),
+            Hold::TimedOut(error) => Self::Stopped(Unsettled::Store(error)),
+        }
+    }
+}
+
+/// The start of one run. A batch uses the lease and context of its first message.
+pub(super) struct Gate<'a> {
+    starter: Starter<'a>,
+    flow: &'a Flow,
+    lease: &'a Lease,
+    pub(super) reservation: Reservation,
+}
+
+impl<'a> Gate<'a> {
+    pub(super) fn new(starter: Starter<'a>, flow: &'a Flow, lease: &'a Lease) -> Self {
+        Self { starter, flow, lease, reservation: Reservation::default() }
+    }
+
+    /// Waits until the handler may start, and returns the slot for its transaction if it needs one now. `inherited` is
+    /// the slot of the previous commit, which may already have begun this transaction.
     pub(super) async fn start(
-        self,
-        flow: &Flow,
+        &mut self,
         handler: &dyn Run,
-        (lease, context): (&Lease, &Context),
+        context: &Context,
         inherited: Option<TxSlot>,
-    ) -> Result<Option<TxSlot>, AttemptError> {
+    ) -> Result<Option<TxSlot>, Hold> {
         // If a router's selector panics, it does so again in the run, where that is reported.
-        let request = || Some(caught(|| handler.tx_capacity(context))??.request(&flow.tx_share));
-        let mut slot = inherited.or_else(request);
+        let capacity = || caught(|| handler.tx_capacity(context))?;
+        // Middleware and steps must not run with an inherited slot either.
+        let mut slot = match inherited {
+            Some(slot) => (handler.begins_immediately() || capacity().is_some()).then_some(slot),
+            None => capacity().map(|capacity| capacity.request(&self.flow.tx_share)),
+        };
         if let Some(slot) = slot.as_mut().filter(|slot| !slot.is_granted()) {
-            self.wait_for_slot(flow, lease, slot).await?;
+            self.wait_for_slot(slot, false).await?;
         }
-        let check = || if self.holds_back(flow, lease) { Err(AttemptError::HeldBack) } else { Ok(()) };
-        check()?;
-        let delay = lease.admission.schedule_start().ok_or(AttemptError::HeldBack)?;
-        if !delay.is_zero() {
-            flow.clock.sleep(delay).await;
-            check()?;
-        }
+        self.check()?;
+        self.reservation = self.lease.admission.schedule_start().ok_or(Hold::Readmit)?;
+        self.delay(self.reservation.delay).await.inspect_err(|_| self.cancel())?;
         Ok(slot)
     }
 
-    async fn wait_for_slot(self, flow: &Flow, lease: &Lease, slot: &mut TxSlot) -> Result<(), AttemptError> {
-        let Self::Worker(closing) = self else {
-            let granted = Box::pin(slot.granted_in_time(&*flow.clock)).await;
-            return granted.map_err(|error| AttemptError::Stopped(Unsettled::Store(error)));
+    /// Tells the rate limit that the handler did not start after all.
+    pub(super) fn cancel(&self) {
+        if let Some(control) = &self.flow.control {
+            control.cancel_start(&self.reservation);
+        }
+    }
+
+    fn check(&self) -> Result<(), Hold> {
+        if self.holds_back() { Err(Hold::Readmit) } else { Ok(()) }
+    }
+
+    async fn delay(&self, delay: Duration) -> Result<(), Hold> {
+        if delay.is_zero() {
+            return Ok(());
+        }
+        self.flow.clock.sleep(delay).await;
+        self.check()
+    }
+
+    async fn wait_for_slot(&self, slot: &mut TxSlot, has_started: bool) -> Result<(), Hold> {
+        let (flow, lease) = (self.flow, self.lease);
+        let Starter::Worker(closing) = self.starter else {
+            return Box::pin(slot.granted_in_time(&*flow.clock)).await.map_err(Hold::TimedOut);
         };
         let (began, _waiting) = (flow.clock.monotonic(), flow.client.activity.waiting(Wait::Connection));
         loop {
             tokio::select! {
                 biased;
-                () = closing.requested() => return Err(AttemptError::HeldBack),
+                () = closing.requested(), if !has_started => return Err(Hold::Readmit),
                 () = slot.granted() => break,
                 () = flow.clock.sleep(RECHECK_INTERVAL) => {}
             }
             // An isolated run blocks the whole process while it waits for this message's permit.
             let blocks_isolation = !lease.runs_in_isolation() && RunPermit::try_shared().is_none();
-            if blocks_isolation || self.holds_back(flow, lease) {
-                return Err(AttemptError::HeldBack);
+            if blocks_isolation || (!has_started && self.holds_back()) {
+                return Err(Hold::Readmit);
+            }
+            if lease.runs_in_isolation() && flow.clock.monotonic() >= began + MAX_ISOLATED_WAIT {
+                let (key, position, _) = lease.log_fields();
+                tracing::warn!(%key, position, "an isolated run is postponed, because no connection is free");
+                // If the record expired during the delay, its interruptions would be forgotten.
+                return Err(Hold::Postpone(ISOLATION_RETRY_DELAY.min(lease.claim().rules.retention / 2)));
             }
         }
         // The job's next claim records the cancellation.
-        if flow.clock.monotonic() > began + RECHECK_INTERVAL
+        if !has_started
+            && flow.clock.monotonic() > began + RECHECK_INTERVAL
             && matches!(Box::pin(recover::is_cancelled(flow, lease)).await, Ok(true))
         {
-            return Err(AttemptError::HeldBack);
+            return Err(Hold::Readmit);
         }
         Ok(())
+    }
+}
+
+#[async_trait]
+impl TxGate for Gate<'_> {
+    fn holds_back(&self) -> bool {
+        self.starter.holds_back(self.flow, self.lease)
+    }
+
+    async fn acquire(&self, capacity: &TxCapacity, has_started: bool) -> Result<TxSlot, Hold> {
+        let mut slot = capacity.request(&self.flow.tx_share);
+        if slot.is_granted() {
+            return Ok(slot);
+        }
+        self.wait_for_slot(&mut slot, has_started).await?;
+        if !has_started {
+            self.check()?;
+            if let Some(control) = &self.flow.control {
+                self.delay(control.reschedule_start(&self.reservation).ok_or(Hold::Readmit)?).await?;
+            }
+        }
+        Ok(slot)
     }
 }

@@ -5,13 +5,36 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use async_trait::async_trait;
+
 use super::{Context, provisional};
 use crate::activity::{Activity, Wait};
 use crate::claim::Claim;
 use crate::clock::{Clock, SystemClock, timeout};
 use crate::error::{StoreError, StoreErrorKind, timeout_error};
 use crate::store::transactional::TransactionalStore;
-use crate::store::tx_capacity::{TxShare, TxSlot};
+use crate::store::tx_capacity::{TxCapacity, TxSlot};
+
+/// Why a run may not begin its transaction. No attempt is counted.
+#[derive(Clone, Debug)]
+pub(crate) enum Hold {
+    /// The message needs a new admission.
+    Readmit,
+    /// The message must wait for this long.
+    Postpone(Duration),
+    /// A request got no connection in time.
+    TimedOut(StoreError),
+}
+
+/// The flow control of a run that is about to begin its transaction.
+#[async_trait]
+pub(crate) trait TxGate: Sync {
+    /// Returns whether a pause or an open breaker holds the message back.
+    fn holds_back(&self) -> bool;
+
+    /// Waits for a slot. `has_started` says whether a part of the handler has already run.
+    async fn acquire(&self, capacity: &TxCapacity, has_started: bool) -> Result<TxSlot, Hold>;
+}
 
 /// The timer of one run. It pauses while the handler waits for its transaction, because waiting for a connection
 /// is not the message's fault.
@@ -21,11 +44,10 @@ pub struct AttemptTimer<'a> {
     /// When the measurement started; `None` while waiting for a transaction.
     started_at: Mutex<Option<Duration>>,
     activity: Option<&'a Activity>,
-    share: Option<&'a TxShare>,
+    gate: Option<&'a dyn TxGate>,
     slot: OnceLock<TxSlot>,
-    /// Set if the handler starts with its transaction. Returns whether flow control holds it back.
-    holds_back: Option<&'a (dyn Fn() -> bool + Sync)>,
-    is_held_back: AtomicBool,
+    has_started: AtomicBool,
+    hold: OnceLock<Hold>,
 }
 
 impl fmt::Debug for AttemptTimer<'_> {
@@ -41,10 +63,10 @@ impl<'a> AttemptTimer<'a> {
             limit,
             started_at: Mutex::new(Some(started_at)),
             activity: None,
-            share: None,
+            gate: None,
             slot: OnceLock::new(),
-            holds_back: None,
-            is_held_back: AtomicBool::new(false),
+            hold: OnceLock::new(),
+            has_started: AtomicBool::new(false),
         }
     }
 
@@ -54,23 +76,24 @@ impl<'a> AttemptTimer<'a> {
         self
     }
 
-    /// Passes on what the start of the run has acquired. Without a `slot`, a transaction takes one for `share`.
-    pub(crate) fn with_slot(
-        mut self,
-        slot: Option<TxSlot>,
-        share: &'a TxShare,
-        holds_back: &'a (dyn Fn() -> bool + Sync),
-    ) -> Self {
-        self.share = Some(share);
-        if let Some(slot) = slot {
-            (self.slot, self.holds_back) = (slot.into(), Some(holds_back));
-        }
+    /// Passes on what the start of the run has acquired. Without a `slot`, a transaction gets one from `gate`.
+    pub(crate) fn with_slot(mut self, slot: Option<TxSlot>, gate: &'a dyn TxGate) -> Self {
+        (self.slot, self.gate) = (slot.map(OnceLock::from).unwrap_or_default(), Some(gate));
         self
     }
 
-    /// Returns whether the run ended before its handler started.
-    pub(crate) fn is_held_back(&self) -> bool {
-        self.is_held_back.load(Ordering::Relaxed)
+    /// Records that the handler starts before its transaction, so that a pause or a shutdown lets it finish.
+    pub fn mark_started(&self) {
+        self.has_started.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_started(&self) -> bool {
+        self.has_started.load(Ordering::Relaxed)
+    }
+
+    /// Returns why the run was denied its transaction. This overrides its result, which middleware can replace.
+    pub(crate) fn hold(&self) -> Option<Hold> {
+        self.hold.get().cloned()
     }
 
     pub(crate) fn into_slot(self) -> Option<TxSlot> {
@@ -101,11 +124,15 @@ impl<'a> AttemptTimer<'a> {
     ) -> Result<S::Tx, StoreError> {
         let started_at = self.started_at().take();
         let elapsed = started_at.map_or(Duration::ZERO, |at| self.clock.monotonic().saturating_sub(at));
-        if let (None, Some(capacity), Some(share)) = (self.slot.get(), store.tx_capacity(), self.share) {
-            let mut slot = capacity.request(share);
-            let activity = self.activity.filter(|_| !slot.is_granted());
-            let _waiting = activity.map(|activity| activity.waiting(Wait::Connection));
-            slot.granted().await;
+        let resume = || *self.started_at() = Some(self.clock.monotonic().saturating_sub(elapsed));
+        let deny = |hold| {
+            resume();
+            self.hold.get_or_init(|| hold);
+            let reason = "the message was held back before its transaction, and no attempt is counted";
+            StoreError::new(StoreErrorKind::Unavailable, reason).without_advice()
+        };
+        if let (None, Some(capacity), Some(gate)) = (self.slot.get(), store.tx_capacity(), self.gate) {
+            let slot = gate.acquire(capacity, self.has_started()).await.map_err(deny)?;
             self.slot.get_or_init(|| slot);
         }
         let _waiting = self.activity.map(|activity| activity.waiting(Wait::Transaction));
@@ -118,14 +145,11 @@ impl<'a> AttemptTimer<'a> {
             store.begin_for_many(claim, &others, self.limit).await
         };
         let begun = timeout(self.clock, deadline, begin).await;
-        *self.started_at() = Some(self.clock.monotonic().saturating_sub(elapsed));
         // Even a handler with a slot waits in the pool if the rest of the program holds the connections.
-        if self.holds_back.is_some_and(|holds_back| holds_back()) {
-            self.is_held_back.store(true, Ordering::Relaxed);
-            let reason =
-                "the handler did not start, because its worker is paused or its circuit breaker is open";
-            return Err(StoreError::new(StoreErrorKind::Unavailable, reason).without_advice());
+        if self.slot.get().is_some() && !self.has_started() && self.gate.is_some_and(TxGate::holds_back) {
+            return Err(deny(Hold::Readmit));
         }
+        resume();
         begun.unwrap_or_else(|| Err(timeout_error(deadline)))
     }
 

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -36,7 +36,9 @@ struct Inner {
     local: LocalState,
     /// All HTTP routes count as one consumer.
     routes: TxShare,
+    has_routes: AtomicBool,
     unknown_size_warning: Once,
+    first_wait: Once,
     state: Mutex<State>,
 }
 
@@ -89,9 +91,22 @@ impl TxCapacity {
             max_request_wait,
             local,
             routes,
+            has_routes: AtomicBool::new(false),
             unknown_size_warning: Once::new(),
+            first_wait: Once::new(),
             state,
         }))
+    }
+
+    /// Keeps one slot from workers, because a request can't wait for slow handlers.
+    pub fn reserve_for_routes(&self) {
+        self.0.has_routes.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns how many transactions a consumer can have open when no other has any.
+    #[must_use]
+    pub fn max_per_consumer(&self) -> Option<usize> {
+        (self.0.size != PoolSize::Unknown).then(|| self.limit_for(&TxShare(Arc::new(1.into()))))
     }
 
     /// Waits for the slot of an HTTP route's transaction.
@@ -133,6 +148,16 @@ impl TxCapacity {
             true => state.grant(ticket, share),
             false => state.waiters.push_back(Waiter { ticket, share: share.clone(), waker: None }),
         }
+        drop(state);
+        if !is_granted {
+            self.0.first_wait.call_once(|| {
+                let handlers = self.max_per_consumer();
+                tracing::info!(
+                    handlers,
+                    "the connection pool limits the concurrency of handlers (logged once)"
+                );
+            });
+        }
         TxSlot { capacity: self.clone(), share: share.clone(), ticket, is_granted }
     }
 
@@ -144,14 +169,21 @@ impl TxCapacity {
             PoolSize::Shared(size) | PoolSize::Dedicated(size) => size,
             PoolSize::Unknown => usize::MAX,
         };
+        let routes = &self.0.routes;
+        let routes_need_one = self.0.has_routes.load(Ordering::Relaxed) && routes.held() == 0;
+        let limit = limit - usize::from(routes_need_one && limit > 2 && !Arc::ptr_eq(&share.0, &routes.0));
         // The last slot is for a consumer that has none, which would otherwise wait for another's slow handlers.
         limit.max(1) - usize::from(reserves && limit > 2 && share.held() > 0)
     }
 
     /// Grants a slot to the next waiter, if it may have one.
     fn grant_next(&self, state: &mut State) -> Option<Waiter> {
-        let (index, next) = state.waiters.iter().enumerate().min_by_key(|(_, waiter)| waiter.share.held())?;
-        (state.in_use < self.limit_for(&next.share)).then_some(())?;
+        let eligible = state
+            .waiters
+            .iter()
+            .enumerate()
+            .filter(|(_, waiter)| state.in_use < self.limit_for(&waiter.share));
+        let (index, _) = eligible.min_by_key(|(_, waiter)| waiter.share.held())?;
         state.waiters.remove(index).inspect(|next| state.grant(next.ticket, &next.share))
     }
 
@@ -229,5 +261,21 @@ impl Drop for TxSlot {
         let next = self.capacity.grant_next(&mut state);
         drop(state);
         next.and_then(|next| next.waker).into_iter().for_each(Waker::wake);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn workers_leave_a_slot_to_routes() {
+        let capacity = TxCapacity::new(PoolSize::Dedicated(4), Duration::ZERO, LocalState::default());
+        capacity.reserve_for_routes();
+        let workers: Vec<_> = (0..4).map(|_| capacity.request(&TxShare::default())).collect();
+        assert_eq!(workers.iter().filter(|slot| slot.is_granted()).count(), 3);
+        for _ in 0..2 {
+            assert!(capacity.request(&capacity.0.routes).is_granted());
+        }
     }
 }

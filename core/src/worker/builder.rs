@@ -26,7 +26,7 @@ use crate::store::transactional::TransactionalStore;
 use super::{Lanes, Limits, Worker, WorkerConfig};
 pub use report::log_settings;
 use resolve::Explicit;
-pub use resolve::Overrides;
+pub use resolve::{InCode, Overrides};
 
 /// The broker-specific part of a [`WorkerBuilder`], usually the consumer's configuration.
 pub trait Adapter: Sized {

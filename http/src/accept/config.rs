@@ -214,6 +214,12 @@ impl Accept {
         self
     }
 
+    /// Returns the name of the queue.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
     /// The former name of [`time_limit`](Self::time_limit), retained for compatibility.
     #[doc(hidden)]
     pub const fn max_run(self, max_run: Duration) -> Self {

@@ -16,11 +16,16 @@
 #[path = "worker/common/mod.rs"]
 mod common;
 
+use std::sync::Arc;
+
 use common::*;
 use einmal::claim::{ClaimAnswer, ClaimRequest, Counters, Token};
 use einmal::jobs::{Job, Jobs};
 use einmal::worker::{Lanes, Limits, Worker};
-use einmal::{Answers, Context, DedupStore, DedupStoreExt, Failure, Fingerprint, Idempotent, Mode, Reply};
+use einmal::{
+    Answers, Context, DedupStore, DedupStoreExt, Failure, Fingerprint, Idempotent, Mode, Reply,
+    TransactionalStore,
+};
 use einmal_testkit::{Fault, ManualClock, Settlement};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -29,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 static SERIAL: Mutex<()> = Mutex::const_new(());
 
 /// Simulates `times` crashes of a process in the handler of `id`.
-async fn interrupt(store: &TestStore, clock: &ManualClock, id: &str, times: u32) {
+async fn interrupt(store: &impl DedupStore, clock: &ManualClock, id: &str, times: u32) {
     for _ in 0..times {
         let request = ClaimRequest {
             key: key(id),
@@ -378,5 +383,32 @@ async fn message_that_waited_for_isolation_does_not_start_in_a_pause() {
         rig.settle(&running, &[poison]).await;
         assert_eq!(journal.count("run poison"), 1, "{lanes:?}");
         assert_eq!(counters(&store, "poison").await, Counters { failures: 0, interruptions: 2, crashes: 0 });
+    }
+}
+
+#[tokio::test]
+async fn isolated_run_does_not_stop_the_process_while_the_pool_is_full() {
+    let _serial = SERIAL.lock().await;
+    for lanes in [Lanes::Partition, Lanes::None] {
+        let (rig, journal) = (controlled::Rig::default(), Journal::default());
+        let database = database::Database::new(rig.clock.shared(), rig.store());
+        let store = database.connect(Arc::new(database::Direct)).with_pool(1, false);
+        interrupt(&store, &rig.clock, "poison", 2).await;
+        let busy = store.tx_capacity().unwrap().acquire_for_route().await.unwrap();
+        let handler = late_tx::LateTx::new(&store, &journal, true);
+        let mut running = run(rig.builder(lanes).build_run(store, handler).unwrap());
+        let waiting = running.source.push(delivery_from(0, 0, "waiting"));
+        run_until_idle().await;
+        let poison = running.source.push(delivery_from(1, 0, "poison"));
+        rig.wait(8 * SECOND).await;
+        let mut other = rig.start(rig.builder(lanes), controlled::plain_error);
+        for offset in 0..10 {
+            other.source.push(delivery_from(0, offset, &format!("m{offset}")));
+            rig.wait(2 * SECOND).await;
+            assert_eq!(rig.calls.count(&format!("m{offset}")), 1, "{lanes:?} {offset}");
+        }
+        drop(busy);
+        rig.settle(&running, &[waiting, poison]).await;
+        assert_eq!(journal.lines(), ["waiting", "poison"]);
     }
 }

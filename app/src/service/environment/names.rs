@@ -40,13 +40,20 @@ pub(super) fn find(name: &str) -> Option<(Parse, &str)> {
     OF_PART.iter().find_map(before_part).or_else(|| OF_PART.iter().find_map(after_part))
 }
 
+/// Returns whether Kubernetes or Docker has set the variable, for a service whose name starts with `einmal`.
+pub(super) fn is_service_link(name: &str, value: &str) -> bool {
+    let words = Vec::from_iter(name.split('_'));
+    let is_address = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme));
+    (words.contains(&"PORT") && is_address)
+        || words.windows(2).any(|words| matches!(words, ["SERVICE", "HOST" | "PORT"]))
+        || words.windows(3).any(|words| matches!(words, ["PORT", _, "TCP" | "UDP" | "SCTP"]))
+}
+
 /// Returns the warning for a variable that is no setting of a service, unless it has another purpose.
 pub(super) fn warning(variable: &str, name: &str) -> Option<String> {
-    // Kubernetes sets these for each of its services whose name starts with `einmal`.
-    let is_service_link = name.ends_with("SERVICE_HOST") || name.split('_').any(|word| word == "PORT");
     let is_known = READ_ELSEWHERE.split(' ').any(|known| known == name.trim_end_matches("_FILE"))
         || OF_TESTS.split(' ').any(|prefix| name.starts_with(prefix));
-    if is_service_link || is_known {
+    if is_known {
         return None;
     }
     let known = OF_PART.iter().map(|(known, _)| *known).chain(LOG_FORMAT).chain(READ_ELSEWHERE.split(' '));

@@ -6,6 +6,9 @@ use std::time::Duration;
 use einmal::worker::RateLimit;
 
 const DAY: Duration = Duration::from_secs(86_400);
+/// What a rate can count. Other words are refused, so that `5k/s` is not read as `5/s`.
+const RATE_NOUNS: [&str; 10] =
+    ["message", "msg", "request", "req", "r", "job", "event", "task", "call", "op"];
 
 /// A parser. Its error says what the value must be.
 pub(super) type Parse = fn(&str) -> Result<Value, &'static str>;
@@ -74,7 +77,10 @@ fn rate(text: &str) -> Option<RateLimit> {
     let text = text.replace("per", "/").replace("rps", "/s").replace("rpm", "/min");
     let (count, period) = text.split_once('/').unwrap_or((&text, "s"));
     let (count, period) = (count.trim(), period.trim());
-    let count = ["messages", "msgs", "msg"].iter().find_map(|noun| count.strip_suffix(noun)).unwrap_or(count);
+    let count = RATE_NOUNS
+        .iter()
+        .find_map(|noun| count.strip_suffix('s').unwrap_or(count).strip_suffix(noun))
+        .unwrap_or(count);
     let (messages, periods) = fraction(count.trim())?;
     let one = if period.starts_with(char::is_alphabetic) { "1" } else { "" };
     let period = humantime::parse_duration(&format!("{one}{period}")).ok()?;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use super::Control;
+use super::{Control, Reservation};
 use crate::flow::batch::awaits_run;
 use crate::flow::claim::Claimed;
 use crate::flow::{Flow, RunPermit};
@@ -124,21 +124,29 @@ impl Admission {
         }
     }
 
-    /// Returns after which delay the rate limit lets this message or its batch start, or `None` to hold it back.
-    pub(in crate::flow) fn schedule_start(&self) -> Option<Duration> {
+    /// Reserves the start of this message or its batch under the rate limit, or returns `None` to hold it back.
+    pub(in crate::flow) fn schedule_start(&self) -> Option<Reservation> {
         let count = self.unstarted_batch.as_ref().map_or(self.unspent, |size| size.load(Ordering::Relaxed));
-        let Some(control) = self.control.as_ref().filter(|_| count > 0) else { return Some(Duration::ZERO) };
-        let delay = match &mut control.state().limiter {
+        let Some(control) = self.control.as_ref().filter(|_| count > 0) else {
+            return Some(Reservation::default());
+        };
+        let reservation = match &mut control.state().limiter {
             Some(limiter) => limiter.schedule_start(count, control.clock.monotonic())?,
-            None => Duration::ZERO,
+            None => Reservation::default(),
         };
         self.unstarted_batch.iter().for_each(|size| size.store(0, Ordering::Relaxed));
-        Some(delay)
+        Some(reservation)
     }
 
-    /// Records that the message has reached its handler.
-    pub(in crate::flow) const fn spend(&mut self) {
-        self.unspent = 0;
+    /// Records that the message has reached its handler, and returns how much that has spent.
+    pub(in crate::flow) const fn spend(&mut self) -> usize {
+        std::mem::replace(&mut self.unspent, 0)
+    }
+
+    /// Refunds the admission now, including what was `spent` on a handler that did not start after all.
+    pub(in crate::flow) fn refund(&mut self, spent: usize) {
+        self.unspent += spent;
+        drop(self.split(self.unspent));
     }
 
     /// Returns whether the worker was paused or its breaker has opened since, so that no further message may start.

@@ -26,30 +26,47 @@ const MAX_START_DELAY: Duration = Duration::from_millis(100);
 /// let builder = jobs.worker().rate_limit(RateLimit::per_second(50).burst(10));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Eq)]
 #[must_use]
 pub struct RateLimit {
     messages: u32,
     period: Duration,
     burst: u32,
+    is_burst_explicit: bool,
+}
+
+impl PartialEq for RateLimit {
+    fn eq(&self, other: &Self) -> bool {
+        (self.messages, self.period, self.burst) == (other.messages, other.period, other.burst)
+    }
 }
 
 impl RateLimit {
     /// Allows `messages` per second, from 1 to 1,000,000.
     pub const fn per_second(messages: u32) -> Self {
-        Self { messages, period: Duration::from_secs(1), burst: messages.div_ceil(10) }
+        Self {
+            messages,
+            period: Duration::from_secs(1),
+            burst: messages.div_ceil(10),
+            is_burst_explicit: false,
+        }
     }
 
     /// Allows `messages` per minute, from 1 to 1,000,000.
     pub const fn per_minute(messages: u32) -> Self {
-        Self { messages, period: Duration::from_secs(60), burst: messages.div_ceil(600) }
+        Self {
+            messages,
+            period: Duration::from_secs(60),
+            burst: messages.div_ceil(600),
+            is_burst_explicit: false,
+        }
     }
 
     /// For `einmal-app`: allows `messages` in each `period`.
     #[doc(hidden)]
     pub fn per_period(messages: u32, period: Duration) -> Self {
         let burst = (u128::from(messages) * 100).div_ceil(period.as_millis().max(100));
-        Self { messages, period, burst: u32::try_from(burst).unwrap_or(messages) }
+        Self { messages, period, burst: u32::try_from(burst).unwrap_or(messages), is_burst_explicit: false }
     }
 
     pub(crate) fn describe(self) -> String {
@@ -59,14 +76,27 @@ impl RateLimit {
     /// Sets how many messages may start together after an idle time, from 1 to 1,000,000. The default is the number
     /// that the rate allows in 100 ms, rounded up.
     pub const fn burst(mut self, messages: u32) -> Self {
-        self.burst = messages;
+        (self.burst, self.is_burst_explicit) = (messages, true);
         self
+    }
+
+    /// Takes over the burst of `earlier`, if the user has set it.
+    pub(crate) fn with_burst_of(self, earlier: Option<Self>) -> Self {
+        earlier.filter(|earlier| earlier.is_burst_explicit).map_or(self, |earlier| self.burst(earlier.burst))
     }
 
     pub(super) fn check(&self) -> Result<(), InvalidSetting> {
         within("rate_limit", &self.messages, 1..=1_000_000)?;
         within("rate_limit.burst", &self.burst, 1..=1_000_000)
     }
+}
+
+/// The reserved start of `count` messages.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::flow) struct Reservation {
+    pub(in crate::flow) delay: Duration,
+    count: usize,
+    until: Duration,
 }
 
 /// The state of a rate limit. All times are monotonic.
@@ -79,6 +109,8 @@ pub(super) struct Limiter {
     paid_until: Duration,
     /// The same for the messages that have started. Admitted messages can pile up, for example behind a full pool.
     started_until: Duration,
+    /// The same for those that piled up after their middleware had started.
+    rescheduled_until: Duration,
 }
 
 impl Limiter {
@@ -89,6 +121,7 @@ impl Limiter {
             tolerance: interval.saturating_mul(limit.burst),
             paid_until: Duration::ZERO,
             started_until: Duration::ZERO,
+            rescheduled_until: Duration::ZERO,
         }
     }
 
@@ -105,18 +138,36 @@ impl Limiter {
         self.paid_until = self.due().max(now).saturating_add(self.cost(count));
     }
 
-    /// Reserves the start of `count` messages and returns its delay, or `None` if that would be too long.
-    pub(super) fn schedule_start(&mut self, count: usize, now: Duration) -> Option<Duration> {
-        let delay = (self.started_until.saturating_sub(now) + self.interval).saturating_sub(self.tolerance);
-        (delay <= MAX_START_DELAY).then(|| {
-            self.started_until = self.started_until.max(now).saturating_add(self.cost(count));
-            delay
-        })
+    /// Reserves the start of `count` messages, unless its delay would be too long.
+    pub(super) fn schedule_start(&mut self, count: usize, now: Duration) -> Option<Reservation> {
+        self.reserve_after(self.started_until, count, now).inspect(|next| self.started_until = next.until)
+    }
+
+    pub(super) fn reschedule_start(&mut self, earlier: &Reservation, now: Duration) -> Option<Duration> {
+        if earlier.count == 0 {
+            return Some(Duration::ZERO);
+        }
+        let next = self.reserve_after(self.rescheduled_until, earlier.count, now)?;
+        self.rescheduled_until = next.until;
+        Some(next.delay)
+    }
+
+    /// Only the latest reservation can be undone. Otherwise the next start would coincide with a later one.
+    pub(super) fn cancel_start(&mut self, reservation: &Reservation) {
+        if self.started_until == reservation.until {
+            self.started_until = self.started_until.saturating_sub(self.cost(reservation.count));
+        }
+    }
+
+    fn reserve_after(&self, until: Duration, count: usize, now: Duration) -> Option<Reservation> {
+        let delay = (until.saturating_sub(now) + self.interval).saturating_sub(self.tolerance);
+        let until = until.max(now).saturating_add(self.cost(count));
+        (delay <= MAX_START_DELAY).then_some(Reservation { delay, count, until })
     }
 
     /// Returns `paid_until`, raised so that no message is admitted whose start would be held back.
     fn due(&self) -> Duration {
-        self.paid_until.max(self.started_until.saturating_sub(MAX_START_DELAY))
+        self.paid_until.max(self.started_until.max(self.rescheduled_until).saturating_sub(MAX_START_DELAY))
     }
 
     pub(super) fn refund(&mut self, count: usize) {

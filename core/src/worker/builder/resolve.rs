@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{Adapter, Chosen, WorkerBuilder};
 use crate::flow::control::{CircuitBreaker, RateLimit};
+use crate::policy::{Field, Policy};
 use crate::settings::Settings;
 use crate::worker::{Lanes, Limits, WorkerConfig};
 
@@ -29,6 +30,33 @@ pub struct Overrides {
     pub rate_limit: Option<Option<RateLimit>>,
     /// The retention of outcomes.
     pub retention: Option<Duration>,
+}
+
+/// For `einmal-app`: what the user's code has set, which decides the [`Overrides`] that apply.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct InCode {
+    /// Whether it has set the number of concurrent handlers.
+    pub has_concurrency: bool,
+    /// Whether it has set a rate limit.
+    pub has_rate_limit: bool,
+    /// Whether it has set the retention.
+    pub has_retention: bool,
+    /// The lease, which is the shortest valid retention.
+    pub lease: Duration,
+}
+
+impl InCode {
+    /// Describes a part that has a resolved `policy` and no rate limit.
+    #[must_use]
+    pub fn new(policy: &Policy, limits: Limits) -> Self {
+        Self {
+            has_concurrency: limits.handlers != Limits::default().handlers,
+            has_rate_limit: false,
+            has_retention: policy.is_set(Field::Retention),
+            lease: policy.rules().lease,
+        }
+    }
 }
 
 /// A field that has its default value counts as not set, because it usually comes from `..Default::default()`.
@@ -69,6 +97,12 @@ impl<L> Chosen<L> {
                      to choose the order"
                 );
             }
+            if let Some(earlier) = explicit.lanes.filter(|&lanes| lanes != new.lanes) {
+                tracing::warn!(
+                    ?earlier,
+                    "`Lanes::Partition` in `worker` has no effect after `lanes`: choose the order with `lanes` only"
+                );
+            }
             WorkerConfig { lanes: explicit.lanes.unwrap_or(default.lanes), ..self.worker }
         } else {
             if let Some(earlier) = explicit.lanes.take().filter(|&lanes| lanes != new.lanes) {
@@ -105,11 +139,23 @@ impl<L> Chosen<L> {
 }
 
 impl<A: Adapter> WorkerBuilder<A> {
+    /// For `einmal-app`: resolves the policy, and returns what the user has set. Call this after the user's setters.
+    #[doc(hidden)]
+    pub fn resolve_code(&mut self) -> InCode {
+        let chosen = &mut self.chosen;
+        chosen.policy = chosen.settings.defaults.resolve(chosen.policy);
+        let mut code = InCode::new(&chosen.policy, chosen.worker.limits);
+        code.has_concurrency |= chosen.explicit.concurrency.is_some();
+        code.has_rate_limit = chosen.settings.control.rate.is_some();
+        code
+    }
+
     /// For `einmal-app`: applies `overrides`. Call this after the user's setters.
     #[doc(hidden)]
     pub fn with_overrides(mut self, overrides: Overrides) -> Self {
         if let Some(rate) = overrides.rate_limit {
-            self.chosen.settings.control.rate = rate;
+            let control = &mut self.chosen.settings.control;
+            control.rate = rate.map(|rate| rate.with_burst_of(control.rate));
         }
         if let Some(retention) = overrides.retention {
             self.chosen.policy = self.chosen.policy.with_retention(retention);

@@ -104,7 +104,7 @@ fn backend_has_each_effect_once() {
     // PostgreSQL quotes the tenant's name in this error.
     let alter = sqlx::query("ALTER TABLE builds ADD CHECK (tenant::int > 0) NOT VALID");
     database.runtime.block_on(alter.execute(&database.pool)).unwrap();
-    assert_eq!(order("broken"), (500, String::new()));
+    assert_eq!(order("broken"), (500, r#"{"status":500,"title":"Internal Server Error"}"#.to_owned()));
     backend.until("the cause", |backend| backend.has_logged("22P02"));
     assert!(!backend.has_logged(": \"ada\""));
     backend.signal(Signal::TERM);

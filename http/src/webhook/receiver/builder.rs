@@ -6,7 +6,7 @@ use std::sync::Arc;
 use einmal::defaults::{self, Defaults};
 use einmal::jobs::{JobLetters, JobWorker, JobWorkerBuilder, Jobs};
 use einmal::outbox::{Bound, Outbox};
-use einmal::worker::{Overrides, WorkerConfig, log_settings};
+use einmal::worker::{InCode, Overrides, WorkerConfig, log_settings};
 use einmal::{
     Clock, Context, DeadLetters, DedupStore, Delivery, Failure, FingerprintPolicy, Handler, IdSource,
     Idempotent, Identify, InboxMode, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope,
@@ -265,7 +265,10 @@ impl WebhookReceiverBuilder {
 
     /// For `einmal-app`: adds the outbox of a service to the receiver's own.
     #[doc(hidden)]
-    pub fn add_outbox(mut self, outbox: Option<&Outbox>) -> Self {
+    pub fn add_outbox(mut self, outbox: Option<&Outbox>, defaults: &Defaults) -> Self {
+        if outbox.is_some() && !defaults.prefers_webhook_outbox {
+            self.outbox = self.outbox.map(Outbox::names_only);
+        }
         self.outbox = Outbox::merged(self.outbox.take(), outbox);
         self
     }
@@ -285,10 +288,12 @@ impl WebhookReceiverBuilder {
     pub fn with_defaults(
         mut self,
         defaults: &'static Defaults,
-        overrides: impl FnOnce(&str) -> Overrides,
+        overrides: impl FnOnce(&str, InCode) -> Overrides,
     ) -> Self {
         self.defaults = defaults;
-        self.overrides = overrides(&format!("{}{}", self.prefix(), self.endpoint));
+        self.policy = defaults.resolve(self.policy);
+        let code = InCode::new(&self.policy, self.worker.limits);
+        self.overrides = overrides(&format!("{}{}", self.prefix(), self.endpoint), code);
         self.policy = self.overrides.retention.into_iter().fold(self.policy, Policy::with_retention);
         self
     }

@@ -47,6 +47,26 @@ pub(crate) trait Network: Debug + Send + Sync {
     fn rollback_time(&self) -> Duration;
 }
 
+/// A network without delays or faults.
+#[derive(Debug)]
+#[allow(dead_code, reason = "not every test program uses it")]
+pub(crate) struct Direct;
+
+#[async_trait]
+impl Network for Direct {
+    async fn request(&self, _: &str) -> Result<()> {
+        Ok(())
+    }
+
+    async fn response(&self, _: &str) -> Result<()> {
+        Ok(())
+    }
+
+    fn rollback_time(&self) -> Duration {
+        Duration::ZERO
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Database {
     clock: Arc<dyn Clock>,

@@ -20,6 +20,7 @@ pub mod controlled;
 pub mod database;
 pub mod fixture;
 pub mod inbox;
+pub mod late_tx;
 pub mod outbox;
 pub mod recording_store;
 pub mod trace_capture;

@@ -3,12 +3,14 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use einmal::worker::{CircuitBreaker, Lanes, PauseSwitch, RateLimit, WorkerBuilder};
-use einmal::{InboxMode, Policy};
+use einmal::worker::{CircuitBreaker, Lanes, Overrides, PauseSwitch, RateLimit, WorkerBuilder};
+use einmal::{Idempotent, InboxMode, Policy};
+use tokio_util::sync::CancellationToken;
 
 use super::fixture::{Probe, Server, Style, variants};
 use crate::common::controlled::*;
 use crate::common::database::Client;
+use crate::common::late_tx::LateTx;
 use crate::common::*;
 
 struct Pool {
@@ -32,6 +34,12 @@ impl Pool {
 
     fn start(&self, builder: WorkerBuilder<Rig>) -> RunningWorker {
         run(builder.build_in_tx(self.store.clone(), self.probe.clone()).unwrap())
+    }
+
+    fn start_late(&self, builder: WorkerBuilder<Rig>, has_step: bool) -> RunningWorker {
+        run(builder
+            .build_run(self.store.clone(), LateTx::new(&self.store, &self.probe.runs, has_step))
+            .unwrap())
     }
 
     fn start_variant(&self, (style, lanes): (Style, Lanes)) -> RunningWorker {
@@ -165,4 +173,54 @@ async fn first_failure_to_begin_a_transaction_does_not_fail_readiness() {
     run_until_idle().await;
     assert_degraded(&running, &["without an attempt being counted"]);
     pool.rig.settle(&running, &handles).await;
+}
+
+#[tokio::test]
+async fn pause_and_shutdown_hold_a_late_transaction_unless_its_handler_has_started() {
+    for (has_step, is_pause) in [(false, false), (false, true), (true, false), (true, true)] {
+        let pool = Pool::new(1, false);
+        let _busy = pool.occupy("busy", 1).await;
+        let mut running =
+            pool.start_late(pool.builder(Lanes::None).rate_limit(RateLimit::per_minute(1)), has_step);
+        let handles = push_many(&mut running, "m", 1, 1);
+        run_until_idle().await;
+        if is_pause {
+            pool.pause.pause();
+        } else {
+            running.shutdown.cancel();
+        }
+        pool.rig.wait(2 * SECOND).await;
+        pool.open("busy0").await;
+        assert_eq!(pool.runs("m").len(), usize::from(has_step), "{is_pause}");
+        if is_pause {
+            pool.pause.resume();
+            assert!(pool.rig.settle(&running, &handles).await < SECOND, "the admission must be refunded");
+        }
+    }
+}
+
+#[tokio::test]
+async fn late_transactions_start_at_an_overridden_rate_with_the_burst_of_the_code() {
+    let (pool, mut overrides) = (Pool::new(1, false), Overrides::default());
+    overrides.rate_limit = Some(Some(RateLimit::per_second(2)));
+    let _busy = pool.occupy("busy", 1).await;
+    let builder = pool.builder(Lanes::None).rate_limit(RateLimit::per_second(30).burst(3));
+    let mut running = pool.start_late(builder.with_overrides(overrides), false);
+    let handles = push_many(&mut running, "m", 10, 10);
+    pool.rig.wait(6 * SECOND).await;
+    pool.open("busy0").await;
+    assert_eq!(pool.runs("m").len(), 3);
+    pool.rig.settle(&running, &handles).await;
+}
+
+#[tokio::test]
+async fn late_transaction_of_a_request_has_a_deadline() {
+    let pool = Pool::new(1, false);
+    let (_busy, late) = (pool.occupy("busy", 1).await, LateTx::new(&pool.store, &pool.probe.runs, true));
+    let settings = settings(&pool.rig.clock, &MemoryDeadLetters::default());
+    let idempotent = Idempotent::from_run(pool.store.clone(), late, settings).unwrap();
+    let result =
+        drive(&pool.rig.clock, idempotent.process(&delivery_from(0, 0, "m"), &CancellationToken::new()))
+            .await;
+    assert!(format!("{result:?}").contains("no connection became free"), "{result:?}");
 }
