@@ -124,6 +124,8 @@ impl Defaults {
 /// The retention of a service's Kafka and NATS consumers. It outlasts the seven days for which a topic retains its
 /// messages by default.
 pub const LOG_RETENTION: Duration = DAY.saturating_mul(8);
+/// How long durable retries last. Providers forget idempotency keys after 24 hours.
+pub const RETRY_PERIOD: Duration = HOUR.saturating_mul(18);
 /// The retention on SQS: one day more than a queue retains its messages by default.
 pub const SQS_RETENTION: Duration = DAY.saturating_mul(5);
 /// The retention of the responses of an idempotent HTTP route.

@@ -46,6 +46,7 @@ mod modes;
 mod observed;
 mod recover;
 mod renewal;
+pub(crate) mod retries;
 pub(crate) mod single_write;
 mod span;
 mod start;
@@ -113,6 +114,8 @@ pub(crate) struct Flow {
     pub(crate) pause: control::PauseState,
     /// `None` unless a circuit breaker or a rate limit is set.
     pub(crate) control: Option<Arc<control::Control>>,
+    /// `Some` if messages that must wait do so in the store.
+    pub(crate) retries: Option<retries::DurableRetries>,
     pub(crate) outage: Outage,
     pub(crate) tx_share: TxShare,
     /// `None` if every message gets an ordinary claim.

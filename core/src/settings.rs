@@ -354,6 +354,7 @@ impl Settings {
             pause,
             control,
             tx_share: Default::default(),
+            retries: None,
             outage: Outage::default(),
             single_write: None,
             runs: Metric::new(names::RUNS, &scope_label),

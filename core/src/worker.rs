@@ -65,6 +65,7 @@ use tasks::Tasks;
 use tokio::sync::mpsc::{Receiver, Sender};
 
 pub use crate::flow::control::{CircuitBreaker, PauseSwitch, RateLimit};
+pub use crate::flow::retries::DurableRetries;
 pub use crate::health::{Health, HealthCell};
 #[doc(hidden)]
 pub use crate::health::{HealthIssue, IssueKind, QueueIssueKind};

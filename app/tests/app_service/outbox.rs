@@ -44,14 +44,12 @@ async fn publisher_sends_to_a_destination_that_is_added_later() {
 #[tokio::test]
 async fn limits_of_a_webhook_receiver_apply_only_under_the_builder() {
     let store = MemoryStore::default;
-    for (service, is_sent) in [(Service::new(store()), true), (Service::builder(store()), false)] {
-        let (server, address) = listener();
-        let own = Outbox::new(["remote"]).destination("out", Bound { messages: 1, bytes: 1 });
+    for (service, applies) in [(Service::new(store()), false), (Service::builder(store()), true)] {
+        // An invalid limit prevents the start only if it applies.
+        let own = Outbox::new(["remote"]).destination("out", Bound { messages: 0, bytes: 1 });
         let service = service.webhook("/w", receiver("w").outbox(own), handler(forward));
-        let running =
-            Running::start(service.destination("out", Collect::default()).serve(server, Router::new()));
-        let (status, text) = response(send(address, "POST /w", "id: 1\r\n").await).await;
-        assert_eq!(status == 200, is_sent, "{text}");
-        running.stop().await.unwrap();
+        let service = service.destination("out", Collect::default()).serve(listener().0, Router::new());
+        let result = service.run_until(async {}).await;
+        assert_eq!(result.is_err(), applies, "{result:?}");
     }
 }

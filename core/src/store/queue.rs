@@ -20,6 +20,7 @@ mod accept;
 mod amend;
 mod delay;
 mod entry;
+mod in_order;
 mod inspect;
 pub(crate) mod ordered;
 mod take;
@@ -38,6 +39,7 @@ pub use accept::{AcceptAnswer, AcceptRequest, MAX_NOTE, NoteRequest, Progress, a
 pub use amend::{AmendRequest, Amendment, amend};
 pub use delay::{DelayEnd, EndDelayRequest};
 pub use entry::{Entry, EntryId, History, MAX_BYTES, QueueChanges, QueueName};
+pub use in_order::{BlockedKeysPage, Handover, HandoverKind, HandoverResponse, InOrderQueue, Wake};
 pub use inspect::{Counts, ListKind, Listed, Page};
 pub use take::{
     EntryLocation, MAX_RUN, Shard, ShardAssignment, ShardLease, Take, Taken, TakenBatch, Verdict,
@@ -327,6 +329,12 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         verdicts: Vec<(EntryLocation, Verdict)>,
     ) -> Result<(), StoreError> {
         self.finish(queue, verdicts).await.map(drop)
+    }
+
+    /// Returns the calls that durable retries and ordered jobs need, or `None`, which is the default. A store that has
+    /// them must also have [pools](Self::join_pool).
+    fn in_order(&self) -> Option<&dyn InOrderQueue> {
+        None
     }
 
     /// Makes a delayed entry due, removes it or dead-letters it, in one atomic write. An entry counts as delayed until

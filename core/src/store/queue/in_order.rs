@@ -1,0 +1,133 @@
+//! The calls with which a pool of workers runs a queue's entries in the order of their keys. Durable retries and
+//! ordered jobs need them.
+
+use std::fmt;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
+
+use super::{AcceptRequest, History, QueueName, Take, TakenBatch};
+use crate::claim::Token;
+use crate::error::StoreError;
+
+/// A queue whose pool keeps the order of each key. A store provides it through
+/// [`QueueStore::in_order`](super::QueueStore::in_order), and the contract of that trait applies.
+#[async_trait]
+pub trait InOrderQueue: fmt::Debug + Send + Sync + 'static {
+    /// Stores messages from a broker behind the blocked entries of their keys, in one atomic write. All entries are for
+    /// one queue, and no dedup key appears twice. Each request, in order, gets the first response that applies:
+    ///
+    /// 1. `Behind`, if an earlier request with its order hash got `NotBlocked`, `Busy` or `Behind`.
+    /// 2. `Known`, if an accepted entry with its ID is waiting, and its fingerprint does not conflict.
+    /// 3. `NotBlocked`, if it is a [`Follower`](HandoverKind::Follower) and its ordering key is not blocked.
+    /// 4. `Stored`, if it is a [`Placeholder`](HandoverKind::Placeholder). Its record is not changed.
+    /// 5. What the function [`accept`](super::accept) decides: `Stored` if it accepts the key, `Finished` for a conflict
+    ///    or a completed or failed record, and otherwise `Busy`.
+    ///
+    /// A stored entry counts as accepted, and its [`delay`](super::Entry::delay) is ignored. If its key is blocked
+    /// already, the key's time does not change.
+    ///
+    /// # Errors
+    /// Returns [`Full`](crate::StoreErrorKind::Full) if any of the keys would exceed a limit of the store.
+    async fn hand_over(&self, requests: Vec<Handover>) -> Result<Vec<HandoverResponse>, StoreError>;
+
+    /// Works like [`take_pooled`](super::QueueStore::take_pooled), also while the queue has a holder, except:
+    ///
+    /// - It returns *runs*. A run begins with the first entry of a key, and has up to [`MAX_RUN`](super::MAX_RUN)
+    ///   consecutive entries of it, which are adjacent in the response. It ends before an entry that is skipped or
+    ///   reserved. If the first entry has a history, the run has no others. A ready entry MAY be a run by itself.
+    /// - [`Take::limit`] counts runs.
+    /// - A ready entry that has an earlier entry of its key moves to the key's blocked entries, together with those
+    ///   before it, so that one key's backlog delays no other key. A key that is blocked this way is due immediately.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed.
+    async fn take_in_order(&self, worker: Token, take: Take) -> Result<TakenBatch, StoreError>;
+
+    /// Returns the order hashes of up to `limit` blocked keys, due or not, in an order of the store's choice. `after` is
+    /// the cursor of the previous page. A key that is blocked during all calls MUST be on some page.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed.
+    async fn blocked_keys(
+        &self,
+        queue: &QueueName,
+        after: Option<u64>,
+        limit: usize,
+    ) -> Result<BlockedKeysPage, StoreError>;
+
+    /// Returns the number of blocked keys. This call must be cheap enough to make every ten seconds.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed.
+    async fn count_blocked_keys(&self, queue: &QueueName) -> Result<u64, StoreError>;
+
+    /// Makes blocked keys due that are not due yet, and returns their number.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed.
+    async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64, StoreError>;
+}
+
+/// A request to [store a message](InOrderQueue::hand_over) that must wait.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handover {
+    /// The message's dedup key and entry.
+    pub request: AcceptRequest,
+    /// Why the message must wait.
+    pub kind: HandoverKind,
+    /// How long the ordering key is blocked, unless it is blocked already.
+    pub delay: Duration,
+    /// The history of the new entry.
+    pub history: History,
+}
+
+/// Why a message must wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HandoverKind {
+    /// It failed or was postponed.
+    Retry,
+    /// An earlier message of its ordering key may still be waiting.
+    Follower,
+    /// It is a dead letter, and its entry only keeps its ordering key blocked.
+    Placeholder,
+}
+
+/// The response to a [`Handover`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HandoverResponse {
+    /// The message was stored, and may be settled.
+    Stored,
+    /// The message was stored earlier, and may be settled.
+    Known,
+    /// Nothing was stored, because a claim decides this message without running its handler.
+    Finished,
+    /// Nothing was stored, because no earlier message of the ordering key is waiting.
+    NotBlocked,
+    /// Nothing was stored, because the dedup key is claimed, or its dead letter is pending.
+    Busy,
+    /// Nothing was stored, because that would have overtaken an earlier request.
+    Behind,
+}
+
+/// One page of [`InOrderQueue::blocked_keys`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockedKeysPage {
+    /// The order hashes of the keys.
+    pub orders: Vec<u64>,
+    /// The cursor of the next page, or `None` on the last page.
+    pub next: Option<u64>,
+}
+
+/// The keys to [wake](InOrderQueue::wake).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Wake {
+    /// Up to this many keys, those that are due soonest first. It leaves out keys whose first entry is
+    /// [postponed](History::postponed), and MAY stop after it has left out 10,000.
+    Soonest(usize),
+    /// The keys with these order hashes, except those whose first entry is postponed.
+    Failed(Vec<u64>),
+    /// The keys with these order hashes.
+    Keys(Vec<u64>),
+}
