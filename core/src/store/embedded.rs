@@ -33,6 +33,7 @@ pub(crate) mod engine;
 mod fences;
 mod file_system;
 mod handle;
+mod in_order;
 pub(crate) mod journal;
 mod key_table;
 mod listing;
@@ -157,7 +158,10 @@ impl<E: Engine> EmbeddedStore<E> {
         let handle = StoreHandle {
             #[cfg(unix)]
             socket: std::sync::OnceLock::new(),
-            local: LocalState::with_counts(&shared.counts),
+            local: LocalState::with_counts(&shared.counts).with_disk(super::local::DiskInfo {
+                max_bytes: shared.base.max_bytes,
+                is_volatile: check_file_system(&shared.base.path).severity == crate::check::Severity::Warning,
+            }),
             shared,
             jobs,
             thread,

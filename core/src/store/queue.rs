@@ -39,7 +39,9 @@ pub use accept::{AcceptAnswer, AcceptRequest, MAX_NOTE, NoteRequest, Progress, a
 pub use amend::{AmendRequest, Amendment, amend};
 pub use delay::{DelayEnd, EndDelayRequest};
 pub use entry::{Entry, EntryId, History, MAX_BYTES, QueueChanges, QueueName};
-pub use in_order::{BlockedKeysPage, Handover, HandoverKind, HandoverResponse, InOrderQueue, Wake};
+pub use in_order::{
+    BlockedKeysPage, FirstEntry, Handover, HandoverKind, HandoverResponse, InOrderQueue, Wake,
+};
 pub use inspect::{Counts, ListKind, Listed, Page};
 pub use take::{
     EntryLocation, MAX_RUN, Shard, ShardAssignment, ShardLease, Take, Taken, TakenBatch, Verdict,

@@ -7,9 +7,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::{SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
-    History, ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore,
-    ShardAssignment, Take, TakenBatch, Verdict,
+    AcceptAnswer, AcceptRequest, AmendRequest, BlockedKeysPage, Counts, EndDelayRequest, Entry, EntryId,
+    EntryLocation, FirstEntry, Handover, HandoverResponse, History, InOrderQueue, ListKind, Listed,
+    NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
+    Verdict, Wake,
 };
 use einmal::{DedupStore, StoreError, StoreErrorKind};
 
@@ -22,6 +23,12 @@ impl<S: DedupStore> FaultyStore<S> {
         self.inner
             .queue()
             .ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, "the wrapped store has no queue"))
+    }
+
+    fn inner_in_order(&self) -> Result<&dyn InOrderQueue> {
+        self.inner_queue()?.in_order().ok_or_else(|| {
+            StoreError::new(StoreErrorKind::Misuse, "the wrapped store does not implement `InOrderQueue`")
+        })
     }
 }
 
@@ -127,11 +134,48 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
         self.call_with_faults(Method::SettleMany, self.inner_queue()?.finish_pooled(queue, verdicts)).await
     }
 
+    fn in_order(&self) -> Option<&dyn InOrderQueue> {
+        self.inner.queue()?.in_order()?;
+        Some(self)
+    }
+
     async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
         self.call_with_faults(Method::SettleMany, self.inner_queue()?.end_delay(request)).await
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
         self.call_with_faults(Method::SettleMany, self.inner_queue()?.amend(request)).await
+    }
+}
+
+#[async_trait]
+impl<S: DedupStore> InOrderQueue for FaultyStore<S> {
+    async fn hand_over(&self, requests: Vec<Handover>) -> Result<Vec<HandoverResponse>> {
+        self.call_with_faults(Method::SettleMany, self.inner_in_order()?.hand_over(requests)).await
+    }
+
+    async fn take_in_order(&self, worker: Token, take: Take) -> Result<TakenBatch> {
+        self.call_with_faults(Method::Get, self.inner_in_order()?.take_in_order(worker, take)).await
+    }
+
+    async fn blocked_keys(
+        &self,
+        queue: &QueueName,
+        after: Option<u64>,
+        limit: usize,
+    ) -> Result<BlockedKeysPage> {
+        self.call_with_faults(Method::Get, self.inner_in_order()?.blocked_keys(queue, after, limit)).await
+    }
+
+    async fn first_entries(&self, queue: &QueueName, orders: Vec<u64>) -> Result<Vec<Option<FirstEntry>>> {
+        self.call_with_faults(Method::Get, self.inner_in_order()?.first_entries(queue, orders)).await
+    }
+
+    async fn count_blocked_keys(&self, queue: &QueueName) -> Result<u64> {
+        self.call_with_faults(Method::Get, self.inner_in_order()?.count_blocked_keys(queue)).await
+    }
+
+    async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {
+        self.call_with_faults(Method::Get, self.inner_in_order()?.wake(queue, keys)).await
     }
 }

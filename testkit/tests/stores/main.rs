@@ -18,3 +18,4 @@ mod extending;
 mod faulty_store;
 mod mutants;
 mod sled_clock;
+mod waiting_messages;

@@ -3,7 +3,7 @@
 //! The keys are reserved one by one. If a key is busy or refused, all reservations are undone before the call waits
 //! or fails, so it never waits while it holds a key.
 
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use super::handle::StoreHandle;
 use super::key_table::{Shard, TableEntry};
@@ -19,8 +19,9 @@ use crate::store::key_counts::purge_batch_sizes;
 use crate::store::queue::{AcceptAnswer, AcceptRequest, AmendRequest, accept, amend};
 
 /// An accepted key, which is reserved until its write finishes or is undone.
-struct AcceptedKey {
-    write: Write,
+#[derive(Debug)]
+pub(super) struct AcceptedKey {
+    pub(super) write: Write,
     record: Record,
     /// Whether the key had no record before, so that undoing the reservation must remove the key.
     is_new: bool,
@@ -40,20 +41,27 @@ impl From<StoreError> for AcceptFailure {
 
 impl StoreHandle {
     pub(super) async fn accept(&self, requests: &[AcceptRequest]) -> Result<Vec<AcceptAnswer>, StoreError> {
+        let (permit, responses, accepted) = self.reserve(requests).await?;
+        if accepted.is_empty() {
+            return Ok(responses);
+        }
+        let (done, write_status) = oneshot::channel();
+        permit.send(WriterJob::Write { writes: accepted.into_iter().map(|key| key.write).collect(), done });
+        self.write_status(write_status).await.map(|_| responses)
+    }
+
+    /// Decides the requests, and reserves the accepted keys. The caller must send those to the writer before it awaits
+    /// anything, or a cancellation would leave them reserved forever.
+    pub(super) async fn reserve(
+        &self,
+        requests: &[AcceptRequest],
+    ) -> Result<(mpsc::Permit<'_, WriterJob>, Vec<AcceptAnswer>, Vec<AcceptedKey>), StoreError> {
         let (mut batch_sizes, mut more_expired) = (purge_batch_sizes(), true);
         loop {
             let (permit, now, mut accepted) = (self.permit().await?, self.shared.time.now(), Vec::new());
             let responses = requests.iter().map(|request| self.shared.accept(request, now, &mut accepted));
             let failure = match responses.collect() {
-                Ok(responses) if accepted.is_empty() => return Ok(responses),
-                Ok(responses) => {
-                    let (done, write_status) = oneshot::channel();
-                    permit.send(WriterJob::Write {
-                        writes: accepted.into_iter().map(|key| key.write).collect(),
-                        done,
-                    });
-                    return self.write_status(write_status).await.map(|_| responses);
-                }
+                Ok(responses) => return Ok((permit, responses, accepted)),
                 Err(failure) => failure,
             };
             drop(permit);
@@ -142,7 +150,7 @@ impl SharedState {
         Ok(response)
     }
 
-    fn undo_accept(&self, AcceptedKey { write, is_new, .. }: &AcceptedKey) {
+    pub(super) fn undo_accept(&self, AcceptedKey { write, is_new, .. }: &AcceptedKey) {
         if *is_new {
             self.table.lock(&write.key).remove(&write.key);
             self.counts.subtract(write.key.scope());

@@ -23,8 +23,8 @@ use crate::error::StoreError;
 use crate::store::queue::ordered::{self, QueueAccess, Rows};
 use crate::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
-    History, ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore,
-    ShardAssignment, Take, TakenBatch, Verdict,
+    History, InOrderQueue, ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName,
+    QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
 
 type Result<T> = std::result::Result<T, StoreError>;
@@ -125,7 +125,7 @@ impl Rows for BatchOverlay<'_> {
 impl<E: Engine> EmbeddedStore<E> {
     /// Runs `call` on the writer thread, and waits until its changes are durable. `bytes` is the size of the entries
     /// that it adds.
-    async fn access<T: Send + 'static>(
+    pub(super) async fn access<T: Send + 'static>(
         &self,
         bytes: usize,
         call: impl FnOnce(&mut QueueAccess<'_>) -> Result<T> + Send + 'static,
@@ -258,6 +258,10 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
     async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
         let queue = queue.clone();
         self.access(0, move |access| access.finish_pooled(&queue, verdicts)).await
+    }
+
+    fn in_order(&self) -> Option<&dyn InOrderQueue> {
+        Some(self)
     }
 
     async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {

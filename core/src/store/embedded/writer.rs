@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::chunks::{self, EncodedRecord};
 use super::disk::{Batch, Log};
 use super::encoding::{self, StoreMetadata};
+use super::in_order::ReservedHandovers;
 use super::journal::Slot;
 use super::purge::PurgePlan;
 use super::queue::{BatchOverlay, QueueCall, QueueWrite};
@@ -43,6 +44,8 @@ pub(super) enum WriterJob {
     Commit { writes: Vec<Write>, effects: Effects, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
     /// A queue operation.
     Queue { call: QueueCall, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
+    /// Messages that must wait in the queue.
+    HandOver { handovers: ReservedHandovers, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
     /// Shuts down the writer.
     Close { done: oneshot::Sender<()> },
 }
@@ -172,6 +175,10 @@ impl Writer {
                     self.with_queues(&mut pending, call.0);
                     waiting.push((done, Ok(WriteStatus::Written)));
                 }
+                WriterJob::HandOver { handovers, done } => {
+                    handovers.stage(self, &mut pending);
+                    waiting.push((done, Ok(WriteStatus::Written)));
+                }
                 WriterJob::Commit { writes, mut effects, done } => {
                     let queue_changes = std::mem::take(&mut effects.queue_changes);
                     let write_status = effects.stage(self, &mut pending);
@@ -213,7 +220,7 @@ impl Writer {
     }
 
     /// Runs a queue operation on the pending batch, unless an earlier queue operation of that batch has failed.
-    fn with_queues(
+    pub(super) fn with_queues(
         &mut self,
         pending: &mut PendingBatch,
         call: impl FnOnce(&mut QueueAccess<'_>) -> Result<(), StoreError>,
@@ -226,7 +233,7 @@ impl Writer {
     }
 
     /// Adds the record changes and their queue changes to the pending batch, and updates its record counts.
-    fn stage(&mut self, pending: &mut PendingBatch, mut writes: Vec<Write>) {
+    pub(super) fn stage(&mut self, pending: &mut PendingBatch, mut writes: Vec<Write>) {
         let mut queue_writes = writes.iter_mut().filter_map(|write| write.queue_write.take());
         self.with_queues(pending, |access| {
             queue_writes.try_for_each(|queue_write| queue_write.stage(access))
@@ -320,6 +327,7 @@ fn refuse(job: WriterJob, error: &StoreError) {
         WriterJob::Write { done, .. }
         | WriterJob::Purge { done, .. }
         | WriterJob::Commit { done, .. }
+        | WriterJob::HandOver { done, .. }
         | WriterJob::Queue { done, .. } => {
             let _ = done.send(Err(error.clone()));
         }
@@ -334,7 +342,7 @@ impl WriterJob {
         match self {
             Self::Write { writes, .. } | Self::Commit { writes, .. } => writes,
             Self::Purge { plan, .. } => &plan.writes,
-            Self::Queue { .. } | Self::Close { .. } => &[],
+            Self::Queue { .. } | Self::HandOver { .. } | Self::Close { .. } => &[],
         }
     }
 
@@ -349,6 +357,7 @@ impl WriterJob {
         let more = match self {
             Self::Commit { effects, .. } => effects.bytes(),
             Self::Queue { call, .. } => call.1,
+            Self::HandOver { handovers, .. } => return handovers.size(),
             Self::Write { .. } | Self::Purge { .. } | Self::Close { .. } => 0,
         };
         (writes.len(), records + more)

@@ -3,21 +3,23 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::{MemoryStore, lock, shard_index};
+use super::{MemoryStore, Shard, lock, shard_index};
 use crate::claim::state::Change;
 use crate::claim::{SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
+use crate::message::id::DedupKey;
 use crate::store::queue::ordered::{self, QueueAccess, Queues};
 use crate::store::queue::{
-    self, AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
-    History, ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore,
-    ShardAssignment, Take, TakenBatch, Verdict,
+    self, AcceptAnswer, AcceptRequest, AmendRequest, BlockedKeysPage, Counts, EndDelayRequest, Entry,
+    EntryId, EntryLocation, FirstEntry, Handover, HandoverResponse, History, InOrderQueue, ListKind, Listed,
+    NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
+    Verdict, Wake,
 };
 
 type Result<T> = std::result::Result<T, StoreError>;
@@ -43,6 +45,55 @@ impl MemoryStore {
         response
     }
 
+    /// Adds the keys that have no record to the key counts: all of them, or none if one would exceed a limit.
+    fn count_new_keys<'a>(
+        &self,
+        shards: &[MutexGuard<'_, Shard>],
+        keys: impl Iterator<Item = &'a DedupKey>,
+    ) -> Result<()> {
+        let (counts, mut new) = (&self.keys.counts, Vec::new());
+        for key in keys {
+            if shards.get(shard_index(key)).is_some_and(|shard| shard.record(key).is_none())
+                && !new.contains(&key)
+            {
+                counts
+                    .add(key.scope())
+                    .inspect_err(|_| new.iter().for_each(|key| counts.subtract(key.scope())))?;
+                new.push(key);
+            }
+        }
+        Ok(())
+    }
+
+    fn hand_over_all(
+        &self,
+        access: &mut QueueAccess<'_>,
+        requests: &[Handover],
+    ) -> Result<Vec<HandoverResponse>> {
+        let keys = &*self.keys;
+        let mut shards: Vec<_> = keys.shards.iter().map(lock).collect();
+        let decide = |Handover { request, .. }: &Handover| {
+            let record = shards.get(shard_index(&request.key)).and_then(|shard| shard.record(&request.key));
+            queue::accept(record, request, access.now, keys.next_fence())
+        };
+        let (changes, decisions): (Vec<_>, Vec<_>) =
+            requests.iter().filter(|handover| handover.accepts_key()).map(decide).unzip();
+        let responses = access.decide_handovers(requests, decisions)?;
+        let decided = requests.iter().zip(&responses).filter(|(handover, _)| handover.accepts_key());
+        let accepted: Vec<_> = decided
+            .zip(changes)
+            .filter(|((_, response), _)| **response == HandoverResponse::Stored)
+            .map(|((handover, _), change)| (&handover.request.key, change))
+            .collect();
+        self.count_new_keys(&shards, accepted.iter().map(|(key, _)| *key))?;
+        for (key, change) in accepted {
+            if let Some(shard) = shards.get_mut(shard_index(key)) {
+                shard.change(key, change, keys);
+            }
+        }
+        access.store_handovers(requests, &responses).map(|()| responses)
+    }
+
     fn accept_all(
         &self,
         access: &mut QueueAccess<'_>,
@@ -50,17 +101,7 @@ impl MemoryStore {
     ) -> Result<Vec<AcceptAnswer>> {
         let keys = &*self.keys;
         let mut shards: Vec<_> = keys.shards.iter().map(lock).collect();
-        let mut new = Vec::new();
-        for AcceptRequest { key, .. } in &requests {
-            if shards.get(shard_index(key)).is_some_and(|shard| shard.record(key).is_none())
-                && !new.contains(&key)
-            {
-                keys.counts
-                    .add(key.scope())
-                    .inspect_err(|_| new.iter().for_each(|key| keys.counts.subtract(key.scope())))?;
-                new.push(key);
-            }
-        }
+        self.count_new_keys(&shards, requests.iter().map(|request| &request.key))?;
         let mut responses = Vec::with_capacity(requests.len());
         for request in requests {
             let Some(shard) = shards.get_mut(shard_index(&request.key)) else { continue };
@@ -181,6 +222,10 @@ impl QueueStore for MemoryStore {
         self.access(|access| access.finish_pooled(queue, verdicts))
     }
 
+    fn in_order(&self) -> Option<&dyn InOrderQueue> {
+        Some(self)
+    }
+
     async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
         self.access(|access| access.end_delay(request)).map(Some)
     }
@@ -198,5 +243,40 @@ impl QueueStore for MemoryStore {
                 _ => Ok(Some(false)),
             }
         })
+    }
+}
+
+#[async_trait]
+impl InOrderQueue for MemoryStore {
+    async fn hand_over(&self, requests: Vec<Handover>) -> Result<Vec<HandoverResponse>> {
+        self.access(|access| {
+            self.keys.purge(access.now, requests.len());
+            self.hand_over_all(access, &requests)
+        })
+    }
+
+    async fn take_in_order(&self, worker: Token, take: Take) -> Result<TakenBatch> {
+        self.access(|access| access.take_in_order(worker, take))
+    }
+
+    async fn blocked_keys(
+        &self,
+        queue: &QueueName,
+        after: Option<u64>,
+        limit: usize,
+    ) -> Result<BlockedKeysPage> {
+        Ok(self.access(|access| access.blocked_keys(queue, after, limit)))
+    }
+
+    async fn first_entries(&self, queue: &QueueName, orders: Vec<u64>) -> Result<Vec<Option<FirstEntry>>> {
+        self.access(|access| access.first_entries(queue, orders))
+    }
+
+    async fn count_blocked_keys(&self, queue: &QueueName) -> Result<u64> {
+        Ok(self.access(|access| access.count_blocked_keys(queue)))
+    }
+
+    async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {
+        self.access(|access| access.wake(queue, &keys))
     }
 }

@@ -7,12 +7,15 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
-use super::{AcceptRequest, History, QueueName, Take, TakenBatch};
+use super::{AcceptRequest, History, Listed, QueueName, Take, TakenBatch};
 use crate::claim::Token;
 use crate::error::StoreError;
 
 /// A queue whose pool keeps the order of each key. A store provides it through
 /// [`QueueStore::in_order`](super::QueueStore::in_order), and the contract of that trait applies.
+///
+/// In such a store, [`amend`](super::QueueStore::amend) MUST find an entry even if the request has another order hash,
+/// and MUST make a blocked key due when it removes or reschedules the key's first entry.
 #[async_trait]
 pub trait InOrderQueue: fmt::Debug + Send + Sync + 'static {
     /// Stores messages from a broker behind the blocked entries of their keys, in one atomic write. All entries are for
@@ -37,6 +40,7 @@ pub trait InOrderQueue: fmt::Debug + Send + Sync + 'static {
     /// - It returns *runs*. A run begins with the first entry of a key, and has up to [`MAX_RUN`](super::MAX_RUN)
     ///   consecutive entries of it, which are adjacent in the response. It ends before an entry that is skipped or
     ///   reserved. If the first entry has a history, the run has no others. A ready entry MAY be a run by itself.
+    /// - A key MAY be left out while any of its entries is skipped or reserved.
     /// - [`Take::limit`] counts runs.
     /// - A ready entry that has an earlier entry of its key moves to the key's blocked entries, together with those
     ///   before it, so that one key's backlog delays no other key. A key that is blocked this way is due immediately.
@@ -57,11 +61,24 @@ pub trait InOrderQueue: fmt::Debug + Send + Sync + 'static {
         limit: usize,
     ) -> Result<BlockedKeysPage, StoreError>;
 
-    /// Returns the number of blocked keys. This call must be cheap enough to make every ten seconds.
+    /// Returns the number of blocked keys. This call must be cheap enough to make every ten seconds, so a number above
+    /// 100,000 MAY be an estimate.
     ///
     /// # Errors
     /// Returns an error if the store failed.
     async fn count_blocked_keys(&self, queue: &QueueName) -> Result<u64, StoreError>;
+
+    /// Returns one item for each of these order hashes, in order: the key's first entry, or `None` if the key is not
+    /// blocked. The result ends early with the entry that takes its total size past [`MAX_BYTES`](super::MAX_BYTES).
+    /// This call changes nothing, and its cost must not depend on the length of the queue.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed.
+    async fn first_entries(
+        &self,
+        queue: &QueueName,
+        orders: Vec<u64>,
+    ) -> Result<Vec<Option<FirstEntry>>, StoreError>;
 
     /// Makes blocked keys due that are not due yet, and returns their number.
     ///
@@ -118,6 +135,17 @@ pub struct BlockedKeysPage {
     pub orders: Vec<u64>,
     /// The cursor of the next page, or `None` on the last page.
     pub next: Option<u64>,
+}
+
+/// The [first entry](InOrderQueue::first_entries) of a blocked key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FirstEntry {
+    /// The entry.
+    pub listed: Listed,
+    /// How long the key remains blocked.
+    pub delay: Duration,
+    /// The number of blocked entries behind it. A store MAY stop counting at 100.
+    pub followers: u64,
 }
 
 /// The keys to [wake](InOrderQueue::wake).

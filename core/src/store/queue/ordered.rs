@@ -4,6 +4,7 @@
 //! - `layout` defines the keys and values.
 //! - `lists` moves entries between their states.
 //! - `blocked` tracks the blocked ordering keys.
+//! - `handover` stores the messages that must wait.
 //! - `note` stores the progress and the location of accepted entries.
 //! - `pool` shares a queue among job workers.
 //! - `recount` rebuilds the counters after an incomplete import.
@@ -14,6 +15,7 @@
 //! starts at or just before a row that is known to exist, and requests no more rows than the counters say there are.
 
 mod blocked;
+mod handover;
 mod layout;
 mod lists;
 mod note;

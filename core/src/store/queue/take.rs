@@ -112,7 +112,7 @@ pub enum Verdict {
     /// The destination confirmed the entry, so it is removed.
     Done,
     /// The entry is retried after a delay, and its ordering key is blocked until then. This is valid only for the
-    /// first entry of a key.
+    /// first entry of a key or, in a [run](super::InOrderQueue::take_in_order), the first that is unfinished.
     Wait {
         /// How long the key is blocked.
         delay: Duration,

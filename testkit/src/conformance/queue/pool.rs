@@ -14,7 +14,7 @@ use crate::conformance::optional::not_applicable;
 
 impl<H: Harness> Fixture<'_, H> {
     /// Returns a new member of the pool, or `None` if the store tells it to use shards.
-    async fn member(&self) -> Option<Holder<'_>> {
+    pub(super) async fn member(&self) -> Option<Holder<'_>> {
         let member =
             Holder { queue: self.queue(), name: name("q"), token: Token::random(), shards: Vec::new() };
         member.join(LEASE).await.map(|_| member)
@@ -26,7 +26,7 @@ impl Holder<'_> {
         self.queue.join_pool(self.token, &self.name, lease).await.unwrap()
     }
 
-    async fn next(&self, skipped: &[Taken], limit: usize) -> Vec<Taken> {
+    pub(super) async fn next(&self, skipped: &[Taken], limit: usize) -> Vec<Taken> {
         for _ in 0..1000 {
             let batch = self.queue.take_pooled(self.token, self.take_request(skipped, limit)).await.unwrap();
             assert!(batch.entries.len() <= limit);
@@ -37,7 +37,7 @@ impl Holder<'_> {
         panic!("`take_pooled` never stops reporting more entries");
     }
 
-    async fn finish_pooled(&self, taken: &Taken, verdict: Verdict) {
+    pub(super) async fn finish_pooled(&self, taken: &Taken, verdict: Verdict) {
         self.queue.finish_pooled(&self.name, vec![(taken.place, verdict)]).await.unwrap();
     }
 }

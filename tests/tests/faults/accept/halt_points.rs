@@ -17,9 +17,9 @@ use einmal::claim::{
 };
 use einmal::store::LocalState;
 use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind,
-    NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
-    Verdict,
+    AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History, InOrderQueue,
+    ListKind, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
+    TakenBatch, Verdict,
 };
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, TransactionalStore, TxAnswer};
 use futures_util::{StreamExt, stream};
@@ -268,6 +268,10 @@ impl<S: DedupStore> QueueStore for HaltingStore<S> {
         verdicts: Vec<(EntryLocation, Verdict)>,
     ) -> Result<(), StoreError> {
         self.inner_queue().finish_pooled(queue, verdicts).await
+    }
+
+    fn in_order(&self) -> Option<&dyn InOrderQueue> {
+        self.inner_queue().in_order()
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>, StoreError> {

@@ -26,9 +26,10 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::store::embedded::open::SOCKET;
 use crate::store::queue::{
-    AcceptAnswer, AcceptRequest, AmendRequest, Amendment, Counts, EndDelayRequest, Entry, EntryId,
-    EntryLocation, History, ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName,
-    QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
+    AcceptAnswer, AcceptRequest, AmendRequest, Amendment, BlockedKeysPage, Counts, EndDelayRequest, Entry,
+    EntryId, EntryLocation, FirstEntry, Handover, HandoverResponse, History, InOrderQueue, ListKind, Listed,
+    NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
+    Verdict, Wake,
 };
 use crate::store::{Capabilities, DedupStore, Purged, RecordPage, RecordQuery, Stats};
 
@@ -50,6 +51,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct SocketStore {
     pool: Arc<ConnectionPool>,
     capabilities: Capabilities,
+    /// Whether the worker had the calls of [`InOrderQueue`] when this client connected.
+    has_in_order: bool,
 }
 
 struct ConnectionPool {
@@ -79,7 +82,9 @@ impl SocketStore {
     ///   different protocol version.
     /// - [`Unavailable`](StoreErrorKind::Unavailable) if the worker does not respond.
     pub async fn connect(directory: &Path) -> Result<Option<Self>> {
-        Self::connect_with_timeout(directory, CALL_TIMEOUT).await
+        let Some(store) = Self::connect_with_timeout(directory, CALL_TIMEOUT).await? else { return Ok(None) };
+        let has_in_order = store.request_if_supported::<()>(Request::HasInOrder).await?.is_some();
+        Ok(Some(Self { has_in_order, ..store }))
     }
 
     pub(super) async fn connect_with_timeout(directory: &Path, timeout: Duration) -> Result<Option<Self>> {
@@ -91,7 +96,11 @@ impl SocketStore {
             pool.put_idle(stream);
             Ok(Some(capabilities))
         };
-        Ok(pool.run_blocking(handshake).await?.map(|capabilities| Self { pool, capabilities }))
+        Ok(pool.run_blocking(handshake).await?.map(|capabilities| Self {
+            pool,
+            capabilities,
+            has_in_order: false,
+        }))
     }
 
     async fn request<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T> {
@@ -393,6 +402,10 @@ impl QueueStore for SocketStore {
         self.request(Request::FinishPooled(queue.clone(), verdicts)).await
     }
 
+    fn in_order(&self) -> Option<&dyn InOrderQueue> {
+        if self.has_in_order { Some(self) } else { None }
+    }
+
     async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
         self.request_if_supported(Request::EndDelay(request)).await
     }
@@ -404,5 +417,37 @@ impl QueueStore for SocketStore {
             Err(error) if is_cancel && error.is_retryable() => Ok(None),
             response => response,
         }
+    }
+}
+
+#[async_trait]
+impl InOrderQueue for SocketStore {
+    async fn hand_over(&self, requests: Vec<Handover>) -> Result<Vec<HandoverResponse>> {
+        self.request(Request::HandOver(requests)).await
+    }
+
+    async fn take_in_order(&self, _: Token, _: Take) -> Result<TakenBatch> {
+        self.refuse("take_in_order")
+    }
+
+    async fn blocked_keys(
+        &self,
+        queue: &QueueName,
+        after: Option<u64>,
+        limit: usize,
+    ) -> Result<BlockedKeysPage> {
+        self.request(Request::BlockedKeys(queue.clone(), after, limit)).await
+    }
+
+    async fn first_entries(&self, queue: &QueueName, orders: Vec<u64>) -> Result<Vec<Option<FirstEntry>>> {
+        self.request(Request::FirstEntries(queue.clone(), orders)).await
+    }
+
+    async fn count_blocked_keys(&self, queue: &QueueName) -> Result<u64> {
+        self.request(Request::CountBlockedKeys(queue.clone())).await
+    }
+
+    async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {
+        self.request(Request::Wake(queue.clone(), keys)).await
     }
 }

@@ -17,8 +17,8 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::store::RecordQuery;
 use crate::store::queue::{
-    AcceptRequest, AmendRequest, EndDelayRequest, Entry, EntryId, EntryLocation, History, ListKind,
-    NoteRequest, QueueName, Verdict,
+    AcceptRequest, AmendRequest, EndDelayRequest, Entry, EntryId, EntryLocation, Handover, History, ListKind,
+    NoteRequest, QueueName, Verdict, Wake,
 };
 
 /// The protocol version. postcard is not self-describing, so increment this whenever a type in a request or response
@@ -43,6 +43,7 @@ pub(super) const GREETING: Greeting = Greeting { magic: *b"einmal", version: VER
 /// The engine's name and the store's `max_value`, or the reason why the connection is refused.
 pub(super) type Welcome = Response<(String, usize)>;
 
+/// New variants go last, because a variant is encoded as its position.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
     Get(DedupKey),
@@ -66,6 +67,12 @@ pub(super) enum Request {
     ListWaiting(QueueName, Option<Bytes>, usize),
     FinishPooled(QueueName, Vec<(EntryLocation, Verdict)>),
     EndDelay(EndDelayRequest),
+    HasInOrder,
+    HandOver(Vec<Handover>),
+    BlockedKeys(QueueName, Option<u64>, usize),
+    CountBlockedKeys(QueueName),
+    Wake(QueueName, Wake),
+    FirstEntries(QueueName, Vec<u64>),
 }
 
 /// The return value of the requested method. A [`WireError`] has the same encoding for every `T`.

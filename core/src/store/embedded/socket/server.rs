@@ -174,6 +174,7 @@ fn greet(connection: &mut DeadlineStream<'_>, welcome: &Welcome) -> io::Result<(
 /// Executes `request` and returns the encoded response frame.
 async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreError> {
     let queue = store.queue().ok_or_else(no_queue_error)?;
+    let in_order = || queue.in_order().ok_or_else(no_queue_error);
     match request {
         Request::Get(key) => single_response(store.get(&key).await?),
         Request::ListRecords(query) => single_response(store.list_records(query).await?),
@@ -205,6 +206,16 @@ async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreE
             single_response(queue.list_waiting(&name, after, limit).await?)
         }
         Request::FinishPooled(name, verdicts) => single_response(queue.finish_pooled(&name, verdicts).await?),
+        Request::HasInOrder => single_response(queue.in_order().map(|_| ())),
+        Request::HandOver(requests) => single_response(in_order()?.hand_over(requests).await?),
+        Request::BlockedKeys(name, after, limit) => {
+            single_response(in_order()?.blocked_keys(&name, after, limit).await?)
+        }
+        Request::CountBlockedKeys(name) => single_response(in_order()?.count_blocked_keys(&name).await?),
+        Request::FirstEntries(name, orders) => {
+            single_response(in_order()?.first_entries(&name, orders).await?)
+        }
+        Request::Wake(name, keys) => single_response(in_order()?.wake(&name, keys).await?),
         Request::Resend(name, numbers) => single_response(queue.resend(&name, numbers).await?),
         Request::Discard(name, numbers) => single_response(queue.discard(&name, numbers).await?),
     }

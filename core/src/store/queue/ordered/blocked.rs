@@ -1,13 +1,18 @@
-//! The blocked ordering keys of one queue. They are persisted as rows and also indexed in memory, at about 100 bytes
+//! The blocked ordering keys of one queue. They are persisted as rows and also indexed in memory, at about 150 bytes
 //! per key.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
 
 use serde::{Deserialize, Serialize};
 
 use super::Result;
 use super::layout::{self, BLOCKED_KEY, KeyBuilder, Rows};
 use crate::clock::Timestamp;
+use crate::store::queue::BlockedKeysPage;
+
+/// The maximum number of keys on one page.
+const MAX_PAGE: usize = 1 << 16;
 
 /// An ordering key whose entries are held back until `until`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -22,9 +27,11 @@ pub(super) struct BlockedKey {
 #[derive(Debug, Default)]
 pub(super) struct BlockedKeys {
     /// The blocked keys, by their order hash.
-    keys: HashMap<u64, BlockedKey>,
+    keys: BTreeMap<u64, BlockedKey>,
     /// Each key's `until` and order hash.
     by_time: BTreeSet<(Timestamp, u64)>,
+    /// Like `by_time`, without the keys that were found to be postponed and have not changed since.
+    wake_candidates: BTreeSet<(Timestamp, u64)>,
     /// Each key's `first` and order hash.
     by_age: BTreeSet<(u64, u64)>,
 }
@@ -54,17 +61,36 @@ impl BlockedKeys {
     pub(super) fn update_indexes(&mut self, order: u64, blocked_key: Option<BlockedKey>) {
         if let Some(old) = self.keys.remove(&order) {
             self.by_time.remove(&(old.until, order));
+            self.wake_candidates.remove(&(old.until, order));
             self.by_age.remove(&(old.first, order));
         }
         if let Some(blocked_key) = blocked_key {
             self.keys.insert(order, blocked_key);
             self.by_time.insert((blocked_key.until, order));
+            self.wake_candidates.insert((blocked_key.until, order));
             self.by_age.insert((blocked_key.first, order));
         }
     }
 
     pub(super) fn due(&self, now: Timestamp) -> impl Iterator<Item = (u64, BlockedKey)> {
         self.by_time.range(..=(now, u64::MAX)).filter_map(|&(_, order)| Some((order, self.get(order)?)))
+    }
+
+    /// Removes and returns the wake candidate that is due soonest after `now`.
+    pub(super) fn pop_wake_candidate(&mut self, now: Timestamp) -> Option<u64> {
+        let soonest = *self.wake_candidates.range((Excluded((now, u64::MAX)), Unbounded)).next()?;
+        self.wake_candidates.take(&soonest).map(|(_, order)| order)
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.keys.len() as u64
+    }
+
+    pub(super) fn page(&self, after: Option<u64>, limit: usize) -> BlockedKeysPage {
+        let mut rest =
+            self.keys.range((after.map_or(Unbounded, Excluded), Unbounded)).map(|(order, _)| *order);
+        let orders: Vec<_> = rest.by_ref().take(limit.clamp(1, MAX_PAGE)).collect();
+        BlockedKeysPage { next: rest.next().and(orders.last().copied()), orders }
     }
 
     /// Returns the order hash and the entry number of the oldest blocked entry.

@@ -3,8 +3,10 @@
 
 mod amend;
 mod delay;
+mod first_entries;
 mod numbers;
 mod take;
+mod wake;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,11 +18,19 @@ use super::layout::{self, BLOCKED, DEAD, DELAYED, InlineEntry, KeyBuilder, Queue
 use super::{Result, note};
 use crate::clock::Timestamp;
 use crate::store::queue::{
-    Counts, Entry, EntryLocation, History, ListKind, Listed, MAX_BYTES, Page, Progress, QueueName, Verdict,
+    Counts, Entry, EntryLocation, Handover, History, ListKind, Listed, MAX_BYTES, Page, Progress, QueueName,
+    Verdict,
 };
 
 /// The maximum number of rows that one scan reads, and that one `take` moves between lists.
 const MAX_ROWS_PER_STEP: usize = 1024;
+
+/// A ready entry that `take` has returned.
+#[derive(Debug)]
+struct HandedOut {
+    order: u64,
+    inline: Option<InlineEntry>,
+}
 
 #[derive(Debug)]
 pub(super) struct QueueLists {
@@ -30,13 +40,16 @@ pub(super) struct QueueLists {
     is_saved: bool,
     /// The ready entries that `take` has returned, by number. An entry with an inline body can be removed without
     /// reading its row; with a large backlog, that read would cost a third of the relay's throughput.
-    handed_out: BTreeMap<u64, Option<InlineEntry>>,
+    handed_out: BTreeMap<u64, HandedOut>,
     /// The highest entry number that `take` has read. All ready entries that are not in `handed_out` have higher
     /// numbers.
     last_seen_number: u64,
     /// The due time and the number of the earliest delayed entry.
     next_due: Option<[u64; 2]>,
     blocked: BlockedKeys,
+    /// Whether ready entries get the larger half of the next `take_in_order`. Otherwise, due keys would starve them
+    /// while a worker takes one run at a time.
+    is_turn_of_ready: bool,
 }
 
 impl QueueLists {
@@ -50,6 +63,7 @@ impl QueueLists {
             last_seen_number: 0,
             next_due: None,
             blocked,
+            is_turn_of_ready: false,
         }
     }
 
@@ -93,15 +107,52 @@ impl QueueLists {
         has_note: bool,
         now: Timestamp,
     ) -> Result<()> {
-        let (number, due) = (self.next_number(), now.after(entry.delay));
+        let (number, row) = self.new_row(rows, entry, has_note, now.after(entry.delay))?;
+        self.put_ready_or_delayed(rows, number, &row, now)
+    }
+
+    pub(super) fn push_blocked(
+        &mut self,
+        rows: &mut dyn Rows,
+        handover: &Handover,
+        now: Timestamp,
+    ) -> Result<()> {
+        let has_note = true;
+        let (number, mut row) = self.new_row(rows, &handover.request.entry, has_note, now)?;
+        row.history.clone_from(&handover.history);
+        let until = self.blocked.get(row.order).map_or(now.after(handover.delay), |key| key.until);
+        self.put_blocked(rows, number, &row, until)
+    }
+
+    /// Counts a new entry as waiting, and returns its number and its row, which the caller must add to a list.
+    fn new_row<'a>(
+        &mut self,
+        rows: &mut dyn Rows,
+        entry: &'a Entry,
+        has_note: bool,
+        due: Timestamp,
+    ) -> Result<(u64, Row<&'a [u8]>)> {
+        let number = self.next_number();
         let mut row = self.keys.row(rows, entry, number, due);
         row.has_note = has_note;
         self.counters.waiting += 1;
         self.counters.bytes += row.len;
         if has_note {
-            note::write(rows, entry.id, &Progress::default(), [due.as_micros(), number])?;
+            note::write(rows, entry.id, &Progress::default(), [due.as_micros(), number, entry.order])?;
         }
-        self.put_ready_or_delayed(rows, number, &row, now)
+        Ok((number, row))
+    }
+
+    pub(super) const fn blocked(&self) -> &BlockedKeys {
+        &self.blocked
+    }
+
+    fn ready_row(&self, rows: &dyn Rows, number: u64) -> Result<Row> {
+        Row::get(rows, &self.keys.key(READY, &[number]))?.ok_or_else(layout::undecodable_error)
+    }
+
+    fn blocked_row(&self, rows: &dyn Rows, order: u64, number: u64) -> Result<Row> {
+        Row::get(rows, &self.keys.key(BLOCKED, &[order, number]))?.ok_or_else(layout::undecodable_error)
     }
 
     fn put_ready_or_delayed(
@@ -142,7 +193,13 @@ impl QueueLists {
         rows.set(self.keys.key(READY, &[number]), None);
     }
 
-    fn put_blocked(&mut self, rows: &mut dyn Rows, number: u64, row: &Row, until: Timestamp) -> Result<()> {
+    fn put_blocked(
+        &mut self,
+        rows: &mut dyn Rows,
+        number: u64,
+        row: &Row<impl AsRef<[u8]>>,
+        until: Timestamp,
+    ) -> Result<()> {
         let (first, entries) = self
             .blocked
             .get(row.order)
@@ -208,8 +265,8 @@ impl QueueLists {
         now: Timestamp,
     ) -> Result<()> {
         let EntryLocation { number, order, .. } = location;
-        if let (Verdict::Done, Some(&Some(InlineEntry { len, note }))) =
-            (&verdict, self.handed_out.get(&number))
+        if let (Verdict::Done, Some(InlineEntry { len, note })) =
+            (&verdict, self.handed_out.get(&number).and_then(|entry| entry.inline))
         {
             self.remove_ready(rows, number);
             self.subtract_waiting(len);

@@ -5,13 +5,15 @@ use super::Result;
 use super::layout::{self, Rows};
 use crate::store::queue::{EntryId, Progress};
 
-/// The due time of an entry, which matters only while it is delayed, and its number.
-pub(super) type Hint = [u64; 2];
+/// The due time of an entry, which matters only while it is delayed, its number, and its order hash.
+pub(super) type Hint = [u64; 3];
 
 pub(super) fn read(rows: &dyn Rows, id: EntryId) -> Result<Option<(Progress, Hint)>> {
     let Some(value) = rows.get(&layout::note_key(id))? else { return Ok(None) };
     let (progress, tail) = layout::split(&value)?;
-    Ok(Some((progress, postcard::from_bytes(tail).unwrap_or_default())))
+    // Version 0.1.2 reads and writes only the first two numbers.
+    let ([due, number], tail) = postcard::take_from_bytes::<[u64; 2]>(tail).unwrap_or_default();
+    Ok(Some((progress, [due, number, postcard::from_bytes(tail).unwrap_or_default()])))
 }
 
 pub(super) fn write(rows: &mut dyn Rows, id: EntryId, progress: &Progress, hint: Hint) -> Result<()> {

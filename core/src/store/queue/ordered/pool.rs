@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{QueueAccess, Queues, Result};
+use super::{QueueAccess, QueueLists, Queues, Result, Rows};
 use crate::claim::{Fence, Token};
 use crate::clock::Timestamp;
 use crate::store::queue::{Counts, EntryLocation, QueueName, Shard, Take, TakenBatch, Verdict};
@@ -49,7 +49,20 @@ impl QueueAccess<'_> {
         lists.counts(rows, queue.clone(), is_held, now).map(Some)
     }
 
-    pub(crate) fn take_pooled(&mut self, worker: Token, mut take: Take) -> Result<TakenBatch> {
+    pub(crate) fn take_pooled(&mut self, worker: Token, take: Take) -> Result<TakenBatch> {
+        self.take_and_reserve(worker, take, QueueLists::take)
+    }
+
+    pub(crate) fn take_in_order(&mut self, worker: Token, take: Take) -> Result<TakenBatch> {
+        self.take_and_reserve(worker, take, QueueLists::take_in_order)
+    }
+
+    fn take_and_reserve(
+        &mut self,
+        worker: Token,
+        mut take: Take,
+        read: impl FnOnce(&mut QueueLists, &mut dyn Rows, &Take, Shard, Timestamp) -> Result<TakenBatch>,
+    ) -> Result<TakenBatch> {
         let members = self.members(&take.queue);
         if let Some(member) = members.iter_mut().find(|member| member.worker == worker) {
             member.reserved.retain(|number| take.skip.binary_search(number).is_ok());
@@ -62,7 +75,7 @@ impl QueueAccess<'_> {
         );
         take.skip.sort_unstable();
         let (now, (lists, rows)) = (self.now, self.lists(&take.queue));
-        let batch = lists.take(rows, &take, Shard { number: 0, fence: Fence::default() }, now)?;
+        let batch = read(lists, rows, &take, Shard { number: 0, fence: Fence::default() }, now)?;
         if let Some(member) = self.members(&take.queue).iter_mut().find(|member| member.worker == worker) {
             member.reserved.extend(batch.entries.iter().map(|taken| taken.place.number));
         }

@@ -6,15 +6,14 @@ use super::super::layout::{self, BLOCKED, DELAYED, READY, Row, Rows};
 use super::super::{Result, note};
 use super::{MAX_ROWS_PER_STEP, QueueLists};
 use crate::clock::Timestamp;
-use crate::store::queue::{AmendRequest, Amendment};
+use crate::store::queue::{AmendRequest, Amendment, Wake};
 
 impl QueueLists {
     /// Returns the entry's list, key and row.
     fn find(&self, rows: &mut dyn Rows, request: &AmendRequest) -> Result<Option<(u8, Vec<u8>, Row)>> {
-        let Some((_, [due, number])) = note::read(rows, request.id)? else { return Ok(None) };
+        let Some((_, [due, number, order])) = note::read(rows, request.id)? else { return Ok(None) };
         let is_wanted = |row: &Row| row.has_note && row.id == request.id;
-        for (list, parts) in
-            [(DELAYED, &[due, number][..]), (READY, &[number]), (BLOCKED, &[request.order, number])]
+        for (list, parts) in [(DELAYED, &[due, number][..]), (READY, &[number]), (BLOCKED, &[order, number])]
         {
             let key = self.keys.key(list, parts);
             if let Some(row) = Row::get(rows, &key)?.filter(is_wanted) {
@@ -22,13 +21,13 @@ impl QueueLists {
             }
         }
         // An earlier version has stored or moved the entry.
-        for (list, parts) in [(BLOCKED, &[request.order][..]), (DELAYED, &[]), (READY, &[])] {
+        for (list, parts) in [(BLOCKED, &[request.order][..]), (DELAYED, &[]), (READY, &[]), (BLOCKED, &[])] {
             let (prefix, mut after) = (self.keys.key(list, parts), Some(Bytes::new()));
             while let Some(start) = after.take() {
                 for (key, value) in rows.scan(&prefix, &start, MAX_ROWS_PER_STEP)? {
                     let row = Row::read(&value)?;
                     if is_wanted(&row) {
-                        note::set_hint(rows, row.id, [row.at.as_micros(), layout::number(&key)])?;
+                        note::set_hint(rows, row.id, [row.at.as_micros(), layout::number(&key), row.order])?;
                         return Ok(Some((list, key.to_vec(), row)));
                     }
                     after = Some(key);
@@ -52,7 +51,13 @@ impl QueueLists {
         let number = layout::number(&key);
         match list {
             READY => self.remove_ready(rows, number),
-            BLOCKED => self.remove_blocked(rows, row.order, number)?,
+            BLOCKED => {
+                // The key's delay belongs to its first entry.
+                if self.blocked.get(row.order).is_some_and(|key| key.first == number) {
+                    self.wake(rows, &Wake::Keys(vec![row.order]), now)?;
+                }
+                self.remove_blocked(rows, row.order, number)?;
+            }
             _ => self.remove_delayed(rows, key)?,
         }
         match request.amendment {
@@ -65,7 +70,7 @@ impl QueueLists {
             Amendment::Reschedule { delay } => {
                 row.at = now.after(delay);
                 let number = self.next_number();
-                note::set_hint(rows, row.id, [row.at.as_micros(), number])?;
+                note::set_hint(rows, row.id, [row.at.as_micros(), number, row.order])?;
                 self.put_ready_or_delayed(rows, number, &row, now)
             }
         }

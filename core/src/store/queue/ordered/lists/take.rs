@@ -1,10 +1,12 @@
 //! Implements `take` for one queue. It makes due delayed entries ready, then returns the entries of blocked keys
 //! whose delay has passed, and then ready entries.
 
+mod in_order;
+
 use super::super::blocked::BlockedKey;
 use super::super::layout::{self, BLOCKED, DELAYED, KeyBuilder, READY, Row, Rows};
 use super::super::{Result, note};
-use super::{MAX_ROWS_PER_STEP, QueueLists};
+use super::{HandedOut, MAX_ROWS_PER_STEP, QueueLists};
 use crate::clock::Timestamp;
 use crate::store::queue::{EntryLocation, MAX_RUN, Shard, Take, Taken, TakenBatch};
 
@@ -14,6 +16,8 @@ struct TakeInProgress<'a> {
     shard: Shard,
     now: Timestamp,
     bytes: usize,
+    /// The number of entries or runs that count towards the limit.
+    counted: usize,
     response: TakenBatch,
 }
 
@@ -25,12 +29,18 @@ impl TakeInProgress<'_> {
     /// Returns whether the response is full, and sets its `more` flag if so. Call this only when another entry is
     /// available.
     fn is_full(&mut self, limit: usize) -> bool {
-        let is_full = self.response.entries.len() >= limit || self.bytes >= self.take.bytes;
+        let is_full = self.counted >= limit || self.bytes >= self.take.bytes;
         self.response.more |= is_full;
         is_full
     }
 
     fn hand_out(&mut self, rows: &dyn Rows, keys: &KeyBuilder, number: u64, row: Row) -> Result<()> {
+        self.counted += 1;
+        self.append(rows, keys, number, row)
+    }
+
+    /// Adds an entry without counting it towards the limit.
+    fn append(&mut self, rows: &dyn Rows, keys: &KeyBuilder, number: u64, row: Row) -> Result<()> {
         let (location, body) =
             (EntryLocation { shard: self.shard, number, order: row.order }, keys.body(rows, &row)?);
         self.bytes += body.len();
@@ -53,6 +63,20 @@ impl QueueLists {
         shard: Shard,
         now: Timestamp,
     ) -> Result<TakenBatch> {
+        let mut in_progress = self.begin_take(rows, take, shard, now)?;
+        self.take_blocked(rows, &mut in_progress)?;
+        self.take_ready(rows, &mut in_progress)?;
+        Ok(in_progress.response)
+    }
+
+    /// Makes due delayed entries ready, and returns an empty response.
+    fn begin_take<'a>(
+        &mut self,
+        rows: &mut dyn Rows,
+        take: &'a Take,
+        shard: Shard,
+        now: Timestamp,
+    ) -> Result<TakeInProgress<'a>> {
         for _ in 0..MAX_ROWS_PER_STEP {
             let Some(at) = self.due_delayed(now) else { break };
             let (key, number) = (self.keys.key(DELAYED, &at), self.next_number());
@@ -60,15 +84,12 @@ impl QueueLists {
             self.next_due = self.delayed_after(rows, &key)?;
             rows.set(key, None);
             if row.has_note {
-                note::set_hint(rows, row.id, [0, number])?;
+                note::set_hint(rows, row.id, [0, number, row.order])?;
             }
             self.put_ready(rows, number, &row)?;
         }
         let response = TakenBatch { entries: Vec::new(), more: self.due_delayed(now).is_some() };
-        let mut in_progress = TakeInProgress { take, shard, now, bytes: 0, response };
-        self.take_blocked(rows, &mut in_progress)?;
-        self.take_ready(rows, &mut in_progress)?;
-        Ok(in_progress.response)
+        Ok(TakeInProgress { take, shard, now, bytes: 0, counted: 0, response })
     }
 
     fn take_blocked(&self, rows: &dyn Rows, in_progress: &mut TakeInProgress<'_>) -> Result<()> {
@@ -101,15 +122,12 @@ impl QueueLists {
             if in_progress.is_full(in_progress.take.limit) {
                 return Ok(());
             }
-            let row =
-                Row::get(rows, &self.keys.key(READY, &[number]))?.ok_or_else(layout::undecodable_error)?;
+            let row = self.ready_row(rows, number)?;
             self.hand_out_or_block(rows, in_progress, number, row)?;
         }
         let mut moved = 0;
         loop {
-            let unseen = usize::try_from(self.counters.ready)
-                .unwrap_or(usize::MAX)
-                .saturating_sub(self.handed_out.len());
+            let unseen = self.unseen();
             let capacity = in_progress.take.limit.saturating_sub(in_progress.response.entries.len());
             // Once too many entries have been moved, a limit of 0 ends the call and sets the `more` flag.
             if unseen == 0
@@ -123,13 +141,21 @@ impl QueueLists {
                 if in_progress.is_full(in_progress.take.limit) {
                     return Ok(());
                 }
-                self.last_seen_number = number;
-                self.handed_out.insert(number, row.as_inline());
+                self.mark_seen(number, &row);
                 if !in_progress.skips(number) {
                     moved += usize::from(self.hand_out_or_block(rows, in_progress, number, row)?);
                 }
             }
         }
+    }
+
+    fn unseen(&self) -> usize {
+        usize::try_from(self.counters.ready).unwrap_or(usize::MAX).saturating_sub(self.handed_out.len())
+    }
+
+    fn mark_seen(&mut self, number: u64, row: &Row) {
+        self.last_seen_number = number;
+        self.handed_out.insert(number, HandedOut { order: row.order, inline: row.as_inline() });
     }
 
     /// Returns up to `limit` of the `unseen` ready entries, which no `take` has returned yet.
@@ -140,9 +166,7 @@ impl QueueLists {
         }
         // The consumer is keeping up, so these rows are still in memory. Point reads find them there, whereas a scan
         // would also search every table of the database.
-        let get =
-            |number| Row::get(rows, &self.keys.key(READY, &[number]))?.ok_or_else(layout::undecodable_error);
-        (after + 1..=self.counters.last).map(|number| Ok((number, get(number)?))).collect()
+        (after + 1..=self.counters.last).map(|number| Ok((number, self.ready_row(rows, number)?))).collect()
     }
 
     /// Adds a ready entry to the response or, if its key is blocked, moves it to the blocked list. Returns whether
