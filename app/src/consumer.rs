@@ -3,7 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use einmal::worker::{CircuitBreaker, Lanes, Limits, PauseSwitch, RateLimit, WorkerBuilder, WorkerConfig};
+use einmal::worker::{
+    CircuitBreaker, DurableRetries, Lanes, Limits, PauseSwitch, RateLimit, WorkerBuilder, WorkerConfig,
+};
 use einmal::{
     DedupStore, FingerprintPolicy, IdSource, Identify, InboxMode, InvalidSetting, Mode, ModeSwitch, Policy,
     Scope, Settings,
@@ -41,7 +43,8 @@ type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
 /// | [message ID](Self::id_at) | [well-known headers](Identify::default) | the same, or `message_id` | the same, or `Nats-Msg-Id` | the same, in attributes | the job's ID |
 ///
 /// Outcomes are [retained](Self::policy) for eight days. Under `Service::new`, that is five days on SQS, and one day
-/// on RabbitMQ and for jobs. Up to 64 handlers run concurrently, a message gets five attempts, and the
+/// on RabbitMQ and for jobs. Up to 64 handlers run concurrently. With [durable retries](Self::durable_retries), a
+/// failing message is retried for 18 hours. Without them, it gets five attempts, and the
 /// [circuit breaker](Self::circuit_breaker) is on.
 ///
 /// Dead letters are stored in the store, with their payloads, where the admin page and the `einmal` command can
@@ -115,8 +118,11 @@ impl<K: Source> Consumer<K> {
         self
     }
 
-    /// Sets which messages are handled in order: those of a partition, those with the same key, or none. Jobs are
-    /// never ordered.
+    /// Sets which messages are handled in order: those of a partition, those with the same key, or none. It has no
+    /// effect on jobs.
+    ///
+    /// Passing [`Lanes::Partition`] asks for strict order: a failing message blocks its partition, and
+    /// [durable retries](Self::durable_retries) are off by default.
     #[doc(alias("order", "ordering"))]
     pub fn lanes(self, lanes: Lanes) -> Self {
         self.configure(move |builder| builder.lanes(lanes))
@@ -165,7 +171,17 @@ impl<K: Source> Consumer<K> {
         self.configure(|builder| builder.mode(mode))
     }
 
-    /// Replaces the default circuit breaker, or turns it off with `None`.
+    /// Sets the [`DurableRetries`], with which a failing message delays only its own key, or turns them off with `None`.
+    ///
+    /// The store holds the only copy of a waiting message. So `Service::builder` turns them on only for jobs, an inbox,
+    /// an embedded store, and a store that loses nothing in a failover. On other stores, this call accepts the risk.
+    pub fn durable_retries(self, retries: impl Into<Option<DurableRetries>>) -> Self {
+        let retries = retries.into();
+        self.configure(move |builder| builder.durable_retries(retries))
+    }
+
+    /// Sets the circuit breaker, or turns it off with `None`. By default, only a consumer without
+    /// [durable retries](Self::durable_retries) has one.
     ///
     /// When several different messages fail in a row, the breaker stops the consumer from taking work and from
     /// counting attempts, until a probe succeeds.

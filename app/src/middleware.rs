@@ -280,6 +280,10 @@ impl<R: Run, M: for<'a> Middleware<'a>> Run for LayeredRun<R, M> {
         self.0.around(batch.contexts(), self.0.inner.run_batch(batch)).await
     }
 
+    fn uses_transactions(&self) -> bool {
+        self.0.inner.uses_transactions()
+    }
+
     fn commits_on_server(&self) -> bool {
         self.0.inner.commits_on_server()
     }

@@ -411,6 +411,10 @@ impl Run for RouterRun {
         })
     }
 
+    fn uses_transactions(&self) -> bool {
+        self.handlers().any(|handler| handler.uses_transactions())
+    }
+
     fn commits_on_server(&self) -> bool {
         !self.0.routes.is_empty() && self.0.routes.iter().all(|route| route.commits_on_server())
     }

@@ -138,6 +138,9 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
     ///
     /// The harness uses its ID sources, policy, fingerprint, modes and `recover` function, and does not connect to its
     /// broker. It keeps its own scope, and ignores the backoff and flow control.
+    ///
+    /// Attempts are limited as with [durable retries](Consumer::durable_retries), so by default a failing message keeps
+    /// returning [`Outcome::Retry`]. It is not stored, and holds no key.
     pub fn consumer<K: Source>(mut self, consumer: impl Into<Consumer<K>>) -> Self {
         let (consumer, defaults) = (consumer.into(), &Defaults::RECOMMENDED);
         match consumer.source.job_queue() {

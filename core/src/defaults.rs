@@ -45,7 +45,9 @@ pub struct Defaults {
     pub logs_settings: bool,
     /// How an inbox stores its claims and outcomes.
     pub inbox_mode: InboxMode,
-    /// Whether a worker has a circuit breaker.
+    /// Whether a message that must wait moves into the store, if the store is durable enough.
+    pub durable_retries: bool,
+    /// Whether a worker without durable retries has a circuit breaker.
     pub circuit_breaker: bool,
     /// Whether handlers leave a fifth of the user's pool free, and one more connection for a consumer that has none.
     pub reserves_connections: bool,
@@ -73,6 +75,7 @@ impl Defaults {
         conventional_span_names: false,
         logs_settings: false,
         inbox_mode: InboxMode::ClaimFirst,
+        durable_retries: false,
         circuit_breaker: false,
         reserves_connections: false,
         // Outbox
@@ -96,6 +99,7 @@ impl Defaults {
     /// The column of `Service::builder`.
     pub const RECOMMENDED: Self = Self {
         // Consumers
+        durable_retries: true,
         reserves_connections: true,
         retention: LOG_RETENTION,
         merges_settings: true,

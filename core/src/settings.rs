@@ -8,6 +8,7 @@ use crate::dead_letter::DeadLetters;
 use crate::defaults::Defaults;
 use crate::error::InvalidSetting;
 use crate::flow::control::{ControlSettings, PauseState};
+use crate::flow::retries::DurableRetries;
 use crate::flow::single_write::InboxMode;
 use crate::flow::{
     Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Spans, StoreClient, UnusableMessages,
@@ -55,7 +56,7 @@ pub struct Settings {
     outbox: Option<Outbox>,
     recover: Option<Recover>,
     retry_rejected: bool,
-    stores_dead_letters: bool,
+    pub(crate) stores_dead_letters: bool,
     originals: Originals,
     /// Set for the worker of a job queue.
     pub(crate) job_queue: Option<QueueName>,
@@ -65,6 +66,10 @@ pub struct Settings {
     /// Only a worker applies flow control, so only its builder sets this.
     pub(crate) control: ControlSettings,
     pub(crate) inbox_mode: Option<InboxMode>,
+    /// Only a worker's builder sets this.
+    pub(crate) retries: Option<DurableRetries>,
+    pub(crate) waits_in_place: bool,
+    pub(crate) sends_replies: bool,
 }
 
 /// The defaults without a scope, for an adapter that derives the scope from its consumer.
@@ -90,6 +95,9 @@ impl Default for Settings {
             mode: ModeSwitch::default(),
             control: ControlSettings::default(),
             inbox_mode: None,
+            retries: None,
+            waits_in_place: false,
+            sends_replies: false,
         }
     }
 }
@@ -135,10 +143,26 @@ impl Settings {
     }
 
     /// For adapters: selects the worker's topics or queues by name, so that it can warn of a renamed consumer before
-    /// the first message arrives.
+    /// the first message arrives, and leaves the stored messages of other sources to their consumers.
     #[doc(hidden)]
     pub fn consuming(mut self, is_source: impl Fn(&str) -> bool + Send + Sync + 'static) -> Self {
         self.sources = Some(Sources(Arc::new(is_source)));
+        self
+    }
+
+    /// For adapters whose broker moves ordering keys between workers without notice: makes messages wait in place,
+    /// because the next worker would not know that an earlier message of the key is in the store.
+    #[doc(hidden)]
+    pub const fn waiting_in_place(mut self, in_place: bool) -> Self {
+        self.waits_in_place = in_place;
+        self
+    }
+
+    /// For adapters that reply to requests: turns durable retries off by default, because a request stays in its broker
+    /// until it has a result, and its sender does not wait for hours.
+    #[doc(hidden)]
+    pub const fn sending_replies(mut self, sends_replies: bool) -> Self {
+        self.sends_replies = sends_replies;
         self
     }
 
@@ -335,6 +359,7 @@ impl Settings {
         let recovers = self.recover.is_some() || self.policy.on_unknown() == OnUnknown::Park;
         let (clock, next_warning_at) = (Arc::clone(&self.clock), 0.into());
         Ok(Flow {
+            schedule: crate::flow::retries::schedule::Schedule::new(Arc::clone(&clock)),
             unusable: Arc::new(UnusableMessages::new(Arc::clone(&scope_label), Arc::clone(&clock))),
             clock: self.clock,
             policy: self.policy,
@@ -354,7 +379,7 @@ impl Settings {
             pause,
             control,
             tx_share: Default::default(),
-            retries: None,
+            retries: self.retries,
             outage: Outage::default(),
             single_write: None,
             runs: Metric::new(names::RUNS, &scope_label),

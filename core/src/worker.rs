@@ -7,6 +7,7 @@
 // 1. `intake` receives it, within the limits of `budget`, and wraps it as an `InFlight`.
 // 2. A `lane`, or the `unordered` dispatcher, passes it to the flow.
 // 3. `pipeline` stores its outcome and settles it. If it can't finish yet, `wait` delays it, and step 2 is repeated.
+//    With durable retries, `handover` moves it into the store instead.
 //
 // Redriven dead letters, which `operator_agent` enqueues, reach step 1 through `queue_source`.
 mod backups;
@@ -14,6 +15,7 @@ mod budget;
 mod builder;
 mod control_report;
 mod erased;
+mod handover;
 mod housekeeping;
 mod in_flight;
 mod intake;
@@ -203,6 +205,10 @@ struct Shared {
     /// Limits the concurrency. Each running handler holds one permit of this semaphore, called a slot.
     slots: Arc<Semaphore>,
     slow_lanes: SlowLanes,
+    /// Whether messages with the same key have an order, which a redrive must keep.
+    has_order: bool,
+    /// `None` unless a broker's messages have durable retries.
+    handover: Option<handover::Handovers>,
     /// The handler's batch size and linger time; `None` if it takes one message at a time.
     batch: Option<(usize, Duration)>,
     /// The total number of slots.
@@ -256,7 +262,10 @@ impl Worker {
             handler: Arc::<H>::clone(&idempotent.handler),
             budget: Arc::new(Budget::new(limits, health.clone())),
             slots: Arc::new(Semaphore::new(limits.handlers)),
+            has_order: config.lanes != Lanes::None
+                || !crate::store::system_tables::is_consumer_queue(&flow.queue),
             slow_lanes: SlowLanes::new(limits.handlers),
+            handover: handover::Handovers::new(&flow, config.lanes),
             handlers: limits.handlers,
             counters: Counters::new(&flow.client.scope_label),
             health,
@@ -380,6 +389,7 @@ impl Worker {
             panicked = process => panicked,
             // This outlasts the source, whose last deliveries may wait for the end of a pause.
             () = agent.watch_store() => None,
+            () = Box::pin(handover::maintain(shared)) => None,
         };
         if timeout(&*shared.flow.clock, RELEASE_TIMEOUT, tasks.shutdown()).await.is_none() {
             tracing::error!("a handler blocks its thread and can't be stopped");

@@ -91,7 +91,7 @@ fn add_operations<S: DedupStore>(
         |layer| router.route_layer(layer),
         |worker| {
             // With a breaker, the failing requests of one caller would delay those of all others.
-            let mut worker = wiring.with_defaults(worker).circuit_breaker(None);
+            let mut worker = wiring.with_defaults(worker).circuit_breaker(None).durable_retries(None);
             let overrides = wiring.variables.overrides(&scope, worker.resolve_code(), PartKind::Operations);
             let worker = worker.with_overrides(overrides);
             wiring.traces.into_iter().fold(worker, |worker, traces| worker.on_span(traces.on_delivery))

@@ -137,6 +137,10 @@ impl<S: TransactionalStore, H: TwoParts<S>> Run for StepThenTx<S, H> {
         })
     }
 
+    fn uses_transactions(&self) -> bool {
+        true
+    }
+
     fn commits_on_server(&self) -> bool {
         self.store.commits_many() && self.store.capabilities().shared
     }

@@ -19,6 +19,7 @@ use crate::message::id::DedupKey;
 use crate::names;
 use crate::outcome::FailReason;
 use crate::queue_format::{StoredDeadLetter, history};
+use crate::store::queued_entry::{EntryKind, QueuedEntry};
 use crate::unwind::{Caught, drop_caught, panic_text};
 
 /// The size at which `last_errors` is cleared. By then, most of its entries belong to dead letters that other
@@ -52,15 +53,14 @@ pub(crate) enum Route {
 /// The routes of one flow, resolved when it is built.
 #[derive(Debug)]
 pub(crate) struct Routes {
-    /// For messages from a broker or a caller.
+    /// For messages from a broker or a caller, also after they have waited in the store.
     external: Route,
-    /// For messages from the store's queue.
+    /// For jobs and redriven dead letters.
     queued: Route,
 }
 
 impl Routes {
-    /// Returns the routes of a broker's consumer. Its queued messages are redriven dead letters. If they fail again,
-    /// they go only to the store.
+    /// Returns the routes of a broker's consumer. If a redriven dead letter fails again, it goes only to the store.
     pub(crate) fn for_consumer(destination: Option<Arc<dyn DeadLetters>>, also_store: bool) -> Self {
         let external = match (destination, also_store) {
             (Some(destination), true) => Route::DestinationThenStore(destination),
@@ -79,8 +79,13 @@ impl Routes {
         Self { external: route.clone(), queued: route }
     }
 
-    const fn select(&self, is_queued: bool) -> &Route {
-        if is_queued { &self.queued } else { &self.external }
+    /// A message that has only waited in the store takes the same route as one that fails immediately.
+    fn select(&self, entry: Option<&Arc<QueuedEntry>>) -> &Route {
+        match entry.map(|entry| entry.kind) {
+            None => &self.external,
+            Some(EntryKind::Stored) if !matches!(self.external, Route::Nowhere) => &self.external,
+            Some(_) => &self.queued,
+        }
     }
 }
 
@@ -163,13 +168,15 @@ pub(super) async fn publish_failed_operation(
     let attempts = counters.attempts().saturating_add(u32::from(uncounted));
     // A cancelled job needs no operator's attention.
     if !lease.is_queued() || reason != FailReason::cancelled() {
-        let route = flow.dead_letters.routes.select(lease.is_queued());
+        let route = flow.dead_letters.routes.select(lease.held.queued.as_ref());
         tokio::select! {
             biased;
             sent = publish(flow, route, dead_letter.with_history(attempts, *first_at)) => sent?,
             () = lease.held.lost.raised() => return Err(Unsettled::LeaseLost),
         }
     }
+    lease.holds_key =
+        flow.dead_letter_holds_key() && delivery.key().is_some() && reason != FailReason::cancelled();
     // The confirmation must reach the store even if this write fails. Otherwise, during a store outage, the
     // dead letter would be published again each time the lease expires.
     lease.unstored_transition = Some(Box::new((Arc::clone(flow), Transition::DeadLettered)));
@@ -187,7 +194,7 @@ pub(super) async fn publish_unclaimed(
     reason: DeadLetterReason,
 ) -> Disposition {
     let dead_letter = DeadLetter::from_message(message.delivery.clone(), reason.clone(), flow.clock.wall());
-    let route = flow.dead_letters.routes.select(message.queued().is_some());
+    let route = flow.dead_letters.routes.select(message.queued());
     match publish(flow, route, dead_letter.naming(message.key().cloned())).await {
         Ok(()) => Disposition::Settle(Settled::DeadLettered { reason, ran: false }),
         Err(unsettled) => Disposition::Unsettled(unsettled),

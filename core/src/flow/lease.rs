@@ -97,6 +97,8 @@ pub(crate) struct Lease {
     pub(super) shared_outcome: Option<Arc<OnceLock<Outcome>>>,
     /// The handler's rejection, or the confirmation of the dead letter, until the store has accepted or refused it.
     pub(super) unstored_transition: Option<Box<(Arc<Flow>, Transition)>>,
+    /// Whether the dead letter that is confirmed under this claim holds its ordering key.
+    pub(super) holds_key: bool,
 }
 
 impl Lease {
@@ -146,6 +148,7 @@ impl Lease {
             batch_role: BatchRole::Open,
             shared_outcome,
             unstored_transition,
+            holds_key: false,
         }
     }
 
@@ -255,7 +258,9 @@ impl Lease {
 
     pub(super) fn request(&self, write: impl Into<Write>, group: Option<u32>) -> SettleRequest {
         let (write, mut claim) = (write.into(), self.claim().clone());
-        if let Some(entry) = self.entry_removed_by(&write) {
+        if self.holds_key && write.is_final {
+            claim.rules.retention = super::retries::placeholder::RETENTION;
+        } else if let Some(entry) = self.entry_removed_by(&write) {
             claim.rules.retention = entry.retention;
         } else if write.is_ignored() {
             // The record's fingerprint would turn a corrected message into a conflict. It is retained only for as long
@@ -278,7 +283,7 @@ impl Lease {
     }
 
     fn entry_removed_by(&self, write: &Write) -> Option<&QueuedEntry> {
-        self.held.queued.as_deref().filter(|_| write.is_final)
+        self.held.queued.as_deref().filter(|entry| write.is_final && !(self.holds_key && entry.can_hold_key))
     }
 
     /// Returns the key, position and attempt for a log line.
@@ -293,12 +298,21 @@ impl Lease {
     }
 
     /// Releases several claims in one call. It waits for the first try only; retries happen in the background.
-    pub(crate) async fn release_all(mut all: Vec<Self>) {
+    pub(crate) async fn release_all(all: Vec<Self>) {
+        Self::release_retaining(all, None).await;
+    }
+
+    /// Like [`release_all`](Self::release_all), optionally with another retention for the records.
+    pub(crate) async fn release_retaining(mut all: Vec<Self>, retention: Option<Duration>) {
         // Mark the leases as started. Otherwise dropping them would release their claims a second time.
         all.iter_mut().for_each(Self::start);
         all.retain(Self::may_be_released);
         let Some((leases, _)) = all.first().and_then(|first| first.renewal.as_ref()) else { return };
-        let release = |lease: &Self| lease.request(Transition::Release { delay: Duration::ZERO }, None);
+        let release = |lease: &Self| {
+            let mut request = lease.request(Transition::Release { delay: Duration::ZERO }, None);
+            request.claim.rules.retention = retention.unwrap_or(request.claim.rules.retention);
+            request
+        };
         let (client, mut failed) = (&leases.client, Vec::new());
         let responses = client.write(all.iter().map(release).collect(), RELEASE_TIMEOUT).await;
         for (lease, response) in all.iter().zip(responses) {
@@ -333,7 +347,10 @@ impl Lease {
     /// Moves the claim into a new lease that outlives this one.
     fn successor(&mut self) -> Self {
         self.start();
-        Self::from_parts(Arc::clone(&self.held), self.mode, self.renewal.take(), self.progress)
+        let mut successor =
+            Self::from_parts(Arc::clone(&self.held), self.mode, self.renewal.take(), self.progress);
+        successor.holds_key = self.holds_key;
+        successor
     }
 }
 

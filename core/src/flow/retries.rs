@@ -1,5 +1,10 @@
 //! The settings of durable retries, in which a message that must wait moves into the store's queue.
 
+pub(super) mod other_sources;
+pub(crate) mod placeholder;
+pub(crate) mod plan;
+pub(crate) mod schedule;
+
 use std::time::Duration;
 
 use crate::outbox::Bound;
@@ -20,6 +25,8 @@ pub struct DurableRetries {
     pub(crate) overtake: bool,
     pub(crate) dead_letter_holds_key: bool,
     pub(crate) limit: Option<Bound>,
+    /// Whether the broker's messages are never handed over, and only follow the schedule.
+    pub(crate) waits_in_place: bool,
 }
 
 impl Default for DurableRetries {
@@ -29,6 +36,7 @@ impl Default for DurableRetries {
             overtake: false,
             dead_letter_holds_key: false,
             limit: None,
+            waits_in_place: false,
         }
     }
 }
@@ -46,13 +54,20 @@ impl DurableRetries {
         self
     }
 
-    /// Makes a dead letter hold the later messages of its key until it is redriven or archived.
+    /// Makes a dead letter hold the later messages of its key until its redrive has succeeded, or it is archived or
+    /// discarded. The key continues about two seconds later, or 50 ms for each held key if that is longer.
+    ///
+    /// Such dead letters always go to the store, and their IDs stay marked as failed for ten years. A conflicting
+    /// duplicate holds no key. Messages that a batch handler has already run can't be held.
     pub const fn dead_letter_holds_key(mut self, holds: bool) -> Self {
         self.dead_letter_holds_key = holds;
         self
     }
 
     /// Limits the messages that wait in the store. At the limit, the consumer applies backpressure.
+    ///
+    /// The default is a million messages, and a quarter of an embedded store's `max_bytes` or 1 GiB on other stores.
+    /// A job queue has its own limit instead.
     pub const fn limit(mut self, limit: Bound) -> Self {
         self.limit = Some(limit);
         self

@@ -31,7 +31,7 @@ pub(crate) struct StoreClient {
 impl StoreClient {
     /// Returns the usual timeout of a call, which is a third of the lease. After a longer call, too little of the
     /// lease would be left.
-    pub(super) fn call_timeout(&self) -> Duration {
+    pub(crate) fn call_timeout(&self) -> Duration {
         self.lease / 3
     }
 
@@ -94,7 +94,7 @@ impl StoreClient {
     }
 
     /// Awaits `call` for at most `limit`, and counts its error.
-    pub(super) async fn call<T>(
+    pub(crate) async fn call<T>(
         &self,
         call: impl Future<Output = Result<T, StoreError>>,
         limit: Duration,

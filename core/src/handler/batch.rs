@@ -174,6 +174,10 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
         self.0.single_write_store()
     }
 
+    fn uses_transactions(&self) -> bool {
+        true
+    }
+
     fn tx_capacity(&self, _: &Context) -> Option<&TxCapacity> {
         self.0.store.tx_capacity()
     }

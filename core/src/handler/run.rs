@@ -78,6 +78,12 @@ pub trait Run: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether the handler, or one of its routes, writes in the store's transactions.
+    #[doc(hidden)]
+    fn uses_transactions(&self) -> bool {
+        false
+    }
+
     /// Checks that the handler can run with its store under this policy.
     #[doc(hidden)]
     fn check(&self, _: &Policy) -> Result<(), InvalidSetting> {
@@ -267,6 +273,10 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
             }
         }
         Ok(self.effects(results, tx))
+    }
+
+    fn uses_transactions(&self) -> bool {
+        true
     }
 
     fn commits_on_server(&self) -> bool {

@@ -34,6 +34,8 @@ kinds! {
         Stalled = "stalled",
         NoProgress = "no progress",
         Retries = "retries",
+        RetryQueue = "retry queue",
+        Retrying = "retrying",
         Failures = "failures",
         CircuitBreaker = "circuit breaker",
         Dependency = "dependency",
@@ -43,6 +45,7 @@ kinds! {
         UnusableMessages = "unusable_messages",
         SharedScope = "shared scope",
         MixedOrigins = "mixed_origins",
+        JobOrder = "job order",
         Redrive = "redrive",
 
         // Any store

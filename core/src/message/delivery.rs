@@ -231,6 +231,11 @@ impl Delivery {
         self.0.json.as_ref().or(self.payload())
     }
 
+    /// Returns what was set with [`with_json`](Self::with_json).
+    pub(crate) fn decoded_json(&self) -> Option<&Bytes> {
+        self.0.json.as_ref()
+    }
+
     fn change(mut self, change: impl FnOnce(&mut Parts)) -> Self {
         let parts = Arc::make_mut(&mut self.0);
         change(parts);

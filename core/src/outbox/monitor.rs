@@ -14,7 +14,7 @@ use crate::defaults::Defaults;
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind, timeout_error, within};
 use crate::store::DedupStore;
 use crate::store::queue::{Counts, Entry, QueueName};
-use crate::store::system_tables::is_internal;
+use crate::store::system_tables::{is_consumer_queue, is_internal};
 
 /// How long the store's counts are cached. The second value applies while the outbox is full.
 const CACHE_TTL: Duration = Duration::from_secs(1);
@@ -258,7 +258,11 @@ impl OutboxMonitor {
             .cloned()
             .collect::<Vec<_>>();
         let counts_dead_letters = self.counts_dead_letters.load(Ordering::Relaxed);
-        let waiting = counts.iter().map(|queue| (queue.waiting, queue.bytes));
+        // The messages that wait for a retry have their own limit.
+        let waiting = counts
+            .iter()
+            .filter(|counts| !is_consumer_queue(&counts.queue))
+            .map(|queue| (queue.waiting, queue.bytes));
         let dead = counts
             .iter()
             .filter(|_| counts_dead_letters)

@@ -16,7 +16,7 @@ use crate::outcome::truncate_reason;
 use crate::store::queue::{Entry, History, QueueName};
 
 /// The `address` of a dead letter. Its `key` field holds an [`Envelope`], followed by the failed attempts if any are
-/// known. Older versions ignore the bytes after the envelope.
+/// known, and then by the delivery's decoded JSON if it has any. Older versions ignore the bytes after the envelope.
 pub(super) const ADDRESS: &str = "einmal:letter";
 
 /// The reason of a dead letter that the broker or another program created.
@@ -128,7 +128,26 @@ impl StoredDeadLetter {
         Self { metadata, delivery: self.delivery.clone().with_headers(headers), failed_attempts: Vec::new() }
     }
 
+    /// Returns the entry of a broker's message that waits in the store. Earlier versions run it like a redriven dead
+    /// letter. If it `holds_key`, its order hash is [`key_order`].
+    pub(crate) fn waiting_entry(
+        delivery: Delivery,
+        key: &DedupKey,
+        queue: &QueueName,
+        holds_key: bool,
+    ) -> Option<Entry> {
+        let (scope, message_id) = (key.scope().clone(), Some(key.id().clone()));
+        let metadata =
+            Metadata { id: None, scope, message_id, is_operation: true, first_at: None, last_at: None };
+        let ordering_key = ordering_key(&delivery).filter(|_| holds_key).map(Bytes::from);
+        Self { metadata, delivery, failed_attempts: Vec::new() }.encode(queue, ordering_key)
+    }
+
     pub(crate) fn entry(&self, queue: &QueueName) -> Option<Entry> {
+        self.encode(queue, None)
+    }
+
+    fn encode(&self, queue: &QueueName, ordering_key: Option<Bytes>) -> Option<Entry> {
         let (delivery, position) = (&self.delivery, self.delivery.position());
         let envelope = Envelope {
             metadata: self.metadata.clone(),
@@ -144,11 +163,15 @@ impl StoredDeadLetter {
             original: delivery.original().map(|KeptOriginal(bytes)| bytes.clone()),
         };
         let mut key = postcard::to_allocvec(&envelope).ok()?;
-        if !self.failed_attempts.is_empty() {
+        if !self.failed_attempts.is_empty() || delivery.decoded_json().is_some() {
             key.extend(postcard::to_allocvec(&self.failed_attempts).ok()?);
+        }
+        if let Some(json) = delivery.decoded_json() {
+            key.extend(postcard::to_allocvec(json).ok()?);
         }
         let headers = delivery.headers().iter();
         let content = Content {
+            ordering_key,
             address: Some(ADDRESS.to_owned()),
             key: Some(key.into()),
             headers: headers
@@ -158,14 +181,16 @@ impl StoredDeadLetter {
             ..Content::default()
         };
         let id = entry_id(&self.key()?);
-        let (order, body) = (xxh3_64(id.as_bytes()), content.encode()?);
+        let (order, body) =
+            (xxh3_64(content.ordering_key.as_deref().unwrap_or(id.as_bytes())), content.encode()?);
         Some(Entry { queue: queue.clone(), id, order, delay: Duration::ZERO, body })
     }
 
     pub(super) fn read(Content { key, headers, payload, .. }: Content) -> Option<Self> {
         let (Envelope { metadata, source, in_log, record_key, sent_at, empty, original }, rest) =
             postcard::take_from_bytes(key.as_deref()?).ok()?;
-        let failed_attempts = postcard::from_bytes(rest).unwrap_or_default();
+        let (failed_attempts, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let json: Option<Bytes> = postcard::from_bytes(rest).ok();
         let position = match in_log {
             Some((partition, offset)) => Position::in_log(source, partition, offset),
             None => Position::in_queue(source),
@@ -178,8 +203,20 @@ impl StoredDeadLetter {
             .with_headers(headers.collect())
             .with_sent_at(sent_at);
         let delivery = original.into_iter().map(KeptOriginal).fold(delivery, Delivery::with_original);
+        let delivery = json.into_iter().fold(delivery, Delivery::with_json);
         Some(Self { metadata, delivery, failed_attempts })
     }
+}
+
+/// Returns the ordering key of a broker's message. It leaves out the partition, which changes when a topic grows. This is
+/// a stored format.
+fn ordering_key(delivery: &Delivery) -> Option<Vec<u8>> {
+    Some([delivery.position().source().as_bytes(), b"\0", delivery.key()?].concat())
+}
+
+/// Returns the order hash that the waiting messages of one record key share.
+pub(crate) fn key_order(delivery: &Delivery) -> Option<u64> {
+    ordering_key(delivery).map(|key| xxh3_64(&key))
 }
 
 /// Returns the history that is stored next to a dead letter.

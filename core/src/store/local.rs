@@ -41,6 +41,7 @@ pub struct LocalState(Arc<State>);
 struct State {
     id: std::sync::OnceLock<u64>,
     derives_limits: Arc<AtomicBool>,
+    disk: std::sync::OnceLock<DiskInfo>,
     keys: Keys,
     reserves_connections: AtomicBool,
     maintenance: Maintenance,
@@ -48,6 +49,14 @@ struct State {
     health: HealthCell,
     origins: Registry,
     arrivals: Mutex<HashMap<QueueName, Arc<Notify>>>,
+}
+
+/// The disk of an embedded store.
+#[derive(Clone, Copy)]
+pub(crate) struct DiskInfo {
+    pub(crate) max_bytes: u64,
+    /// Whether its files are lost with the container or in a reboot.
+    pub(crate) is_volatile: bool,
 }
 
 impl LocalState {
@@ -92,6 +101,16 @@ impl LocalState {
     #[must_use]
     pub fn derives_limits(&self) -> bool {
         self.0.derives_limits.load(Ordering::Relaxed)
+    }
+
+    #[cfg(any(feature = "sled", feature = "fjall"))]
+    pub(crate) fn with_disk(self, disk: DiskInfo) -> Self {
+        self.0.disk.get_or_init(|| disk);
+        self
+    }
+
+    pub(crate) fn disk(&self) -> Option<DiskInfo> {
+        self.0.disk.get().copied()
     }
 
     pub(crate) fn origins(&self) -> &Registry {

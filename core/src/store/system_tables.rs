@@ -73,6 +73,10 @@ pub(crate) fn consumer_queue(scope: &Scope) -> QueueName {
     prefixed(CONSUMER_PREFIX, scope.as_str())
 }
 
+pub(crate) fn is_consumer_queue(queue: &QueueName) -> bool {
+    queue.as_str().starts_with(CONSUMER_PREFIX)
+}
+
 /// Returns the queue that holds the redrives of the dead letters in `queue`.
 pub(crate) fn redrive_queue(queue: &QueueName) -> QueueName {
     prefixed(REDRIVES_PREFIX, queue.as_str())

@@ -68,6 +68,8 @@ pub(super) enum BlockCause {
     Failures,
     /// Its handler is run again and again without an attempt being counted.
     Retries,
+    /// It waits in place, because it can't move into the store.
+    Handover,
 }
 
 impl BlockCause {
@@ -80,6 +82,7 @@ impl BlockCause {
             Self::IdLookup => Some(IssueKind::IdLookup),
             Self::Failures => Some(IssueKind::Failures),
             Self::Retries => Some(IssueKind::Retries),
+            Self::Handover => Some(IssueKind::RetryQueue),
         }
     }
 
@@ -98,6 +101,7 @@ impl Hold {
     pub(super) fn with_reason(self, reason: String) -> Self {
         match self.1.issue_kind() {
             Some(kind) if self.1.fails_readiness() => self.0.health.issue(kind).fail_readiness(reason),
+            Some(kind) if self.1 == BlockCause::Handover => self.0.health.issue(kind).degrade(reason),
             Some(kind) => self.0.health.issue(kind).degrade_quietly(reason),
             None => {}
         }
@@ -131,6 +135,10 @@ impl Drop for Freeing<'_> {
 impl Budget {
     pub(super) fn new(limits: Limits, health: HealthCell) -> Self {
         Self { limits, health, used: Mutex::default(), freed: Notify::new() }
+    }
+
+    pub(super) const fn limits(&self) -> Limits {
+        self.limits
     }
 
     fn lock(&self) -> MutexGuard<'_, Usage> {

@@ -3,6 +3,7 @@
 
 mod report;
 mod resolve;
+mod retries;
 
 use std::time::Duration;
 
@@ -23,10 +24,11 @@ use crate::settings::Settings;
 use crate::store::DedupStore;
 use crate::store::transactional::TransactionalStore;
 
-use super::{Lanes, Limits, Worker, WorkerConfig};
+use super::{DurableRetries, Lanes, Limits, Worker, WorkerConfig};
 pub use report::log_settings;
 use resolve::Explicit;
 pub use resolve::{InCode, Overrides};
+use retries::StoreSupport;
 
 /// The broker-specific part of a [`WorkerBuilder`], usually the consumer's configuration.
 pub trait Adapter: Sized {
@@ -229,6 +231,15 @@ impl<A: Adapter> WorkerBuilder<A> {
         self
     }
 
+    /// Turns [`DurableRetries`] on, or off with `None`. They are off by default. The store then holds the only copy of
+    /// each waiting message, so it must not lose confirmed writes.
+    ///
+    /// After `lanes(Lanes::Partition)` and on a FIFO queue, a message waits in place for the same period.
+    pub fn durable_retries(mut self, retries: impl Into<Option<DurableRetries>>) -> Self {
+        self.chosen.explicit.retries = Some(retries.into());
+        self
+    }
+
     /// Sets the [`CircuitBreaker`], which protects good messages during an outage behind the handler. There is none by
     /// default, and `None` removes it.
     pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
@@ -304,7 +315,7 @@ impl<A: Adapter> WorkerBuilder<A> {
     /// # Errors
     /// When settings are out of range, contradict each other, or are not supported by the store.
     pub fn build<S: DedupStore, H: Handler>(self, store: S, handler: H) -> Result<A::Worker, A::Error> {
-        self.join(|settings| Idempotent::new(store, handler, settings))
+        self.join(&StoreSupport::new(&store, false), |settings| Idempotent::new(store, handler, settings))
     }
 
     /// Builds a worker that runs `handler` in the transaction of its outcome.
@@ -316,7 +327,7 @@ impl<A: Adapter> WorkerBuilder<A> {
         S: TransactionalStore,
         H: TxHandler<S>,
     {
-        self.join(|settings| Idempotent::in_tx(store, handler, settings))
+        self.join(&StoreSupport::new(&store, true), |settings| Idempotent::in_tx(store, handler, settings))
     }
 
     /// Builds a worker that passes batches of messages to `handler`.
@@ -328,7 +339,7 @@ impl<A: Adapter> WorkerBuilder<A> {
         store: S,
         handler: H,
     ) -> Result<A::Worker, A::Error> {
-        self.join(|settings| Idempotent::batch(store, handler, settings))
+        self.join(&StoreSupport::new(&store, false), |settings| Idempotent::batch(store, handler, settings))
     }
 
     /// Builds a worker that passes batches of messages to `handler`, in the transaction of their outcomes.
@@ -340,17 +351,22 @@ impl<A: Adapter> WorkerBuilder<A> {
         S: TransactionalStore,
         H: BatchTxHandler<S>,
     {
-        self.join(|settings| Idempotent::batch_in_tx(store, handler, settings))
+        self.join(&StoreSupport::new(&store, true), |settings| {
+            Idempotent::batch_in_tx(store, handler, settings)
+        })
     }
 
     /// For adapters that have their own kind of handler.
     #[doc(hidden)]
     pub fn build_run<S: DedupStore, H: Run>(self, store: S, handler: H) -> Result<A::Worker, A::Error> {
-        self.join(|settings| Idempotent::from_run(store, handler, settings))
+        self.join(&StoreSupport::new(&store, handler.uses_transactions()), |settings| {
+            Idempotent::from_run(store, handler, settings)
+        })
     }
 
     fn join<S: DedupStore, H: Run>(
         self,
+        support: &StoreSupport,
         idempotent: impl FnOnce(Settings) -> Result<Idempotent<S, H>, InvalidSetting>,
     ) -> Result<A::Worker, A::Error> {
         let Self { adapter, scope, mut chosen } = self;
@@ -366,8 +382,9 @@ impl<A: Adapter> WorkerBuilder<A> {
         };
         chosen.settings.scope = Some(scope);
         chosen.resolve();
-        let config = chosen.worker;
-        adapter.join(chosen, |settings| {
+        let (config, explicit) = (chosen.worker, chosen.explicit);
+        adapter.join(chosen, |mut settings| {
+            retries::resolve(&mut settings, &explicit, support)?;
             report::warn_of_unused(&settings, &config);
             log_settings(&settings, Some(&config));
             let idempotent = idempotent(settings)?;

@@ -23,6 +23,10 @@ fn erase(Incoming { delivery, assignment, ack }: Incoming<impl Ack>) -> ErasedIn
 pub(super) trait AnyAck: Send {
     fn settle(self: Box<Self>, settled: &Settled);
 
+    fn settle_stored(self: Box<Self>);
+
+    fn supports_handover(&self) -> bool;
+
     fn requeue(&mut self, reason: Later, delay: Duration) -> BoxFuture<'_, bool>;
 
     fn offer_claim(&mut self, claim: &ClaimWatch) -> bool;
@@ -37,6 +41,14 @@ pub(super) trait AnyAck: Send {
 }
 
 impl<A: Ack> AnyAck for A {
+    fn settle_stored(self: Box<Self>) {
+        Ack::settle(*self);
+    }
+
+    fn supports_handover(&self) -> bool {
+        self.can_hand_over()
+    }
+
     fn settle(self: Box<Self>, settled: &Settled) {
         self.settle_as(settled);
     }

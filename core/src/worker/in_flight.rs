@@ -7,6 +7,7 @@ use tokio::sync::Notify;
 
 use super::Shared;
 use super::erased::{AnyAck, ErasedIncoming};
+use super::handover::HandoverState;
 use super::offload::Offloaded;
 use super::source::{Assignment, ClaimWatch};
 use super::summary::FinalResult;
@@ -30,6 +31,7 @@ pub(super) struct InFlight {
     pub(super) was_claimed: bool,
     /// Set while the delivery in `message` is only a placeholder.
     pub(super) offloaded: Option<Box<Offloaded>>,
+    pub(super) handover: HandoverState,
     pub(super) assignment: Assignment,
     pub(super) ack: Option<Box<dyn AnyAck>>,
     /// The latest claim, if the ack watches it.
@@ -53,6 +55,7 @@ impl InFlight {
                 wait_state: None,
                 was_claimed: false,
                 offloaded: None,
+                handover: HandoverState::default(),
                 assignment,
                 ack: Some(ack),
                 watched: None,
@@ -145,20 +148,31 @@ impl InFlight {
     }
 
     /// Settles the delivery with its broker, unless the assignment was lost. The outcome must be durable.
-    pub(super) fn settle(mut self, settled: &Settled) {
+    pub(super) fn settle(self, settled: &Settled) {
+        self.settle_with(FinalResult::from_settled(settled), |ack| ack.settle(settled));
+    }
+
+    /// Like [`settle`](Self::settle), for a message that now waits in the store.
+    pub(super) fn settle_stored(self, result: FinalResult) {
+        self.settle_with(result, AnyAck::settle_stored);
+    }
+
+    fn settle_with(mut self, result: FinalResult, settle: impl FnOnce(Box<dyn AnyAck>)) {
         self.wait_state = None;
         let Some(ack) = self.ack.take_if(|_| !self.assignment.lost.is_cancelled()) else { return };
         // A lost ack only causes a redelivery, which gets the stored outcome.
-        let _ = caught_at(self.message.delivery.position(), || ack.settle(settled));
+        let _ = caught_at(self.message.delivery.position(), || settle(ack));
         let Shared { flow, counters, .. } = &*self.shared;
         counters.settle_seconds.record(flow.clock.monotonic().saturating_sub(self.received_at));
-        counters.record_result(FinalResult::from_settled(settled));
+        counters.record_result(result);
     }
 
     /// Requeues the delivery at its broker, to be redelivered after about `delay`. Returns whether the broker
     /// accepted that.
     pub(super) async fn return_later(&mut self, reason: Later, delay: Duration) -> bool {
-        let Some(ack) = self.ack.as_mut().filter(|_| !self.assignment.closing.is_cancelled()) else {
+        // An entry of the store needs its delay even if the rest of its run was handed back.
+        let may_return = self.message.is_queued() || !self.assignment.closing.is_cancelled();
+        let Some(ack) = self.ack.as_mut().filter(|_| may_return) else {
             return false;
         };
         let _waiting = self.shared.flow.client.activity.waiting(Wait::Requeue);

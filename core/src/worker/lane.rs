@@ -4,6 +4,8 @@
 //! A lane claims a batch of messages from its head, and stops at the first message that must wait. It holds no claims
 //! behind that message, because two lanes that contain duplicates of each other's messages could otherwise deadlock.
 //! If handlers are slow, the batches shrink, so that few claims are held ahead of their runs.
+//!
+//! With durable retries, a message that must wait [moves into the store](super::handover), and the lane continues.
 
 mod backlog;
 mod batch_size;
@@ -20,6 +22,7 @@ use self::backlog::Backlog;
 use self::batch_size::BatchSize;
 use self::failure_streak::FailureStreak;
 use super::Shared;
+use super::handover::{hand_over, hand_over_followers, release_stored};
 use super::in_flight::InFlight;
 use super::offload::OFFLOAD_AFTER;
 use super::ordering::LaneId;
@@ -129,6 +132,15 @@ impl Lane<'_> {
         if let Some(wait_reason) = self.identify().await {
             return Some(wait_reason);
         }
+        if self.needs_handover() {
+            self.pipeline.drain_to(0).await.then_some(())?;
+            let len = self.window.len();
+            let wait_reason = Box::pin(hand_over_followers(self.shared, &mut self.window)).await;
+            // The new head may have yet to be loaded or identified.
+            if wait_reason.is_some() || (self.window.len() < len && !self.is_head_ready()) {
+                return wait_reason;
+            }
+        }
         let slow_permit = match slow_lanes.permits.as_ref().filter(|_| self.is_slow) {
             Some(permits) => Some(Box::pin(self.offload_during(permits.acquire())).await?),
             None => None,
@@ -138,8 +150,8 @@ impl Lane<'_> {
         let (slot, (mut admission, permit)) = tokio::select! {
             biased;
             acquired = async {
-                let _turn = Admission::suspects_turn(flow, is_retry, received_at).await;
-                (slots.acquire().await, Admission::acquire(flow).await)
+                let (_turn, slot) = Admission::lane_turn(flow, is_retry, received_at, slots).await;
+                (slot, Admission::acquire(flow).await)
             } => acquired,
             () = closing.requested() => return None,
             () = self.pipeline.write_until_failure() => return None,
@@ -157,7 +169,10 @@ impl Lane<'_> {
             return None;
         }
         let count = if mode.is_enforced() { self.batch_size.current() } else { 1 };
-        let count = admission.extend_to(self.loaded_count(count), self.shared.batch(mode).is_some());
+        let claimable =
+            self.window.iter().take(self.loaded_count(count)).take_while(|item| !item.awaits_handover());
+        let count @ 1.. = claimable.count() else { return None };
+        let count = admission.extend_to(count, self.shared.batch(mode).is_some());
         let subjects: Vec<_> =
             self.window.iter().take(count).map(|item| Subject::Message(&item.message)).collect();
         let starting_count = if self.shared.batch(mode).is_some() {
@@ -169,6 +184,9 @@ impl Lane<'_> {
         let any_ran = self.pipeline.len() > 0;
         let mut claims =
             self.pipeline.write_during(claim::many(flow, mode, &subjects, Order::Strict, permit)).await;
+        self.pipeline
+            .write_during(release_stored(self.shared, self.window.make_contiguous(), &mut claims))
+            .await;
         admission.assign(&mut claims);
         self.window.iter_mut().zip(&claims).for_each(|(item, claimed)| item.offer_claim(claimed));
         let unclaimed_count = self.window.len().saturating_sub(claims.len());
@@ -193,6 +211,20 @@ impl Lane<'_> {
             self.pipeline.drain_to(0).await;
         }
         wait_reason
+    }
+
+    /// Returns whether the window has followers, or its held keys are unknown. A paused worker leaves followers in the
+    /// broker.
+    fn needs_handover(&self) -> bool {
+        self.shared.handover.is_some()
+            && (self.window.front().is_some_and(InFlight::awaits_held_keys)
+                || (self.window.iter().any(InFlight::awaits_handover) && !self.shared.flow.pause.is_paused()))
+    }
+
+    fn is_head_ready(&self) -> bool {
+        self.window.front().is_some_and(|head| {
+            !head.is_offloaded() && head.message.key().is_some() && !head.awaits_handover()
+        })
     }
 
     /// Returns the number of granted claims whose messages have not been handled yet.
@@ -279,6 +311,7 @@ impl Lane<'_> {
         loop {
             match self.claims.as_slice().first()? {
                 _ if self.window.front().is_some_and(InFlight::is_offloaded) => break,
+                claimed if self.window.front().is_some_and(|head| must_follow(head, claimed)) => break,
                 Err(Unclaimed::Behind) if handled_count > 0 => return None,
                 // It may be a duplicate of an outcome that is still in flight.
                 Err(Unclaimed::Wait(Later::InProgress, _)) if any_ran => break,
@@ -302,6 +335,7 @@ impl Lane<'_> {
                 Ok(_) if self.pipeline.has_failed_write() => return None,
                 claimed if in_batches && batch::can_join_batch(claimed) => {
                     let members = self.window.iter_mut().zip(self.claims.as_mut_slice());
+                    let members = members.take_while(|(item, claimed)| !must_follow(item, claimed));
                     let members = members.map(|(item, claimed)| item.batch_member(claimed)).collect();
                     let offloading = self.backlog.offload_after(OFFLOAD_AFTER, &mut [], InFlight::offload);
                     tokio::select! {
@@ -366,9 +400,21 @@ impl Lane<'_> {
                 }
                 pipeline.push(PendingOutcome::new(completion, item));
             }
-            Handled::Decided(Disposition::Settle(settled)) => {
+            Handled::Decided(Disposition::Settle(settled)) if !shared.needs_placeholder(&settled) => {
                 streak.record_settled(&settled);
                 window.pop_front()?.settle(&settled);
+            }
+            // The later claims are kept, so that a run of failures does not claim each message many times.
+            Handled::Decided(wait_reason @ Disposition::Later { .. })
+                if shared.handovers_for(head).is_some() =>
+            {
+                if !pipeline.drain_to(0).await {
+                    return Some(Blocked::Waiting(wait_reason));
+                }
+                match Box::pin(hand_over(shared, head, wait_reason)).await {
+                    Ok(result) => window.pop_front()?.settle_stored(result),
+                    Err(wait_reason) => return Some(Blocked::Waiting(wait_reason)),
+                }
             }
             Handled::Decided(wait_reason) => return Some(Blocked::Waiting(wait_reason)),
             Handled::HeldBack => return Some(Blocked::HeldBack),
@@ -409,6 +455,11 @@ impl Lane<'_> {
             self.window.push_front(head);
         }
     }
+}
+
+/// Returns whether `item` must give up its claim, because its key is held.
+fn must_follow(item: &InFlight, claimed: &Claimed) -> bool {
+    item.is_follower() && batch::awaits_run(claimed)
 }
 
 /// Connects the flow of the head, which is at `position`, to the rest of its lane.

@@ -47,6 +47,12 @@ pub trait Ack: Send + 'static {
         self.return_later(delay).await
     }
 
+    /// Returns whether [durable retries](super::DurableRetries) may store the message and [`settle`](Self::settle) it
+    /// before it has a result. Return `false` if its producer waits for a reply. The default is `true`.
+    fn can_hand_over(&self) -> bool {
+        true
+    }
+
     /// Returns whether the adapter implements [`offload`](Self::offload). The default is `false`.
     fn can_offload(&self) -> bool {
         false

@@ -80,7 +80,7 @@ pub struct Summary {
     pub ran_failed: u64,
     /// The handler ignored the message.
     pub ignored: u64,
-    /// A stored outcome was replayed.
+    /// A stored outcome was replayed, or the message already waits in the store.
     pub duplicate: u64,
     /// The message was dead-lettered because its ID was used with different content.
     pub conflict: u64,
@@ -92,7 +92,8 @@ pub struct Summary {
     pub rejected_before_claim: u64,
     /// The delivery was requeued because a duplicate is running in another process.
     pub in_progress: u64,
-    /// The delivery was requeued to wait for its next attempt.
+    /// The delivery was requeued or moved into the store, to wait for its next attempt or for an earlier message of
+    /// its key. It is received again for that attempt.
     pub not_yet: u64,
     /// The delivery was handled and settled without the store: in `Off`, or in `Observe` without a usable ID. Skipped
     /// tombstones are counted here too.

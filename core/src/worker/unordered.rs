@@ -12,6 +12,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use self::batch::{Batch, Slot};
 use super::Shared;
+use super::handover::{hand_over, release_stored};
 use super::in_flight::InFlight;
 use super::pipeline::{PendingOutcome, Pipeline};
 use super::task_queues::TaskQueues;
@@ -82,6 +83,10 @@ impl Unordered {
         self.tasks.spawn(async move {
             loop {
                 if let Some(wait_reason) = wait_reason {
+                    let wait_reason = match hand_over(&this.shared, &mut item, wait_reason).await {
+                        Ok(result) => return item.settle_stored(result),
+                        Err(wait_reason) => wait_reason,
+                    };
                     let Some(again) =
                         settle_or_wait(&this.shared, item, wait_reason, key_released.take(), Order::Any)
                             .await
@@ -213,6 +218,7 @@ impl Unordered {
         let subjects: Vec<_> = items.iter().map(|item| Subject::Message(&item.message)).collect();
         let mut claims =
             claim::many(flow, flow.mode.get(), &subjects, Order::Any, Some((permit, subjects.len()))).await;
+        release_stored(&self.shared, items, &mut claims).await;
         admission.assign(&mut claims);
         items.iter_mut().zip(&claims).for_each(|(item, claimed)| item.offer_claim(claimed));
         claims
@@ -327,6 +333,8 @@ impl Unordered {
             // A duplicate of this message was being claimed, in this batch or another.
             claimed =
                 Box::pin(claim::one(flow, flow.mode.get(), Subject::Message(&item.message), None)).await;
+            release_stored(&self.shared, std::slice::from_mut(item), std::slice::from_mut(&mut claimed))
+                .await;
             item.offer_claim(&claimed);
         }
         item.record_claim(&claimed);

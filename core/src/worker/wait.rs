@@ -2,14 +2,17 @@
 //! cause is reported as a health issue.
 
 use std::fmt::Display;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
 use super::Shared;
 use super::budget::{BlockCause, Hold};
+use super::handover::hold_key;
 use super::in_flight::InFlight;
 use super::offload::OFFLOAD_AFTER;
+use super::queue_source::wait_in_store;
 use crate::cancellation::Stop;
 use crate::claim::Stage;
 use crate::clock::jittered;
@@ -18,6 +21,7 @@ use crate::flow::Order;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
 use crate::names;
 use crate::policy::Backoff;
+use crate::store::queued_entry::EntryKind;
 
 const INITIAL_DELAY: Duration = Duration::from_millis(50);
 const MAX_DELAY: Duration = Duration::from_secs(1);
@@ -66,6 +70,12 @@ pub(super) async fn settle_or_wait(
     key_released: Option<CancellationToken>,
     order: Order,
 ) -> Option<InFlight> {
+    let disposition = match disposition {
+        Disposition::Settle(settled) if shared.needs_placeholder(&settled) => {
+            Box::pin(hold_key(shared, &mut item, settled)).await
+        }
+        other => other,
+    };
     let (flow, mut wait_state) = (&shared.flow, item.wait_state.take().unwrap_or_default());
     let was_claimed = std::mem::take(&mut item.was_claimed);
     let is_duplicate = matches!(disposition, Disposition::Later { why: Later::InProgress, .. });
@@ -79,7 +89,29 @@ pub(super) async fn settle_or_wait(
         }
         Disposition::Unsettled(unsettled) => {
             item.record_unsettled(&unsettled);
-            wait_state.record_unsettled(shared, &item.message, unsettled, was_claimed)?
+            let pause = wait_state.record_unsettled(shared, &item.message, unsettled, was_claimed)?;
+            // Pending dead letters must not use up the slots of the stored messages.
+            if pause >= OUTAGE_MAX_DELAY / 2
+                && item.message.queued().is_some_and(|entry| entry.kind == EntryKind::Stored)
+                && let Some(issue) = wait_state.dead_letter.take()
+            {
+                let clock = Arc::clone(&flow.clock);
+                tokio::spawn(async move {
+                    clock.sleep(pause + 2 * MAX_DELAY).await;
+                    drop(issue);
+                });
+                Box::pin(wait_in_store(shared, item, Later::NotYet, pause)).await;
+                return None;
+            }
+            pause
+        }
+        Disposition::Later { why, retry_after }
+            if item.message.queued().is_some_and(|entry| entry.waits_in_store)
+                && !(is_duplicate && key_released.is_some()) =>
+        {
+            drop(wait_state);
+            Box::pin(wait_in_store(shared, item, why, retry_after)).await;
+            return None;
         }
         Disposition::Later { why, retry_after } => {
             (wait_state.store, wait_state.dead_letter, wait_state.waiting) =

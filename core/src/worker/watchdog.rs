@@ -37,7 +37,7 @@ impl<'a> Watchdog<'a> {
     pub(super) fn check(&mut self) {
         let Shared { flow, health, budget, stalled_after, .. } = self.shared;
         let now = flow.clock.monotonic();
-        if control_report::update(self.shared) {
+        if control_report::update(self.shared) || health.issue(IssueKind::RetryQueue).is_reported() {
             self.last_held_back = now;
         } else if flow.control.as_ref().is_some_and(|control| control.has_waiters())
             || self.lacks_connections(now)

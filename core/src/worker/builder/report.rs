@@ -21,6 +21,8 @@ pub fn log_settings(settings: &Settings, worker: Option<&WorkerConfig>) {
         concurrency = worker.map(|worker| worker.limits.handlers),
         rate_limit = worker.map(|_| rate_limit.as_str()),
         circuit_breaker = worker.map(|_| settings.control.breaker.is_some()),
+        durable_retries = worker.map(|_| settings.retries.is_some()),
+        retry_period = settings.retries.map(|retries| display(in_largest_unit(retries.period))),
         retention = %in_largest_unit(rules.retention),
         time_limit = %in_largest_unit(policy.time_limit()),
         max_attempts = rules.max_failures,

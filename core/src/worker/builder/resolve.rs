@@ -7,7 +7,7 @@ use super::{Adapter, Chosen, WorkerBuilder};
 use crate::flow::control::{CircuitBreaker, RateLimit};
 use crate::policy::{Field, Policy};
 use crate::settings::Settings;
-use crate::worker::{Lanes, Limits, WorkerConfig};
+use crate::worker::{DurableRetries, Lanes, Limits, WorkerConfig};
 
 /// The settings that were set through their own setters, and not as part of a [`WorkerConfig`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -18,6 +18,8 @@ pub(crate) struct Explicit {
     pub(super) drain: Option<Duration>,
     pub(super) stalled_after: Option<Duration>,
     pub(super) has_breaker_choice: bool,
+    /// `Some(None)` turns durable retries off.
+    pub(super) retries: Option<Option<DurableRetries>>,
 }
 
 /// For `einmal-app`: the settings that an operator has changed through the environment.
@@ -168,7 +170,10 @@ impl<A: Adapter> WorkerBuilder<A> {
     #[doc(hidden)]
     pub fn apply_to(mut self, settings: Settings, change: impl FnOnce(Self) -> Self) -> Settings {
         (self.chosen.policy, self.chosen.settings) = (settings.policy, settings);
-        let Chosen { mut settings, policy, .. } = change(self).chosen;
+        let Chosen { mut settings, policy, explicit, .. } = change(self).chosen;
+        let is_default = settings.defaults.durable_retries && explicit.lanes != Some(Lanes::Partition);
+        let retries = explicit.retries.unwrap_or_else(|| is_default.then(DurableRetries::default));
+        settings.retries = retries.map(|retries| retries.dead_letter_holds_key(false));
         (settings.policy, settings.control) = (policy, Default::default());
         settings
     }

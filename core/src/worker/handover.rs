@@ -1,0 +1,214 @@
+//! Moves a broker's messages that must wait into the store's queue, and then settles them.
+//!
+//! A message's failure is stored first, then its entry, and only then is it acknowledged, so a crash in between only
+//! causes a redelivery. Its key is now *held*: the later messages of that key, its *followers*, move into the store
+//! without running. A message that can't be stored waits in place.
+
+mod calls;
+mod capacity;
+mod dead_letter;
+mod followers;
+mod held_keys;
+mod stored;
+
+use std::time::Duration;
+
+use self::calls::Calls;
+use self::capacity::Capacity;
+pub(super) use self::dead_letter::hold_key;
+pub(super) use self::followers::hand_over_followers;
+use self::held_keys::HeldKeys;
+pub(super) use self::stored::release_stored;
+use super::budget::{BlockCause, Hold};
+use super::in_flight::InFlight;
+use super::summary::FinalResult;
+use super::{Lanes, Shared};
+use crate::error::StoreError;
+use crate::flow::Flow;
+use crate::flow::disposition::{Disposition, Later, Unsettled};
+use crate::message::delivery::Delivery;
+use crate::queue_format::{StoredDeadLetter, key_order};
+use crate::store::queue::{
+    AcceptRequest, Handover, HandoverKind, HandoverResponse, History, InOrderQueue, MAX_BYTES,
+};
+use crate::store::system_tables::is_consumer_queue;
+
+/// How soon a handover is tried again after an error, and while the queue is full.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+const RETRY_AFTER_FULL: Duration = Duration::from_secs(5);
+/// How long a message may wait in place before that is a health issue.
+const REPORT_AFTER: Duration = Duration::from_secs(30);
+/// A first delay that is longer than this was probably requested by the handler.
+const MAX_FIRST_DELAY: Duration = Duration::from_secs(5);
+
+/// The state that all handovers of a worker share.
+pub(super) struct Handovers {
+    holds_keys: bool,
+    waits_in_place: bool,
+    pub(super) held: HeldKeys,
+    pub(super) capacity: Capacity,
+    calls: Calls,
+}
+
+/// The handover of one delivery.
+#[derive(Default)]
+pub(super) struct HandoverState {
+    /// Whether the store has an entry for the message. `None` if that is unknown.
+    is_stored: Option<bool>,
+    /// Set for a follower that the store did not take, until a claim has found out why.
+    needs_claim: bool,
+    history: Option<Box<History>>,
+    issue: Option<Hold>,
+}
+
+/// Why a message must wait in place.
+enum Obstacle {
+    /// It can never be stored, for this reason.
+    Unstorable(&'static str),
+    Full(String),
+    Store(StoreError),
+}
+
+impl Handovers {
+    /// Returns `None` without durable retries, and for jobs, which are in the store already.
+    pub(super) fn new(flow: &Flow, lanes: Lanes) -> Option<Self> {
+        let has_broker = is_consumer_queue(&flow.queue);
+        let retries = flow.retries.filter(|_| has_broker)?;
+        Some(Self {
+            holds_keys: lanes != Lanes::None && !retries.overtake,
+            waits_in_place: retries.waits_in_place,
+            held: HeldKeys::default(),
+            capacity: Capacity::new(flow, retries.limit),
+            calls: Calls::default(),
+        })
+    }
+
+    /// Returns the order hash of the key that `delivery` holds while it waits, if any.
+    pub(super) fn order(&self, delivery: &Delivery) -> Option<u64> {
+        self.holds_keys.then(|| key_order(delivery))?
+    }
+
+    /// Returns the request that stores `item` as a follower.
+    fn request(&self, item: &InFlight) -> Result<Handover, Obstacle> {
+        let (flow, delivery) = (&item.shared.flow, &item.message.delivery);
+        if self.waits_in_place {
+            return Err(Obstacle::Unstorable("its partition or group has a strict order"));
+        }
+        let identity = item.message.identity().filter(|_| item.can_hand_over());
+        let identity = identity.ok_or(Obstacle::Unstorable("its broker needs its result"))?;
+        self.capacity.check().map_err(Obstacle::Full)?;
+        let encode = || {
+            let stored = (flow.dead_letters.originals.to_stored)(delivery.clone());
+            StoredDeadLetter::waiting_entry(stored, &identity.key, &flow.queue, self.holds_keys)
+        };
+        let entry = (delivery.size() <= MAX_BYTES).then(encode).flatten();
+        let entry = entry.filter(|entry| entry.body.len() <= MAX_BYTES);
+        let entry = entry.ok_or(Obstacle::Unstorable("it is larger than the 16 MiB that the store takes"))?;
+        let (key, fingerprint) = (identity.key.clone(), identity.fingerprint);
+        Ok(Handover {
+            request: AcceptRequest { key, fingerprint, failed_in: None, entry },
+            kind: HandoverKind::Follower,
+            delay: Duration::ZERO,
+            history: History::default(),
+        })
+    }
+}
+
+impl Shared {
+    /// Returns the worker's handovers if they apply to `item` now. Stored messages run only under `Enforce`.
+    pub(super) fn handovers_for(&self, item: &InFlight) -> Option<&Handovers> {
+        self.handover.as_ref().filter(|_| !item.message.is_queued() && self.flow.mode.get().is_enforced())
+    }
+}
+
+/// Keeps the held keys up to date, until it is dropped.
+pub(super) async fn maintain(shared: &Shared) {
+    let Some(Handovers { held, capacity, holds_keys: true, .. }) = &shared.handover else {
+        return std::future::pending().await;
+    };
+    loop {
+        shared.flow.clock.sleep(held.reload_interval()).await;
+        let may_be_outdated = !held.is_empty() || !capacity.is_empty();
+        if may_be_outdated
+            && shared.flow.mode.get().is_enforced()
+            && let Err(error) = held.reload(&shared.flow).await
+        {
+            tracing::debug!(%error, "the held keys can't be read");
+        }
+    }
+}
+
+/// Stores `item` if `wait_reason` says that it waits for its next attempt. Returns the result with which to settle
+/// it, or else how it must wait. In a lane, all earlier outcomes must be durable.
+pub(super) async fn hand_over(
+    shared: &Shared,
+    item: &mut InFlight,
+    wait_reason: Disposition,
+) -> Result<FinalResult, Disposition> {
+    let was_found = item.handover.is_stored.take() == Some(true);
+    let handovers =
+        shared.handovers_for(item).filter(|_| item.message.key().is_some() && !item.is_offloaded());
+    let (Some(handovers), &Disposition::Later { why, retry_after }) = (handovers, &wait_reason) else {
+        return Err(wait_reason);
+    };
+    let order = handovers.order(&item.message.delivery);
+    if was_found || (why == Later::InProgress && stored::is_running_from_store(handovers, item).await) {
+        order.into_iter().for_each(|order| handovers.held.hold(order));
+        return Ok(FinalResult::Duplicate);
+    }
+    if !matches!(why, Later::Failed | Later::NotYet) {
+        return Err(wait_reason);
+    }
+    if let Some(history) = item.message.take_retry_history() {
+        item.handover.history = Some(Box::new(history));
+    }
+    // If another worker saw the failure, only its delay is known.
+    let guess =
+        || History { failures: 1, postponed: (retry_after > MAX_FIRST_DELAY).into(), last_error: None };
+    let history = item.handover.history.as_deref().cloned().unwrap_or_else(guess);
+    let request =
+        handovers.request(item).map_err(|obstacle| item.wait_in_place(obstacle, why, retry_after))?;
+    let request = Handover { kind: HandoverKind::Retry, delay: retry_after, history, ..request };
+    let stop = item.cancellation();
+    match handovers.send(&shared.flow, vec![request], order.is_some(), stop).await.as_deref() {
+        Ok([HandoverResponse::Stored]) => Ok(FinalResult::NotYet),
+        Ok([HandoverResponse::Known]) => Ok(FinalResult::Duplicate),
+        // The next claim finds out what has happened to the message.
+        Ok(_) => Err(Disposition::Later { why: Later::InProgress, retry_after: RETRY_AFTER }),
+        Err(error) => Err(item.wait_in_place(Obstacle::Store(error.clone()), why, retry_after)),
+    }
+}
+
+impl InFlight {
+    fn can_hand_over(&self) -> bool {
+        self.ack.as_ref().is_some_and(|ack| ack.supports_handover())
+    }
+
+    /// Reports `obstacle`, and returns a wait that ends after `due_in`, or when the handover is worth another try.
+    fn wait_in_place(&mut self, obstacle: Obstacle, why: Later, due_in: Duration) -> Disposition {
+        let position = self.message.delivery.position();
+        let (retry_after, reason) = match obstacle {
+            Obstacle::Store(error) if error.is_fatal() => {
+                return Disposition::Unsettled(Unsettled::Store(error));
+            }
+            Obstacle::Store(error) => (
+                due_in.min(RETRY_AFTER),
+                Some(format!("{position} can't move into the store, and waits in place: {error}")),
+            ),
+            Obstacle::Full(reason) => (due_in.min(RETRY_AFTER_FULL), Some(reason)),
+            Obstacle::Unstorable(cause) => {
+                let waited = self.shared.flow.clock.monotonic().saturating_sub(self.received_at);
+                let reason =
+                    || format!("{position} waits in place, with the messages behind it, because {cause}");
+                (due_in, (waited.saturating_add(due_in) >= REPORT_AFTER).then(reason))
+            }
+        };
+        self.handover.issue =
+            reason.map(|reason| self.shared.budget.hold(BlockCause::Handover).with_reason(reason));
+        Disposition::Later { why, retry_after }
+    }
+}
+
+fn ordered_queue(flow: &Flow) -> Result<&dyn InOrderQueue, StoreError> {
+    flow.client.store.queue().and_then(|queue| queue.in_order()).ok_or_else(crate::store::no_queue_error)
+}

@@ -1,0 +1,125 @@
+//! Combines concurrent handovers into one call to the store.
+//!
+//! One call is in flight at a time, so keys are held and released in the order of the store's decisions.
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::oneshot;
+
+use super::{Handovers, ordered_queue};
+use crate::cancellation::Stop;
+use crate::error::StoreError;
+use crate::flow::Flow;
+use crate::store::missing_response;
+use crate::store::queue::{Handover, HandoverKind, HandoverResponse};
+
+/// A call gets no more requests once it has this many, or this many bytes.
+pub(super) const MAX_CALL_LEN: usize = 256;
+pub(super) const MAX_CALL_BYTES: usize = 4 << 20;
+
+type Responses = Result<Vec<HandoverResponse>, StoreError>;
+
+#[derive(Default)]
+pub(super) struct Calls {
+    waiting: Mutex<VecDeque<Group>>,
+    /// The task that holds this makes the next call, for all waiting tasks.
+    turn: tokio::sync::Mutex<()>,
+}
+
+/// The requests of one task.
+struct Group {
+    requests: Vec<Handover>,
+    holds_keys: bool,
+    reply: oneshot::Sender<Responses>,
+}
+
+impl Calls {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Group>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes the groups for one call, in which no message may appear twice.
+    fn take_groups(&self) -> Vec<Group> {
+        let mut waiting = self.lock();
+        let (mut groups, mut ids, mut bytes) = (Vec::new(), HashSet::new(), 0);
+        for group in std::mem::take(&mut *waiting).into_iter().filter(|group| !group.reply.is_closed()) {
+            let entries = || group.requests.iter().map(|handover| &handover.request.entry);
+            if ids.len() >= MAX_CALL_LEN
+                || bytes >= MAX_CALL_BYTES
+                || entries().any(|entry| ids.contains(&entry.id))
+            {
+                waiting.push_back(group);
+                continue;
+            }
+            ids.extend(entries().map(|entry| entry.id));
+            bytes += entries().map(|entry| entry.body.len()).sum::<usize>();
+            groups.push(group);
+        }
+        groups
+    }
+}
+
+impl Handovers {
+    /// Returns one response for each request, or none if the call was cancelled and its result is unknown.
+    pub(super) async fn send(
+        &self,
+        flow: &Flow,
+        requests: Vec<Handover>,
+        holds_keys: bool,
+        stop: Stop<'_>,
+    ) -> Responses {
+        let (reply, mut responses) = oneshot::channel();
+        self.calls.lock().push_back(Group { requests, holds_keys, reply });
+        let exchange = async {
+            loop {
+                tokio::select! {
+                    biased;
+                    responses = &mut responses => return responses.unwrap_or(Ok(Vec::new())),
+                    _turn = self.calls.turn.lock() => self.call(flow).await,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stop.requested() => Ok(Vec::new()),
+            responses = exchange => responses,
+        }
+    }
+
+    async fn call(&self, flow: &Flow) {
+        let groups = self.calls.take_groups();
+        let requests: Vec<_> = groups.iter().flat_map(|group| &group.requests).cloned().collect();
+        let count @ 1.. = requests.len() else { return };
+        let call = async {
+            let responses = ordered_queue(flow)?.hand_over(requests).await?;
+            if responses.len() == count { Ok(responses.into_iter()) } else { Err(missing_response()) }
+        };
+        let mut result = flow.client.call(call, flow.client.call_timeout()).await;
+        for Group { requests, holds_keys, reply } in groups {
+            let responses: Responses = match &mut result {
+                Ok(responses) => Ok(responses.take(requests.len()).collect()),
+                Err(error) => Err(error.clone()),
+            };
+            for (handover, response) in requests.iter().zip(responses.iter().flatten()) {
+                self.record(flow, handover, *response, holds_keys);
+            }
+            let _ = reply.send(responses);
+        }
+    }
+
+    fn record(&self, flow: &Flow, handover: &Handover, response: HandoverResponse, holds_key: bool) {
+        let entry = &handover.request.entry;
+        match response {
+            HandoverResponse::Stored | HandoverResponse::Known if holds_key => self.held.hold(entry.order),
+            HandoverResponse::NotBlocked => self.held.release(entry.order),
+            _ => {}
+        }
+        if response == HandoverResponse::Stored {
+            self.capacity.add(entry.body.len());
+            if handover.kind == HandoverKind::Retry {
+                flow.schedule.expect_due(handover.delay);
+            }
+        }
+    }
+}

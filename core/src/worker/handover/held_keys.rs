@@ -1,0 +1,145 @@
+//! The worker's cache of the ordering keys that have a message waiting in the store.
+//!
+//! It must contain every such key of the worker's partitions. It may contain others, because the store refuses a
+//! follower whose key is not blocked.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::ordered_queue;
+use crate::error::StoreError;
+use crate::flow::Flow;
+use crate::message::delivery::Position;
+use crate::worker::Assignment;
+
+const PAGE_LEN: usize = 10_000;
+const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_ASSIGNMENTS: usize = 10_000;
+/// A partition with this many active assignments has a source that creates one for each delivery, and ends none.
+const MAX_OVERLAPPING: usize = 4;
+
+#[derive(Default)]
+pub(in crate::worker) struct HeldKeys {
+    /// Each order hash, with the value of `started_loads` when it was last known to be blocked.
+    orders: Mutex<HashMap<u64, u64>>,
+    /// The size of `orders`, which healthy traffic reads without the lock.
+    len: AtomicUsize,
+    /// The assignments during which the keys were loaded, each with a position in its partition.
+    assignments: Mutex<Vec<(Assignment, Position)>>,
+    started_loads: AtomicU64,
+    /// The number and the error of the last finished load. It is locked during a load.
+    last_load: tokio::sync::Mutex<(u64, Option<StoreError>)>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn is_active(assignment: &Assignment) -> bool {
+    !assignment.closing.is_cancelled() && !assignment.lost.is_cancelled()
+}
+
+impl HeldKeys {
+    pub(super) fn is_empty(&self) -> bool {
+        self.len.load(Ordering::Acquire) == 0
+    }
+
+    pub(super) fn contains(&self, order: u64) -> bool {
+        lock(&self.orders).contains_key(&order)
+    }
+
+    pub(in crate::worker) fn hold(&self, order: u64) {
+        self.change(|orders| _ = orders.insert(order, self.started_loads.load(Ordering::SeqCst)));
+    }
+
+    pub(super) fn release(&self, order: u64) {
+        self.change(|orders| _ = orders.remove(&order));
+    }
+
+    fn change(&self, change: impl FnOnce(&mut HashMap<u64, u64>)) {
+        let mut orders = lock(&self.orders);
+        change(&mut orders);
+        self.len.store(orders.len(), Ordering::Release);
+    }
+
+    /// Returns whether the keys were loaded since this worker got the partition of `position`.
+    pub(super) fn are_loaded(&self, assignment: &Assignment, position: &Position) -> bool {
+        let known = lock(&self.assignments);
+        let continues = |(earlier, at): &(Assignment, Position)| {
+            at.partition() == position.partition() && at.source() == position.source() && is_active(earlier)
+        };
+        known.iter().any(|(earlier, _)| earlier.closing == assignment.closing)
+            || known.iter().filter(|known| continues(known)).count() >= MAX_OVERLAPPING
+    }
+
+    /// Loads the keys that the previous owner of a partition has left.
+    pub(super) async fn load(
+        &self,
+        flow: &Flow,
+        assignment: &Assignment,
+        position: &Position,
+    ) -> Result<(), StoreError> {
+        self.load_unless(
+            flow,
+            || self.are_loaded(assignment, position),
+            || {
+                let mut known = lock(&self.assignments);
+                known.retain(|(earlier, _)| is_active(earlier));
+                known.truncate(MAX_ASSIGNMENTS);
+                known.push((assignment.clone(), position.clone()));
+            },
+        )
+        .await
+    }
+
+    /// Grows with the number of keys, so that reloading reads at most 1,000 of them a second.
+    pub(super) fn reload_interval(&self) -> Duration {
+        Duration::from_millis(self.len.load(Ordering::Relaxed) as u64).max(MIN_RELOAD_INTERVAL)
+    }
+
+    pub(super) async fn reload(&self, flow: &Flow) -> Result<(), StoreError> {
+        self.load_unless(flow, || false, || {}).await
+    }
+
+    /// Waits for a load that begins after this call. Concurrent calls share it.
+    async fn load_unless(
+        &self,
+        flow: &Flow,
+        is_loaded: impl FnOnce() -> bool,
+        on_loaded: impl FnOnce(),
+    ) -> Result<(), StoreError> {
+        let started_before = self.started_loads.load(Ordering::SeqCst);
+        let mut last = self.last_load.lock().await;
+        if is_loaded() {
+            return Ok(());
+        }
+        if last.0 <= started_before {
+            let number = self.started_loads.fetch_add(1, Ordering::SeqCst) + 1;
+            *last = (number, self.read(flow, number).await.err());
+        }
+        last.1.clone().map_or(Ok(()), Err)?;
+        on_loaded();
+        Ok(())
+    }
+
+    async fn read(&self, flow: &Flow, number: u64) -> Result<(), StoreError> {
+        let (queue, client, mut after) = (ordered_queue(flow)?, &flow.client, None);
+        loop {
+            let page =
+                client.call(queue.blocked_keys(&flow.queue, after, PAGE_LEN), client.call_timeout()).await?;
+            self.change(|orders| orders.extend(page.orders.iter().map(|&order| (order, number))));
+            after = page.next;
+            if after.is_none() {
+                break;
+            }
+        }
+        // A key that was held during the load has its number too.
+        self.change(|orders| {
+            orders.retain(|_, seen_in| *seen_in >= number);
+            orders.shrink_to_fit();
+        });
+        Ok(())
+    }
+}
