@@ -116,6 +116,7 @@ pub(crate) struct Flow {
     pub(crate) control: Option<Arc<control::Control>>,
     /// `Some` if messages that must wait do so in the store.
     pub(crate) retries: Option<retries::DurableRetries>,
+    pub(crate) schedule: Arc<retries::schedule::Schedule>,
     pub(crate) outage: Outage,
     pub(crate) tx_share: TxShare,
     /// `None` if every message gets an ordinary claim.

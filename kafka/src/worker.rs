@@ -142,7 +142,10 @@ impl Adapter for KafkaConfig {
         let Chosen { mut settings, policy, letters: dead_letters, worker: worker_config, .. } = chosen;
         self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
         let topics = self.topics.clone();
-        settings = settings.consuming(move |source| topics.iter().any(|topic| topic == source));
+        // Only librdkafka can tell which topics a pattern selects.
+        if !topics.iter().any(|topic| topic.starts_with('^')) {
+            settings = settings.consuming(move |source| topics.iter().any(|topic| topic == source));
+        }
         if let Some(topic) = &dead_letters {
             topic.check(self.topics())?;
             let publisher = KafkaDeadLetters::with_credentials(

@@ -6,6 +6,7 @@ use tracing::Instrument;
 
 use super::batch::BatchRole;
 use super::disposition::Unsettled;
+use super::retries::other_sources;
 use super::start::Gate;
 use super::{Flow, Lease, RunPermit, Starter, deferral, late_messages, recover};
 use crate::cancellation::Stop;
@@ -22,6 +23,18 @@ use crate::unwind::{Caught, drop_caught, panic_text};
 
 const POOL_HINT: &str = "; if it uses its pool besides its transaction, it may have waited for a connection while \
     handlers held all of them";
+
+/// Logs a retryable failure at `$level`, or at the debug level if durable retries have logged too many recently.
+macro_rules! log_failure {
+    ($level:ident, $flow:expr, $($event:tt)+) => {
+        if $flow.retries.is_none() || $flow.schedule.may_log() {
+            tracing::$level!($($event)+);
+        } else {
+            tracing::debug!($($event)+);
+        }
+    };
+}
+pub(super) use log_failure;
 
 /// Why an attempt produced no completion.
 #[derive(Debug)]
@@ -65,6 +78,10 @@ pub(super) async fn attempt(
     }
     if let Some(stopped) = stop_reason(lease, stop) {
         return Err(stopped);
+    }
+    if let Some(left) = other_sources::check(flow, lease) {
+        lease.permit = None;
+        return Err(left);
     }
     // The start decides. This only saves the waits and the store calls that lead up to it.
     if starter.holds_back(flow, lease) {
@@ -176,14 +193,19 @@ pub(super) async fn run(
         }
         Some(Ok(Err(failure))) => classify_failure(flow, lease, failure),
         Some(Err(panic)) => {
-            tracing::error!(panic = panic_text(&*panic), "the handler panicked");
+            log_failure!(error, flow, panic = panic_text(&*panic), "the handler panicked");
             let error = format!("the handler panicked: {}", panic_text(&*panic));
             drop_caught(panic);
             retry_error(flow, claim, None, Some(ErrorChain::from_display(&error)))
         }
         None => {
             let hint = if slot.as_ref().is_some_and(TxSlot::may_exhaust_pool) { POOL_HINT } else { "" };
-            tracing::error!(?time_limit, "the handler exceeded its time limit and was cancelled{hint}");
+            log_failure!(
+                error,
+                flow,
+                ?time_limit,
+                "the handler exceeded its time limit and was cancelled{hint}"
+            );
             let error = format!("the handler exceeded its time limit of {time_limit:?}{hint}");
             retry_error(flow, claim, None, Some(ErrorChain::from_display(&error)))
         }
@@ -255,14 +277,10 @@ pub(super) fn classify_failure(flow: &Flow, lease: &Lease, failure: Failure) -> 
             } else {
                 tracing::debug!(cause, "{EVENT}");
             }
-            let deferred = deferral::unavailable(flow, lease, error);
-            if let (FailureKind::Unsupported, AttemptError::Unavailable { delay, .. }) = (kind, &deferred) {
-                deferral::decline(flow, lease, *delay);
-            }
-            return deferred;
+            return deferral::unavailable(flow, lease, error, matches!(kind, FailureKind::Unsupported));
         }
         FailureKind::Retry(delay) => {
-            tracing::warn!(cause, "the handler failed");
+            log_failure!(warn, flow, cause, "the handler failed");
             return retry_error(flow, claim, delay, error);
         }
         FailureKind::Reject(reason) if reason == CANCELLED => FailReason::Rejected(reason),

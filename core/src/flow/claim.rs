@@ -3,10 +3,12 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use super::batch::BatchRole;
 use super::disposition::{Later, Settled};
+use super::retries::plan;
 use super::single_write::{ClaimKind, traceable};
 use super::{Flow, Lease, Message, Order, RunPermit, modes};
-use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Phase, Rules, Stage, Token};
+use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Phase, Stage, Token};
 use crate::error::StoreError;
 use crate::message::delivery::Position;
 use crate::message::id::DedupKey;
@@ -14,7 +16,6 @@ use crate::message::identify::Identity;
 use crate::mode::Mode;
 use crate::names;
 use crate::outcome::{Failed, Outcome};
-use crate::store::queue::UNTIL_OUTCOME;
 use crate::store::queued_entry::QueuedEntry;
 
 /// The result of claiming one key.
@@ -87,7 +88,7 @@ pub(crate) async fn many(
     // A redriven message runs only under `Enforce`. It waits if the mode was switched after it was taken from the
     // queue.
     let must_wait = |subject: &Subject<'_>| !mode.is_enforced() && subject.queued().is_some();
-    subjects.iter().filter_map(|subject| subject.queued()).for_each(|entry| entry.ticket.start());
+    subjects.iter().filter_map(|subject| subject.queued()).for_each(|entry| entry.start());
     let claimable: Option<Vec<_>> = subjects
         .iter()
         .any(must_wait)
@@ -118,14 +119,13 @@ async fn request_claims(
         permit.as_ref().filter(|(_, starting_count)| index < *starting_count).map(|(permit, _)| permit)
     };
 
-    let (rules, sent_at) = (flow.policy.rules(), flow.clock.monotonic());
+    let sent_at = flow.clock.monotonic();
     let mut requests = Vec::with_capacity(subjects.len());
     for (index, subject) in subjects.iter().enumerate() {
         let Some(Identity { key, fingerprint, .. }) = subject.identity().cloned() else { continue };
         // An observed run is never marked as started, so a crash in that mode is not counted against any message.
         let started = mode.is_enforced() && permit_of(index).is_some();
-        let rules =
-            if subject.queued().is_some() { Rules { retention: UNTIL_OUTCOME, ..rules } } else { rules };
+        let rules = plan::request_rules(flow, subject.queued().map(Arc::as_ref));
         requests.push(ClaimRequest {
             key,
             token: Token::random(),
@@ -159,6 +159,9 @@ async fn request_claims(
             (response.and_then(|response| granted(flow, response)), kinds.next().unwrap_or_default());
         let claimed = claim.map(|claim| new_lease(flow, mode, *subject, claim, kind, sent_at));
         let mut lease = modes::apply_to_claim(flow, mode, *subject, claimed)?;
+        if subject.queued().is_some_and(|entry| entry.has_other_source) {
+            lease.batch_role = BatchRole::Single;
+        }
         if let Some(permit) = permit_of(index)
             && lease.claim().stage == Stage::Run
             && !lease.runs_in_isolation()
@@ -229,6 +232,7 @@ fn new_lease(
         subject.message().inspect(|message| message.mark_interrupted());
     }
     claim.interrupted |= subject.message().is_some_and(Message::was_interrupted);
+    plan::set_failure_rules(flow, subject.queued().map(Arc::as_ref), &mut claim);
     let provisional = if let ClaimKind::Provisional(provisional) = kind { Some(provisional) } else { None };
     Lease::new(&flow.leases, claim, subject.position(), subject.queued().cloned(), provisional, mode, sent_at)
 }

@@ -64,7 +64,7 @@ pub(crate) struct Control {
     state: Mutex<State>,
     /// Waiters queue up here, so that they take turns and only the first needs a timer.
     turn: tokio::sync::Mutex<()>,
-    /// See [`Admission::suspects_turn`].
+    /// See [`Admission::lane_turn`].
     suspects_turn: tokio::sync::Mutex<()>,
     /// Wakes the first waiter when it may be admitted earlier than it had expected.
     changed: Notify,
@@ -114,6 +114,11 @@ impl Control {
             .limiter
             .as_mut()
             .map_or(Some(Duration::ZERO), |limiter| limiter.reschedule_start(reservation, now))
+    }
+
+    /// Returns the time between two messages at the rate limit.
+    pub(crate) fn rate_interval(&self) -> Option<Duration> {
+        self.state().limiter.as_ref().map(|limiter| limiter.interval)
     }
 
     /// Returns whether a message is waiting for its admission.

@@ -5,11 +5,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::attempt::retry_error;
+use super::retries::plan;
 use super::{AttemptError, Flow, Lease};
 use crate::claim::{Claim, Failing};
 use crate::clock::{Clock, jittered};
 use crate::error::ErrorChain;
 use crate::outcome::FailReason;
+use crate::store::queued_entry::{EntryKind, QueuedEntry};
 
 const MIN_SNOOZE: Duration = Duration::from_millis(50);
 const MIN_DELAY: Duration = Duration::from_secs(1);
@@ -61,25 +63,43 @@ pub(super) fn age(clock: &dyn Clock, lease: &Lease) -> Duration {
 }
 
 /// The delay follows from the message's age, because a record has no counter for these tries.
-pub(super) fn unavailable(flow: &Flow, lease: &Lease, error: Option<ErrorChain>) -> AttemptError {
+/// `is_local` says that the cause is in this worker, so that another may succeed.
+pub(super) fn unavailable(
+    flow: &Flow,
+    lease: &Lease,
+    error: Option<ErrorChain>,
+    is_local: bool,
+) -> AttemptError {
     let (claim, age) = (lease.claim(), age(&*flow.clock, lease));
-    if age >= flow.policy.max_age() {
-        return too_old(flow, claim, "a dependency was unavailable for longer than `max_age`", error);
+    // Nothing counts the tries of a declined job, so only its age can end them.
+    match plan::has_period_ended(flow, lease).filter(|_| !is_local || declinable(lease).is_none()) {
+        Some(true) => {
+            return too_old(flow, claim, "a dependency was unavailable for the whole retry period", error);
+        }
+        None if age >= flow.policy.max_age() => {
+            return too_old(flow, claim, "a dependency was unavailable for longer than `max_age`", error);
+        }
+        _ => {}
     }
     let delay = jittered(&*flow.clock, age.min(MAX_DELAY), 0.5..1.0).max(MIN_DELAY);
     let error = error.as_ref().map(ErrorChain::shortened);
     flow.outage
         .record(flow.clock.monotonic() + delay + REPORT_MARGIN, error.as_deref().unwrap_or("not given"));
+    if is_local {
+        decline(flow, lease, delay);
+    }
     AttemptError::Unavailable { delay, error }
 }
 
 /// Makes `delay` apply only to this worker, if the message is a job that other workers can take.
 pub(super) fn decline(flow: &Flow, lease: &Lease, delay: Duration) {
-    lease
-        .held
-        .queued
-        .iter()
-        .for_each(|entry| entry.ticket.decline(flow.clock.monotonic().saturating_add(delay)));
+    if let Some(entry) = declinable(lease) {
+        entry.ticket.decline(flow.clock.monotonic().saturating_add(delay));
+    }
+}
+
+fn declinable(lease: &Lease) -> Option<&QueuedEntry> {
+    lease.held.queued.as_deref().filter(|entry| entry.kind != EntryKind::Stored)
 }
 
 pub(super) fn snooze(flow: &Flow, lease: &Lease, delay: Duration, error: Option<ErrorChain>) -> AttemptError {

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempt::retry_error;
+use super::attempt::{log_failure, retry_error};
 use super::disposition::{Disposition, Later, Settled, Unsettled};
+use super::retries::plan::{self, NextTry};
 use super::single_write::promote::{self, Purpose};
 use super::unclaimed::dispose;
 use super::writer::write_one;
@@ -18,7 +19,7 @@ pub(super) async fn store(
     flow: &Arc<Flow>,
     lease: Lease,
     message: &Message,
-    attempt_error: AttemptError,
+    mut attempt_error: AttemptError,
 ) -> Disposition {
     let (claimed, delivery) = match attempt_error {
         // These would only release the claim.
@@ -37,10 +38,14 @@ pub(super) async fn store(
     };
     // Publishing a dead letter is an effect too, so the lease counts as started even if the handler did not run.
     lease.start();
+    let next_try = lease.is_enforced().then(|| plan::next_try(flow, &lease, &mut attempt_error)).flatten();
     let disposition = match lease.is_enforced() {
         false => modes::dispose_failure(flow, &lease, attempt_error),
         true => match write(flow, &mut lease, delivery, attempt_error).await {
-            Ok(disposition) => return disposition,
+            Ok(disposition) => {
+                drop(lease);
+                return schedule(flow, message, disposition, next_try).await;
+            }
             Err(refused) if !refused.leaves_claim() => return Disposition::Unsettled(refused),
             Err(unsettled) => Disposition::Unsettled(unsettled),
         },
@@ -48,6 +53,27 @@ pub(super) async fn store(
     // Release the claim. If it expired instead, that would count as an interruption of the message.
     lease.release().await;
     disposition
+}
+
+/// Applies `next_try` to a message that must wait, because the record's own delay is capped. Also paces failures.
+async fn schedule(
+    flow: &Flow,
+    message: &Message,
+    disposition: Disposition,
+    next_try: Option<NextTry>,
+) -> Disposition {
+    let (&Disposition::Later { why, .. }, Some(NextTry { delay, history, follows_failure })) =
+        (&disposition, next_try)
+    else {
+        return disposition;
+    };
+    let pause =
+        if follows_failure { flow.schedule.record_failure(history.failures == 1) } else { Duration::ZERO };
+    message.set_retry_history(history);
+    if !pause.is_zero() {
+        flow.clock.sleep(pause).await;
+    }
+    Disposition::Later { why, retry_after: delay.saturating_sub(pause) }
 }
 
 async fn write(
@@ -91,6 +117,6 @@ async fn write(
 pub(super) fn from_commit_error(flow: &Flow, lease: &Lease, unsettled: Unsettled) -> AttemptError {
     let Some(error) = commit::refusal(&unsettled) else { return AttemptError::Stopped(unsettled) };
     let (key, position, attempt) = lease.log_fields();
-    tracing::warn!(%key, position, attempt, %error, "the handler's transaction was refused");
+    log_failure!(warn, flow, %key, position, attempt, %error, "the handler's transaction was refused");
     retry_error(flow, lease.claim(), None, Some(ErrorChain::from_display(&error.to_string())))
 }

@@ -8,6 +8,7 @@ use crate::clock::Timestamp;
 use crate::message::delivery::Delivery;
 use crate::names;
 use crate::policy::OnLate;
+use crate::store::queued_entry::EntryKind;
 
 /// The earliest plausible send time, in September 2001. An earlier timestamp is ignored, because its producer has
 /// left it at 0 or used the wrong unit.
@@ -18,8 +19,9 @@ const EARLIEST_IN_MILLIS: u64 = EARLIEST.as_micros() * 1000;
 /// Returns the policy's `on_late` action if `delivery` is late.
 pub(super) fn late_action(flow: &Flow, lease: &Lease, delivery: &Delivery) -> Option<OnLate> {
     let age = lease.claim().first_at.since(sent_at(delivery)?);
-    // The key of a queued message does not expire while it waits.
-    let is_late = age > flow.policy.rules().retention && !lease.is_queued() && lease.is_enforced();
+    // A stored message may have followed its key into the store without a claim, so it is still checked.
+    let is_from_broker = lease.held.queued.as_ref().is_none_or(|entry| entry.kind == EntryKind::Stored);
+    let is_late = age > flow.policy.rules().retention && is_from_broker && lease.is_enforced();
     is_late.then(|| flow.policy.on_late())
 }
 

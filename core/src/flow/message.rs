@@ -1,7 +1,7 @@
 //! A delivery on its way through the flow, together with its identity and the queue entry that it came from, if any.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::FutureExt;
 
@@ -9,6 +9,7 @@ use super::Flow;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::message::identify::{Identified, Identity, NoId, NotNow};
+use crate::store::queue::History;
 use crate::store::queued_entry::QueuedEntry;
 
 pub(crate) struct Message {
@@ -23,6 +24,8 @@ pub(crate) struct Message {
     tried: AtomicBool,
     /// Whether a run under a provisional claim may have been interrupted. The store has no record of that.
     interrupted: AtomicBool,
+    /// The history of a message from a broker, between its failure and its handover.
+    retry_history: Mutex<Option<Box<History>>>,
 }
 
 impl Message {
@@ -31,6 +34,7 @@ impl Message {
             delivery,
             identified: None,
             queued: None,
+            retry_history: Mutex::new(None),
             observed: AtomicBool::new(false),
             tried: AtomicBool::new(false),
             interrupted: AtomicBool::new(false),
@@ -38,8 +42,8 @@ impl Message {
     }
 
     /// Creates a message that was read from the store's queue, where its identity was stored with it.
-    pub(crate) fn from_queue(delivery: Delivery, identity: Identity, entry: QueuedEntry) -> Self {
-        Self { identified: Some(Ok(identity)), queued: Some(Arc::new(entry)), ..Self::new(delivery) }
+    pub(crate) fn from_queue(delivery: Delivery, identity: Identity, entry: Arc<QueuedEntry>) -> Self {
+        Self { identified: Some(Ok(identity)), queued: Some(entry), ..Self::new(delivery) }
     }
 
     /// Determines the key and fingerprint, unless they are already known.
@@ -74,8 +78,27 @@ impl Message {
         self.identified.as_ref()?.as_ref().err()
     }
 
-    pub(super) const fn queued(&self) -> Option<&Arc<QueuedEntry>> {
+    pub(crate) const fn queued(&self) -> Option<&Arc<QueuedEntry>> {
         self.queued.as_ref()
+    }
+
+    pub(crate) const fn is_queued(&self) -> bool {
+        self.queued.is_some()
+    }
+
+    /// Sets the history with which the message waits in the store.
+    pub(super) fn set_retry_history(&self, history: History) {
+        match &self.queued {
+            Some(entry) => *entry.history() = history,
+            None => {
+                *self.retry_history.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(history))
+            }
+        }
+    }
+
+    /// Returns the history that the last try of a message from a broker has left.
+    pub(crate) fn take_retry_history(&self) -> Option<History> {
+        self.retry_history.lock().unwrap_or_else(PoisonError::into_inner).take().map(|history| *history)
     }
 
     /// Records that a job is ready for its next attempt, so that it goes to another worker if it gets no slot here.

@@ -78,7 +78,7 @@ impl<'a> Gate<'a> {
         // Middleware and steps must not run with an inherited slot either.
         let mut slot = match inherited {
             Some(slot) => (handler.begins_immediately() || capacity().is_some()).then_some(slot),
-            None => capacity().map(|capacity| capacity.request(&self.flow.tx_share)),
+            None => capacity().map(|capacity| self.request_slot(capacity)),
         };
         if let Some(slot) = slot.as_mut().filter(|slot| !slot.is_granted()) {
             self.wait_for_slot(slot, false).await?;
@@ -87,6 +87,11 @@ impl<'a> Gate<'a> {
         self.reservation = self.lease.admission.schedule_start().ok_or(Hold::Readmit)?;
         self.delay(self.reservation.delay).await.inspect_err(|_| self.cancel())?;
         Ok(slot)
+    }
+
+    fn request_slot(&self, capacity: &TxCapacity) -> TxSlot {
+        self.flow.schedule.connections.get_or_init(|| capacity.max_per_consumer());
+        capacity.request(&self.flow.tx_share)
     }
 
     /// Tells the rate limit that the handler did not start after all.
@@ -151,7 +156,7 @@ impl TxGate for Gate<'_> {
     }
 
     async fn acquire(&self, capacity: &TxCapacity, has_started: bool) -> Result<TxSlot, Hold> {
-        let mut slot = capacity.request(&self.flow.tx_share);
+        let mut slot = self.request_slot(capacity);
         if slot.is_granted() {
             return Ok(slot);
         }

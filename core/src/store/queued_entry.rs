@@ -1,14 +1,16 @@
 //! The entry in the store's queue that a delivery was read from.
 //!
-//! Jobs, accepted requests and redriven dead letters are all delivered from the store's queue, and this type is all
+//! Jobs, stored messages and redriven dead letters are all delivered from the store's queue, and this type is all
 //! that the message flow knows about them. The key of such a delivery does not expire while its entry waits, and the
 //! entry is removed in the write that stores the outcome.
 
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio_util::sync::CancellationToken;
 
-use super::queue::{EntryId, EntryLocation, NoteRequest, QueueName};
+use super::queue::{EntryId, EntryLocation, History, NoteRequest, QueueName};
 use super::taken_entries::Ticket;
 use super::timed::TimedStore;
 use crate::error::StoreError;
@@ -16,8 +18,37 @@ use crate::error::StoreError;
 /// How often a handler that awaits a cancellation request polls the store.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EntryKind {
+    Job,
+    /// A message from a broker that had to wait.
+    Stored,
+    Redriven,
+}
+
+/// The state that consecutive entries of one key share if they were taken together.
+#[derive(Debug, Default)]
+pub(crate) struct EntryRun {
+    /// Cancel this to hand back the entries that have not started.
+    pub(crate) closing: CancellationToken,
+    /// The monotonic time of the first claim.
+    pub(crate) started_at: OnceLock<Duration>,
+    /// Identifies the lane that keeps the order, if one is needed.
+    pub(crate) lane: Option<u64>,
+}
+
 #[derive(Debug)]
 pub(crate) struct QueuedEntry {
+    pub(crate) kind: EntryKind,
+    /// Whether it is a stored message from a topic or queue that this worker does not read.
+    pub(crate) has_other_source: bool,
+    pub(crate) run: Arc<EntryRun>,
+    /// Whether the entry stays as a placeholder if its message is dead-lettered.
+    pub(crate) can_hold_key: bool,
+    /// Whether even a short delay is spent in the store.
+    pub(crate) waits_in_store: bool,
+    /// The history that the entry has, or gets when it returns to the store.
+    pub(crate) history: Mutex<History>,
     pub(crate) store: TimedStore,
     pub(crate) queue: QueueName,
     pub(crate) id: EntryId,
@@ -30,6 +61,16 @@ pub(crate) struct QueuedEntry {
 }
 
 impl QueuedEntry {
+    pub(crate) fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that the entry has a slot.
+    pub(crate) fn start(&self) {
+        self.ticket.start();
+        self.run.started_at.get_or_init(|| self.store.clock.monotonic());
+    }
+
     /// Returns the time since the entry became due.
     pub(crate) fn age(&self) -> Duration {
         let (taken_at, age) = self.taken;

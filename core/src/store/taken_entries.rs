@@ -78,14 +78,19 @@ impl TakenEntries {
         self.lock().entries.is_empty()
     }
 
-    /// Adds an entry that waits for a slot. `closing` is cancelled if the entry is handed back.
-    pub(crate) fn insert(self: &Arc<Self>, number: u64, closing: CancellationToken, now: Duration) -> Ticket {
+    /// Adds an entry. Only the first of a run waits for a slot. `closing` is cancelled if the entry is handed back.
+    pub(crate) fn insert(
+        self: &Arc<Self>,
+        number: u64,
+        closing: CancellationToken,
+        waits_since: Option<Duration>,
+    ) -> Ticket {
         let mut state = self.lock();
         state.remove(number);
         state.last_serial += 1;
-        state.unstarted += 1;
+        state.unstarted += usize::from(waits_since.is_some());
         let serial = state.last_serial;
-        state.entries.insert(number, Tracked { serial, waits_since: Some(now), closing });
+        state.entries.insert(number, Tracked { serial, waits_since, closing });
         Ticket { taken: Arc::clone(self), number, serial }
     }
 

@@ -7,6 +7,7 @@ use tokio::sync::mpsc;
 
 use super::erased::{AnySource, ErasedIncoming};
 use super::in_flight::InFlight;
+use super::ordering::LaneId;
 use super::quota::Amount;
 use super::task_queues::TaskQueues;
 use super::tasks::Spawner;
@@ -18,30 +19,47 @@ const MAX_BATCH: usize = 64;
 
 /// Runs until the source ends. No delivery is lost if the future is dropped.
 ///
-/// Redriven messages have priority, which is safe because a redrive is rate-limited. They are unordered, because in a
-/// lane they would block the broker's messages.
+/// `stored` brings a consumer's stored and redriven messages. They never share a lane with the broker's messages. They
+/// have a limit of their own and ignore backpressure, which may end only when they have drained.
 pub(super) async fn run_intake(
     shared: &Arc<Shared>,
     source: &mut dyn AnySource,
-    mut redriven: Option<mpsc::Receiver<ErasedIncoming>>,
+    mut stored: Option<mpsc::Receiver<ErasedIncoming>>,
     lanes: Lanes,
     tasks: Spawner,
 ) {
-    let redrive_dispatcher = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
+    let stored_dispatcher = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
     let (queues, unordered) = (
         Arc::new(TaskQueues::new()),
         Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None),
     );
     let (mut arrived, mut ordered) = (Vec::new(), Vec::new());
+    let mut route = |arrived: &mut Vec<ErasedIncoming>, unordered: &Arc<Unordered>| {
+        let route_to_lane = |item: InFlight| {
+            let lane = match item.message.queued() {
+                Some(entry) => entry.run.lane.map(LaneId::of_run),
+                None => lanes.lane_id(&item.message.delivery),
+            };
+            let Some(lane) = lane else { return Some(item) };
+            ordered.push((lane, item));
+            None
+        };
+        unordered.receive(InFlight::receive(shared, arrived).into_iter().filter_map(route_to_lane).collect());
+        for id in queues.push(ordered.drain(..)) {
+            tasks.spawn(lane::process(Arc::clone(shared), Arc::clone(&queues), id));
+        }
+    };
     loop {
-        shared.budget.wait_for_capacity().await;
         let mut next = tokio::select! {
             biased;
-            Some(incoming) = async { redriven.as_mut()?.recv().await } => {
-                redrive_dispatcher.receive(InFlight::receive(shared, &mut vec![incoming]));
+            Some(1..) = async { Some(stored.as_mut()?.recv_many(&mut arrived, usize::MAX).await) } => {
+                route(&mut arrived, &stored_dispatcher);
                 continue;
             }
-            next = source.next() => Some(next),
+            next = async {
+                shared.budget.wait_for_capacity().await;
+                source.next().await
+            } => Some(next),
         };
         let mut capacity = shared.budget.capacity();
         // Also take what is ready without waiting. Sizes are unknown in advance, so one delivery can exceed the byte
@@ -52,16 +70,7 @@ pub(super) async fn run_intake(
             next = if capacity.is_used_up() || arrived.len() == MAX_BATCH { None } else { source.try_next() };
         }
         let (is_full, has_ended) = (arrived.len() == MAX_BATCH, matches!(next, Some(None)));
-        let route_to_lane = |item: InFlight| {
-            let Some(lane) = lanes.lane_id(&item.message.delivery) else { return Some(item) };
-            ordered.push((lane, item));
-            None
-        };
-        unordered
-            .receive(InFlight::receive(shared, &mut arrived).into_iter().filter_map(route_to_lane).collect());
-        for id in queues.push(ordered.drain(..)) {
-            tasks.spawn(lane::process(Arc::clone(shared), Arc::clone(&queues), id));
-        }
+        route(&mut arrived, &unordered);
         if has_ended {
             return;
         }

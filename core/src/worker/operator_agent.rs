@@ -1,12 +1,15 @@
 //! The worker's side of the [operator](crate::operator) tools.
 //!
 //! The agent polls the store once a second. It applies an operator's pause, reports the worker's status while an operator
-//! watches, records the history, executes redrives, and feeds the redriven messages to the worker. While the worker is
-//! idle and nobody watches, it writes nothing.
+//! watches, records the history, executes redrives, and feeds stored and redriven messages to the worker. While the
+//! worker is idle and nobody watches, it writes nothing.
 
+mod retry_report;
 mod status;
+mod waker;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -21,10 +24,11 @@ use crate::claim::Token;
 use crate::clock::timeout;
 use crate::error::StoreError;
 use crate::flow::SHORT_TIMEOUT;
+use crate::flow::disposition::Unsettled;
 use crate::health::IssueKind;
 use crate::operator::index::Upkeep;
 use crate::operator::workers::POLL_INTERVAL;
-use crate::operator::{Operator, pause};
+use crate::operator::{Operator, RetryCounts, pause};
 use crate::outbox::{Bound, FillLevel};
 use crate::store::queue::Counts;
 use crate::store::system_tables::{find, redrive_queue};
@@ -59,9 +63,13 @@ pub(super) struct OperatorAgent<'a> {
     pending: watch::Sender<PendingWork>,
     /// The statistics of all queues at the last poll.
     counts: watch::Sender<Arc<[Counts]>>,
+    /// The messages that wait in the store, while they are a health issue.
+    retries: watch::Sender<Option<RetryCounts>>,
     status: Mutex<Status>,
     fill_level: FillLevel,
-    /// The channel for redriven messages. `None` for a job worker, which reads its queue anyway.
+    /// Whether it reads the worker's queue, and so must release it.
+    is_feeding: AtomicBool,
+    /// The channel for stored and redriven messages. `None` for a job worker, which reads its queue anyway.
     redriven: Option<mpsc::Sender<ErasedIncoming>>,
 }
 
@@ -70,20 +78,31 @@ impl<'a> OperatorAgent<'a> {
         let operator = Operator::from_parts(shared.flow.client.store.inner(), Arc::clone(&shared.flow.clock));
         let (pending, fill_level) = (watch::Sender::default(), FillLevel::new(Bound::default()));
         let (counts, status) = (watch::Sender::default(), Mutex::new(Status::new(shared)));
-        Self { shared, operator, holder: Token::random(), pending, counts, status, fill_level, redriven }
+        Self {
+            shared,
+            operator,
+            holder: Token::random(),
+            is_feeding: AtomicBool::new(false),
+            retries: watch::Sender::default(),
+            pending,
+            counts,
+            status,
+            fill_level,
+            redriven,
+        }
     }
 
     /// Polls the store, applies pauses and reports the worker's status, until it is dropped.
     pub(super) fn watch_store(&self) -> BoxFuture<'_, ()> {
         self.run_forever(async move {
-            tokio::join!(self.report(), self.maintain_index(), self.poll());
+            tokio::join!(self.report(), self.maintain_index(), self.report_retries(), self.poll());
         })
     }
 
-    /// Executes the redrives that [`watch_store`](Self::watch_store) finds, until it is dropped.
+    /// Executes the redrives that [`watch_store`](Self::watch_store) finds, and runs stored messages, until it is dropped.
     pub(super) fn serve_redrives(&self) -> BoxFuture<'_, ()> {
         self.run_forever(async move {
-            tokio::join!(self.execute_redrives(), self.feed_redriven());
+            tokio::join!(self.execute_redrives(), self.feed_entries(), self.wake_retries());
         })
     }
 
@@ -129,7 +148,7 @@ impl<'a> OperatorAgent<'a> {
             if pending.has_redrive {
                 let _ = self.operator.release_redrives(&self.shared.flow.queue, self.holder).await;
             }
-            if pending.is_any() && self.redriven.is_some() {
+            if self.is_feeding.load(Ordering::Relaxed) {
                 self.source().release().await;
             }
         };
@@ -141,6 +160,10 @@ impl<'a> OperatorAgent<'a> {
         let flow = &self.shared.flow;
         let counts =
             if flow.mode.get().uses_store() { self.operator.store.all_counts().await? } else { Vec::new() };
+        self.shared
+            .handover
+            .iter()
+            .for_each(|handover| handover.capacity.observe(find(&counts, &flow.queue)));
         flow.pause.set_by_operator(pause::is_paused(&counts, &flow.identifier.scope));
         Ok(counts)
     }
@@ -184,6 +207,7 @@ impl<'a> OperatorAgent<'a> {
         while polls.changed().await.is_ok() {
             let counts = Arc::clone(&polls.borrow_and_update());
             status.update(self.shared, &self.operator);
+            status.recorder.report.retries.clone_from(&self.retries.borrow());
             if !flow.mode.get().uses_store() {
                 continue;
             }
@@ -214,7 +238,7 @@ impl<'a> OperatorAgent<'a> {
         while pending.changed().await.is_ok() {
             let has_redrive = pending.borrow_and_update().has_redrive;
             let result = match has_redrive {
-                true => self.operator.execute_redrives(flow, self.holder).await,
+                true => self.operator.execute_redrives(flow, self.holder, self.shared.has_order).await,
                 false => Ok(()),
             };
             let reason = result.err().map(|error| format!("a redrive is waiting for the store: {error}"));
@@ -222,21 +246,49 @@ impl<'a> OperatorAgent<'a> {
         }
     }
 
-    /// Reads the worker's queue for as long as a redrive is running or has left entries there.
-    async fn feed_redriven(&self) {
+    /// Reads the worker's queue for as long as it has entries, or a redrive is running.
+    async fn feed_entries(&self) {
         let Some(worker) = &self.redriven else { return };
-        let mut pending = self.pending.subscribe();
-        while pending.wait_for(PendingWork::is_any).await.is_ok() {
-            let source = self.source();
+        let (flow, mut pending, source) = (&self.shared.flow, self.pending.subscribe(), self.source());
+        loop {
             tokio::select! {
-                // If the store has failed permanently, the next claim reports that.
-                _ = source.run(worker) => return,
-                () = async { drop(pending.wait_for(|pending| !pending.is_any()).await) } => source.release().await,
+                biased;
+                () = async { drop(pending.wait_for(PendingWork::is_any).await) } => {}
+                () = flow.schedule.next_due() => {}
             }
+            if !flow.mode.get().is_enforced() {
+                let _ = pending.changed().await;
+                continue;
+            }
+            self.is_feeding.store(true, Ordering::Relaxed);
+            let drained = async { while pending.changed().await.is_ok() && pending.borrow().is_any() {} };
+            tokio::select! {
+                biased;
+                ended = source.run(worker) => {
+                    // The store has the only copy of a stored message. For a redrive, the next claim reports the error.
+                    if let Some(error) = ended.err().filter(|_| flow.retries.is_some()) {
+                        self.shared.fail(Unsettled::Store(error));
+                    }
+                    return;
+                }
+                () = drained => source.release().await,
+            }
+            self.is_feeding.store(false, Ordering::Relaxed);
         }
     }
 
+    async fn wake_retries(&self) {
+        let flow = &self.shared.flow;
+        if flow.retries.is_none() || !flow.mode.get().is_enforced() {
+            // A consumer can have stored messages from an earlier configuration.
+            let has_stored =
+                |work: &PendingWork| self.redriven.is_some() && work.has_entries && !work.has_redrive;
+            drop(self.pending.subscribe().wait_for(has_stored).await);
+        }
+        waker::run(flow).await;
+    }
+
     fn source(&self) -> QueueSource<'_> {
-        QueueSource::for_redrives(&self.shared.flow, &self.shared.health, &self.fill_level, self.holder)
+        QueueSource::for_consumer(self.shared, &self.fill_level, self.holder)
     }
 }

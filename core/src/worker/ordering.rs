@@ -31,6 +31,13 @@ pub enum Lanes {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct LaneId(Arc<str>, Option<i32>, Option<Bytes>);
 
+impl LaneId {
+    /// Returns the lane of a run of entries from the store's queue. No broker has a source without a name.
+    pub(super) fn of_run(number: u64) -> Self {
+        Self(Arc::default(), None, Some(Bytes::copy_from_slice(&number.to_be_bytes())))
+    }
+}
+
 impl Lanes {
     /// Returns the lane of `delivery`, or `None` if it is unordered.
     pub(crate) fn lane_id(self, delivery: &Delivery) -> Option<LaneId> {

@@ -1,42 +1,54 @@
-//! The store's queue as a source of deliveries. It feeds job workers, and brings redriven dead letters back to any other worker.
+//! The store's queue as a source of deliveries. It feeds job workers, and brings stored messages and redriven dead
+//! letters back to any other worker.
 //!
-//! Job workers form a pool, in which each takes the next due entries as its `demand` allows. Redrives, stores without
-//! pools, and queues that a worker of an earlier version holds use shards instead, of which each worker leases some.
+//! Workers form a pool, in which each takes the next due entries: a job worker as its `demand` allows, and a consumer
+//! within its `share`. Stores without the calls for that, and job queues that a worker of an earlier version holds, use
+//! shards instead, of which each worker leases some.
 //!
 //! Both only distribute the work; it is the claim that makes an entry run once. So a worker can leave the pool or
 //! release a shard immediately, even while some of its entries are still running here.
 
+mod ack;
 mod demand;
+mod placeholders;
+mod runs;
+mod share;
+mod verdicts;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use tokio::sync::{Notify, mpsc};
+use xxhash_rust::xxh3::xxh3_64;
 
+use self::ack::QueueAck;
+pub(super) use self::ack::wait_in_store;
 use self::demand::{Demand, Need, SWEEP_INTERVAL};
+use self::placeholders::DeadLetterIds;
+use self::runs::Group;
+use self::share::{Permit, Share};
+use self::verdicts::Verdicts;
 use super::erased::ErasedIncoming;
-use super::{Ack, Assignment, Shared, Worker};
+use super::{Assignment, Shared, Worker};
 use crate::claim::Token;
 use crate::clock::{jittered, timeout};
 use crate::dead_letter::DeadLetterReason;
 use crate::error::StoreError;
-use crate::flow::disposition::Settled;
-use crate::flow::{Flow, Message};
-use crate::health::{HealthCell, HealthIssue, QueueIssueKind};
+use crate::flow::Message;
+use crate::flow::retries::placeholder;
+use crate::flow::retries::schedule::Schedule;
+use crate::health::{HealthIssue, IssueKind, QueueIssueKind};
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::message::identify::Identity;
 use crate::outbox::FillLevel;
-use crate::outcome::FailReason;
 use crate::policy::Backoff;
 use crate::queue_format::DecodedEntry;
-use crate::store::queue::{
-    Counts, EntryLocation, History, QueueName, Shard, Take, Taken, TakenBatch, Verdict,
-};
-use crate::store::queued_entry::QueuedEntry;
-use crate::store::taken_entries::{TakenEntries, Ticket};
+use crate::store::queue::{Counts, QueueName, Shard, Take, Taken, TakenBatch};
+use crate::store::queued_entry::{EntryKind, EntryRun, QueuedEntry};
+use crate::store::taken_entries::TakenEntries;
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 
 /// The most entries, and bytes, that one call takes from the store.
@@ -61,6 +73,9 @@ struct InFlightEntries {
     store: TimedStore,
     queue: QueueName,
     taken: Arc<TakenEntries>,
+    schedule: Arc<Schedule>,
+    verdicts: Mutex<Verdicts>,
+    dead_letters: DeadLetterIds,
     /// When an entry last could not be removed or deferred, and why.
     finish_error: Mutex<Option<(Duration, StoreError)>>,
 }
@@ -69,9 +84,22 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// The result of one take.
+#[derive(Default)]
+struct Batch {
+    groups: Vec<Group>,
+    /// Whether an immediate next take may return more.
+    more: bool,
+}
+
+impl From<TakenBatch> for Batch {
+    fn from(TakenBatch { entries, more }: TakenBatch) -> Self {
+        Self { groups: entries.into_iter().map(Group::single).collect(), more }
+    }
+}
+
 pub(crate) struct QueueSource<'a> {
-    flow: &'a Flow,
-    health: &'a HealthCell,
+    shared: &'a Shared,
     /// The scope of entries that carry no key of their own.
     scope: &'a Scope,
     fill_level: &'a FillLevel,
@@ -83,8 +111,9 @@ pub(crate) struct QueueSource<'a> {
     in_flight: Arc<InFlightEntries>,
     /// Notified when this process adds entries. All its workers of the queue share it.
     arrivals: Arc<Notify>,
-    /// `None` for the source of redrives, which does not join a pool.
-    job_worker: Option<&'a Shared>,
+    has_jobs: bool,
+    /// Whether a worker that knows no pools reads the queue.
+    has_old_worker: AtomicBool,
 }
 
 impl Worker {
@@ -96,39 +125,29 @@ impl Worker {
         fill_level: &'a FillLevel,
         prepare: fn(Delivery) -> Delivery,
     ) -> QueueSource<'a> {
-        let source =
-            QueueSource::new(&self.shared.flow, &self.shared.health, store, fill_level, Token::random());
-        QueueSource { scope, prepare, job_worker: Some(&self.shared), ..source }
+        let source = QueueSource::new(&self.shared, store, fill_level, Token::random());
+        QueueSource { scope, prepare, has_jobs: true, ..source }
     }
 }
 
 impl<'a> QueueSource<'a> {
-    /// Creates the source of redriven dead letters for `flow`.
-    pub(super) fn for_redrives(
-        flow: &'a Flow,
-        health: &'a HealthCell,
-        fill_level: &'a FillLevel,
-        holder: Token,
-    ) -> Self {
+    /// Creates the source of a consumer's stored messages and redriven dead letters.
+    pub(super) fn for_consumer(shared: &'a Shared, fill_level: &'a FillLevel, holder: Token) -> Self {
+        let flow = &shared.flow;
         let store = TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), QUEUE_TIMEOUT);
-        Self::new(flow, health, store, fill_level, holder)
+        Self::new(shared, store, fill_level, holder)
     }
 
-    fn new(
-        flow: &'a Flow,
-        health: &'a HealthCell,
-        store: TimedStore,
-        fill_level: &'a FillLevel,
-        holder: Token,
-    ) -> Self {
-        let queue = flow.queue.clone();
+    fn new(shared: &'a Shared, store: TimedStore, fill_level: &'a FillLevel, holder: Token) -> Self {
+        let flow = &shared.flow;
+        let (queue, schedule) = (flow.queue.clone(), Arc::clone(&flow.schedule));
         let arrivals = store.local_state().map(|local| local.arrivals(&queue)).unwrap_or_default();
-        let (taken, finish_error, shards) = Default::default();
-        let in_flight = Arc::new(InFlightEntries { store, queue, taken, finish_error });
+        let (taken, verdicts, dead_letters, finish_error, shards) = Default::default();
+        let in_flight =
+            Arc::new(InFlightEntries { store, queue, taken, schedule, verdicts, dead_letters, finish_error });
         let (scope, prepare) = (&flow.identifier.scope, flow.dead_letters.originals.restore);
         Self {
-            flow,
-            health,
+            shared,
             scope,
             fill_level,
             prepare,
@@ -136,12 +155,21 @@ impl<'a> QueueSource<'a> {
             shards,
             in_flight,
             arrivals,
-            job_worker: None,
+            has_jobs: false,
+            has_old_worker: false.into(),
         }
+    }
+
+    /// Returns whether entries wait in the store, and are never taken from shards, which would not keep their order.
+    fn is_durable(&self) -> bool {
+        (!self.has_jobs || self.shared.flow.retries.is_some()) && self.in_flight.store.in_order().is_some()
     }
 
     /// Feeds `worker` until it stops. Returns an error if the store has failed permanently.
     pub(crate) async fn run(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
+        // Nothing is taken until the membership or the leases are renewed.
+        self.in_flight.taken.set_pooled(false);
+        lock(&self.shards).clear();
         let _clear = scopeguard::guard((), |()| {
             [QueueIssueKind::Hold, QueueIssueKind::Take, QueueIssueKind::Finish]
                 .into_iter()
@@ -173,7 +201,7 @@ impl<'a> QueueSource<'a> {
 
     async fn join_pool(&self, lease: Duration) -> Result<Option<Counts>, StoreError> {
         let InFlightEntries { store, queue, .. } = &*self.in_flight;
-        if self.job_worker.is_none() {
+        if !self.has_jobs && !self.is_durable() {
             return Ok(None);
         }
         store.call(store.queue_store()?.join_pool(self.holder, queue, lease)).await
@@ -184,7 +212,10 @@ impl<'a> QueueSource<'a> {
     async fn renew(&self, lease: Duration, held: &mut Option<usize>) -> Result<(), StoreError> {
         let InFlightEntries { store, queue, taken, .. } = &*self.in_flight;
         let pool = self.join_pool(lease).await?;
-        let was_pooled = taken.set_pooled(pool.is_some());
+        if self.has_old_worker.swap(pool.is_none(), Ordering::Relaxed) && pool.is_some() {
+            self.shared.health.issue(IssueKind::JobOrder).clear();
+        }
+        let was_pooled = taken.set_pooled(pool.is_some() || self.is_durable());
         if let Some(counts) = pool {
             self.report_counts(&counts, counts.waiting > 0 || !was_pooled);
             if held.is_some() {
@@ -192,6 +223,10 @@ impl<'a> QueueSource<'a> {
                 store.call(store.queue_store()?.release(self.holder, queue, None)).await?;
                 *held = None;
             }
+            return Ok(());
+        }
+        if self.is_durable() {
+            taken.poll_now.notify_one();
             return Ok(());
         }
         let hold = store.queue_store()?.hold(self.holder, vec![(queue.clone(), lease)]);
@@ -223,7 +258,7 @@ impl<'a> QueueSource<'a> {
     }
 
     async fn renew_leases(&self) -> Result<(), StoreError> {
-        let (store, lease, mut held) = (&self.in_flight.store, self.flow.policy.rules().lease, None);
+        let (store, lease, mut held) = (&self.in_flight.store, self.shared.flow.policy.rules().lease, None);
         loop {
             self.issue(QueueIssueKind::Hold).track_store_call(self.renew(lease, &mut held).await)?;
             self.report_finish_error();
@@ -246,17 +281,20 @@ impl<'a> QueueSource<'a> {
     async fn take(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
         let InFlightEntries { store, taken, .. } = &*self.in_flight;
         let (is_shared, mut poll_after) = (store.capabilities().shared, POLL_BACKOFF.initial);
-        let mut demand = self.job_worker.map(|shared| Demand::new(shared, taken));
+        let (mut demand, mut share) = (Demand::new(self.shared, taken), Share::new(self.shared, taken));
         while !worker.is_closed() {
             let is_pooled = taken.is_pooled();
             // Reserving the whole channel waits until the worker has received the previous batch.
             let permits = timeout(&*store.clock, SWEEP_INTERVAL, worker.reserve_many(MAX_BATCH))
                 .await
                 .and_then(Result::ok);
-            let batch = match demand.as_mut().filter(|_| is_pooled) {
-                Some(demand) => self.take_from_pool(demand, permits.is_some()).await,
-                None if permits.is_some() => self.take_from_shards().await.map(Some),
-                None => Ok(None),
+            let batch = match (is_pooled, permits.is_some()) {
+                (true, can_receive) if self.has_jobs => {
+                    self.take_jobs(&mut demand, &mut share, can_receive).await
+                }
+                (true, true) => self.take_stored(&demand, &mut share).await,
+                (false, true) => self.take_from_shards().await.map(|batch| Some(batch.into())),
+                (_, false) => Ok(None),
             };
             let Some(batch) = batch.transpose() else { continue };
             let Some(batch) = self.issue(QueueIssueKind::Take).track_store_call(batch)? else {
@@ -266,8 +304,8 @@ impl<'a> QueueSource<'a> {
                 continue;
             };
             poll_after =
-                if batch.entries.is_empty() { POLL_BACKOFF.after(poll_after) } else { POLL_BACKOFF.initial };
-            let arrived = batch.entries.into_iter().filter_map(|entry| self.decode(entry, is_pooled));
+                if batch.groups.is_empty() { POLL_BACKOFF.after(poll_after) } else { POLL_BACKOFF.initial };
+            let arrived = batch.groups.into_iter().flat_map(|group| self.decode_group(group, is_pooled));
             arrived.zip(permits.into_iter().flatten()).for_each(|(incoming, permit)| permit.send(incoming));
             if batch.more {
                 // Another worker in this process may have a free slot.
@@ -291,6 +329,7 @@ impl<'a> QueueSource<'a> {
             biased;
             () = self.arrivals.notified() => {}
             () = self.in_flight.taken.poll_now.notified() => {}
+            () = self.in_flight.schedule.next_due() => {}
         }
     }
 
@@ -301,71 +340,192 @@ impl<'a> QueueSource<'a> {
 
     async fn take_from_shards(&self) -> Result<TakenBatch, StoreError> {
         let InFlightEntries { store, taken, .. } = &*self.in_flight;
-        let take = self.request(taken.to_skip(store.clock.monotonic()), MAX_BATCH);
-        if take.shards.is_empty() {
+        let mut take = self.request(taken.to_skip(store.clock.monotonic()), MAX_BATCH);
+        if !self.has_jobs {
+            // The intake applies no backpressure to these entries.
+            let (limits, (count, bytes, _)) = (self.shared.budget.limits(), self.shared.budget.usage());
+            let is_full = !take.skip.is_empty() && (count >= limits.deliveries || bytes >= limits.bytes);
+            take.limit = if is_full { 0 } else { MAX_BATCH.min(limits.deliveries) };
+        }
+        if take.shards.is_empty() || take.limit == 0 {
             return Ok(TakenBatch::default());
         }
         store.call(store.queue_store()?.take(take)).await
     }
 
-    /// Hands back what the worker can't start, and takes what it can. Returns `None` if it needs no entries now.
-    async fn take_from_pool(
-        &self,
-        demand: &mut Demand<'_>,
-        can_receive: bool,
-    ) -> Result<Option<TakenBatch>, StoreError> {
-        let InFlightEntries { store, taken, .. } = &*self.in_flight;
-        let queue_store = store.queue_store()?;
-        let take = |skip, limit| store.call(queue_store.take_pooled(self.holder, self.request(skip, limit)));
-        demand.sweep();
-        if taken.begin_hand_back() {
-            // This is a separate call, because skipping a declined entry would keep its reservation.
-            take(taken.in_flight(), 0).await?;
-            self.issue(QueueIssueKind::Take).clear();
-            self.arrivals.notify_waiters();
-        }
-        match demand.need() {
-            _ if !can_receive => Ok(None),
-            Need::Entries(limit) => take(taken.to_skip(store.clock.monotonic()), limit).await.map(Some),
-            Need::Probe => {
-                let mut batch = take(taken.to_skip(store.clock.monotonic()), MAX_BATCH).await?;
-                batch.more |= batch.entries.len() > 1;
-                demand.select_probe(&mut batch.entries);
-                Ok(Some(batch))
-            }
-            need => {
-                // This worker may have received a wake-up that another can use.
-                self.arrivals.notify_waiters();
-                demand.wait(need).await;
-                Ok(None)
-            }
+    async fn take_from_pool(&self, take: Take) -> Result<TakenBatch, StoreError> {
+        let store = &self.in_flight.store;
+        match store.in_order() {
+            Some(queue) => store.call(queue.take_in_order(self.holder, take)).await,
+            None => store.call(store.queue_store()?.take_pooled(self.holder, take)).await,
         }
     }
 
-    /// Turns an entry into a delivery. An unreadable entry is dead-lettered instead.
+    async fn hand_back(&self) -> Result<(), StoreError> {
+        let taken = &self.in_flight.taken;
+        if taken.begin_hand_back() {
+            // This is a separate call, because skipping a declined entry would keep its reservation.
+            self.take_from_pool(self.request(taken.in_flight(), 0)).await?;
+            self.issue(QueueIssueKind::Take).clear();
+            self.arrivals.notify_waiters();
+        }
+        Ok(())
+    }
+
+    fn runs_per_slot(&self) -> usize {
+        self.shared.batch.map_or(1, |(size, _)| size)
+    }
+
+    /// Takes what fits into a consumer's `share`. Returns `None` if nothing does.
+    async fn take_stored(
+        &self,
+        demand: &Demand<'_>,
+        share: &mut Share<'_>,
+    ) -> Result<Option<Batch>, StoreError> {
+        let (flow, taken) = (&self.shared.flow, &self.in_flight.taken);
+        if flow.pause.is_paused() {
+            taken.withdraw_unstarted(flow.clock.monotonic());
+        }
+        self.hand_back().await?;
+        let need = match (share.free_slots(), share.room()) {
+            _ if flow.pause.is_paused() => Need::Resumption,
+            (slots @ 1.., Ok(room)) if !room.is_used_up() => {
+                let limit = slots.saturating_mul(self.runs_per_slot()).min(room.messages);
+                let take =
+                    Take { bytes: room.bytes, ..self.request(taken.to_skip(flow.clock.monotonic()), limit) };
+                let TakenBatch { entries, more } = self.take_from_pool(take).await?;
+                let groups =
+                    runs::group(runs::split(entries, room.messages), self.runs_per_slot(), Some(share));
+                return Ok(Some(Batch { groups, more }));
+            }
+            (1.., Err(wait)) => Need::Time(wait),
+            _ => Need::Time(SWEEP_INTERVAL),
+        };
+        demand.wait(need).await;
+        Ok(None)
+    }
+
+    /// Hands back the jobs that the worker can't start, and takes those that it can. Returns `None` if it needs none now.
+    async fn take_jobs(
+        &self,
+        demand: &mut Demand<'_>,
+        share: &mut Share<'_>,
+        can_receive: bool,
+    ) -> Result<Option<Batch>, StoreError> {
+        let InFlightEntries { store, taken, .. } = &*self.in_flight;
+        let take = |limit| self.take_from_pool(self.request(taken.to_skip(store.clock.monotonic()), limit));
+        demand.sweep();
+        self.hand_back().await?;
+        let per_slot = self.runs_per_slot();
+        let max_retries = share.free_slots().saturating_mul(per_slot);
+        let need = match demand.need() {
+            _ if !can_receive => return Ok(None),
+            Need::Entries(limit) if store.in_order().is_none() => return Ok(Some(take(limit).await?.into())),
+            Need::Entries(limit) => {
+                // The store gives half of the limit to due retries, even if none of them may start.
+                let TakenBatch { entries, more } =
+                    take(if max_retries == 0 { 2 * limit } else { limit }).await?;
+                let mut new = runs::split(entries, MAX_BATCH);
+                let taken_count = new.len();
+                let is_retry = |run: &mut Vec<Taken>| run.iter().any(|entry| entry.history.failures > 0);
+                let mut retries: Vec<_> = new.extract_if(.., is_retry).collect();
+                retries.truncate(max_retries);
+                new.truncate(limit);
+                let has_surplus = retries.len() + new.len() < taken_count;
+                let mut groups = runs::group(retries, per_slot, Some(share));
+                groups.extend(runs::group(new, per_slot, None));
+                if has_surplus {
+                    taken.request_hand_back();
+                }
+                if !has_surplus || !groups.is_empty() {
+                    return Ok(Some(Batch { groups, more: more || has_surplus }));
+                }
+                self.hand_back().await?;
+                Need::Time(SWEEP_INTERVAL)
+            }
+            Need::Probe => {
+                let mut batch = take(MAX_BATCH).await?;
+                batch.more |= batch.entries.len() > 1;
+                demand.select_probe(&mut batch.entries);
+                return Ok(Some(batch.into()));
+            }
+            need => need,
+        };
+        // This worker may have received a wake-up that another can use.
+        self.arrivals.notify_waiters();
+        demand.wait(need).await;
+        Ok(None)
+    }
+
+    fn decode_group(&self, group: Group, is_pooled: bool) -> Vec<ErasedIncoming> {
+        let (lane, mut arrived) = (group.lane(), Vec::new());
+        for entries in group.runs {
+            let (run, count) = (Arc::new(EntryRun { lane, ..EntryRun::default() }), entries.len());
+            for (index, entry) in entries.into_iter().enumerate() {
+                let ends = (index == 0, index + 1 == count);
+                arrived.extend(self.decode(entry, &run, ends, group.permit.clone(), is_pooled));
+            }
+        }
+        arrived
+    }
+
+    /// Turns an entry of `run` into a delivery. An unreadable entry is dead-lettered instead.
     fn decode(
         &self,
         Taken { place, id, body, age, history }: Taken,
+        run: &Arc<EntryRun>,
+        (is_first, is_last): (bool, bool),
+        permit: Option<Arc<Permit>>,
         is_pooled: bool,
     ) -> Option<ErasedIncoming> {
         let InFlightEntries { store, queue, taken, .. } = &*self.in_flight;
-        let (assignment, now) = (Assignment::default(), store.clock.monotonic());
-        let ticket = taken.insert(place.number, assignment.closing.clone(), now);
+        let (now, decoded) = (store.clock.monotonic(), DecodedEntry::read(queue, &body));
+        let kind = match &decoded {
+            Some(decoded) if !self.has_jobs && decoded.is_stored_message() => EntryKind::Stored,
+            Some(decoded) if decoded.metadata.is_some() => EntryKind::Redriven,
+            _ => EntryKind::Job,
+        };
+        // An entry without an ordering key has the hash of its ID.
+        let has_order = place.order != xxh3_64(id.as_bytes());
+        let is_placeholder = is_first && placeholder::is_marked(&history);
+        let entry = Arc::new(QueuedEntry {
+            kind,
+            can_hold_key: has_order
+                && kind != EntryKind::Redriven
+                && self.shared.flow.dead_letter_holds_key(),
+            has_other_source: kind == EntryKind::Stored
+                && decoded
+                    .as_ref()
+                    .is_some_and(|decoded| !self.shared.flow.origins.may_read(decoded.delivery.position())),
+            run: Arc::clone(run),
+            waits_in_store: self.is_durable() || run.lane.is_some(),
+            history: Mutex::new(history),
+            store: store.clone(),
+            queue: queue.clone(),
+            id,
+            place,
+            ticket: taken.insert(place.number, run.closing.clone(), is_first.then_some(now)),
+            retention: self.shared.flow.policy.rules().retention,
+            taken: (now, age),
+        });
         let ack = QueueAck {
             in_flight: Arc::clone(&self.in_flight),
-            ticket: ticket.clone(),
-            location: place,
-            history,
+            entry: Arc::clone(&entry),
+            permit,
             is_pooled,
+            ends_run: is_last && has_order,
+            due_in: None,
             is_finished: false,
         };
-        let Some(DecodedEntry { delivery, key_and_fingerprint, .. }) = DecodedEntry::read(queue, &body)
-        else {
+        let Some(DecodedEntry { delivery, key_and_fingerprint, .. }) = decoded else {
             tracing::error!(queue = queue.as_str(), %id, "an entry can't be read; it becomes a dead letter");
-            ticket.start();
+            entry.start();
             ack.dead_letter(DeadLetterReason::Unreadable.code());
             return None;
         };
+        if has_order && self.has_jobs && key_and_fingerprint.is_some() {
+            self.report_order();
+        }
         let (key, fingerprint) = match key_and_fingerprint {
             Some(key_and_fingerprint) => key_and_fingerprint,
             None => (
@@ -373,101 +533,34 @@ impl<'a> QueueSource<'a> {
                 Some(Fingerprint::canonical_json(delivery.payload().map(AsRef::as_ref), &[])),
             ),
         };
-        let (identity, retention) =
-            (Identity { key, fingerprint, content: None }, self.flow.policy.rules().retention);
-        let entry = QueuedEntry {
-            store: store.clone(),
-            queue: queue.clone(),
-            id,
-            place,
-            ticket,
-            retention,
-            taken: (now, age),
-        };
+        if is_placeholder {
+            entry.start();
+            ack.check_placeholder(key);
+            return None;
+        }
+        let identity = Identity { key, fingerprint, content: None };
         let message = Message::from_queue((self.prepare)(delivery), identity, entry);
+        let assignment = Assignment { closing: run.closing.clone(), ..Assignment::default() };
         Some(ErasedIncoming { message, assignment, ack: Box::new(ack) })
     }
 
+    /// Reports whether the jobs of this queue keep their order.
+    fn report_order(&self) {
+        let cause = match self.in_flight.store.in_order() {
+            None => Some(
+                "the store has no ordered queue: run its migrations, or implement `QueueStore::in_order`",
+            ),
+            Some(_) => self
+                .has_old_worker
+                .load(Ordering::Relaxed)
+                .then_some("a worker of version 0.1.1 or earlier reads the queue: upgrade it"),
+        };
+        let reason = cause
+            .map(|cause| format!("jobs with an ordering key run in no particular order, because {cause}"));
+        self.shared.health.issue(IssueKind::JobOrder).set_degraded(reason);
+    }
+
     fn issue(&self, kind: QueueIssueKind) -> HealthIssue<'_> {
-        self.health.queue_issue(kind, self.in_flight.queue.as_str())
-    }
-}
-
-/// Settles one entry. If the ack is dropped while the entry still exists, the entry is taken again.
-struct QueueAck {
-    in_flight: Arc<InFlightEntries>,
-    location: EntryLocation,
-    history: History,
-    ticket: Ticket,
-    /// Whether the entry was taken from the pool, and so without a fencing token.
-    is_pooled: bool,
-    is_finished: bool,
-}
-
-impl QueueAck {
-    /// Applies `verdict` to the entry, and returns whether the store responded. If another worker holds the shard by
-    /// now, the entry is left to that worker.
-    async fn finish(&mut self, verdict: Verdict) -> bool {
-        let InFlightEntries { store, queue, finish_error, taken } = &*self.in_flight;
-        let verdicts = vec![(self.location, verdict)];
-        let finish = async {
-            match self.is_pooled || taken.is_pooled() {
-                true => store.queue_store()?.finish_pooled(queue, verdicts).await,
-                false => store.queue_store()?.finish(queue, verdicts).await.map(drop),
-            }
-        };
-        let Err(error) = store.call(finish).await else {
-            self.is_finished = true;
-            return true;
-        };
-        *lock(finish_error) = Some((store.clock.monotonic(), error));
-        false
-    }
-
-    fn finish_in_background(mut self, verdict: Verdict) {
-        tokio::spawn(async move {
-            if !self.finish(verdict).await {
-                // The entry is taken again when this ack is dropped.
-                self.in_flight.store.clock.sleep(RETRY_AFTER).await;
-            }
-        });
-    }
-
-    fn dead_letter(self, reason: &str) {
-        let history = self.history.clone();
-        self.finish_in_background(Verdict::Bury { reason: reason.to_owned(), history });
-    }
-}
-
-#[async_trait]
-impl Ack for QueueAck {
-    fn settle(self) {
-        self.finish_in_background(Verdict::Done);
-    }
-
-    fn settle_as(mut self, settled: &Settled) {
-        match settled {
-            // The write that stored the outcome has already removed the entry.
-            Settled::Ran { .. }
-            | Settled::Ignored
-            | Settled::DeadLettered { reason: DeadLetterReason::Failed(_), .. } => self.is_finished = true,
-            // After a resend, the entry may be the only copy of its dead letter, so it is dead-lettered again instead
-            // of being removed.
-            Settled::FailedBefore(failed) if failed.reason != FailReason::cancelled() => {
-                self.dead_letter(failed.reason.code())
-            }
-            _ => self.settle(),
-        }
-    }
-
-    async fn return_later(&mut self, delay: Duration) -> bool {
-        // A declined entry stays due, and is handed back when this ack is dropped.
-        self.ticket.is_declined() || self.finish(Verdict::Wait { delay, history: self.history.clone() }).await
-    }
-}
-
-impl Drop for QueueAck {
-    fn drop(&mut self) {
-        self.ticket.end(self.is_finished);
+        self.shared.health.queue_issue(kind, self.in_flight.queue.as_str())
     }
 }

@@ -102,7 +102,7 @@ pub(in crate::flow) struct Reservation {
 /// The state of a rate limit. All times are monotonic.
 #[derive(Debug)]
 pub(super) struct Limiter {
-    interval: Duration,
+    pub(super) interval: Duration,
     /// How far `paid_until` may be ahead of the present.
     tolerance: Duration,
     /// The time at which the messages so far would have ended, had they been evenly spaced.

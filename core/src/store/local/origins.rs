@@ -86,6 +86,11 @@ impl Tracker {
         Self { store, clock, mode, retention, is_shared, sources: None, state: RwLock::default() }
     }
 
+    /// Returns `false` only if the worker is known not to read the topic or queue of `position`.
+    pub(crate) fn may_read(&self, position: &Position) -> bool {
+        self.sources.as_ref().is_none_or(|Sources(is_source)| is_source(position.source()))
+    }
+
     /// Observes a delivery from a broker.
     pub(crate) fn observe_delivery(&self, scope: &Scope, delivery: &Delivery, id_has_source: bool) {
         let arrival =

@@ -104,10 +104,12 @@ impl<'a> Demand<'a> {
     /// Keeps one of `entries`, and hands back the others. After a run of poison messages, the newest entry that has
     /// not been a probe is the most likely to succeed.
     pub(super) fn select_probe(&mut self, entries: &mut Vec<Taken>) {
-        let numbers: BTreeSet<_> = entries.iter().map(|taken| taken.place.number).collect();
-        if numbers.len() > 1 {
+        if entries.len() > 1 {
             self.taken.request_hand_back();
         }
+        // Only the first entry of a run may start.
+        entries.dedup_by_key(|taken| taken.place.order);
+        let numbers: BTreeSet<_> = entries.iter().map(|taken| taken.place.number).collect();
         self.probed = if numbers.is_subset(&self.probed) { BTreeSet::new() } else { &self.probed & &numbers };
         let probe = numbers.into_iter().rfind(|number| self.probed.insert(*number));
         entries.retain(|taken| Some(taken.place.number) == probe);

@@ -1,0 +1,138 @@
+//! What one worker knows about the messages that wait in the store. It only affects timing, so it is not durable.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use crate::clock::{Clock, timeout};
+
+/// Later and further due times are found by polling.
+const MAX_TIMER_DELAY: Duration = Duration::from_secs(60);
+const MAX_TIMERS: usize = 4096;
+/// Failures are paced to one per interval, after a burst that is worth `FAILURE_BURST`.
+const FAILURE_INTERVAL: Duration = Duration::from_millis(1);
+const FAILURE_BURST: Duration = Duration::from_millis(250);
+/// The most that a failed retry pauses for the failures of new messages.
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The most failures that are logged above the debug level in one `LOG_WINDOW`.
+const MAX_LOGGED: u32 = 20;
+const LOG_WINDOW: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(crate) struct Schedule {
+    clock: Arc<dyn Clock>,
+    state: Mutex<State>,
+    /// Notified when the earliest due time changes.
+    timer_changed: Notify,
+    /// Notified when a message has failed, or a retry has succeeded.
+    pub(crate) tried: Notify,
+    /// How many handlers can have a connection. It is set when the first of them asks for one.
+    pub(crate) connections: OnceLock<Option<usize>>,
+}
+
+/// All times are monotonic.
+#[derive(Debug, Default)]
+struct State {
+    due: BTreeSet<Duration>,
+    blocked_keys: u32,
+    /// The successful retries that have not woken other keys yet.
+    recoveries: usize,
+    /// When the failures so far would have ended, had they been evenly spaced: those of new messages, and all.
+    new_paced_until: Duration,
+    all_paced_until: Duration,
+    log_window_end: Duration,
+    logged: u32,
+}
+
+impl Schedule {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+        let (state, timer_changed, tried, connections) = Default::default();
+        Arc::new(Self { clock, state, timer_changed, tried, connections })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that the store has just made an entry due after `delay`.
+    pub(crate) fn expect_due(&self, delay: Duration) {
+        if delay > MAX_TIMER_DELAY {
+            return;
+        }
+        let (at, mut state) = (self.clock.monotonic() + delay, self.lock());
+        state.due.insert(at);
+        if state.due.len() > MAX_TIMERS {
+            state.due.pop_last();
+        }
+        if state.due.first() == Some(&at) {
+            self.timer_changed.notify_one();
+        }
+    }
+
+    /// Waits until an expected entry is due. This is cancel safe, and for one caller at a time.
+    pub(crate) async fn next_due(&self) {
+        loop {
+            let (now, first) = (self.clock.monotonic(), self.lock().due.first().copied());
+            match first {
+                Some(at) if at <= now => {
+                    let due = &mut self.lock().due;
+                    *due = due.split_off(&(now + Duration::from_nanos(1)));
+                    return;
+                }
+                Some(at) => _ = timeout(&*self.clock, at - now, self.timer_changed.notified()).await,
+                None => self.timer_changed.notified().await,
+            }
+        }
+    }
+
+    /// Returns the store's last count, plus the first failures here since then.
+    pub(crate) fn blocked_keys(&self) -> u32 {
+        self.lock().blocked_keys
+    }
+
+    pub(crate) fn set_blocked_keys(&self, count: u64) {
+        self.lock().blocked_keys = u32::try_from(count).unwrap_or(u32::MAX);
+    }
+
+    /// Records a failure, and returns how long its message must pause. Retries never make new messages pause.
+    pub(in crate::flow) fn record_failure(&self, is_first: bool) -> Duration {
+        let (now, mut state) = (self.clock.monotonic(), self.lock());
+        self.tried.notify_one();
+        let burst_end = now + FAILURE_BURST;
+        state.all_paced_until =
+            state.all_paced_until.clamp(now, burst_end + MAX_RETRY_PAUSE) + FAILURE_INTERVAL;
+        if !is_first {
+            return state.all_paced_until.saturating_sub(burst_end);
+        }
+        state.blocked_keys = state.blocked_keys.saturating_add(1);
+        state.new_paced_until = state.new_paced_until.max(now) + FAILURE_INTERVAL;
+        state.new_paced_until.saturating_sub(burst_end)
+    }
+
+    pub(crate) fn record_recovery(&self) {
+        let mut state = self.lock();
+        state.recoveries = state.recoveries.saturating_add(1);
+        self.tried.notify_one();
+    }
+
+    pub(crate) fn take_recoveries(&self) -> usize {
+        std::mem::take(&mut self.lock().recoveries)
+    }
+
+    /// Limits the log lines about failures, because no circuit breaker limits the failures.
+    pub(in crate::flow) fn may_log(&self) -> bool {
+        let (now, mut state) = (self.clock.monotonic(), self.lock());
+        if now >= state.log_window_end {
+            (state.log_window_end, state.logged) = (now + LOG_WINDOW, 0);
+        }
+        state.logged = state.logged.saturating_add(1);
+        let logged = state.logged;
+        drop(state);
+        if logged == MAX_LOGGED + 1 {
+            tracing::warn!("further failures are logged at the debug level, for up to {LOG_WINDOW:?}");
+        }
+        logged <= MAX_LOGGED
+    }
+}
