@@ -216,7 +216,7 @@ impl Jobs {
     pub fn message(&self, job: Job) -> Result<Message, JobError> {
         let (key, delay) = (self.key(&job.id)?, job.delay(&*self.shared.store.clock)?);
         self.observe_origin(&job);
-        Ok(Message::from_content(self.name().to_owned(), job.content(&key), delay))
+        Ok(Message::from_content(self.name().to_owned(), job.content(&self.shared.queue, &key), delay))
     }
 
     /// Adds `job` to `tx`, a transaction in the queue's `store` that you commit yourself. It is deduplicated like a
@@ -265,7 +265,8 @@ impl Jobs {
         let (key, delay, fingerprint) =
             (self.key(&job.id)?, job.delay(&*self.shared.store.clock)?, job.fingerprint());
         self.observe_origin(&job);
-        let entry = job::entry(&self.shared.queue, &key, &job.compared_by(fingerprint).content(&key), delay)?;
+        let queue = &self.shared.queue;
+        let entry = job::entry(queue, &key, &job.compared_by(fingerprint).content(queue, &key), delay)?;
         Ok(AcceptRequest { key, fingerprint, failed_in: None, entry })
     }
 }

@@ -5,18 +5,20 @@
 //! stored.
 
 mod dead_letter;
+mod order;
 
 use bytes::Bytes;
 
 use crate::claim::Fence;
-use crate::dead_letter::FailedAttempt;
+use crate::dead_letter::{DeadLetter, FailedAttempt};
 use crate::message::delivery::{Delivery, Position};
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
 use crate::outbox::Content;
 use crate::store::queue::{EntryId, QueueName};
 
-pub(crate) use dead_letter::{FOREIGN, Metadata, StoredDeadLetter, history};
+pub(crate) use dead_letter::{FOREIGN, Metadata, StoredDeadLetter, history, key_order};
+pub(crate) use order::{job_key_prefix, order_hash, redrive_key, with_ordering_key};
 
 /// The `address` of a job. Its `key` field holds the dedup key and the fingerprint.
 pub(crate) const JOB_ADDRESS: &str = "einmal:job";
@@ -38,6 +40,14 @@ pub(crate) struct DecodedEntry {
 }
 
 impl DecodedEntry {
+    /// Returns whether this is a broker's message that waits in the store, and not a redriven dead letter. Every dead
+    /// letter has a time, unless it is foreign. The redrive count would not tell, because handlers forward headers.
+    pub(crate) fn is_stored_message(&self) -> bool {
+        let mut causes = self.delivery.header(DeadLetter::FAILED_BEFORE).flatten();
+        self.metadata.as_ref().is_some_and(|metadata| metadata.id.is_none() && metadata.last_at.is_none())
+            && !causes.any(|cause| cause.starts_with(FOREIGN.as_bytes()))
+    }
+
     /// Converts the entry into a dead letter that can be redriven through a claim. Returns `None` for a plain outbox message.
     pub(crate) fn into_dead_letter(self) -> Option<StoredDeadLetter> {
         let metadata = self.metadata.or_else(|| {
@@ -59,7 +69,7 @@ impl DecodedEntry {
                 failed_attempts: stored.failed_attempts,
             });
         }
-        let Content { address, key, headers, content_type, payload, .. } = content;
+        let Content { ordering_key, address, key, headers, content_type, payload, .. } = content;
         let key_and_fingerprint = match key.filter(|_| address.as_deref() == Some(JOB_ADDRESS)) {
             Some(key_and_fingerprint) => {
                 let (key, fingerprint): (&[u8], _) = postcard::from_bytes(&key_and_fingerprint).ok()?;
@@ -67,11 +77,18 @@ impl DecodedEntry {
             }
             None => None,
         };
+        let prefix = key_and_fingerprint
+            .as_ref()
+            .map(|(key, _)| job_key_prefix(queue, key.scope()))
+            .unwrap_or_default();
+        let ordering_key =
+            ordering_key.map(|key| key.slice_ref(key.strip_prefix(prefix.as_bytes()).unwrap_or(&key)));
         let content_type = content_type.map(|value| ("content-type".into(), Bytes::from(value.into_owned())));
         let headers =
             headers.into_iter().chain(content_type).map(|(name, value)| (name.as_ref().into(), Some(value)));
-        let delivery =
-            Delivery::new(Position::in_queue(queue.label()), payload).with_headers(headers.collect());
+        let delivery = Delivery::new(Position::in_queue(queue.label()), payload)
+            .with_key(ordering_key)
+            .with_headers(headers.collect());
         Some(Self { delivery, key_and_fingerprint, metadata: None, failed_attempts: Vec::new() })
     }
 }

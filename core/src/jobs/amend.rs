@@ -33,6 +33,8 @@ impl Jobs {
     /// Makes a waiting job due after `delay` from now, which may be earlier or later than before. This also applies to
     /// a job that waits for a retry. Returns `false` if the job is running, has ended or is unknown.
     ///
+    /// A job with an [ordering key](super::Job::ordering_key) gives up its position, and rejoins the order when it is due.
+    ///
     /// # Examples
     ///
     /// ```

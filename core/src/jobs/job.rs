@@ -14,7 +14,7 @@ use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
 use crate::message::origin::Origin;
 use crate::outbox::{Content, MAX_DELAY};
-use crate::queue_format::{JOB_ADDRESS, entry_id};
+use crate::queue_format::{JOB_ADDRESS, entry_id, job_key_prefix};
 use crate::store::queue::{Entry, EntryId, QueueName};
 
 /// The maximum size of a job in bytes, including its headers.
@@ -40,6 +40,7 @@ pub struct Job {
     payload: Payload,
     headers: Vec<(String, Bytes)>,
     start: Start,
+    ordering_key: Option<Bytes>,
     /// Overrides the default fingerprint, which is that of the payload. `Some(None)` disables the comparison.
     fingerprint: Option<Option<Fingerprint>>,
     /// The origin of the delivery that the job was created from. It is not stored.
@@ -62,6 +63,7 @@ impl Job {
             payload,
             headers: Vec::new(),
             start: Start::After(Duration::ZERO),
+            ordering_key: None,
             fingerprint: None,
             origin: None,
         }
@@ -93,6 +95,21 @@ impl Job {
     /// Adds a header, which the handler finds in its [delivery](crate::Context::delivery).
     pub fn header(mut self, name: impl Into<String>, value: impl AsRef<[u8]>) -> Self {
         self.headers.push((name.into(), Bytes::copy_from_slice(value.as_ref())));
+        self
+    }
+
+    /// Sets the ordering key. Jobs with the same key and [scope](super::Jobs::in_scope) run one at a time, in the order
+    /// in which they were stored. While one waits for a retry, the later ones wait too. A delayed job joins the order
+    /// when it is due.
+    ///
+    /// An empty key means no order. The handler finds the key in [`Delivery::key`].
+    ///
+    /// ```
+    /// let job = einmal::jobs::Job::new("change-17", "premium").ordering_key("customer-42");
+    /// ```
+    #[doc(alias("in_order_of", "fifo", "group"))]
+    pub fn ordering_key(mut self, key: impl AsRef<[u8]>) -> Self {
+        self.ordering_key = Some(Bytes::copy_from_slice(key.as_ref())).filter(|key| !key.is_empty());
         self
     }
 
@@ -135,11 +152,14 @@ impl Job {
         check_delay(delay)
     }
 
-    pub(super) fn content(self, key: &DedupKey) -> Content {
+    pub(super) fn content(self, queue: &QueueName, key: &DedupKey) -> Content {
         let key_and_fingerprint =
             postcard::to_allocvec(&(key.encode(), self.fingerprint())).ok().map(Bytes::from);
         let headers = self.headers.into_iter().map(|(name, value)| (name.into(), value)).collect();
         Content {
+            ordering_key: self
+                .ordering_key
+                .map(|own| [job_key_prefix(queue, key.scope()).as_bytes(), &own].concat().into()),
             address: Some(JOB_ADDRESS.to_owned()),
             key: key_and_fingerprint,
             headers,
@@ -159,6 +179,7 @@ pub(super) fn check_delay(delay: Duration) -> Result<Duration, JobError> {
     if delay > MAX_DELAY { Err(JobError::Invalid("its delay exceeds ten years")) } else { Ok(delay) }
 }
 
+/// Returns the order hash of a job without an ordering key.
 pub(super) fn order(id: EntryId) -> u64 {
     xxh3_64(id.as_bytes())
 }
@@ -192,7 +213,8 @@ pub(super) fn entry(
 ) -> Result<Entry, JobError> {
     let body = content.encode().filter(|body| body.len() <= MAX_JOB);
     let (id, body) = (entry_id(key), body.ok_or(JobError::Invalid("it is larger than 32 MiB"))?);
-    Ok(Entry { queue: queue.clone(), id, order: order(id), delay, body })
+    let order = content.ordering_key.as_deref().map_or_else(|| order(id), xxh3_64);
+    Ok(Entry { queue: queue.clone(), id, order, delay, body })
 }
 
 #[cfg(test)]
@@ -207,7 +229,7 @@ mod tests {
         let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("k").unwrap());
         let (queue, job) =
             (QueueName::new("q").unwrap(), Job::new("k", "hi").header("h", "v").compared_by(None));
-        let entry = entry(&queue, &key, &job.content(&key), Duration::ZERO).unwrap();
+        let entry = entry(&queue, &key, &job.content(&queue, &key), Duration::ZERO).unwrap();
         assert_eq!(entry.id.to_string(), "444bfbc0-3557-84f4-8202-559d142bee30");
         assert_eq!(
             entry.body,

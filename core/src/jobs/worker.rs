@@ -16,7 +16,7 @@ use crate::worker::{
     queue_source,
 };
 
-/// Builds a [`JobWorker`]. Jobs are unordered and carry their own keys, so the settings for lanes, scope, IDs and
+/// Builds a [`JobWorker`]. Jobs carry their own IDs and ordering keys, so the settings for lanes, scope, IDs and
 /// fingerprints have no effect. Jobs always run under [`Enforce`](Mode::Enforce).
 pub type JobWorkerBuilder = WorkerBuilder<Jobs>;
 
@@ -121,13 +121,17 @@ impl Adapter for Jobs {
         }
         let lanes = chosen.worker.lanes;
         if lanes != Lanes::None && (lanes != Lanes::default() || chosen.explicit.lanes.is_some()) {
-            tracing::warn!(queue, "`lanes` has no effect, because jobs run in no particular order");
+            tracing::warn!(
+                queue,
+                "`lanes` has no effect, because jobs are ordered only by `Job::ordering_key`"
+            );
         }
         let settings = chosen
             .settings
             .clock(Arc::clone(&self.shared.store.clock))
             .mode(Mode::Enforce)
             .for_jobs(&self.shared.queue);
+        let has_destination = matches!(chosen.letters, Some(JobLetters::To(_)));
         let settings = match chosen.letters {
             Some(JobLetters::Store) => settings.dead_letters(self.clone()),
             Some(JobLetters::To(destination)) => settings.dead_letters(destination),
@@ -139,6 +143,16 @@ impl Adapter for Jobs {
                 "store",
                 "must be the store that holds the job queue: pass a clone of it",
             ));
+        }
+        if has_destination && worker.flow().dead_letter_holds_key() {
+            let problem = "needs the dead letters in the queue's store: remove `dead_letters`";
+            return Err(InvalidSetting::new("dead_letter_holds_key", problem));
+        }
+        if worker.flow().retries.is_some_and(|retries| retries.overtake) {
+            tracing::warn!(
+                queue,
+                "`overtake` has no effect on jobs: enqueue them without an ordering key instead"
+            );
         }
         self.shared.cancelled_retention.get_or_init(|| chosen.policy.rules().retention);
         Ok(JobWorker { worker, jobs: self, prepare: std::convert::identity, ended: CancellationToken::new() })

@@ -4,6 +4,7 @@
 //! - `candidate` decides what happens to each dead letter.
 //! - `identify` finds the ID of a dead letter that has none.
 //! - `redrivability` explains that decision to an operator.
+//! - `order` restores the order of each key.
 //! - `progress` tracks the counts and the rate limit.
 //! - `execute` is the worker's side.
 //! - `log` remembers why redriven messages had failed.
@@ -17,6 +18,7 @@ mod candidate;
 mod execute;
 mod identify;
 mod log;
+mod order;
 mod progress;
 mod redact;
 mod redrivability;
@@ -101,6 +103,10 @@ struct Plan {
     /// version 0.1.2 and earlier must not see them: after a takeover, they could remove one that has not run.
     #[serde(default)]
     without_id: Vec<u64>,
+    /// The plain numbers of the dead letters that must not run in ascending order. They come last, and workers of version
+    /// 0.1.2 and earlier leave them in place.
+    #[serde(default)]
+    reordered: Vec<u64>,
 }
 
 /// The result of [`Operator::redrive`].
@@ -220,8 +226,9 @@ impl Operator {
     /// Starts a redrive of `selection`. It continues without the caller and survives restarts; follow it with
     /// [`redrives`](Self::redrives).
     ///
-    /// A redriven message is not ordered: it runs after the messages that originally followed it, and concurrently
-    /// with new ones.
+    /// For jobs, and consumers with lanes, dead letters with the same [key](crate::Delivery::key) run one at a time, in
+    /// their original order. They run concurrently with new messages of that key, unless they
+    /// [hold it](crate::worker::DurableRetries::dead_letter_holds_key).
     ///
     /// Redrives of one scope run one after another, and dead letters that an earlier redrive has taken count as
     /// `gone`. [`RedriveOptions`] describes the ramp-up and when a redrive halts.
@@ -238,7 +245,7 @@ impl Operator {
         self.begin_action("redrive", selection, false, actor).await?;
         let mut started = Started::default();
         for (queue, part) in &selection.parts {
-            let (to_redrive, to_resend) =
+            let (mut to_redrive, to_resend) =
                 (part.numbers_of_kind(&kinds), part.numbers_of_kind(&[DeadLetterKind::Sent]));
             let without_id = match options.as_id {
                 Some(_) => Vec::new(),
@@ -253,6 +260,7 @@ impl Operator {
             if planned == 0 {
                 continue;
             }
+            let reordered = self.take_misordered(queue, &mut to_redrive).await?;
             let (actor, options) = (actor.clone(), options.clone());
             let plan = Plan {
                 queue: queue.to_string(),
@@ -262,6 +270,7 @@ impl Operator {
                 what: Some(selection.description()),
                 numbers: delta_encode(&to_redrive),
                 without_id: delta_encode(&without_id),
+                reordered,
             };
             let entry = new_row(
                 redrive_queue(queue),
@@ -393,14 +402,17 @@ fn read_redrive(
     state: RedriveState,
     counts: impl FnOnce(usize) -> Option<RedriveCounts>,
 ) -> Option<Redrive> {
-    let Plan { queue, at, actor, what, numbers, without_id, .. } = serde_json::from_slice(&row.body).ok()?;
-    let (id, total) = (short_id(row.id), numbers.len() + without_id.len());
+    let Plan { queue, at, actor, what, numbers, without_id, reordered, .. } =
+        serde_json::from_slice(&row.body).ok()?;
+    let (id, total) = (short_id(row.id), numbers.len() + without_id.len() + reordered.len());
     Some(Redrive { id, queue, actor, what, at, state, total, counts: counts(total)?, entry: row.id })
 }
 
 impl Plan {
     fn all_numbers(&self) -> impl Iterator<Item = u64> {
-        delta_decode(&self.numbers).chain(delta_decode(&self.without_id))
+        delta_decode(&self.numbers)
+            .chain(delta_decode(&self.without_id))
+            .chain(self.reordered.iter().copied())
     }
 
     fn queue(&self) -> Option<QueueName> {

@@ -130,11 +130,15 @@ fn identifies_one_of_several_events(id: &str, body: &[u8]) -> bool {
 pub(super) const MAX_EVENTS: usize = 10_000;
 
 fn array<'a>(body: &'a [u8], pointer: &str) -> Option<Vec<&'a RawValue>> {
+    serde_json::from_str(value_at(body, pointer)?.get()).ok()
+}
+
+pub(super) fn value_at<'a>(body: &'a [u8], pointer: &str) -> Option<&'a RawValue> {
     let mut value: &RawValue = einmal::json::read(body).ok()?;
     for name in pointer.strip_prefix('/').unwrap_or(pointer).split('/').filter(|_| !pointer.is_empty()) {
         value = child(value, name)?;
     }
-    serde_json::from_str(value.get()).ok()
+    Some(value)
 }
 
 /// Returns the member or element that one segment of a JSON pointer selects.

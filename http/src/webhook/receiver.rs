@@ -5,6 +5,7 @@
 
 mod accept;
 mod builder;
+mod ordering;
 mod origin;
 
 use std::convert::Infallible;
@@ -283,10 +284,14 @@ fn delivery(event: Event, position: &Position, headers: &[Header]) -> Delivery {
 }
 
 /// Extracts the JSON from a form with a single `payload` field, which GitHub and Slack can send.
+fn json_from_form(delivery: &Delivery) -> Option<Bytes> {
+    let form = delivery.payload().filter(|body| body.starts_with(b"payload="))?;
+    form_urlencoded::parse(form).next().map(|(_, json)| json.into_owned().into())
+}
+
 fn with_json_from_form(delivery: Delivery) -> Delivery {
-    let form = delivery.payload().filter(|body| body.starts_with(b"payload="));
-    match form.and_then(|form| form_urlencoded::parse(form).next()).map(|(_, json)| json.into_owned()) {
-        Some(json) => delivery.with_json(json.into()),
+    match json_from_form(&delivery) {
+        Some(json) => delivery.with_json(json),
         None => delivery,
     }
 }

@@ -64,7 +64,7 @@ impl Operator {
     }
 
     /// Returns the numbers of all dead letters of `queue`, or `None` if the store can't list them.
-    pub(super) async fn numbers(&self, queue: &QueueName) -> Result<Option<Vec<u64>>, StoreError> {
+    pub(crate) async fn numbers(&self, queue: &QueueName) -> Result<Option<Vec<u64>>, StoreError> {
         let (mut all, mut from) = (Vec::new(), Some(0));
         while let Some(start) = from {
             let Some(page) = self.call(self.queue()?.dead_letter_numbers(queue, start)).await? else {

@@ -16,7 +16,7 @@ use crate::message::identify::Identity;
 use crate::operator::index::NumberedRows;
 use crate::operator::markers::{REDRIVEN_WITH_ID, marker};
 use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result, Selection, Task, join_calls};
-use crate::queue_format::StoredDeadLetter;
+use crate::queue_format::{StoredDeadLetter, redrive_key, with_ordering_key};
 use crate::store::queue::{AcceptRequest, Listed, MAX_BYTES, QueueName};
 use crate::store::system_tables::encoding_error;
 
@@ -118,6 +118,12 @@ impl<'a> Candidates<'a> {
         Self { operator, queue: queue.clone(), rows, as_id, flow }
     }
 
+    /// Returns a reader for just the dead letter `number`.
+    pub(super) fn only(&self, number: u64) -> Self {
+        let rows = self.operator.rows_by_number(&self.queue, vec![number]);
+        Self { queue: self.queue.clone(), rows, as_id: self.as_id.clone(), ..*self }
+    }
+
     /// Returns the dead letter `number`, or `None` if it is gone. Numbers must be requested in ascending order.
     pub(super) async fn read(&mut self, number: u64) -> Result<Option<Candidate>, StoreError> {
         let Some(row) = self.rows.seek(number).await? else { return Ok(None) };
@@ -217,9 +223,14 @@ impl Candidate {
         &self,
         queue: &QueueName,
         failed_in: Option<Fence>,
+        in_order: bool,
     ) -> Result<AcceptRequest, StoreError> {
         let entry =
             self.stored.for_redrive(&self.key, self.cause.clone()).entry(queue).ok_or_else(encoding_error)?;
+        let entry = match redrive_key(self.key.scope(), &self.stored.delivery).filter(|_| in_order) {
+            Some(key) => with_ordering_key(entry, key).ok_or_else(encoding_error)?,
+            None => entry,
+        };
         Ok(AcceptRequest { key: self.key.clone(), fingerprint: self.fingerprint(), failed_in, entry })
     }
 }

@@ -39,7 +39,12 @@ const HISTORY_LEN: u64 = 10;
 
 impl Operator {
     /// Executes the redrives of the worker's queue, one after another. Returns when none is left for this `holder`.
-    pub(crate) async fn execute_redrives(&self, flow: &Flow, holder: Token) -> Result<(), StoreError> {
+    pub(crate) async fn execute_redrives(
+        &self,
+        flow: &Flow,
+        holder: Token,
+        in_order: bool,
+    ) -> Result<(), StoreError> {
         let (queue, plans) = (&flow.queue, redrive_queue(&flow.queue));
         loop {
             let shards = self.hold(&plans, holder).await?;
@@ -47,7 +52,7 @@ impl Operator {
             let Some(taken) = self.call(self.queue()?.take(take)).await?.entries.pop() else {
                 return self.release_redrives(queue, holder).await;
             };
-            let Some((reason, counts)) = self.run(&plans, &taken, flow, holder).await? else {
+            let Some((reason, counts)) = self.run(&plans, &taken, flow, holder, in_order).await? else {
                 return Ok(());
             };
             tracing::info!(
@@ -85,6 +90,7 @@ impl Operator {
         taken: &Taken,
         flow: &Flow,
         holder: Token,
+        in_order: bool,
     ) -> Result<Option<(&'static str, Option<String>)>, StoreError> {
         let note_state =
             self.call(self.queue()?.note(taken.id, NoteRequest::Read)).await?.unwrap_or_default();
@@ -108,6 +114,7 @@ impl Operator {
             numbers,
             candidates,
             without_id,
+            in_order,
             marker: None,
             progress,
             keys: BTreeMap::new(),
@@ -176,6 +183,8 @@ struct Execution<'a> {
     queue: QueueName,
     plan: Plan,
     log: LogWriter,
+    /// Whether the messages of one key run one at a time.
+    in_order: bool,
     /// The row numbers of the plan's dead letters.
     numbers: Vec<u64>,
     /// One reader for each of the plan's lists, because a reader only moves forward.
@@ -195,12 +204,11 @@ struct Execution<'a> {
 impl Execution<'_> {
     async fn dead_letter(&mut self, index: u32) -> Result<Option<Candidate>, StoreError> {
         let Some(&number) = self.numbers.get(index as usize) else { return Ok(None) };
-        let reader = if (index as usize) < self.plan.numbers.len() {
-            &mut self.candidates
-        } else {
-            &mut self.without_id
+        let dead_letter = match (index as usize).checked_sub(self.plan.numbers.len()) {
+            None => self.candidates.read(number).await?,
+            Some(index) if index < self.plan.without_id.len() => self.without_id.read(number).await?,
+            Some(_) => self.candidates.only(number).read(number).await?,
         };
-        let dead_letter = reader.read(number).await?;
         self.marker = dead_letter.as_ref().and_then(Candidate::marker);
         Ok(dead_letter)
     }
@@ -309,7 +317,7 @@ impl Execution<'_> {
     async fn accept(&mut self) -> Result<(), StoreError> {
         let (open, mut requests) = (std::mem::take(&mut self.to_accept), Vec::new());
         for (_, dead_letter, failed_in) in &open {
-            requests.push(dead_letter.request(&self.queue, *failed_in)?);
+            requests.push(dead_letter.request(&self.queue, *failed_in, self.in_order)?);
         }
         if !requests.is_empty() {
             let responses = self.operator.call(self.operator.queue()?.accept(requests)).await?;

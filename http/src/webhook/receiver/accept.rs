@@ -12,6 +12,7 @@ use einmal::{
 };
 use futures_util::future::join_all;
 
+use super::ordering::OrderingKey;
 use super::{ReceiverState, in_progress, publish};
 use crate::names;
 use crate::problem::{self, Problem};
@@ -22,6 +23,7 @@ pub(super) struct Admission {
     pub(super) scope: Scope,
     pub(super) identify: Identify,
     pub(super) fingerprint: FingerprintPolicy,
+    pub(super) ordering_key: Option<OrderingKey>,
     pub(super) dead_letters: Arc<dyn DeadLetters>,
 }
 
@@ -35,6 +37,8 @@ impl Admission {
         let (mut identified, mut dead_letters) = (Vec::new(), Vec::new());
         let dead_letter = |event, reason| DeadLetter::from_message(event, reason, endpoint.clock.wall());
         for event in events {
+            let key = self.ordering_key.as_ref().and_then(|key| key.extract(&event));
+            let event = event.with_key(key.map(Into::into));
             match self.identify.identify(&event) {
                 Ok(id) => identified.push((id, event)),
                 Err(no_id) => {
@@ -43,8 +47,9 @@ impl Admission {
                 }
             }
         }
-        let job = |(id, event): &(MessageId, _)| {
-            Job::from_delivery(id.as_str(), event).compared_by(self.fingerprint.of(event))
+        let job = |(id, event): &(MessageId, Delivery)| {
+            let job = Job::from_delivery(id.as_str(), event).compared_by(self.fingerprint.of(event));
+            event.key().into_iter().fold(job, Job::ordering_key)
         };
         let results = self.jobs.enqueue_all(identified.iter().map(job)).await.map_err(|error| {
             let first = identified.first().map(|(id, _)| tracing::field::display(id));

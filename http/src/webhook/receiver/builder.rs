@@ -6,7 +6,7 @@ use std::sync::Arc;
 use einmal::defaults::{self, Defaults};
 use einmal::jobs::{JobLetters, JobWorker, JobWorkerBuilder, Jobs};
 use einmal::outbox::{Bound, Outbox};
-use einmal::worker::{InCode, Overrides, WorkerConfig, log_settings};
+use einmal::worker::{DurableRetries, InCode, Overrides, WorkerConfig, log_settings};
 use einmal::{
     Clock, Context, DeadLetters, DedupStore, Delivery, Failure, FingerprintPolicy, Handler, IdSource,
     Idempotent, Identify, InboxMode, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope,
@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
+use super::ordering::OrderingKey;
 use super::{
     Admission, EventId, ProcessEvent, ReceiverMode, ReceiverState, WebhookReceiver, with_json_from_form,
 };
@@ -35,6 +36,8 @@ impl WebhookReceiver {
             provider,
             endpoint: endpoint.into(),
             fingerprint: FingerprintPolicy::Unchecked,
+            ordering_key: None,
+            retries: None,
             outbox: None,
             recover: None,
             on_span: None,
@@ -79,6 +82,9 @@ pub struct WebhookReceiverBuilder {
     provider: Provider,
     endpoint: String,
     fingerprint: FingerprintPolicy,
+    ordering_key: Option<OrderingKey>,
+    /// `Some(None)` turns durable retries off.
+    retries: Option<Option<DurableRetries>>,
     outbox: Option<Outbox>,
     recover: Option<Recover>,
     on_span: Option<OnSpan>,
@@ -167,6 +173,36 @@ impl WebhookReceiverBuilder {
         self
     }
 
+    /// Uses the string or number at a JSON pointer, such as `/data/object/id`, as each event's
+    /// [ordering key](Self::ordering_key). Events that have none there are unordered.
+    pub fn ordering_key_at(mut self, pointer: impl Into<String>) -> Self {
+        self.ordering_key = Some(OrderingKey::Pointer { pointer: pointer.into(), has_warned: false.into() });
+        self
+    }
+
+    /// Runs events with the same [ordering key](einmal::jobs::Job::ordering_key) one at a time, in the order of their
+    /// arrival. That may differ from the order in which they happened. An event for which `key` returns `None` is
+    /// unordered. This requires [`accept`](Self::build_accepting) mode.
+    ///
+    /// ```
+    /// # fn example(builder: einmal_http::webhook::WebhookReceiverBuilder) {
+    /// let builder = builder.ordering_key(|event| {
+    ///     let shop = event.header("x-shopify-shop-domain").next()??;
+    ///     String::from_utf8(shop.to_vec()).ok()
+    /// });
+    /// # }
+    /// ```
+    pub fn ordering_key(mut self, key: impl Fn(&Delivery) -> Option<String> + Send + Sync + 'static) -> Self {
+        self.ordering_key = Some(OrderingKey::Function(Box::new(key)));
+        self
+    }
+
+    /// Sets the worker's [durable retries](DurableRetries). This requires [`accept`](Self::build_accepting) mode.
+    pub fn durable_retries(mut self, retries: impl Into<Option<DurableRetries>>) -> Self {
+        self.retries = Some(retries.into());
+        self
+    }
+
     /// Sets the enforcement mode for deduplication. Signatures are verified in every mode.
     pub fn mode(mut self, mode: impl Into<ModeSwitch>) -> Self {
         self.mode = Some(mode.into());
@@ -232,7 +268,8 @@ impl WebhookReceiverBuilder {
     }
 
     /// Builds a receiver in `accept` mode, which responds as soon as a webhook's events are stored. They are stored
-    /// in one atomic write. The returned worker runs `handler` afterwards, in no particular order.
+    /// in one atomic write. The returned worker runs `handler` afterwards, in no particular order unless the events
+    /// have an [ordering key](Self::ordering_key).
     ///
     /// Unless the [`policy`](Self::policy) says otherwise, an event gets 30 attempts, up to an hour apart. Unless
     /// [`dead_letters`](Self::dead_letters) is set, dead letters [stay in the
@@ -330,6 +367,13 @@ impl WebhookReceiverBuilder {
         max_result: usize,
         idempotent: impl FnOnce(Settings) -> Result<Idempotent<S, H>, InvalidSetting>,
     ) -> Result<WebhookReceiver, InvalidSetting> {
+        let problem = "requires accept mode: use `Service::accept_webhook` or `build_accepting`";
+        if self.ordering_key.is_some() {
+            return Err(InvalidSetting::new("ordering_key", problem));
+        }
+        if self.retries.flatten().is_some() {
+            return Err(InvalidSetting::new("durable_retries", problem));
+        }
         let (scope, policy) = (
             self.scope()?,
             self.policy_or(defaults::waiting_webhook(self.dead_letters.is_some(), max_result)),
@@ -383,24 +427,28 @@ impl WebhookReceiverBuilder {
             ));
         }
         InvalidSetting::unless_within("max_body", &self.max_body, 0..=crate::accept::MAX_BODY)?;
+        self.ordering_key.iter().try_for_each(OrderingKey::check)?;
         let policy = self.policy_or(defaults::accepted_webhook(store.capabilities().max_value));
         let jobs = Jobs::builder(store, &self.endpoint).prefix(self.prefix()).clock(Arc::clone(&self.clock));
         let jobs = if self.is_shared_across_origins { jobs.shared_across_origins() } else { jobs };
         let jobs = jobs.bound(self.bound).reserve(!self.provider.comes_back).build()?;
+        let destination = self.dead_letters.clone().map_or(JobLetters::Store, JobLetters::To);
         let dead_letters = Arc::clone(self.dead_letters.get_or_insert_with(|| Arc::new(jobs.clone())));
         let worker = jobs.worker().policy(policy).worker(self.worker).fingerprint(self.fingerprint.clone());
         let worker = worker.inbox_mode(InboxMode::ClaimFirst).with_overrides(self.overrides);
-        let worker = worker.dead_letters(Some(JobLetters::To(Arc::clone(&dead_letters))));
+        let worker = worker.dead_letters(Some(destination));
         let worker = self.outbox.take().into_iter().fold(worker, JobWorkerBuilder::outbox);
         let worker =
             self.recover.take().into_iter().fold(worker, |worker, Recover(recover)| worker.recover(recover));
         let worker =
             self.on_span.take().into_iter().fold(worker, |worker, OnSpan(hook)| worker.on_span(hook));
+        let worker = self.retries.into_iter().fold(worker, JobWorkerBuilder::durable_retries);
         let admission = Admission {
             jobs,
             scope: scope.clone(),
             identify: self.identify(),
             fingerprint: self.fingerprint.clone(),
+            ordering_key: self.ordering_key.take(),
             dead_letters,
         };
         let worker = build(worker)?.preparing(with_json_from_form);

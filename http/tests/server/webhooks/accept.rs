@@ -1,5 +1,7 @@
 //! Tests of the receiver's `accept` mode, which acknowledges events once they are stored and runs the handler later.
 
+mod ordering;
+
 use einmal::jobs::{JobWorker, Jobs};
 use einmal::outbox::Bound;
 use einmal::{DedupStore, Mode, Recovered};

@@ -1,0 +1,47 @@
+//! Restores the order of each key's dead letters. Their numbers lose it when some are imported, restored from the
+//! archive, or fail again in a redrive that then halts.
+
+use std::cmp::Reverse;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::error::StoreError;
+use crate::operator::{Operator, Task};
+use crate::queue_format::{DecodedEntry, redrive_key};
+use crate::store::queue::QueueName;
+
+impl Operator {
+    /// Removes from the ascending `numbers` the dead letters of all keys that are out of order, and returns them in the
+    /// order in which they must run.
+    pub(super) async fn take_misordered(
+        &self,
+        queue: &QueueName,
+        numbers: &mut Vec<u64>,
+    ) -> Result<Vec<u64>, StoreError> {
+        let (mut rows, mut ranked) = (self.rows_by_number(queue, numbers.clone()), Vec::new());
+        for (done, &number) in numbers.iter().enumerate() {
+            self.report_step(Task::Checking, done + 1, numbers.len());
+            let stored = rows
+                .seek(number)
+                .await?
+                .and_then(|row| DecodedEntry::read(queue, &row.body)?.into_dead_letter());
+            let Some(stored) = stored else { continue };
+            let Some(key) = redrive_key(&stored.metadata.scope, &stored.delivery) else { continue };
+            let position = stored.delivery.position();
+            // A redrive begins with a key's oldest dead letters, so those have been redriven most often.
+            let rank = (position.offset(), Reverse(stored.redrives()), stored.metadata.last_at);
+            ranked.push(((xxh3_64(&key), position.partition()), rank, number));
+        }
+        ranked.sort_unstable();
+        // Interleave the keys, so that they run concurrently.
+        let mut misordered: Vec<(usize, u64)> = ranked
+            .chunk_by(|(first, ..), (second, ..)| first == second)
+            .filter(|same_key| !same_key.is_sorted_by_key(|(.., number)| *number))
+            .flat_map(|same_key| same_key.iter().map(|(.., number)| *number).enumerate())
+            .collect();
+        misordered.sort_unstable_by_key(|(_, number)| *number);
+        numbers.retain(|number| misordered.binary_search_by_key(number, |(_, number)| *number).is_err());
+        misordered.sort_unstable();
+        Ok(misordered.into_iter().map(|(_, number)| number).collect())
+    }
+}

@@ -1,0 +1,64 @@
+//! Extracts the ordering key of an accepted event.
+
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use einmal::{Delivery, InvalidSetting};
+use serde_json::value::RawValue;
+
+use super::json_from_form;
+use crate::webhook::events::value_at;
+
+type KeyFn = dyn Fn(&Delivery) -> Option<String> + Send + Sync;
+
+pub(super) enum OrderingKey {
+    Pointer { pointer: String, has_warned: AtomicBool },
+    Function(Box<KeyFn>),
+}
+
+impl OrderingKey {
+    /// Rejects a pointer that would silently match nothing, such as `data.object.id`.
+    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
+        let Self::Pointer { pointer, .. } = self else { return Ok(()) };
+        if pointer.starts_with('/') && pointer.split('~').skip(1).all(|rest| rest.starts_with(['0', '1'])) {
+            return Ok(());
+        }
+        let problem = format!("must be a JSON pointer such as `/data/object/id`, not {pointer:?}");
+        Err(InvalidSetting::new("ordering_key_at", problem))
+    }
+
+    pub(super) fn extract(&self, event: &Delivery) -> Option<String> {
+        let endpoint = event.position();
+        match self {
+            // Refusing the event would lose it, because every redelivery would panic too.
+            Self::Function(key) => catch_unwind(AssertUnwindSafe(|| key(event))).unwrap_or_else(|_| {
+                tracing::error!(%endpoint, "the `ordering_key` function panicked, so an event runs in no particular order");
+                None
+            }),
+            Self::Pointer { pointer, has_warned } => {
+                let json = json_from_form(event).or_else(|| event.payload().cloned()).unwrap_or_default();
+                let key = value_at(&json, pointer).and_then(string_or_number);
+                if key.is_none() && !has_warned.swap(true, Ordering::Relaxed) {
+                    tracing::warn!(%endpoint, pointer, "an event has no string or number at `ordering_key_at`; such events run in no particular order");
+                }
+                key
+            }
+        }
+    }
+}
+
+fn string_or_number(value: &RawValue) -> Option<String> {
+    let text = value.get();
+    let is_number = text.starts_with(|first: char| first == '-' || first.is_ascii_digit());
+    if is_number { Some(text.to_owned()) } else { serde_json::from_str(text).ok() }
+}
+
+impl fmt::Debug for OrderingKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Pointer { pointer, .. } => write!(f, "Pointer({pointer:?})"),
+            Self::Function(_) => f.write_str("Function"),
+        }
+    }
+}

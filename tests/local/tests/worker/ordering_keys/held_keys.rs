@@ -1,0 +1,131 @@
+//! Tests of `dead_letter_holds_key`.
+
+use einmal::jobs::Enqueued;
+use einmal_testkit::{Fault, Method};
+
+use super::*;
+
+fn holding() -> DurableRetries {
+    DurableRetries::default().dead_letter_holds_key(true)
+}
+
+async fn with_dead_job() -> (World, RunningJobWorker) {
+    let world = World::new();
+    world.fail("a1", REJECT);
+    world.enqueue("a0 a1 a2 b2").await;
+    let worker = world.job_worker(holding());
+    assert_eq!(world.done_after(10).await, "a0 b2");
+    (world, worker)
+}
+
+#[tokio::test]
+async fn dead_job_holds_its_key_beyond_the_retention_until_a_redrive_succeeds() {
+    let (world, worker) = with_dead_job().await;
+    world.fail("a1", RETRY);
+    world.redrive().await;
+    worker.stop().await;
+    world.clock.advance(30 * 24 * HOUR);
+    world.fix();
+    let _worker = world.job_worker(holding());
+    assert!(matches!(world.jobs.enqueue(job("a1")).await.unwrap(), Enqueued::Known(_)));
+    assert_eq!(world.done_after(10).await, "a0 b2");
+
+    // This removes the dead letter before the job has run.
+    world.fail("a1", || Failure::retry_after(20 * SECOND));
+    let [dead] = &world.jobs.dead_letters(9).await.unwrap()[..] else { panic!("expected one dead letter") };
+    assert!(world.jobs.redrive(dead).await.unwrap());
+    assert_eq!(world.done_after(10).await, "a0 b2");
+    world.fix();
+    assert_eq!(world.done_after(20).await, "a0 a1 a2 b2");
+    assert!(is_queue_empty(&world.store).await);
+}
+
+#[tokio::test]
+async fn archiving_a_dead_letter_releases_its_key() {
+    let (world, _worker) = with_dead_job().await;
+    world.operator.archive(&world.dead_letters().await, &ada()).await.unwrap();
+    assert_eq!(world.done_after(5).await, "a0 a2 b2");
+    assert_eq!(world.started.count("a1"), 1);
+    assert!(is_queue_empty(&world.store).await);
+}
+
+#[tokio::test]
+async fn forced_job_is_not_stranded_behind_its_own_dead_letter() {
+    let (world, _worker) = with_dead_job().await;
+    let key = world.jobs.dead_letters(1).await.unwrap().remove(0).key.unwrap();
+    world.store.force(&key, HOUR).await.unwrap();
+    world.fix();
+    world.enqueue("a1").await;
+    assert_eq!(world.done_after(320).await, "a0 a1 a2 b2");
+    assert!(is_queue_empty(&world.store).await);
+}
+
+#[tokio::test]
+async fn conflicting_or_cancelled_job_holds_no_key() {
+    let world = World::new();
+    world.fail("a2", Failure::cancelled);
+    let jobs = [job("a1"), Job::new("a1", "other").ordering_key("a"), job("a2"), job("a3")];
+    world.store.queue().unwrap().push(jobs.map(|job| world.jobs.entry(job).unwrap()).into()).await.unwrap();
+    let _worker = world.job_worker(holding());
+    assert_eq!((&*world.done_after(10).await, world.dead_letters().await.len()), ("a1 a3", 1));
+}
+
+#[tokio::test]
+async fn brokers_dead_letter_holds_its_key_across_a_crash() {
+    for (lanes, first_failure) in [(Lanes::Partition, REJECT), (Lanes::Key, REJECT), (Lanes::Key, RETRY)] {
+        let world = World::new();
+        let mut running = world.consumer(lanes, holding());
+        world.fail("a1", first_failure);
+        for (offset, id) in (0..).zip(["a1", "a2", "b2", "a1"]) {
+            running.source.push(record(offset, id));
+        }
+        running.source.push(record(4, "b-other").with_headers(record(4, "b2").headers().to_vec()));
+        world.done_after(1).await;
+        world.fail("a1", REJECT);
+        assert_eq!(world.done_after(10).await, "b2");
+        assert_eq!(world.dead_letters().await.len(), 2, "a1, and the conflict");
+        running.kill().await;
+        world.fix();
+        let mut running = world.consumer(lanes, holding());
+        running.source.push(record(5, "a4"));
+        running.source.push(record(6, "b4"));
+        assert_eq!(world.done_after(40).await, "b2 b4");
+        world.redrive().await;
+        assert_eq!(world.done_after(5).await, "a1 a2 a4 b2 b4");
+        assert!(is_queue_empty(&world.store).await);
+    }
+}
+
+#[tokio::test]
+async fn key_is_held_whichever_write_fails() {
+    for (call, fault) in (1..10).flat_map(|call| [(call, Fault::ErrorBefore), (call, Fault::ErrorAfter)]) {
+        for has_broker in [true, false] {
+            let world = World::new();
+            world.fail("a1", REJECT);
+            world.enqueue("a1 a2").await;
+            world.store.faults().at(Method::SettleMany, call, fault);
+            let _worker = (!has_broker).then(|| world.job_worker(holding()));
+            let mut consumer = has_broker.then(|| world.consumer(Lanes::Key, holding()));
+            if let Some(running) = &mut consumer {
+                running.source.push(record(0, "a1"));
+                running.source.push(record(1, "a2"));
+            }
+            assert_eq!(world.done_after(40).await, "", "{fault:?} at call {call}, broker: {has_broker}");
+            world.fix();
+            world.redrive().await;
+            assert_eq!(world.done_after(10).await, "a1 a2", "{fault:?} at call {call}, broker: {has_broker}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn settings_that_can_hold_no_key_are_refused() {
+    let world = World::new();
+    let elsewhere = einmal::jobs::JobLetters::To(Arc::new(world.broker_dlq.clone()));
+    for builder in [
+        world.jobs.worker().durable_retries(holding().overtake(true)),
+        world.jobs.worker().durable_retries(holding()).dead_letters(Some(elsewhere)),
+    ] {
+        assert_eq!(builder.handle(world.handler()).unwrap_err().field(), "dead_letter_holds_key");
+    }
+}
