@@ -6,6 +6,8 @@ pub(crate) mod attach;
 mod by_number;
 mod delay;
 mod finish;
+mod hand_over;
+pub(crate) mod in_order;
 mod pooled;
 mod rows;
 pub(crate) mod settle;
@@ -19,8 +21,8 @@ use bytes::Bytes;
 use einmal::claim::{SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
-    History, ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName,
-    QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
+    History, InOrderQueue, ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges,
+    QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
 use einmal::{StoreError, StoreErrorKind};
 use futures_util::future::BoxFuture;
@@ -61,7 +63,9 @@ pub(crate) struct Statements {
     pooled: pooled::Statements,
     amend: amend::Statements,
     by_number: by_number::Statements,
+    in_order: in_order::Statements,
     accept: String,
+    hand_over: String,
     end_delay: String,
     hold: String,
     release: String,
@@ -79,7 +83,7 @@ pub(crate) struct Statements {
 }
 
 impl Statements {
-    pub(crate) fn new(names: &Names, allow_read_only: bool) -> Self {
+    pub(crate) fn new(names: &Names, allow_read_only: bool, has_in_order: bool) -> Self {
         let call = |function: &str, params: usize| {
             names.render(&format!("SELECT * FROM @@queue_{function}({})", placeholders(1, params)))
         };
@@ -88,9 +92,11 @@ impl Statements {
             attach: attach::Statements::new(names),
             settle: settle::Statements::new(names),
             pooled: pooled::Statements::new(names),
-            amend: amend::Statements::new(names),
+            amend: amend::Statements::new(names, has_in_order),
             by_number: by_number::Statements::new(names),
+            in_order: in_order::Statements::new(names, has_in_order),
             accept: accept::statement(names),
+            hand_over: write("hand_over", 15),
             end_delay: delay::statement(names),
             hold: write("hold", 4) + " ORDER BY place",
             release: write("release", 3),
@@ -442,6 +448,10 @@ impl QueueStore for PostgresStore {
 
     async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
         pooled::finish(self, queue, &verdicts).await
+    }
+
+    fn in_order(&self) -> Option<&dyn InOrderQueue> {
+        in_order::if_usable(self)
     }
 
     async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {

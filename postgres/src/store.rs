@@ -199,6 +199,7 @@ impl PostgresStore {
             }
             monitor.check(&connections).await?;
         }
+        let has_in_order = queue::in_order::is_usable(&connections, &config).await?;
         let single_key = !connections.pooler;
         // Claims and writes may each use half of the connections, so that neither can starve the other.
         let calls = config.store_connections.div_ceil(2);
@@ -217,7 +218,7 @@ impl PostgresStore {
             lookups: Lookups::new(&config.names, calls),
             settles: GroupCommit::new(calls),
             writes_with_changes: GroupCommit::new(calls),
-            queue: queue::Statements::new(&config.names, config.allow_read_only),
+            queue: queue::Statements::new(&config.names, config.allow_read_only, has_in_order),
             list_sql: list::Statements::new(&config.names),
             reclaimer: Reclaimer::new(&config.names),
             suspects: SuspectKeys::default(),

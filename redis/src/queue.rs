@@ -15,6 +15,7 @@
 //!
 //! `{prefix}:queues` holds the names of all queues, and `{prefix}:notes` holds the notes of accepted entries.
 
+mod in_order;
 mod reply;
 
 use std::time::Duration;
@@ -25,15 +26,15 @@ use einmal::claim::{Fence, SettleAnswer, SettleRequest, Token};
 use einmal::store::Groups;
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Amendment, Counts, DelayEnd, EndDelayRequest, Entry, EntryId,
-    EntryLocation, History, ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges,
-    QueueName, QueueStore, Shard, ShardAssignment, Take, TakenBatch, Verdict, accept,
+    EntryLocation, History, InOrderQueue, ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress,
+    QueueChanges, QueueName, QueueStore, Shard, ShardAssignment, Take, TakenBatch, Verdict, accept,
 };
 use einmal::{DedupKey, FailReason, StoreError, StoreErrorKind};
 
 use self::reply::ReplyReader;
 use crate::batch::{self, BatchItem, KeyResult, Settle, StoreResult};
 use crate::client::error::{CallError, Cause};
-use crate::client::{Call, Client, MAX_KEYS};
+use crate::client::{Call, Client, MAX_KEYS, Reply};
 use crate::record::{self, CallId, micros};
 use crate::scripts::{
     ACCEPT, ACCEPT_WHEN_FULL, AMEND, DEAD_LETTER, DEAD_LETTER_NUMBERS, END_DELAY, FINISH, FINISH_POOLED,
@@ -79,6 +80,13 @@ fn entry_arguments(entry: &Entry) -> [Bytes; 3] {
     let head =
         [&entry.id.as_bytes()[..], &entry.order.to_be_bytes(), &micros(entry.delay).to_be_bytes()].concat();
     [text(&entry.queue), head.into(), entry.body.clone()]
+}
+
+fn accept_argument(request: &AcceptRequest) -> Bytes {
+    let mut argument = record::encode_fingerprint(request.fingerprint.as_ref()).to_vec();
+    argument.put_u8(request.failed_in.is_some().into());
+    argument.put_u64(request.failed_in.map_or(0, Fence::get));
+    argument.into()
 }
 
 fn encode_history(history: &History) -> Bytes {
@@ -162,6 +170,40 @@ impl RedisStore {
         read(ReplyReader::new(reply)).ok_or_else(|| CallError::unexpected_reply().error)
     }
 
+    /// Runs a script that accepts `keys`, or its variant for a server that is out of memory.
+    async fn run_accepting(
+        &self,
+        [script, when_full]: [&'static Script; 2],
+        keys: &[&DedupKey],
+        arguments: Vec<Bytes>,
+    ) -> StoreResult<Reply> {
+        let call = |script| call(&self.client, script, keys.iter().copied(), arguments.clone(), true);
+        let reply = match self.client.call(call(script)).await {
+            Err(CallError { cause: Cause::NoMemory, .. }) => {
+                Box::pin(self.client.call(call(when_full))).await
+            }
+            reply => reply,
+        };
+        reply.map_err(|failure| match failure.cause {
+            Cause::Undecodable(index) => keys
+                .get(index)
+                .copied()
+                .map_or_else(|| CallError::unexpected_reply().error, batch::undecodable),
+            _ => failure.error,
+        })
+    }
+
+    async fn take_and_reserve(
+        &self,
+        script: &'static Script,
+        worker: Token,
+        take: &Take,
+    ) -> StoreResult<TakenBatch> {
+        let arguments = [bytes(worker.as_bytes())].into_iter().chain(take_arguments(take)).collect();
+        let unfenced = |number| Some(Shard { number, fence: Fence::new(0) });
+        self.run_script(script, arguments, true, |reader| reader.taken_batch(unfenced)).await
+    }
+
     /// Removes dead letters, and returns how many. They go back into the queue if `resend` is set, and are otherwise
     /// discarded.
     async fn remove_dead_letters(
@@ -197,26 +239,11 @@ impl QueueStore for RedisStore {
 
     async fn accept(&self, requests: Vec<AcceptRequest>) -> StoreResult<Vec<AcceptAnswer>> {
         let request_arguments = |request: &AcceptRequest| {
-            let mut head = record::encode_fingerprint(request.fingerprint.as_ref()).to_vec();
-            head.put_u8(request.failed_in.is_some().into());
-            head.put_u64(request.failed_in.map_or(0, Fence::get));
-            [head.into()].into_iter().chain(entry_arguments(&request.entry))
+            [accept_argument(request)].into_iter().chain(entry_arguments(&request.entry))
         };
-        let keys = || requests.iter().map(|request| &request.key);
-        let call = |script| {
-            call(&self.client, script, keys(), requests.iter().flat_map(request_arguments).collect(), true)
-        };
-        let reply = match self.client.call(call(&ACCEPT)).await {
-            Err(CallError { cause: Cause::NoMemory, .. }) => {
-                Box::pin(self.client.call(call(&ACCEPT_WHEN_FULL))).await
-            }
-            reply => reply,
-        };
-        if let Err(CallError { cause: Cause::Undecodable(index), .. }) = &reply {
-            return Err(keys()
-                .nth(*index)
-                .map_or_else(|| CallError::unexpected_reply().error, batch::undecodable));
-        }
+        let keys: Vec<_> = requests.iter().map(|request| &request.key).collect();
+        let arguments = requests.iter().flat_map(request_arguments).collect();
+        let reply = self.run_accepting([&ACCEPT, &ACCEPT_WHEN_FULL], &keys, arguments).await?;
         let response = |(request, found): (&AcceptRequest, StoreResult<KeyResult>)| {
             let found = found?.into_observed()?;
             let response = found.verify_change(
@@ -228,7 +255,7 @@ impl QueueStore for RedisStore {
             }
             Ok(response)
         };
-        requests.iter().zip(batch::key_results(reply, keys())).map(response).collect()
+        requests.iter().zip(batch::key_results(Ok(reply), keys.into_iter())).map(response).collect()
     }
 
     async fn hold(
@@ -370,9 +397,11 @@ impl QueueStore for RedisStore {
     }
 
     async fn take_pooled(&self, worker: Token, take: Take) -> StoreResult<TakenBatch> {
-        let arguments = [bytes(worker.as_bytes())].into_iter().chain(take_arguments(&take)).collect();
-        let unfenced = |number| Some(Shard { number, fence: Fence::new(0) });
-        self.run_script(&TAKE_POOLED, arguments, true, |reader| reader.taken_batch(unfenced)).await
+        self.take_and_reserve(&TAKE_POOLED, worker, &take).await
+    }
+
+    fn in_order(&self) -> Option<&dyn InOrderQueue> {
+        Some(self)
     }
 
     async fn finish_pooled(

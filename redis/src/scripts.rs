@@ -93,8 +93,10 @@ pub(crate) static FORCE: Script = script!(once "formats" "record", "force");
 
 pub(crate) static SETTLE_WITH: Script =
     script!("formats" "record" "settle" "queue/common" "queue/settle_with");
-pub(crate) static ACCEPT: Script = script!(new_work "formats" "record" "queue/common" "queue/accept");
-pub(crate) static ACCEPT_WHEN_FULL: Script = script!("formats" "record" "queue/common" "queue/accept");
+pub(crate) static ACCEPT: Script =
+    script!(new_work "formats" "record" "queue/common" "queue/accept_rules" "queue/accept");
+pub(crate) static ACCEPT_WHEN_FULL: Script =
+    script!("formats" "record" "queue/common" "queue/accept_rules" "queue/accept");
 pub(crate) static PUSH: Script = script!(once "queue/common", "queue/push");
 pub(crate) static DEAD_LETTER: Script = script!(once "queue/common", "queue/dead_letter");
 pub(crate) static HOLD: Script = script!("queue/common" "queue/hold");
@@ -102,9 +104,20 @@ pub(crate) static RELEASE: Script = script!("queue/common" "queue/release");
 pub(crate) static TAKE: Script = script!("queue/common" "queue/consume" "queue/take");
 pub(crate) static FINISH: Script = script!("queue/common" "queue/consume" "queue/finish");
 pub(crate) static JOIN_POOL: Script = script!("queue/common" "queue/join_pool");
-pub(crate) static TAKE_POOLED: Script = script!("queue/common" "queue/consume" "queue/take_pooled");
+pub(crate) static TAKE_POOLED: Script =
+    script!("queue/common" "queue/consume" "queue/merge" "queue/pool" "queue/take_pooled");
+pub(crate) static TAKE_IN_ORDER: Script =
+    script!("queue/common" "queue/consume" "queue/merge" "queue/pool" "queue/blocked" "queue/take_in_order");
+pub(crate) static HAND_OVER: Script = script!(new_work "formats" "record" "queue/common" "queue/accept_rules" "queue/blocked" "queue/hand_over");
+pub(crate) static HAND_OVER_WHEN_FULL: Script =
+    script!("formats" "record" "queue/common" "queue/accept_rules" "queue/blocked" "queue/hand_over");
+pub(crate) static BLOCKED_KEYS: Script = script!("queue/common" "queue/blocked_keys");
+pub(crate) static COUNT_BLOCKED_KEYS: Script = script!("queue/common" "queue/count_blocked_keys");
+pub(crate) static FIRST_ENTRIES: Script = script!("queue/common" "queue/blocked" "queue/first_entries");
+pub(crate) static WAKE: Script = script!(once "queue/common" "queue/merge" "queue/blocked", "queue/wake");
 pub(crate) static FINISH_POOLED: Script = script!("queue/common" "queue/consume" "queue/finish_pooled");
-pub(crate) static AMEND: Script = script!(once "formats" "record" "queue/common", "queue/amend");
+pub(crate) static AMEND: Script =
+    script!(once "formats" "record" "queue/common" "queue/blocked", "queue/amend");
 pub(crate) static END_DELAY: Script = script!(once "queue/common", "queue/end_delay");
 pub(crate) static NOTE: Script = script!("queue/common" "queue/note");
 pub(crate) static STATS: Script = script!("queue/common" "queue/stats");
@@ -115,7 +128,7 @@ pub(crate) static REMOVE_DEAD_LETTERS: Script = script!(once "queue/common", "qu
 
 pub(crate) static MARKER: Script = script!("marker");
 
-pub(crate) static ALL: [&Script; 29] = [
+pub(crate) static ALL: [&Script; 36] = [
     &CLAIM,
     &CLAIM_WHEN_FULL,
     &SETTLE,
@@ -135,10 +148,17 @@ pub(crate) static ALL: [&Script; 29] = [
     &FINISH,
     &JOIN_POOL,
     &TAKE_POOLED,
+    &TAKE_IN_ORDER,
+    &HAND_OVER,
+    &HAND_OVER_WHEN_FULL,
+    &BLOCKED_KEYS,
+    &COUNT_BLOCKED_KEYS,
+    &WAKE,
     &FINISH_POOLED,
     &AMEND,
     &END_DELAY,
     &NOTE,
+    &FIRST_ENTRIES,
     &STATS,
     &LIST,
     &DEAD_LETTER_NUMBERS,

@@ -94,7 +94,10 @@ async fn additive_steps(
     }
     let is_owner =
         names.render("SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = '@@meta'::regclass");
-    let found = format!("optional schema steps are not applied ({})", steps.join(", "));
+    let mut found = format!("optional schema steps are not applied ({})", steps.join(", "));
+    if steps.contains(&"queue_in_order") {
+        found.push_str(", which durable retries and ordered jobs need");
+    }
     Ok(Some(pending(&found, may_create && connections.value(&is_owner).await?, "additive_migrations")))
 }
 

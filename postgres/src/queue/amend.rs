@@ -19,12 +19,13 @@ pub(super) struct Statements {
 }
 
 impl Statements {
-    pub(super) fn new(names: &Names) -> Self {
+    pub(super) fn new(names: &Names, has_in_order: bool) -> Self {
+        let function = if has_in_order { "queue_order_amend" } else { "queue_amend" };
         Self {
             is_usable: names
                 .render("SELECT WHERE has_function_privilege(to_regproc('@@queue_amend'), 'EXECUTE')"),
             amend: preserve_commit_level(
-                &names.render(&format!("SELECT @@queue_amend({})", placeholders(1, 7))),
+                &names.render(&format!("SELECT @@{function}({})", placeholders(1, 7))),
             ),
         }
     }

@@ -25,7 +25,7 @@ const MAX_RESERVED: usize = 1000;
 const MAX_MOVED: i64 = 1024;
 
 /// Returns a row if the additive step is applied and this role can use it.
-const IS_USABLE: &str = "SELECT WHERE has_function_privilege(to_regproc('@@queue_pool_join'), 'EXECUTE') AND (
+pub(super) const IS_USABLE: &str = "SELECT WHERE has_function_privilege(to_regproc('@@queue_pool_join'), 'EXECUTE') AND (
     SELECT bool_and(has_table_privilege(to_regclass('@@queue_reserved'), p)) FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) p
 )";
 
@@ -91,31 +91,73 @@ pub(super) async fn join(
     store.query_queue(&sql.join, &params).await?.first().and_then(decode).ok_or_else(unexpected_response)
 }
 
-pub(super) async fn take(store: &PostgresStore, worker: Token, take: &Take) -> Result<TakenBatch> {
-    let (sql, queue) = (&store.inner.queue.pooled, take.queue.as_str());
-    let max_moved = if take.limit == 0 { 0 } else { MAX_MOVED };
-    let move_due: [Param<'_>; 2] = [(&queue, Type::TEXT), (&max_moved, Type::INT8)];
-    let reserve: [Param<'_>; 5] = [
-        (&worker.as_bytes().as_slice(), Type::BYTEA),
-        (&queue, Type::TEXT),
-        (&entry_numbers(&take.skip), Type::INT8_ARRAY),
-        (&clamp_limit(take.limit.min(MAX_RESERVED)), Type::INT8),
-        (&i64::try_from(take.bytes).unwrap_or(i64::MAX), Type::INT8),
-    ];
-    let reserved =
-        store.inner.connections.query_after((&sql.move_due, &move_due), &sql.reserve, &reserve).await;
-    let decode = |row: &Row| Some((row.try_get(0).ok()?, row.try_get(1).ok()?, row.try_get(2).ok()?));
-    let reserved = reserved.map_err(|failure| with_remedy(failure).error)?;
-    let (orders, numbers, more): (Vec<i64>, Vec<i64>, bool) =
-        reserved.first().and_then(decode).ok_or_else(unexpected_response)?;
-    if numbers.is_empty() {
-        return Ok(TakenBatch { entries: Vec::new(), more });
+/// The arguments of a take, with or without order.
+pub(super) struct TakeArguments<'a> {
+    worker: &'a [u8],
+    queue: &'a str,
+    skip: Vec<i64>,
+    limit: i64,
+    bytes: i64,
+}
+
+impl<'a> TakeArguments<'a> {
+    pub(super) fn new(worker: &'a Token, take: &'a Take) -> Self {
+        Self {
+            worker: worker.as_bytes().as_slice(),
+            queue: take.queue.as_str(),
+            skip: entry_numbers(&take.skip),
+            limit: clamp_limit(take.limit.min(MAX_RESERVED)),
+            bytes: i64::try_from(take.bytes).unwrap_or(i64::MAX),
+        }
     }
-    let read: [Param<'_>; 3] =
-        [(&queue, Type::TEXT), (&orders, Type::INT8_ARRAY), (&numbers, Type::INT8_ARRAY)];
-    let batch =
-        rows::taken_batch(&store.query_queue(&sql.read, &read).await?).ok_or_else(unexpected_response)?;
-    Ok(TakenBatch { more, ..batch })
+
+    pub(super) fn reserve_params(&self) -> [Param<'_>; 5] {
+        [
+            (&self.worker, Type::BYTEA),
+            (&self.queue, Type::TEXT),
+            (&self.skip, Type::INT8_ARRAY),
+            (&self.limit, Type::INT8),
+            (&self.bytes, Type::INT8),
+        ]
+    }
+
+    /// Makes due entries ready, and then runs `sql`, which reserves entries.
+    pub(super) async fn reserve(
+        &self,
+        store: &PostgresStore,
+        sql: &str,
+        params: &[Param<'_>],
+    ) -> Result<Vec<Row>> {
+        let max_moved = if self.limit == 0 { 0 } else { MAX_MOVED };
+        let move_due: [Param<'_>; 2] = [(&self.queue, Type::TEXT), (&max_moved, Type::INT8)];
+        let reserved = store
+            .inner
+            .connections
+            .query_after((&store.inner.queue.pooled.move_due, &move_due), sql, params)
+            .await;
+        reserved.map_err(|failure| with_remedy(failure).error)
+    }
+
+    /// Reads the entries that were reserved.
+    pub(super) async fn read(&self, store: &PostgresStore, reserved: &[Row]) -> Result<TakenBatch> {
+        let decode = |row: &Row| Some((row.try_get(0).ok()?, row.try_get(1).ok()?, row.try_get(2).ok()?));
+        let (orders, numbers, more): (Vec<i64>, Vec<i64>, bool) =
+            reserved.first().and_then(decode).ok_or_else(unexpected_response)?;
+        if numbers.is_empty() {
+            return Ok(TakenBatch { entries: Vec::new(), more });
+        }
+        let params: [Param<'_>; 3] =
+            [(&self.queue, Type::TEXT), (&orders, Type::INT8_ARRAY), (&numbers, Type::INT8_ARRAY)];
+        let rows = store.query_queue(&store.inner.queue.pooled.read, &params).await?;
+        Ok(TakenBatch { more, ..rows::taken_batch(&rows).ok_or_else(unexpected_response)? })
+    }
+}
+
+pub(super) async fn take(store: &PostgresStore, worker: Token, take: &Take) -> Result<TakenBatch> {
+    let arguments = TakeArguments::new(&worker, take);
+    let reserved =
+        arguments.reserve(store, &store.inner.queue.pooled.reserve, &arguments.reserve_params()).await?;
+    arguments.read(store, &reserved).await
 }
 
 pub(super) async fn finish(

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use einmal::store::queue::{
-    Counts, EntryId, EntryLocation, History, ListKind, Listed, Page, Progress, QueueName, Shard,
+    Counts, EntryId, EntryLocation, FirstEntry, History, ListKind, Listed, Page, Progress, QueueName, Shard,
     ShardAssignment, ShardLease, Taken, TakenBatch,
 };
 use einmal::{StoreError, StoreErrorKind};
@@ -156,4 +156,18 @@ pub(super) fn page(rows: &[Row]) -> Option<Page> {
     }
     let listed = |row: &Row| Some(Listed { reason: row.try_get(7).ok()?, ..entry(row)? });
     Some(Page { entries: rows.iter().map(listed).collect::<Option<_>>()?, next })
+}
+
+pub(super) fn first_entries(rows: &[Row]) -> Option<Vec<Option<FirstEntry>>> {
+    let first = |row: &Row| {
+        if row.try_get::<_, Option<i64>>(0).ok()?.is_none() {
+            return Some(None);
+        }
+        Some(Some(FirstEntry {
+            listed: entry(row)?,
+            delay: duration(row.try_get(7).ok()?),
+            followers: count(row, 8)?,
+        }))
+    };
+    rows.iter().map(first).collect()
 }

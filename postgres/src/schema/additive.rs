@@ -65,6 +65,14 @@ const STEPS: &[Step] = &[
         sql: include_str!("../sql/additive/queue_amend.sql"),
     },
     Step { name: "single_write", requires: "meta", sql: include_str!("../sql/additive/single_write.sql") },
+    Step {
+        name: "queue_in_order",
+        requires: "queue_meta",
+        sql: concat!(
+            include_str!("../sql/additive/queue_in_order.sql"),
+            include_str!("../sql/additive/queue_hand_over.sql")
+        ),
+    },
 ];
 
 /// The lock timeouts of successive tries at a step. Workers queue up behind a step that waits for a lock, so the

@@ -9,9 +9,10 @@ use crate::common::claim;
 use crate::common::database::Database;
 use crate::queue::pools::pools_and_amends;
 
-const ALL_STEPS: [&str; 7] = [
+const ALL_STEPS: [&str; 8] = [
     "step_queue_amend",
     "step_queue_delayed_accepted",
+    "step_queue_in_order",
     "step_queue_pool",
     "step_queue_ready_accepted",
     "step_queue_replica_identity",
@@ -82,6 +83,7 @@ async fn role_without_ddl_privileges_works_before_and_after_the_steps() {
         add_expired_record(&database, &store, "m").await;
         assert_eq!(store.purge_expired(10).await.unwrap().removed, 1);
         store.look().await.unwrap();
+        assert_eq!(store.in_order().is_some(), !expected.is_empty());
         for step in additive_migrations(&config) {
             database.client().await.batch_execute(&step.sql).await.unwrap();
         }

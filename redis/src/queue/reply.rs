@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use einmal::claim::Fence;
 use einmal::store::queue::{
-    Counts, EntryId, EntryLocation, History, Listed, Page, Progress, QueueName, Shard, ShardAssignment,
-    ShardLease, Taken, TakenBatch,
+    Counts, EntryId, EntryLocation, FirstEntry, HandoverResponse, History, Listed, Page, Progress, QueueName,
+    Shard, ShardAssignment, ShardLease, Taken, TakenBatch,
 };
 use redis::{FromRedisValue, Value};
 
@@ -49,6 +49,24 @@ impl ReplyReader {
         self.bytes()?.chunks(8).map(|mut number| read_f64_as_u64(&mut number)).collect()
     }
 
+    pub(super) fn orders(mut self) -> Option<Vec<u64>> {
+        self.bytes()?.chunks(8).map(|mut order| order.try_get_u64().ok()).collect()
+    }
+
+    /// Decodes the response to a handover, and the generation of the record that it wrote.
+    pub(super) fn handover(&mut self) -> Option<(HandoverResponse, Option<Fence>)> {
+        let response = match self.count()? {
+            0 => HandoverResponse::Stored,
+            1 => HandoverResponse::Known,
+            2 => HandoverResponse::Finished,
+            3 => HandoverResponse::NotBlocked,
+            4 => HandoverResponse::Busy,
+            5 => HandoverResponse::Behind,
+            _ => return None,
+        };
+        Some((response, self.bytes()?.try_get_u64().ok().map(Fence::new)))
+    }
+
     /// Decodes the dead letters that were requested with `numbers`.
     pub(super) fn dead_letters(mut self, numbers: Vec<u64>) -> Option<Vec<Option<Listed>>> {
         let (mut found, mut numbers) = (Vec::new(), numbers.into_iter());
@@ -60,6 +78,22 @@ impl ReplyReader {
             } else {
                 None
             });
+        }
+        Some(found)
+    }
+
+    pub(super) fn first_entries(mut self) -> Option<Vec<Option<FirstEntry>>> {
+        let mut found = Vec::new();
+        while !self.is_at_end() {
+            let Some(followers) = self.count()?.checked_sub(1) else {
+                found.push(None);
+                continue;
+            };
+            let (delay, number) =
+                (Duration::from_micros(self.count()?), read_f64_as_u64(&mut &self.bytes()?[..])?);
+            let (Row { id, age, history, .. }, body) = (self.row()?, self.bytes()?);
+            let listed = Listed { number, id, body, age, history, reason: None };
+            found.push(Some(FirstEntry { listed, delay, followers }));
         }
         Some(found)
     }

@@ -3,9 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
+use einmal::StoreErrorKind;
 use einmal::claim::Token;
 use einmal::store::queue::{
-    AcceptRequest, AmendRequest, Amendment, QueueName, QueueStore, Take, Taken, Verdict,
+    AcceptRequest, AmendRequest, Amendment, EntryId, Handover, HandoverKind, HandoverResponse, History,
+    InOrderQueue, QueueName, QueueStore, Take, Taken, Verdict, Wake,
 };
 use einmal_redis::RedisStore;
 
@@ -15,6 +17,9 @@ use crate::proxy::Proxy;
 
 on_redis_and_valkey!(
     pooled_take_waits_for_the_sync_of_its_entries,
+    repeated_handover_waits_for_the_sync_of_the_first,
+    full_server_refuses_only_new_handovers,
+    thousands_of_keys_are_woken_except_the_postponed,
     pooled_calls_do_not_read_the_backlog,
     entries_finished_by_shard_leave_nothing_behind,
     cancellation_with_a_lost_reply_reports_success,
@@ -72,6 +77,45 @@ async fn pooled_take_waits_for_the_sync_of_its_entries(program: &Path) {
     assert_eq!(taken.await.unwrap().len(), 1);
 }
 
+fn handover(order: u32) -> Handover {
+    let mut request = accept_request(&order.to_string());
+    (request.entry.id, request.entry.order) =
+        (EntryId::from_bytes(u128::from(order).to_be_bytes()), order.into());
+    let history = History { failures: order, postponed: order % 2, last_error: None };
+    Handover { request, kind: HandoverKind::Retry, delay: HOUR, history }
+}
+
+async fn repeated_handover_waits_for_the_sync_of_the_first(program: &Path) {
+    let node = Node::start(program, &[HIDDEN_CONFIG]);
+    let (one, other) = (node.store().await, node.store().await);
+    node.stop_syncs().await;
+    let stored = tokio::spawn(async move { one.hand_over(vec![handover(1)]).await });
+    assert!(node.blocks(&stored, 1).await);
+    let known = tokio::spawn(async move { other.hand_over(vec![handover(1)]).await.unwrap() });
+    assert!(node.blocks(&known, 2).await);
+    node.resume_syncs().await;
+    assert_eq!(known.await.unwrap(), [HandoverResponse::Known]);
+}
+
+async fn full_server_refuses_only_new_handovers(program: &Path) {
+    let node = Node::start(program, &[]);
+    let store = node.store().await;
+    store.hand_over(vec![handover(0)]).await.unwrap();
+    node.query::<()>("CONFIG SET maxmemory 1").await;
+    assert_eq!(store.hand_over(vec![handover(0)]).await.unwrap(), [HandoverResponse::Known]);
+    assert_eq!(store.hand_over(vec![handover(2)]).await.unwrap_err().kind(), StoreErrorKind::Full);
+    assert_eq!(store.wake(&queue(), Wake::Soonest(9)).await.unwrap(), 1);
+    assert_eq!(store.take_in_order(WORKER, up_to(9)).await.unwrap().entries.len(), 1);
+}
+
+async fn thousands_of_keys_are_woken_except_the_postponed(program: &Path) {
+    let node = Node::start(program, &[]);
+    let store = node.store().await;
+    store.hand_over((0..2200).map(handover).collect()).await.unwrap();
+    assert_eq!(store.wake(&queue(), Wake::Soonest(usize::MAX)).await.unwrap(), 1100);
+    assert_eq!(store.wake(&queue(), Wake::Keys((0..2200).collect())).await.unwrap(), 1100);
+}
+
 /// Rewrites a record as version 0.1.1 stores it.
 async fn remove_hint(node: &Node, id: &str) {
     let record: Vec<u8> = node.run(redis::cmd("GET").arg(record_name(id))).await;
@@ -107,7 +151,7 @@ async fn pooled_calls_do_not_read_the_backlog(program: &Path) {
     }
     let commands: u64 = node.info("total_commands_processed").await.parse().unwrap();
     assert!(commands < 1000, "{commands} commands");
-    // Only this entry needs a search of its shard.
+    // Only this entry needs a search of the queue.
     amend(&store, "old due", CANCEL).await;
 }
 

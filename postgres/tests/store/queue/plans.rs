@@ -15,7 +15,8 @@ const FILL: &str = "CREATE TEMPORARY VIEW e AS SELECT
         'q' AS queue, ''::bytea AS id, ''::bytea AS body
     FROM generate_series(1, 20000) n;
     INSERT INTO @.queue_aside SELECT number, ordering + 1600000, at, shard, noted, queue, id, body, 0, 0 FROM e;
-    INSERT INTO @.queue_waits SELECT ordering, CASE WHEN ordering < 1600010 THEN 0 ELSE 1::int8 << 61 END, shard, queue FROM @.queue_aside;
+    INSERT INTO @.queue_waits SELECT ordering, CASE WHEN ordering < 1600010 THEN 0 ELSE 1::int8 << 61 END, shard, queue FROM @.queue_aside
+        ON CONFLICT DO NOTHING;
     INSERT INTO @.queue_delayed SELECT number, ordering, 1::int8 << 61, shard, noted, queue, id, body FROM e;
     INSERT INTO @.queue_dead SELECT *, 0, 0, NULL, 'why' FROM e;
     INSERT INTO @.queue_ready SELECT * FROM e;
@@ -72,6 +73,15 @@ fn calls() -> Vec<(String, i64)> {
         (finish_pooled("0"), 600),
         (reschedule(3_600_000_000), 100),
         (finish_pooled("NULL"), 600),
+        (
+            "SELECT FROM sha256(random()::text::bytea) id, @.queue_hand_over('q', ARRAY['\\x010001730020'::bytea || id], '{}', '{}', '{0}',
+                ARRAY[id], '{-3}', '{3600000000}', '{a}', '{1}', '{0}', '{}', 3600000000, 99, 99)".to_owned(),
+            100,
+        ),
+        ("SELECT FROM @.queue_order_wake_soonest('q', 0, 10)".to_owned(), 200),
+        ("SELECT @.queue_order_move('q', 10)".to_owned(), 200),
+        ("SELECT FROM @.queue_order_reserve('b', 'q', '{}', 10, 1000, true)".to_owned(), 200),
+        ("SELECT @.queue_order_keys('q', 1610000, 10), @.queue_order_count('q', 10)".to_owned(), 100),
     ]
 }
 

@@ -5,7 +5,7 @@ local PAGE_LEN, MAX_PROBES = 64, 1024
 local CANCELLED_WHILE_WAITING = 8
 local key, queue = KEYS[3], queue_of(argument())
 local id, order, duration = unpack_from('>c16c8d', argument())
-local reason, shard = argument(), shard_of(order)
+local reason = argument()
 
 local function is_wanted(number)
   local value = call('HGET', queue .. 'rows', number)
@@ -32,14 +32,13 @@ local function probe(accepted_at)
 end
 
 -- The record's hint is the entry's member of `ages`. An entry that becomes ready keeps the time in it, and gets a
--- higher number. The last resort, for an entry without a hint, is to read its shard.
+-- higher number. The last resort, for an entry without a hint, is to read the queue, oldest first.
 local function locate(record)
   local hint = record.tail ~= '' and record.tail or bytes_of(record.first)
-  return search('aside:' .. shard, '[' .. order, '(' .. order .. '\255')
+  return search('aside:' .. shard_of(order), '[' .. order, '(' .. order .. '\255')
     or search('ages', '[' .. hint, '(' .. sub(hint, 1, 8) .. '\255')
     or probe(record.first)
-    or search('ready:' .. shard, '-', '+')
-    or search('delayed:' .. shard, '-', '+')
+    or search('ages', '-', '+')
 end
 
 local value = as_value(try_call('GET', key))
@@ -52,7 +51,9 @@ if not number then return reply end
 
 local row = row_of(queue, number)
 local due = bytes_of(row.at) .. number
-if call('ZREM', queue .. 'delayed:' .. shard, due) == 0 then unlist(queue, number) end
+local blocked = blocked_entries(queue, row.order, 2)
+if blocked[1] == row.order .. number and blocked[2] then make_due(queue, row.order) end
+if call('ZREM', queue .. 'delayed:' .. shard_of(row.order), due) == 0 then unlist(queue, number) end
 if reason == '' then
   call('ZREM', queue .. 'ages', due)
   call('HDEL', queue .. 'rows', number)

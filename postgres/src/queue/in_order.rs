@@ -1,0 +1,170 @@
+//! The [`InOrderQueue`] implementation, through the SQL functions in `sql/additive/queue_in_order.sql`.
+
+use std::sync::Once;
+
+use async_trait::async_trait;
+use einmal::claim::Token;
+use einmal::store::queue::{
+    BlockedKeysPage, FirstEntry, Handover, HandoverResponse, InOrderQueue, QueueName, Take, TakenBatch, Wake,
+};
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use super::{
+    Result, by_number, clamp_limit, entry_numbers, hand_over, placeholders, pooled, rows, with_remedy,
+};
+use crate::config::{Names, PostgresConfig};
+use crate::durability::preserve_commit_level;
+use crate::pool::{Connections, Param};
+use crate::store::{PostgresStore, unexpected_response};
+
+/// The most keys that one transaction wakes, because it delays failures in their shards.
+const MAX_WOKEN: usize = 1000;
+/// Above this number, the blocked keys are estimated.
+const MAX_COUNTED: i64 = 100_000;
+
+#[derive(Debug)]
+pub(super) struct Statements {
+    is_usable: bool,
+    unusable_warning: Once,
+    reserve: String,
+    move_blocked: String,
+    keys: String,
+    count: String,
+    wake: String,
+    wake_soonest: String,
+}
+
+impl Statements {
+    pub(super) fn new(names: &Names, is_usable: bool) -> Self {
+        let call = |function: &str, params: usize| {
+            names.render(&format!("SELECT * FROM @@queue_order_{function}({})", placeholders(1, params)))
+        };
+        Self {
+            is_usable,
+            unusable_warning: Once::new(),
+            reserve: call("reserve", 6),
+            move_blocked: call("move", 2),
+            keys: call("keys", 3),
+            count: call("count", 2),
+            wake: preserve_commit_level(&call("wake", 3)),
+            wake_soonest: preserve_commit_level(&call("wake_soonest", 3)),
+        }
+    }
+}
+
+/// Returns whether the additive step is applied and this role can use it. Operator tools need no pool.
+pub(crate) async fn is_usable(connections: &Connections, config: &PostgresConfig) -> Result<bool> {
+    let sql = format!(
+        "SELECT has_function_privilege(to_regproc('@@queue_hand_over'), 'EXECUTE') IS TRUE AND ({} OR EXISTS ({}))",
+        config.allow_read_only,
+        pooled::IS_USABLE
+    );
+    connections.value(&config.names.render(&sql)).await.map_err(|failure| failure.error)
+}
+
+/// Returns the store if its schema was usable when it connected, and otherwise logs the reason once.
+pub(super) fn if_usable(store: &PostgresStore) -> Option<&dyn InOrderQueue> {
+    let sql = &store.inner.queue.in_order;
+    if sql.is_usable {
+        return Some(store);
+    }
+    sql.unusable_warning.call_once(|| {
+        tracing::warn!(
+            schema = store.inner.names.schema,
+            "durable retries and ordered jobs are not available, because the schema step `queue_in_order` is missing \
+             or this role may not use it: run the SQL of `additive_migrations`, GRANT this role SELECT, INSERT, \
+             UPDATE and DELETE on `queue_reserved` and EXECUTE on the schema's functions, and restart"
+        );
+    });
+    None
+}
+
+fn first_count(rows: &[Row]) -> Result<u64> {
+    rows.first().and_then(|row| rows::count(row, 0)).ok_or_else(unexpected_response)
+}
+
+impl PostgresStore {
+    async fn wake_keys(&self, queue: &QueueName, orders: &[u64], with_postponed: bool) -> Result<u64> {
+        let mut woken = 0;
+        for orders in orders.chunks(MAX_WOKEN) {
+            let params: [Param<'_>; 3] = [
+                (&queue.as_str(), Type::TEXT),
+                (&entry_numbers(orders), Type::INT8_ARRAY),
+                (&with_postponed, Type::BOOL),
+            ];
+            woken += first_count(&self.query_queue(&self.inner.queue.in_order.wake, &params).await?)?;
+        }
+        Ok(woken)
+    }
+
+    async fn wake_soonest(&self, queue: &QueueName, limit: u64) -> Result<u64> {
+        let (mut woken, mut resume) = (0, Some(0_i64));
+        while let Some(earliest) = resume.filter(|_| woken < limit) {
+            let count = (limit - woken).min(MAX_WOKEN as u64).cast_signed();
+            let params: [Param<'_>; 3] =
+                [(&queue.as_str(), Type::TEXT), (&earliest, Type::INT8), (&count, Type::INT8)];
+            let rows = self.query_queue(&self.inner.queue.in_order.wake_soonest, &params).await?;
+            woken += first_count(&rows)?;
+            resume = rows.first().and_then(|row| row.try_get(1).ok());
+        }
+        Ok(woken)
+    }
+}
+
+#[async_trait]
+impl InOrderQueue for PostgresStore {
+    async fn hand_over(&self, requests: Vec<Handover>) -> Result<Vec<HandoverResponse>> {
+        hand_over::hand_over(self, &requests).await
+    }
+
+    async fn take_in_order(&self, worker: Token, take: Take) -> Result<TakenBatch> {
+        let (sql, arguments) = (&self.inner.queue.in_order, pooled::TakeArguments::new(&worker, &take));
+        let mut reserve = arguments.reserve_params().to_vec();
+        reserve.push((&false, Type::BOOL));
+        let mut reserved = arguments.reserve(self, &sql.reserve, &reserve).await?;
+        if let Some(to_move) = reserved.first().and_then(|row| row.try_get::<_, i64>(3).ok()) {
+            let params: [Param<'_>; 2] = [(&take.queue.as_str(), Type::TEXT), (&to_move, Type::INT8)];
+            reserve.pop();
+            reserve.push((&true, Type::BOOL));
+            let again =
+                self.inner.connections.query_after((&sql.move_blocked, &params), &sql.reserve, &reserve);
+            reserved = again.await.map_err(|failure| with_remedy(failure).error)?;
+        }
+        arguments.read(self, &reserved).await
+    }
+
+    async fn blocked_keys(
+        &self,
+        queue: &QueueName,
+        after: Option<u64>,
+        limit: usize,
+    ) -> Result<BlockedKeysPage> {
+        // The cursor is the first key of its page.
+        let (lowest, limit) = (after.map_or(i64::MIN, u64::cast_signed), limit.max(1));
+        let params: [Param<'_>; 3] =
+            [(&queue.as_str(), Type::TEXT), (&lowest, Type::INT8), (&(clamp_limit(limit) + 1), Type::INT8)];
+        let rows = self.query_queue(&self.inner.queue.in_order.keys, &params).await?;
+        let keys: Vec<i64> =
+            rows.first().and_then(|row| row.try_get(0).ok()).ok_or_else(unexpected_response)?;
+        let mut keys = keys.into_iter().map(i64::cast_unsigned);
+        Ok(BlockedKeysPage { orders: keys.by_ref().take(limit).collect(), next: keys.next() })
+    }
+
+    async fn first_entries(&self, queue: &QueueName, orders: Vec<u64>) -> Result<Vec<Option<FirstEntry>>> {
+        by_number::first_entries(self, queue, &orders).await
+    }
+
+    async fn count_blocked_keys(&self, queue: &QueueName) -> Result<u64> {
+        let params: [Param<'_>; 2] = [(&queue.as_str(), Type::TEXT), (&MAX_COUNTED, Type::INT8)];
+        first_count(&self.query_queue(&self.inner.queue.in_order.count, &params).await?)
+    }
+
+    async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {
+        match keys {
+            Wake::Soonest(limit) => self.wake_soonest(queue, limit as u64).await,
+            Wake::Failed(orders) => self.wake_keys(queue, &orders, false).await,
+            Wake::Keys(orders) => self.wake_keys(queue, &orders, true).await,
+        }
+    }
+}
