@@ -83,6 +83,7 @@ macro_rules! queue_conformance {
             handover::handed_over_message_is_accepted_once,
             handover::refused_handover_is_not_overtaken,
             handover::finished_or_conflicting_message_holds_no_key,
+            handover::placeholder_outlives_the_entry_of_its_redrive,
             handover::placeholder_blocks_its_key_and_keeps_its_record,
             handover::handover_keeps_the_time_of_a_blocked_key,
             handover::messages_are_handed_over_all_or_none,

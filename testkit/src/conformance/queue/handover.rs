@@ -161,6 +161,30 @@ pub async fn placeholder_blocks_its_key_and_keeps_its_record<H: Harness>(harness
     test.assert_key_count(2).await;
 }
 
+/// A redrive adds an entry with the ID of its placeholder under another ordering key. Each is removed separately.
+pub async fn placeholder_outlives_the_entry_of_its_redrive<H: Harness>(harness: &H) {
+    let Some(test) = Fixture::open_in_order(harness).await else { return };
+    test.run_to_dead_letter("dead").await;
+    let placeholder = Handover { kind: HandoverKind::Placeholder, ..retry(1, "dead") };
+    let redrive = AcceptRequest {
+        fingerprint: None,
+        failed_in: Some(test.record("dead").await.unwrap().generation),
+        entry: Entry { id: placeholder.request.entry.id, ..entry(2, "redriven") },
+        ..placeholder.request.clone()
+    };
+    test.hand_over([placeholder, follower(1, "a")]).await;
+    test.queue().accept(vec![redrive]).await.unwrap();
+    let test = test.crash_if_durable().await;
+    let worker = test.member().await.unwrap();
+    for body in ["redriven", "dead", "a"] {
+        let taken = worker.runs(&[], 9).await;
+        assert_eq!(body_texts(&taken), [body]);
+        worker.complete(&taken).await;
+        test.wake(Wake::Keys(orders([1]))).await;
+    }
+    assert_eq!(test.blocked_count().await, 0);
+}
+
 /// Later handovers make their key due neither earlier nor later. A holder of an earlier version can run them.
 pub async fn handover_keeps_the_time_of_a_blocked_key<H: Harness>(harness: &H) {
     let Some(test) = Fixture::open_in_order(harness).await else { return };
