@@ -249,3 +249,36 @@ tests:
         exp_samples:
           - {labels: '{alertname="EinmalMissesDeadlines", severity="warning", broker="sqs", queue="often"}', value: 1}
       - {expr: *firing, eval_time: 21m, exp_samples: []}
+
+  - name: retries warn immediately, and are critical only if they are many or old
+    interval: 1m
+    input_series:
+      - {series: 'einmal_retrying{scope="poison"}', values: 1x730 0}
+      - {series: 'einmal_held{scope="poison"}', values: 20x730 0}
+      - {series: 'einmal_retrying_oldest_seconds{scope="poison"}', values: 0+60x730 0}
+      - {series: 'einmal_answered_total{scope="poison", answer="ran_ok"}', values: 0+100x731}
+      - {series: 'einmal_queue_oldest_seconds{destination="consumer:poison"}', values: 0+60x730 0}
+      - {series: 'einmal_blocked_oldest_seconds{destination="consumer:poison"}', values: 0+60x730 0}
+      - {series: 'einmal_retrying{scope="outage"}', values: 3x30 0}
+      - {series: 'einmal_held{scope="outage"}', values: 0+100x30 0}
+      - {series: 'einmal_retrying_oldest_seconds{scope="outage"}', values: 0+60x30 0}
+      - {series: 'einmal_retrying{scope="transient"}', values: 50x30}
+      - {series: 'einmal_retrying_oldest_seconds{scope="transient"}', values: 3x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="EinmalMessagesRetry", severity="warning", scope="poison"}', value: 1}
+          - {labels: '{alertname="EinmalMessagesRetry", severity="warning", scope="outage"}', value: 1}
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="EinmalMessagesRetry", severity="warning", scope="poison"}', value: 1}
+          - {labels: '{alertname="EinmalMessagesRetry", severity="warning", scope="outage"}', value: 1}
+          - {labels: '{alertname="EinmalRetriesPileUp", severity="critical", scope="outage"}', value: 1}
+      - expr: *firing
+        eval_time: 730m
+        exp_samples:
+          - {labels: '{alertname="EinmalMessagesRetry", severity="warning", scope="poison"}', value: 1}
+          - {labels: '{alertname="EinmalRetriesPileUp", severity="critical", scope="poison"}', value: 1}
+      - {expr: *firing, eval_time: 731m, exp_samples: []}

@@ -51,6 +51,26 @@ groups:
         annotations:
           summary: "{{ $labels.scope }} dead-letters more than 5% of its messages. Find the reason with `einmal dead-letters`, fix it, then run `einmal redrive`."
 
+      # The age replaces `for`, so that this fires within a minute of the first failure.
+      - alert: EinmalMessagesRetry
+        expr: max by (scope) (einmal_retrying) and max by (scope) (einmal_retrying_oldest_seconds) >= 20
+        labels: {severity: warning}
+        annotations:
+          summary: "Messages of {{ $labels.scope }} keep failing ({{ $value }} for now), and hold the later messages of their keys. `einmal queue retries` shows their errors and ages."
+
+      - alert: EinmalRetriesPileUp
+        expr: >-
+          max by (scope) (einmal_retrying + einmal_held)
+          > clamp_min(0.05 * sum by (scope) (increase(einmal_answered_total{answer="ran_ok"}[15m]))
+          or 0 * max by (scope) (einmal_retrying), 10)
+          and max by (scope) (einmal_retrying_oldest_seconds) > 600
+          or max by (scope) (einmal_retrying + einmal_held)
+          and max by (scope) (einmal_retrying_oldest_seconds) > 12 * 3600
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} messages of {{ $labels.scope }} are retrying or held, the oldest for over 15 minutes. Find the error with `einmal queue retries`, and fix it before they are dead-lettered."
+
       - alert: EinmalDeadLettersNotConfirmed
         expr: sum by (scope) (rate(einmal_dead_letter_errors_total[5m])) > 0
         for: 10m
@@ -59,11 +79,12 @@ groups:
           summary: "{{ $labels.scope }} can't publish dead letters, and will stop taking messages. Check that their topic or queue exists, and that the worker may write to it."
 
       # A dead webhook endpoint keeps its messages waiting for days, while the relay delivers all others. A stopped relay
-      # reports infinity, which `< 1e9` leaves out.
+      # reports infinity, which `< 1e9` leaves out. Retrying messages have their own alerts.
       - alert: EinmalQueueIsStuck
         expr: >-
           max by (destination) (einmal_queue_oldest_seconds) > 900
           unless max by (destination) (einmal_relay_stalled_seconds < 1e9) <= 900
+          unless max by (destination) (einmal_blocked_oldest_seconds) > 900
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -5,6 +5,7 @@ pub(crate) mod dead_letters;
 pub(crate) mod decide;
 pub(crate) mod pause;
 pub(crate) mod queue_entry;
+pub(crate) mod retry_group;
 pub(crate) mod stop_redrive;
 
 use axum::http::StatusCode;
@@ -100,6 +101,17 @@ pub(crate) fn notice(query: &Params) -> Markup {
         "resume" => "Your request to resume was saved. The current state is shown below.".to_owned(),
         "cancel" => "The message is cancelled.".to_owned(),
         "run-now" => "The message is due now.".to_owned(),
+        "dead-letter" => "A worker will dead-letter the message without running it.".to_owned(),
+        action @ ("retry-group" | "dead-letter-group") => {
+            let state = if action == "retry-group" { "Due now" } else { "To be dead-lettered by a worker" };
+            let skipped = number("left")
+                .map(|left| format!(" Skipped, because they were running or had ended: {left}."));
+            format!(
+                "{state}: {}.{}",
+                count(number("n").unwrap_or_default(), "message"),
+                skipped.unwrap_or_default()
+            )
+        }
         _ => String::new(),
     };
     html! { @if !text.is_empty() { p.notice.good #notice role="status" { (text) } } }

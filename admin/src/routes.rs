@@ -9,8 +9,9 @@ use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn_with_state;
 use axum::response::Redirect;
 use axum::routing::{MethodRouter, get, post};
+use einmal::operator::RetryAction;
 
-use crate::actions::{dead_letters, decide, pause, queue_entry, stop_redrive};
+use crate::actions::{dead_letters, decide, pause, queue_entry, retry_group, stop_redrive};
 use crate::admin::Site;
 use crate::{login, middleware, pages};
 
@@ -38,6 +39,9 @@ pub(crate) fn router(site: Site) -> Router {
         .route("/resume", get(pause::confirm_resume).post(pause::resume))
         .route("/cancel", get(queue_entry::confirm_cancel).post(queue_entry::cancel))
         .route("/run-now", get(queue_entry::confirm_run_now).post(queue_entry::run_now))
+        .route("/dead-letter", get(queue_entry::confirm_dead_letter).post(queue_entry::dead_letter))
+        .route("/retry-group", group_action(RetryAction::RetryNow))
+        .route("/dead-letter-group", group_action(RetryAction::DeadLetter))
         .route("/stop", get(stop_redrive::confirm).post(stop_redrive::execute))
         .route_layer(from_fn_with_state(site.clone(), middleware::authenticate))
         // The routes below need no login.
@@ -49,6 +53,11 @@ pub(crate) fn router(site: Site) -> Router {
         .route("/icon.svg", asset("image/svg+xml", include_str!("../assets/icon.svg")))
         .route_layer(from_fn_with_state(site.clone(), middleware::check_origin))
         .with_state(site)
+}
+
+fn group_action(action: RetryAction) -> MethodRouter<Arc<Site>> {
+    get(move |context| retry_group::confirm(context, action))
+        .post(move |context| retry_group::execute(context, action))
 }
 
 fn asset(kind: &'static str, content: &'static str) -> MethodRouter<Arc<Site>> {

@@ -82,7 +82,7 @@ pub(crate) enum Command {
     Pause(crate::pause::PauseOptions),
     /// Let the paused workers of a scope continue.
     Resume(crate::pause::PauseArgs),
-    /// List jobs and outbox messages, cancel them, or run them now.
+    /// List retrying messages, jobs and outbox messages, and run or cancel them.
     #[command(aliases = ["queues", "jobs"])]
     Queue {
         #[command(subcommand)]

@@ -9,6 +9,7 @@ mod nats;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
 mod report;
+mod retries;
 mod scope;
 #[cfg(feature = "sqs")]
 mod sqs;
@@ -110,13 +111,18 @@ pub(crate) async fn run(global: &GlobalArgs, args: &DoctorArgs) -> Result<Exit> 
 
 async fn check_store(global: &GlobalArgs, args: &DoctorArgs) -> Result<Checked> {
     let (name, mut findings) = store::check(global).await?;
+    let mut retries = None;
     let scopes = if findings.iter().any(Finding::is_failure) {
         Err(anyhow::anyhow!("an earlier check failed"))
     } else {
         let subscription = args.broker.as_ref().and_then(Broker::subscription);
-        let read = async |operator: &_| scope::check(operator, &args.scope, subscription).await;
+        let read = async |operator: &_| {
+            retries = retries::check(operator);
+            scope::check(operator, &args.scope, subscription).await
+        };
         Box::pin(store::read_unchanged(global, read)).await
     };
+    findings.push(retries.unwrap_or_else(|| retries::infer(&findings)));
     findings.extend(scopes.unwrap_or_else(|error| vec![scope::unchecked(error)]));
     Ok((name, findings))
 }

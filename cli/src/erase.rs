@@ -23,7 +23,7 @@ pub(crate) struct EraseArgs {
     /// Also match within longer words, so that cus_42 matches cus_421.
     #[arg(long)]
     within_words: bool,
-    /// Also cancel the matching jobs and outbox messages, instead of reporting that they remain.
+    /// Also cancel the matching jobs, outbox messages and retrying or held messages, instead of reporting that they remain.
     #[arg(long)]
     cancel_pending: bool,
     /// Show what would be erased, and change nothing.
@@ -94,7 +94,7 @@ fn print(global: &GlobalArgs, title: &str, report: &ErasureReport) -> Result<()>
 fn describe(title: &str, report: &ErasureReport) -> String {
     let counts = [
         (report.dead_letters, "dead letter is", "dead letters are", "deleted"),
-        (report.cancelled, "job or outbox message is", "jobs and outbox messages are", "cancelled"),
+        (report.cancelled, "waiting job or message is", "waiting jobs and messages are", "cancelled"),
         (
             report.outcomes,
             "outcome loses its",

@@ -145,6 +145,12 @@ async fn print(
     for (name, value) in history.key.as_ref().map_or(vec![("state", "no record".to_owned())], fields) {
         outln!("  {name:<17}{}", sanitize(value));
     }
+    if let Some(stored) = &history.stored {
+        outln!("  waits in         the queue {}", sanitize(&stored.queue));
+        if let Some(error) = stored.entry.as_ref().and_then(|entry| entry.last_error.as_ref()) {
+            outln!("  last error       {}", sanitize(error));
+        }
+    }
     for PastRedrive { id, at, actor, failed_at, cause, .. } in past_redrives {
         let failed_at = failed_at.map(|at| format!("{}, ", local_time(at))).unwrap_or_default();
         let why = if actor.why.is_empty() { String::new() } else { format!(": {}", sanitize(&actor.why)) };

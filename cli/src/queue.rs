@@ -1,9 +1,11 @@
-//! `einmal queue`: lists the entries of job queues and outbox destinations, cancels them, and runs them early.
+//! `einmal queue`: lists the entries of the store's queues, and cancels, dead-letters or runs them early.
+
+mod retries;
 
 use std::num::NonZeroUsize;
 
 use anyhow::Result;
-use einmal::operator::{EntryChange, EntryState, QueueEntry};
+use einmal::operator::{EntryChange, EntryState, QueueEntry, RetryAction};
 use serde_json::json;
 
 use crate::args::GlobalArgs;
@@ -19,16 +21,29 @@ use crate::{dead_letters, pause, progress, stats};
 pub(crate) enum Command {
     /// List the queues, or the entries of one queue.
     List(ListArgs),
+    /// Group the messages and jobs that wait for a retry by error.
+    #[command(alias = "retrying")]
+    Retries {
+        /// A consumer's scope, or jobs:NAME. The default is all queues.
+        queue: Option<String>,
+    },
     /// Cancel a job or an outbox message.
     Cancel(EntryArgs),
-    /// Make a scheduled job or outbox message due now.
-    RunNow(EntryArgs),
+    /// Make scheduled or retrying messages and jobs due now.
+    #[command(visible_alias = "retry-now", alias = "retry")]
+    RunNow(RetryArgs),
+    /// Stop retrying messages or jobs, and turn them into dead letters.
+    #[command(alias = "dead-letter-now")]
+    DeadLetter(RetryArgs),
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
-    /// jobs:NAME, or an outbox destination.
+    /// A consumer's scope, jobs:NAME, or an outbox destination.
     queue: Option<String>,
+    /// List only this group, as shown by queue retries.
+    #[arg(long, requires = "queue", conflicts_with = "state")]
+    group: Option<String>,
     /// List only the entries in this state.
     #[arg(long, value_enum, requires = "queue")]
     state: Option<StateArg>,
@@ -39,7 +54,7 @@ pub(crate) struct ListArgs {
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum StateArg {
-    /// The entry is due.
+    /// The entry is due, or held behind an earlier message of its key.
     Waiting,
     /// The entry is delayed, or waits for its next attempt.
     Scheduled,
@@ -58,10 +73,28 @@ pub(crate) struct EntryArgs {
     confirmation: ConfirmArgs,
 }
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct RetryArgs {
+    /// A consumer's scope, jobs:NAME, or an outbox destination.
+    queue: String,
+    /// The ID of the job or message, as shown by queue list.
+    #[arg(allow_hyphen_values = true, required_unless_present_any = ["group", "all"])]
+    id: Option<String>,
+    /// Select this group instead, as shown by queue retries.
+    #[arg(long, conflicts_with = "id")]
+    group: Option<String>,
+    /// Select all retrying messages of the queue instead.
+    #[arg(long, conflicts_with_all = ["id", "group"])]
+    all: bool,
+    #[command(flatten)]
+    confirmation: ConfirmArgs,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Action {
     Cancel,
     RunNow,
+    DeadLetter,
 }
 
 pub(crate) async fn run(global: &GlobalArgs, command: Option<&Command>) -> Result<Exit> {
@@ -69,14 +102,50 @@ pub(crate) async fn run(global: &GlobalArgs, command: Option<&Command>) -> Resul
         dead_letters::check_queue(store)?;
         match command {
             Some(Command::List(args @ ListArgs { queue: Some(queue), .. })) => {
-                list_entries(global, store, queue, args).await
+                list_entries(global, store, &resolve(store, queue).await?, args).await
             }
             Some(Command::List(_)) | None => list_queues(global, store).await,
-            Some(Command::Cancel(args)) => change(global, store, args, Action::Cancel).await,
-            Some(Command::RunNow(args)) => change(global, store, args, Action::RunNow).await,
+            Some(Command::Retries { queue }) => retries::list(global, store, queue.as_deref()).await,
+            Some(Command::Cancel(EntryArgs { queue, id, confirmation })) => {
+                change(global, store, queue, id, confirmation, Action::Cancel).await
+            }
+            Some(Command::RunNow(RetryArgs { queue, id: Some(id), confirmation, .. })) => {
+                change(global, store, queue, id, confirmation, Action::RunNow).await
+            }
+            Some(Command::DeadLetter(RetryArgs { queue, id: Some(id), confirmation, .. })) => {
+                change(global, store, queue, id, confirmation, Action::DeadLetter).await
+            }
+            Some(Command::RunNow(args)) => retries::change(global, store, args, RetryAction::RetryNow).await,
+            Some(Command::DeadLetter(args)) => {
+                retries::change(global, store, args, RetryAction::DeadLetter).await
+            }
         }
     };
     store::with_store(global, work).await
+}
+
+/// Returns the queue of the scope `name`, unless a queue has that name itself.
+async fn resolve(store: &Store, name: &str) -> Result<String> {
+    let Ok(scope) = einmal::Scope::new(name) else { return Ok(name.to_owned()) };
+    let queues = store.operator.overview().await?.queues.into_iter().filter(|queue| queue.belongs_to(&scope));
+    Ok(queues.min_by_key(|queue| queue.name != name).map_or_else(|| name.to_owned(), |queue| queue.name))
+}
+
+/// Says why no worker acts on an entry that was made due.
+async fn explain_wait(store: &Store, queue: &str) -> Result<()> {
+    if let Some(pause) = store.operator.pauses().await?.iter().find(|pause| pause.holds_queue(queue)) {
+        errln!("Its workers are paused, so it waits for `{}`.", pause::resume_command(&pause.scope));
+    } else if store
+        .operator
+        .overview()
+        .await?
+        .queues
+        .iter()
+        .any(|one| one.name == queue && one.waiting > 0 && !one.is_held)
+    {
+        errln!("No worker or relay reads this queue, so this takes effect when one starts.");
+    }
+    Ok(())
 }
 
 async fn list_queues(global: &GlobalArgs, store: &Store) -> Result<Exit> {
@@ -88,6 +157,7 @@ async fn list_queues(global: &GlobalArgs, store: &Store) -> Result<Exit> {
     } else {
         stats::queue_table(&queues).print()?;
         errln!("\nList a queue's entries:  einmal queue list QUEUE");
+        errln!("Group retries by error:  einmal queue retries");
     }
     Ok(Exit::Success)
 }
@@ -101,8 +171,11 @@ async fn list_entries(global: &GlobalArgs, store: &Store, queue: &str, args: &Li
     store.operator.watch_deliveries(queue).await?;
     let (limit, mut entries, mut after) = (args.limit.get(), Vec::new(), None::<String>);
     loop {
-        let page =
-            store.operator.entries(queue, state, after.as_deref(), (limit - entries.len()).min(500)).await?;
+        let page_size = (limit - entries.len()).min(500);
+        let page = match &args.group {
+            Some(group) => store.operator.group_entries(queue, group, after.as_deref(), page_size).await?,
+            None => store.operator.entries(queue, state, after.as_deref(), page_size).await?,
+        };
         entries.extend(page.entries);
         after = page.next;
         if after.is_none() || entries.len() >= limit {
@@ -119,11 +192,20 @@ async fn list_entries(global: &GlobalArgs, store: &Store, queue: &str, args: &Li
     Ok(Exit::Success)
 }
 
+fn state_label(entry: &QueueEntry) -> String {
+    match &entry.held_by {
+        _ if entry.cancel_requested => "cancelling".to_owned(),
+        _ if entry.dead_letter_pending => "dead letter pending".to_owned(),
+        Some(first) if entry.state == EntryState::Waiting => format!("held by {first}"),
+        _ => entry.state.as_str().to_owned(),
+    }
+}
+
 fn table(entries: &[QueueEntry]) -> Table<6> {
     let cells = |entry: &QueueEntry| {
         [
             entry.id.clone(),
-            if entry.cancel_requested { "cancelling" } else { entry.state.as_str() }.to_owned(),
+            state_label(entry),
             entry.due_at.or(entry.since).map(local_time).unwrap_or_default(),
             entry.bytes.to_string(),
             text::blank_if_zero(entry.failed_attempts),
@@ -143,22 +225,36 @@ async fn explain_no_match(store: &Store, queue: &str) -> Result<()> {
     Ok(())
 }
 
-async fn change(global: &GlobalArgs, store: &mut Store, args: &EntryArgs, action: Action) -> Result<Exit> {
-    let EntryArgs { queue, id, confirmation } = args;
+async fn change(
+    global: &GlobalArgs,
+    store: &mut Store,
+    queue: &str,
+    id: &str,
+    confirmation: &ConfirmArgs,
+    action: Action,
+) -> Result<Exit> {
+    let queue = &resolve(store, queue).await?;
+    let (verb, action_name) = match action {
+        Action::Cancel => ("cancel", "cancel"),
+        Action::RunNow => ("run", "run-now"),
+        Action::DeadLetter => ("dead-letter", "dead-letter"),
+    };
     let name = format!("\"{}\" in the queue \"{}\"", sanitize(id), sanitize(queue));
     let mut change = EntryChange::NotFound;
     let entry = store.operator.entry(queue, id).await?;
     if let Some(entry) = &entry {
-        let verb = if action == Action::Cancel { "cancel" } else { "run" };
-        errln!("Store: {}\nAbout to {verb} {name} (state: {}).", store.name, entry.state.as_str());
+        errln!("Store: {}\nAbout to {verb} {name} (state: {}).", store.name, sanitize(state_label(entry)));
         entry.last_error.iter().for_each(|error| errln!("Its last error: {}", sanitize(error)));
-        errln!("{}", effect(entry, action));
+        if action != Action::Cancel || entry.can_cancel {
+            errln!("{}", effect(entry, action));
+        }
         if !store.confirm(global, confirmation, "Continue?").await? {
             return Ok(Exit::NotDone);
         }
         let actor = confirmation.audit.actor();
         change = match action {
             Action::Cancel => store.operator.cancel_entry(queue, &entry.handle, &actor).await?,
+            Action::DeadLetter => store.operator.dead_letter_entry(queue, &entry.handle, &actor).await?,
             Action::RunNow => store.operator.run_entry_now(queue, &entry.handle, &actor).await?,
         };
     }
@@ -169,8 +265,9 @@ async fn change(global: &GlobalArgs, store: &mut Store, args: &EntryArgs, action
         EntryChange::Refused(reason) => ("refused", Some(reason), Exit::NotDone),
     };
     if global.json {
-        let action = if action == Action::Cancel { "cancel" } else { "run-now" };
-        json(&json!({ "action": action, "queue": queue, "id": id, "result": result, "refusal": refusal }))?;
+        json(
+            &json!({ "action": action_name, "queue": queue, "id": id, "result": result, "refusal": refusal }),
+        )?;
     }
     match change {
         EntryChange::NotFound => explain_no_match(store, queue).await?,
@@ -182,11 +279,11 @@ async fn change(global: &GlobalArgs, store: &mut Store, args: &EntryArgs, action
         EntryChange::Requested => outln!("Asked the handler of {name} to stop."),
         EntryChange::Applied if action == Action::Cancel => outln!("Cancelled {name}."),
         EntryChange::Applied => {
-            outln!("{name} is due now.");
-            if let Some(pause) = store.operator.pauses().await?.iter().find(|pause| pause.holds_queue(queue))
-            {
-                errln!("Its workers are paused, so it waits for `{}`.", pause::resume_command(&pause.scope));
-            }
+            outln!(
+                "{name} {}.",
+                if action == Action::RunNow { "is due now" } else { "is being dead-lettered" }
+            );
+            explain_wait(store, queue).await?;
         }
     }
     Ok(exit)
@@ -194,6 +291,10 @@ async fn change(global: &GlobalArgs, store: &mut Store, args: &EntryArgs, action
 
 const fn effect(entry: &QueueEntry, action: Action) -> &'static str {
     match (action, entry.state) {
+        (Action::DeadLetter, _) if entry.held_by.is_some() => {
+            "It does not run, and becomes a dead letter when the earlier messages of its key have ended."
+        }
+        (Action::DeadLetter, _) => RetryAction::DeadLetter.effect(),
         (Action::RunNow, _) => "It skips the rest of its delay.",
         (Action::Cancel, EntryState::Running) if entry.key.is_some() => {
             "Its handler is asked to stop, and may still complete the job."

@@ -148,7 +148,10 @@ fn worker_table(reports: &[Report], pauses: &[Pause]) -> Table<12> {
             format!("{:.0}", report.per_second),
             report.lag.map(|lag| format!("{lag}{shared}")).unwrap_or_default(),
             report.in_flight.to_string(),
-            text::blank_if_zero(report.waiting),
+            report.retries.as_ref().map_or_else(
+                || text::blank_if_zero(report.waiting),
+                |stored| format!("{} (shared)", report.waiting + stored.retrying),
+            ),
             age(report.oldest_seconds),
             report.done.to_string(),
             report.duplicates.to_string(),

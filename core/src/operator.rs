@@ -83,7 +83,10 @@ pub use listing::{DeadLetterPage, Export};
 pub use overview::{Overview, Queue};
 pub use pause::Pause;
 pub use progress::{Progress, Task};
-pub use queues::{EntryChange, EntryPage, EntryState, QueueEntry};
+pub use queues::{
+    ChangedRetries, EntryChange, EntryPage, EntryState, QueueEntry, Retries, RetryAction, RetryCounts,
+    RetryGroup, StoredMessage,
+};
 pub use redrive::{
     PastRedrive, Preview, Redrivability, Redrive, RedriveCounts, RedriveOptions, RedriveState, Started,
 };

@@ -1,8 +1,8 @@
-//! The actions on a job or an outbox message in a queue: cancel it, or run it now.
+//! The actions on a job or a message in a queue: cancel it, dead-letter it, or run it now.
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use einmal::operator::{EntryChange, QueueEntry};
+use einmal::operator::{EntryChange, QueueEntry, RetryAction};
 use maud::html;
 
 use super::{Confirmation, redirect_with_notice};
@@ -29,8 +29,28 @@ pub(crate) async fn confirm_cancel(context: RequestContext) -> PageResult {
 
 pub(crate) async fn confirm_run_now(context: RequestContext) -> PageResult {
     let entry = find(&context).await?;
-    let title = if entry.key.is_some() { "Run this job now" } else { "Send this message now" };
+    let title = match entry.key {
+        Some(_) if entry.can_dead_letter => "Retry this message now",
+        Some(_) => "Run this job now",
+        None => "Send this message now",
+    };
     Ok(confirmation(&context, &entry, "run-now", title, "The rest of its delay is skipped."))
+}
+
+pub(crate) async fn confirm_dead_letter(context: RequestContext) -> PageResult {
+    let entry = find(&context).await?;
+    let effect = match entry.held_by {
+        Some(_) => {
+            "It does not run, and becomes a dead letter when the earlier messages of its key have ended."
+        }
+        None => RetryAction::DeadLetter.effect(),
+    };
+    Ok(confirmation(&context, &entry, "dead-letter", "Dead-letter this message", effect))
+}
+
+pub(crate) async fn dead_letter(context: RequestContext) -> PageResult {
+    let (actor, (queue, entry)) = (context.actor()?, target(&context)?);
+    respond(&context, context.operator().dead_letter_entry(queue, entry, &actor).await?, "dead-letter")
 }
 
 pub(crate) async fn cancel(context: RequestContext) -> PageResult {
@@ -89,7 +109,7 @@ fn confirmation(
         target: list.with("entry", &entry.handle).link(path),
         // No digest is needed, because the handle identifies this entry, and the action checks its state.
         digest: String::new(),
-        is_destructive: path == "cancel",
+        is_destructive: path != "run-now",
     };
     confirmation.page(context)
 }

@@ -4,7 +4,7 @@ use einmal::operator::Key;
 use einmal::store::State;
 use maud::{Markup, html};
 
-use super::{audit, dead_letter, dead_letters, keys};
+use super::{audit, dead_letter, dead_letters, keys, queue};
 use crate::actions::decide;
 use crate::components::{cell, facts, with_progress};
 use crate::context::{PageResult, RequestContext};
@@ -47,6 +47,17 @@ async fn render(context: RequestContext) -> PageResult {
                     @if current.is_some() { "It was forgotten, or its retention has expired." }
                     @else { "It never arrived, was forgotten, or its retention has expired." }
                 },
+            }
+        }
+        @if let Some(stored) = &history.stored {
+            @let (list, entry) = (Params::new("queue", &stored.queue), stored.entry.as_ref());
+            section.card #stored {
+                h2 { "Waiting in the store" }
+                (facts([
+                    ("Queue", Some(html! { a href=(list.link("queue")) { (short_text(&stored.queue)) } })),
+                    ("Last error", entry.and_then(|entry| entry.last_error.as_ref()).map(long_text)),
+                ]))
+                @if let (Some(entry), true) = (entry, context.can_operate()) { p.buttons { (queue::buttons(&list, entry)) } }
             }
         }
         @if let Some(current) = current {

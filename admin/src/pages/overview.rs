@@ -104,7 +104,7 @@ fn figures(overview: &Overview, reports: Option<&[Report]>) -> Markup {
         ("dead", "Dead letters", number(dead), "failed messages"),
         ("throughput", "Throughput", from_reports(workers::throughput), "per second"),
         ("lag", "Consumer lag", from_reports(workers::lag), "waiting in the broker"),
-        ("waiting", "Queued", waiting, oldest.as_deref().unwrap_or("jobs and outbox")),
+        ("waiting", "Queued", waiting, oldest.as_deref().unwrap_or("retries, jobs and outbox")),
     ];
     html! {
         dl.figures {

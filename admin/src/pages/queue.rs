@@ -1,5 +1,7 @@
 //! The page of one queue: its waiting, scheduled and running messages.
 
+mod retries;
+
 use einmal::Timestamp;
 use einmal::operator::{EntryState, QueueEntry};
 use maud::{Markup, html};
@@ -13,7 +15,7 @@ use crate::text::{number, relative_time, short_text};
 const PAGE_SIZE: usize = 50;
 
 /// The query parameters that identify a page of the list. An action returns to that page.
-pub(crate) const PARAMS: [&str; 3] = ["queue", "state", "after"];
+pub(crate) const PARAMS: [&str; 4] = ["queue", "group", "state", "after"];
 
 const STATES: [(Option<EntryState>, &str); 4] = [
     (None, "All"),
@@ -30,7 +32,11 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         .find(|(state, _)| state.map(EntryState::as_str) == query.get("state"))
         .ok_or_else(|| Problem::invalid("The state must be waiting, scheduled or running."))?;
     context.operator().watch_deliveries(queue).await?;
-    let page = context.operator().entries(queue, chosen, query.get("after"), PAGE_SIZE).await?;
+    let (group, retries) = (query.get("group"), context.operator().retries(queue).await?);
+    let page = match group {
+        Some(group) => context.operator().group_entries(queue, group, query.get("after"), PAGE_SIZE).await?,
+        None => context.operator().entries(queue, chosen, query.get("after"), PAGE_SIZE).await?,
+    };
     let rows = page.entries.iter().map(|entry| {
         [
             id(entry),
@@ -47,11 +53,13 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let page_link = |after: &str| query.only(&PARAMS).with("after", after).link("queue");
     let body = html! {
         h1 { span.quiet { "Queue " } (short_text(queue)) }
+        (retries::card(&context, &retries))
         nav.pills aria-label="States" {
             @for (state, name) in STATES {
                 a href=(Params::new("queue", queue).with("state", state.map_or("", EntryState::as_str)).link("queue"))
-                    aria-current=[(state == chosen).then_some("page")] { (name) }
+                    aria-current=[(state == chosen && group.is_none()).then_some("page")] { (name) }
             }
+            @if group.is_some() { a href=(page_link("")) aria-current="page" { "One error" } }
         }
         section.card #entries {
             (table(["ID", "State", "#Failed attempts", "Last error", "#Actions"], rows, if_empty))
@@ -60,7 +68,10 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
                 @if let Some(next) = &page.next { a.button rel="next" href=(page_link(next)) { "Next page" } }
             }
         }
-        p.quiet { "A waiting message is due. A scheduled message is delayed, or waits for its next attempt." }
+        p.quiet {
+            "A waiting message is due, or held behind an earlier message of its key. "
+            "A scheduled message is delayed, or waits for its next attempt."
+        }
     };
     Ok(context.page("Queue", "queues", &body))
 }
@@ -78,14 +89,17 @@ pub(crate) fn state(entry: &QueueEntry, now: Timestamp) -> Markup {
     html! {
         (badge(tone, entry.state.as_str()))
         @if entry.cancel_requested { " " (badge("warn", "asked to stop")) }
-        @if let Some(at) = due_at { " " span.quiet { "due " (relative_time(at, now)) } }
+        @if entry.dead_letter_pending { " " (badge("warn", "dead letter pending")) }
+        @if let Some(first) = &entry.held_by { " " span.quiet { "held by " (short_text(first)) } }
+        @else if let Some(at) = due_at { " " span.quiet { "due " (relative_time(at, now)) } }
     }
 }
 
-fn buttons(query: &Params, entry: &QueueEntry) -> Markup {
+pub(crate) fn buttons(query: &Params, entry: &QueueEntry) -> Markup {
     let params = query.only(&PARAMS).with("entry", &entry.handle);
     html! {
         @if entry.can_run_now { a.button href=(params.link("run-now")) { "Run now…" } " " }
+        @if entry.can_dead_letter { a.button href=(params.link("dead-letter")) { "Dead-letter…" } " " }
         @if entry.can_cancel { a.button href=(params.link("cancel")) { "Cancel…" } }
     }
 }

@@ -1,4 +1,4 @@
-//! The page that lists the queues in the store: jobs, outbox destinations, and redriven messages.
+//! The page that lists the queues in the store: jobs, outbox destinations, and the waiting messages of consumers.
 
 use einmal::operator::{Pause, Queue};
 use maud::html;
@@ -40,7 +40,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let body = html! {
         h1 { "Queues" }
         p.quiet {
-            "Jobs, outbox messages and redriven messages wait in these queues in the store. "
+            "Jobs, outbox messages, and retrying, held or redriven messages wait in these queues in the store. "
             "Messages that wait in a broker appear as consumer lag on the overview."
         }
         section.card #queues {

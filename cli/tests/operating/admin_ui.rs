@@ -1,6 +1,6 @@
 //! Tests `einmal serve` in a real browser. Screenshots of the pages are saved in `target/tmp/screenshots`.
 
-mod browser;
+pub(crate) mod browser;
 mod escaping;
 mod incident;
 pub(crate) mod server;

@@ -8,6 +8,8 @@ mod diagnosis;
 mod erasure;
 mod missing_ids;
 mod output;
+#[cfg(feature = "serve")]
+mod retries;
 mod stores;
 
 use std::process::{Command, Output, Stdio};

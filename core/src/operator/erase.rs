@@ -68,8 +68,8 @@ impl Erasure {
         Self { within_words, ..self }
     }
 
-    /// Sets whether matching jobs and outbox messages are cancelled. By default they remain, because one of them may
-    /// be the customer's refund, or tell another service to erase the customer.
+    /// Sets whether matching jobs, outbox messages and messages that wait for a retry are cancelled. By default they
+    /// remain, because one may be the customer's refund, or tell another service to erase the customer.
     pub fn cancel_pending(self, cancels_pending: bool) -> Self {
         Self { cancels_pending, ..self }
     }
@@ -96,7 +96,7 @@ impl Erasure {
 pub struct ErasureReport {
     /// Deleted dead letters, including archived ones and the outbox messages that were just cancelled.
     pub dead_letters: u64,
-    /// Cancelled jobs and outbox messages.
+    /// Cancelled jobs and waiting messages.
     pub cancelled: u64,
     /// Outcomes that lost their result or error. Their duplicates are still detected.
     pub outcomes: u64,
@@ -139,7 +139,7 @@ pub struct Occurrence {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Obstacle {
-    /// It is in a job or an outbox message, and [`Erasure::cancel_pending`] is not set.
+    /// It is in a waiting job or message, and [`Erasure::cancel_pending`] is not set.
     Pending,
     /// Its message is being processed, or its dead letter is pending.
     InFlight,

@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::{
     Actor, AuditEntry, DeadLetterInfo, DeadLetterKind, Filter, Operator, Period, Redrivability, Result,
+    StoredMessage,
 };
 use crate::claim::{
     ClaimAnswer, ClaimRequest, Counters, Failing, ForceAnswer, ForgetAnswer, Phase, Record, Rules,
@@ -139,6 +140,8 @@ pub struct KeyHistory {
     pub redrivable: Option<String>,
     /// The operator actions that concerned only this message, newest first.
     pub audit: Vec<AuditEntry>,
+    /// Where it waits, if it is in one of the store's queues.
+    pub stored: Option<StoredMessage>,
 }
 
 /// A change that an operator can make to a key. No change is made while the key has a live claim.
@@ -263,12 +266,23 @@ impl Operator {
         let letters = self.dead_letters_of(key).await?;
         let (record, now) =
             (self.call(self.store.get(key)).await?, self.call(self.store.store_time()).await?);
+        let is_stored = record.as_ref().is_some_and(Record::is_accepted);
+        let stored = if is_stored { Box::pin(self.stored_message(key)).await? } else { None };
+        let mut state = record.as_ref().map(|record| Key::from_record(key.clone(), record, now));
+        if let (Some(state @ Key { not_before: Some(_), .. }), Some(stored)) = (&mut state, &stored) {
+            // The queue decides when a stored message runs.
+            state.not_before = match &stored.entry {
+                Some(entry) => Some(entry.due_at.map_or(now, |at| now.after(at.since(self.now())))),
+                None => state.not_before.filter(|at| *at > now),
+            };
+        }
         let ready = letters
             .iter()
             .filter(|dead_letter| Redrivability::new(dead_letter, record.as_ref()) == Redrivability::Ready);
         Ok(KeyHistory {
             redrivable: ready.max_by_key(|dead_letter| dead_letter.at).map(|newest| newest.id.clone()),
-            key: record.map(|record| Key::from_record(key.clone(), &record, now)),
+            key: state,
+            stored,
             letters,
             audit: self.audit_for(Some(key), MAX_HISTORY).await?,
         })
@@ -325,6 +339,8 @@ impl Operator {
             self.record(actor, decision.name(), format!("refused: {why}"), Some(key)).await?;
         } else if decision == Decision::Forget {
             self.forget_errors(key).await?;
+        } else if record.is_accepted() {
+            self.wake_message(key).await?;
         }
         Ok(decided)
     }

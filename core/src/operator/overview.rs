@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::{Operator, Result};
 use crate::message::id::Scope;
+use crate::store::Capabilities;
 use crate::store::queue::Counts;
 use crate::store::system_tables::{archive_queue, consumer_queue, find, is_internal};
 
@@ -51,6 +52,18 @@ impl Queue {
 }
 
 impl Operator {
+    /// Returns the store's guarantees and limits.
+    #[must_use]
+    pub fn capabilities(&self) -> Capabilities {
+        self.store.capabilities()
+    }
+
+    /// Returns whether the store has the ordered queue that [durable retries](crate::worker::DurableRetries) need.
+    #[must_use]
+    pub fn has_ordered_queue(&self) -> bool {
+        self.store.queue().is_some_and(|queue| queue.in_order().is_some())
+    }
+
     /// Returns a summary of the store. It is cheap enough to call every second.
     ///
     /// # Errors

@@ -1,8 +1,11 @@
-//! The entries of job queues and outbox queues: listing them and finding one.
+//! The entries of the queues of jobs, the outbox and consumers: listing them and finding one.
 
+mod blocked;
 mod change;
 pub(crate) mod deliveries;
 mod erase;
+mod retries;
+mod retry_actions;
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -11,20 +14,25 @@ use bytes::Bytes;
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use self::blocked::StoredMessage;
+use self::blocked::{Block, BlockedScan};
 use self::deliveries::Attempt;
+pub use self::retries::{Retries, RetryCounts, RetryGroup};
+pub use self::retry_actions::{ChangedRetries, RetryAction};
 use super::{Operator, Result, join_calls};
 use crate::claim::{Phase, Record};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError};
+use crate::flow::retries::placeholder;
 use crate::message::id::DedupKey;
-use crate::outbox::Content;
-use crate::queue_format::DecodedEntry;
+use crate::queue_format::{DecodedEntry, order_hash};
 use crate::store::queue::{Listed, NoteRequest, QueueName};
-use crate::store::system_tables::is_internal;
+use crate::store::system_tables::{is_consumer_queue, is_internal};
 
 /// The dead-letter reason of an outbox message that an operator has cancelled.
 pub(crate) const CANCELLED: &str = "cancelled";
 
+const PLACEHOLDER: &str = "it is a dead letter that holds its key; redrive or archive it";
 const UNSTOPPABLE: &str = "the job is running, and a job that was sent through the outbox can't be stopped";
 
 /// The most pages that one call reads from the store while it searches for entries in a given state.
@@ -55,7 +63,7 @@ impl EntryState {
     }
 }
 
-/// A job, an outbox message or a redriven message in a queue.
+/// A job, an outbox message or a consumer's message in a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct QueueEntry {
@@ -83,6 +91,12 @@ pub struct QueueEntry {
     pub can_cancel: bool,
     /// Whether [`Operator::run_entry_now`] applies.
     pub can_run_now: bool,
+    /// Whether [`Operator::dead_letter_entry`] applies.
+    pub can_dead_letter: bool,
+    /// Whether a worker will dead-letter the entry instead of running it.
+    pub dead_letter_pending: bool,
+    /// The ID of the first message of its ordering key, if it is held behind that message.
+    pub held_by: Option<String>,
 }
 
 /// One page of a queue's entries.
@@ -115,26 +129,51 @@ pub enum EntryChange {
 struct StoredEntry {
     listed: Listed,
     delay: Duration,
-    /// The entry's ID and the cursor of its page.
+    /// The entry's ID and the cursor of its page, or `k` and the order hash for the first entry of a blocked key.
     handle: String,
     key: Option<DedupKey>,
     is_redriven: bool,
+    /// Whether it came from a broker.
+    is_message: bool,
+    /// Present if it is known to be the first entry of a blocked key.
+    block: Option<Block>,
 }
 
 impl StoredEntry {
+    fn new(queue: &QueueName, listed: Listed, hint: &str) -> Self {
+        let decoded = DecodedEntry::read(queue, &listed.body);
+        let is_redriven = |decoded: &DecodedEntry| decoded.metadata.is_some() && !decoded.is_stored_message();
+        Self {
+            delay: Duration::ZERO,
+            handle: format!("{}.{hint}", listed.id),
+            is_redriven: decoded.as_ref().is_some_and(is_redriven),
+            is_message: is_consumer_queue(queue),
+            key: decoded.and_then(|decoded| decoded.key_and_fingerprint).map(|(key, _)| key),
+            block: None,
+            listed,
+        }
+    }
+
     fn id(&self) -> String {
         self.key.as_ref().map_or_else(|| self.listed.id.to_string(), |key| key.id().as_str().to_owned())
     }
 
     /// Derives the order hash in the same way as the entry's producer.
     fn order(&self) -> u64 {
-        let ordering_key = Content::decode(&self.listed.body).and_then(|content| content.ordering_key);
-        xxh3_64(ordering_key.as_deref().unwrap_or(self.listed.id.as_bytes()))
+        if let Some(block) = self.block {
+            return block.order;
+        }
+        order_hash(self.listed.id, &self.listed.body).unwrap_or_else(|| xxh3_64(self.listed.id.as_bytes()))
+    }
+
+    fn is_placeholder(&self) -> bool {
+        placeholder::is_marked(&self.listed.history)
     }
 
     /// Returns why the entry can't be changed. `has_note` is whether it was stored together with its key.
-    const fn refusal(&self, has_note: bool, state: EntryState) -> Option<&'static str> {
+    fn refusal(&self, has_note: bool, state: EntryState) -> Option<&'static str> {
         match (&self.key, state) {
+            _ if self.is_placeholder() => Some(PLACEHOLDER),
             // Its dead letter is removed when the key has an outcome, so cancelling would lose the message.
             _ if self.is_redriven => Some("this message belongs to a redrive; stop the redrive instead"),
             (Some(_), EntryState::Running) if !has_note => Some(UNSTOPPABLE),
@@ -179,15 +218,16 @@ impl Operator {
         after: Option<&str>,
         limit: usize,
     ) -> Result<EntryPage> {
-        let invalid = || InvalidSetting::new("after", "must be the `next` value of the previous page");
-        let mut cursor = after.map(|after| from_hex(after).ok_or_else(invalid)).transpose()?;
+        let mut cursor = after.map(|after| from_hex(after).ok_or_else(invalid_cursor)).transpose()?;
         let (queue, limit, mut entries) = (user_queue(queue)?, limit.max(1), Vec::new());
         let store_time = self.call(self.store.store_time()).await?;
         let in_flight = self.deliveries_in_flight(&queue).await?;
         for _ in 0..MAX_PAGES {
             let page = self.read_entries(&queue, &mut cursor, limit - entries.len()).await?;
-            let calls =
-                page.into_iter().map(|stored| self.inspect_entry(stored, store_time, &in_flight)).collect();
+            let calls = page
+                .into_iter()
+                .map(|stored| self.inspect_entry(&queue, stored, store_time, &in_flight))
+                .collect();
             let page = join_calls(calls).await?.into_iter().map(|inspected| inspected.entry);
             entries.extend(page.filter(|entry| state.is_none_or(|state| state == entry.state)));
             if cursor.is_none() || entries.len() >= limit {
@@ -202,7 +242,7 @@ impl Operator {
         Ok(EntryPage { entries, next: cursor.as_deref().map(to_hex) })
     }
 
-    /// Returns one entry by its [handle](QueueEntry::handle), or by its ID, which reads the whole queue.
+    /// Returns one entry by its [handle](QueueEntry::handle), or by its ID, which may read the whole queue.
     ///
     /// # Errors
     /// When the store fails, the queue's name is invalid, or jobs of several scopes have this ID.
@@ -221,33 +261,33 @@ impl Operator {
         let (page, delays) =
             self.call(self.queue()?.list_waiting(queue, cursor.take(), limit.min(MAX_PAGE_SIZE))).await?;
         *cursor = page.next;
-        let decode = |(index, listed): (usize, Listed)| {
-            let decoded = DecodedEntry::read(queue, &listed.body);
-            StoredEntry {
-                delay: delays.get(index).copied().unwrap_or_default(),
-                handle: format!("{}.{start}", listed.id),
-                is_redriven: decoded.as_ref().is_some_and(|decoded| decoded.metadata.is_some()),
-                key: decoded.and_then(|decoded| decoded.key_and_fingerprint).map(|(key, _)| key),
-                listed,
-            }
+        let decode = |(index, listed): (usize, Listed)| StoredEntry {
+            delay: delays.get(index).copied().unwrap_or_default(),
+            ..StoredEntry::new(queue, listed, &start)
         };
         Ok(page.entries.into_iter().enumerate().map(decode).collect())
     }
 
     async fn find_entry(&self, queue: &QueueName, name: &str) -> Result<Option<Inspected>> {
-        let handle = name
-            .split_once('.')
-            .and_then(|(id, start)| Some((uuid::Uuid::try_parse(id).ok()?, from_hex(start)?)));
-        let (id, start) = handle.unzip();
+        let handle =
+            name.split_once('.').and_then(|(id, hint)| Some((uuid::Uuid::try_parse(id).ok()?, hint)));
+        let (id, hint) = handle.unzip();
         let has_handle =
             |stored: &StoredEntry| id.is_some_and(|id| id.as_bytes() == stored.listed.id.as_bytes());
         let (mut found, mut cursor) = (None, None);
-        if let Some(start) = start.filter(|start| !start.is_empty()) {
+        // A consumer's queue has one scope, so the first entry with an ID is the only one.
+        let is_certain =
+            |stored: &StoredEntry| has_handle(stored) || stored.is_message && stored.id() == name;
+        if let Some(order) = hint.and_then(|hint| hint.strip_prefix('k')?.parse().ok()) {
+            found = self.first_entry(queue, order).await?.filter(has_handle);
+        } else if id.is_none() && is_consumer_queue(queue) {
+            found = BlockedScan::for_query(self, queue, None).find(is_certain).await?;
+        } else if let Some(start) = hint.and_then(from_hex).filter(|start| !start.is_empty()) {
             // The cursor is only a hint. If the store fails, the search below reports that.
             let page = self.read_entries(queue, &mut Some(start), MAX_PAGE_SIZE).await;
             found = page.unwrap_or_default().into_iter().find(has_handle);
         }
-        while !found.as_ref().is_some_and(has_handle) {
+        while !found.as_ref().is_some_and(is_certain) {
             let page = self.read_entries(queue, &mut cursor, MAX_PAGE_SIZE).await?;
             for stored in page.into_iter().filter(|stored| has_handle(stored) || stored.id() == name) {
                 if found.as_ref().is_some_and(|first| first.key != stored.key) {
@@ -265,15 +305,25 @@ impl Operator {
         }
         let Some(stored) = found else { return Ok(None) };
         let in_flight = self.deliveries_in_flight(queue).await?;
-        Ok(Some(self.inspect_entry(stored, self.call(self.store.store_time()).await?, &in_flight).await?))
+        Ok(Some(
+            self.inspect_entry(queue, stored, self.call(self.store.store_time()).await?, &in_flight).await?,
+        ))
     }
 
     async fn inspect_entry(
         &self,
-        stored: StoredEntry,
+        queue: &QueueName,
+        mut stored: StoredEntry,
         store_time: Timestamp,
         in_flight: &HashSet<Attempt>,
     ) -> Result<Inspected, StoreError> {
+        let mut held_by = None;
+        if stored.key.is_some() && stored.block.is_none() && stored.delay.is_zero() {
+            match self.first_entry(queue, stored.order()).await? {
+                Some(first) if first.listed.number == stored.listed.number => stored = first,
+                first => held_by = first.as_ref().map(StoredEntry::id),
+            }
+        }
         let Listed { id, body, age, history, .. } = &stored.listed;
         let (record, note) = match &stored.key {
             Some(key) => (
@@ -282,7 +332,10 @@ impl Operator {
             ),
             None => (None, None),
         };
+        let block_delay = stored.block.map(|block| block.delay).unwrap_or_default();
         let delay = match &record {
+            _ if stored.block.is_some() && stored.awaits_retry() || !block_delay.is_zero() => block_delay,
+            _ if held_by.is_some() => Duration::ZERO,
             // A record's time can be later than `store_time` only because it was read later.
             Some(Record { phase: Phase::Released { not_before }, first_at, .. }) if not_before > first_at => {
                 not_before.since(store_time).max(stored.delay)
@@ -306,12 +359,20 @@ impl Operator {
             state,
             since: stored.delay.is_zero().then(|| self.now_minus(*age)),
             due_at: (!delay.is_zero()).then(|| self.now().after(delay)),
-            failed_attempts: record.as_ref().map_or(history.failures, |record| record.counters.attempts()),
+            failed_attempts: record
+                .as_ref()
+                .map_or(0, |record| record.counters.attempts())
+                .max(history.failures),
             last_error: history.last_error.clone(),
             bytes: body.len(),
             cancel_requested,
-            can_cancel: refusal.is_none() && !cancel_requested,
+            can_cancel: refusal.is_none() && !cancel_requested && !stored.is_message,
             can_run_now: refusal.is_none() && state == EntryState::Scheduled,
+            can_dead_letter: !stored.is_placeholder()
+                && state != EntryState::Running
+                && (stored.awaits_retry() || has_note && held_by.is_some()),
+            dead_letter_pending: record.as_ref().is_some_and(|record| matches!(record.phase, Phase::Owed(_))),
+            held_by,
         };
         Ok(Inspected { stored, entry, record, has_note, refusal })
     }
@@ -320,8 +381,15 @@ impl Operator {
 fn user_queue(name: &str) -> Result<QueueName, InvalidSetting> {
     let queue = QueueName::new(name).ok().filter(|queue| !is_internal(queue));
     queue.ok_or_else(|| {
-        InvalidSetting::new("queue", "must be the name of a job queue or an outbox destination")
+        InvalidSetting::new(
+            "queue",
+            "must be the name of a job queue or an outbox destination, or consumer:SCOPE",
+        )
     })
+}
+
+fn invalid_cursor() -> InvalidSetting {
+    InvalidSetting::new("after", "must be the `next` value of the previous page")
 }
 
 fn to_hex(bytes: &[u8]) -> String {

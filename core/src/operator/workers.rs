@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::erase::Redaction;
 use super::history::Increment;
-use super::{Obstacle, Operator, Result};
+use super::{Obstacle, Operator, Result, RetryCounts};
 use crate::claim::Token;
 use crate::clock::Timestamp;
 use crate::error::StoreError;
@@ -92,6 +92,8 @@ pub struct Report {
     /// Whether `lag` counts messages that the scope's other workers count too. See [`total_lag`](Self::total_lag).
     #[serde(default)]
     pub lag_is_shared: bool,
+    /// The messages that wait in the store, if some have been failing for a while. All workers of a scope count the same.
+    pub retries: Option<RetryCounts>,
     /// The age of this report.
     #[serde(default)]
     pub age_seconds: f64,
@@ -165,6 +167,7 @@ impl Report {
             obeys_pause: true,
             breaker: None,
             lag: None,
+            retries: None,
             lag_is_shared: false,
             age_seconds: 0.0,
             increment: None,

@@ -39,6 +39,12 @@ pub(super) fn pauses(context: &RequestContext, pauses: &[Pause], redrives: &[Red
 pub(super) fn workers(status: &WorkerStatus, now: Timestamp) -> Markup {
     html! {
         @for (scope, reports) in by_scope(&status.reports) {
+            @if let Some(retries) = reports.iter().find_map(|one| one.retries.as_ref()) {
+                .notice.warn data-alert="retrying" {
+                    p { strong { "Messages of " (short_text(scope.as_str())) " wait in the store:" } " " (retries.to_string()) "." }
+                    a.button href=(Params::new("queue", &retries.queue).link("queue")) { "See the retries" }
+                }
+            }
             @if let Some(breaker) = reports.iter().filter_map(|one| one.breaker.as_ref()).min_by_key(|one| one.since) {
                 .notice.bad data-alert="breaker" {
                     p {

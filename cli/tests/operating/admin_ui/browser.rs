@@ -33,7 +33,7 @@ const CHROMIUM_FLAGS: [&str; 11] = [
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 ];
 
-pub(super) struct Browser {
+pub(crate) struct Browser {
     client: Client,
     _driver: Driver,
 }
@@ -53,7 +53,7 @@ impl Drop for Driver {
 
 impl Browser {
     /// Starts the browser. Returns `None`, which skips the test, if Chromium or its driver is not installed.
-    pub(super) async fn start(test: &str) -> Option<Self> {
+    pub(crate) async fn start(test: &str) -> Option<Self> {
         let Some((chromium, driver)) = which("chromium").zip(which("chromedriver")) else {
             skip(test, "chromium", ": install chromium and chromium-driver");
             return None;
@@ -78,11 +78,11 @@ impl Browser {
         Some(browser)
     }
 
-    pub(super) async fn open(&self, url: &str) {
+    pub(crate) async fn open(&self, url: &str) {
         self.client.goto(url).await.unwrap();
     }
 
-    pub(super) async fn log_in(&self, url: &str, token: &str) {
+    pub(crate) async fn log_in(&self, url: &str, token: &str) {
         self.open(url).await;
         self.fill("[name=token]", token).await;
         self.fill("[name=who]", "ada").await;
@@ -91,12 +91,12 @@ impl Browser {
     }
 
     /// Evaluates a JavaScript expression in the page.
-    pub(super) async fn evaluate(&self, expression: &str) -> Value {
+    pub(crate) async fn evaluate(&self, expression: &str) -> Value {
         self.client.execute(&format!("return {expression}"), Vec::new()).await.unwrap()
     }
 
     /// Waits until the page has loaded and the JavaScript `condition` holds. A timeout prints the page's text.
-    pub(super) async fn wait_for_script(&self, description: &str, condition: &str) {
+    pub(crate) async fn wait_for_script(&self, description: &str, condition: &str) {
         let (started_at, script) =
             (Instant::now(), format!("return document.readyState == 'complete' && {condition}"));
         // The script fails during navigation, so an error only means that the condition does not hold yet.
@@ -111,18 +111,18 @@ impl Browser {
         }
     }
 
-    pub(super) async fn wait_for_element(&self, selector: &str) {
+    pub(crate) async fn wait_for_element(&self, selector: &str) {
         self.wait_for_script(selector, &format!("!!document.querySelector({})", json!(selector))).await;
     }
 
     /// Waits until the first element that matches `selector` has exactly this text.
-    pub(super) async fn wait_for_text(&self, selector: &str, text: &str) {
+    pub(crate) async fn wait_for_text(&self, selector: &str, text: &str) {
         let condition =
             format!("document.querySelector({})?.textContent === {}", json!(selector), json!(text));
         self.wait_for_script(&condition, &condition).await;
     }
 
-    pub(super) async fn click(&self, selector: &str) {
+    pub(crate) async fn click(&self, selector: &str) {
         self.wait_for_element(selector).await;
         // A refresh of the overview could move the element between locating it and clicking it.
         self.evaluate("document.querySelector('#auto-refresh')?.click()").await;
@@ -133,7 +133,7 @@ impl Browser {
         let _ = self.client.execute(unfreeze, Vec::new()).await;
     }
 
-    pub(super) async fn fill(&self, selector: &str, text: &str) {
+    pub(crate) async fn fill(&self, selector: &str, text: &str) {
         self.wait_for_element(selector).await;
         let field = self.client.find(Locator::Css(selector)).await.unwrap();
         field.clear().await.unwrap();
@@ -141,13 +141,13 @@ impl Browser {
     }
 
     /// Types `keys` into the focused element.
-    pub(super) async fn press(&self, keys: &str) {
+    pub(crate) async fn press(&self, keys: &str) {
         let strokes = keys.chars().flat_map(|value| [KeyAction::Down { value }, KeyAction::Up { value }]);
         let actions = strokes.fold(KeyActions::new("keys".to_owned()), KeyActions::then);
         self.client.perform_actions(actions).await.unwrap();
     }
 
-    pub(super) async fn tab_to(&self, selector: &str) {
+    pub(crate) async fn tab_to(&self, selector: &str) {
         self.wait_for_element(selector).await;
         for _ in 0..40 {
             if self.evaluate(&format!("document.activeElement.matches({})", json!(selector))).await == true {
@@ -158,13 +158,13 @@ impl Browser {
         panic!("the keyboard does not reach {selector}");
     }
 
-    pub(super) async fn disable_scripts(&self) {
+    pub(crate) async fn disable_scripts(&self) {
         self.emulate("setScriptExecutionDisabled", json!({ "value": true })).await;
     }
 
     /// Saves screenshots at phone and desktop width in light and dark mode, and asserts that the page fits each
     /// width.
-    pub(super) async fn take_screenshots(&self, name: &str) {
+    pub(crate) async fn take_screenshots(&self, name: &str) {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("screenshots");
         std::fs::create_dir_all(&folder).unwrap();
         for (screen, width) in [("phone", 390), ("desktop", 1280)] {

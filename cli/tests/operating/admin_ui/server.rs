@@ -11,7 +11,7 @@ use crate::harness::Deployment;
 pub(crate) const TOKEN: &str = "the-token-of-these-tests";
 
 pub(crate) struct Server {
-    pub(super) url: String,
+    pub(crate) url: String,
     pub(super) generated_token: Option<String>,
     process: Child,
 }

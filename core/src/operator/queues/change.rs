@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{CANCELLED, EntryChange, Inspected, StoredEntry, UNSTOPPABLE, user_queue};
+use super::{CANCELLED, EntryChange, Inspected, RetryAction, StoredEntry, UNSTOPPABLE, user_queue};
 use crate::claim::{
     ClaimAnswer, ClaimRequest, Failing, Fence, Phase, Record, Rules, SettleAnswer, Stage, Token, Transition,
 };
@@ -19,6 +19,11 @@ use crate::store::queue::{
 };
 
 const NOT_SCHEDULED: EntryChange = EntryChange::Refused("it is already due or running");
+const HELD: EntryChange = EntryChange::Refused(
+    "it is held behind an earlier message of its ordering key; retry or dead-letter that message",
+);
+const ONLY_COPY: EntryChange =
+    EntryChange::Refused("the store has the only copy of this message; dead-letter it instead");
 const UNSUPPORTED: EntryChange =
     EntryChange::Refused("the store can't change delayed entries; upgrade it and run its migrations");
 const ENDED: EntryChange = EntryChange::Refused("a job with this ID has already ended");
@@ -44,6 +49,7 @@ impl Operator {
         let inspected = match self.find_entry(&queue, entry).await? {
             None => return Ok(EntryChange::NotFound),
             Some(Inspected { refusal: Some(reason), .. }) => return Ok(EntryChange::Refused(reason)),
+            Some(inspected) if inspected.stored.is_message => return Ok(ONLY_COPY),
             Some(inspected) => inspected,
         };
         self.audit_entry(actor, "cancel", &queue, &inspected.stored).await?;
@@ -55,6 +61,13 @@ impl Operator {
         queue: &QueueName,
         inspected: &Inspected,
     ) -> Result<EntryChange> {
+        let change = self.apply_cancellation(queue, inspected).await?;
+        // The entries behind it would otherwise wait for the rest of its delay.
+        self.wake_keys(queue, inspected.stored.block.iter().map(|block| block.order).collect()).await?;
+        Ok(change)
+    }
+
+    async fn apply_cancellation(&self, queue: &QueueName, inspected: &Inspected) -> Result<EntryChange> {
         let Inspected { stored, record, has_note, .. } = inspected;
         let Some(key) = &stored.key else { return self.cancel_message(queue, stored).await };
         if !has_note {
@@ -78,7 +91,11 @@ impl Operator {
         let Inspected { stored, record, has_note, .. } = match self.find_entry(&queue, entry).await? {
             None => return Ok(EntryChange::NotFound),
             Some(Inspected { refusal: Some(reason), .. }) => return Ok(EntryChange::Refused(reason)),
+            Some(inspected) if inspected.entry.held_by.is_some() => return Ok(HELD),
             Some(inspected) if !inspected.entry.can_run_now => return Ok(NOT_SCHEDULED),
+            Some(Inspected { stored, .. }) if stored.block.is_some() => {
+                return self.change_retry(&queue, &stored, RetryAction::RetryNow, actor).await;
+            }
             Some(inspected) => inspected,
         };
         self.audit_entry(actor, "run-now", &queue, &stored).await?;
@@ -196,14 +213,14 @@ impl Operator {
         Ok(EntryChange::Applied)
     }
 
-    async fn audit_entry(
+    pub(super) async fn audit_entry(
         &self,
         actor: &Actor,
         action: &str,
         queue: &QueueName,
         stored: &StoredEntry,
     ) -> Result<()> {
-        let kind = if stored.key.is_some() { "job" } else { "message" };
+        let kind = if stored.key.is_some() && !stored.is_message { "job" } else { "message" };
         let what = format!("{kind} {:?} in the queue {:?}", stored.id(), queue.as_str());
         self.record(actor, action, what, stored.key.as_ref()).await
     }

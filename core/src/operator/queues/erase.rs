@@ -1,4 +1,4 @@
-//! Finds the jobs and outbox messages that contain erased data, and cancels them if the erasure allows that.
+//! Finds the waiting jobs and messages that contain erased data, and cancels them if the erasure allows that.
 
 use std::collections::HashSet;
 
@@ -56,11 +56,11 @@ impl Operator {
         stored: StoredEntry,
         redaction: &Redaction<'_>,
     ) -> Result<Option<Obstacle>> {
-        if !redaction.erasure.cancels_pending && !stored.is_redriven {
+        if !redaction.erasure.cancels_pending && !stored.is_redriven && !stored.is_placeholder() {
             return Ok(Some(Obstacle::Pending));
         }
         let store_time = self.call(self.store.store_time()).await?;
-        let inspected = self.inspect_entry(stored, store_time, &HashSet::new()).await?;
+        let inspected = self.inspect_entry(queue, stored, store_time, &HashSet::new()).await?;
         let is_removed = match inspected.refusal {
             Some(_) => false,
             None if redaction.is_preview => true,

@@ -2,7 +2,7 @@
 -- returns its number of entries. If it has any, the remaining delay and the entry's number, row and body follow.
 local queue, bytes = queue_of(argument()), tonumber(argument())
 -- The documented permissions don't include `ZLEXCOUNT`.
-local max_counted = math.max(101, math.floor(20000 / #ARGV))
+local max_counted = math.max(101, math.min(1001, math.floor(20000 / #ARGV)))
 while consumed < #ARGV and bytes > 0 do
   local order = argument()
   local entries = blocked_entries(queue, order, max_counted)

@@ -10,6 +10,7 @@ mod pause;
 mod queries;
 mod queues;
 mod redrive;
+mod retries;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,0 +1,63 @@
+//! The actions on a group of retrying messages: retry them now, or dead-letter them now.
+
+use einmal::operator::RetryAction;
+use maud::html;
+
+use super::{Confirmation, redirect_with_notice};
+use crate::components::{cell, facts};
+use crate::context::{PageResult, RequestContext};
+use crate::params::Params;
+use crate::problem::Problem;
+use crate::text::{long_text, number, short_text};
+
+const fn path(action: RetryAction) -> &'static str {
+    match action {
+        RetryAction::RetryNow => "retry-group",
+        RetryAction::DeadLetter => "dead-letter-group",
+    }
+}
+
+fn target(context: &RequestContext) -> Result<(&str, &str), Problem> {
+    let both = context.query.get("queue").zip(context.query.get("group"));
+    both.ok_or_else(|| Problem::invalid("A queue and a group are required."))
+}
+
+pub(crate) async fn confirm(context: RequestContext, action: RetryAction) -> PageResult {
+    context.actor()?;
+    let (queue, id) = target(&context)?;
+    let retries = context.operator().retries(queue).await?;
+    let group = retries.groups.iter().find(|group| group.id == id);
+    let group =
+        group.ok_or_else(|| Problem::missing("No message has this error any more. Nothing was done."))?;
+    let about = if retries.counts.is_estimate { "about " } else { "" };
+    let facts = facts([
+        ("Queue", Some(short_text(queue))),
+        ("Error", Some(long_text(group.cause()))),
+        (
+            "Messages",
+            Some(html! { (about) (number(group.count)) ", and any that fail this way before you confirm" }),
+        ),
+        ("Held behind them", Some(cell(number(group.held)))),
+    ]);
+    let (list, is_destructive) = (Params::new("queue", queue), action == RetryAction::DeadLetter);
+    let confirmation = Confirmation {
+        title: format!("{} these messages now", if is_destructive { "Dead-letter" } else { "Retry" }),
+        effect: html! { (facts) p { (action.effect()) } },
+        fields: html! {},
+        cancel: list.link("queue"),
+        target: list.with("group", id).link(path(action)),
+        // A group changes constantly during an incident, so a digest would never match.
+        digest: String::new(),
+        is_destructive,
+    };
+    Ok(confirmation.page(&context))
+}
+
+pub(crate) async fn execute(context: RequestContext, action: RetryAction) -> PageResult {
+    let (actor, (queue, group)) = (context.actor()?, target(&context)?);
+    let result = context.operator().change_retries(queue, Some(group), action, &actor).await?;
+    let params = Params::new("queue", queue)
+        .with("n", result.changed.to_string())
+        .with("left", result.skipped.to_string());
+    Ok(redirect_with_notice("queue", params, path(action)))
+}

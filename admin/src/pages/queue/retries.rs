@@ -1,0 +1,42 @@
+//! The retrying messages of a queue, grouped by error.
+
+use einmal::operator::{Retries, RetryGroup};
+use maud::{Markup, html};
+
+use crate::components::{cell, table};
+use crate::context::RequestContext;
+use crate::params::Params;
+use crate::text::{format_duration, number, relative_time, short_text};
+
+const MAX_GROUPS: usize = 20;
+
+pub(super) fn card(context: &RequestContext, Retries { counts, groups, .. }: &Retries) -> Markup {
+    let now = context.operator().now();
+    let row = |group: &RetryGroup| {
+        let params = Params::new("queue", &counts.queue).with("group", &group.id);
+        [
+            html! { a href={ (params.link("queue")) "#entries" } { (short_text(group.cause())) } },
+            cell(number(group.count)),
+            cell(number(group.held)),
+            cell(format_duration(now.since(group.since))),
+            if group.due_at > now { relative_time(group.due_at, now) } else { cell("now") },
+            html! {
+                @if context.can_operate() {
+                    a.button href=(params.link("retry-group")) { "Retry now…" } " "
+                    a.button href=(params.link("dead-letter-group")) { "Dead-letter now…" }
+                }
+            },
+        ]
+    };
+    let headings = ["Error", "#Messages", "#Held", "#Oldest", "#Next attempt", "#Actions"];
+    html! {
+        @if !groups.is_empty() {
+            section.card #retries {
+                .heading { h2 { "Retries by error" } span.quiet { (counts.to_string()) } }
+                (table(headings, groups.iter().take(MAX_GROUPS).map(row), ""))
+                @if groups.len() > MAX_GROUPS { p.quiet { "These are the largest of " (number(groups.len() as u64)) " groups." } }
+                @if counts.is_estimate { p.quiet { "The numbers come from a sample, which can miss a rare error." } }
+            }
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Says whether the store takes over a broker's failing messages by default.
+//!
+//! No finding is a warning, because the worker's setting is not visible from here, and `--strict` could never pass.
+
+use einmal::check::{Finding, Severity};
+use einmal::operator::Operator;
+
+const CHECK: &str = "retries";
+const ACCEPT_RISK: &str =
+    "to accept that risk, set `durable_retries(DurableRetries::default())` on the consumer";
+
+/// Returns the finding for a store that could be opened, unless it is the one of [`infer`].
+pub(super) fn check(operator: &Operator) -> Option<Finding> {
+    let store = operator.capabilities();
+    if !store.shared {
+        None
+    } else if !operator.has_ordered_queue() {
+        let found = "durable retries are off, because the store has no ordered queue, so a failing message can delay others";
+        Some(Finding::unchecked(
+            CHECK,
+            found,
+            "on PostgreSQL, run the migrations; on a Redis Cluster, use `Placement::OneNode`",
+        ))
+    } else if store.durable && store.durable_in_failover {
+        Some(Finding::passed(
+            CHECK,
+            "the store survives a failover, so failing messages wait in it by default",
+        ))
+    } else {
+        let unless = if store.transactional { " unless the handler uses the inbox" } else { "" };
+        let found = format!(
+            "durable retries are off by default{unless}, so a failing message can delay others: a failover could lose \
+             the only copy of a waiting message"
+        );
+        Some(Finding::unchecked(CHECK, found, ACCEPT_RISK))
+    }
+}
+
+/// Derives the finding from the other checks. Only an embedded store has a file system.
+pub(super) fn infer(findings: &[Finding]) -> Finding {
+    const ON_DISK: &str = "by default, the store holds the only copy of a message that waits for a retry";
+    match findings.iter().find(|finding| finding.check == "file_system") {
+        Some(disk) if disk.severity == Severity::Passed => Finding::passed(CHECK, ON_DISK),
+        Some(_) => Finding::unchecked(
+            CHECK,
+            ON_DISK,
+            "put it on a persistent volume, or set `durable_retries(None)`",
+        ),
+        None => {
+            let found = "without an inbox, durable retries are off by default if a failover could lose waiting messages";
+            Finding::unchecked(CHECK, found, ACCEPT_RISK)
+        }
+    }
+}

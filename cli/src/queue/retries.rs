@@ -1,0 +1,112 @@
+//! `einmal queue retries`, and the actions on a whole group of retrying messages.
+
+use anyhow::Result;
+use einmal::Timestamp;
+use einmal::operator::{Retries, RetryAction, RetryGroup};
+use serde_json::json;
+
+use super::{RetryArgs, explain_no_match, explain_wait, resolve};
+use crate::args::GlobalArgs;
+use crate::exit::Exit;
+use crate::output::{errln, json, outln};
+use crate::store::Store;
+use crate::table::Table;
+use crate::text::{self, sanitize};
+
+const MAX_GROUPS: usize = 50;
+
+pub(super) async fn list(global: &GlobalArgs, store: &Store, queue: Option<&str>) -> Result<Exit> {
+    let queues = match queue {
+        Some(queue) => vec![resolve(store, queue).await?],
+        None => store.operator.overview().await?.queues.into_iter().map(|queue| queue.name).collect(),
+    };
+    let mut all = Vec::new();
+    for queue in &queues {
+        all.extend(Some(store.operator.retries(queue).await?).filter(|retries| !retries.groups.is_empty()));
+    }
+    if global.json {
+        json(&all)?;
+        return Ok(Exit::Success);
+    }
+    for Retries { counts, groups, .. } in &all {
+        outln!("{}: {counts}\n{}\n", sanitize(&counts.queue), table(groups, store.operator.now()));
+    }
+    match (all.first(), queue.and(queues.first())) {
+        (Some(first), _) => {
+            let queue = text::shell_word(&first.counts.queue);
+            errln!("List a group:        einmal queue list {queue} --group GROUP");
+            errln!("Retry it now:        einmal queue retry-now {queue} --group GROUP");
+            errln!("Dead-letter it now:  einmal queue dead-letter {queue} --group GROUP");
+        }
+        (None, Some(queue)) => explain_no_match(store, queue).await?,
+        (None, None) => errln!("No message waits for a retry in {}.", store.name),
+    }
+    Ok(Exit::Success)
+}
+
+fn table(groups: &[RetryGroup], now: Timestamp) -> String {
+    let cells = |group: &RetryGroup| {
+        [
+            group.id.clone(),
+            group.count.to_string(),
+            group.held.to_string(),
+            text::short_duration(now.since(group.since)),
+            if group.due_at > now { text::relative_time(group.due_at, now) } else { "now".to_owned() },
+            group.cause().to_owned(),
+        ]
+    };
+    let headings = ["GROUP", "MESSAGES", "HELD", "OLDEST", "NEXT ATTEMPT", "ERROR"];
+    let mut lines = Table::new(headings, groups.iter().take(MAX_GROUPS).map(cells)).lines();
+    if groups.len() > MAX_GROUPS {
+        lines.push(format!("Showing the largest {MAX_GROUPS} of {} groups.", groups.len()));
+    }
+    lines.join("\n")
+}
+
+pub(super) async fn change(
+    global: &GlobalArgs,
+    store: &mut Store,
+    args: &RetryArgs,
+    action: RetryAction,
+) -> Result<Exit> {
+    let (queue, id) = (resolve(store, &args.queue).await?, args.group.as_deref());
+    let Retries { counts, mut groups, .. } = store.operator.retries(&queue).await?;
+    groups.retain(|group| id.map_or(group.error.is_some(), |id| group.id.eq_ignore_ascii_case(id)));
+    let (mut changed, mut skipped) = (0, 0);
+    if !groups.is_empty() || counts.is_estimate {
+        let verb = if action == RetryAction::RetryNow { "retry" } else { "dead-letter" };
+        let estimated = if counts.is_estimate { " (estimated from a sample)" } else { "" };
+        errln!(
+            "Store: {}\nAbout to {verb} these messages of \"{}\"{estimated}:",
+            store.name,
+            sanitize(&queue)
+        );
+        errln!("{}\n{}", table(&groups, store.operator.now()), action.effect());
+        if !store.confirm(global, &args.confirmation, "Continue?").await? {
+            return Ok(Exit::NotDone);
+        }
+        let result =
+            store.operator.change_retries(&queue, id, action, &args.confirmation.audit.actor()).await?;
+        (changed, skipped) = (result.changed, result.skipped);
+    }
+    if global.json {
+        json(
+            &json!({ "action": action.name(), "queue": queue, "group": id, "changed": changed, "skipped": skipped }),
+        )?;
+    } else if changed > 0 {
+        outln!(
+            "Messages {}: {changed}.",
+            if action == RetryAction::RetryNow { "due now" } else { "being dead-lettered" }
+        );
+        explain_wait(store, &queue).await?;
+    }
+    if skipped > 0 {
+        errln!(
+            "Skipped, because they were running or had ended: {skipped}. Repeat the command if they fail again."
+        );
+    } else if changed == 0 {
+        explain_no_match(store, &queue).await?;
+        errln!("List the groups:  einmal queue retries");
+    }
+    Ok(if changed > 0 { Exit::Success } else { Exit::NotDone })
+}

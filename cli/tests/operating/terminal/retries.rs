@@ -1,0 +1,149 @@
+//! Tests the commands and pages for messages that wait in the store, beside a running worker.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use einmal::worker::{Adapter, Chosen, DurableRetries, Lanes, Worker, WorkerBuilder, WorkerConfig};
+use einmal::{Context, DedupStore, Failure, InvalidSetting, Settings, SledConfig, SledStore};
+use einmal_postgres::{PostgresConfig, PostgresStore};
+use einmal_redis::{RedisConfig, RedisStore};
+use einmal_testkit::manual_source;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+
+use super::{TestWorker, assert_contains};
+use crate::admin_ui::browser::Browser;
+use crate::admin_ui::server::{Server, TOKEN};
+use crate::harness::{Deployment, StoreKind, until};
+
+struct NoBroker;
+
+impl Adapter for NoBroker {
+    type Letters = ();
+    type Worker = Worker;
+    type Error = InvalidSetting;
+
+    fn scope(&self) -> &str {
+        "orders"
+    }
+
+    fn join(
+        self,
+        chosen: Chosen<()>,
+        worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
+    ) -> Result<Worker, InvalidSetting> {
+        worker(chosen.settings.store_dead_letters())
+    }
+}
+
+/// Starts a worker, and fails three keys with two errors. The delays are requested, so that only an operator ends them.
+fn incident(deployment: &Deployment) -> TestWorker {
+    let (mut test, address) = (TestWorker::empty(), &deployment.address);
+    test.address.clone_from(address);
+    let is_fixed = Arc::clone(&test.is_fixed);
+    let effects = Arc::clone(&test.effects);
+    let handler = move |context: Context| {
+        let id = context.key().id().as_str();
+        let error = if id.starts_with("tax") { format!("no rate for {id}") } else { "<b>refused".to_owned() };
+        std::future::ready(if id.starts_with("good") || is_fixed.load(Ordering::SeqCst) {
+            effects.lock().unwrap().push(id.to_owned());
+            Ok(())
+        } else {
+            Err(Failure::retry_after(Duration::from_secs(3600)).because(error))
+        })
+    };
+    let worker = test.runtime.block_on(async {
+        let store: Arc<dyn DedupStore> = match deployment.kind {
+            StoreKind::Postgres => {
+                let config = PostgresConfig::new(address).unwrap();
+                einmal_postgres::migrate(&config).await.unwrap();
+                Arc::new(PostgresStore::connect(config).await.unwrap())
+            }
+            StoreKind::Redis => {
+                Arc::new(RedisStore::connect(RedisConfig::new(address).unwrap()).await.unwrap())
+            }
+            _ => Arc::new(SledStore::open(SledConfig::new(address).unwrap()).await.unwrap()),
+        };
+        let builder = WorkerBuilder::new(NoBroker, WorkerConfig::default()).lanes(Lanes::Key);
+        builder.durable_retries(DurableRetries::default()).build(store, handler).unwrap()
+    });
+    let (controller, source) = manual_source();
+    let task = test.runtime.spawn(async move { drop(worker.run(source, CancellationToken::new()).await) });
+    test.running = Some((controller, CancellationToken::new(), task));
+    for (id, key) in [("tax-1001", "a"), ("good-a", "a"), ("tax-1002", "b"), ("mail", "c"), ("good-c", "c")] {
+        test.deliver_record(id, key, format!("payload-of-{id}"));
+    }
+    test
+}
+
+#[test]
+fn retrying_messages_are_listed_dead_lettered_erased_and_retried() {
+    for kind in [StoreKind::Sled, StoreKind::Postgres, StoreKind::Redis] {
+        let Some(deployment) = Deployment::new(kind) else { continue };
+        let mut test = incident(&deployment);
+        let shows = |line: &str, parts: &[&str]| assert_contains(&test.expect_exit(0, line), parts);
+        shows("queue retries", &["consumer:orders: 3 retrying", "2 held", "no rate for", "refused"]);
+        shows("queue list orders", &["held by tax-1001", "scheduled"]);
+        shows("get mail", &["the queue consumer:orders", "<b>refused"]);
+        shows("doctor", &[if kind == StoreKind::Sled { "only copy" } else { "DurableRetries::default()" }]);
+        let group = test.json(0, "queue retries orders")[0]["groups"][0].clone();
+        assert_eq!([&group["count"], &group["held"]], [2, 1]);
+        let group = format!("orders --group {}", group["id"].as_str().unwrap());
+        assert_eq!(test.json(0, &format!("queue list {group}")).as_array().unwrap().len(), 2);
+        for (line, reason) in [
+            ("cancel orders mail", "only copy"),
+            ("retry-now orders good-a", "is held"),
+            ("dead-letter orders --group 0", "no matching"),
+        ] {
+            assert_contains(&test.expect_exit(1, &format!("queue {line} --yes")), &[reason]);
+        }
+        test.expect_exit(2, "queue dead-letter orders --yes");
+
+        assert_eq!(test.json(0, &format!("queue dead-letter {group} --yes"))["changed"], 2);
+        until("the dead letters", || test.json(0, "queue")[0]["dead_letters"] == json!({ "parked": 2 }));
+        until("the held message to run", || test.effects() == ["good-a"]);
+        shows("audit", &["dead-letter", "no rate for"]);
+        if kind == StoreKind::Sled {
+            assert_contains(&test.expect_exit(3, "erase payload-of-mail --yes"), &["--cancel-pending"]);
+        }
+        test.expect_exit(0, "erase payload-of-mail --cancel-pending --yes");
+        until("the erased message's follower to run", || test.effects().len() == 2);
+
+        test.deliver_record("late", "a", "");
+        test.fix();
+        test.expect_exit(0, "redrive --yes");
+        assert_eq!(test.effects(), ["good-a", "good-c", "tax-1001", "tax-1002"]);
+        test.expect_exit(0, "queue retry-now orders late --yes");
+        until("the retry", || test.effects().len() == 5);
+    }
+}
+
+#[test]
+fn retrying_messages_are_dead_lettered_and_retried_in_the_browser() {
+    let deployment = Deployment::new(StoreKind::Sled).unwrap();
+    let test = incident(&deployment);
+    test.runtime.block_on(async {
+        let Some(browser) = Browser::start("terminal::retries").await else { return };
+        let server = Server::start(&deployment, &[], Some(TOKEN));
+        browser.log_in(&server.url, TOKEN).await;
+        browser.wait_for_element("[data-alert=retrying]").await;
+        assert_contains(&test.expect_exit(0, "stats"), &["3 (shared)", "2 held"]);
+        browser.take_screenshots("retries-overview").await;
+        browser.click("[data-alert=retrying] a").await;
+        browser.wait_for_text("#retries tr:nth-child(2) a", "<b>refused").await;
+        browser.take_screenshots("retries").await;
+        test.fix();
+        for (button, effects) in [("[href^=retry-group]", 3), ("#entries [href^=dead-letter]", 4)] {
+            browser.click(button).await;
+            browser.fill("[name=why]", "the tax table is back").await;
+            browser.click("#confirm").await;
+            browser.wait_for_element("#notice").await;
+            until(button, || {
+                test.effects().len() == effects && test.json(0, "queue")[0]["waiting"] == 2 * (4 - effects)
+            });
+            browser.open(&format!("{}queue?queue=consumer:orders", server.url)).await;
+        }
+        assert_eq!(test.effects(), ["good-a", "good-c", "tax-1001", "tax-1002"]);
+    });
+}

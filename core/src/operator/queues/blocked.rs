@@ -1,0 +1,211 @@
+//! Reads the first entries of a queue's blocked keys, and finds a waiting message among them.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use serde::Serialize;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{QueueEntry, StoredEntry};
+use crate::error::StoreError;
+use crate::message::id::DedupKey;
+use crate::operator::{Operator, Result};
+use crate::queue_format::entry_id;
+use crate::store::queue::{FirstEntry, InOrderQueue, NoteRequest, QueueName, Wake};
+use crate::store::system_tables::consumer_queue;
+
+const PAGE_SIZE: usize = 256;
+
+/// The state of the blocked key that an entry is the first of.
+#[derive(Clone, Copy)]
+pub(super) struct Block {
+    pub(super) order: u64,
+    pub(super) delay: Duration,
+    pub(super) followers: u64,
+}
+
+/// A message or job that waits in the store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct StoredMessage {
+    /// The name of its queue.
+    pub queue: String,
+    /// Its entry, if it waits for a retry. A message with an ordering key is searched among 10,000 blocked keys.
+    pub entry: Option<QueueEntry>,
+}
+
+/// A scan of the blocked keys. They are sorted by hash, so any part of the scan is a random sample.
+pub(super) struct BlockedScan<'a> {
+    operator: &'a Operator,
+    queue: &'a QueueName,
+    /// The keys that are listed, but whose entries are not read yet.
+    unread: Vec<u64>,
+    after: Option<u64>,
+    is_listed: bool,
+    keys_read: usize,
+    max_keys: usize,
+    bytes_left: usize,
+    calls_left: usize,
+    /// Whether a limit may end the scan between two cursors.
+    stops_within_page: bool,
+}
+
+impl<'a> BlockedScan<'a> {
+    pub(super) const fn unlimited(operator: &'a Operator, queue: &'a QueueName) -> Self {
+        Self {
+            operator,
+            queue,
+            unread: Vec::new(),
+            after: None,
+            is_listed: false,
+            keys_read: 0,
+            max_keys: usize::MAX,
+            bytes_left: usize::MAX,
+            calls_left: usize::MAX,
+            stops_within_page: false,
+        }
+    }
+
+    pub(super) fn for_query(operator: &'a Operator, queue: &'a QueueName, after: Option<u64>) -> Self {
+        Self {
+            after,
+            max_keys: 10_000,
+            bytes_left: 64 << 20,
+            calls_left: 200,
+            ..Self::unlimited(operator, queue)
+        }
+    }
+
+    pub(super) fn for_report(operator: &'a Operator, queue: &'a QueueName) -> Self {
+        Self {
+            max_keys: 2 * PAGE_SIZE,
+            bytes_left: 1 << 20,
+            stops_within_page: true,
+            ..Self::unlimited(operator, queue)
+        }
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<StoredEntry>>, StoreError> {
+        self.next_up_to(PAGE_SIZE).await
+    }
+
+    /// Returns the next entries, or `None` at the end of the queue or at the scan's limit.
+    pub(super) async fn next_up_to(&mut self, limit: usize) -> Result<Option<Vec<StoredEntry>>, StoreError> {
+        let (operator, queue) = (self.operator, self.queue);
+        let is_at_limit = self.keys_read >= self.max_keys || self.bytes_left == 0 || self.calls_left == 0;
+        let has_ended =
+            self.is_complete() || is_at_limit && (self.stops_within_page || self.unread.is_empty());
+        let Some(in_order) = operator.in_order().filter(|_| !has_ended) else { return Ok(None) };
+        if self.unread.is_empty() {
+            let page = operator.call(in_order.blocked_keys(queue, self.after, limit.min(PAGE_SIZE))).await?;
+            (self.unread, self.after, self.is_listed) = (page.orders, page.next, page.next.is_none());
+        }
+        let found = operator.first_entries(queue, &self.unread).await?;
+        self.unread.drain(..found.len().max(1).min(self.unread.len()));
+        let entries: Vec<_> = found.into_iter().flatten().collect();
+        self.keys_read += entries.len();
+        self.calls_left = self.calls_left.saturating_sub(1);
+        self.bytes_left =
+            self.bytes_left.saturating_sub(entries.iter().map(|entry| entry.listed.body.len()).sum());
+        Ok(Some(entries))
+    }
+
+    pub(super) async fn find(
+        mut self,
+        is_wanted: impl Fn(&StoredEntry) -> bool + Send,
+    ) -> Result<Option<StoredEntry>, StoreError> {
+        while let Some(page) = self.next().await? {
+            if let Some(found) = page.into_iter().find(&is_wanted) {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) const fn is_complete(&self) -> bool {
+        self.is_listed && self.unread.is_empty()
+    }
+
+    pub(super) const fn keys_read(&self) -> u64 {
+        self.keys_read as u64
+    }
+
+    pub(super) const fn cursor(&self) -> Option<u64> {
+        self.after
+    }
+}
+
+impl Operator {
+    /// Returns where `key` waits in the queue of its consumer or job worker, if it does.
+    pub(in crate::operator) async fn stored_message(&self, key: &DedupKey) -> Result<Option<StoredMessage>> {
+        let Some((queue, first)) = self.locate(key).await? else { return Ok(None) };
+        let mut entry = None;
+        if let Some(stored) = first.filter(StoredEntry::awaits_retry) {
+            let store_time = self.call(self.store.store_time()).await?;
+            entry = Some(self.inspect_entry(&queue, stored, store_time, &HashSet::new()).await?.entry);
+        }
+        Ok(Some(StoredMessage { queue: queue.to_string(), entry }))
+    }
+
+    /// Makes `key` due if it is the first entry of a blocked key, so that a worker sees a change to its record.
+    pub(in crate::operator) async fn wake_message(&self, key: &DedupKey) -> Result<(), StoreError> {
+        let Some((queue, Some(first))) = self.locate(key).await? else { return Ok(()) };
+        self.wake_keys(&queue, vec![first.order()]).await
+    }
+
+    /// Returns the queue in which `key` waits, and its entry if that is the first of a blocked key.
+    async fn locate(&self, key: &DedupKey) -> Result<Option<(QueueName, Option<StoredEntry>)>, StoreError> {
+        let id = entry_id(key);
+        if self.in_order().is_none() || self.call(self.queue()?.note(id, NoteRequest::Read)).await?.is_none()
+        {
+            return Ok(None);
+        }
+        let mut queues = self
+            .store
+            .all_counts()
+            .await?
+            .into_iter()
+            .filter(|counts| counts.waiting > 0)
+            .map(|counts| counts.queue);
+        let own = queues
+            .find(|queue| queue.as_str() == key.scope().as_str() || *queue == consumer_queue(key.scope()));
+        let Some(queue) = own else { return Ok(None) };
+        let first = match self.first_entry(&queue, xxh3_64(id.as_bytes())).await? {
+            None => BlockedScan::for_query(self, &queue, None).find(|stored| stored.listed.id == id).await?,
+            first => first,
+        };
+        Ok(Some((queue, first)))
+    }
+
+    pub(super) fn in_order(&self) -> Option<&dyn InOrderQueue> {
+        self.store.queue()?.in_order()
+    }
+
+    pub(super) async fn wake_keys(&self, queue: &QueueName, orders: Vec<u64>) -> Result<(), StoreError> {
+        let Some(in_order) = self.in_order().filter(|_| !orders.is_empty()) else { return Ok(()) };
+        self.call(in_order.wake(queue, Wake::Keys(orders))).await.map(drop)
+    }
+
+    pub(super) async fn first_entry(
+        &self,
+        queue: &QueueName,
+        order: u64,
+    ) -> Result<Option<StoredEntry>, StoreError> {
+        Ok(self.first_entries(queue, &[order]).await?.pop().flatten())
+    }
+
+    async fn first_entries(
+        &self,
+        queue: &QueueName,
+        orders: &[u64],
+    ) -> Result<Vec<Option<StoredEntry>>, StoreError> {
+        let Some(in_order) = self.in_order().filter(|_| !orders.is_empty()) else { return Ok(Vec::new()) };
+        let found = self.call(in_order.first_entries(queue, orders.to_vec())).await?;
+        let decode = |(first, &order): (Option<FirstEntry>, &u64)| {
+            let FirstEntry { listed, delay, followers } = first?;
+            let block = Some(Block { order, delay, followers });
+            Some(StoredEntry { block, ..StoredEntry::new(queue, listed, &format!("k{order}")) })
+        };
+        Ok(found.into_iter().zip(orders).map(decode).collect())
+    }
+}

@@ -1,0 +1,163 @@
+//! "Retry now" and "dead-letter now" for messages that wait in the store.
+//!
+//! Neither moves an entry. They change its record under a claim, which excludes a running handler, and make its key
+//! due. A worker then runs or dead-letters the message, so order and the worker's dead-letter settings apply as usual.
+
+use serde::Serialize;
+
+use super::blocked::BlockedScan;
+use super::{EntryChange, Inspected, PLACEHOLDER, StoredEntry, user_queue};
+use crate::claim::Phase;
+use crate::error::StoreError;
+use crate::operator::{Actor, Decided, Operator, Result, join_calls};
+use crate::outcome::FailReason;
+use crate::store::queue::QueueName;
+
+/// What to do with messages that wait for a retry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetryAction {
+    /// Skips the rest of their delay.
+    RetryNow,
+    /// Has a worker dead-letter them with the reason `parked`, without running them again.
+    DeadLetter,
+}
+
+impl RetryAction {
+    /// Returns the name that appears in the audit log.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::RetryNow => "run-now",
+            Self::DeadLetter => "dead-letter",
+        }
+    }
+
+    /// Describes the consequence, for a confirmation prompt.
+    #[must_use]
+    pub const fn effect(self) -> &'static str {
+        match self {
+            Self::RetryNow => {
+                "Each message skips the rest of its delay. If it fails again, its retries continue."
+            }
+            Self::DeadLetter => {
+                "A worker turns each message into a dead letter, which you can redrive. Unless dead letters hold \
+                 their keys, the messages behind it then run before it."
+            }
+        }
+    }
+}
+
+/// The result of [`Operator::change_retries`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ChangedRetries {
+    /// The number of messages that the action was applied to.
+    pub changed: u64,
+    /// The number of messages that were left alone, because they were running or had just ended.
+    pub skipped: u64,
+}
+
+impl Operator {
+    /// Applies `action` to the messages of a [group](super::RetryGroup::id), or to all retrying messages of the queue,
+    /// and records that in the audit log. Held messages are not changed. It reads one message for each blocked key.
+    ///
+    /// # Errors
+    /// When the store fails, or the queue's name is invalid.
+    pub async fn change_retries(
+        &self,
+        queue: &str,
+        group: Option<&str>,
+        action: RetryAction,
+        actor: &Actor,
+    ) -> Result<ChangedRetries> {
+        let (queue, mut result) = (user_queue(queue)?, ChangedRetries::default());
+        let mut scan = BlockedScan::unlimited(self, &queue);
+        while let Some(mut page) = scan.next().await? {
+            page.retain(|stored| stored.is_in_group(&queue, group));
+            if result == ChangedRetries::default()
+                && let Some(first) = page.first()
+            {
+                let which = match (group, first.group(&queue)) {
+                    (Some(_), Some((id, Some(error)))) => format!("the group {id} ({error:?})"),
+                    (Some(_), _) => "the postponed messages".to_owned(),
+                    (None, _) => "all retrying messages".to_owned(),
+                };
+                self.record(actor, action.name(), format!("{which} in the queue {:?}", queue.as_str()), None)
+                    .await?;
+            }
+            let decided =
+                join_calls(page.iter().map(|stored| self.prepare_record(stored, action, actor)).collect())
+                    .await?;
+            let changed = page.iter().zip(decided).filter(|(_, decided)| *decided == Decided::Done);
+            let orders: Vec<_> = changed.map(|(stored, _)| stored.order()).collect();
+            result.changed += orders.len() as u64;
+            result.skipped += (page.len() - orders.len()) as u64;
+            self.wake_keys(&queue, orders).await?;
+        }
+        Ok(result)
+    }
+
+    /// Applies [`RetryAction::DeadLetter`] to one [entry](Self::entry), and records that in the audit log. A
+    /// [held](super::QueueEntry::held_by) message becomes a dead letter when the messages before it have ended.
+    ///
+    /// # Errors
+    /// See [`entry`](Self::entry).
+    pub async fn dead_letter_entry(&self, queue: &str, entry: &str, actor: &Actor) -> Result<EntryChange> {
+        let queue = user_queue(queue)?;
+        match self.find_entry(&queue, entry).await? {
+            None => Ok(EntryChange::NotFound),
+            Some(Inspected { entry, stored, .. }) if entry.can_dead_letter => {
+                self.change_retry(&queue, &stored, RetryAction::DeadLetter, actor).await
+            }
+            Some(Inspected { refusal, .. }) => Ok(EntryChange::Refused(
+                refusal.unwrap_or("it is running, or waits neither for a retry nor behind one"),
+            )),
+        }
+    }
+
+    pub(super) async fn change_retry(
+        &self,
+        queue: &QueueName,
+        stored: &StoredEntry,
+        action: RetryAction,
+        actor: &Actor,
+    ) -> Result<EntryChange> {
+        self.audit_entry(actor, action.name(), queue, stored).await?;
+        Ok(match self.prepare_record(stored, action, actor).await? {
+            Decided::Done => {
+                self.wake_keys(queue, stored.block.iter().map(|block| block.order).collect()).await?;
+                EntryChange::Applied
+            }
+            Decided::Absent => EntryChange::NotFound,
+            Decided::Refused(reason) => EntryChange::Refused(reason),
+        })
+    }
+
+    /// Changes the record so that the worker's next claim carries out `action`.
+    async fn prepare_record(
+        &self,
+        stored: &StoredEntry,
+        action: RetryAction,
+        actor: &Actor,
+    ) -> Result<Decided, StoreError> {
+        if stored.is_placeholder() {
+            return Ok(Decided::Refused(PLACEHOLDER));
+        }
+        let history = &stored.listed.history;
+        // The claim of a durable retry ignores the record's due time.
+        if action == RetryAction::RetryNow && stored.awaits_retry() {
+            return Ok(Decided::Done);
+        }
+        let Some(key) = &stored.key else { return Ok(Decided::Absent) };
+        let Some(record) = self.call(self.store.get(key)).await? else { return Ok(Decided::Absent) };
+        if matches!(record.phase, Phase::Owed(_)) {
+            return Ok(Decided::Done);
+        }
+        let fail = (action == RetryAction::DeadLetter).then(|| {
+            let description =
+                format!("by {}: {}", actor.who, history.last_error.as_ref().unwrap_or(&actor.why));
+            FailReason::Parked(description.trim_end_matches([':', ' ']).replace('\0', " "))
+        });
+        self.claim_and_release(key, &record, fail).await
+    }
+}
