@@ -172,6 +172,10 @@ impl Ack for AmqpAck {
         }
     }
 
+    fn can_hand_over(&self) -> bool {
+        !self.ack_context.replies.is_request(&self.delivery)
+    }
+
     async fn return_later(&mut self, delay: Duration) -> bool {
         self.requeue(delay, false).await
     }

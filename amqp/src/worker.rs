@@ -168,10 +168,9 @@ impl Adapter for AmqpConfig {
         let Chosen { mut settings, policy, letters: dead_letters, worker: worker_config, .. } = chosen;
         self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
         let queue = self.queue().to_owned();
-        settings = settings.consuming(move |source| source == queue);
+        settings = settings.consuming(move |source| source == queue).sending_replies(self.replies);
         let publisher = Arc::new(Publisher::new(Broker::new(&self)));
-        let (expectations, in_order) =
-            (Some(Expectations::from_policy(&policy)), worker_config.lanes != Lanes::None);
+        let in_order = worker_config.lanes != Lanes::None;
         if let Some(queue) = &dead_letters {
             queue.check(self.queue())?;
             settings = settings.dead_letters(AmqpDeadLetters::with_publisher(
@@ -181,6 +180,8 @@ impl Adapter for AmqpConfig {
             ));
         }
         let worker = Arc::new(worker(settings.originals(to_stored, from_stored))?);
+        let policy = if self.replies { policy } else { worker.policy_at_broker() };
+        let expectations = Some(Expectations::from_policy(&policy).with_period(worker.retry_period()));
         Ok(AmqpWorker { config: self, worker, publisher, dead_letters, expectations, in_order })
     }
 }

@@ -9,6 +9,7 @@ use einmal::{InvalidSetting, Settings};
 use crate::client::consumer::{Consumer, Expectations};
 use crate::config::{DEFAULT_RETENTION, SqsConfig};
 use crate::dead_letter::{DeadLetterQueue, SqsDeadLetters};
+use crate::message::encoding::DataTypes;
 
 /// Consumes a queue, and runs a handler once for each message ID. The [crate's documentation](crate) has an example.
 ///
@@ -47,8 +48,13 @@ impl Adapter for SqsConfig {
         if let Some(queue) = &chosen.letters {
             settings = settings.dead_letters(SqsDeadLetters::new(&self, queue.clone())?);
         }
-        let expectations = Expectations { policy, lanes: chosen.worker.lanes, dead_letters: chosen.letters };
-        Ok(PullWorker::new(worker(settings)?, Arc::new(Consumer::new(self, Some(expectations)))))
+        // Once a FIFO message is deleted, SQS can give the rest of its group to any worker.
+        let lanes = chosen.worker.lanes;
+        let settings = settings.waiting_in_place(self.queue.is_fifo() && lanes != Lanes::None);
+        let worker = worker(settings.originals(DataTypes::store, DataTypes::restore))?;
+        let expectations =
+            Expectations { policy: worker.policy_at_broker(), lanes, dead_letters: chosen.letters };
+        Ok(PullWorker::new(worker, Arc::new(Consumer::new(self, Some(expectations)))))
     }
 }
 

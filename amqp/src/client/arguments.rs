@@ -53,6 +53,12 @@ impl Expectations {
         }
     }
 
+    /// Applies the period of durable retries, if a message waits for them in the broker at all.
+    pub(crate) fn with_period(self, period: Option<Duration>) -> Self {
+        let period = period.filter(|_| !self.total_backoff.is_zero());
+        Self { total_backoff: period.unwrap_or(self.total_backoff), ..self }
+    }
+
     /// Returns a warning if an ordered message's retries can outlast the broker's `consumer_timeout`.
     pub(crate) fn check_ordered_backoff(self, consumer_timeout: Duration) -> Option<Finding> {
         (self.total_backoff >= consumer_timeout).then(|| {
@@ -61,7 +67,7 @@ impl Expectations {
                  messages after {consumer_timeout:?}",
                 self.total_backoff
             );
-            Finding::warning("consumer_timeout", found, "raise its consumer_timeout, or shorten the backoff")
+            Finding::warning("consumer_timeout", found, "raise its consumer_timeout, or shorten the backoff or the retry period")
         })
     }
 

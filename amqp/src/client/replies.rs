@@ -80,6 +80,14 @@ impl Replies {
         }
     }
 
+    /// Returns whether the sender of `delivery` waits for a reply.
+    pub(crate) fn is_request(&self, delivery: &Delivery) -> bool {
+        self.replies
+            && delivery
+                .original::<AmqpMessage>()
+                .is_some_and(|message| message.properties.reply_to().is_some())
+    }
+
     fn reply(&self, request: &Delivery, result: Option<&Bytes>) -> Option<PendingPublish> {
         let payload = result.filter(|_| self.replies)?.clone();
         let request_properties = &request.original::<AmqpMessage>()?.properties;

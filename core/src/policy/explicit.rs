@@ -134,6 +134,11 @@ impl Policy {
         PolicyBuilder(self).retention(retention).0
     }
 
+    pub(crate) const fn with_one_attempt(mut self) -> Self {
+        self.rules.max_failures = 1;
+        self
+    }
+
     /// Validates a combined policy, whose lease and retention can come from different policies.
     pub(crate) fn check(self) -> Result<(), InvalidSetting> {
         PolicyBuilder(self).build().map(drop)

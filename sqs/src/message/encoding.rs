@@ -10,7 +10,7 @@ use aws_sdk_sqs::primitives::Blob;
 use aws_sdk_sqs::types::MessageAttributeValue;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use einmal::Header;
+use einmal::{Delivery, Header, KeptOriginal};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -28,6 +28,20 @@ type Attributes = HashMap<String, MessageAttributeValue>;
 
 /// The data types of a received message's attributes, other than `String`. Its dead letter retains them.
 pub(crate) struct DataTypes(HashMap<String, String>);
+
+impl DataTypes {
+    /// Converts a delivery's data types into their stored format, a JSON object.
+    pub(crate) fn store(delivery: Delivery) -> Delivery {
+        let types = delivery.original::<Self>().filter(|types| !types.0.is_empty());
+        let stored = types.map(|types| KeptOriginal(json!(types.0).to_string().into()));
+        stored.into_iter().fold(delivery, Delivery::with_original)
+    }
+
+    pub(crate) fn restore(delivery: Delivery) -> Delivery {
+        let types = delivery.original().and_then(|KeptOriginal(json)| serde_json::from_slice(json).ok());
+        types.map(Self).into_iter().fold(delivery, Delivery::with_original)
+    }
+}
 
 pub(crate) struct Encoded {
     pub(crate) body: String,
