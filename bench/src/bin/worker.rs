@@ -4,6 +4,7 @@
 //! The handler does nothing, except in the two subjects that compare handler styles. Messages have 100 bytes and come from six partitions. The measured time includes
 //! creating them.
 
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,10 +14,13 @@ use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use clap::{Parser, ValueEnum};
 use einmal::claim::{ClaimAnswer, ClaimRequest, SettleAnswer, SettleRequest, Token, Transition};
-use einmal::worker::{Ack, Assignment, Incoming, Lanes, Limits, Worker, WorkerConfig};
+use einmal::worker::{
+    Ack, Adapter, Assignment, Chosen, DurableRetries, Incoming, Lanes, Limits, Worker, WorkerBuilder,
+    WorkerConfig,
+};
 use einmal::{
-    Context, DedupKey, DedupStore, Delivery, Failure, Fingerprint, FjallConfig, FjallStore, Handler,
-    IdSource, Idempotent, Identify, MemoryStore, MessageId, Policy, Position, Reply, Scope, Settings,
+    Answers, Context, DedupKey, DedupStore, Delivery, Failure, Fingerprint, FjallConfig, FjallStore, Handler,
+    IdSource, Identify, InvalidSetting, MemoryStore, MessageId, Policy, Position, Reply, Scope, Settings,
 };
 use einmal_app::{Json, State, handler};
 use einmal_bench::process::{cpu_seconds, resident_kib};
@@ -34,6 +38,12 @@ struct Args {
     subject: Subject,
     #[arg(long, default_value_t = 300_000)]
     messages: u64,
+    /// The number of record keys, for `rate` and `drain`. By default, messages have no key.
+    #[arg(long)]
+    keys: Option<NonZeroU64>,
+    /// Turn on durable retries. `drain` always has them.
+    #[arg(long)]
+    durable_retries: bool,
     /// The directory for the store. It must be on a real disk.
     #[arg(long, default_value_os_t = einmal_bench::scratch_dir())]
     dir: PathBuf,
@@ -47,6 +57,8 @@ enum Figure {
     Latency,
     /// The memory per message that waits for a handler, excluding its payload.
     Bytes,
+    /// Messages per second, from the start of a worker until no failed message waits in the store.
+    Drain,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -65,6 +77,8 @@ enum Subject {
     Ordered,
     /// A worker without lanes.
     Unordered,
+    /// An ordered worker with a batch handler.
+    Batches,
     /// An ordered worker whose handler takes a `Context`, decodes JSON and reads shared state.
     Plain,
     /// The same handler, written with extractors.
@@ -120,37 +134,73 @@ async fn main() -> Result<()> {
     figures::record(&name, value)
 }
 
-async fn measure(args: &Args, store: impl DedupStore) -> Result<f64> {
-    let lanes = if args.subject == Subject::Unordered { Lanes::None } else { Lanes::Partition };
-    let (config, count) = (WorkerConfig { lanes, ..WorkerConfig::default() }, args.messages);
+async fn measure(args: &Args, store: impl DedupStore + Clone) -> Result<f64> {
+    let (builder, count) = (builder(args), args.messages);
     let no_op = |_: Context| async { Ok::<(), Failure>(()) };
     match (args.figure, args.subject) {
         (Figure::Rate, Subject::Alone) => store_rate(&store, count).await,
         (Figure::Rate, Subject::Loop) => loop_rate(Arc::new(store), count).await,
         (Figure::Rate, Subject::Plain) => {
-            worker_rate(&worker(store, Add(Arc::default()), config)?, count, JSON_PAYLOAD).await
+            worker_rate(&builder.build(store, Add(Arc::default()))?, args, JSON_PAYLOAD).await
         }
         (Figure::Rate, Subject::Extractors) => {
             let add = handler(add_with_extractors).with_state(Arc::<AtomicU64>::default());
-            worker_rate(&worker(store, add, config)?, count, JSON_PAYLOAD).await
+            worker_rate(&builder.build(store, add)?, args, JSON_PAYLOAD).await
         }
-        (Figure::Rate, _) => worker_rate(&worker(store, no_op, config)?, count, OPAQUE_PAYLOAD).await,
-        (_, Subject::Alone | Subject::Loop | Subject::Plain | Subject::Extractors) => {
+        (Figure::Rate, Subject::Batches) => {
+            let no_op = |batch: Vec<Context>| async move {
+                Ok::<Answers, Failure>(batch.iter().map(|_| Ok(Reply::none())).collect())
+            };
+            worker_rate(&builder.build_batch(store, no_op)?, args, OPAQUE_PAYLOAD).await
+        }
+        (Figure::Rate, _) => worker_rate(&builder.build(store, no_op)?, args, OPAQUE_PAYLOAD).await,
+        (_, Subject::Alone | Subject::Loop | Subject::Plain | Subject::Extractors | Subject::Batches) => {
             bail!("only the rate can be measured for this subject")
         }
-        (Figure::Latency, _) => latency(worker(store, no_op, config)?, count).await,
+        (Figure::Latency, _) => latency(builder.build(store, no_op)?, count).await,
         (Figure::Bytes, _) => {
             let limits = Limits { deliveries: usize::try_from(count)?, ..Limits::default() };
             let never_returns = |_: Context| std::future::pending::<Result<(), Failure>>();
-            bytes(worker(store, never_returns, WorkerConfig { limits, ..config })?, count).await
+            bytes(builder.limits(limits).build(store, never_returns)?, count).await
+        }
+        (Figure::Drain, _) => {
+            let (builder, began) = (builder.durable_retries(DurableRetries::default()), now());
+            let fails = |_: Context| async { Err::<(), _>(Failure::retry("a bug")) };
+            let source = source(count, args.keys, OPAQUE_PAYLOAD);
+            builder.clone().build(store.clone(), fails)?.run(source, CancellationToken::new()).await?;
+            println!("moved {count} messages into the store in {:.1?}", began.elapsed());
+            drain_rate(&builder.build(store.clone(), no_op)?, &store, count).await
         }
     }
 }
 
-fn worker(store: impl DedupStore, handler: impl Handler, config: WorkerConfig) -> Result<Worker> {
-    let settings =
-        Settings::new(Scope::new("worker")?).identify(Identify::new([IdSource::header(ID_HEADER)]));
-    Ok(Worker::new(&Idempotent::new(store, handler, settings)?, config)?)
+/// The adapter of the in-memory source.
+#[derive(Clone)]
+struct InMemory;
+
+impl Adapter for InMemory {
+    type Letters = ();
+    type Worker = Worker;
+    type Error = InvalidSetting;
+
+    fn scope(&self) -> &'static str {
+        "worker"
+    }
+
+    fn join(
+        self,
+        chosen: Chosen<()>,
+        worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
+    ) -> Result<Worker, InvalidSetting> {
+        worker(chosen.settings)
+    }
+}
+
+fn builder(args: &Args) -> WorkerBuilder<InMemory> {
+    let lanes = if args.subject == Subject::Unordered { Lanes::None } else { Lanes::Partition };
+    WorkerBuilder::new(InMemory, WorkerConfig { lanes, ..WorkerConfig::default() })
+        .identify(Identify::new([IdSource::header(ID_HEADER)]))
+        .durable_retries(args.durable_retries.then(DurableRetries::default))
 }
 
 /// Claims a batch of new keys, and completes them.
@@ -210,18 +260,30 @@ impl Ack for NotifyingAck {
     }
 }
 
-fn message(number: u64, payload: &'static [u8], ack: NotifyingAck) -> Incoming<NotifyingAck> {
-    let position = Position::in_log("t", (number % 6) as i32, number.cast_signed());
+fn message(
+    number: u64,
+    key: Option<u64>,
+    payload: &'static [u8],
+    ack: NotifyingAck,
+) -> Incoming<NotifyingAck> {
+    let position = Position::in_log("t", (key.unwrap_or(number) % 6) as i32, number.cast_signed());
     let delivery = Delivery::new(position, Some(Bytes::from_static(payload)))
+        .with_key(key.map(|key| Bytes::copy_from_slice(&key.to_be_bytes())))
         .with_headers(vec![(ID_HEADER.into(), Some(format!("m-{number}").into()))]);
     Incoming { delivery, assignment: Assignment::default(), ack }
 }
 
-fn source(count: u64, payload: &'static [u8]) -> mpsc::Receiver<Incoming<NotifyingAck>> {
+fn source(
+    count: u64,
+    keys: Option<NonZeroU64>,
+    payload: &'static [u8],
+) -> mpsc::Receiver<Incoming<NotifyingAck>> {
     let (sender, source) = mpsc::channel(4096);
     tokio::spawn(async move {
         for number in 0..count {
-            let _ = sender.send(message(number, payload, NotifyingAck(None))).await;
+            let _ = sender
+                .send(message(number, keys.map(|keys| number % keys), payload, NotifyingAck(None)))
+                .await;
         }
     });
     source
@@ -229,7 +291,7 @@ fn source(count: u64, payload: &'static [u8]) -> mpsc::Receiver<Incoming<Notifyi
 
 /// Measures [`Subject::Loop`]. Eight tasks with batches of up to 128 have as many messages in flight as a worker has.
 async fn loop_rate(store: Arc<impl DedupStore>, count: u64) -> Result<f64> {
-    let (source, began) = (Arc::new(Mutex::new(source(count, OPAQUE_PAYLOAD))), now());
+    let (source, began) = (Arc::new(Mutex::new(source(count, None, OPAQUE_PAYLOAD))), now());
     let mut tasks = JoinSet::new();
     for _ in 0..8 {
         let (store, source, scope) = (Arc::clone(&store), Arc::clone(&source), Scope::new("loop")?);
@@ -253,11 +315,30 @@ async fn loop_rate(store: Arc<impl DedupStore>, count: u64) -> Result<f64> {
     Ok(rate(count, began.elapsed().as_secs_f64()))
 }
 
-async fn worker_rate(worker: &Worker, count: u64, payload: &'static [u8]) -> Result<f64> {
-    let began = now();
-    let summary = worker.run(source(count, payload), CancellationToken::new()).await?;
+async fn worker_rate(worker: &Worker, args: &Args, payload: &'static [u8]) -> Result<f64> {
+    let (count, began) = (args.messages, now());
+    let summary = worker.run(source(count, args.keys, payload), CancellationToken::new()).await?;
     ensure!(summary.ran_ok == count, "{summary:?}");
     Ok(rate(count, began.elapsed().as_secs_f64()))
+}
+
+async fn drain_rate(worker: &Worker, store: &impl DedupStore, count: u64) -> Result<f64> {
+    let queue = store.queue().context("the store has no queue")?;
+    let waiting = async || anyhow::Ok(queue.look().await?.iter().map(|counts| counts.waiting).sum::<u64>());
+    ensure!(waiting().await? == count, "not all messages are waiting");
+    let (_sender, idle_source) = mpsc::channel::<Incoming<NotifyingAck>>(1);
+    let (shutdown, began) = (CancellationToken::new(), now());
+    let drained = async {
+        while waiting().await? > 0 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        shutdown.cancel();
+        anyhow::Ok(began.elapsed())
+    };
+    let run = async { Ok(worker.run(idle_source, shutdown.clone()).await?) };
+    let (summary, elapsed) = tokio::try_join!(run, drained)?;
+    ensure!(summary.ran_ok == count, "{summary:?}");
+    Ok(rate(count, elapsed.as_secs_f64()))
 }
 
 async fn latency(worker: Worker, count: u64) -> Result<f64> {
@@ -266,7 +347,7 @@ async fn latency(worker: Worker, count: u64) -> Result<f64> {
     let mut times = Vec::new();
     for number in 0..count {
         let (began, (notify, settled)) = (now(), oneshot::channel());
-        let _ = sender.send(message(number, OPAQUE_PAYLOAD, NotifyingAck(Some(notify)))).await;
+        let _ = sender.send(message(number, None, OPAQUE_PAYLOAD, NotifyingAck(Some(notify)))).await;
         settled.await.context("a message was not settled")?;
         times.push(began.elapsed().as_secs_f64() * 1e6);
     }
@@ -278,7 +359,9 @@ async fn bytes(worker: Worker, count: u64) -> Result<f64> {
     let resident = || resident_kib().context("this system does not report a process's memory usage");
     let (before, worker) = (resident()?, Arc::new(worker));
     let running = Arc::clone(&worker);
-    tokio::spawn(async move { running.run(source(count, OPAQUE_PAYLOAD), CancellationToken::new()).await });
+    tokio::spawn(
+        async move { running.run(source(count, None, OPAQUE_PAYLOAD), CancellationToken::new()).await },
+    );
     while worker.summary().in_flight < count {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

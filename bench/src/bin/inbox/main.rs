@@ -20,7 +20,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use einmal::worker::Lanes;
+use einmal::worker::{DurableRetries, Lanes};
 use einmal_bench::kafka;
 use einmal_bench::postgres::Server;
 use einmal_services::Service;
@@ -54,6 +54,9 @@ struct Args {
     /// The lanes of Einmal's worker: partition, key or none. The other loops always have one lane per partition.
     #[arg(long, default_value = "partition", value_parser = parse_lanes)]
     lanes: Lanes,
+    /// Turn on durable retries in Einmal's worker, as `Service::builder` does.
+    #[arg(long)]
+    durable_retries: bool,
     /// Delay each fsync of the server, as on a cloud disk. Without a value, the delay is 1,000 microseconds.
     #[arg(long, value_name = "MICROSECONDS", default_value_t = 0, num_args = 0..=1, default_missing_value = "1000")]
     sync_delay: u32,
@@ -111,6 +114,7 @@ fn main() -> Result<()> {
         topic: &topic,
         messages: args.messages,
         lanes: args.lanes,
+        retries: args.durable_retries.then(DurableRetries::default),
         single_writes,
     };
     let result = tokio::runtime::Runtime::new()?.block_on(compare(&args, &run, &cells));

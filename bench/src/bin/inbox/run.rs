@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use einmal::InboxMode;
-use einmal::worker::Lanes;
+use einmal::worker::{DurableRetries, Lanes};
 use einmal_bench::postgres::Server;
 use einmal_bench::{kafka, micros_per_message, now, process, rate};
 use rdkafka::ClientConfig;
@@ -40,6 +40,7 @@ pub(crate) struct Run<'a> {
     pub(crate) topic: &'a str,
     pub(crate) messages: u64,
     pub(crate) lanes: Lanes,
+    pub(crate) retries: Option<DurableRetries>,
     pub(crate) single_writes: SingleWrites,
 }
 

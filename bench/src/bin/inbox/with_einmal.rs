@@ -39,6 +39,7 @@ pub(crate) async fn run(run: &Run<'_>, row: Row, mode: InboxMode) -> Result<Usag
             .scope(Scope::new(SCOPE)?)
             .inbox_mode(mode)
             .worker(WorkerConfig { lanes: run.lanes, ..WorkerConfig::default() })
+            .durable_retries(run.retries)
             .dead_letters(None);
     let worker = match row {
         Row::Single | Row::Deferred => builder.build_in_tx(store, Book)?,
