@@ -143,6 +143,16 @@ impl Queue {
         Ok(())
     }
 
+    /// Publishes a message whose payload is its ID, with `key` in the header of that name.
+    ///
+    /// # Errors
+    /// If the message is not confirmed.
+    pub async fn send_keyed(&self, id: String, key: String) -> Result<()> {
+        let mut headers = FieldTable::default();
+        headers.insert("key".into(), AMQPValue::LongString(key.into()));
+        self.send(id.clone().into_bytes(), properties(&id).with_headers(headers)).await
+    }
+
     /// Publishes one message, and waits for its confirmation.
     ///
     /// # Errors

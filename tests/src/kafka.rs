@@ -415,7 +415,7 @@ pub fn send<C: ProducerContext<DeliveryOpaque = ()>>(
 }
 
 /// Enqueues a record, and blocks while the producer's queue is full.
-fn push<C, K, P>(producer: &ThreadedProducer<C>, mut record: BaseRecord<'_, K, P>) -> Result<()>
+pub(crate) fn push<C, K, P>(producer: &ThreadedProducer<C>, mut record: BaseRecord<'_, K, P>) -> Result<()>
 where
     C: ProducerContext<DeliveryOpaque = ()>,
     K: ToBytes + ?Sized,

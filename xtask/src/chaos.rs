@@ -42,6 +42,14 @@ pub(crate) enum Task {
         #[command(flatten)]
         run: RunArgs,
     },
+    /// Run two workers with durable retries and 5 % failing messages, and also check the order of each key.
+    Retries {
+        /// The broker that the workers consume from.
+        #[arg(long, value_enum, default_value_t)]
+        broker: Broker,
+        #[command(flatten)]
+        run: RunArgs,
+    },
     /// Run a chain of three workers that each send the next message, over Kafka, RabbitMQ, PostgreSQL and fjall.
     Chain {
         /// The number of input messages.
@@ -124,6 +132,14 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
             crate::test::fetch_redis_servers()?;
             let mut session = Session::begin(root, &[service], Provider::Any)?;
             run_command(chaos(root, scenario, run)?.envs(session.report().addresses())).and(session.end())
+        }
+        Task::Retries { broker, run } => {
+            let (service, scenario) = match broker {
+                Broker::Kafka => (Service::Kafka, "retries-kafka"),
+                Broker::Amqp => (Service::RabbitMq, "retries-amqp"),
+            };
+            install(root, &[service, Service::Postgres])?;
+            run_command(&mut chaos(root, scenario, run)?)
         }
         Task::Chain { inputs, seed } => {
             install(root, &[Service::Kafka, Service::RabbitMq, Service::Postgres])?;

@@ -10,11 +10,12 @@ use einmal_amqp::Queues;
 use einmal_services::Service;
 use einmal_services::redis::Flavour;
 use einmal_tests::chaos::amqp::RabbitMq;
+use einmal_tests::chaos::broker::Broker;
 use einmal_tests::chaos::kafka::Kafka;
 use einmal_tests::chaos::pull::nats::Nats;
 use einmal_tests::chaos::pull::sqs::Sqs;
 use einmal_tests::chaos::run::{Settings, run};
-use einmal_tests::chaos::{chain, inbox, pull, redis};
+use einmal_tests::chaos::{chain, inbox, pull, redis, retries};
 use tracing_subscriber::EnvFilter;
 
 const NO_BROKER: &str = "no broker is available: run `cargo xtask services up --from programs`";
@@ -42,6 +43,10 @@ enum Target {
     RedisKafka,
     /// The Redis store, consuming from the RabbitMQ at `EINMAL_AMQP_URL`.
     RedisAmqp,
+    /// Durable retries on Kafka, with the PostgreSQL inbox.
+    RetriesKafka,
+    /// Durable retries on a quorum queue with a single active consumer, with the PostgreSQL inbox.
+    RetriesAmqp,
     /// A pipeline of three workers that uses Kafka, RabbitMQ, PostgreSQL and fjall.
     Chain,
 }
@@ -101,6 +106,11 @@ async fn main() -> Result<ExitCode> {
             let endpoint = Service::Sqs.address().context(NO_BROKER)?;
             return run_pull(settings, &Sqs::standard_and_fifo(&endpoint).await?).await;
         }
+        Target::RetriesKafka => return run_retries(settings, Kafka::start().await?).await,
+        Target::RetriesAmqp => {
+            return run_retries(settings, RabbitMq::start(Queues::quorum().single_active_consumer()).await?)
+                .await;
+        }
         Target::Chain => {
             let report = chain::run(settings.worker.with_file_name("outbox-worker"), args.inputs, seed)
                 .await?
@@ -122,6 +132,12 @@ async fn run_pull(settings: Settings, queues: &[impl pull::Queue]) -> Result<Exi
     let settings = Settings { worker: settings.worker.with_file_name("inbox-worker"), ..settings };
     let reports = pull::run(settings, queues).await?.context("no PostgreSQL: run `cargo xtask setup`")?;
     print_report(&reports, reports.values().all(|report| report.ok))
+}
+
+async fn run_retries(settings: Settings, broker: Option<impl Broker>) -> Result<ExitCode> {
+    let settings = Settings { worker: settings.worker.with_file_name("inbox-worker"), ..settings };
+    let report = retries::run(settings, broker.context(NO_BROKER)?).await?;
+    print_report(&report, report.ok)
 }
 
 fn print_report(report: &impl serde::Serialize, is_ok: bool) -> Result<ExitCode> {

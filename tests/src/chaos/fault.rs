@@ -1,8 +1,15 @@
 //! The faults that a chaos run injects into a worker, its broker, and the network between them.
 
+use std::time::Duration;
+
+use anyhow::Result;
+use einmal_services::proxy::{Direction, Flow};
 use rand::RngExt;
 use rand::rngs::StdRng;
+use rustix::process::Signal;
 use serde::Serialize;
+
+use super::broker::Broker;
 
 /// A fault. Its duration is chosen separately, at random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -45,6 +52,37 @@ impl Fault {
         Self::TerminateBroker,
         Self::KillBroker,
     ];
+
+    /// Injects a fault of the broker or the network, and ends it. A fault of the worker has no effect.
+    pub(super) async fn inject_into_broker(self, broker: &mut impl Broker, duration: Duration) -> Result<()> {
+        match self {
+            Self::KillWorker | Self::TerminateWorker | Self::StopWorker => {}
+            Self::Cut => broker.proxy().cut(),
+            Self::Stall => {
+                broker.proxy().stall();
+                tokio::time::sleep(duration).await;
+                broker.proxy().resume();
+            }
+            Self::Swallow => {
+                broker.proxy().set(Direction::ToClient, Flow::Swallow);
+                tokio::time::sleep(duration).await;
+                broker.proxy().cut();
+                broker.proxy().resume();
+            }
+            Self::StopBroker => {
+                broker.signal(Signal::STOP)?;
+                tokio::time::sleep(duration).await;
+                broker.signal(Signal::CONT)?;
+            }
+            Self::TerminateBroker | Self::KillBroker => {
+                let kills = self == Self::KillBroker;
+                broker.signal(if kills { Signal::KILL } else { Signal::TERM })?;
+                broker.wait()?;
+                broker.run().await?;
+            }
+        }
+        Ok(())
+    }
 
     /// Chooses a fault at random.
     pub fn draw(random: &mut StdRng) -> Self {

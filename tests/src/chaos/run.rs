@@ -17,10 +17,9 @@ use super::broker::Broker;
 use super::fault::Fault;
 use super::kafka::PARTITIONS;
 use super::ledger::{Exit, Ledger};
-use super::producer::Producer;
+use super::producer::{Messages, Producer};
 use crate::running::WAIT_TIMEOUT;
 use crate::worker_files::WorkerDir;
-use einmal_services::proxy::{Direction, Flow};
 
 const LANE_MODES: [&str; 3] = ["partition", "key", "none"];
 
@@ -119,7 +118,7 @@ pub async fn run<B: Broker>(settings: Settings, broker: B) -> Result<Report> {
     let dir = WorkerDir(directory.path().to_owned());
     fs::write(dir.pause(), "10")?;
     let mut random = StdRng::seed_from_u64(settings.seed);
-    let producer = broker.produce(settings.rate)?;
+    let producer = broker.produce(settings.rate, Messages::Numbered)?;
     let worker = spawn(&settings, &broker, &dir, &mut random)?;
     let mut chaos = Chaos {
         ledger: Ledger::new(dir.clone(), PARTITIONS),
@@ -231,29 +230,7 @@ impl<B: Broker> Chaos<B> {
                 tokio::time::sleep(duration).await;
                 self.signal_worker(Signal::CONT)?;
             }
-            Fault::Cut => self.broker.proxy().cut(),
-            Fault::Stall => {
-                self.broker.proxy().stall();
-                tokio::time::sleep(duration).await;
-                self.broker.proxy().resume();
-            }
-            Fault::Swallow => {
-                self.broker.proxy().set(Direction::ToClient, Flow::Swallow);
-                tokio::time::sleep(duration).await;
-                self.broker.proxy().cut();
-                self.broker.proxy().resume();
-            }
-            Fault::StopBroker => {
-                self.broker.signal(Signal::STOP)?;
-                tokio::time::sleep(duration).await;
-                self.broker.signal(Signal::CONT)?;
-            }
-            Fault::TerminateBroker | Fault::KillBroker => {
-                let kills = fault == Fault::KillBroker;
-                self.broker.signal(if kills { Signal::KILL } else { Signal::TERM })?;
-                self.broker.wait()?;
-                self.broker.run().await?;
-            }
+            _ => fault.inject_into_broker(&mut self.broker, duration).await?,
         }
         self.broker.check(&mut self.ledger).await
     }

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use einmal::outbox::Message;
 use einmal::relay::Destination;
-use einmal::{Context, DedupStore, Failure, SledStore};
+use einmal::{Context, DedupStore, Failure};
 use einmal_app::kafka::rdkafka::ClientConfig;
 use einmal_app::kafka::rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use einmal_app::{Consumer, Kafka, Plain, RabbitMq, Service, Source, amqp, store};
@@ -35,7 +35,7 @@ pub(crate) fn checked_in_child() -> bool {
     true
 }
 
-async fn dead_letters(store: &SledStore) -> u64 {
+pub(crate) async fn dead_letters(store: &impl DedupStore) -> u64 {
     let queues = store.queue().unwrap().look().await.unwrap();
     queues.iter().flat_map(|counts| counts.dead.values()).sum()
 }

@@ -22,5 +22,6 @@ mod http_on_redis;
 mod postgres;
 mod postgres_handlers;
 mod pull;
+mod retries;
 mod settings;
 mod wide_numbers;

@@ -56,6 +56,7 @@ impl Database {
             consumers: vec![consumer],
             lease: Duration::from_secs(4),
             poison: None,
+            has_durable_retries: false,
         }
     }
 
