@@ -36,9 +36,13 @@ pub(super) fn update(shared: &Shared) -> bool {
                 open.counts_in.as_secs()
             ),
         };
+        let advice = match flow.retries {
+            Some(_) => "without a breaker, a failing message delays only its own key",
+            None => "with `durable_retries` instead of a breaker, a failing message delays only its own key",
+        };
         format!(
             "the circuit breaker has been open for {} s, because different messages failed in a row; {attempts}; \
-             the last error was: {}",
+             {advice}; the last error was: {}",
             open.open_for.as_secs(),
             open.last_error
         )

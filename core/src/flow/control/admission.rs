@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use tokio::sync::{AcquireError, MutexGuard, Semaphore, SemaphorePermit};
+
 use super::{Control, Reservation};
 use crate::flow::batch::awaits_run;
 use crate::flow::claim::Claimed;
@@ -70,19 +72,27 @@ impl Admission {
         Self { control: Some(Arc::clone(control)), grant, unspent: 1, unstarted_batch: None }
     }
 
-    /// While the breaker limits the worker, lets only one suspect lane queue up for admission, so that a new message
-    /// does not wait behind a whole run of poison messages. A lane is suspect if its head has been tried, or arrived
-    /// before the breaker's last transition. The caller holds the guard until it is admitted.
-    pub(crate) async fn suspects_turn(
-        flow: &Flow,
+    /// Waits for a lane's slot. While the breaker limits the worker, only one suspect lane may queue up for admission,
+    /// so that a new message does not wait behind a whole run of poison messages. A lane is suspect if its head has
+    /// been tried, or arrived before the breaker's last transition. The caller holds the guard until it is admitted.
+    pub(crate) async fn lane_turn<'a>(
+        flow: &'a Flow,
         is_retry: bool,
         received_at: Duration,
-    ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        let control = flow.control.as_ref()?;
+        slots: &'a Semaphore,
+    ) -> (Option<MutexGuard<'a, ()>>, Result<SemaphorePermit<'a>, AcquireError>) {
+        let Some(control) = &flow.control else { return (None, slots.acquire().await) };
         let limits_since = || control.state().breaker.as_ref()?.limits_since(|| control.clock.monotonic());
-        limits_since().filter(|since| is_retry || received_at <= *since)?;
+        let is_suspect = || limits_since().is_some_and(|since| is_retry || received_at <= since);
+        if !is_suspect() {
+            let slot = slots.acquire().await;
+            // The lanes of a failing burst are already waiting for their slots when the breaker opens.
+            if !is_suspect() {
+                return (None, slot);
+            }
+        }
         let turn = Box::pin(control.suspects_turn.lock()).await;
-        limits_since().map(|_| turn)
+        (limits_since().map(|_| turn), slots.acquire().await)
     }
 
     pub(crate) fn is_probe(&self) -> bool {

@@ -84,7 +84,10 @@ async fn open_breaker_probes_different_messages_with_backoff_and_resumes_gradual
         rig.set_down(true);
         let handles = push_many(&mut running, "m", 100, 1);
         rig.wait(MINUTE).await;
-        assert_degraded(&running, &["circuit breaker has been open for", "connection refused"]);
+        assert_degraded(
+            &running,
+            &["circuit breaker has been open for", "`durable_retries`", "connection refused"],
+        );
         // Five failures, and probes after 1, 3, 7, 15, 25, 35, 45 and 55 s.
         let mut calls = rig.calls.lines();
         calls.sort();
