@@ -17,6 +17,7 @@ mod database;
 mod defaults;
 mod environment;
 mod http;
+mod incidents;
 mod outbox;
 mod pool;
 mod rollout;
