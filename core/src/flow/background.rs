@@ -16,7 +16,7 @@ use crate::store::queue::QueueChanges;
 /// The write that a finished handler still needs.
 pub(crate) enum Finished {
     Completion(Completion),
-    /// The handler has rejected or parked the message, or the dead letter has been published.
+    /// The handler has rejected or parked the message, the dead letter has been published, or a release has failed.
     Failure(Lease, Transition),
 }
 
@@ -82,7 +82,7 @@ async fn write_all(flow: Arc<Flow>, order: Order, outcomes: Vec<BacklogEntry>) {
                 backlog_shares.push(outcome.backlog_share);
                 match (outcome.finished, result) {
                     (Finished::Completion(completion), Ok(_)) => drop(completion.finish(&flow)),
-                    (Finished::Failure(_, Transition::DeadLettered), Ok(_)) => {}
+                    (Finished::Failure(_, Transition::DeadLettered | Transition::Release { .. }), Ok(_)) => {}
                     (_, Err(refused)) if !refused.leaves_claim() => {}
                     // After a rejection, the next delivery claims the key and publishes the dead letter.
                     (Finished::Completion(Completion { lease, .. }) | Finished::Failure(lease, _), _) => {

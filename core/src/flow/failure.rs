@@ -47,7 +47,16 @@ pub(super) async fn store(
                 return schedule(flow, message, disposition, next_try).await;
             }
             Err(refused) if !refused.leaves_claim() => return Disposition::Unsettled(refused),
-            Err(unsettled) => Disposition::Unsettled(unsettled),
+            Err(unsettled) => {
+                // A store that grants claims but fails writes would otherwise make this look like a crash loop.
+                if flow.retries.is_some()
+                    && lease.claim().counters.interruptions > 0
+                    && unsettled.is_undecided()
+                {
+                    lease.release_until_stored(flow);
+                }
+                Disposition::Unsettled(unsettled)
+            }
         },
     };
     // Release the claim. If it expired instead, that would count as an interruption of the message.

@@ -95,7 +95,7 @@ pub(crate) struct Lease {
     pub(super) batch_role: BatchRole,
     /// Where duplicates in the same batch find the outcome once it is durable.
     pub(super) shared_outcome: Option<Arc<OnceLock<Outcome>>>,
-    /// The handler's rejection, or the confirmation of the dead letter, until the store has accepted or refused it.
+    /// A rejection, a release or the confirmation of the dead letter, until the store has accepted or refused it.
     pub(super) unstored_transition: Option<Box<(Arc<Flow>, Transition)>>,
     /// Whether the dead letter that is confirmed under this claim holds its ordering key.
     pub(super) holds_key: bool,
@@ -295,6 +295,14 @@ impl Lease {
     pub(crate) async fn release(self) {
         // Rare paths are boxed to keep the future of every message small.
         Box::pin(Self::release_all(vec![self])).await;
+    }
+
+    /// Leaves the release to the background writer. Until the store responds, this process can't claim the key again.
+    pub(super) fn release_until_stored(&mut self, flow: &Arc<Flow>) {
+        if self.may_be_released() {
+            let release = Transition::Release { delay: Duration::ZERO };
+            self.unstored_transition = Some(Box::new((Arc::clone(flow), release)));
+        }
     }
 
     /// Releases several claims in one call. It waits for the first try only; retries happen in the background.
