@@ -34,7 +34,7 @@ pub(crate) enum Behaviour {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Message {
     pub(crate) partition: usize,
-    key: usize,
+    pub(crate) key: usize,
     pub(crate) behaviour: Behaviour,
 }
 
@@ -134,7 +134,7 @@ impl Broker {
         let id = self.partitions[partition].log[offset];
         let position = Position::in_log("topic", partition as i32, offset as i64);
         Delivery::new(position, Some(id.to_string().into()))
-            .with_key(Some(Bytes::from(self.messages[id].key.to_string())))
+            .with_key(Some(Bytes::from(format!("{partition}-{}", self.messages[id].key))))
             .with_headers(vec![("message-id".into(), Some(format!("m{id}").into()))])
     }
 
@@ -151,9 +151,11 @@ impl Broker {
         self.deliver(partition, self.partitions[partition].log.len() - 1);
     }
 
-    pub(crate) fn append_good_message(&mut self, partition: usize) {
-        self.messages.push(Message { partition, key: 0, behaviour: Behaviour::Succeeds });
-        self.append(self.messages.len() - 1);
+    pub(crate) fn append_new(&mut self, message: Message) -> usize {
+        let id = self.messages.len();
+        self.messages.push(message);
+        self.append(id);
+        id
     }
 
     /// Returns whether `process` owns a partition with unsettled deliveries.
@@ -165,6 +167,7 @@ impl Broker {
 
 /// Appends bursts of messages, a fifth of them duplicates, until the fault phase ends.
 pub(crate) async fn produce(world: &Arc<World>) {
+    let keys = if world.scenario.retries.is_some() { crate::retries::KEYS } else { 2 };
     while world.now() < FAULT_PHASE {
         for _ in 0..world.pick(if world.scenario.inbox.is_some() { 1..20 } else { 1..10 }) {
             let mut broker = world.broker.lock().unwrap();
@@ -180,7 +183,7 @@ pub(crate) async fn produce(world: &Arc<World>) {
                     _ => Behaviour::IsRejected,
                 };
                 let message =
-                    Message { partition: world.pick(0..PARTITIONS), key: world.pick(0..2), behaviour };
+                    Message { partition: world.pick(0..PARTITIONS), key: world.pick(0..keys), behaviour };
                 broker.messages.push(message);
                 count
             };

@@ -18,11 +18,11 @@ use std::time::Duration;
 use einmal::claim::{Claim, Phase};
 use einmal::worker::Summary;
 use einmal::{DedupKey, DedupStore, MessageId, Scope};
-use futures_util::FutureExt;
 
-use crate::control;
+use crate::database::now_or_panic;
 use crate::process::{Process, SCOPE};
 use crate::world::{SECOND, World};
+use crate::{control, retries};
 
 const STALL_LIMIT: Duration = Duration::from_secs(60);
 /// The duration of a relay's lease. A standby relay can't deliver until the previous relay's lease has ended.
@@ -38,6 +38,8 @@ pub(crate) struct History {
     started: BTreeMap<(usize, usize), usize>,
     /// For each process, the runs that finished, in order.
     finished: BTreeMap<usize, Vec<FinishedRun>>,
+    /// How often the handler of each message has started.
+    runs: BTreeMap<usize, usize>,
     dead_letters: BTreeSet<usize>,
     /// The outbox ID under which each message was delivered.
     delivered: BTreeMap<usize, String>,
@@ -67,12 +69,20 @@ pub(crate) fn parse_id(payload: &[u8]) -> usize {
     std::str::from_utf8(payload).unwrap().parse().unwrap()
 }
 
+pub(crate) fn key_of(id: usize) -> DedupKey {
+    DedupKey::new(Scope::new(SCOPE).unwrap(), MessageId::new(format!("m{id}")).unwrap())
+}
+
+pub(crate) fn id_of(key: &DedupKey) -> usize {
+    parse_id(&key.id().as_str().as_bytes()[1..])
+}
+
 /// Returns the durable outcome of a message.
 pub(crate) fn outcome(world: &World, id: usize) -> Option<Phase> {
-    let key = DedupKey::new(Scope::new(SCOPE).unwrap(), MessageId::new(format!("m{id}")).unwrap());
+    let key = key_of(id);
     let record = match world.scenario.inbox {
         Some(_) => world.database.durable_record(&key),
-        None => tokio::task::unconstrained(world.store.get(&key)).now_or_never().unwrap().unwrap(),
+        None => now_or_panic(world.store.get(&key)).unwrap(),
     };
     record.map(|record| record.phase).filter(|phase| matches!(phase, Phase::Completed(_) | Phase::Failed(_)))
 }
@@ -82,20 +92,19 @@ fn is_completed(world: &World, id: usize) -> bool {
 }
 
 /// Returns the messages ahead of `id` in its lane, the nearest first.
-fn predecessors(world: &World, id: usize) -> Vec<usize> {
+pub(crate) fn predecessors(world: &World, id: usize) -> Vec<usize> {
     let broker = world.broker.lock().unwrap();
-    let lane = |id: usize| broker.messages[id].lane(world.scenario.lanes);
+    let lane = |id: usize| broker.messages[id].lane(world.scenario.order());
     (0..id).rev().filter(|earlier| lane(id).is_some() && lane(*earlier) == lane(id)).collect()
 }
 
-fn outbox_backlog(world: &World) -> u64 {
-    let counts =
-        tokio::task::unconstrained(world.store.queue().unwrap().look()).now_or_never().unwrap().unwrap();
-    counts.iter().filter(|counts| counts.queue.as_str() == "out").map(|counts| counts.waiting).sum()
+fn backlog(world: &World, queue: &str) -> u64 {
+    let counts = now_or_panic(world.queue().look()).unwrap();
+    counts.iter().filter(|counts| counts.queue.as_str() == queue).map(|counts| counts.waiting).sum()
 }
 
 pub(crate) fn on_claim(world: &World, process: Option<&Process>, claim: &Claim) {
-    let id = parse_id(&claim.key.id().as_str().as_bytes()[1..]);
+    let id = id_of(&claim.key);
     let by = process.map_or_else(|| "a delayed request".to_owned(), Process::to_string);
     world.log(format_args!("{by} claims m{id}: {:?}, {:?}", claim.stage, claim.counters));
     process.iter().for_each(|process| control::check_not_paused(world, process, "claims a message"));
@@ -106,6 +115,7 @@ pub(crate) fn on_claim(world: &World, process: Option<&Process>, claim: &Claim) 
 /// Checks that `id` may run now. `batch` lists the messages that the same batch has already finished.
 pub(crate) fn on_handler_start(world: &World, process: &Process, id: usize, batch: &[usize]) {
     world.log(format_args!("{process} runs m{id}"));
+    *world.history.lock().unwrap().runs.entry(id).or_default() += 1;
     if world.scenario.inbox.is_some() {
         return;
     }
@@ -151,7 +161,9 @@ pub(crate) fn on_handler_finish(world: &World, process: &Process, id: usize) {
 
 pub(crate) fn on_dead_letter(world: &World, id: usize) {
     world.log(format_args!("m{id} is dead-lettered"));
-    world.history.lock().unwrap().dead_letters.insert(id);
+    let mut history = world.history.lock().unwrap();
+    history.dead_letters.insert(id);
+    retries::check_dead_letter(world, id, history.runs.get(&id).copied().unwrap_or(0));
 }
 
 pub(crate) fn on_settle(world: &World, id: usize) {
@@ -161,12 +173,18 @@ pub(crate) fn on_settle(world: &World, id: usize) {
         Some(Phase::Completed(_)) if world.scenario.inbox.is_some() => true,
         Some(Phase::Completed(_)) => history.finished.values().flatten().any(|run| run.id == id),
         Some(_) => history.dead_letters.contains(&id),
-        None => false,
+        None => retries::is_stored(world, id),
     };
     if !is_safe {
         world.violation(format!("m{id} is settled without a durable outcome or dead letter"));
     }
-    if let Some(previous) = predecessors(world, id).first().filter(|id| outcome(world, **id).is_none()) {
+    check_outcome_order(world, id);
+}
+
+pub(crate) fn check_outcome_order(world: &World, id: usize) {
+    if outcome(world, id).is_some()
+        && let Some(previous) = predecessors(world, id).first().filter(|id| outcome(world, **id).is_none())
+    {
         world.violation(format!("the outcome of m{id} is durable ahead of m{previous}"));
     }
 }
@@ -192,17 +210,19 @@ pub(crate) fn on_outbox_delivery(world: &World, id: usize, outbox_id: String) {
 /// Checks that every delivery of a stopped or idle worker has exactly one final result.
 pub(crate) fn on_worker_end(world: &World, summary: &Summary) {
     let results = summary.ran_ok + summary.ran_failed + summary.duplicate + summary.dead_lettered_without_run;
-    if summary.received != results + summary.unsettled {
+    let waiting = summary.not_yet + summary.in_progress;
+    if summary.received != results + summary.parked + waiting + summary.unsettled {
         world.violation(format!("the counters do not add up: {summary:?}"));
     }
 }
 
+pub(crate) fn is_settled(world: &World) -> bool {
+    let broker = world.broker.lock().unwrap();
+    broker.partitions.iter().all(|partition| partition.first_unsettled() == partition.log.len())
+}
+
 pub(crate) fn is_complete(world: &World) -> bool {
-    let is_settled = {
-        let broker = world.broker.lock().unwrap();
-        broker.partitions.iter().all(|partition| partition.first_unsettled() == partition.log.len())
-    };
-    is_settled && outbox_backlog(world) == 0
+    is_settled(world) && backlog(world, "out") == 0 && backlog(world, &format!("consumer:{SCOPE}")) == 0
 }
 
 pub(crate) fn describe(world: &World) -> String {
@@ -214,7 +234,7 @@ pub(crate) fn describe(world: &World) -> String {
             .map(|partition| partition.log.get(partition.first_unsettled()).copied())
             .collect()
     };
-    let (backlog, issues) = (outbox_backlog(world), health_issues(world));
+    let (backlog, issues) = (backlog(world, "out"), health_issues(world));
     format!("first unsettled messages {unsettled:?}, {backlog} in the outbox, health issues {issues:?}")
 }
 
@@ -242,7 +262,7 @@ fn check_rows(world: &World, count: usize) {
     }
     let mut last_in_lane = BTreeMap::new();
     for id in rows {
-        let lane = world.broker.lock().unwrap().messages[id].lane(world.scenario.lanes);
+        let lane = world.broker.lock().unwrap().messages[id].lane(world.scenario.order());
         if let Some(last) = lane.and_then(|lane| last_in_lane.insert(lane, id)).filter(|last| *last > id) {
             world.violation(format!("the row of m{last} was committed ahead of that of m{id}"));
         }
@@ -253,6 +273,12 @@ pub(crate) fn at_end(world: &World) {
     let count = world.broker.lock().unwrap().messages.len();
     if world.scenario.inbox.is_some() {
         check_rows(world, count);
+    }
+    for id in 0..count {
+        match outcome(world, id) {
+            Some(_) => on_settle(world, id),
+            None => world.violation(format!("m{id} is lost")),
+        }
     }
     let history = world.history.lock().unwrap();
     let is_lost = |id: &usize| {
@@ -285,7 +311,7 @@ pub(crate) async fn monitor(world: &World) {
         let is_explained = processes.iter().any(|process| !relay_issues(process).is_empty())
             || processes.iter().all(|process| process.state().relay.is_none());
         let mut history = world.history.lock().unwrap();
-        if is_explained || outbox_backlog(world) == 0 {
+        if is_explained || backlog(world, "out") == 0 {
             history.last_outbox_progress = world.now();
         } else if world.now() > history.last_outbox_progress + STALL_LIMIT + RELAY_LEASE {
             world.violation("the outbox is stalled without a health issue in any relay".to_owned());

@@ -16,7 +16,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::time::sleep;
 
-use crate::broker::{self, Behaviour, Revocation};
+use crate::broker::{self, Behaviour, Message, Revocation};
 use crate::database::Client;
 use crate::inbox::Style;
 use crate::process::{App, Process, SCOPE};
@@ -42,15 +42,23 @@ pub(crate) struct Controls {
 }
 
 impl Controls {
-    pub(crate) fn from_seed(seed: u64) -> Self {
+    pub(crate) fn from_seed(seed: u64, may_have_breaker: bool) -> Self {
         let random = &mut StdRng::seed_from_u64(!seed);
         Self {
             // A `Service` has five minutes, which no simulated outage reaches.
-            max_open: *[None, Some(20 * SECOND), Some(300 * SECOND)].choose(random).unwrap(),
+            max_open: [None, Some(20 * SECOND), Some(300 * SECOND)]
+                .choose(random)
+                .unwrap()
+                .filter(|_| may_have_breaker),
             rate: *[None, None, None, Some((2, 1)), Some((5, 8))].choose(random).unwrap(),
             offloads: *[false, true].choose(random).unwrap(),
             pool: *[(1, 1), (2, 2), (5, 3), (100, 100)].choose(random).unwrap(),
         }
+    }
+
+    /// Returns how long the rate limit can take to start `count` handlers.
+    pub(crate) fn time_to_start(self, count: u32) -> Duration {
+        self.rate.map_or(Duration::ZERO, |(rate, _)| SECOND * count / rate)
     }
 
     pub(crate) fn limit_pool(self, client: Client) -> Client {
@@ -91,7 +99,11 @@ pub(crate) async fn send_good_messages(world: &Arc<World>) {
             return;
         }
         broker::rebalance(world, 0, Revocation::Graceful).await;
-        world.broker.lock().unwrap().append_good_message(0);
+        world.broker.lock().unwrap().append_new(Message {
+            partition: 0,
+            key: 0,
+            behaviour: Behaviour::Succeeds,
+        });
         if !world.wait_until(RECOVERY_LIMIT, || checks::is_complete(world)).await {
             return world.violation(format!("a good message is not handled: {}", checks::describe(world)));
         }

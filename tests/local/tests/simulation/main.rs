@@ -3,7 +3,8 @@
 //! Several simulated processes share one store and one consumer group. Store outages, lost responses, rebalances,
 //! shutdowns, crashes, pauses, and slow or failing handlers overlap at random, with or without a circuit breaker, a
 //! rate limit and offloading. The `checks` and `control` modules list the rules that every run must meet. Each seed
-//! runs twice: with a plain store, and with an inbox whose server also crashes and refuses commits.
+//! runs three times: with a plain store, with an inbox whose server also crashes and refuses commits, and with durable
+//! `retries` on one of the two.
 //!
 //! `EINMAL_SIM_SEED` runs one seed and prints its trace. `EINMAL_SIM_SECONDS` runs consecutive seeds for that many
 //! real seconds, starting at `EINMAL_SIM_SEED` or at 0.
@@ -29,7 +30,9 @@ mod inbox;
 mod jobs;
 mod lane_fairness;
 mod process;
+mod queue;
 mod relay_fairness;
+mod retries;
 mod store;
 mod world;
 
@@ -38,6 +41,7 @@ use std::time::Duration;
 
 use einmal::{Clock, SystemClock};
 use inbox::Inbox;
+use retries::Ending;
 use world::World;
 
 /// Faults and new messages arrive during this simulated time.
@@ -56,24 +60,30 @@ struct Report {
 }
 
 fn simulate(seed: u64) -> Report {
-    let (plain, inbox) = (simulate_with(seed, None), simulate_with(seed, Some(Inbox::from_seed(seed))));
+    let durable = simulate_with(
+        seed,
+        (seed % 2 == 1).then(|| Inbox::from_seed(seed / 2)),
+        Some(Ending::from_seed(seed)),
+    );
+    let (plain, inbox) =
+        (simulate_with(seed, None, None), simulate_with(seed, Some(Inbox::from_seed(seed)), None));
     Report {
-        trace: [plain.trace, inbox.trace].concat(),
-        violations: [plain.violations, inbox.violations].concat(),
+        trace: [plain.trace, inbox.trace, durable.trace].concat(),
+        violations: [plain.violations, inbox.violations, durable.violations].concat(),
     }
 }
 
-fn simulate_with(seed: u64, inbox: Option<Inbox>) -> Report {
+fn simulate_with(seed: u64, inbox: Option<Inbox>, retries: Option<Ending>) -> Report {
     let _running = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
-        let world = World::with_inbox(seed, inbox);
+        let world = World::with_variant(seed, inbox, retries);
         (0..world.scenario.processes).for_each(|slot| process::start(&world, slot));
         let run = async {
             tokio::join!(broker::produce(&world), faults::inject(&world));
             world.log("the faults have ended");
-            let limit = RECOVERY_LIMIT + control::breaker_delay(&world);
+            let limit = RECOVERY_LIMIT + control::breaker_delay(&world) + retries::outlast_bug(&world).await;
             if !world.wait_until(limit, || checks::is_complete(&world)).await {
                 return world.violation(format!("the work is not complete: {}", checks::describe(&world)));
             }

@@ -22,11 +22,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::broker::{self, Behaviour, DeliverySender};
 use crate::checks::{self, parse_id};
-use crate::control;
 use crate::database::Client;
 use crate::inbox::{self, Style};
+use crate::retries::Ending;
 use crate::store::Connection;
 use crate::world::{SECOND, SimClock, World};
+use crate::{FAULT_PHASE, control};
 
 pub(crate) const SCOPE: &str = "simulation";
 
@@ -110,8 +111,11 @@ pub(crate) fn start(world: &Arc<World>, slot: usize) {
         }
     });
     let network = Arc::new(App { world: Arc::clone(world), process: Arc::clone(&process) });
-    process.state().inbox =
-        world.scenario.inbox.map(|_| world.scenario.controls.limit_pool(world.database.connect(network)));
+    let mut inbox = world.scenario.controls.limit_pool(world.database.connect(network));
+    if world.scenario.retries.is_some() {
+        inbox.queue = Some(Arc::new(process.state().store.clone().unwrap()));
+    }
+    process.state().inbox = world.scenario.inbox.map(|_| inbox);
     world.log(format_args!("{process} starts"));
     world.processes().insert(slot, Arc::clone(&process));
     process.start_components(world);
@@ -246,15 +250,18 @@ impl App {
         let policy = Policy::builder()
             .lease(scenario.lease)
             .pipeline(scenario.pipeline)
-            .shared_tx(if scenario.inbox.is_some_and(|inbox| inbox.style == Style::Shared) { 8 } else { 1 })
-            .max_attempts(3)
-            .backoff(Backoff { max: 4 * SECOND, ..Backoff::default() });
+            .shared_tx(if scenario.inbox.is_some_and(|inbox| inbox.style == Style::Shared) { 8 } else { 1 });
+        let policy = match scenario.retries {
+            Some(_) => policy,
+            None => policy.max_attempts(3).backoff(Backoff { max: 4 * SECOND, ..Backoff::default() }),
+        };
         let config =
             WorkerConfig { lanes: scenario.lanes, limits: scenario.limits, ..WorkerConfig::default() };
         let mut builder = scenario
             .controls
             .apply(WorkerBuilder::new(self.clone(), config))
             .policy(policy.build().unwrap())
+            .durable_retries(scenario.retries.map(Ending::settings))
             .pause_switch(self.process.pause.clone());
         if scenario.has_outbox {
             builder = builder.outbox(Outbox::new(["out"]));
@@ -293,11 +300,21 @@ impl App {
                 None => world.millis(if is_slow { 1000..25_000 } else { 0..300 }),
             })
             .await;
-            let is_down = world.outages().handlers_fail > 0;
+            let (outages, is_durable) = (*world.outages(), world.scenario.retries.is_some());
             let result = match message.behaviour {
-                _ if is_down => Err(Failure::retry("a dependency is unavailable")),
-                Behaviour::AlwaysFails => Err(Failure::retry("it always fails")),
-                Behaviour::FailsSometimes if world.chance(50) => Err(Failure::retry("it fails sometimes")),
+                _ if outages.handlers_fail > 0 => Err(Failure::retry("a dependency is unavailable")),
+                Behaviour::AlwaysFails if !outages.is_bug_fixed => Err(Failure::retry("it always fails")),
+                Behaviour::FailsSometimes if is_durable && world.now() < FAULT_PHASE && world.chance(60) => {
+                    Err(match world.pick(0..4) {
+                        0 => Failure::snooze(world.millis(0..20_000)),
+                        1 => Failure::retry_after(world.millis(0..20_000)),
+                        2 => Failure::unavailable("its tenant is down"),
+                        _ => Failure::retry("it fails sometimes"),
+                    })
+                }
+                Behaviour::FailsSometimes if !is_durable && world.chance(50) => {
+                    Err(Failure::retry("it fails sometimes"))
+                }
                 Behaviour::IsRejected => {
                     finished.push(id);
                     Err(Failure::reject("it is invalid"))
@@ -305,7 +322,7 @@ impl App {
                 _ => {
                     finished.push(id);
                     if world.scenario.sends(id) {
-                        let order = message.lane(world.scenario.lanes).unwrap_or(id).to_string();
+                        let order = message.lane(world.scenario.order()).unwrap_or(id).to_string();
                         context
                             .send(outbox::Message::to("out").in_order_of(order).payload(id.to_string()))?;
                     }

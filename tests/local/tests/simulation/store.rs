@@ -36,13 +36,13 @@ impl fmt::Debug for Connection {
 }
 
 impl Connection {
-    async fn latency(&self) {
+    pub(crate) async fn latency(&self) {
         sleep(self.world.millis(0..15)).await;
     }
 
     /// While the network is faulty, occasionally delays `request` and never returns, so that the caller times out.
     /// The store still applies the request.
-    async fn maybe_delay(&self, request: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) async fn maybe_delay(&self, request: impl Future<Output = ()> + Send + 'static) {
         if self.process.upgrade().is_some_and(|process| process.has_lossy_network()) && self.world.chance(5) {
             let delay = self.world.millis(0..LONGEST_DELAY.as_millis() as usize);
             tokio::spawn(async move {
@@ -85,7 +85,7 @@ impl DedupStore for Connection {
     }
 
     fn queue(&self) -> Option<&dyn QueueStore> {
-        self.world.store.queue()
+        Some(if self.world.scenario.retries.is_some() { self } else { self.world.queue() })
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer>> {

@@ -21,6 +21,7 @@ use crate::control::Controls;
 use crate::database::Database;
 use crate::inbox::{Inbox, Style};
 use crate::process::Process;
+use crate::retries::Ending;
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
@@ -35,10 +36,20 @@ pub(crate) struct Scenario {
     pub(crate) has_batch_handler: bool,
     pub(crate) has_outbox: bool,
     pub(crate) inbox: Option<Inbox>,
+    /// Set if the workers have durable retries.
+    pub(crate) retries: Option<Ending>,
     pub(crate) controls: Controls,
 }
 
 impl Scenario {
+    /// Returns the order that the workers guarantee.
+    pub(crate) const fn order(&self) -> Lanes {
+        match self.lanes {
+            Lanes::Partition if self.retries.is_some() => Lanes::Key,
+            lanes => lanes,
+        }
+    }
+
     /// Returns whether the handler of `id` sends a message. In an inbox most don't, so that they can be deferred.
     pub(crate) const fn sends(&self, id: usize) -> bool {
         self.has_outbox && (self.inbox.is_none() || id.is_multiple_of(4))
@@ -54,6 +65,8 @@ pub(crate) struct Outages {
     pub(crate) dead_letters_hang: u32,
     pub(crate) destination_fails: u32,
     pub(crate) confirmations_lost: u32,
+    /// Whether the messages that always failed now succeed.
+    pub(crate) is_bug_fixed: bool,
 }
 
 pub(crate) struct World {
@@ -74,10 +87,10 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(seed: u64) -> Arc<Self> {
-        Self::with_inbox(seed, None)
+        Self::with_variant(seed, None, None)
     }
 
-    pub(crate) fn with_inbox(seed: u64, inbox: Option<Inbox>) -> Arc<Self> {
+    pub(crate) fn with_variant(seed: u64, inbox: Option<Inbox>, retries: Option<Ending>) -> Arc<Self> {
         let mut random = StdRng::seed_from_u64(seed);
         let mut one_of = |values: &[usize]| values[random.random_range(0..values.len())];
         let defers = inbox.is_some_and(Inbox::can_defer);
@@ -95,7 +108,8 @@ impl World {
             has_batch_handler: inbox.map_or(one_of(&[0, 0, 1]) == 1, |inbox| inbox.style == Style::Batch),
             has_outbox: one_of(&[0, 1]) == 1,
             inbox,
-            controls: Controls::from_seed(seed),
+            retries,
+            controls: Controls::from_seed(seed, retries.is_none()),
         };
         let clock = Arc::new(SimClock {
             start: Instant::now(),

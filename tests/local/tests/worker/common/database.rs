@@ -13,7 +13,7 @@ use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Record, Refusal, SettleAnswer,
     SettleRequest, Token, Transition,
 };
-use einmal::store::queue::{Entry, QueueChanges, QueueStore};
+use einmal::store::queue::{self, AcceptAnswer, AcceptRequest, QueueChanges, QueueStore, Verdict};
 use einmal::store::single_write::{
     Begin, Finish, Finished, Found, Lookup, LookupResponse, Marker, NewKey, SingleWriteStore,
 };
@@ -29,6 +29,11 @@ type Result<T> = std::result::Result<T, StoreError>;
 
 pub(crate) fn connection_lost() -> StoreError {
     StoreError::new(StoreErrorKind::Unavailable, "the connection was lost")
+}
+
+/// Runs a call to a `MemoryStore`, which never waits.
+pub(crate) fn now_or_panic<T>(call: impl Future<Output = T>) -> T {
+    tokio::task::unconstrained(call).now_or_never().unwrap()
 }
 
 /// Returns whether `call` commits a handler's transaction.
@@ -103,7 +108,13 @@ impl Database {
 
     /// Returns the store of one process.
     pub(crate) fn connect(self: &Arc<Self>, network: Arc<dyn Network>) -> Client {
-        Client { database: Arc::clone(self), network, local: LocalState::default(), capacity: None }
+        Client {
+            database: Arc::clone(self),
+            network,
+            local: LocalState::default(),
+            capacity: None,
+            queue: None,
+        }
     }
 
     /// Crashes and restarts the server.
@@ -127,6 +138,44 @@ impl Database {
     pub(crate) fn durable_rows(&self) -> Vec<String> {
         let tables = self.tables();
         tables.rows[..tables.durable_rows].to_vec()
+    }
+
+    /// Accepts a key without storing its entry. Returns `None` if its row is locked.
+    #[allow(dead_code, reason = "not every test program uses it")]
+    pub(crate) fn accept(&self, request: &AcceptRequest) -> Option<AcceptAnswer> {
+        let mut tables = self.tables();
+        let fence = tables.next_number();
+        let decision = queue::accept(tables.records.get(&request.key), request, self.clock.wall(), fence);
+        (!tables.is_locked(&request.key)).then(|| tables.apply(&request.key, decision))
+    }
+
+    #[allow(dead_code, reason = "not every test program uses it")]
+    pub(crate) fn settle_with(
+        &self,
+        requests: &[(SettleRequest, QueueChanges)],
+    ) -> Vec<Result<SettleAnswer>> {
+        let (mut tables, mut groups) = (self.tables(), Groups::default());
+        let respond = |(request, changes): &(SettleRequest, QueueChanges)| {
+            if groups.is_behind(request.group) {
+                return Ok(SettleAnswer::Refused(Refusal::Behind));
+            }
+            let decision = tables.decide(request, self.clock.wall());
+            if decision.0 != Change::Keep {
+                self.change_queue(changes);
+            }
+            let response = Ok(tables.apply(&request.claim.key, decision));
+            groups.saw_settle(request.group, &response);
+            response
+        };
+        requests.iter().map(respond).collect()
+    }
+
+    fn change_queue(&self, changes: &QueueChanges) {
+        let queue = self.outbox.queue().unwrap();
+        now_or_panic(queue.push(changes.entries.to_vec())).unwrap();
+        if let Some((name, location)) = changes.done.clone() {
+            now_or_panic(queue.finish_pooled(&name, vec![(location, Verdict::Done)])).unwrap();
+        }
     }
 
     fn tables(&self) -> MutexGuard<'_, Tables> {
@@ -198,7 +247,7 @@ impl Tables {
 pub(crate) struct Tx {
     pub(crate) rows: Vec<String>,
     savepoint: Option<usize>,
-    outbox_entries: Vec<Entry>,
+    queue_changes: Vec<QueueChanges>,
     number: Fence,
     client: Client,
 }
@@ -217,6 +266,8 @@ pub(crate) struct Client {
     network: Arc<dyn Network>,
     local: LocalState,
     capacity: Option<TxCapacity>,
+    /// Replaces the direct access to the queue.
+    pub(crate) queue: Option<Arc<dyn QueueStore>>,
 }
 
 impl Client {
@@ -236,14 +287,13 @@ impl Client {
     }
 
     fn tx(&self, number: Fence) -> Tx {
-        Tx { rows: Vec::new(), savepoint: None, outbox_entries: Vec::new(), number, client: self.clone() }
+        Tx { rows: Vec::new(), savepoint: None, queue_changes: Vec::new(), number, client: self.clone() }
     }
 
     /// Commits the writes of the handlers.
     fn publish(&self, tables: &mut Tables, tx: &Tx) {
         tables.rows.extend_from_slice(&tx.rows);
-        let push = self.queue().unwrap().push(tx.outbox_entries.clone());
-        tokio::task::unconstrained(push).now_or_never().unwrap().unwrap();
+        tx.queue_changes.iter().for_each(|changes| self.database.change_queue(changes));
     }
 
     /// Commits a transaction under ordinary claims, or returns the response that prevents that.
@@ -360,7 +410,7 @@ impl TransactionalStore for Client {
     }
 
     async fn attach(&self, tx: &mut Tx, queue_changes: QueueChanges) -> Result<()> {
-        tx.outbox_entries.extend_from_slice(&queue_changes.entries);
+        tx.queue_changes.push(queue_changes);
         Ok(())
     }
 
@@ -393,7 +443,7 @@ impl DedupStore for Client {
     }
 
     fn queue(&self) -> Option<&dyn QueueStore> {
-        self.database.outbox.queue()
+        self.queue.as_deref().or_else(|| self.database.outbox.queue())
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer>> {

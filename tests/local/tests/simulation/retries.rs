@@ -1,0 +1,135 @@
+//! The runs with durable retries, in which the order of each key replaces that of a lane. These rules apply too:
+//!
+//! - A delivery without an outcome is settled only once its message is in the store's queue.
+//! - A message is dead-lettered only if it is rejected, or has failed five times and its retry period has ended.
+//! - While a bug lasts, all messages complete that are not behind it, and new messages of other keys are not delayed.
+//! - Once the bug is fixed, the rest completes without an operator.
+
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use einmal::claim::Fence;
+use einmal::store::queue::EntryId;
+use einmal::worker::DurableRetries;
+use tokio::time::sleep;
+
+use crate::broker::{Behaviour, Message, PARTITIONS};
+use crate::process::Stop;
+use crate::world::{SECOND, World};
+use crate::{RECOVERY_LIMIT, checks, process};
+
+/// The number of record keys in each partition.
+pub(crate) const KEYS: usize = 4;
+/// The longest delay between two retries, including jitter.
+const MAX_DELAY: Duration = Duration::from_secs(750);
+
+/// What ends the retries of the messages that always fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ending {
+    /// The workers restart with a fix.
+    Deployment,
+    /// The cause disappears by itself.
+    Recovery,
+    /// A short retry period ends.
+    Expiry,
+}
+
+impl Ending {
+    pub(crate) const fn from_seed(seed: u64) -> Self {
+        [Self::Deployment, Self::Recovery, Self::Deployment, Self::Expiry, Self::Deployment]
+            [(seed % 5) as usize]
+    }
+
+    pub(crate) fn settings(self) -> DurableRetries {
+        let default = DurableRetries::default();
+        if self == Self::Expiry { default.period(60 * SECOND) } else { default }
+    }
+}
+
+pub(crate) fn is_stored(world: &World, id: usize) -> bool {
+    world.has_entry(EntryId::named(&checks::key_of(id), Fence::default(), "einmal:job"))
+}
+
+pub(crate) fn check_dead_letter(world: &World, id: usize, runs: usize) {
+    let is_rejected = world.broker.lock().unwrap().messages[id].behaviour == Behaviour::IsRejected;
+    if !is_rejected && world.scenario.retries.is_some_and(|ending| ending != Ending::Expiry || runs < 5) {
+        world.violation(format!("m{id} is dead-lettered too early, after {runs} runs"));
+    }
+}
+
+/// Runs from the end of the other faults until the bug ends. Returns how long the next retries may then be delayed.
+pub(crate) async fn outlast_bug(world: &Arc<World>) -> Duration {
+    let Some(ending) = world.scenario.retries else { return Duration::ZERO };
+    if ending == Ending::Expiry {
+        return MAX_DELAY;
+    }
+    let messages = world.broker.lock().unwrap().messages.clone();
+    let has_bug = |id: &usize| messages[*id].behaviour == Behaviour::AlwaysFails;
+    let deadline = world.now() + RECOVERY_LIMIT + MAX_DELAY;
+    for id in
+        (0..messages.len()).filter(|id| !has_bug(id) && !checks::predecessors(world, *id).iter().any(has_bug))
+    {
+        if !world
+            .wait_until(deadline.saturating_sub(world.now()), || checks::outcome(world, id).is_some())
+            .await
+        {
+            world.violation(format!("m{id} is delayed by other keys: {}", checks::describe(world)));
+            break;
+        }
+    }
+    if !world.wait_until(RECOVERY_LIMIT, || checks::is_settled(world)).await {
+        world.violation(format!("messages wait in the broker: {}", checks::describe(world)));
+    }
+    check_delay_of_other_keys(world).await;
+    world.log("the bug is fixed");
+    world.outages().is_bug_fixed = true;
+    if ending == Ending::Recovery {
+        return MAX_DELAY;
+    }
+    for process in world.live_processes() {
+        process.stop_components(world, Stop::Graceful).await;
+        process.start_components(world);
+    }
+    Duration::ZERO
+}
+
+/// Sends a failing message, its successor and a message of another key to each partition.
+async fn check_delay_of_other_keys(world: &World) {
+    let limit = 2 * SECOND + world.scenario.controls.time_to_start(4);
+    for partition in 0..PARTITIONS {
+        let [.., other] =
+            [(KEYS, Behaviour::AlwaysFails), (KEYS, Behaviour::Succeeds), (KEYS + 1, Behaviour::Succeeds)]
+                .map(|(key, behaviour)| {
+                    world.broker.lock().unwrap().append_new(Message { partition, key, behaviour })
+                });
+        world.log(format_args!("m{other} is sent behind a failing key"));
+        if !world.wait_until(limit, || checks::outcome(world, other).is_some()).await {
+            world.violation(format!("m{other} waits for longer than {limit:?} behind another key"));
+        }
+    }
+}
+
+#[test]
+fn failures_that_the_store_cannot_record_are_no_crash_loop() {
+    let _running = crate::ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    runtime.block_on(async {
+        let world = World::with_variant(32, None, Some(Ending::Recovery));
+        process::start(&world, 0);
+        let faults = world.live_processes()[0].faults.clone();
+        let id = world.broker.lock().unwrap().append_new(Message {
+            partition: 0,
+            key: 0,
+            behaviour: Behaviour::AlwaysFails,
+        });
+        assert!(world.wait_until(10 * SECOND, || is_stored(&world, id)).await);
+        faults.settles_down(true);
+        sleep(20 * world.scenario.lease).await;
+        faults.settles_down(false);
+        world.outages().is_bug_fixed = true;
+        assert!(world.wait_until(60 * SECOND, || checks::is_complete(&world)).await);
+        assert_eq!(world.report().violations, [""; 0]);
+        world.release();
+    });
+}
