@@ -137,7 +137,6 @@ impl Outbox {
 
     /// For `einmal-app`: drops the limits and the trace function, so that those of a service apply.
     #[doc(hidden)]
-    #[must_use]
     pub fn names_only(self) -> Self {
         Self::new(self.destinations.into_iter().map(|(name, _)| name))
     }
