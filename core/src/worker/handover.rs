@@ -90,13 +90,17 @@ impl Handovers {
 
     /// Returns the request that stores `item` as a follower.
     fn request(&self, item: &InFlight) -> Result<Handover, Obstacle> {
+        self.request_within(item, Some(&self.capacity))
+    }
+
+    fn request_within(&self, item: &InFlight, capacity: Option<&Capacity>) -> Result<Handover, Obstacle> {
         let (flow, delivery) = (&item.shared.flow, &item.message.delivery);
         if self.waits_in_place {
             return Err(Obstacle::Unstorable("its partition or group has a strict order"));
         }
         let identity = item.message.identity().filter(|_| item.can_hand_over());
         let identity = identity.ok_or(Obstacle::Unstorable("its broker needs its result"))?;
-        self.capacity.check().map_err(Obstacle::Full)?;
+        capacity.map_or(Ok(()), Capacity::check).map_err(Obstacle::Full)?;
         let encode = || {
             let stored = (flow.dead_letters.originals.to_stored)(delivery.clone());
             StoredDeadLetter::waiting_entry(stored, &identity.key, &flow.queue, self.holds_keys)
@@ -154,7 +158,9 @@ pub(super) async fn hand_over(
     let order = handovers.order(&item.message.delivery);
     if was_found || (why == Later::InProgress && stored::is_running_from_store(handovers, item).await) {
         order.into_iter().for_each(|order| handovers.held.hold(order));
-        return Ok(FinalResult::Duplicate);
+        // The entry may come from a handover that was never confirmed. Only `Known` says that it is durable.
+        let Ok(request) = handovers.request_within(item, None) else { return Ok(FinalResult::Duplicate) };
+        return store(shared, handovers, item, request, (why, RETRY_AFTER)).await;
     }
     if !matches!(why, Later::Failed | Later::NotYet) {
         return Err(wait_reason);
@@ -169,8 +175,19 @@ pub(super) async fn hand_over(
     let request =
         handovers.request(item).map_err(|obstacle| item.wait_in_place(obstacle, why, retry_after))?;
     let request = Handover { kind: HandoverKind::Retry, delay: retry_after, history, ..request };
-    let stop = item.cancellation();
-    match handovers.send(&shared.flow, vec![request], order.is_some(), stop).await.as_deref() {
+    store(shared, handovers, item, request, (why, retry_after)).await
+}
+
+/// Sends the `request` of `item`. If the store fails, `item` waits in place for at most `retry_after`.
+async fn store(
+    shared: &Shared,
+    handovers: &Handovers,
+    item: &mut InFlight,
+    request: Handover,
+    (why, retry_after): (Later, Duration),
+) -> Result<FinalResult, Disposition> {
+    let (holds_key, stop) = (handovers.order(&item.message.delivery).is_some(), item.cancellation());
+    match handovers.send(&shared.flow, vec![request], holds_key, stop).await.as_deref() {
         Ok([HandoverResponse::Stored]) => Ok(FinalResult::NotYet),
         Ok([HandoverResponse::Known]) => Ok(FinalResult::Duplicate),
         // The next claim finds out what has happened to the message.

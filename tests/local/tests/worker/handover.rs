@@ -87,6 +87,27 @@ async fn redelivery_of_a_message_that_the_old_owner_stored_late_does_not_run() {
     }
 }
 
+/// A server that has lost its replica can read entries that a failover would undo.
+#[tokio::test]
+async fn redelivery_of_a_stored_message_is_settled_only_after_a_confirmed_write() {
+    for lanes in ALL_LANES {
+        let scene = Scene::failing("a1");
+        let without_backoff = || scene.builder(lanes).policy(policy().build().unwrap());
+        let (mut old, mut new) = (scene.start(without_backoff()), scene.start(without_backoff()));
+        push(&mut new, "b1").await;
+        old.source.push(record("a1"));
+        old.source.end();
+        drive(&scene.rig.clock, old.ended()).await.unwrap();
+        scene.store.faults().settles_down(true);
+        push(&mut new, "a1").await;
+        assert_eq!(new.source.settled().len(), 1, "{lanes:?}");
+        scene.store.faults().settles_down(false);
+        scene.heal().await;
+        assert_eq!(drive(&scene.rig.clock, new.source.wait_all()).await, [Settlement::Settled; 2]);
+        assert_eq!(scene.done(), "b1 a1");
+    }
+}
+
 #[tokio::test]
 async fn finished_and_conflicting_duplicates_pass_a_held_key() {
     let scene = Scene::failing("a2");
