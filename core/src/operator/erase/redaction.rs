@@ -132,6 +132,7 @@ impl<'a> Redaction<'a> {
                     stored.failed_attempts.iter().flat_map(|failed| &failed.chain).map(String::as_bytes),
                 );
                 parts.extend(stored.delivery.original().map(|KeptOriginal(bytes)| &**bytes));
+                parts.extend(stored.delivery.decoded_json().map(|json| &**json));
                 keys.extend(stored.delivery.key().map(|key| &**key));
             }
             (None, Some(outgoing)) => {

@@ -5,6 +5,7 @@ mod world;
 use std::time::Duration;
 
 use einmal::jobs::{Job, Jobs};
+use einmal::operator::{Actor, Erasure, Operator};
 use einmal::outbox::Bound;
 use einmal::worker::{CircuitBreaker, DurableRetries, Limits, RateLimit};
 use einmal::{Answers, Backoff, Context, DeadLetter, Failure, OnLate, Policy, Reply, Timestamp};
@@ -300,4 +301,15 @@ async fn consumer_of_another_topic_in_the_same_scope_never_runs_a_stored_message
             if returns { (2, 0) } else { (0, 2) }
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn erasure_searches_the_decoded_json_of_a_stored_message() {
+    let world = World::new(QUICK);
+    let mut running = world.start(world.builder());
+    let _ = running.source.push(delivery(0, "snooze1").with_json(r#"{"customer": "cus_42"}"#.into()));
+    sleep(5 * SECOND).await;
+    let operator = Operator::new(world.store.inner().clone()).with_clock(world.clock.clone());
+    let erasure = Erasure::default().text("cus_42").cancel_pending(true);
+    assert_eq!(operator.erase(&erasure, &Actor::new("ada", "")).await.unwrap().cancelled, 1);
 }
