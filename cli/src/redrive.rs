@@ -307,8 +307,7 @@ fn describe_preview(preview: &Preview) -> String {
     let mut lines: Vec<_> = shown.map(|(_, (count, meaning))| format!("{count:>7} {meaning}")).collect();
     if run + run_as_new + foreign + needs_id + resent > 0 {
         lines.push(
-            "Order is not preserved: a dead letter runs after the messages that followed it, even those with \
-             the same key.".to_owned(),
+            "Unless it holds its key, a dead letter runs after the later messages of that key.".to_owned(),
         );
     }
     lines.join("\n")

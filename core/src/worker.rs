@@ -434,7 +434,7 @@ impl Worker {
             () = drain_period => self.summary().in_flight,
         };
         tracing::warn!(
-            running = still_running,
+            in_flight = still_running,
             "the drain period has ended; cancelling the handlers that are still running"
         );
         shared.cancelled.raise();

@@ -263,7 +263,7 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
                 "This is estimated from a sample of " (number(estimate.checked as u64)) ". The redrive checks every message."
             }
         }
-        p { "Order is not preserved: a dead letter runs after the messages that followed it, and concurrently with new ones." }
+        p { "Unless it holds its key, a dead letter runs after the messages that followed it, and concurrently with new ones." }
         p.quiet { "Workers perform the redrive. It starts at 1 message per second, then 10, and speeds up only while messages succeed." }
     }
 }

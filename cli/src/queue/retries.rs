@@ -102,7 +102,8 @@ pub(super) async fn change(
     }
     if skipped > 0 {
         errln!(
-            "Skipped, because they were running or had ended: {skipped}. Repeat the command if they fail again."
+            "Skipped, because they were running or had ended: {skipped}. Repeat the command if they fail again. \
+             If a dead letter holds its key, redrive or archive it instead."
         );
     } else if changed == 0 {
         explain_no_match(store, &queue).await?;

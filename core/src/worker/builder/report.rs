@@ -14,6 +14,8 @@ pub fn log_settings(settings: &Settings, worker: Option<&WorkerConfig>) {
     }
     let (policy, rules) = (&settings.policy, settings.policy.rules());
     let rate_limit = settings.control.rate.map_or_else(|| "off".to_owned(), RateLimit::describe);
+    // Durable retries have their own defaults for these.
+    let applies = |field| settings.retries.is_none() || policy.is_set(field);
     tracing::info!(
         scope = settings.scope.as_ref().map(display),
         mode = %settings.mode.get(),
@@ -25,8 +27,8 @@ pub fn log_settings(settings: &Settings, worker: Option<&WorkerConfig>) {
         retry_period = settings.retries.map(|retries| display(in_largest_unit(retries.period))),
         retention = %in_largest_unit(rules.retention),
         time_limit = %in_largest_unit(policy.time_limit()),
-        max_attempts = rules.max_failures,
-        max_backoff = %in_largest_unit(policy.backoff().max),
+        max_attempts = applies(Field::MaxAttempts).then_some(rules.max_failures),
+        max_backoff = applies(Field::Backoff).then(|| display(in_largest_unit(policy.backoff().max))),
         lease = %in_largest_unit(rules.lease),
         stalled_after = worker.map(|worker| display(in_largest_unit(worker.stalled_after))),
         drain = worker.map(|worker| display(in_largest_unit(worker.drain))),

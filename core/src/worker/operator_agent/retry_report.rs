@@ -73,7 +73,7 @@ impl OperatorAgent<'_> {
             };
             let error = groups.iter().find_map(|group| group.error.as_ref());
             let error = error.map(|error| format!("; the most common error is: {error}")).unwrap_or_default();
-            format!("messages wait in the store: {counts}; `einmal queue retries` lists them{hint}{error}")
+            format!("messages wait in the store: {counts}; `einmal queue retries` lists them{error}{hint}")
         });
         self.shared.health.issue(IssueKind::Retrying).set_degraded(reason);
         self.retries.send_replace(is_issue.then(|| counts.clone()));
