@@ -74,10 +74,17 @@ async fn book(
 async fn run<K: Source>(order: Order, consumer: impl Fn() -> Consumer<K>, publish: impl AsyncFn(Range<i32>)) {
     let (folder, world) = (tempfile::tempdir().unwrap(), Arc::<Mutex<World>>::default());
     let memory = Arc::new(MemoryStore::default());
-    let start = async || {
+    let mut open = None::<einmal::SledStore>;
+    let mut start = async || {
+        // A service leaves a store open while its `Arc` has another owner.
+        if let Some(previous) = open.take() {
+            previous.close_store().await.unwrap();
+        }
         let store: Arc<dyn DedupStore> = match order {
             Order::InBroker => memory.clone(),
-            Order::None | Order::PerKey => Arc::new(store::sled(folder.path()).await.unwrap()),
+            Order::None | Order::PerKey => {
+                Arc::new(open.insert(store::sled(folder.path()).await.unwrap()).clone())
+            }
         };
         let service =
             Service::builder(store.clone()).consume(consumer(), handler(book).with_state(world.clone()));
