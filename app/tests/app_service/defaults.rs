@@ -49,11 +49,14 @@ async fn second_policy_adds_to_the_first_or_is_reported() {
     })
     .await;
     assert_count(&recommended, "time_limit=1h max_attempts=7", 3);
-    assert_count(&recommended, "circuit_breaker=true retention=8d", 1);
+    assert_count(&recommended, "circuit_breaker=false durable_retries=true retry_period=18h retention=8d", 1);
     assert_count(&recommended, "no effect", 0);
     assert_count(&released, "settings=[\"max_attempts\"]", 3);
-    for expected in ["true retention=1d time_limit=1h max_attempts=5", "max_attempts=30", "max_attempts=1000"]
-    {
+    for expected in [
+        "true durable_retries=false retention=1d time_limit=1h max_attempts=5",
+        "max_attempts=30",
+        "max_attempts=1000",
+    ] {
         assert_count(&released, expected, 1);
     }
 }
