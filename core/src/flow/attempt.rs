@@ -139,7 +139,7 @@ pub(super) async fn run(
     stop: Stop<'_>,
     starter: Starter<'_>,
 ) -> Attempt {
-    let (context, inherited) = (lease.context(flow, delivery), lease.tx_slot.take());
+    let (context, inherited) = (lease.context(flow, delivery), lease.tx_slot.take().map(|slot| *slot));
     let mut gate = Gate::new(starter, flow, lease);
     let slot = tokio::select! {
         biased;

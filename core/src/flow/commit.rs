@@ -131,7 +131,7 @@ async fn send(
         handover.begun = ahead.map(|next| next.claim().token).zip(begun);
     }
     if let Some((next, permit)) = next {
-        (next.permit, next.tx_slot) = (Some(permit), slot);
+        (next.permit, next.tx_slot) = (Some(permit), slot.map(Box::new));
     }
     Ok(CommitResult::Committed)
 }

@@ -88,8 +88,9 @@ pub(crate) struct Lease {
     progress: Progress,
     /// The permission to run the handler, if this lease has it.
     pub(super) permit: Option<RunPermit>,
-    /// The slot of the transaction that the previous commit began for this lease.
-    pub(super) tx_slot: Option<TxSlot>,
+    /// The slot of the transaction that the previous commit began for this lease. It is boxed, because every message
+    /// moves its lease many times.
+    pub(super) tx_slot: Option<Box<TxSlot>>,
     /// Refunded if the lease ends before its handler has run.
     pub(super) admission: Admission,
     pub(super) batch_role: BatchRole,
