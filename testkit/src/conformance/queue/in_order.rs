@@ -17,6 +17,7 @@ use super::{
     wait_verdict,
 };
 use crate::conformance::fixture::{completion, settle_request};
+use crate::conformance::optional::not_applicable;
 
 fn split_runs(taken: &[Taken]) -> impl Iterator<Item = &[Taken]> {
     taken.chunk_by(|one, other| one.place.order == other.place.order)
@@ -64,7 +65,7 @@ impl Holder<'_> {
 
 /// A retry starts without its successors, which follow once its outcome has removed it.
 pub async fn retry_is_taken_without_its_successors<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return };
+    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
     let (one, other) = (test.member().await.unwrap(), test.member().await.unwrap());
     test.hand_over([due_retry(1, "a"), follower(1, "b"), follower(1, "c")]).await;
     let a = one.runs(&[], 9).await;
@@ -79,7 +80,7 @@ pub async fn retry_is_taken_without_its_successors<H: Harness>(harness: &H) {
 
 /// The limit counts runs. A run ends at its maximum length, at the byte limit, and before an entry that is in use.
 pub async fn runs_respect_their_limits<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return };
+    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
     let (one, other) = (test.member().await.unwrap(), test.member().await.unwrap());
     for key in 0..2 {
         let followers = (0..=MAX_RUN).map(|index| follower(key, &format!("{key}-{index:02}")));
@@ -106,7 +107,7 @@ pub async fn runs_respect_their_limits<H: Harness>(harness: &H) {
 
 /// An entry that is added or becomes due while its predecessor runs starts on no worker, even beside a holder.
 pub async fn entry_added_during_a_run_waits_for_it<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return };
+    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
     let (one, other) = (test.member().await.unwrap(), test.member().await.unwrap());
     test.holder().await;
     test.push([Entry { delay: MINUTE, ..entry(1, "c") }, entry(1, "a")]).await;
@@ -122,7 +123,7 @@ pub async fn entry_added_during_a_run_waits_for_it<H: Harness>(harness: &H) {
 
 /// A backlog behind a running or failed entry is read once, and delays no other key after that.
 pub async fn backlog_of_one_key_delays_no_other<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return };
+    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
     let worker = test.member().await.unwrap();
     test.push([entry(1, "running"), entry(2, "failed")]).await;
     let first = worker.runs(&[], 2).await;
@@ -140,7 +141,7 @@ pub async fn backlog_of_one_key_delays_no_other<H: Harness>(harness: &H) {
 
 /// Due keys leave half of a take to ready entries.
 pub async fn due_keys_share_a_take_with_ready_entries<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return };
+    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
     test.hand_over((0..9).map(|key| due_retry(key, &key.to_string())).collect::<Vec<_>>()).await;
     test.push((10..19).map(|key| entry(key, "ready"))).await;
     let taken = test.member().await.unwrap().runs(&[], 4).await;
@@ -149,7 +150,7 @@ pub async fn due_keys_share_a_take_with_ready_entries<H: Harness>(harness: &H) {
 
 /// The verdicts of a run can arrive out of order, and that of a finished entry can be lost.
 pub async fn entry_can_wait_before_its_predecessor_is_removed<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return };
+    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
     let worker = test.member().await.unwrap();
     for ([first, a, b, c], is_lost) in [(["0", "1", "2", "3"], false), (["4", "5", "6", "7"], true)] {
         test.hand_over([due_retry(1, first), follower(1, a), follower(1, b), follower(1, c)]).await;
@@ -170,7 +171,7 @@ pub async fn entry_can_wait_before_its_predecessor_is_removed<H: Harness>(harnes
 
 /// After a worker and the store have crashed, a key continues with its first unfinished entry.
 pub async fn order_survives_a_crash<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return };
+    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
     test.push([entry(1, "a"), entry(1, "b")]).await;
     test.member().await.unwrap().runs(&[], 9).await;
     test.push([entry(1, "c")]).await;
@@ -181,7 +182,7 @@ pub async fn order_survives_a_crash<H: Harness>(harness: &H) {
 
 /// Entries that an unordered take has handed back are still taken in order.
 pub async fn order_holds_after_an_unordered_take<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return };
+    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
     let (old, worker) = (test.member().await.unwrap(), test.member().await.unwrap());
     test.push([entry(1, "a"), entry(1, "b"), entry(1, "c")]).await;
     let taken = old.next(&[], 9).await;
@@ -194,7 +195,7 @@ pub async fn order_holds_after_an_unordered_take<H: Harness>(harness: &H) {
 /// Workers take concurrently, and complete, fail, keep or hand back their runs at random. A key is never on two
 /// workers, and every run begins with its key's first entry.
 pub async fn concurrent_workers_keep_the_order_of_each_key<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return };
+    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
     let (mut random, mut model) = (StdRng::seed_from_u64(1), BTreeMap::<u64, VecDeque<_>>::new());
     let mut workers = Vec::new();
     for _ in 0..3 {
@@ -237,7 +238,7 @@ pub async fn concurrent_workers_keep_the_order_of_each_key<H: Harness>(harness: 
 
 /// An entry is amended without its order hash. Its key becomes due only if it was the first entry.
 pub async fn amending_the_first_entry_makes_its_key_due<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return };
+    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
     let worker = test.member().await.unwrap();
     let cancel = Amendment::Cancel { retention: MINUTE };
     for ([a, b, c], amendment) in
@@ -254,7 +255,9 @@ pub async fn amending_the_first_entry_makes_its_key_due<H: Harness>(harness: &H)
                 order: 0,
                 amendment,
             };
-            let Some(is_amended) = test.queue().amend(request).await.unwrap() else { return };
+            let Some(is_amended) = test.queue().amend(request).await.unwrap() else {
+                return not_applicable();
+            };
             assert_eq!((is_amended, body_texts(&worker.drain().await)), (true, due), "{amendment:?}");
         }
     }
