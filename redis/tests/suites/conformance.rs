@@ -86,6 +86,11 @@ macro_rules! suites {
                 },
                 without = [key_counts]
             );
+            einmal_testkit::in_order_conformance!(if let Some(harness) = RedisHarness::new($flavour) {
+                    harness
+                } else {
+                    return;
+                }, without = [key_counts]);
         }
     };
 }

@@ -92,7 +92,6 @@ macro_rules! __conformance_unless {
     ([hold_sync $($rest:ident)*] [hold_sync] $item:item) => {};
     ([damage $($rest:ident)*] [damage] $item:item) => {};
     ([pools $($rest:ident)*] [pools] $item:item) => {};
-    ([in_order $($rest:ident)*] [in_order] $item:item) => {};
     ([amend $($rest:ident)*] [amend] $item:item) => {};
     ([end_delay $($rest:ident)*] [end_delay] $item:item) => {};
     ([list_waiting $($rest:ident)*] [list_waiting] $item:item) => {};

@@ -32,7 +32,7 @@ use super::fixture::Fixture;
 /// [`conformance!`](crate::conformance!).
 ///
 /// `without` can list `key_counts`, `pools`, and these methods of [`QueueStore`]: `amend`, `end_delay`,
-/// `in_order`, `list_waiting` and `dead_letter_numbers`.
+/// `list_waiting` and `dead_letter_numbers`.
 #[macro_export]
 macro_rules! queue_conformance {
     ([$harness:expr] $($group:ident::$case:ident,)+) => {
@@ -80,30 +80,42 @@ macro_rules! queue_conformance {
             pool::reservations_end_with_the_membership [pools],
             pool::pooled_entries_are_finished_without_shards [pools],
             pool::pool_gives_way_to_a_holder_of_an_earlier_version [pools],
-            handover::handed_over_message_is_accepted_once [in_order],
-            handover::refused_handover_is_not_overtaken [in_order],
-            handover::finished_or_conflicting_message_holds_no_key [in_order],
-            handover::placeholder_outlives_the_entry_of_its_redrive [in_order],
-            handover::placeholder_blocks_its_key_and_keeps_its_record [in_order],
-            handover::handover_keeps_the_time_of_a_blocked_key [in_order],
-            handover::messages_are_handed_over_all_or_none [in_order key_counts],
-            handover::concurrent_handovers_store_one_entry [in_order],
-            handover::follower_that_races_with_the_release_is_not_stranded [in_order],
-            handover::blocked_keys_are_listed_and_counted [in_order],
-            handover::first_entries_of_blocked_keys_are_read [in_order],
-            handover::waking_makes_keys_due_unless_they_are_postponed [in_order],
-            in_order::retry_is_taken_without_its_successors [in_order],
-            in_order::runs_respect_their_limits [in_order],
-            in_order::entry_added_during_a_run_waits_for_it [in_order],
-            in_order::backlog_of_one_key_delays_no_other [in_order],
-            in_order::due_keys_share_a_take_with_ready_entries [in_order],
-            in_order::entry_can_wait_before_its_predecessor_is_removed [in_order],
-            in_order::order_survives_a_crash [in_order],
-            in_order::order_holds_after_an_unordered_take [in_order],
-            in_order::concurrent_workers_keep_the_order_of_each_key [in_order],
-            races::racing_producers_and_workers_keep_the_order [in_order],
-            in_order::amending_the_first_entry_makes_its_key_due [in_order],
             model::any_sequence_of_calls_keeps_order_and_counts,
+        }
+    };
+}
+
+/// Generates the tests for a queue that has [`QueueStore::in_order`], which durable retries need. It is used like
+/// [`queue_conformance!`](crate::queue_conformance!), and `without` can list `key_counts` and `amend`.
+#[macro_export]
+macro_rules! in_order_conformance {
+    ($harness:expr $(, without = [$($missing:ident),* $(,)?])? $(,)?) => {
+        $crate::__conformance_tests! {
+            [$harness; queue omitted_in_order_cases_do_not_apply [$($($missing)*)?]]
+            handover::handed_over_message_is_accepted_once,
+            handover::refused_handover_is_not_overtaken,
+            handover::finished_or_conflicting_message_holds_no_key,
+            handover::placeholder_outlives_the_entry_of_its_redrive,
+            handover::placeholder_blocks_its_key_and_keeps_its_record,
+            handover::handover_keeps_the_time_of_a_blocked_key,
+            handover::messages_are_handed_over_all_or_none [key_counts],
+            handover::concurrent_handovers_store_one_entry,
+            handover::follower_that_races_with_the_release_is_not_stranded,
+            handover::blocked_keys_are_listed_and_counted,
+            handover::first_entries_of_blocked_keys_are_read,
+            handover::waking_makes_keys_due_unless_they_are_postponed,
+            in_order::retry_is_taken_without_its_successors,
+            in_order::runs_respect_their_limits,
+            in_order::entry_added_during_a_run_waits_for_it,
+            in_order::backlog_of_one_key_delays_no_other,
+            in_order::due_retries_do_not_hide_a_healthy_backlog,
+            in_order::due_keys_share_a_take_with_ready_entries,
+            in_order::entry_can_wait_before_its_predecessor_is_removed,
+            in_order::order_survives_a_crash,
+            in_order::order_holds_after_an_unordered_take,
+            in_order::concurrent_workers_keep_the_order_of_each_key,
+            races::racing_producers_and_workers_keep_the_order,
+            in_order::amending_the_first_entry_makes_its_key_due [amend],
         }
     };
 }

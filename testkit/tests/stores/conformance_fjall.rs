@@ -9,3 +9,4 @@ einmal_testkit::queue_conformance!(
     embedded::Embedded::<einmal::store::fjall::Fjall>::default(),
     without = []
 );
+einmal_testkit::in_order_conformance!(embedded::Embedded::<einmal::store::fjall::Fjall>::default());

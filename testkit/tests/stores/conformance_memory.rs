@@ -56,6 +56,7 @@ mod typed {
         without = [durability, sharing, hold_sync, damage]
     );
     einmal_testkit::queue_conformance!(Memory::new(|store| store), without = []);
+    einmal_testkit::in_order_conformance!(Memory::new(|store| store));
 }
 
 mod erased {
@@ -75,4 +76,5 @@ mod wrapped {
         without = [durability, sharing, hold_sync, damage]
     );
     einmal_testkit::queue_conformance!(Memory::new(FaultyStore::new), without = []);
+    einmal_testkit::in_order_conformance!(Memory::new(FaultyStore::new));
 }

@@ -6,3 +6,4 @@ einmal_testkit::conformance!(
     without = [sharing, hold_sync, damage]
 );
 einmal_testkit::queue_conformance!(embedded::Embedded::<einmal::store::sled::Sled>::default(), without = []);
+einmal_testkit::in_order_conformance!(embedded::Embedded::<einmal::store::sled::Sled>::default());

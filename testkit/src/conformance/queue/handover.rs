@@ -47,9 +47,10 @@ fn orders(ordering_keys: impl IntoIterator<Item = u64>) -> Vec<u64> {
 
 impl<'h, H: Harness> Fixture<'h, H> {
     /// Returns `None` if the store lacks the calls. That is not reported as `not_applicable`, which would fail the
-    /// stores whose `without` list was written before these cases.
-    pub(super) async fn open_in_order(harness: &'h H) -> Option<Self> {
-        Some(Self::open(harness).await).filter(|test| test.queue().in_order().is_some())
+    pub(super) async fn open_in_order(harness: &'h H) -> Self {
+        let test = Self::open(harness).await;
+        assert!(test.queue().in_order().is_some(), "these cases need a queue that implements `in_order`");
+        test
     }
 
     pub(super) fn in_order(&self) -> &dyn InOrderQueue {
@@ -71,7 +72,7 @@ impl<'h, H: Harness> Fixture<'h, H> {
 
 /// A stored message is durable accepted work that keeps its counters. Handing it over again stores nothing.
 pub async fn handed_over_message_is_accepted_once<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let failed = test.start("a").await;
     test.apply(&failed, retryable_failure(test.delay())).await;
     let mut a = retry(1, "a");
@@ -107,7 +108,7 @@ pub async fn handed_over_message_is_accepted_once<H: Harness>(harness: &H) {
 
 /// A refused request leaves no trace, and only the later requests of its own ordering key are behind it.
 pub async fn refused_handover_is_not_overtaken<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let stored = retry(2, "stored");
     test.hand_over([stored.clone()]).await;
     test.run_to_pending_dead_letter("pending").await;
@@ -136,7 +137,7 @@ pub async fn refused_handover_is_not_overtaken<H: Harness>(harness: &H) {
 
 /// A duplicate of a finished message, or one with different content, neither blocks its key nor stops later requests.
 pub async fn finished_or_conflicting_message_holds_no_key<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     test.run_to_completion("done", "").await;
     test.run_to_dead_letter("dead").await;
     let mut other = retry(1, "a");
@@ -150,7 +151,7 @@ pub async fn finished_or_conflicting_message_holds_no_key<H: Harness>(harness: &
 
 /// A placeholder blocks its key without changing or creating a record.
 pub async fn placeholder_blocks_its_key_and_keeps_its_record<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     test.run_to_dead_letter("dead").await;
     let before = test.record("dead").await;
     let placeholder = |key, id| Handover { kind: HandoverKind::Placeholder, ..retry(key, id) };
@@ -164,7 +165,7 @@ pub async fn placeholder_blocks_its_key_and_keeps_its_record<H: Harness>(harness
 
 /// A redrive adds an entry with the ID of its placeholder under another ordering key. Each is removed separately.
 pub async fn placeholder_outlives_the_entry_of_its_redrive<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     test.run_to_dead_letter("dead").await;
     let placeholder = Handover { kind: HandoverKind::Placeholder, ..retry(1, "dead") };
     let redrive = AcceptRequest {
@@ -188,7 +189,7 @@ pub async fn placeholder_outlives_the_entry_of_its_redrive<H: Harness>(harness: 
 
 /// Later handovers make their key due neither earlier nor later. A holder of an earlier version can run them.
 pub async fn handover_keeps_the_time_of_a_blocked_key<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let holder = test.holder().await;
     test.hand_over([retry(1, "a"), follower(1, "b")]).await;
     test.hand_over([due_retry(1, "c")]).await;
@@ -201,7 +202,7 @@ pub async fn handover_keeps_the_time_of_a_blocked_key<H: Harness>(harness: &H) {
 /// If one key exceeds the store's limit, nothing is stored.
 pub async fn messages_are_handed_over_all_or_none<H: Harness>(harness: &H) {
     let test = Fixture::open_if_bounded(harness, Bounds { max_keys: 2, max_keys_per_scope: 2 }).await;
-    let Some(test) = test.filter(|test| test.queue().in_order().is_some()) else { return not_applicable() };
+    let Some(test) = test else { return not_applicable() };
     let requests = [retry(1, "a"), follower(1, "b"), retry(2, "c")];
     let error = test.in_order().hand_over(requests.to_vec()).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Full, "{error}");
@@ -214,7 +215,7 @@ pub async fn messages_are_handed_over_all_or_none<H: Harness>(harness: &H) {
 
 /// Workers that hand over one message at the same time store it once.
 pub async fn concurrent_handovers_store_one_entry<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let request = retry(1, "a");
     let responses = join_all((0..8).map(|_| test.hand_over([request.clone()]))).await.concat();
     let count = |wanted| responses.iter().filter(|response| **response == wanted).count();
@@ -223,7 +224,7 @@ pub async fn concurrent_handovers_store_one_entry<H: Harness>(harness: &H) {
 
 /// A follower that arrives as its key is released is either refused, or stored where a take finds it.
 pub async fn follower_that_races_with_the_release_is_not_stranded<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let worker = test.member().await.unwrap();
     for round in 0..20 {
         test.hand_over([due_retry(1, &format!("a{round}"))]).await;
@@ -242,7 +243,7 @@ pub async fn follower_that_races_with_the_release_is_not_stranded<H: Harness>(ha
 
 /// The pages have every blocked key, due or not, even if other keys are released in between.
 pub async fn blocked_keys_are_listed_and_counted<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let request =
         |key: u64| if key < 100 { due_retry(key, &key.to_string()) } else { retry(key, &key.to_string()) };
     test.hand_over((0..200).map(request).collect::<Vec<_>>()).await;
@@ -273,7 +274,7 @@ pub async fn blocked_keys_are_listed_and_counted<H: Harness>(harness: &H) {
 
 /// Keys are woken soonest first or by their hash, durably. Only `Wake::Keys` ends a requested delay.
 pub async fn waking_makes_keys_due_unless_they_are_postponed<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let after = |minutes: u32, key, id| Handover { delay: minutes * MINUTE, ..retry(key, id) };
     let postponed = Handover { history: history(1), ..retry(1, "postponed") };
     test.hand_over([postponed, after(40, 2, "d"), after(30, 3, "c"), after(10, 4, "a"), after(20, 5, "b")])
@@ -302,7 +303,7 @@ pub async fn waking_makes_keys_due_unless_they_are_postponed<H: Harness>(harness
 
 /// The first entry of each blocked key is read with its history, its key's delay and the number of its followers.
 pub async fn first_entries_of_blocked_keys_are_read<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let read = async || test.in_order().first_entries(&name("q"), orders([2, 3, 1])).await.unwrap();
     assert_eq!(read().await, [None, None, None]);
     test.hand_over([retry(1, "a"), follower(1, "b"), follower(1, "c"), due_retry(2, "d")]).await;

@@ -65,7 +65,7 @@ impl Holder<'_> {
 
 /// A retry starts without its successors, which follow once its outcome has removed it.
 pub async fn retry_is_taken_without_its_successors<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let (one, other) = (test.member().await.unwrap(), test.member().await.unwrap());
     test.hand_over([due_retry(1, "a"), follower(1, "b"), follower(1, "c")]).await;
     let a = one.runs(&[], 9).await;
@@ -80,7 +80,7 @@ pub async fn retry_is_taken_without_its_successors<H: Harness>(harness: &H) {
 
 /// The limit counts runs. A run ends at its maximum length, at the byte limit, and before an entry that is in use.
 pub async fn runs_respect_their_limits<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let (one, other) = (test.member().await.unwrap(), test.member().await.unwrap());
     for key in 0..2 {
         let followers = (0..=MAX_RUN).map(|index| follower(key, &format!("{key}-{index:02}")));
@@ -107,7 +107,7 @@ pub async fn runs_respect_their_limits<H: Harness>(harness: &H) {
 
 /// An entry that is added or becomes due while its predecessor runs starts on no worker, even beside a holder.
 pub async fn entry_added_during_a_run_waits_for_it<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let (one, other) = (test.member().await.unwrap(), test.member().await.unwrap());
     test.holder().await;
     test.push([Entry { delay: MINUTE, ..entry(1, "c") }, entry(1, "a")]).await;
@@ -123,7 +123,7 @@ pub async fn entry_added_during_a_run_waits_for_it<H: Harness>(harness: &H) {
 
 /// A backlog behind a running or failed entry is read once, and delays no other key after that.
 pub async fn backlog_of_one_key_delays_no_other<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let worker = test.member().await.unwrap();
     test.push([entry(1, "running"), entry(2, "failed")]).await;
     let first = worker.runs(&[], 2).await;
@@ -141,16 +141,36 @@ pub async fn backlog_of_one_key_delays_no_other<H: Harness>(harness: &H) {
 
 /// Due keys leave half of a take to ready entries.
 pub async fn due_keys_share_a_take_with_ready_entries<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     test.hand_over((0..9).map(|key| due_retry(key, &key.to_string())).collect::<Vec<_>>()).await;
     test.push((10..19).map(|key| entry(key, "ready"))).await;
     let taken = test.member().await.unwrap().runs(&[], 4).await;
     assert_eq!((taken.len(), taken.iter().filter(|taken| taken.body == "ready").count()), (4, 2));
 }
 
+/// A worker that has no slot for retries hands them back. However many are due, they share each take with the keys that
+/// are blocked only by their own backlog.
+pub async fn due_retries_do_not_hide_a_healthy_backlog<H: Harness>(harness: &H) {
+    let test = Fixture::open_in_order(harness).await;
+    test.hand_over([due_retry(99, "recovers"), follower(99, "follower")]).await;
+    test.advance(MINUTE).await;
+    test.hand_over((0..40).map(|key| due_retry(key, &key.to_string())).collect::<Vec<_>>()).await;
+    test.advance(MINUTE).await;
+    test.push((0..6 * MAX_RUN as u64).map(|index| entry(50 + index % 2, "healthy"))).await;
+    let worker = test.member().await.unwrap();
+    let mut completed = 0;
+    for _ in 0..12 {
+        let mut taken = worker.runs(&[], 2).await;
+        taken.retain(|taken| taken.place.order >= 50);
+        worker.complete(&taken).await;
+        completed += taken.len();
+    }
+    assert_eq!(completed, 6 * MAX_RUN + 2);
+}
+
 /// The verdicts of a run can arrive out of order, and that of a finished entry can be lost.
 pub async fn entry_can_wait_before_its_predecessor_is_removed<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let worker = test.member().await.unwrap();
     for ([first, a, b, c], is_lost) in [(["0", "1", "2", "3"], false), (["4", "5", "6", "7"], true)] {
         test.hand_over([due_retry(1, first), follower(1, a), follower(1, b), follower(1, c)]).await;
@@ -171,7 +191,7 @@ pub async fn entry_can_wait_before_its_predecessor_is_removed<H: Harness>(harnes
 
 /// After a worker and the store have crashed, a key continues with its first unfinished entry.
 pub async fn order_survives_a_crash<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     test.push([entry(1, "a"), entry(1, "b")]).await;
     test.member().await.unwrap().runs(&[], 9).await;
     test.push([entry(1, "c")]).await;
@@ -182,7 +202,7 @@ pub async fn order_survives_a_crash<H: Harness>(harness: &H) {
 
 /// Entries that an unordered take has handed back are still taken in order.
 pub async fn order_holds_after_an_unordered_take<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let (old, worker) = (test.member().await.unwrap(), test.member().await.unwrap());
     test.push([entry(1, "a"), entry(1, "b"), entry(1, "c")]).await;
     let taken = old.next(&[], 9).await;
@@ -195,7 +215,7 @@ pub async fn order_holds_after_an_unordered_take<H: Harness>(harness: &H) {
 /// Workers take concurrently, and complete, fail, keep or hand back their runs at random. A key is never on two
 /// workers, and every run begins with its key's first entry.
 pub async fn concurrent_workers_keep_the_order_of_each_key<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let (mut random, mut model) = (StdRng::seed_from_u64(1), BTreeMap::<u64, VecDeque<_>>::new());
     let mut workers = Vec::new();
     for _ in 0..3 {
@@ -238,7 +258,7 @@ pub async fn concurrent_workers_keep_the_order_of_each_key<H: Harness>(harness: 
 
 /// An entry is amended without its order hash. Its key becomes due only if it was the first entry.
 pub async fn amending_the_first_entry_makes_its_key_due<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let worker = test.member().await.unwrap();
     let cancel = Amendment::Cancel { retention: MINUTE };
     for ([a, b, c], amendment) in

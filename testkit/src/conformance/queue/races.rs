@@ -11,7 +11,6 @@ use tokio::time::{Instant, sleep};
 use super::handover::{follower, retry};
 use super::{Fixture, Harness, Holder, MINUTE, entry, name};
 use crate::conformance::fixture::{completion, settle_request};
-use crate::conformance::optional::not_applicable;
 
 const KEYS: u64 = 12;
 
@@ -51,7 +50,7 @@ async fn process<H: Harness>(test: &Fixture<'_, H>, worker: &Holder<'_>, run: &[
 
 /// No call fails, every message runs once and in order, and nothing is left behind.
 pub async fn racing_producers_and_workers_keep_the_order<H: Harness>(harness: &H) {
-    let Some(test) = Fixture::open_in_order(harness).await else { return not_applicable() };
+    let test = Fixture::open_in_order(harness).await;
     let (rounds, began) = (15, Instant::now());
     let done: Vec<_> = (0..KEYS).map(|_| AtomicU64::new(0)).collect();
     let (test, done) = (&test, &done);
