@@ -97,6 +97,9 @@ pub(crate) enum Command {
     /// Permanently remove a customer's data from dead letters, outcomes, queues and logs.
     #[command(after_help = exit::HELP)]
     Erase(crate::erase::EraseArgs),
+    /// Remove a scope's completed IDs by age, to free capacity. Their duplicates run again.
+    #[command(after_help = exit::HELP)]
+    Expire(crate::expire::ExpireArgs),
     /// Delete the record of a message ID, so that its next delivery is new. To run a dead letter, use redrive.
     #[command(
         override_usage = "einmal forget [OPTIONS] <SCOPE> <ID>\n       einmal forget <DIRECTORY> <SCOPE> <ID>"
@@ -145,6 +148,14 @@ pub(crate) enum EngineArg {
     Fjall,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum FormatArg {
+    /// Takes less space. Einmal 0.1.2 and earlier can't open it.
+    Compact,
+    /// Every version can open it.
+    Original,
+}
+
 /// The commands that need exclusive access to an embedded store.
 #[derive(Debug, Subcommand)]
 pub(crate) enum OfflineCommand {
@@ -171,6 +182,14 @@ pub(crate) enum OfflineCommand {
         /// Accept an incomplete export. Messages whose outcomes are missing run again if they are redelivered.
         #[arg(long)]
         accept_incomplete: bool,
+    },
+    /// Convert an embedded store to another format. Its directory needs room for a second copy.
+    Convert {
+        /// The store's directory.
+        directory: PathBuf,
+        /// The new format.
+        #[arg(long, value_name = "FORMAT", ignore_case = true)]
+        to: FormatArg,
     },
     /// Replace an embedded store with an empty one, and keep the old files. All outcomes are forgotten, so
     /// redelivered messages run again.
@@ -274,10 +293,11 @@ impl GlobalArgs {
     }
 }
 
-/// Detects the engine from `directory/db`, which is a file for sled and a directory for fjall.
+/// Detects the engine from `directory/db`, which is a file for sled and a directory for fjall. An interrupted
+/// conversion can leave it in a subdirectory.
 fn detect_engine(directory: &Path) -> EngineArg {
     #[cfg(feature = "fjall")]
-    if directory.join("db").is_dir() {
+    if ["db", "einmal.convert/new/db"].iter().any(|name| directory.join(name).is_dir()) {
         return EngineArg::Fjall;
     }
     let _ = directory;
@@ -290,6 +310,7 @@ impl OfflineCommand {
             Self::Verify { directory }
             | Self::Export { directory, .. }
             | Self::Import { directory, .. }
+            | Self::Convert { directory, .. }
             | Self::Reset { directory, .. }
             | Self::Stats { directory }
             | Self::Show { directory, .. }

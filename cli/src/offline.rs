@@ -56,6 +56,7 @@ fn run_with_engine<E: Engine>(directory: &Path, command: &OfflineCommand) -> Res
         OfflineCommand::Import { from, accept_incomplete, .. } => {
             maintenance::import::<E>(directory, from, *accept_incomplete)
         }
+        OfflineCommand::Convert { to, .. } => maintenance::convert::<E>(directory, *to),
         OfflineCommand::Reset { .. } => maintenance::reset::<E>(directory),
         OfflineCommand::Stats { .. } => keys::stats::<E>(directory),
         OfflineCommand::Show { key, .. } => keys::show::<E>(directory, key),

@@ -66,6 +66,22 @@ fn expect_exit(code: i32, arguments: &[&str]) -> String {
 }
 
 #[tokio::test]
+async fn convert_changes_the_format_in_both_directions() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = folder.path().to_str().unwrap();
+    assert!(expect_exit(2, &["convert", store, "--to", "compact"]).contains("there is no store"));
+    create_filled_store(folder.path()).await;
+    assert!(
+        expect_exit(0, &["convert", store, "--to", "Compact"]).contains("already has the compact format")
+    );
+    for format in ["original", "compact"] {
+        assert!(expect_exit(0, &["convert", store, "--to", format]).contains("converted 2 records"));
+        assert!(expect_exit(0, &["verify", store]).contains(&format!("format          {format}")));
+        assert!(expect_exit(0, &["show", store, "orders", "c"]).contains("was interrupted"));
+    }
+}
+
+#[tokio::test]
 async fn offline_commands_inspect_export_import_and_reset_a_store() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();

@@ -172,7 +172,7 @@ pub use outcome::{FailReason, Failed, Outcome, StoredResult};
 pub use policy::{Backoff, OnLate, OnUnknown, Policy, PolicyBuilder};
 pub use settings::Settings;
 #[cfg(any(feature = "sled", feature = "fjall"))]
-pub use store::embedded::{Durability, Exported, Imported, Incomplete, Reset, Verified};
+pub use store::embedded::{Durability, Exported, Imported, Incomplete, Reset, StoreFormat, Verified};
 #[cfg(feature = "fjall")]
 pub use store::fjall::{FjallConfig, FjallConfigBuilder, FjallStore, FjallTx, FjallView};
 pub use store::memory::{MemoryConfig, MemoryStore};

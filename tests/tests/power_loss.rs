@@ -62,6 +62,16 @@ fn fjall_keeps_acknowledged_writes_after_a_power_loss() {
     assert_no_loss("fjall_keeps_acknowledged_writes_after_a_power_loss", "fjall:fsync");
 }
 
+#[test]
+fn original_sled_format_keeps_acknowledged_writes() {
+    assert_no_loss("original_sled_format_keeps_acknowledged_writes", "sled-original:fsync");
+}
+
+#[test]
+fn original_fjall_format_keeps_acknowledged_writes() {
+    assert_no_loss("original_fjall_format_keeps_acknowledged_writes", "fjall-original:fsync");
+}
+
 fn assert_opens(test: &str, subject: &str) {
     let Some(report) = power_losses(test, subject, 12, true) else { return };
     assert!(report.is_whole());

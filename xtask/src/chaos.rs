@@ -65,7 +65,7 @@ pub(crate) enum Task {
 
 #[derive(clap::Args)]
 pub(crate) struct PowerArgs {
-    /// The store to test: sled or fjall.
+    /// The store to test: sled or fjall, or sled-original or fjall-original for the original format.
     #[arg(long, default_value = "sled")]
     store: String,
     /// The number of power losses for each durability setting.

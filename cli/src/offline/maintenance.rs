@@ -1,4 +1,4 @@
-//! `verify`, `export`, `import` and `reset`: offline maintenance of a whole embedded store.
+//! `verify`, `export`, `import`, `convert` and `reset`: offline maintenance of a whole embedded store.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, IsTerminal, Read};
@@ -6,10 +6,11 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use einmal::Incomplete;
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
+use einmal::{Incomplete, StoreFormat};
 
 use super::atomic_file::AtomicFile;
+use crate::args::FormatArg;
 use crate::output::{errln, outln};
 
 /// The file name that means standard input or standard output.
@@ -17,6 +18,9 @@ const STANDARD_STREAM: &str = "-";
 
 pub(super) fn verify<E: Engine>(directory: &Path) -> Result<ExitCode> {
     let verified = EmbeddedStore::<E>::verify(&EmbeddedConfig::new(directory)?)?;
+    if let Some(format) = verified.format {
+        outln!("format          {format}");
+    }
     outln!("records         {}", verified.records);
     outln!("scopes          {}", verified.scopes);
     outln!("user entries    {}", verified.user_entries);
@@ -76,6 +80,18 @@ fn report_missing(missing: &[String]) -> ExitCode {
         errln!("missing: {description}");
     }
     if missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) }
+}
+
+pub(super) fn convert<E: Engine>(directory: &Path, to: FormatArg) -> Result<ExitCode> {
+    let format = match to {
+        FormatArg::Compact => StoreFormat::Compact,
+        FormatArg::Original => StoreFormat::Original,
+    };
+    match EmbeddedStore::<E>::convert(&EmbeddedConfig::new(directory)?, format)? {
+        Some(copied) => outln!("converted {} records to the {format} format", copied.records),
+        None => outln!("the store already has the {format} format"),
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 pub(super) fn reset<E: Engine>(directory: &Path) -> Result<ExitCode> {

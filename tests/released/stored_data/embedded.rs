@@ -6,7 +6,7 @@ use std::path::Path;
 
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::store::{fjall::Fjall, sled::Sled};
-use einmal::{DedupKey, Incomplete, MessageId, Scope, TransactionalStore};
+use einmal::{DedupKey, Incomplete, MessageId, Scope, StoreFormat, TransactionalStore};
 
 use super::records::{ClaimOwners, acquire, check_all_records};
 use super::{Release, ReleasedStore, unfinished};
@@ -69,6 +69,30 @@ async fn embedded_jobs_of_0_1_1_are_cancelled_and_rescheduled() {
     amend_jobs::<Fjall>("fjall").await;
 }
 
+#[tokio::test]
+async fn stores_of_0_1_2_are_converted_and_their_work_is_finished() {
+    use StoreFormat::{Compact, Original};
+    tokio::join!(
+        Box::pin(convert_and_check::<Sled>("sled", &[Compact, Original])),
+        Box::pin(convert_and_check::<Fjall>("fjall", &[Compact]))
+    );
+}
+
+async fn convert_and_check<E: Engine>(name: &str, formats: &[StoreFormat]) {
+    let released = ReleasedStore::unpack(Release::V0_1_2, name);
+    let config = EmbeddedConfig::<E>::new(released.path("store")).unwrap();
+    for format in formats {
+        assert!(EmbeddedStore::convert(&config, *format).unwrap().is_some());
+        assert_intact(&config, *format);
+    }
+    check_store::<E>(&released, config.path()).await;
+}
+
+fn assert_intact<E: Engine>(config: &EmbeddedConfig<E>, format: StoreFormat) {
+    let verified = EmbeddedStore::verify(config).unwrap();
+    assert_eq!((verified.format, verified.findings), (Some(format), vec![]));
+}
+
 async fn amend_jobs<E: Engine>(name: &str) {
     let released = ReleasedStore::unpack(Release::V0_1_1, name);
     let store = EmbeddedStore::<E>::open(EmbeddedConfig::new(released.path("store")).unwrap()).await.unwrap();
@@ -79,9 +103,9 @@ async fn amend_jobs<E: Engine>(name: &str) {
 async fn open_and_check<E: Engine>(release: Release, name: &str) {
     let released = ReleasedStore::unpack(release, name);
     let config = EmbeddedConfig::<E>::new(released.path("store")).unwrap();
-    let verified = EmbeddedStore::verify(&config).unwrap();
-    assert_eq!(verified.findings, [""; 0]);
+    assert_intact(&config, StoreFormat::Original);
     check_store::<E>(&released, &released.path("store")).await;
+    assert_intact(&config, StoreFormat::Original);
 }
 
 async fn import_and_check<E: Engine>(release: Release) {
@@ -90,6 +114,7 @@ async fn import_and_check<E: Engine>(release: Release) {
     let export = File::open(released.path("export")).unwrap();
     let imported = EmbeddedStore::import(&config, export, Incomplete::Refuse).unwrap();
     assert_eq!((imported.user_entries, imported.missing), (3, vec![]));
+    assert_intact(&config, StoreFormat::Original);
     check_store::<E>(&released, &released.path("imported")).await;
 }
 

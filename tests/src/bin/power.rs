@@ -29,7 +29,7 @@ mod linux {
     enum Task {
         /// Simulates repeated power losses for each durability level of a store, and for two controls.
         Run {
-            /// The store to test: sled or fjall.
+            /// The store to test: sled or fjall, or sled-original or fjall-original for the original format.
             #[arg(long, default_value = "sled")]
             store: String,
             /// The number of power losses per durability level. The controls get a quarter as many.

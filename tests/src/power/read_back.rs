@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use einmal::claim::{ClaimAnswer, Phase};
-use einmal::{DedupStoreExt, Durability};
+use einmal::{DedupStoreExt, Durability, StoreFormat};
 use serde::{Deserialize, Serialize};
 
 use super::acks::{self, Acks};
@@ -45,7 +45,7 @@ pub fn read_back(subject: &Subject, directory: &Path, acks: &Path) -> Result<Fin
         Subject::Store(name, durability) => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             with_store!(name.as_str(), Store => {
-                runtime.block_on(Verifier::<Store>::verify(directory, *durability, &acknowledged))
+                runtime.block_on(Verifier::<Store>::verify(directory, *durability, subject.format(), &acknowledged))
             })
         }
     }
@@ -77,9 +77,14 @@ struct Verifier<S> {
 }
 
 impl<S: Embedded> Verifier<S> {
-    async fn verify(directory: &Path, durability: Durability, acknowledged: &Acks) -> Result<Findings> {
+    async fn verify(
+        directory: &Path,
+        durability: Durability,
+        format: StoreFormat,
+        acknowledged: &Acks,
+    ) -> Result<Findings> {
         let mut found = Findings { acknowledged: keys(acknowledged), ..Findings::default() };
-        let store = match S::open_in(&directory.join("store"), durability).await {
+        let store = match S::open_in(&directory.join("store"), durability, format).await {
             Ok(store) => store,
             Err(error) => {
                 found.error = Some(format!("{:?}: {error}", error.kind()));

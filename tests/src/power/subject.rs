@@ -8,13 +8,13 @@ use bytes::Bytes;
 use einmal::claim::{ClaimRequest, Rules, Token};
 use einmal::{
     DedupKey, Durability, FjallConfig, FjallStore, MessageId, Scope, SledConfig, SledStore, StoreError,
-    TransactionalStore,
+    StoreFormat, TransactionalStore,
 };
 
 /// A store or control under test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// An embedded store, given by its name.
+    /// An embedded store, given by its name. With the suffix `-original`, it has the original format.
     Store(String, Durability),
     /// A file that is synced before each acknowledgement. It must lose nothing.
     Synced,
@@ -48,6 +48,15 @@ impl Subject {
         })
     }
 
+    /// Returns the format in which the store is created.
+    #[must_use]
+    pub fn format(&self) -> StoreFormat {
+        match self {
+            Self::Store(store, _) if store.ends_with("-original") => StoreFormat::Original,
+            _ => StoreFormat::Compact,
+        }
+    }
+
     /// Returns whether acknowledged writes must survive a power loss.
     #[must_use]
     pub fn is_durable(&self) -> bool {
@@ -65,7 +74,11 @@ pub trait Embedded: TransactionalStore + Clone + Sized {
     ///
     /// # Errors
     /// If the store fails.
-    async fn open_in(directory: &Path, durability: Durability) -> Result<Self, StoreError>;
+    async fn open_in(
+        directory: &Path,
+        durability: Durability,
+        format: StoreFormat,
+    ) -> Result<Self, StoreError>;
 
     /// Closes the store, and releases its directory.
     ///
@@ -104,9 +117,12 @@ macro_rules! embedded {
         impl Embedded for $store {
             const NAME: &'static str = $name;
 
-            async fn open_in(directory: &Path, durability: Durability) -> Result<Self, StoreError> {
+            async fn open_in(directory: &Path, durability: Durability, format: StoreFormat) -> Result<Self, StoreError> {
                 // A small write-ahead log ensures that every cycle also writes to the database.
-                let config = <$config>::builder(directory).durability(durability).log_bytes(64 << 10).build();
+                let builder = <$config>::builder(directory).durability(durability).format(format);
+                let config = builder.log_bytes(64 << 10);
+                // The tests of a full disk need a write to fail.
+                let config = config.watch_free_space(false).build();
                 let misuse = |error: einmal::InvalidSetting| {
                     StoreError::new(einmal::StoreErrorKind::Misuse, error.to_string())
                 };
@@ -152,11 +168,11 @@ embedded! {
 macro_rules! with_store {
     ($name:expr, $store:ident => $body:expr) => {
         match $name {
-            "sled" => {
+            "sled" | "sled-original" => {
                 type $store = einmal::SledStore;
                 $body
             }
-            "fjall" => {
+            "fjall" | "fjall-original" => {
                 type $store = einmal::FjallStore;
                 $body
             }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use einmal::claim::{Claim, ClaimAnswer, SettleAnswer, SettleRequest, Transition};
-use einmal::{DedupStore, DedupStoreExt, Durability, TxAnswer};
+use einmal::{DedupStore, DedupStoreExt, Durability, StoreFormat, TxAnswer};
 use tokio::task::JoinSet;
 
 use super::acks::{self, Acks};
@@ -42,7 +42,7 @@ pub fn write(subject: &Subject, directory: &Path, acks: &Path) -> Result<()> {
             let runtime =
                 tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
             with_store!(name.as_str(), Store => {
-                runtime.block_on(work::<Store>(directory, *durability, &acknowledged, &acks))
+                runtime.block_on(work::<Store>(directory, *durability, subject.format(), &acknowledged, &acks))
             })
         }
     }
@@ -51,10 +51,11 @@ pub fn write(subject: &Subject, directory: &Path, acks: &Path) -> Result<()> {
 async fn work<S: Embedded>(
     directory: &Path,
     durability: Durability,
+    format: StoreFormat,
     acknowledged: &Acks,
     acks: &Arc<Lines>,
 ) -> Result<()> {
-    let store = S::open_in(&directory.join("store"), durability).await?;
+    let store = S::open_in(&directory.join("store"), durability, format).await?;
     // A task ends only if it fails.
     load(&store, acknowledged, acks).join_next().await.context("no tasks")??
 }

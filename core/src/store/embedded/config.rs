@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::engine::Engine;
+use super::format::StoreFormat;
 use crate::clock::{Clock, SystemClock};
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind, within};
 
@@ -20,7 +21,7 @@ const MAX_VALUE_LIMIT: usize = 1 << 20;
 pub enum Durability {
     /// Writes survive a process crash and a power loss, because they are synced to disk before the call returns.
     ///
-    /// If the disk is full, read-only or failing, the store refuses all further calls. A worker stops at its next
+    /// If a write to the disk fails, the store refuses all further calls. A worker stops at its next
     /// write, except in [`Observe` and `Off`](crate::Mode). sled may print a panic as it closes, which Einmal
     /// catches.
     #[default]
@@ -73,11 +74,14 @@ impl fmt::Debug for Probe {
 pub struct BaseConfig {
     pub(crate) path: PathBuf,
     pub(crate) durability: Durability,
+    /// The format that was requested for a new store. An existing store may have another one.
+    pub(crate) new_format: Option<StoreFormat>,
     pub(crate) cache_bytes: u64,
     pub(crate) log_bytes: u64,
     pub(crate) max_keys: usize,
     pub(crate) max_keys_per_scope: Option<usize>,
     pub(crate) max_bytes: u64,
+    pub(crate) watch_free_space: bool,
     pub(crate) max_value: usize,
     #[cfg_attr(not(unix), allow(dead_code, reason = "only Unix has the socket"))]
     pub(crate) socket: bool,
@@ -108,11 +112,13 @@ impl<E: Engine> EmbeddedConfig<E> {
                 base: BaseConfig {
                     path: path.as_ref().to_owned(),
                     durability: Durability::default(),
+                    new_format: None,
                     cache_bytes: 64 << 20,
                     log_bytes: E::LOG_BYTES,
                     max_keys: 1_000_000,
                     max_keys_per_scope: None,
                     max_bytes: 16 << 30,
+                    watch_free_space: true,
                     max_value: DEFAULT_MAX_VALUE,
                     socket: true,
                     clock: Arc::new(SystemClock),
@@ -152,6 +158,13 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
         self
     }
 
+    /// Sets the format in which the store is created. The default is [`StoreFormat::Compact`], but an import or a
+    /// reset keeps the format of the old store. Opening an existing store never changes its format.
+    pub const fn format(mut self, format: StoreFormat) -> Self {
+        self.config.base.new_format = Some(format);
+        self
+    }
+
     /// Sets the size of the database's cache, from 1 MiB to 64 GiB. The default is 64 MiB.
     pub const fn cache_bytes(mut self, bytes: u64) -> Self {
         self.config.base.cache_bytes = bytes;
@@ -162,8 +175,8 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
     /// The default is 1 MiB for sled and 16 MiB for fjall.
     ///
     /// The contents of the log are also held in memory. The log uses up to twice this size both on disk and in
-    /// memory, and up to six times this size while the database cannot keep up. `max_bytes` must be at least eight
-    /// times this size.
+    /// memory, and up to six times this size while the database cannot keep up. The store lowers this setting
+    /// to 1/128 of `max_bytes`, or of the space that its disk has when it opens.
     pub const fn log_bytes(mut self, bytes: u64) -> Self {
         self.config.base.log_bytes = bytes;
         self
@@ -187,10 +200,19 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
 
     /// Sets the maximum size of the store's files, from 16 MiB to 16 TiB. The default is 16 GiB.
     ///
-    /// Once the files reach this size, a new key is refused until another key has expired. Operations that are in
-    /// flight can still finish, so their writes and the database's internal writes can exceed the limit.
+    /// Records, queues and handlers' trees all count. New work is refused shortly before this size, and accepted again
+    /// when queues have drained or records have expired. Accepted work always finishes, even if it exceeds the limit.
+    /// The [reserve](Self::watch_free_space) and the temporary copy that fjall makes to free space do not count.
     pub const fn max_bytes(mut self, bytes: u64) -> Self {
         self.config.base.max_bytes = bytes;
+        self
+    }
+
+    /// Sets whether the store refuses new work before its disk is full, and reserves up to 64 MiB for the case that
+    /// another program fills it. This is enabled by default, and has an effect only on Unix. Disable it if the file
+    /// system reports too little free space. A full disk then poisons the store.
+    pub const fn watch_free_space(mut self, on: bool) -> Self {
+        self.config.base.watch_free_space = on;
         self
     }
 
@@ -237,8 +259,7 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
         within("log_bytes", &base.log_bytes, 64 << 10..=256 << 20)?;
         within("max_keys", &base.max_keys, 1..=MAX_KEYS)?;
         within("max_keys_per_scope", &base.max_keys_per_scope.unwrap_or(base.max_keys), 1..=MAX_KEYS)?;
-        let min_bytes = base.log_bytes.saturating_mul(8).max(16 << 20);
-        within("max_bytes", &base.max_bytes, min_bytes..=16 << 40)?;
+        within("max_bytes", &base.max_bytes, 16 << 20..=16 << 40)?;
         within("max_value", &base.max_value, 0..=MAX_VALUE_LIMIT)?;
         Ok(self.config)
     }

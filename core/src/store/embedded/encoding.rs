@@ -6,10 +6,13 @@
 //! Every value that Einmal owns starts with a version byte, so that a newer release can read older data and an older
 //! release can recognize newer data and refuse it.
 //!
-//! Values are encoded with postcard, whose format is compact, documented and stable.
+//! Values are encoded with postcard, whose format is compact, documented and stable. [`compact`] has the shorter
+//! keys and values of records in the compact format. Decoding accepts both formats.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use super::compact;
+use super::format::StoreFormat;
 use crate::claim::{Phase, Record, Stage};
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
@@ -18,8 +21,6 @@ use crate::outcome::{Outcome, StoredResult};
 use crate::store::TimeMark;
 use crate::store::queue::ordered;
 
-/// The version of the overall layout, stored under [`FORMAT_KEY`].
-pub(super) const FORMAT: u8 = 1;
 /// The version byte that starts each value.
 const VALUE_VERSION: u8 = 1;
 
@@ -31,14 +32,19 @@ const HASH_MARKER: u8 = 0x80;
 const CHUNK: u8 = b'p';
 /// `e` + time + sequence number: a list of keys to check for expiry at that time.
 pub(super) const EXPIRY: u8 = b'e';
+/// `d` + time + scope: the number of records that expire in that [period](super::periods).
+pub(super) const PERIOD: u8 = b'd';
 /// `c` + scope: the number of records in that scope.
 pub(super) const COUNT: u8 = b'c';
 /// `u` + length-prefixed tree name + key: a value that a handler wrote.
 const USER: u8 = b'u';
 /// `a` + tree name: the last sequence number that `append` assigned in that tree.
 const APPENDED: u8 = b'a';
-pub(super) const FORMAT_KEY: &[u8] = b"mformat";
+/// The key of the [format's version](StoreFormat::version).
+pub(crate) const FORMAT_KEY: &[u8] = b"mformat";
 pub(crate) const METADATA_KEY: &[u8] = b"mstate";
+/// The key of the [horizon](super::periods).
+pub(crate) const HORIZON_KEY: &[u8] = b"mhorizon";
 
 /// The maximum size of one expiry list, in bytes. sled is slow to free larger values.
 const MAX_LIST_BYTES: usize = 8 * 1024;
@@ -59,11 +65,23 @@ pub(super) fn is_record(key: &[u8]) -> bool {
     key.first() == Some(&RECORD)
 }
 
-pub(super) fn record_key(key: &DedupKey) -> Vec<u8> {
+pub(super) fn record_key(format: StoreFormat, key: &DedupKey) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(1 + key.encoded_len());
     bytes.push(RECORD);
-    key.encode_to(&mut bytes);
+    append_key(format, &mut bytes, key);
     bytes
+}
+
+fn append_key(format: StoreFormat, bytes: &mut Vec<u8>, key: &DedupKey) {
+    match format {
+        StoreFormat::Original => key.encode_to(bytes),
+        StoreFormat::Compact => compact::append_key(bytes, key),
+    }
+}
+
+/// Decodes the suffix in [`KeyKind::Record`], in either format.
+pub(crate) fn decode_key(bytes: &[u8]) -> Option<DedupKey> {
+    compact::decode_key(bytes).or_else(|| DedupKey::decode(bytes))
 }
 
 /// Inserts three hash bytes after the first byte of a record's key. Returns `None` for any other kind of key.
@@ -144,6 +162,8 @@ pub(crate) enum KeyKind<'a> {
     Record(&'a [u8]),
     Chunk(&'a [u8]),
     Expiry,
+    /// The number of records that expire in one period.
+    Period,
     Count(&'a [u8]),
     /// A value that a handler wrote.
     User(&'a [u8]),
@@ -151,17 +171,18 @@ pub(crate) enum KeyKind<'a> {
     Appended(&'a [u8]),
     /// A row of a [queue](ordered).
     Queue(&'a [u8]),
-    /// The format version or the [`StoreMetadata`].
+    /// The format version, the horizon or the [`StoreMetadata`].
     Metadata,
     Unknown,
 }
 
 pub(crate) fn kind(key: &[u8]) -> KeyKind<'_> {
     match key {
-        FORMAT_KEY | METADATA_KEY => KeyKind::Metadata,
+        FORMAT_KEY | METADATA_KEY | HORIZON_KEY => KeyKind::Metadata,
         [RECORD, HASH_MARKER..=u8::MAX, _, _, rest @ ..] | [RECORD, rest @ ..] => KeyKind::Record(rest),
         [CHUNK, rest @ ..] => KeyKind::Chunk(rest),
         [EXPIRY, ..] => KeyKind::Expiry,
+        [PERIOD, ..] => KeyKind::Period,
         [COUNT, rest @ ..] => KeyKind::Count(rest),
         [USER, rest @ ..] => KeyKind::User(rest),
         [APPENDED, rest @ ..] => KeyKind::Appended(rest),
@@ -196,7 +217,10 @@ pub(super) fn due_at(expiry_key: &[u8]) -> Option<Timestamp> {
 /// latest expiry time of its keys.
 ///
 /// Keys that expire within `SPAN` of each other share a list, so a batch with a single retention produces one list.
-pub(super) fn expiry_lists(mut due: Vec<(Timestamp, &DedupKey)>) -> Vec<(Timestamp, Vec<u8>)> {
+pub(super) fn expiry_lists(
+    format: StoreFormat,
+    mut due: Vec<(Timestamp, &DedupKey)>,
+) -> Vec<(Timestamp, Vec<u8>)> {
     const SPAN: std::time::Duration = std::time::Duration::from_millis(100);
     due.sort_unstable_by_key(|(at, _)| *at);
     // Each element holds the earliest expiry time, the latest expiry time, and the encoded list.
@@ -207,12 +231,12 @@ pub(super) fn expiry_lists(mut due: Vec<(Timestamp, &DedupKey)>) -> Vec<(Timesta
                 if at.since(*first) <= SPAN && list.len() + key.encoded_len() < MAX_LIST_BYTES =>
             {
                 *last = at;
-                push(list, key);
+                push(format, list, key);
             }
             _ => {
                 let mut list = Vec::with_capacity(3 + key.encoded_len());
                 list.push(VALUE_VERSION);
-                push(&mut list, key);
+                push(format, &mut list, key);
                 lists.push((at, at, list));
             }
         }
@@ -221,17 +245,21 @@ pub(super) fn expiry_lists(mut due: Vec<(Timestamp, &DedupKey)>) -> Vec<(Timesta
 }
 
 /// Encodes `keys` as an expiry list, in the given order.
-pub(super) fn encode_list(keys: &[DedupKey]) -> Vec<u8> {
+pub(super) fn encode_list(format: StoreFormat, keys: &[DedupKey]) -> Vec<u8> {
     let mut list = vec![VALUE_VERSION];
     for key in keys {
-        push(&mut list, key);
+        push(format, &mut list, key);
     }
     list
 }
 
-fn push(list: &mut Vec<u8>, key: &DedupKey) {
-    list.extend_from_slice(&key_len(key));
-    key.encode_to(list);
+fn push(format: StoreFormat, list: &mut Vec<u8>, key: &DedupKey) {
+    let start = list.len();
+    list.extend([0; 2]);
+    append_key(format, list, key);
+    if let Some((len, key)) = list.get_mut(start..).and_then(<[u8]>::split_first_chunk_mut) {
+        *len = u16::try_from(key.len()).unwrap_or(u16::MAX).to_be_bytes();
+    }
 }
 
 /// Returns the length prefix for an encoded key.
@@ -247,7 +275,7 @@ pub(super) fn decode_list(list: &[u8]) -> Option<Vec<DedupKey>> {
     while !rest.is_empty() {
         let (len, after) = rest.split_first_chunk::<2>()?;
         let (key, after) = after.split_at_checked(usize::from(u16::from_be_bytes(*len)))?;
-        keys.push(DedupKey::decode(key)?);
+        keys.push(decode_key(key)?);
         rest = after;
     }
     Some(keys)
@@ -346,7 +374,7 @@ mod tests {
     #[test]
     fn hash_prefixed_key_matches_golden_bytes() {
         let key = DedupKey::new(Scope::new("pay").unwrap(), MessageId::new("evt_1").unwrap());
-        let plain = record_key(&key);
+        let plain = record_key(StoreFormat::Original, &key);
         let hash_prefixed = hash_prefixed(&plain).unwrap();
         assert_eq!(hex(&hash_prefixed), "72960bc001000370617900056576745f31");
         for form in [&plain, &hash_prefixed] {
@@ -388,12 +416,15 @@ mod tests {
         let key = |id: u32| DedupKey::new(Scope::new("s").unwrap(), MessageId::new(id.to_string()).unwrap());
         let at = Timestamp::from_micros;
         let (one, two, three) = (key(1), key(2), key(3));
-        let lists = expiry_lists(vec![(at(2_000_000), &three), (at(10), &one), (at(99_000), &two)]);
+        let lists = expiry_lists(
+            StoreFormat::Compact,
+            vec![(at(2_000_000), &three), (at(10), &one), (at(99_000), &two)],
+        );
         assert_eq!(lists.len(), 2);
         assert_eq!(lists[0].0, at(99_000), "a list must not be due before its last key expires");
         assert_eq!(decode_list(&lists[0].1).unwrap(), [key(1), key(2)]);
         let keys: Vec<_> = (0..4096).map(key).collect();
-        let many = expiry_lists(keys.iter().map(|key| (at(5), key)).collect());
+        let many = expiry_lists(StoreFormat::Compact, keys.iter().map(|key| (at(5), key)).collect());
         assert!(many.iter().all(|(_, list)| list.len() <= MAX_LIST_BYTES + 547));
         assert_eq!(many.iter().map(|(_, list)| decode_list(list).unwrap().len()).sum::<usize>(), 4096);
         assert_eq!(due_at(&expiry_key(at(77), 3)), Some(at(77)));

@@ -15,7 +15,7 @@ pub(super) struct FenceAllocator {
     issued: AtomicU64,
 }
 
-const COUNTER_BITS: u32 = 40;
+pub(super) const COUNTER_BITS: u32 = 40;
 pub(super) const MAX_EPOCH: u64 = (1 << (u64::BITS - COUNTER_BITS)) - 1;
 
 impl FenceAllocator {

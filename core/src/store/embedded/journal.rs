@@ -27,14 +27,17 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::encoding;
+use super::format::StoreFormat;
 use crate::claim::Record;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 
 pub(super) const FILE_NAME: &str = "einmal.started";
 
-/// The header consists of these bytes, the number of the last durable batch, and the epoch.
+/// The header consists of these bytes, the number of the last durable batch, the epoch, and the store's format.
 const MAGIC: &[u8; 8] = b"EINMAL\0\x02";
+/// The position in the header of the disk usage, which earlier versions neither write nor read.
+const DISK_USAGE_OFFSET: usize = 32;
 const HEADER_LEN: usize = 4096;
 /// The size of a slot. An encoded key has at most 547 bytes, and a started record, which has no result or failure
 /// reason, has at most 150.
@@ -69,6 +72,8 @@ pub(crate) struct JournalContents {
     pub(crate) batch: u64,
     /// The epoch, or 0 if none is recorded. It is needed only when the database can no longer be read.
     pub(super) epoch: u64,
+    /// The format, which 0.1.2 and earlier do not record. It too is needed only for an unreadable database.
+    pub(super) format: Option<StoreFormat>,
     /// The start markers.
     pub(super) started: Vec<(Slot, DedupKey, Record)>,
 }
@@ -135,6 +140,14 @@ impl Journal {
     /// Records the epoch, which is the number of times the store has been opened.
     pub(super) fn record_epoch(&self, epoch: u64) -> io::Result<()> {
         write_at(&self.file, &epoch.to_be_bytes(), MAGIC.len() as u64 + 8)
+    }
+
+    pub(super) fn record_format(&self, format: StoreFormat) -> io::Result<()> {
+        write_at(&self.file, &[format.version()], MAGIC.len() as u64 + 16)
+    }
+
+    pub(super) fn record_disk_usage(&self, usage: [u8; 9]) -> io::Result<()> {
+        write_at(&self.file, &usage, DISK_USAGE_OFFSET as u64)
     }
 
     /// Writes the start marker of a claim whose handler is about to run, or whose lease was renewed. Uses `slot` if
@@ -214,6 +227,12 @@ pub(crate) fn read_only(directory: &Path) -> Result<JournalContents, StoreError>
     }
 }
 
+pub(super) fn read_disk_usage(directory: &Path) -> Option<[u8; 9]> {
+    let mut header = [0; DISK_USAGE_OFFSET + 9];
+    File::open(directory.join(FILE_NAME)).ok()?.read_exact(&mut header).ok()?;
+    header.last_chunk().copied()
+}
+
 fn header(batch: u64) -> Vec<u8> {
     [MAGIC.as_slice(), &batch.to_be_bytes()].concat()
 }
@@ -253,8 +272,9 @@ fn read(bytes: &[u8]) -> Option<(JournalContents, FreeSlots)> {
     }
     let epoch =
         rest.get(8..).and_then(<[u8]>::first_chunk::<8>).map_or(0, |epoch| u64::from_be_bytes(*epoch));
+    let format = rest.get(16..17).and_then(StoreFormat::from_version);
     let (mut contents, mut free) =
-        (JournalContents { batch, epoch, started: Vec::new() }, FreeSlots::default());
+        (JournalContents { batch, epoch, format, started: Vec::new() }, FreeSlots::default());
     for slot in bytes.get(HEADER_LEN..).unwrap_or_default().chunks(SLOT_LEN) {
         match read_slot(slot) {
             Some((key, record)) => contents.started.push((Slot(free.next), key, record)),

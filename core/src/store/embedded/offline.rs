@@ -1,10 +1,11 @@
-//! Offline maintenance of an embedded store that no process has open: verify, export, import and reset.
+//! Offline maintenance of an embedded store that no process has open: verify, export, import, convert and reset.
 //!
 //! These operations work directly on the database's entries. They never claim, take over or expire a key.
 //!
 //! An export omits derived data (expiry lists and key counts), which the import rebuilds. Exporting and importing a
-//! store therefore also compacts it.
+//! store therefore also compacts it. Its records are always in the original format, so every version can import them.
 
+mod convert;
 mod export;
 mod format;
 mod import;
@@ -18,8 +19,10 @@ use std::sync::Arc;
 use super::config::EmbeddedConfig;
 use super::disk::Database;
 use super::engine::Engine;
-use super::open::{CREATING_MARKER, UNFINISHED_MARKER, file_names, open_database};
-use super::wal;
+use super::open::{
+    CREATING_MARKER, UNFINISHED_MARKER, file_names, lock_directory, open_database, refuse_newer_format,
+};
+use super::{swap, wal};
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
 
@@ -37,12 +40,16 @@ fn open<E: Engine>(
     if !file_names(&base.path).is_ok_and(|file_names| !file_names.is_empty()) {
         return Err(base.error(StoreErrorKind::Misuse, "its directory is missing, empty or unreadable"));
     }
+    if swap::is_unfinished(&base.path) {
+        lock_directory(base)?;
+    }
     let marked = [CREATING_MARKER, UNFINISHED_MARKER].iter().any(|mark| base.path.join(mark).exists());
     if marked || !E::exists(&base.path) {
         let detail = format!("its directory does not contain a complete {} database", E::NAME);
         return Err(base.error(StoreErrorKind::Corrupt, &detail));
     }
     let disk = open_database::<E>(base)?;
+    refuse_newer_format(base, &*disk)?;
     let recovered = wal::recover(&base.path, &*disk);
     Ok((disk, recovered.err()))
 }

@@ -11,14 +11,18 @@ use std::time::Duration;
 
 use super::config::{BaseConfig, EmbeddedConfig};
 use super::disk::{Batch, Database, Disk, Log, changes};
-use super::disk_usage::DiskUsage;
+use super::disk_usage::{self, DiskUsage};
 use super::encoding::{self, StoreMetadata};
 use super::engine::Engine;
 use super::fences::{FenceAllocator, MAX_EPOCH};
+use super::format::StoreFormat;
 use super::journal::{self, Journal, JournalContents};
 use super::key_table::{KeyTable, TableEntry};
+use super::periods::{self, Periods};
+use super::purge::PurgeState;
 use super::queue::BatchOverlay;
 use super::shared_state::SharedState;
+use super::swap;
 use super::wal::{self, WriteAheadLog};
 use super::writer::Writer;
 use crate::check::{Severity, log_finding};
@@ -76,7 +80,7 @@ pub(super) fn open<E: Engine>(
         return Err(base.error(StoreErrorKind::Unavailable, detail).without_advice());
     }
     fs::create_dir_all(&base.path).map_err(io("its directory cannot be created or read"))?;
-    let directory_lock = lock_for_creation(&base)?;
+    let directory_lock = lock_directory(&base)?;
     let creating =
         prepare_directory::<E>(&base.path).map_err(io("its directory cannot be created or read"))?;
     let Some(creating) = creating else {
@@ -88,14 +92,16 @@ pub(super) fn open<E: Engine>(
         let detail = format!("its directory is not empty but has no complete {} database", E::NAME);
         return Err(base.error(StoreErrorKind::Corrupt, &detail));
     };
+    let base = BaseConfig { log_bytes: disk_usage::prepare(&base, creating)?, ..base.clone() };
     let creation_lock = if creating { directory_lock } else { None };
     let disk = open_database::<E>(&base)?;
+    refuse_newer_format(&base, &*disk)?;
     wal::recover(&base.path, &*disk).map_err(|e| base.error(e.kind(), e.message()).with_source(e))?;
 
     let found = read_metadata(&*disk).map_err(|e| with_context("its metadata cannot be read", e))?;
-    let mut metadata = match found {
-        MetadataLookup::Valid(metadata) => metadata,
-        MetadataLookup::Empty if creating => StoreMetadata::default(),
+    let (format, mut metadata) = match found {
+        MetadataLookup::Valid(format, metadata) => (format, metadata),
+        MetadataLookup::Empty if creating => (base.new_format.unwrap_or_default(), StoreMetadata::default()),
         MetadataLookup::Empty => {
             return Err(base.error(StoreErrorKind::Corrupt, "its database contains no Einmal metadata"));
         }
@@ -106,6 +112,8 @@ pub(super) fn open<E: Engine>(
     };
     let counts = read_counts(&*disk)?
         .ok_or_else(|| base.error(StoreErrorKind::Corrupt, "its key counts cannot be decoded"))?;
+    let periods = periods::applies::<E>(format).then(|| Periods::open(&*disk)).transpose();
+    let periods = periods.map_err(|e| with_context("its metadata cannot be read", e))?;
     let (journal, journaled) = Journal::open(&base.path, creating)?;
     // Ignore the journal of an interrupted creation. The database's files may have just been recreated, and no write
     // was ever confirmed.
@@ -129,7 +137,7 @@ pub(super) fn open<E: Engine>(
     };
     metadata = StoreMetadata { epoch: metadata.epoch + 1, batch: metadata.batch + 1, mark: time.mark() };
     let first = Batch::from([
-        (encoding::FORMAT_KEY.to_vec(), Some(vec![encoding::FORMAT])),
+        (encoding::FORMAT_KEY.to_vec(), Some(vec![format.version()])),
         (encoding::METADATA_KEY.to_vec(), Some(encoding::encode(&metadata)?)),
     ]);
     // The new epoch must be durable before it is used, so that fencing tokens never repeat.
@@ -138,6 +146,7 @@ pub(super) fn open<E: Engine>(
     journal
         .record_batch(metadata.batch)
         .and_then(|()| journal.record_epoch(metadata.epoch))
+        .and_then(|()| journal.record_format(format))
         .and_then(|()| journal.sync())
         .map_err(io("its journal einmal.started cannot be written"))?;
     if creating {
@@ -158,8 +167,11 @@ pub(super) fn open<E: Engine>(
     let disk = wrap(Arc::new(log));
     let shared = SharedState {
         engine: E::NAME,
-        disk_usage: DiskUsage::new(base.max_bytes, &*disk, key_counts.keys()),
+        format,
+        disk_usage: DiskUsage::new(&base, format, &*disk, &journal),
         counts: key_counts,
+        periods,
+        purge: PurgeState::default(),
         table: KeyTable::new(),
         journal,
         time,
@@ -197,7 +209,20 @@ pub(super) fn open_database<E: Engine>(base: &BaseConfig) -> Result<Arc<dyn Data
 
 /// Locks the directory while a store is being created. Otherwise another process would take it for an interrupted
 /// creation and recreate its files. Returns `None` if directories cannot be locked, as on some network file systems.
-fn lock_for_creation(base: &BaseConfig) -> Result<Option<File>, StoreError> {
+///
+/// A conversion holds the lock too, so this also finishes or discards one that was interrupted.
+pub(super) fn lock_directory(base: &BaseConfig) -> Result<Option<File>, StoreError> {
+    let lock = wait_for_lock(base)?;
+    swap::resume(&base.path).map_err(|error| swap::error(base, error))?;
+    if lock.is_some()
+        && let Err(error) = swap::clean_up(&base.path)
+    {
+        tracing::warn!(path = %base.path.display(), %error, "the files that a conversion left cannot be deleted");
+    }
+    Ok(lock)
+}
+
+fn wait_for_lock(base: &BaseConfig) -> Result<Option<File>, StoreError> {
     let Ok(directory) = File::open(&base.path) else { return Ok(None) };
     for _ in 0..LOCK_TRIES {
         match directory.try_lock() {
@@ -206,7 +231,7 @@ fn lock_for_creation(base: &BaseConfig) -> Result<Option<File>, StoreError> {
             Err(TryLockError::Error(_)) => return Ok(None),
         }
     }
-    Err(base.error(StoreErrorKind::Locked, "is being created elsewhere"))
+    Err(base.error(StoreErrorKind::Locked, "is being created elsewhere, or converted"))
 }
 
 /// Lists the store's directory, except for the socket files, which a crash leaves behind and which hold no data.
@@ -275,21 +300,34 @@ pub(crate) fn sync_directory(_: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Refuses the store of a newer version. Call this before the log is replayed, which would write to the store.
+pub(super) fn refuse_newer_format(base: &BaseConfig, disk: &dyn Disk) -> Result<(), StoreError> {
+    match disk.get(encoding::FORMAT_KEY).unwrap_or_default().as_deref() {
+        Some(stored @ [version]) if StoreFormat::from_version(stored).is_none() => {
+            let detail = format!(
+                "its database has a format that this version of Einmal cannot read (number {version}); use the \
+                 version that wrote it to open it or to convert it back"
+            );
+            Err(base.error(StoreErrorKind::Corrupt, &detail).without_advice())
+        }
+        _ => Ok(()),
+    }
+}
+
 pub(super) enum MetadataLookup {
     Empty,
-    Valid(StoreMetadata),
+    Valid(StoreFormat, StoreMetadata),
     UnknownFormat,
 }
 
 pub(super) fn read_metadata(disk: &dyn Disk) -> Result<MetadataLookup, StoreError> {
     let format = disk.get(encoding::FORMAT_KEY)?;
     let metadata = disk.get(encoding::METADATA_KEY)?;
-    Ok(match (format.as_deref(), metadata) {
-        (Some([encoding::FORMAT]), Some(metadata)) => {
-            encoding::decode(&metadata).map_or(MetadataLookup::UnknownFormat, MetadataLookup::Valid)
-        }
+    Ok(match (format.as_deref().map(StoreFormat::from_version), metadata) {
+        (Some(Some(format)), Some(metadata)) => encoding::decode(&metadata)
+            .map_or(MetadataLookup::UnknownFormat, |metadata| MetadataLookup::Valid(format, metadata)),
         // Creation was interrupted between the two writes.
-        (Some([encoding::FORMAT]), None) => MetadataLookup::Empty,
+        (Some(Some(_)), None) => MetadataLookup::Empty,
         (None, None) if disk.scan(&[], &[], 1)?.is_empty() => MetadataLookup::Empty,
         _ => MetadataLookup::UnknownFormat,
     })
@@ -338,7 +376,7 @@ fn restore_interrupted_claims(shared: &SharedState, journaled: JournalContents) 
         restore_claim(
             shared,
             key,
-            TableEntry { record, on_disk: on_disk.map(|(_, chunks)| chunks), slot: Some(slot), write: None },
+            TableEntry { record, on_disk: on_disk.map(|(_, stored)| stored), slot: Some(slot), write: None },
         );
     }
     Ok(())
@@ -349,10 +387,7 @@ fn restore_claim(shared: &SharedState, key: DedupKey, entry: TableEntry) {
     let before = shared.table.lock(&key).insert(key.clone(), entry);
     match before.and_then(|before| before.slot) {
         Some(older) => shared.journal.clear(vec![older]),
-        // If the key limit has been lowered in the meantime, the claim is kept but not counted.
-        None if is_new => {
-            let _ = shared.counts.add(key.scope());
-        }
+        None if is_new => shared.counts.add_admitted(key.scope()),
         None => {}
     }
 }

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use super::format::{self, ExportHeader, ExportSummary, ExportWriter};
 use super::scanner::Scanner;
 use crate::error::StoreError;
-use crate::message::id::DedupKey;
 use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::disk::Disk;
 use crate::store::embedded::encoding::{self, KeyKind};
 use crate::store::embedded::engine::Engine;
 use crate::store::embedded::open::{MetadataLookup, read_metadata};
 use crate::store::embedded::wal::SalvagedDisk;
-use crate::store::embedded::{EmbeddedStore, journal};
+use crate::store::embedded::{EmbeddedStore, compact, journal, periods};
+
+const UNKNOWN_ENTRY: &str = "an entry of an unknown kind";
 
 /// The summary of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,11 +60,11 @@ impl<E: Engine> EmbeddedStore<E> {
                     disk
                 }
             };
-        let metadata = match read_metadata(&*disk) {
-            Ok(MetadataLookup::Valid(metadata)) => Some(metadata),
+        let (store_format, metadata) = match read_metadata(&*disk) {
+            Ok(MetadataLookup::Valid(format, metadata)) => (Some(format), Some(metadata)),
             Ok(MetadataLookup::Empty | MetadataLookup::UnknownFormat) | Err(_) => {
                 totals.add_missing("the state of the store's fencing tokens and clock".to_owned());
-                None
+                (None, None)
             }
         };
         let journaled = journal::read_only(&config.base.path).unwrap_or_else(|error| {
@@ -77,14 +78,27 @@ impl<E: Engine> EmbeddedStore<E> {
                 journaled.batch
             ));
         }
-        let mut writer = ExportWriter::begin(to, &ExportHeader { engine: E::NAME.to_owned(), metadata })?;
+        let header = ExportHeader::new(E::NAME, store_format.or(journaled.format), metadata);
+        let mut writer = ExportWriter::begin(to, &header)?;
+        // If the horizon is unreadable, purged records are exported too. They have expired, so that does no harm.
+        let horizon = periods::read_horizon(&*disk).ok();
         let mut scanner = Scanner::new(&*disk);
         while let Some(page) = scanner.page() {
             for (key, value) in page {
                 match encoding::kind(&key) {
-                    KeyKind::Record(key) if DedupKey::decode(key).is_some() => {
+                    KeyKind::Record(_)
+                        if periods::of(&value).is_some_and(|period| Some(period) <= horizon) => {}
+                    KeyKind::Record(key) => {
+                        let Some(key) = encoding::decode_key(key) else {
+                            totals.add_missing(UNKNOWN_ENTRY.to_owned());
+                            continue;
+                        };
+                        let original = compact::decode_value(&value)
+                            .as_ref()
+                            .map(encoding::encode_record)
+                            .transpose()?;
                         totals.records += 1;
-                        writer.frame(format::RECORD, key, &value)?;
+                        writer.frame(format::RECORD, &key.encode(), original.as_deref().unwrap_or(&value))?;
                     }
                     KeyKind::Chunk(chunk) => writer.frame(format::CHUNK, chunk, &value)?,
                     KeyKind::User(key) => {
@@ -97,10 +111,8 @@ impl<E: Engine> EmbeddedStore<E> {
                     }
                     KeyKind::Queue(key) => writer.frame(format::QUEUE, key, &value)?,
                     // The import rebuilds these from the records and the header.
-                    KeyKind::Count(_) | KeyKind::Expiry | KeyKind::Metadata => {}
-                    KeyKind::Record(_) | KeyKind::Unknown => {
-                        totals.add_missing("an entry of an unknown kind".to_owned());
-                    }
+                    KeyKind::Count(_) | KeyKind::Expiry | KeyKind::Period | KeyKind::Metadata => {}
+                    KeyKind::Unknown => totals.add_missing(UNKNOWN_ENTRY.to_owned()),
                 }
             }
         }

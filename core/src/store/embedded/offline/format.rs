@@ -14,10 +14,12 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::error::{StoreError, StoreErrorKind};
+use crate::store::embedded::StoreFormat;
 use crate::store::embedded::encoding::{self, StoreMetadata};
 
 const MAGIC: &[u8] = b"EINMAL EXPORT";
 const VERSION: u8 = 1;
+const COMPACT_SUFFIX: &str = ", compact";
 
 /// The maximum length of a key or value. All entries of a store are much smaller.
 const MAX_LEN: u32 = 16 << 20;
@@ -42,9 +44,22 @@ const END: u8 = b'z';
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ExportHeader {
-    pub(super) engine: String,
+    /// The engine's name, followed by [`COMPACT_SUFFIX`] for a compact store. Versions up to 0.1.2 ignore it.
+    source: String,
     /// The store's metadata, or `None` if it was unreadable.
     pub(super) metadata: Option<StoreMetadata>,
+}
+
+impl ExportHeader {
+    pub(super) fn new(engine: &str, format: Option<StoreFormat>, metadata: Option<StoreMetadata>) -> Self {
+        let suffix = if format == Some(StoreFormat::Compact) { COMPACT_SUFFIX } else { "" };
+        Self { source: format!("{engine}{suffix}"), metadata }
+    }
+
+    /// Returns the format of the store that was exported.
+    pub(super) fn format(&self) -> StoreFormat {
+        if self.source.ends_with(COMPACT_SUFFIX) { StoreFormat::Compact } else { StoreFormat::Original }
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

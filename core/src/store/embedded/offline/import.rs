@@ -11,18 +11,20 @@ use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, Scope};
 use crate::store::StoreTime;
-use crate::store::embedded::EmbeddedStore;
-use crate::store::embedded::chunks;
 use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::disk::{Batch, Database, changes};
 use crate::store::embedded::encoding::{self, StoreMetadata};
 use crate::store::embedded::engine::Engine;
+use crate::store::embedded::periods::{self, PeriodChanges};
 use crate::store::embedded::queue::BatchOverlay;
+use crate::store::embedded::{EmbeddedStore, StoreFormat, chunks};
 use crate::store::queue::ordered;
 
 /// The limits on one write to the database.
 const MAX_ENTRIES: usize = 65_536;
 const MAX_BYTES: usize = 16 << 20;
+/// The counts per period are written after this many records, which bounds their memory.
+const RECORDS_PER_COUNT: u64 = 1 << 20;
 
 /// What to do with an export that has [missing](super::Exported::missing) data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,7 +51,7 @@ pub struct Imported {
 
 impl<E: Engine> EmbeddedStore<E> {
     /// Creates the store at `config`, in an empty directory, from the output of [`export`](EmbeddedStore::export).
-    /// The export can come from either engine.
+    /// The export can come from either engine. The store gets the format of the exported store, unless `config` sets one.
     ///
     /// The new store continues where the old store stopped, with the same message IDs, fencing tokens, clock and
     /// interrupted handlers. Stop using the old store, because two copies do not deduplicate against each other.
@@ -75,8 +77,9 @@ impl<E: Engine> EmbeddedStore<E> {
             batch: 0,
             mark: time.mark(),
         });
+        let format = config.base.new_format.unwrap_or(header.format());
         let new_store = NewStore::begin(config, |name| name == "lost+found")?;
-        let mut importer = Importer::new(&*new_store.disk, metadata.mark.store_time);
+        let mut importer = Importer::new::<E>(&*new_store.disk, format, metadata.mark.store_time);
         let summary = loop {
             match source.next()? {
                 Ok(frame) => importer.take(frame)?,
@@ -105,7 +108,7 @@ impl<E: Engine> EmbeddedStore<E> {
                 (removed > 0).then(|| format!("{removed} queue entries that were only partly readable")),
             );
         }
-        new_store.finish(&metadata, &start_markers)?;
+        new_store.finish(format, &metadata, &start_markers)?;
         Ok(Imported { records: summary.records, user_entries: summary.user_entries, missing })
     }
 }
@@ -113,6 +116,7 @@ impl<E: Engine> EmbeddedStore<E> {
 /// Writes the frames of an export to the database in batches, and rebuilds the expiry lists and key counts.
 struct Importer<'a> {
     disk: &'a dyn Database,
+    format: StoreFormat,
     /// Undecodable records are indexed as expiring at this time (now), so that the first purge checks them.
     undecodable_at: Timestamp,
     batch: Batch,
@@ -121,20 +125,24 @@ struct Importer<'a> {
     due: Vec<(Timestamp, DedupKey)>,
     /// The number of expiry lists written so far, which makes their keys unique.
     list_count: u64,
+    /// The counts that have not been written yet, if the store counts records by period.
+    periods: Option<PeriodChanges>,
     scopes: HashMap<Scope, u64>,
     start_markers: Vec<(DedupKey, Record)>,
     totals: ExportSummary,
 }
 
 impl<'a> Importer<'a> {
-    fn new(disk: &'a dyn Database, undecodable_at: Timestamp) -> Self {
+    fn new<E: Engine>(disk: &'a dyn Database, format: StoreFormat, undecodable_at: Timestamp) -> Self {
         Self {
             disk,
+            format,
             undecodable_at,
             batch: Batch::new(),
             bytes: 0,
             due: Vec::new(),
             list_count: 0,
+            periods: periods::applies::<E>(format).then(PeriodChanges::default),
             scopes: HashMap::new(),
             start_markers: Vec::new(),
             totals: ExportSummary::default(),
@@ -146,11 +154,22 @@ impl<'a> Importer<'a> {
         match tag {
             format::RECORD => {
                 let key = DedupKey::decode(&key).ok_or_else(|| damaged_error("contains an invalid key"))?;
-                let expires_at = chunks::decode(&value).map(|(record, _)| record.expires_at);
-                self.due.push((expires_at.unwrap_or(self.undecodable_at), key.clone()));
+                let decoded = chunks::decode(&value);
+                let value = match &decoded {
+                    Some((record, 0)) => chunks::encode_inline(self.format, record)?,
+                    _ => value,
+                };
+                let expires_at = decoded.map(|(record, _)| record.expires_at);
+                match self.periods.as_mut().zip(periods::of(&value)) {
+                    Some((periods, period)) => periods.add(period, key.scope(), 1),
+                    None => self.due.push((expires_at.unwrap_or(self.undecodable_at), key.clone())),
+                }
                 *self.scopes.entry(key.scope().clone()).or_default() += 1;
                 self.totals.records += 1;
-                self.put(encoding::record_key(&key), value)
+                if self.totals.records.is_multiple_of(RECORDS_PER_COUNT) {
+                    self.apply_with_periods()?;
+                }
+                self.put(encoding::record_key(self.format, &key), value)
             }
             format::CHUNK => self.put(encoding::chunk_key_from_suffix(&key), value),
             format::QUEUE => self.put(encoding::queue_key_from_suffix(&key), value),
@@ -182,9 +201,18 @@ impl<'a> Importer<'a> {
         self.apply()
     }
 
+    fn apply_with_periods(&mut self) -> Result<(), StoreError> {
+        if let Some(periods) = &mut self.periods {
+            std::mem::take(periods).stage(self.disk, &mut self.batch)?;
+        }
+        self.apply()
+    }
+
     fn apply(&mut self) -> Result<(), StoreError> {
         let due = std::mem::take(&mut self.due);
-        for (at, list) in encoding::expiry_lists(due.iter().map(|(at, key)| (*at, key)).collect()) {
+        for (at, list) in
+            encoding::expiry_lists(self.format, due.iter().map(|(at, key)| (*at, key)).collect())
+        {
             self.list_count += 1;
             self.batch.insert(encoding::expiry_key(at, self.list_count), Some(list));
         }
@@ -197,7 +225,7 @@ impl<'a> Importer<'a> {
         for (scope, count) in std::mem::take(&mut self.scopes) {
             self.put(encoding::count_key(scope.as_str()), encoding::encode(&count)?)?;
         }
-        self.apply()?;
+        self.apply_with_periods()?;
         Ok(self.start_markers)
     }
 }

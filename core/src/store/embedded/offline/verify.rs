@@ -12,7 +12,7 @@ use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::encoding::{self, KeyKind};
 use crate::store::embedded::engine::Engine;
 use crate::store::embedded::open::{MetadataLookup, decode_scope, read_metadata};
-use crate::store::embedded::{EmbeddedStore, journal};
+use crate::store::embedded::{EmbeddedStore, StoreFormat, journal, periods};
 
 /// The maximum number of problems that are described individually.
 const MAX_FINDINGS: usize = 100;
@@ -21,6 +21,8 @@ const MAX_FINDINGS: usize = 100;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Verified {
+    /// The store's format, if its metadata is readable.
+    pub format: Option<StoreFormat>,
     /// The number of message records, including expired records that have not been purged yet.
     pub records: u64,
     /// The number of scopes that have records.
@@ -54,7 +56,10 @@ impl<E: Engine> EmbeddedStore<E> {
         let mut verifier = Verifier::default();
         log_error.iter().for_each(|log_error| verifier.add_finding(log_error.message().to_owned()));
         let metadata = match read_metadata(&*disk) {
-            Ok(MetadataLookup::Valid(metadata)) => Some(metadata),
+            Ok(MetadataLookup::Valid(format, metadata)) => {
+                verifier.report.format = Some(format);
+                Some(metadata)
+            }
             Ok(MetadataLookup::Empty | MetadataLookup::UnknownFormat) => {
                 verifier.add_finding(
                     "the store's format version or metadata is missing or not recognized".to_owned(),
@@ -77,6 +82,12 @@ impl<E: Engine> EmbeddedStore<E> {
                 }
             }
             Err(error) => verifier.add_finding(error.to_string()),
+        }
+        if verifier.report.format.is_some_and(periods::applies::<E>) {
+            verifier.horizon = Some(periods::read_horizon(&*disk).unwrap_or_else(|error| {
+                verifier.add_finding(error.message().to_owned());
+                Timestamp::from_micros(0)
+            }));
         }
         let mut scanner = Scanner::new(&*disk);
         while let Some(page) = scanner.page() {
@@ -104,6 +115,10 @@ struct Verifier {
     indexed_at: HashMap<u64, Timestamp>,
     /// The number of chunks that each record expects, minus the number of chunks found.
     chunks: HashMap<u64, i64>,
+    /// The horizon, if the store counts records by [period](periods).
+    horizon: Option<Timestamp>,
+    /// The stored count of each period after the horizon, minus the number of records found.
+    periods: HashMap<(Timestamp, Scope), i128>,
     stored_counts: HashMap<Scope, u64>,
     actual_counts: HashMap<Scope, u64>,
 }
@@ -119,15 +134,21 @@ impl Verifier {
     fn check_entry(&mut self, key: &[u8], value: &[u8]) {
         match encoding::kind(key) {
             KeyKind::Record(bytes) => {
-                let Some(key) = DedupKey::decode(bytes) else {
+                let Some(key) = encoding::decode_key(bytes) else {
                     return self.add_finding("a record has a key that cannot be decoded".to_owned());
                 };
+                let period = self.horizon.and(periods::of(value));
+                match period {
+                    Some(_) if period <= self.horizon => return,
+                    Some(period) => *self.periods.entry((period, key.scope().clone())).or_default() -= 1,
+                    None => {}
+                }
                 self.report.records += 1;
                 *self.actual_counts.entry(key.scope().clone()).or_default() += 1;
                 match chunks::decode(value) {
                     Some((record, chunks)) => {
                         let hash = self.hasher.hash_one(&key);
-                        if !record.is_accepted() {
+                        if period.is_none() && !record.is_accepted() {
                             self.expires_at.insert(hash, record.expires_at);
                         }
                         if chunks > 0 {
@@ -156,6 +177,17 @@ impl Verifier {
                 }
                 _ => self.add_finding("the record count of a scope cannot be decoded".to_owned()),
             },
+            KeyKind::Period => match periods::decode(key, value) {
+                // These records are gone, but the next purge has yet to subtract them from the stored count.
+                Some((period, scope, count)) if Some(period) <= self.horizon => {
+                    let actual = self.actual_counts.entry(scope).or_default();
+                    *actual = actual.saturating_add(count);
+                }
+                Some((period, scope, count)) => {
+                    *self.periods.entry((period, scope)).or_default() += i128::from(count)
+                }
+                None => self.add_finding("a count of expiring records cannot be decoded".to_owned()),
+            },
             KeyKind::User(_) => self.report.user_entries += 1,
             KeyKind::Appended(_) | KeyKind::Queue(_) | KeyKind::Metadata => {}
             KeyKind::Unknown => self.add_finding("an entry is of an unknown kind".to_owned()),
@@ -172,6 +204,10 @@ impl Verifier {
             self.add_finding(format!(
                 "{unlisted} records are missing from the expiry index and would never be purged"
             ));
+        }
+        let miscounted = self.periods.values().filter(|difference| **difference != 0).count();
+        if miscounted > 0 {
+            self.add_finding(format!("{miscounted} counts of expiring records are wrong"));
         }
         let broken = self.chunks.values().filter(|missing| **missing != 0).count();
         if broken > 0 {

@@ -95,7 +95,7 @@ async fn foreign_files_are_refused_and_left_untouched() {
 async fn an_unknown_format_is_not_opened() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
-    let later = Batch::from([(encoding::FORMAT_KEY.to_vec(), Some(vec![2]))]);
+    let later = Batch::from([(encoding::FORMAT_KEY.to_vec(), Some(vec![3]))]);
     write_raw(&store, later);
     store.close().await.unwrap();
     assert_eq!(error(dir.path()).await.kind(), StoreErrorKind::Corrupt);

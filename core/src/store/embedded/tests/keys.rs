@@ -195,7 +195,7 @@ async fn undecodable_record_fails_only_its_own_key() {
     let store = open(dir.path()).await;
     complete(&store, "good").await;
     complete(&store, "bad").await;
-    let raw = encoding::record_key(&key("bad"));
+    let raw = encoding::record_key(store.handle.shared.format, &key("bad"));
     write_raw(&store, Batch::from([(raw.clone(), Some(vec![9, 9]))]));
     let responses = store.claim_many(vec![request(&key("bad")), request(&key("good"))]).await;
     let error = responses[0].as_ref().unwrap_err();
@@ -284,7 +284,7 @@ async fn random_operations_match_the_memory_store() {
 }
 
 #[tokio::test]
-async fn at_max_bytes_new_keys_are_accepted_only_as_old_keys_are_removed() {
+async fn at_max_bytes_only_new_keys_are_refused() {
     const MAX: u64 = 1 << 30;
     let dir = tempfile::tempdir().unwrap();
     let (store, faults) = open_with_faults(dir.path(), |config| config.max_bytes(MAX));
@@ -309,17 +309,6 @@ async fn at_max_bytes_new_keys_are_accepted_only_as_old_keys_are_removed() {
     assert!(is_completed(&store, &key(0)).await, "an existing key must still be served");
     assert!(is_applied(&store.complete(&held, None).await.unwrap()), "a claim in flight must still complete");
 
-    // The files do not shrink, but have space for as many keys as they held before.
-    store.forget(&key(0)).await.unwrap();
-    let new = acquire(&store, &key("new")).await;
-    store.claim(request(&key("one too many"))).await.unwrap_err();
-    // The files grow anyway, which lowers the number of keys that are accepted.
-    faults.size.store(MAX + 1, Ordering::SeqCst);
-    store.forget(&key(1)).await.unwrap();
-    store.forget(&key(2)).await.unwrap();
-    store.handle.shared.disk_usage.measure(&*store.handle.shared.disk().unwrap(), stored_keys - 1);
-    store.claim(request(&key("another"))).await.unwrap_err();
-    assert!(is_applied(&store.complete(&new, None).await.unwrap()));
-    faults.size.store(MAX - 1, Ordering::SeqCst);
+    faults.size.store(MAX / 2, Ordering::SeqCst);
     acquire(&store, &key("another")).await;
 }

@@ -154,7 +154,7 @@ async fn verify_reports_damage_and_export_saves_the_rest() {
     let store = open(from.path()).await;
     let lists = entries(&store, b'e');
     let mut batch = Batch::from([
-        (encoding::record_key(&key("done")), Some(vec![9, 9])),
+        (encoding::record_key(store.handle.shared.format, &key("done")), Some(vec![9, 9])),
         (encoding::count_key("orders"), Some(encoding::encode(&7u64).unwrap())),
         (b"rnokey".to_vec(), Some(vec![1])),
         (b"?".to_vec(), Some(vec![1])),
@@ -174,7 +174,9 @@ async fn verify_reports_damage_and_export_saves_the_rest() {
     ] {
         assert!(findings.contains(expected), "{expected} in: {findings}");
     }
-    assert_eq!(verified.found, 5, "{findings}");
+    let has_periods = store.handle.shared.engine == "fjall";
+    assert_eq!(findings.contains("1 counts of expiring records are wrong"), has_periods);
+    assert_eq!(verified.found, 5 + u64::from(has_periods), "{findings}");
 
     let mut bytes = Vec::new();
     let missing = Store::export(&config(from.path()), &mut bytes).unwrap().missing;
