@@ -21,6 +21,7 @@ mod dead_letters;
 mod doctor;
 mod erase;
 mod exit;
+mod expire;
 mod filter;
 mod get;
 mod inspect;
@@ -97,6 +98,7 @@ async fn run(global: &GlobalArgs, command: Command) -> Result<Exit> {
         Command::Unarchive(args) => change::move_dead_letters(global, &args, ArchiveAction::Unarchive).await,
         Command::Delete(args) => change::move_dead_letters(global, &args, ArchiveAction::Delete).await,
         Command::Erase(args) => erase::run(global, &args).await,
+        Command::Expire(args) => expire::run(global, &args).await,
         Command::Forget(target) => change::decide_key(global, &target.args, Decision::Forget).await,
         Command::Force { target, retention } => {
             change::decide_key(global, &target.args, Decision::Force(retention)).await

@@ -88,7 +88,8 @@ pub(crate) static GET: Script = script!("formats" "record" "get").merging();
 /// Returns the time for a plain `MGET` of its keys. Unlike the `MGET`, it is refused by a replica.
 pub(crate) static READ: Script = script!("read").merging();
 pub(crate) static ENSURE_DURABLE: Script = script!("formats" "record" "ensure_durable").merging();
-pub(crate) static FORGET: Script = script!(once "formats" "record", "forget");
+pub(crate) static FORGET: Script = script!(once "formats" "record" "remove", "forget");
+pub(crate) static EXPIRE: Script = script!("formats" "record" "remove" "expire").merging();
 pub(crate) static FORCE: Script = script!(once "formats" "record", "force");
 
 pub(crate) static SETTLE_WITH: Script =
@@ -128,7 +129,7 @@ pub(crate) static REMOVE_DEAD_LETTERS: Script = script!(once "queue/common", "qu
 
 pub(crate) static MARKER: Script = script!("marker");
 
-pub(crate) static ALL: [&Script; 36] = [
+pub(crate) static ALL: [&Script; 37] = [
     &CLAIM,
     &CLAIM_WHEN_FULL,
     &SETTLE,
@@ -136,6 +137,7 @@ pub(crate) static ALL: [&Script; 36] = [
     &READ,
     &ENSURE_DURABLE,
     &FORGET,
+    &EXPIRE,
     &FORCE,
     &SETTLE_WITH,
     &ACCEPT,

@@ -11,7 +11,7 @@ use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Transition,
 };
 use einmal::store::queue::QueueStore;
-use einmal::store::{LocalState, RecordPage, RecordQuery};
+use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, Timestamp};
 
 pub use plan::{Fault, Faults, Method};
@@ -169,6 +169,10 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
         self.call_with_faults(Method::Forget, self.inner.forget(key)).await
+    }
+
+    async fn expire_completed(&self, request: ExpireRequest) -> Result<ExpiredPage, StoreError> {
+        self.call_with_faults(Method::Forget, self.inner.expire_completed(request)).await
     }
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {

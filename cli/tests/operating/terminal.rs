@@ -6,6 +6,7 @@ mod control;
 mod diagnosis;
 #[cfg(feature = "serve")]
 mod erasure;
+mod expiry;
 mod missing_ids;
 mod output;
 #[cfg(feature = "serve")]

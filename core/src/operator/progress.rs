@@ -7,7 +7,7 @@ use super::Operator;
 
 pub(super) type Reporter = Arc<dyn Fn(Progress) + Send + Sync>;
 
-/// A step of an operation whose duration depends on the number of dead letters.
+/// A step of an operation whose duration depends on the number of dead letters or IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Task {
@@ -23,11 +23,16 @@ pub enum Task {
     Moving,
     /// Deleting archived dead letters.
     Deleting,
+    /// Checking the age of completed IDs. Until it ends, its total is the number of all IDs in the store.
+    CheckingIds,
 }
 
 impl fmt::Display for Task {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{self:?} dead letters")
+        match self {
+            Self::CheckingIds => f.write_str("Checking IDs"),
+            _ => write!(f, "{self:?} dead letters"),
+        }
     }
 }
 
@@ -37,9 +42,9 @@ impl fmt::Display for Task {
 pub struct Progress {
     /// What is being done.
     pub task: Task,
-    /// The number of dead letters so far. It equals `total` when the task ends.
+    /// The number of dead letters or IDs so far. It equals `total` when the task ends.
     pub done: u64,
-    /// The number of dead letters that the task covers.
+    /// The number of dead letters or IDs that the task covers.
     pub total: u64,
 }
 

@@ -31,7 +31,9 @@ use crate::store::queue::{
     NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
     Verdict, Wake,
 };
-use crate::store::{Capabilities, DedupStore, Purged, RecordPage, RecordQuery, Stats};
+use crate::store::{
+    Capabilities, DedupStore, ExpireRequest, ExpiredPage, Purged, RecordPage, RecordQuery, Stats,
+};
 
 type Result<T> = std::result::Result<T, StoreError>;
 
@@ -292,6 +294,17 @@ impl DedupStore for SocketStore {
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer> {
         self.request(Request::Forget(key.clone())).await
+    }
+
+    async fn expire_completed(&self, request: ExpireRequest) -> Result<ExpiredPage> {
+        match self.request(Request::ExpireCompleted(request)).await {
+            // A worker of an earlier version closes the connection.
+            Err(error) if error.is_retryable() => {
+                let detail = "its worker did not expire the IDs; if it runs 0.1.2 or earlier, stop it first";
+                Err(self.pool.error(error.kind(), detail).with_source(error))
+            }
+            response => response,
+        }
     }
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer> {

@@ -73,6 +73,7 @@ pub(super) enum Request {
     CountBlockedKeys(QueueName),
     Wake(QueueName, Wake),
     FirstEntries(QueueName, Vec<u64>),
+    ExpireCompleted(crate::store::ExpireRequest),
 }
 
 /// The return value of the requested method. A [`WireError`] has the same encoding for every `T`.

@@ -181,6 +181,7 @@ async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreE
         Request::StoreTime => single_response(store.store_time().await?),
         Request::Stats => single_response(store.stats().await?),
         Request::Forget(key) => single_response(store.forget(&key).await?),
+        Request::ExpireCompleted(request) => single_response(store.expire_completed(request).await?),
         Request::Force(key, retention) => single_response(store.force(&key, retention).await?),
         Request::Claim(requests) => batch_response(store.claim_many(requests).await),
         Request::Settle(requests) => batch_response(store.settle_many(requests).await),
