@@ -6,6 +6,7 @@
 pub mod figures;
 #[cfg(feature = "kafka")]
 pub mod kafka;
+pub mod level;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 pub mod process;
@@ -55,6 +56,20 @@ pub fn rate(count: u64, seconds: f64) -> f64 {
 #[must_use]
 pub fn micros_per_message(count: u64, seconds: f64) -> f64 {
     seconds * 1e6 / count as f64
+}
+
+/// Formats 128 bits as a UUID.
+#[must_use]
+pub fn uuid(bits: u128) -> String {
+    let part = |shift: u32, width: u32| (bits >> shift) & ((1_u128 << width) - 1);
+    format!(
+        "{:08x}-{:04x}-{:04x}-{:04x}-{:012x}",
+        part(96, 32),
+        part(80, 16),
+        part(64, 16),
+        part(48, 16),
+        part(0, 48)
+    )
 }
 
 /// Returns the current time.

@@ -59,19 +59,27 @@ impl Server {
 
     /// Returns the CPU time of all the server's processes in seconds, including those that have exited.
     pub fn cpu_seconds(&self) -> Result<f64> {
+        Ok(crate::process::family_cpu_seconds(self.pid()?))
+    }
+
+    /// Returns the ID of the server's main process.
+    pub fn pid(&self) -> Result<u32> {
         let file = std::fs::read_to_string(self.data_dir.path().join("data/postmaster.pid"))?;
-        let postmaster_pid = file.lines().next().context("the server's PID file is empty")?;
-        let ticks = |process: std::fs::DirEntry| {
-            let stat = std::fs::read_to_string(process.path().join("stat")).ok()?;
-            // Counting from after the process name, field 2 is the parent's PID, and fields 12 to 15 are CPU times.
-            let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-            let times = fields.get(11..15).filter(|_| {
-                process.file_name() == postmaster_pid || fields.get(1) == Some(&postmaster_pid)
-            })?;
-            Some(times.iter().flat_map(|time| time.parse::<f64>()).sum::<f64>())
-        };
-        // The times are in clock ticks, of which there are 100 per second.
-        Ok(std::fs::read_dir("/proc")?.flatten().filter_map(ticks).sum::<f64>() / 100.0)
+        Ok(file.lines().next().context("the server's PID file is empty")?.parse()?)
+    }
+
+    /// Stops the server as a crash would, starts it without a sync delay, and waits until it has recovered.
+    pub fn crash_and_restart(&self) -> Result<()> {
+        self.cluster.kill()?;
+        let started = self.cluster.start(&SETTINGS);
+        // `pg_ctl` stops waiting after a minute, but a longer recovery continues. Status 1 means "starting up".
+        loop {
+            match self.cluster.client("pg_isready").output()?.status.code() {
+                Some(0) => return Ok(()),
+                Some(1) => std::thread::sleep(std::time::Duration::from_millis(200)),
+                _ => return Ok(started?),
+            }
+        }
     }
 
     /// Returns the server's version and settings, for the heading of a table.

@@ -37,6 +37,10 @@ pub(crate) enum Task {
     Store(BenchArgs),
     /// The operator's queries on a million dead letters.
     DeadLetters(BenchArgs),
+    /// A worker on each store while IDs expire, compared with a prototype.
+    Sustained(BenchArgs),
+    /// A whole service for 30 minutes. It fails unless its resources are level and each effect happens once.
+    Soak(BenchArgs),
 }
 
 #[derive(clap::Args)]
@@ -96,6 +100,19 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
                 &[Postgres],
                 args,
             )
+        }
+        Task::Sustained(BenchArgs { args }) => {
+            crate::test::fetch_redis_servers()?;
+            run_benchmark(
+                root,
+                "sustained",
+                &[NO_DEFAULT_FEATURES, "--features=postgres,redis"],
+                &[Postgres],
+                args,
+            )
+        }
+        Task::Soak(BenchArgs { args }) => {
+            run_benchmark(root, "soak", &[NO_DEFAULT_FEATURES, "--features=soak"], &[], args)
         }
         Task::Store(BenchArgs { args }) => run_benchmark(root, "store", &[NO_DEFAULT_FEATURES], &[], args),
     }
@@ -164,7 +181,7 @@ fn build_revision(root: &Path, revision: &str) -> Result<PathBuf> {
     Ok(programs)
 }
 
-/// Runs clippy on the benchmarks. The root workspace lints those of NATS and SQS, as part of `bench/smoke`.
+/// Runs clippy on the benchmarks. The root workspace lints `nats`, `sqs` and `soak`, as part of `bench/smoke`.
 pub(crate) fn lints(root: &Path) -> Result<()> {
     let mut command = cargo_bench(root, "clippy");
     command.args(["--locked", "--all-targets"]);

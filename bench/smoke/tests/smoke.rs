@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use einmal_bench::level::Peaks;
 use einmal_services::{Service, address_or_skip};
 
 #[test]
@@ -40,4 +41,19 @@ fn sqs_benchmark_prints_its_table() {
     if address_or_skip(Service::Sqs, "sqs_benchmark_prints_its_table").is_some() {
         assert_prints_its_table(env!("CARGO_BIN_EXE_sqs_throughput"));
     }
+}
+
+#[test]
+fn soak_finds_each_effect_once() {
+    let args = ["--minutes=0.02", "--rate=100", "--effects-only", "--dir", env!("CARGO_TARGET_TMPDIR")];
+    let output = Command::new(env!("CARGO_BIN_EXE_soak")).args(args).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(String::from_utf8_lossy(&output.stdout).contains("130 deliveries, 99 bookings"));
+}
+
+#[test]
+fn soak_tells_a_leak_from_warm_up_and_compaction() {
+    let is_level = |at: fn(u64) -> u64| Peaks::new(&Vec::from_iter((0..1800).map(at))).unwrap().is_level(4);
+    assert!(is_level(|second| second.min(500) + second % 200));
+    assert!(!is_level(|second| second.min(500) + second % 200 + second / 5));
 }
