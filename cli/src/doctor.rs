@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use einmal::check::Finding;
+use einmal::operator::Operator;
 use einmal::{Policy, PolicyBuilder};
 
 use self::broker::Broker;
@@ -111,20 +112,35 @@ pub(crate) async fn run(global: &GlobalArgs, args: &DoctorArgs) -> Result<Exit> 
 
 async fn check_store(global: &GlobalArgs, args: &DoctorArgs) -> Result<Checked> {
     let (name, mut findings) = store::check(global).await?;
-    let mut retries = None;
+    let (mut retries, mut projection) = (None, None);
     let scopes = if findings.iter().any(Finding::is_failure) {
         Err(anyhow::anyhow!("an earlier check failed"))
     } else {
         let subscription = args.broker.as_ref().and_then(Broker::subscription);
         let read = async |operator: &_| {
             retries = retries::check(operator);
+            projection = Some(check_projection(operator).await);
             scope::check(operator, &args.scope, subscription).await
         };
         Box::pin(store::read_unchanged(global, read)).await
     };
     findings.push(retries.unwrap_or_else(|| retries::infer(&findings)));
+    findings
+        .push(projection.unwrap_or_else(|| Finding::unchecked("projection", "the store was not read", "")));
     findings.extend(scopes.unwrap_or_else(|error| vec![scope::unchecked(error)]));
     Ok((name, findings))
+}
+
+async fn check_projection(operator: &Operator) -> Finding {
+    match operator.projection().await {
+        Ok(Some(projection)) => projection.finding(),
+        Ok(None) => Finding::unchecked(
+            "projection",
+            "the steady size is known once a service has handled messages for half an hour",
+            "make sure that the store can hold the message rate times the retention",
+        ),
+        Err(error) => Finding::unchecked("projection", format!("the rates can't be read: {error}"), ""),
+    }
 }
 
 async fn check(

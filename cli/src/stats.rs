@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use console::{Term, truncate_str};
 use einmal::Timestamp;
-use einmal::operator::{Overview, Pause, Queue, Redrive, Report};
+use einmal::operator::{Overview, Pause, Projection, Queue, Redrive, Report};
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
@@ -26,6 +26,7 @@ struct Stats {
     overview: Overview,
     #[serde(flatten)]
     workers: Workers,
+    projection: Option<Projection>,
     pauses: Vec<Pause>,
     /// The redrives that have not ended.
     redrives: Vec<Redrive>,
@@ -74,7 +75,8 @@ impl Stats {
         redrives.retain(|redrive| !redrive.state.has_ended());
         let (address, at, pauses) =
             (store.name.clone(), store.operator.now(), store.operator.pauses().await?);
-        Ok(Self { address, at, overview, workers, pauses, redrives })
+        let projection = store.operator.projection().await?;
+        Ok(Self { address, at, overview, workers, projection, pauses, redrives })
     }
 
     fn lines(&self) -> Vec<String> {
@@ -84,6 +86,7 @@ impl Stats {
         lines.push(format!("time           {}", text::local_time(self.at)));
         lines.extend(records.map(|records| format!("message IDs    {records}")));
         lines.extend(bytes_on_disk.map(|bytes| format!("bytes on disk  {bytes}")));
+        lines.extend(self.projection.as_ref().map(|projection| format!("steady size    {projection}")));
         lines.push(format!("dead letters   {}", queues.iter().map(dead_letter_count).sum::<u64>()));
         lines.push(format!("archived       {archived}"));
 
@@ -97,9 +100,15 @@ impl Stats {
         if workers.is_empty() {
             workers.push("No worker is reporting.".to_owned());
         }
-        for part in
-            [pauses, queue_table(queues).lines(), workers, redrive::table(&self.redrives, self.at).lines()]
-        {
+        let too_large = self.projection.iter().filter(|projection| !projection.fits());
+        let warning = too_large.map(|projection| format!("Warning: {}.", projection.finding())).collect();
+        for part in [
+            warning,
+            pauses,
+            queue_table(queues).lines(),
+            workers,
+            redrive::table(&self.redrives, self.at).lines(),
+        ] {
             lines.extend(part.first().map(|_| String::new()));
             lines.extend(part);
         }

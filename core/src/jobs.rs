@@ -42,7 +42,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::delivery::Position;
 use crate::message::id::{DedupKey, InvalidId, MessageId, Scope};
 use crate::message::origin::Origin;
-use crate::outbox::{FillLevel, Message, OutboxMonitor};
+use crate::outbox::{FillLevel, Message, OutboxMonitor, is_suppressed};
 use crate::store::local::TrackedStore;
 use crate::store::local::origins::{Arrival, Tracker};
 use crate::store::queue::{self, AcceptAnswer, AcceptRequest, Entry, QueueName};
@@ -186,6 +186,9 @@ impl Jobs {
             }
         };
         let requests = jobs.into_iter().map(request).collect::<Result<Vec<_>, _>>()?;
+        if is_suppressed() {
+            return Ok(vec![Enqueued::New; requests.len()]);
+        }
         let enqueued = |(response, payload): (_, Option<job::Payload>)| match response {
             AcceptAnswer::Known(record)
                 if payload
@@ -231,6 +234,9 @@ impl Jobs {
         job: Job,
     ) -> Result<(), JobError> {
         let entry = self.entry(job)?;
+        if is_suppressed() {
+            return Ok(());
+        }
         self.shared.monitor.check_capacity().await?;
         Ok(store.attach(tx, vec![entry].into()).await?)
     }
@@ -274,6 +280,7 @@ impl Jobs {
 impl Shared {
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>, StoreError> {
         self.local.start_maintenance();
+        self.local.throttle().admit(&*self.store.clock).await;
         let mut capacity = self.monitor.check_capacity().await;
         if capacity.is_err() && self.has_freed_capacity.swap(false, Ordering::Relaxed) {
             self.monitor.expire_counts();
@@ -295,7 +302,10 @@ impl Shared {
             .iter()
             .zip(&responses)
             .filter(|(_, response)| matches!(response, AcceptAnswer::Accepted(_)));
-        stored.for_each(|(entry, _)| self.monitor.record_stored(std::slice::from_ref(entry)));
+        for (entry, _) in stored {
+            self.monitor.record_stored(std::slice::from_ref(entry));
+            self.local.throttle().count_new_id();
+        }
         Ok(responses)
     }
 

@@ -68,6 +68,14 @@ pub const HEALTH_ISSUE: &str = "einmal_health_issue";
 pub const LIVE_KEYS: &str = "einmal_live_keys";
 /// Gauge: bytes on disk.
 pub const BYTES_ON_DISK: &str = "einmal_bytes_on_disk";
+/// Gauge: the number of records at which the store is projected to level off.
+pub const PROJECTED_KEYS: &str = "einmal_projected_keys";
+/// Gauge: the size at which the store is projected to level off, or 0 if that is unknown.
+pub const PROJECTED_BYTES: &str = "einmal_projected_bytes";
+/// Gauge: the projected number of records divided by the store's capacity. Above 1, the store will fill up.
+pub const PROJECTED_FILL: &str = "einmal_projected_fill_ratio";
+/// Counter: calls to the store that waited because purging was behind.
+pub const PURGE_WAITS: &str = "einmal_purge_waits_total";
 /// Counter: expired records that were deleted.
 pub const PURGED: &str = "einmal_purged_total";
 /// Counter: purges of expired records that failed.

@@ -28,6 +28,7 @@
 // - `collect` imports dead letters from a broker.
 // - `pause` holds back workers, `history` has their past activity, and `queues` has the entries that wait for them.
 // - `content` filters by record key and payload, and `erase` removes a text everywhere. Both search with `spelling`.
+// - `expire` removes completed IDs by age.
 // - `audit` records who did what.
 //
 // These modules keep their own state in the store: in its system tables, and as the keys that `markers` describes.
@@ -38,6 +39,7 @@ mod content;
 mod dead_letters;
 mod erase;
 mod estimate;
+mod expire;
 mod grouping;
 mod groups;
 pub(crate) mod history;
@@ -69,12 +71,14 @@ use crate::store::DedupStore;
 use crate::store::queue::QueueStore;
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 
+pub use crate::store::local::projection::Projection;
 pub use audit::{Actor, AuditEntry};
 pub use collect::{Collected, Reading};
 pub use content::ContentFilter;
 pub use dead_letters::{DeadLetterInfo, DeadLetterKind};
 pub use erase::{Erasure, ErasureReport, Obstacle, Occurrence};
 pub use estimate::Estimate;
+pub use expire::ExpiryReport;
 pub use grouping::Variant;
 pub use groups::{Group, GroupSeries};
 pub use history::{Activity, ActivityPoint, Period};

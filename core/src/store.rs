@@ -7,6 +7,7 @@
 //! [transactions](transactional::TransactionalStore), which the inbox needs.
 
 mod capabilities;
+mod early_expiry;
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub mod embedded;
 #[cfg(feature = "fjall")]
@@ -48,6 +49,7 @@ use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 
 pub use capabilities::Capabilities;
+pub use early_expiry::{ExpireRequest, ExpiredPage};
 pub use groups::Groups;
 pub use local::LocalState;
 use queue::QueueStore;
@@ -69,6 +71,16 @@ pub struct Stats {
     // could not decode an extra field.
     #[serde(skip)]
     pub keys_left: Option<u64>,
+    /// How many keys the store holds when it reaches a limit on keys, if all scopes grow in proportion. `None` stands
+    /// for `keys + keys_left`.
+    #[serde(skip)]
+    pub key_capacity: Option<u64>,
+    /// The bytes that count against the store's limit on disk space or memory, if they differ from `bytes_on_disk`.
+    #[serde(skip)]
+    pub bytes_used: Option<u64>,
+    /// How many more bytes fit before the store refuses new keys, or `None` if that is unknown or unlimited.
+    #[serde(skip)]
+    pub bytes_left: Option<u64>,
 }
 
 /// The result of one call to [`DedupStore::purge_expired`].
@@ -76,7 +88,8 @@ pub struct Stats {
 pub struct Purged {
     /// The number of records that were removed.
     pub removed: u64,
-    /// Whether the purge stopped at its limit, so that more expired records may remain.
+    /// Whether the purge stopped at its limit, so that more expired records may remain. While this stays true, Einmal
+    /// purges ever faster, and finally slows down new IDs.
     pub more: bool,
 }
 
@@ -217,6 +230,18 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Returns an error if the store failed. The record may or may not have been deleted.
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError>;
+
+    /// Scans a limited part of the store, and removes the completed records that `request` covers. Checking a record
+    /// and removing it MUST be one atomic step, and the key's fencing tokens MUST keep increasing.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed. Some records may have been removed. The default implementation always
+    /// returns an error.
+    async fn expire_completed(&self, _request: ExpireRequest) -> Result<ExpiredPage, StoreError> {
+        let name = self.capabilities().name;
+        let message = format!("this store ({name}), or a wrapper of it, lacks `expire_completed`");
+        Err(StoreError::new(StoreErrorKind::Misuse, message))
+    }
 
     /// Resets `key` so that its handler runs again, as a new [generation](Record::generation). The reset record
     /// expires unless it is claimed within `retention`. The request is refused if the key has a live claim.
@@ -404,6 +429,10 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
         (**self).forget(key).await
+    }
+
+    async fn expire_completed(&self, request: ExpireRequest) -> Result<ExpiredPage, StoreError> {
+        (**self).expire_completed(request).await
     }
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {

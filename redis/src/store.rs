@@ -9,7 +9,7 @@ use einmal::claim::{
     Transition, state,
 };
 use einmal::store::queue::QueueStore;
-use einmal::store::{LocalState, RecordPage, RecordQuery};
+use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, Timestamp};
 use futures_util::future::join_all;
 use redis::cmd;
@@ -20,7 +20,7 @@ use crate::client::check::Guarantees;
 use crate::client::error::CallError;
 use crate::client::monitor;
 use crate::config::{Placement, RedisConfig};
-use crate::scripts::{FORCE, FORGET, GET};
+use crate::scripts::{EXPIRE, FORCE, FORGET, GET};
 use crate::{list, record};
 
 /// A Redis or Valkey store that any number of processes can share.
@@ -164,6 +164,20 @@ impl DedupStore for RedisStore {
         found.verify_change(key, state::forget(found.record.as_ref(), found.now))
     }
 
+    async fn expire_completed(&self, request: ExpireRequest) -> StoreResult<ExpiredPage> {
+        let (records, mut page) = request.select(list::page(&self.client, &request.query()).await?);
+        let completed_by = record::micros(request.completed_by.since(Timestamp::MIN));
+        let argument = [&record::NO_GROUP[..], &completed_by.to_be_bytes()].concat();
+        let calls = records
+            .iter()
+            .map(|(key, _)| batch::call_one(&self.client, &EXPIRE, key, argument.clone(), true));
+        for ((key, _), found) in records.iter().zip(join_all(calls).await) {
+            let found = found?;
+            page.expired += u64::from(found.verify_change(key, request.decide(found.record.as_ref()))?);
+        }
+        Ok(page)
+    }
+
     async fn force(&self, key: &DedupKey, retention: Duration) -> StoreResult<ForceAnswer> {
         let argument = [&record::NO_GROUP[..], &record::micros(retention).to_be_bytes()].concat();
         let found = batch::call_one(&self.client, &FORCE, key, argument, true).await?;
@@ -229,6 +243,7 @@ impl DedupStore for RedisStore {
         for link in self.client.links_to_primaries().await.map_err(CallError::into_error)? {
             stats.keys += link.command::<u64>(&cmd("DBSIZE"), false).await.map_err(CallError::into_error)?;
         }
+        (stats.bytes_used, stats.bytes_left) = monitor::memory(&self.client);
         Ok(stats)
     }
 

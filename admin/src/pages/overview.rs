@@ -32,14 +32,16 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let limit = if query.get("wait").is_some() { REFRESH_TIMEOUT } else { LOAD_TIMEOUT };
     // Read redrives first, so that the counts no longer include the dead letters of a redrive that is shown as done.
     let redrives = operator.redrives().await?;
-    let (overview, pauses, status, groups, history) = tokio::join!(
+    let (overview, pauses, status, groups, history, projection) = tokio::join!(
         operator.overview(),
         operator.pauses(),
         timeout(limit, operator.worker_status()),
         timeout(limit, Box::pin(errors::read(operator, axis))),
         timeout(limit, operator.activity(period)),
+        timeout(limit, operator.projection()),
     );
     let (overview, pauses, status, groups) = (overview?, pauses?, status.ok(), groups.ok());
+    let projection = projection.ok().and_then(Result::ok).flatten();
     let known_status = status.as_ref().and_then(|status| status.as_ref().ok());
     let reports = known_status.map(|status| &*status.reports);
     let body = html! {
@@ -51,6 +53,11 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
             #alerts {
                 (alerts::pauses(&context, &pauses, &redrives))
                 @if let Some(status) = known_status { (alerts::workers(status, operator.now())) }
+                @if let Some(projection) = projection.as_ref().filter(|projection| !projection.fits()) {
+                    .notice.warn data-alert="capacity" {
+                        p { strong { "Capacity:" } " " (projection.finding().to_string()) "." }
+                    }
+                }
                 (alerts::queues(&overview.queues, &pauses))
                 (alerts::last_redrive(&redrives, operator.now()))
             }
@@ -74,6 +81,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
                 "Store: " (overview.store)
                 @if let Some(records) = overview.records { " · " (count(records, "message ID")) }
                 @if let Some(bytes) = overview.bytes_on_disk { " · " (number(bytes.div_ceil(1 << 20))) " MiB on disk" }
+                @if let Some(projection) = &projection { " · heading for " (projection.to_string()) }
                 " · " (count(overview.archived, "archived dead letter")) " · as of " (date(operator.now()))
             }
         }

@@ -10,4 +10,5 @@ mod message;
 mod overview;
 mod pages;
 mod payloads;
+mod projection;
 mod queues;

@@ -27,7 +27,7 @@ pub(super) async fn check(path: &Path, engine: EngineArg) -> Result<Checked> {
     // A worker creates the store in the nearest directory that exists. A dangling link prevents that.
     let nearest = path.ancestors().find(|ancestor| ancestor.symlink_metadata().is_ok()).unwrap_or(&path);
     #[cfg(unix)]
-    findings.extend([permissions(&path, nearest), free_space(nearest)]);
+    findings.extend([permissions(&path, nearest), capacity(&path, nearest)]);
     #[cfg(not(unix))]
     findings
         .extend(["permissions", "capacity"].map(|check| Finding::unchecked(check, "this needs Unix", "")));
@@ -73,24 +73,16 @@ fn permissions(store: &Path, nearest: &Path) -> Finding {
 }
 
 #[cfg(unix)]
-fn free_space(directory: &Path) -> Finding {
-    const FIX: &str = "free space or enlarge the volume, because a worker stops when it is full";
-    const LOW_MIB: u64 = 256;
-    let volume = match rustix::fs::statvfs(directory) {
-        Ok(volume) if volume.f_blocks > 0 => volume,
-        _ => return Finding::unchecked("capacity", "the volume does not report its free space", ""),
-    };
+fn capacity(store: &Path, nearest: &Path) -> Finding {
     // A file system without a limit on inodes reports a total of 0.
-    if volume.f_files > 0 && volume.f_favail == 0 {
-        return Finding::failed("capacity", "the volume has no free inode", FIX);
+    if rustix::fs::statvfs(nearest).is_ok_and(|volume| volume.f_files > 0 && volume.f_favail == 0) {
+        return Finding::failed(
+            "capacity",
+            "the volume has no free inode",
+            "delete files or enlarge the volume",
+        );
     }
-    let free_mib = volume.f_bavail.saturating_mul(volume.f_frsize) >> 20;
-    let found = format!("the volume has {free_mib} MiB free");
-    match free_mib {
-        0 => Finding::failed("capacity", found, FIX),
-        1..LOW_MIB => Finding::warning("capacity", found, FIX),
-        _ => Finding::passed("capacity", found),
-    }
+    einmal::store::embedded::check_capacity(store)
 }
 
 /// Asks the worker that has the store open, if there is one.
@@ -106,7 +98,7 @@ async fn worker(path: &Path) -> Result<Finding, einmal::StoreError> {
         Some(0) => Finding::failed(
             "worker",
             format!("{found}, and refuses new IDs"),
-            "raise `max_keys`, or shorten the retention",
+            "raise `max_keys`, or remove old IDs with `einmal expire`",
         ),
         _ => Finding::passed("worker", format!("{found}, and must stop before the next one starts")),
     })

@@ -14,6 +14,7 @@ mod admin_ui;
 mod brokers;
 mod doctor;
 mod harness;
+mod projection;
 mod redrive_with_crashes;
 mod renamed_consumer;
 mod terminal;

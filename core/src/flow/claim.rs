@@ -112,8 +112,17 @@ async fn request_claims(
 ) -> Vec<Claimed> {
     let first_keyless = subjects.iter().position(|subject| order == Order::Strict && subject.key().is_none());
     let subjects = first_keyless.and_then(|last| subjects.get(..=last)).unwrap_or(subjects);
-    if let Err(error) = check_capacity(flow, mode, subjects).await {
-        return subjects.iter().map(|_| Err(Unclaimed::Error(error.clone()))).collect();
+    let handled = match (check_capacity(flow, mode, subjects).await, &flow.rebuilding) {
+        (Ok(()), Some(rebuilding)) => Box::pin(rebuilding.find_handled(flow, mode, subjects)).await,
+        (capacity, _) => capacity.map(|()| Vec::new()),
+    };
+    let handled = match handled {
+        Ok(handled) => handled,
+        Err(error) => return subjects.iter().map(|_| Err(Unclaimed::Error(error.clone()))).collect(),
+    };
+    // A queued message has its record already.
+    if mode.is_enforced() && subjects.iter().any(|subject| subject.queued().is_none()) {
+        flow.client.store.throttle().admit(&*flow.clock).await;
     }
     let permit_of = |index: usize| {
         permit.as_ref().filter(|(_, starting_count)| index < *starting_count).map(|(permit, _)| permit)
@@ -157,8 +166,12 @@ async fn request_claims(
         let response = subject.key().and_then(|_| responses.next()).ok_or(Unclaimed::StoreNotCalled);
         let (claim, kind) =
             (response.and_then(|response| granted(flow, response)), kinds.next().unwrap_or_default());
+        if claim.as_ref().is_ok_and(|claim| claim.fence == claim.generation) {
+            flow.client.store.throttle().count_new_id();
+        }
         let claimed = claim.map(|claim| new_lease(flow, mode, *subject, claim, kind, sent_at));
         let mut lease = modes::apply_to_claim(flow, mode, *subject, claimed)?;
+        lease.is_rebuilding = handled.get(index) == Some(&true);
         if subject.queued().is_some_and(|entry| entry.has_other_source) {
             lease.batch_role = BatchRole::Single;
         }

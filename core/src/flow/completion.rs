@@ -164,12 +164,14 @@ impl Completion {
         match commit(flow, tx, contents).await {
             // Someone else holds the claim by now, and nothing was written. Run again without a claim.
             Err(Unsettled::Refused(_)) if !self.lease.is_enforced() => {
+                let is_rebuilding = self.lease.is_rebuilding;
                 self.lease = Lease::unclaimed(
                     flow,
                     request.claim.key,
                     self.lease.held.position.clone(),
                     self.lease.mode,
                 );
+                self.lease.is_rebuilding = is_rebuilding;
                 Ok(CommitResult::Conflict)
             }
             result => result,
@@ -181,6 +183,9 @@ impl Completion {
         let (mode, result) = (self.lease.mode, self.result);
         self.outbox_entries.iter().for_each(|outbox_entries| notify_outbox(flow, outbox_entries));
         self.lease.share_outcome(result.as_ref());
+        if self.lease.is_claimed() {
+            flow.client.store.count_outcome(&flow.client.scope_label);
+        }
         drop(self.lease);
         finish_run(mode, result, self.context)
     }

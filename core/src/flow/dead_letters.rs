@@ -181,6 +181,7 @@ pub(super) async fn publish_failed_operation(
     // dead letter would be published again each time the lease expires.
     lease.unstored_transition = Some(Box::new((Arc::clone(flow), Transition::DeadLettered)));
     write_one(flow, lease, Transition::DeadLettered).await?;
+    flow.client.store.count_outcome(&flow.client.scope_label);
     flow.dead_letters.last_errors().remove(&operation);
     flow.dead_letters.failed_attempts().remove(&operation);
     Ok(Settled::DeadLettered { reason: DeadLetterReason::Failed(reason), ran })

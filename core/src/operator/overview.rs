@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::{Operator, Result};
+use super::{Operator, Projection, Result};
 use crate::message::id::Scope;
 use crate::store::Capabilities;
+use crate::store::local::growth::read_projection;
 use crate::store::queue::Counts;
 use crate::store::system_tables::{archive_queue, consumer_queue, find, is_internal};
 
@@ -62,6 +63,15 @@ impl Operator {
     #[must_use]
     pub fn has_ordered_queue(&self) -> bool {
         self.store.queue().is_some_and(|queue| queue.in_order().is_some())
+    }
+
+    /// Returns the size at which the store will level off, from the rates, retentions and limits that its services have
+    /// recorded. It is `None` until they have stored new IDs for about half an hour, and on a store without a queue.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn projection(&self) -> Result<Option<Projection>> {
+        Ok(read_projection(&self.store).await?)
     }
 
     /// Returns a summary of the store. It is cheap enough to call every second.

@@ -84,6 +84,14 @@ impl KeyCounts {
         in_store.min(self.max_keys_per_scope().saturating_sub(fullest))
     }
 
+    /// See [`Stats::key_capacity`](super::Stats::key_capacity).
+    pub(crate) fn capacity(&self) -> Option<u64> {
+        let (totals, max) = (self.lock(), self.max_keys as u64);
+        let per_scope = Some(self.max_keys_per_scope() as u64).filter(|per_scope| *per_scope < max)?;
+        let fullest = *totals.per_scope.values().max()? as u64;
+        Some(per_scope.saturating_mul(totals.keys as u64).checked_div(fullest)?.min(max))
+    }
+
     /// Counts a new key, or returns a `Full` error if that would exceed a limit.
     pub(crate) fn add(&self, scope: &Scope) -> Result<(), StoreError> {
         let full = |setting: &str, max: usize| {
@@ -109,11 +117,23 @@ impl KeyCounts {
         Ok(())
     }
 
-    pub(crate) fn subtract(&self, scope: &Scope) {
+    /// Counts a key that has already been admitted, regardless of the limits.
+    #[cfg(any(feature = "sled", feature = "fjall"))]
+    pub(crate) fn add_admitted(&self, scope: &Scope) {
         let mut totals = self.lock();
-        totals.keys = totals.keys.saturating_sub(1);
+        totals.keys += 1;
+        *totals.per_scope.entry(scope.clone()).or_default() += 1;
+    }
+
+    pub(crate) fn subtract(&self, scope: &Scope) {
+        self.subtract_many(scope, 1);
+    }
+
+    pub(crate) fn subtract_many(&self, scope: &Scope, keys: usize) {
+        let mut totals = self.lock();
+        totals.keys = totals.keys.saturating_sub(keys);
         if let Some(count) = totals.per_scope.get_mut(scope) {
-            *count = count.saturating_sub(1);
+            *count = count.saturating_sub(keys);
             if *count == 0 {
                 totals.per_scope.remove(scope);
             }

@@ -2,15 +2,19 @@
 //!
 //! - `key_table` tracks which keys this process holds.
 //! - `tracked_store` routes claims through that table.
-//! - `maintenance` purges expired records.
-//! - `forecast` warns before the store is full.
+//! - `maintenance` purges expired records, as fast as `pacing` says.
+//! - `forecast` warns hours before the store is full.
+//! - `growth` records the rate of new IDs, from which `projection` derives the steady size days ahead.
 //! - `writes` tracks outcomes that are not stored yet.
 //! - `origins` detects scopes that receive messages from several sources.
 
 mod forecast;
+pub(crate) mod growth;
 mod key_table;
 mod maintenance;
 pub(crate) mod origins;
+mod pacing;
+pub(crate) mod projection;
 mod tracked_store;
 pub(crate) mod writes;
 

@@ -17,7 +17,10 @@ use super::key_counts::{KeyCounts, MAX_KEYS_PER_SCOPE, purge_batch_sizes};
 use super::pagination::{self, PageCollector};
 use super::queue::QueueStore;
 use super::time::StoreTime;
-use super::{Capabilities, DedupStore, Groups, LocalState, Purged, RecordPage, RecordQuery, Stats};
+use super::{
+    Capabilities, DedupStore, ExpireRequest, ExpiredPage, Groups, LocalState, Purged, RecordPage,
+    RecordQuery, Stats,
+};
 use crate::claim::{
     ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Phase, Record, Refusal, SettleAnswer,
     SettleRequest, state,
@@ -413,6 +416,17 @@ impl DedupStore for MemoryStore {
         Ok(response)
     }
 
+    async fn expire_completed(&self, request: ExpireRequest) -> Result<ExpiredPage, StoreError> {
+        let (records, mut page) = request.select(self.page(&request.query())?);
+        for (key, _) in records {
+            let mut shard = self.keys.lock(&key);
+            let (change, is_removed) = request.decide(shard.record(&key));
+            shard.change(&key, change, &self.keys);
+            page.expired += u64::from(is_removed);
+        }
+        Ok(page)
+    }
+
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
         let now = self.time.now();
         let mut shard = self.keys.lock(key);
@@ -448,7 +462,9 @@ impl DedupStore for MemoryStore {
             keys: self.keys.counts.keys() as u64,
             claims: Some(claims as u64),
             bytes_on_disk: None,
+            key_capacity: self.keys.counts.capacity(),
             keys_left: Some(self.keys.counts.keys_left() as u64),
+            ..Stats::default()
         })
     }
 }

@@ -13,8 +13,10 @@
 //! | `einmal:deliveries` | the messages that one relay is delivering to one destination | JSON |
 //! | `einmal:checkpoints` | a broker's counters, from which a worker derives the discarded messages | JSON |
 //! | `einmal:history` | what one worker did in about a minute, or the sum of older rows | JSON |
+//! | `einmal:growth` | the numbers of IDs that one process has stored during a few hours | JSON |
 //! | `einmal:paused:<scope>` | an operator's pause of the scope | JSON |
 //! | `einmal:origins` | a topic or queue that feeds a scope | JSON |
+//! | `einmal:rebuilds` | the position at which a scope took over from another | JSON |
 //! | `einmal:archive` | an archived dead letter, with its queue and time | postcard |
 //! | `einmal:redriven` | a batch of redriven messages, with their earlier errors | JSON |
 //! | `einmal:index:<queue>` | a segment of the index of a queue's dead letters | see `operator/index/segment.rs` |

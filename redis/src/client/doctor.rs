@@ -171,7 +171,7 @@ async fn check_writes(
     };
     let message = failure.message();
     let fix = match failure.cause {
-        Cause::NoMemory => "raise `maxmemory`, or shorten the retention",
+        Cause::NoMemory => "raise `maxmemory`, or remove old IDs with `einmal expire`",
         _ if message.contains("NOREPLICAS") => "restore the replicas, or lower `min-replicas-to-write`",
         _ if message.contains("MISCONF") => "repair its disk or directory, and run BGSAVE",
         _ if failure.is_rejection

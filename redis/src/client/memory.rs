@@ -18,17 +18,22 @@ const NEARLY_FULL_PERCENT: u64 = 95;
 
 /// Recent samples of one server's used memory.
 #[derive(Debug, Default)]
-pub(super) struct MemoryUse(VecDeque<(Instant, u64)>);
+pub(super) struct MemoryUse {
+    samples: VecDeque<(Instant, u64)>,
+    /// The used memory and its limit.
+    pub(super) latest: Option<(u64, u64)>,
+}
 
 impl MemoryUse {
     /// Records a sample, and returns the problem, if any. A `max` of zero means no limit.
     pub(super) fn sample(&mut self, used: u64, max: u64) -> Option<String> {
+        self.latest = Some((used, max));
         let ([long, _], now) = (WINDOWS, Instant::now());
-        while self.0.get(1).is_some_and(|(at, _)| now - *at >= long) {
-            self.0.pop_front();
+        while self.samples.get(1).is_some_and(|(at, _)| now - *at >= long) {
+            self.samples.pop_front();
         }
-        if self.0.back().is_none_or(|(at, _)| now - *at >= Duration::from_secs(1)) {
-            self.0.push_back((now, used));
+        if self.samples.back().is_none_or(|(at, _)| now - *at >= Duration::from_secs(1)) {
+            self.samples.push_back((now, used));
         }
         let percent = used.saturating_mul(100).checked_div(max)?;
         if percent >= NEARLY_FULL_PERCENT {
@@ -43,12 +48,12 @@ impl MemoryUse {
 
     #[allow(clippy::cast_precision_loss, reason = "it is an estimate")]
     fn time_until_full(&self, used: u64, max: u64, now: Instant) -> Option<Duration> {
-        let (first_at, first) = *self.0.front()?;
+        let (first_at, first) = *self.samples.front()?;
         if now - first_at < MIN_SPAN || used.saturating_sub(first) < NOISE_BYTES {
             return None;
         }
         let [long, short] = WINDOWS.map(|window| {
-            let start = self.0.iter().rfind(|(at, _)| now - *at >= window);
+            let start = self.samples.iter().rfind(|(at, _)| now - *at >= window);
             let (at, before) = start.copied().unwrap_or((first_at, first));
             used.saturating_sub(before) as f64 / (now - at).as_secs_f64()
         });

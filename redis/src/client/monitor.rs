@@ -185,7 +185,7 @@ pub(super) fn memory_shortage(
     let problem = history
         .sample(settings.number("used_memory")?.saturating_sub(uncounted), settings.number("maxmemory")?)?;
     let found = format!("Redis at {endpoint} {problem}, and refuses new IDs when it is full");
-    Some(Finding::warning("memory", found, "raise `maxmemory`, or shorten the retention"))
+    Some(Finding::warning("memory", found, "raise `maxmemory`, or remove old IDs with `einmal expire`"))
 }
 
 pub(super) fn past_evictions(endpoint: &Endpoint, total: u64) -> Option<Finding> {
@@ -193,6 +193,19 @@ pub(super) fn past_evictions(endpoint: &Endpoint, total: u64) -> Option<Finding>
         "Redis at {endpoint} has evicted {total} keys since it started, and IDs among them run again if they are redelivered"
     );
     (total > 0).then(|| Finding::warning("eviction", found, "check for repeated effects"))
+}
+
+/// Returns the memory that the primaries used at their last check, and how much more they can use until the first of
+/// them is full, if they grow in proportion.
+pub(crate) fn memory(client: &Client) -> (Option<u64>, Option<u64>) {
+    let servers: Vec<_> =
+        lock(&client.monitor.servers).values().filter_map(|server| server.memory.latest).collect();
+    let total = servers.iter().map(|(used, _)| *used).reduce(u64::saturating_add);
+    let left = servers.iter().filter(|(_, max)| *max > 0).filter_map(|&(used, max)| {
+        u64::try_from((u128::from(max.saturating_sub(used)) * u128::from(total?)).checked_div(used.into())?)
+            .ok()
+    });
+    (total, left.min())
 }
 
 /// Checks every primary as a new connection would. A failing server does not keep the others from being checked.

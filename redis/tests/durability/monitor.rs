@@ -229,6 +229,8 @@ async fn memory_that_will_be_full_within_hours_is_reported_ahead(program: &Path)
     // A forecast needs samples that span 20 seconds.
     skip_time(21).await;
     assert_degraded(&check(&store).await, "will reach its `maxmemory`");
+    let stats = store.stats().await.unwrap();
+    assert_eq!(stats.bytes_used.unwrap() + stats.bytes_left.unwrap(), 100 << 20);
     node.query::<()>("CONFIG SET maxmemory 100gb").await;
     assert_healthy(&check(&store).await);
 }

@@ -1,7 +1,10 @@
-//! Predicts when a store will reach its key limit, from the recent decline of its free capacity.
+//! Predicts when a store will reach a limit, from its growth in the last minutes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
+
+use super::projection::{RAISE_BYTES, RAISE_KEYS};
+use crate::store::Stats;
 
 /// A store that will be full within this time is reported.
 const HORIZON: Duration = Duration::from_secs(4 * 3600);
@@ -13,51 +16,76 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 /// A burst is not reported while this many more of its size still fit.
 const BURSTS_IN_RESERVE: u64 = 3;
 
-/// Samples of the time and of the number of keys that still fit.
+const OR_EXPIRE: &str = "or remove old IDs with `einmal expire`";
+
 #[derive(Default)]
-pub(super) struct Forecast(VecDeque<(Duration, u64)>);
+pub(super) struct Forecast {
+    keys: Trend,
+    bytes: Trend,
+}
 
 impl Forecast {
     /// Records a sample, and returns a warning if the store is full or will be soon.
     ///
     /// Only a limit that would be reached within `retention` is reported. After that time the number of keys stops
     /// growing, because keys expire as fast as they are added.
+    pub(super) fn update(&mut self, now: Duration, stats: &Stats, retention: Duration) -> Option<String> {
+        let by_keys = stats.keys_left.and_then(|left| {
+            let (minutes, rate) = self.keys.update(now, u64::MAX - left, left, retention)?;
+            Some(match left {
+                0 => format!("the store is full and refuses new message IDs; {RAISE_KEYS}, {OR_EXPIRE}"),
+                _ => format!(
+                    "the store will be full in about {minutes} min: it has capacity for {left} more message IDs and \
+                     grows by {rate:.1} a second; {RAISE_KEYS}, {OR_EXPIRE}"
+                ),
+            })
+        });
+        // A store that has no bytes left reports that itself.
+        let by_bytes = stats.bytes_on_disk.zip(stats.bytes_left).and_then(|(on_disk, left)| {
+            let used = stats.bytes_used.unwrap_or(on_disk);
+            let (minutes, _) = self.bytes.update(now, used, left, retention).filter(|_| left > 0)?;
+            Some(format!(
+                "the store will be full in about {minutes} min: it has {} MiB left; {RAISE_BYTES}, {OR_EXPIRE}",
+                left >> 20
+            ))
+        });
+        by_keys.or(by_bytes)
+    }
+}
+
+/// Samples of the time and of how much of a resource is used.
+#[derive(Default)]
+struct Trend(VecDeque<(Duration, u64)>);
+
+impl Trend {
+    /// Records a sample. If nothing will be `left` soon, returns the minutes until then and the growth per second.
     #[allow(clippy::cast_precision_loss, reason = "it is an estimate")]
-    pub(super) fn update(&mut self, now: Duration, keys_left: u64, retention: Duration) -> Option<String> {
-        const ADVICE: &str = "raise `max_keys` and `max_keys_per_scope` to the message rate times the retention, or shorten the retention";
+    fn update(&mut self, now: Duration, used: u64, left: u64, retention: Duration) -> Option<(f64, f64)> {
         self.0.retain(|(at, _)| now.saturating_sub(*at) <= WINDOW);
         if self.0.back().is_none_or(|(at, _)| now.saturating_sub(*at) >= SAMPLE_EVERY) {
-            self.0.push_back((now, keys_left));
+            self.0.push_back((now, used));
         }
-        let (first_at, first_left) = *self.0.front()?;
+        let (first_at, first_used) = *self.0.front()?;
         let elapsed = Some(now.saturating_sub(first_at)).filter(|elapsed| *elapsed >= MIN_WINDOW)?;
-        if keys_left == 0 {
-            return Some(format!("the store is full and refuses new message IDs; {ADVICE}"));
+        if left == 0 {
+            return Some((0.0, 0.0));
         }
-        let growth = first_left.saturating_sub(keys_left);
+        let growth = used.saturating_sub(first_used);
         // A burst is no trend, but it matters if a few more of its size would fill the store.
-        if !self.is_sustained(keys_left) && growth.saturating_mul(BURSTS_IN_RESERVE) < keys_left {
+        if !self.is_sustained(used) && growth.saturating_mul(BURSTS_IN_RESERVE) < left {
             return None;
         }
         let rate = growth as f64 / elapsed.as_secs_f64();
-        let seconds = keys_left as f64 / rate;
-        (seconds < HORIZON.min(retention).as_secs_f64()).then(|| {
-            let minutes = (seconds / 60.0).ceil();
-            format!(
-                "the store will be full in about {minutes} min: it has capacity for {keys_left} more message IDs and grows by \
-                 {rate:.1} a second; {ADVICE}"
-            )
-        })
+        let seconds = left as f64 / rate;
+        (seconds < HORIZON.min(retention).as_secs_f64()).then(|| ((seconds / 60.0).ceil(), rate))
     }
 
     /// Returns whether each third of the samples has contributed at least a tenth of the growth.
-    fn is_sustained(&self, keys_left: u64) -> bool {
+    fn is_sustained(&self, used: u64) -> bool {
         let [start, second, third] =
-            [0, 1, 2].map(|part| self.0.get(self.0.len() * part / 3).map_or(keys_left, |(_, left)| *left));
-        let parts = [(start, second), (second, third), (third, keys_left)];
-        parts
-            .iter()
-            .all(|(from, to)| from.saturating_sub(*to) >= start.saturating_sub(keys_left).div_ceil(10))
+            [0, 1, 2].map(|part| self.0.get(self.0.len() * part / 3).map_or(used, |(_, used)| *used));
+        let parts = [(start, second), (second, third), (third, used)];
+        parts.iter().all(|(from, to)| to.saturating_sub(*from) >= used.saturating_sub(start).div_ceil(10))
     }
 }
 
@@ -67,9 +95,9 @@ mod tests {
 
     /// Returns the first second with a warning, for a store of a million keys that holds `used(second)`.
     fn first_warning(used: impl Fn(u64) -> u64) -> Option<u64> {
-        let mut forecast = Forecast::default();
+        let mut trend = Trend::default();
         (0..2_000).find(|at| {
-            forecast.update(Duration::from_secs(*at), 1_000_000 - used(*at), Duration::MAX).is_some()
+            trend.update(Duration::from_secs(*at), used(*at), 1_000_000 - used(*at), Duration::MAX).is_some()
         })
     }
 

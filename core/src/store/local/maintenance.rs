@@ -6,21 +6,23 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use super::forecast::Forecast;
+use super::growth::{NewIds, Recorder};
+use super::pacing::{Pacer, Throttle};
+use super::projection::Usage;
 use super::{LocalState, TrackedStore};
 use crate::clock::{Clock, timeout};
 use crate::error::{StoreError, StoreErrorKind, timeout_error};
 use crate::health::{HealthGauges, IssueKind};
 use crate::names;
+use crate::store::timed::TimedStore;
 
-/// The delay before each round of purging and measuring.
+/// The delay before each round of purging and measuring, unless expiry is behind. It is also how long one round may
+/// purge, so that a backlog of expired records does not delay the update of the gauges.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-const PAUSE_BETWEEN_BATCHES: Duration = Duration::from_millis(20);
-/// The maximum number of records that one purge call removes. A concurrent claim may have to wait for one such batch,
-/// so batches are small. With 1,000, the 99th percentile of claim latency doubled.
-const PURGE_BATCH_SIZE: usize = 250;
-/// The maximum number of batches in one round, so that a large backlog of expired records does not delay the update
-/// of the gauges.
-const MAX_BATCHES_PER_ROUND: usize = 100;
+/// How long expiry must be behind before its throttling of new IDs is reported as a health issue.
+const THROTTLE_ISSUE_AFTER: Duration = Duration::from_secs(60);
+const THROTTLED: &str =
+    "new messages are slowed down, because the store can't purge expired records as fast as new IDs arrive";
 /// The timeout of each call to the store.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long purging must keep failing before that is reported as a health issue. Shorter failures are only logged.
@@ -29,6 +31,8 @@ const PURGE_ISSUE_AFTER: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct Maintenance {
     is_running: AtomicBool,
+    pub(super) throttle: Throttle,
+    pub(super) new_ids: NewIds,
     state: Mutex<MaintenanceState>,
 }
 
@@ -76,6 +80,7 @@ impl Drop for MaintenanceTask {
         [IssueKind::Purge, IssueKind::StoreUnavailable, IssueKind::Capacity]
             .into_iter()
             .for_each(|kind| self.0.health().issue(kind).clear());
+        self.throttle().lift();
         self.0.0.maintenance.is_running.store(false, Ordering::Relaxed);
     }
 }
@@ -92,27 +97,43 @@ impl MaintenanceTask {
         handles.iter().map(|handle| handle.retention).max().unwrap_or_default()
     }
 
-    /// Purges a round of expired records.
-    async fn purge(&self, clock: &dyn Clock) -> Result<(), StoreError> {
-        // Look up a handle for each call, so that the task does not keep the store open in between.
-        let handle = || self.handle().filter(|handle| handle.mode.get().uses_store());
-        for _ in 0..MAX_BATCHES_PER_ROUND {
-            let Some(handle) = handle() else { return Ok(()) };
-            let purged = timeout(clock, CALL_TIMEOUT, handle.purge_expired(PURGE_BATCH_SIZE)).await;
-            drop(handle);
-            let purged = purged.unwrap_or_else(|| Err(timeout_error(CALL_TIMEOUT)))?;
-            metrics::counter!(names::PURGED).increment(purged.removed);
-            if !purged.more {
-                break;
-            }
-            clock.sleep(PAUSE_BETWEEN_BATCHES).await;
-        }
-        Ok(())
+    fn throttle(&self) -> &Throttle {
+        &self.0.0.maintenance.throttle
     }
 
-    /// Sets the store's gauges, and warns if it will be full soon. Returns false if the store did not respond.
+    /// Purges a round of expired records.
+    async fn purge(&self, clock: &dyn Clock, pacer: &mut Pacer) -> Result<(), StoreError> {
+        let round_end = clock.monotonic() + ROUND_INTERVAL;
+        let interruption = loop {
+            // Look up a handle for each call, so that the task does not keep the store open in between.
+            let Some(handle) = self.handle().filter(|handle| handle.mode.get().uses_store()) else {
+                break Ok(());
+            };
+            let began = clock.monotonic();
+            let purged = timeout(clock, CALL_TIMEOUT, handle.purge_expired(pacer.batch())).await;
+            drop(handle);
+            let purged = match purged.unwrap_or_else(|| Err(timeout_error(CALL_TIMEOUT))) {
+                Ok(purged) => purged,
+                Err(error) => break Err(error),
+            };
+            metrics::counter!(names::PURGED).increment(purged.removed);
+            match pacer.record(purged, began, clock.monotonic(), self.throttle()) {
+                None => return Ok(()),
+                Some(Duration::ZERO) => tokio::task::yield_now().await,
+                Some(pause) => clock.sleep(pause).await,
+            }
+            if clock.monotonic() >= round_end {
+                return Ok(());
+            }
+        };
+        *pacer = Pacer::new();
+        self.throttle().lift();
+        interruption
+    }
+
+    /// Sets the store's gauges, and warns if it will be full. Returns false if the store did not respond.
     #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
-    async fn measure(&self, clock: &dyn Clock, forecast: &mut Forecast) -> bool {
+    async fn measure(&self, clock: &dyn Clock, forecast: &mut Forecast, growth: &mut Recorder) -> bool {
         let Some(handle) = self.handle().filter(|handle| handle.mode.get().uses_store()) else {
             self.0.health().issue(IssueKind::Capacity).clear();
             return true;
@@ -122,10 +143,23 @@ impl MaintenanceTask {
         if let Some(bytes) = stats.bytes_on_disk {
             metrics::gauge!(names::BYTES_ON_DISK).set(bytes as f64);
         }
-        if let Some(keys_left) = stats.keys_left {
-            let warning = forecast.update(clock.monotonic(), keys_left, self.longest_retention());
-            self.0.health().issue(IssueKind::Capacity).set_degraded(warning);
+        let store = TimedStore::new(handle.inner(), Arc::clone(&handle.clock), CALL_TIMEOUT);
+        let had_projection = growth.projection.is_some();
+        growth.update(&store, &self.0.0.maintenance.new_ids, Usage::new(&stats)).await;
+        let projection = growth.projection.as_ref();
+        if had_projection || projection.is_some() {
+            let (ids, bytes, capacity) =
+                projection.map_or((0, None, None), |to| (to.ids, to.bytes, to.capacity));
+            metrics::gauge!(names::PROJECTED_KEYS).set(ids as f64);
+            metrics::gauge!(names::PROJECTED_BYTES).set(bytes.unwrap_or_default() as f64);
+            metrics::gauge!(names::PROJECTED_FILL)
+                .set(capacity.map_or(0.0, |max| ids as f64 / max.max(1) as f64));
         }
+        let soon = forecast.update(clock.monotonic(), &stats, self.longest_retention());
+        let later = projection.filter(|to| !to.fits()).map(|to| to.finding().to_string());
+        let warning =
+            soon.into_iter().chain(later).reduce(|soon, later| format!("{soon}. In the long run, {later}"));
+        self.0.health().issue(IssueKind::Capacity).set_degraded(warning);
         true
     }
 }
@@ -134,11 +168,14 @@ async fn run(task: MaintenanceTask) {
     let health = task.0.health();
     let (mut gauges, mut forecast, mut failing_since) =
         (HealthGauges::new(health, "store"), Forecast::default(), None);
+    let (mut pacer, mut growth) = (Pacer::new(), Recorder::default());
     while let Some(clock) = task.handle().map(|handle| Arc::clone(&handle.clock)) {
-        clock.sleep(ROUND_INTERVAL).await;
-        let error = task.purge(&*clock).await.err();
+        if pacer.behind_for(clock.monotonic()).is_none() {
+            clock.sleep(ROUND_INTERVAL).await;
+        }
+        let error = task.purge(&*clock, &mut pacer).await.err();
         task.0.0.maintenance.lock().purge_error.clone_from(&error);
-        let is_reachable = task.measure(&*clock, &mut forecast).await;
+        let is_reachable = task.measure(&*clock, &mut forecast, &mut growth).await;
         // A store that the program has closed on purpose needs no warning.
         if let Some(error) = error.filter(|error| error.kind() != StoreErrorKind::Closed) {
             metrics::counter!(names::PURGE_ERRORS).increment(1);
@@ -162,9 +199,10 @@ async fn run(task: MaintenanceTask) {
             }
         } else {
             failing_since = None;
-            [IssueKind::Purge, IssueKind::StoreUnavailable]
-                .into_iter()
-                .for_each(|kind| health.issue(kind).clear());
+            health.issue(IssueKind::StoreUnavailable).clear();
+            let is_throttled = pacer.behind_for(clock.monotonic()) >= Some(THROTTLE_ISSUE_AFTER)
+                && task.throttle().has_delayed();
+            health.issue(IssueKind::Purge).set_degraded(is_throttled.then(|| THROTTLED.to_owned()));
         }
         gauges.update();
     }

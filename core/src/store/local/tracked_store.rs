@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::LocalState;
 use super::key_table::Contended;
+use super::pacing::Throttle;
 use super::writes::PendingWrites;
 use crate::claim::{ClaimAnswer, ClaimRequest};
 use crate::clock::Clock;
@@ -165,6 +166,15 @@ impl TrackedStore {
     /// Starts the task that purges expired records, unless it is already running.
     pub(crate) fn start_maintenance(&self) {
         self.local.0.maintenance.start(&self.local);
+    }
+
+    pub(crate) fn throttle(&self) -> &Throttle {
+        &self.local.0.maintenance.throttle
+    }
+
+    /// Counts an outcome that stays in the store for this handle's retention.
+    pub(crate) fn count_outcome(&self, scope: &Arc<str>) {
+        self.local.0.maintenance.new_ids.count(scope, self.retention);
     }
 
     pub(crate) const fn local(&self) -> &LocalState {

@@ -31,8 +31,10 @@ mod jobs;
 mod lane_fairness;
 mod process;
 mod queue;
+mod rebuild;
 mod relay_fairness;
 mod retries;
+mod steady_state;
 mod store;
 mod world;
 

@@ -123,6 +123,11 @@ impl DedupStore for Connection {
     }
 
     async fn purge_expired(&self, limit: usize) -> Result<Purged> {
+        if self.world.outages().expiry_is_behind > 0 {
+            // Some of these calls time out.
+            sleep(self.world.millis(100..11_000)).await;
+            return Ok(Purged { removed: 1, more: true });
+        }
         self.world.store.purge_expired(limit).await
     }
 

@@ -35,6 +35,7 @@ pub(crate) struct Scenario {
     pub(crate) lease: Duration,
     pub(crate) has_batch_handler: bool,
     pub(crate) has_outbox: bool,
+    pub(crate) rebuilds: bool,
     pub(crate) inbox: Option<Inbox>,
     /// Set if the workers have durable retries.
     pub(crate) retries: Option<Ending>,
@@ -65,6 +66,7 @@ pub(crate) struct Outages {
     pub(crate) dead_letters_hang: u32,
     pub(crate) destination_fails: u32,
     pub(crate) confirmations_lost: u32,
+    pub(crate) expiry_is_behind: u32,
     /// Whether the messages that always failed now succeed.
     pub(crate) is_bug_fixed: bool,
 }
@@ -107,6 +109,7 @@ impl World {
             lease: SECOND * one_of(&[10, 30, 30]) as u32,
             has_batch_handler: inbox.map_or(one_of(&[0, 0, 1]) == 1, |inbox| inbox.style == Style::Batch),
             has_outbox: one_of(&[0, 1]) == 1,
+            rebuilds: seed % 5 == 2,
             inbox,
             retries,
             controls: Controls::from_seed(seed, retries.is_none()),
