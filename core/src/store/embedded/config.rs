@@ -184,8 +184,9 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
 
     /// Sets the maximum number of records in the store, from 1 to 1,000,000,000. The default is one million.
     ///
-    /// Not counting its result, a record takes about 520 bytes on disk with sled, and up to twice that over time.
-    /// With fjall it takes about 210 bytes, and the database can have 100 MiB of overhead.
+    /// Not counting its result, a record in the compact format takes about 500 bytes on disk with sled. With fjall it
+    /// takes about 100 bytes, plus the space of expired records that have not been dropped yet. The original format
+    /// takes twice as much.
     pub const fn max_keys(mut self, keys: usize) -> Self {
         self.config.base.max_keys = keys;
         self

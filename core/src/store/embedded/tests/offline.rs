@@ -83,10 +83,10 @@ async fn imported_records_expire() {
     clock.advance(HOUR * 3);
     while store.purge_expired(1000).await.unwrap().more {}
     assert_eq!(store.stats().await.unwrap().keys, 0);
-    assert_eq!(
-        (entries(&store, b'r').len(), entries(&store, b'e').len(), entries(&store, b'c').len()),
-        (0, 0, 0)
-    );
+    assert_eq!((entries(&store, b'e').len(), entries(&store, b'c').len()), (0, 0));
+    store.close().await.unwrap();
+    let verified = Store::verify(&config(to.path())).unwrap();
+    assert_eq!((verified.records, verified.findings), (0, vec![]));
 }
 
 /// If an export is truncated or any byte is changed, the import fails and leaves a directory that cannot be opened.
