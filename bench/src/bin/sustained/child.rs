@@ -20,6 +20,7 @@ pub(crate) struct Task {
     pub(crate) address: String,
     pub(crate) retention: Duration,
     pub(crate) rate: Option<u32>,
+    pub(crate) unordered: bool,
     pub(crate) original_format: bool,
 }
 

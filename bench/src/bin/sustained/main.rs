@@ -36,6 +36,9 @@ struct Args {
     /// The messages per second. The default is as many as the worker accepts. The prototype ignores it.
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     rate: Option<u32>,
+    /// Runs 64 handlers without any order, instead of six partitions in order.
+    #[arg(long)]
+    unordered: bool,
     /// Creates sled and fjall in the original format instead of the compact one.
     #[arg(long)]
     original_format: bool,
@@ -112,6 +115,7 @@ fn measure(args: &Args, subject: Subject, retention: u32, retentions: f64) -> Re
         address: server.as_ref().map(Server::address).unwrap_or_default(),
         retention: Duration::from_secs(retention.into()),
         rate: args.rate,
+        unordered: args.unordered,
         original_format: args.original_format,
     };
     println!(

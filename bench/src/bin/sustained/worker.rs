@@ -10,7 +10,7 @@ use bytes::Bytes;
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::store::fjall::Fjall;
 use einmal::store::sled::Sled;
-use einmal::worker::{Ack, Assignment, Incoming, Source, Worker, WorkerConfig};
+use einmal::worker::{Ack, Assignment, Incoming, Lanes, Source, Worker, WorkerConfig};
 use einmal::{
     Answers, BatchTxHandler, Context, DedupStore, Delivery, Failure, IdSource, Idempotent, Identify,
     InboxMode, Policy, Position, Reply, Scope, Settings, StoreFormat,
@@ -100,6 +100,8 @@ pub(crate) async fn start(task: &Task) -> Result<Arc<dyn DedupStore>> {
     let settings = Settings::new(Scope::new("ledger")?)
         .identify(Identify::new([IdSource::header("message-id")]))
         .policy(Policy::builder().lease(lease).retention(task.retention).build()?);
+    let lanes = if task.unordered { Lanes::None } else { Lanes::Partition };
+    let config = WorkerConfig { lanes, ..WorkerConfig::default() };
     let store: Arc<dyn DedupStore> = match task.subject {
         Subject::Fjall => Arc::new(open::<Fjall>(task).await?),
         Subject::Sled => Arc::new(open::<Sled>(task).await?),
@@ -108,13 +110,13 @@ pub(crate) async fn start(task: &Task) -> Result<Arc<dyn DedupStore>> {
             let store = PostgresStore::migrate_and_connect(PostgresConfig::new(&task.address)?).await?;
             let once =
                 Idempotent::batch_in_tx(store.clone(), Batches, settings.inbox_mode(InboxMode::SingleWrite))?;
-            spawn(Worker::new(&once, WorkerConfig::default())?, task.rate);
+            spawn(Worker::new(&once, config)?, task.rate);
             return Ok(Arc::new(store));
         }
         Subject::Prototype => bail!("the prototype has no worker"),
     };
     let once = Idempotent::new(Arc::clone(&store), handle, settings)?;
-    spawn(Worker::new(&once, WorkerConfig::default())?, task.rate);
+    spawn(Worker::new(&once, config)?, task.rate);
     Ok(store)
 }
 
