@@ -26,6 +26,8 @@ FROM unnest($1, $2) WITH ORDINALITY i (key, print, place), LATERAL (SELECT * FRO
 ///
 /// If any key is in an ordered group (`$8`) and another worker claimed one of the keys first, the statement fails,
 /// because no claim may be held on the later keys of that key's group.
+///
+/// The keys are counted last, in the sequence. A count row would get slower with each update during a long transaction.
 const INSERT: &str = "WITH new AS (
     INSERT INTO @@records AS t SELECT
         c.at, c.at, c.at, c.at + $5, c.at + $5, c.at + $6, NULL, 0, 0, 0, 0, 0, i.flags, NULL, i.key, i.token, NULL, i.print, NULL
@@ -34,14 +36,11 @@ const INSERT: &str = "WITH new AS (
     ON CONFLICT DO NOTHING RETURNING t.fence
 ), made AS (
     SELECT min(fence) AS fence, count(*) AS keys FROM new HAVING count(*) > 0
-), counted AS (
-    INSERT INTO @@counts AS c SELECT '', @@shard(), m.keys FROM made m
-    ON CONFLICT (scope, shard) DO UPDATE SET keys = c.keys + excluded.keys
 )
 SELECT CASE
     WHEN m.fence <= pg_sequence_last_value('@@barrier') THEN @@below_barrier()
     WHEN $8 AND m.keys < cardinality($1) THEN ('einmal: another worker claimed a key first, so the batch is claimed again: ' || m.keys)::bigint
-    ELSE m.fence END, m.keys
+    ELSE m.fence END, (SELECT count(nextval('@@made')) FROM generate_series(1, m.keys))
 FROM made m";
 
 #[derive(Debug)]

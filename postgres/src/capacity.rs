@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use einmal::{DedupKey, StoreError, StoreErrorKind};
+use einmal::{DedupKey, Purged, StoreError, StoreErrorKind};
 use tokio_postgres::types::Type;
 
 use crate::config::Names;
@@ -184,9 +184,7 @@ const KEY_HEADER_LEN: usize = 3;
 
 /// Reclaims capacity when the whole store is full. The regular purge does this, using the expiry index.
 async fn purge(store: &StoreInner, progress: &mut ScanProgress, now: i64) -> Result<usize, CallError> {
-    let rows = store.connections.query(&store.sql.purge, &[(&SCAN_ROWS, Type::INT4)]).await?;
-    let removed =
-        rows.first().and_then(|row| usize::try_from(row.try_get::<_, i64>(0).ok()?).ok()).unwrap_or(0);
-    progress.next_expiry = if removed > 0 { 0 } else { now.saturating_add(RESCAN_AFTER_MICROS / 10) };
-    Ok(removed)
+    let Purged { removed, more } = store.purger.purge(&store.connections, SCAN_ROWS).await?;
+    progress.next_expiry = if removed > 0 || more { 0 } else { now.saturating_add(RESCAN_AFTER_MICROS / 10) };
+    Ok(usize::try_from(removed).unwrap_or(usize::MAX))
 }

@@ -13,7 +13,7 @@ use crate::error::{CallError, Cause, READ_ONLY_REMEDY};
 use crate::monitor::ServerState;
 use crate::pool::Connections;
 use crate::schema::probe;
-use crate::{access, begin, pooler};
+use crate::{access, begin, pooler, vacuum};
 
 const CHECKS: [&str; 9] = [
     "connection",
@@ -104,7 +104,7 @@ async fn run(config: &PostgresConfig, report: &mut Report) -> Result<(), CallErr
             Finding::passed("isolation", "handlers run at the server's default isolation level or above")
         }),
     });
-    Ok(())
+    report.add("storage", vacuum::finding(connections, &config.names).await)
 }
 
 async fn connection(connections: &Connections, config: &PostgresConfig) -> Result<Finding, CallError> {

@@ -12,6 +12,10 @@ use crate::isolation::Isolation;
 
 /// The maximum length of a schema name or table prefix, in bytes. PostgreSQL truncates identifiers at 63 bytes.
 const MAX_NAME: usize = 32;
+/// Eight days of 1,000 messages a second are 691 million keys.
+const DEFAULT_MAX_KEYS: u64 = 2_000_000_000;
+/// The default up to version 0.1.2. A limit per scope from here on must keep working without counts per scope.
+const ORIGINAL_MAX_KEYS: u64 = 100_000_000;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The configuration of a [`PostgresStore`](crate::PostgresStore). Create it with [`PostgresConfig::builder`].
@@ -104,7 +108,7 @@ impl PostgresConfig {
             user: None,
             password: None,
             names: Names { schema: "einmal".to_owned(), prefix: String::new() },
-            max_keys: 100_000_000,
+            max_keys: None,
             max_keys_per_scope: None,
             max_value: 256 * 1024,
             store_connections: 4,
@@ -156,7 +160,7 @@ pub struct PostgresConfigBuilder {
     user: Option<String>,
     password: Option<Password>,
     names: Names,
-    max_keys: u64,
+    max_keys: Option<u64>,
     max_keys_per_scope: Option<u64>,
     max_value: usize,
     store_connections: usize,
@@ -204,20 +208,21 @@ impl PostgresConfigBuilder {
         self
     }
 
-    /// Sets the maximum number of records in the store, up to 10^12. The default is 100 million. A record takes about
+    /// Sets the maximum number of records in the store, up to 10^12. The default is 2 billion. A record takes about
     /// 430 bytes including indexes, or 330 in a single-write inbox, plus its result.
     ///
     /// To enforce the limit exactly, the last 10,000 keys are allocated by one transaction at a time. Set the limit
     /// well above the number of keys that you expect.
     pub const fn max_keys(mut self, keys: u64) -> Self {
-        self.max_keys = keys;
+        self.max_keys = Some(keys);
         self
     }
 
     /// Sets the maximum number of records in one scope, up to 10^12. The default is the value of `max_keys`.
     ///
     /// A value below `max_keys` costs one more write per claim. It also requires one call of
-    /// [`migrate`](crate::migrate) with this setting, which turns on counting per scope.
+    /// [`migrate`](crate::migrate) with this setting, which turns on counting per scope. Unless `max_keys` is set, a
+    /// value of 100 million or more limits the whole store instead.
     pub const fn max_keys_per_scope(mut self, keys: u64) -> Self {
         self.max_keys_per_scope = Some(keys);
         self
@@ -317,9 +322,12 @@ impl PostgresConfigBuilder {
             check_name("prefix", &self.names.prefix)?;
         }
         const MAX_KEYS: u64 = 1_000_000_000_000;
+        let large_scope =
+            self.max_keys_per_scope.filter(|keys| (ORIGINAL_MAX_KEYS..=MAX_KEYS).contains(keys));
+        let keys = self.max_keys.or(large_scope).unwrap_or(DEFAULT_MAX_KEYS);
         let limits = StoreLimits {
-            keys: self.max_keys,
-            keys_per_scope: self.max_keys_per_scope.unwrap_or(self.max_keys),
+            keys,
+            keys_per_scope: self.max_keys_per_scope.unwrap_or(keys),
             result_bytes: self.max_value,
         };
         InvalidSetting::unless_within("max_keys", &limits.keys, 1..=MAX_KEYS)?;

@@ -25,7 +25,7 @@ use einmal::claim::{
 use einmal::store::queue::{QueueChanges, QueueStore};
 use einmal::store::single_write::SingleWriteStore;
 use einmal::store::tx_capacity::{PoolSize, TxCapacity};
-use einmal::store::{LocalState, RecordPage, RecordQuery};
+use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
 use einmal::{
     Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, TransactionalStore,
     TxAnswer,
@@ -36,6 +36,7 @@ use self::errors::explain;
 use self::statements::TextStatements;
 use crate::begin::TimeLimits;
 use crate::commit;
+use crate::config::PostgresConfigBuilder;
 use crate::durability::preserve_commit_level;
 use crate::error::is_contended;
 use crate::isolation::postponed::Postponed;
@@ -129,8 +130,7 @@ impl<P> fmt::Debug for Inbox<P> {
 /// so.
 ///
 /// The store opens four connections of its own, with the pool's address and login. Unlike sqlx, it verifies
-/// the server's certificate under `sslmode=require`. For other settings, use
-/// [`Inbox::new`].
+/// the server's certificate under `sslmode=require`. For other settings, use [`inbox_with`].
 ///
 /// Handlers run at the pool's default [isolation level](crate::Isolation). To raise it, add
 /// `options[default_transaction_isolation]=serializable` to the pool's URL.
@@ -139,6 +139,24 @@ impl<P> fmt::Debug for Inbox<P> {
 /// Fails if the pool does not [reveal its address](TxPool::store_config), or for the same reasons as
 /// [`PostgresStore::migrate_and_connect`] and [`Inbox::new`].
 pub async fn inbox<P: TxPool>(pool: P) -> Result<Inbox<P>, StoreError> {
+    inbox_with(pool, std::convert::identity).await
+}
+
+/// Works like [`inbox`](fn@inbox), but lets `configure` change the store's settings, such as its limits or its schema.
+///
+/// ```no_run
+/// # async fn example(pool: impl einmal_postgres::TxPool) -> anyhow::Result<()> {
+/// let inbox = einmal_postgres::inbox_with(pool, |config| config.max_keys(50_000_000)).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+/// Fails if a setting is invalid, or for the same reasons as [`inbox`](fn@inbox).
+pub async fn inbox_with<P: TxPool>(
+    pool: P,
+    configure: impl FnOnce(PostgresConfigBuilder) -> PostgresConfigBuilder,
+) -> Result<Inbox<P>, StoreError> {
     let misuse = |problem: String| {
         StoreError::new(
             StoreErrorKind::Misuse,
@@ -147,8 +165,10 @@ pub async fn inbox<P: TxPool>(pool: P) -> Result<Inbox<P>, StoreError> {
     };
     let config =
         pool.store_config().ok_or_else(|| misuse("this pool does not reveal its address".to_owned()))?;
-    let mut config =
-        config.build().map_err(|error| misuse(format!("the pool's settings can't be used: {error}")))?;
+    let mut config = configure(config.clone()).build().map_err(|error| match config.build() {
+        Ok(_) => StoreError::new(StoreErrorKind::Misuse, error.to_string()),
+        Err(_) => misuse(format!("the pool's settings can't be used: {error}")),
+    })?;
     let pool = Arc::new(pool);
     // The next steps report why a pool can't connect.
     if let Some(level) = isolation::pool_default(Arc::clone(&pool), config.timeout).await {
@@ -446,6 +466,10 @@ impl<P: TxPool> DedupStore for Inbox<P> {
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
         self.store.forget(key).await
+    }
+
+    async fn expire_completed(&self, request: ExpireRequest) -> Result<ExpiredPage, StoreError> {
+        self.store.expire_completed(request).await
     }
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {

@@ -1,5 +1,5 @@
 //! The periodic health check of the server, which runs before a purge. It reports `fsync = off`, unlogged tables, an
-//! unresponsive synchronous standby, and data loss. It also adapts the fill factor.
+//! unresponsive synchronous standby, data loss, and obstacles to vacuum. It also adapts the fill factor.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -15,6 +15,7 @@ use crate::data_loss::LossDetector;
 use crate::error::{CallError, Cause};
 use crate::pool::{Connections, Param};
 use crate::schema::fill_factor::FillFactor;
+use crate::vacuum::VacuumMonitor;
 
 /// A large purge makes many calls in quick succession. During it, the server is checked at most this often.
 const INTERVAL_DURING_PURGE: Duration = Duration::from_secs(1);
@@ -105,6 +106,7 @@ impl ServerState {
 pub(crate) struct Monitor {
     pub(crate) losses: LossDetector,
     pub(crate) fill_factor: FillFactor,
+    vacuum: VacuumMonitor,
     names: Names,
     health: HealthCell,
     state: Mutex<MonitorState>,
@@ -123,6 +125,7 @@ impl Monitor {
         Self {
             losses,
             fill_factor: FillFactor::new(names),
+            vacuum: VacuumMonitor::default(),
             names: names.clone(),
             health: health.clone(),
             state: Mutex::default(),
@@ -140,6 +143,7 @@ impl Monitor {
         }
         self.check_server(connections).await.or_else(ignore_refusal)?;
         self.losses.check(connections).await.or_else(ignore_refusal)?;
+        self.vacuum.check(connections, &self.names, &self.health).await.or_else(ignore_refusal)?;
         self.fill_factor.adapt(connections).await.or_else(ignore_refusal)
     }
 

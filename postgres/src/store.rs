@@ -17,7 +17,7 @@ use einmal::claim::{
 };
 use einmal::store::queue::QueueStore;
 use einmal::store::tx_capacity::{PoolSize, TxCapacity};
-use einmal::store::{LocalState, RecordPage, RecordQuery};
+use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, Timestamp};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -30,6 +30,7 @@ use crate::durability::{flush_if_deferred, preserve_commit_level};
 use crate::group_commit::GroupCommit;
 use crate::monitor::Monitor;
 use crate::pool::{Connections, Param};
+use crate::purge::Purger;
 use crate::queue::settle::WriteWithChanges;
 use crate::queue::{self, PoolCheck};
 use crate::record::{COLUMNS, RECORD, fence, micros, record, time};
@@ -84,6 +85,7 @@ pub(crate) struct StoreInner {
     pub(crate) writes_with_changes: GroupCommit<WriteWithChanges>,
     pub(crate) queue: queue::Statements,
     pub(crate) list_sql: list::Statements,
+    pub(crate) purger: Purger,
     pub(crate) reclaimer: Reclaimer,
     pub(crate) suspects: SuspectKeys,
     pub(crate) monitor: Monitor,
@@ -118,7 +120,6 @@ pub(crate) struct Statements {
     forget: String,
     force: String,
     expired_claims: String,
-    pub(crate) purge: String,
     stats: String,
 }
 
@@ -151,7 +152,6 @@ impl Statements {
                 "SELECT {COLUMNS}, {RECORD}, t.key FROM @@records t, (SELECT @@now() AS now OFFSET 0) AS clock \
                  WHERE t.state <= 1 AND t.until <= clock.now AND t.expires_at > clock.now LIMIT $1"
             )),
-            purge: call("purge", 1),
             stats: names.render(
                 "SELECT m.last_value + (SELECT coalesce(sum(c.keys), 0)::bigint FROM @@counts c WHERE c.scope = ''), \
                  pg_total_relation_size('@@records'), \
@@ -220,6 +220,7 @@ impl PostgresStore {
             writes_with_changes: GroupCommit::new(calls),
             queue: queue::Statements::new(&config.names, config.allow_read_only, has_in_order),
             list_sql: list::Statements::new(&config.names),
+            purger: Purger::new(&config.names),
             reclaimer: Reclaimer::new(&config.names),
             suspects: SuspectKeys::default(),
             monitor,
@@ -350,6 +351,10 @@ impl DedupStore for PostgresStore {
         }
     }
 
+    async fn expire_completed(&self, request: ExpireRequest) -> Result<ExpiredPage, StoreError> {
+        self.expire_page(&request).await
+    }
+
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
         let params: [Param<'_>; 2] = [(&key.encode(), Type::BYTEA), (&micros(retention), Type::INT8)];
         match self.row(&self.inner.sql.force, &params).await?.try_get::<_, i64>(0) {
@@ -377,11 +382,10 @@ impl DedupStore for PostgresStore {
         // This comes first, because the purge blocks while a synchronous standby is missing.
         self.inner.monitor.check(&self.inner.connections).await?;
         let limit = i32::try_from(limit).unwrap_or(i32::MAX);
-        let row = self.row(&self.inner.sql.purge, &[(&limit, Type::INT4)]).await?;
-        let removed: i64 = row.try_get(0).map_err(|_| unexpected_response())?;
-        let more = row.try_get(1).map_err(|_| unexpected_response())?;
-        self.inner.monitor.record_purge(more);
-        Ok(Purged { removed: u64::try_from(removed).unwrap_or(0), more })
+        let purged = self.inner.purger.purge(&self.inner.connections, limit).await;
+        let purged = purged.map_err(|failure| failure.error)?;
+        self.inner.monitor.record_purge(purged.more);
+        Ok(purged)
     }
 
     async fn stats(&self) -> Result<Stats, StoreError> {
@@ -396,6 +400,8 @@ impl DedupStore for PostgresStore {
         } else {
             u64::MAX
         };
+        let by_scopes = limits.keys_per_scope.saturating_mul(stats.keys).checked_div(fullest_scope);
+        stats.key_capacity = by_scopes.filter(|_| in_scope < u64::MAX).map(|keys| keys.min(limits.keys));
         stats.keys_left = Some(limits.keys.saturating_sub(stats.keys).min(in_scope));
         Ok(stats)
     }

@@ -73,6 +73,7 @@ const STEPS: &[Step] = &[
             include_str!("../sql/additive/queue_hand_over.sql")
         ),
     },
+    Step { name: "purge_from", requires: "meta", sql: include_str!("../sql/additive/purge_from.sql") },
 ];
 
 /// The lock timeouts of successive tries at a step. Workers queue up behind a step that waits for a lock, so the

@@ -9,7 +9,8 @@ use crate::common::claim;
 use crate::common::database::Database;
 use crate::queue::pools::pools_and_amends;
 
-const ALL_STEPS: [&str; 8] = [
+const ALL_STEPS: [&str; 9] = [
+    "step_purge_from",
     "step_queue_amend",
     "step_queue_delayed_accepted",
     "step_queue_in_order",
@@ -120,7 +121,10 @@ async fn step_for_a_missing_queue_stays_pending_until_the_queue_exists() {
     for step in additive_migrations(&config) {
         database.client().await.batch_execute(&step.sql).await.unwrap();
     }
-    assert_eq!(applied_steps(&database).await, ["step_replica_identity", "step_single_write"]);
+    assert_eq!(
+        applied_steps(&database).await,
+        ["step_purge_from", "step_replica_identity", "step_single_write"]
+    );
     migrate(&config).await.unwrap();
     assert_eq!(applied_steps(&database).await, ALL_STEPS);
 }

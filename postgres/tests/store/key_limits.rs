@@ -78,7 +78,7 @@ async fn key_limit_reached_by_other_processes_is_enforced() {
     schema.run("INSERT INTO @.counts VALUES ('scope', 99, 20000)").await;
     let error = stores[1].claim(request("of the scope")).await.unwrap_err();
     assert!(error.to_string().contains("max_keys_per_scope"), "{error}");
-    schema.run("INSERT INTO @.counts VALUES ('', 99, 100000000)").await;
+    schema.run("INSERT INTO @.counts VALUES ('', 99, 2000000000)").await;
     let new = async |n: u32| stores[0].claim(request(&n.to_string())).await;
     let mut n = 0;
     while new(n).await.is_ok() {

@@ -46,6 +46,7 @@ mod server_failures;
 mod single_write;
 mod slow_calls;
 mod state_machine;
+mod steady_state;
 mod switchover;
 #[cfg(feature = "tls")]
 mod tls;

@@ -11,7 +11,7 @@ use crate::common::{Schema, dedicated, request};
 
 const EXPIRED_RECORDS: usize = 2000;
 
-async fn complete(store: &PostgresStore, ids: impl Iterator<Item = String>) {
+pub(crate) async fn complete(store: &PostgresStore, ids: impl Iterator<Item = String>) {
     let responses = store.claim_many(ids.map(|id| request(&id)).collect()).await;
     let settle = |response| match response {
         Ok(ClaimAnswer::Acquired(claim)) => {

@@ -33,6 +33,10 @@ impl sequences::Server for Server {
 
     async fn set_clock(&self, now: Timestamp) {
         self.client.batch_execute(&format!("{} {}", self.set_clock, now.as_micros())).await.unwrap();
+        // Each case sets the clock back. A worker's purge, which runs every second, would notice that.
+        if now.as_micros() == START {
+            assert_eq!(self.store.purge_expired(1).await.unwrap().removed, 0);
+        }
     }
 
     fn next_fence(&self, now: Timestamp) -> Fence {
