@@ -4,7 +4,8 @@ use std::fmt;
 use std::time::Duration;
 
 use einmal::worker::{
-    CircuitBreaker, DurableRetries, Lanes, Limits, PauseSwitch, RateLimit, WorkerBuilder, WorkerConfig,
+    CircuitBreaker, DurableRetries, Lanes, Limits, PauseSwitch, RateLimit, Rebuild, WorkerBuilder,
+    WorkerConfig,
 };
 use einmal::{
     DedupStore, FingerprintPolicy, IdSource, Identify, InboxMode, InvalidSetting, Mode, ModeSwitch, Policy,
@@ -116,6 +117,19 @@ impl<K: Source> Consumer<K> {
     pub fn scope(mut self, scope: impl Into<String>) -> Self {
         self.scope = Some(scope.into());
         self
+    }
+
+    /// Rebuilds the projection of the Kafka group or NATS consumer `previous`, without repeating its sends and jobs.
+    /// This consumer needs a new name. See [`WorkerBuilder::rebuilds`].
+    ///
+    #[cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
+    #[cfg_attr(any(not(doctest), feature = "kafka"), doc = "```")]
+    /// let payments = einmal_app::Kafka::new("localhost:9092").subscribe("payments", "ledger-2").rebuilds("ledger");
+    /// ```
+    #[doc(alias("replay", "rewind"))]
+    pub fn rebuilds(self, previous: impl Into<Rebuild>) -> Self {
+        let previous = previous.into();
+        self.configure(|builder| builder.rebuilds(previous))
     }
 
     /// Sets which messages are handled in order: those of a partition, those with the same key, or none. It has no

@@ -217,7 +217,7 @@ pub use consumer::Consumer;
 pub use einmal::InboxMode;
 pub use einmal::Policy;
 pub use einmal::jobs::{Job, Jobs};
-pub use einmal::worker::{CircuitBreaker, DurableRetries, Lanes, PauseSwitch, RateLimit};
+pub use einmal::worker::{CircuitBreaker, DurableRetries, Lanes, PauseSwitch, RateLimit, Rebuild};
 #[cfg(feature = "admin")]
 pub use einmal_admin as admin;
 #[cfg(feature = "webhook")]

@@ -18,6 +18,7 @@
 //! | `deferral` | Delays a message that snoozes, or whose dependency is unavailable. |
 //! | `isolation` | Runs a message that may have crashed the process while no other handler runs. |
 //! | `modes`, `observed` | Implement the `Observe` and `Off` modes. |
+//! | `rebuild`, `rewind` | Suppress the sends of a rebuild, and report a rewind that runs nothing. |
 //! | `single_write` | Lets an inbox skip the claim's write for a new message. |
 //! | `store_client` | Calls the store, with timeouts. |
 //! | `unusable` | Reports a consumer that skips or rejects nearly everything. |
@@ -44,9 +45,11 @@ mod lease;
 mod message;
 mod modes;
 mod observed;
+pub(crate) mod rebuild;
 mod recover;
 mod renewal;
 pub(crate) mod retries;
+pub(crate) mod rewind;
 pub(crate) mod single_write;
 mod span;
 mod start;
@@ -104,6 +107,10 @@ pub(crate) struct Flow {
     /// Detects a scope that receives messages from several origins, whose IDs could collide.
     pub(crate) origins: Tracker,
     pub(crate) unusable: Arc<UnusableMessages>,
+    /// `None` unless the adapter's broker retains handled messages.
+    pub(crate) log: Option<Arc<dyn rebuild::Log>>,
+    pub(crate) rebuilding: Option<Arc<rebuild::Rebuilding>>,
+    pub(crate) rewind: rewind::RewindWatch,
     pub(crate) recover: Option<Recover>,
     pub(crate) client: StoreClient,
     pub(crate) leases: Arc<Leases>,

@@ -22,6 +22,7 @@ mod monitor;
 mod producer;
 mod reused_ids;
 mod sender;
+mod suppression;
 
 use std::fmt;
 use std::sync::Arc;
@@ -33,6 +34,7 @@ pub(crate) use monitor::OutboxMonitor;
 pub use producer::{ProduceError, Produced, Producer};
 pub(crate) use sender::MAX_DELAY;
 pub use sender::{SendError, Sender};
+pub(crate) use suppression::{is_suppressed, suppress_if};
 
 /// A limit ("bound") on waiting messages. At the limit, no more handlers start. Running handlers still store their
 /// messages, which can exceed the limit.

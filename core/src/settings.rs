@@ -8,7 +8,9 @@ use crate::dead_letter::DeadLetters;
 use crate::defaults::Defaults;
 use crate::error::InvalidSetting;
 use crate::flow::control::{ControlSettings, PauseState};
+use crate::flow::rebuild::{Log, Rebuilding};
 use crate::flow::retries::DurableRetries;
+use crate::flow::rewind::RewindWatch;
 use crate::flow::single_write::InboxMode;
 use crate::flow::{
     Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Spans, StoreClient, UnusableMessages,
@@ -70,6 +72,9 @@ pub struct Settings {
     pub(crate) retries: Option<DurableRetries>,
     pub(crate) waits_in_place: bool,
     pub(crate) sends_replies: bool,
+    pub(crate) log: Option<Arc<dyn Log>>,
+    /// Only a worker's builder sets this.
+    pub(crate) rebuilding: Option<Arc<Rebuilding>>,
 }
 
 /// The defaults without a scope, for an adapter that derives the scope from its consumer.
@@ -98,6 +103,8 @@ impl Default for Settings {
             retries: None,
             waits_in_place: false,
             sends_replies: false,
+            log: None,
+            rebuilding: None,
         }
     }
 }
@@ -147,6 +154,13 @@ impl Settings {
     #[doc(hidden)]
     pub fn consuming(mut self, is_source: impl Fn(&str) -> bool + Send + Sync + 'static) -> Self {
         self.sources = Some(Sources(Arc::new(is_source)));
+        self
+    }
+
+    /// For adapters whose broker retains handled messages: enables rebuilds.
+    #[doc(hidden)]
+    pub fn reading_log(mut self, log: impl Log + 'static) -> Self {
+        self.log = Some(Arc::new(log));
         self
     }
 
@@ -331,6 +345,9 @@ impl Settings {
         if self.stores_dead_letters {
             crate::store::require_queue(&*store, "store_dead_letters")?;
         }
+        if self.rebuilding.is_some() {
+            crate::store::require_queue(&*store, "rebuilds")?;
+        }
         let (queue, routes) = match self.job_queue {
             Some(queue) => (queue, Routes::for_jobs(self.dead_letters, self.stores_dead_letters)),
             None => {
@@ -361,6 +378,9 @@ impl Settings {
         Ok(Flow {
             schedule: crate::flow::retries::schedule::Schedule::new(Arc::clone(&clock)),
             unusable: Arc::new(UnusableMessages::new(Arc::clone(&scope_label), Arc::clone(&clock))),
+            log: self.log,
+            rebuilding: self.rebuilding,
+            rewind: RewindWatch::new(clock.wall()),
             clock: self.clock,
             policy: self.policy,
             defaults: self.defaults,

@@ -14,6 +14,7 @@ mod backups;
 mod budget;
 mod builder;
 mod control_report;
+mod cutover;
 mod erased;
 mod handover;
 mod housekeeping;
@@ -67,6 +68,9 @@ use tasks::Tasks;
 use tokio::sync::mpsc::{Receiver, Sender};
 
 pub use crate::flow::control::{CircuitBreaker, PauseSwitch, RateLimit};
+pub use crate::flow::rebuild::Rebuild;
+#[doc(hidden)]
+pub use crate::flow::rebuild::{Log, LogProgress};
 pub use crate::flow::retries::DurableRetries;
 pub use crate::health::{Health, HealthCell};
 #[doc(hidden)]
@@ -370,18 +374,19 @@ impl Worker {
         let spawner = tasks.spawner();
         let process = async {
             tokio::select! {
-                            biased;
-                            () = shutdown.cancelled() => shared.closing.raise(),
-                            () = tasks.panicked() => shared.closing.raise(),
-                            () = shared.closing.raised() => {}
-                            () = housekeeping::run_housekeeping(shared) => {}
-                            () = agent.serve_redrives() => {}
-                            () = async {
-                                let rename_check = shared.flow.origins.warn_if_new(&shared.flow.identifier.scope);
-            tokio::join!(Box::pin(agent.read_initial_pause()), Box::pin(rename_check));
-                                intake::run_intake(shared, source, redriven, self.config.lanes, spawner).await;
-                            } => {}
-                        }
+                biased;
+                () = shutdown.cancelled() => shared.closing.raise(),
+                () = tasks.panicked() => shared.closing.raise(),
+                () = shared.closing.raised() => {}
+                () = housekeeping::run_housekeeping(shared) => {}
+                () = agent.serve_redrives() => {}
+                () = async {
+                    Box::pin(cutover::prepare(shared)).await;
+                    let rename_check = shared.flow.origins.warn_if_new(&shared.flow.identifier.scope);
+                    tokio::join!(Box::pin(agent.read_initial_pause()), Box::pin(rename_check));
+                    intake::run_intake(shared, source, redriven, self.config.lanes, spawner).await;
+                } => {}
+            }
             tokio::join!(self.drain(&tasks, &shutdown), Box::pin(agent.release_leases())).0
         };
         let panicked = tokio::select! {

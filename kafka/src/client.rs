@@ -22,6 +22,7 @@
 //! | `auxiliary` | creates the clients that join no group |
 //! | `topic_checks`, `loss_checks` | check the settings and the replicas of topics |
 //! | `access_checks`, `offset_checks` | check the login, the ACLs and the group's offsets |
+//! | `progress` | reads the offsets of the group that a rebuild replaces |
 //! | `scan` | reads a dead-letter topic without joining the group |
 
 pub(crate) mod access_checks;
@@ -41,6 +42,7 @@ pub(crate) mod offset_checks;
 pub(crate) mod poll;
 pub(crate) mod probe;
 pub(crate) mod producer;
+pub(crate) mod progress;
 pub(crate) mod resets;
 pub(crate) mod rotation;
 pub(crate) mod scan;

@@ -9,6 +9,7 @@ use einmal::{InvalidSetting, Settings};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::consumer::KafkaConsumer;
+use crate::client::progress::KafkaLog;
 use crate::client::rotation::PasswordRotation;
 use crate::client::topics::Expectations;
 use crate::config::KafkaConfig;
@@ -156,7 +157,7 @@ impl Adapter for KafkaConfig {
             )?;
             settings = settings.dead_letters(publisher.with_subscription(self.topics()));
         }
-        let worker = Arc::new(worker(settings)?);
+        let worker = Arc::new(worker(settings.reading_log(KafkaLog(self.clone())))?);
         if let Some(pattern) =
             dead_letters.as_ref().and_then(|dead_letters| dead_letters.blacklist_pattern(self.topics()))
         {

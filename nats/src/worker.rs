@@ -9,6 +9,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::client::{Connector, Error};
 use crate::dead_letter::Publisher;
+use crate::progress::NatsLog;
 use crate::source::Source;
 use crate::{DeadLetterSubject, NatsConfig, NatsConnection, subject};
 
@@ -38,6 +39,7 @@ impl Adapter for NatsConfig {
         let (mut settings, dead_letters) = (chosen.settings, chosen.letters.map(|to| to.subject(&self)));
         let prefix = format!("{}.", self.stream);
         settings = settings.consuming(move |source| source.starts_with(&prefix));
+        settings = settings.reading_log(NatsLog(self.clone()));
         let source =
             Source::new(self, dead_letters.clone(), Some(chosen.policy), settings.id_sources().clone());
         if let Some(subject) = dead_letters {

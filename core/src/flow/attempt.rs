@@ -15,6 +15,7 @@ use crate::clock::jittered;
 use crate::error::ErrorChain;
 use crate::handler::{AttemptTimer, Context, Effect, Failure, FailureKind, Run};
 use crate::message::delivery::Delivery;
+use crate::outbox::suppress_if;
 use crate::outcome::{CANCELLED, FailReason};
 use crate::policy::OnLate;
 use crate::store::only;
@@ -167,7 +168,7 @@ pub(super) async fn run(
     flow.runs.add(1);
     let run_result = tokio::select! {
         biased;
-        run_result = timer.run(run) => run_result,
+        run_result = timer.run(suppress_if(lease.is_rebuilding, run)) => run_result,
         stopped = wait_for_stop(lease, stop) => return Err(stopped),
     };
     if let Some(hold) = timer.hold() {

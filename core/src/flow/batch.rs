@@ -33,6 +33,7 @@ use crate::error::StoreError;
 use crate::handler::{
     AttemptTimer, Batch, Commit, Context, Effects, Failure, FailureKind, Reply, Run, TxGuards,
 };
+use crate::outbox::suppress_if;
 use crate::policy::OnLate;
 use crate::unwind::{Caught, drop_caught, panic_text};
 
@@ -217,13 +218,16 @@ async fn check_before_batch(flow: &Flow, members: &mut [BatchMember<'_>]) {
 }
 
 /// Returns the batch that starts with the first of `members`. A message that has failed before is left out, because
-/// it could fail every batch that it joins. Provisional and ordinary claims are never mixed.
+/// it could fail every batch that it joins. Provisional and ordinary claims are never mixed, and neither are rebuilt
+/// and new messages.
 fn form_batch<'m, 'a>(
     flow: &Flow,
     members: &'m mut [BatchMember<'a>],
     order: Order,
 ) -> Vec<&'m mut BatchMember<'a>> {
     let is_provisional = members.first().is_some_and(BatchMember::is_provisional);
+    let is_rebuilding =
+        members.first().is_some_and(|first| matches!(first.claimed, Ok(Lease { is_rebuilding: true, .. })));
     let mut batch = Vec::new();
     for member in members {
         match &*member.claimed {
@@ -231,6 +235,7 @@ fn form_batch<'m, 'a>(
                 if can_join_batch(member.claimed)
                     && lease.runs_concurrently()
                     && lease.is_provisional() == is_provisional
+                    && lease.is_rebuilding == is_rebuilding
                     && lease.claim().counters.failures == 0
                     && !(flow.recovers() && recover::was_interrupted(lease))
                     && stop_reason(lease, member.stop).is_none() =>
@@ -334,9 +339,10 @@ async fn run_handler(
         clock,
         time_limit: &timer,
     };
+    let run = suppress_if(lease.is_rebuilding, Caught::new(handler.run_batch(batch)));
     let mut run_result = tokio::select! {
         biased;
-        run_result = timer.run(Caught::new(handler.run_batch(batch)).instrument(span)) => run_result,
+        run_result = timer.run(run.instrument(span)) => run_result,
         _ = stops.next() => return BatchEnd::Interrupted(None),
     };
     if timer.hold().is_some() {

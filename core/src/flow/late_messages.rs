@@ -21,7 +21,8 @@ pub(super) fn late_action(flow: &Flow, lease: &Lease, delivery: &Delivery) -> Op
     let age = lease.claim().first_at.since(sent_at(delivery)?);
     // A stored message may have followed its key into the store without a claim, so it is still checked.
     let is_from_broker = lease.held.queued.as_ref().is_none_or(|entry| entry.kind == EntryKind::Stored);
-    let is_late = age > flow.policy.rules().retention && is_from_broker && lease.is_enforced();
+    let is_late =
+        age > flow.policy.rules().retention && is_from_broker && lease.is_enforced() && !lease.is_rebuilding;
     is_late.then(|| flow.policy.on_late())
 }
 

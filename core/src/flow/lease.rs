@@ -100,6 +100,8 @@ pub(crate) struct Lease {
     pub(super) unstored_transition: Option<Box<(Arc<Flow>, Transition)>>,
     /// Whether the dead letter that is confirmed under this claim holds its ordering key.
     pub(super) holds_key: bool,
+    /// See [`Context::is_rebuilding`].
+    pub(super) is_rebuilding: bool,
 }
 
 impl Lease {
@@ -150,6 +152,7 @@ impl Lease {
             shared_outcome,
             unstored_transition,
             holds_key: false,
+            is_rebuilding: false,
         }
     }
 
@@ -159,7 +162,14 @@ impl Lease {
 
     /// Creates the context for one run of the handler.
     pub(super) fn context(&self, flow: &Flow, delivery: &Delivery) -> Context {
-        Context::new(delivery.clone(), Arc::clone(&self.held), flow.outbox.clone(), self.mode, flow.defaults)
+        Context::new(
+            delivery.clone(),
+            Arc::clone(&self.held),
+            flow.outbox.clone(),
+            self.mode,
+            self.is_rebuilding,
+            flow.defaults,
+        )
     }
 
     pub(crate) const fn is_claimed(&self) -> bool {

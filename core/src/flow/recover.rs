@@ -18,6 +18,7 @@ use crate::clock::timeout;
 use crate::error::ErrorChain;
 use crate::handler::{Context, Recovered, Reply, Run};
 use crate::message::delivery::Delivery;
+use crate::outbox::suppress_if;
 use crate::outcome::FailReason;
 use crate::policy::{OnLate, OnUnknown};
 use crate::unwind::{Caught, drop_caught, panic_text};
@@ -129,6 +130,7 @@ async fn call_recover(
     let (abort_guard, span) =
         (AbortGuard(std::slice::from_ref(&context)), flow.spans.attempt(claim, delivery));
     let recovery = Caught::new(recover.call(context.clone())).instrument(span.clone());
+    let recovery = suppress_if(lease.is_rebuilding, recovery);
     let response = tokio::select! {
         biased;
         response = timeout(&*flow.clock, flow.policy.time_limit(), recovery) => response,

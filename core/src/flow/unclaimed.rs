@@ -58,6 +58,7 @@ pub(super) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Uncla
 pub(crate) fn settle_duplicate(flow: &Flow, message: &Message, outcome: Outcome) -> Settled {
     trace_duplicate(flow, message, outcome.attempt);
     flow.unusable.record_usable();
+    flow.rewind.record_duplicate(flow, &message.delivery, outcome.at);
     Settled::Duplicate(outcome)
 }
 

@@ -47,6 +47,7 @@ struct Inner {
     completion_tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
     outbox: Option<Arc<OutboxMonitor>>,
     mode: Mode,
+    is_rebuilding: bool,
     defaults: &'static Defaults,
     /// Created when the first message is sent. It holds `None` if the run ended without sending.
     sender: OnceLock<Option<Sender>>,
@@ -65,10 +66,21 @@ impl Context {
         held: Arc<HeldClaim>,
         outbox: Option<Arc<OutboxMonitor>>,
         mode: Mode,
+        is_rebuilding: bool,
         defaults: &'static Defaults,
     ) -> Self {
         let (cancelled, completion_tasks, sender) = Default::default();
-        Self(Arc::new(Inner { delivery, held, cancelled, completion_tasks, outbox, mode, defaults, sender }))
+        Self(Arc::new(Inner {
+            delivery,
+            held,
+            cancelled,
+            completion_tasks,
+            outbox,
+            mode,
+            is_rebuilding,
+            defaults,
+            sender,
+        }))
     }
 
     /// For `einmal-app`: returns the consumer's column of the table of defaults.
@@ -164,6 +176,14 @@ impl Context {
         self.0.held.claim.interrupted
     }
 
+    /// Returns whether the consumer that this worker [rebuilds](crate::worker::WorkerBuilder::rebuilds) has already
+    /// handled this message. Its sends and jobs are then dropped, and the handler should skip its own calls to other
+    /// systems. All messages of a batch have the same value.
+    #[must_use]
+    pub fn is_rebuilding(&self) -> bool {
+        self.0.is_rebuilding
+    }
+
     /// Returns this attempt's fencing token. A service that remembers the highest token it has seen can refuse a
     /// stale owner.
     ///
@@ -204,7 +224,13 @@ impl Context {
 
     fn open_sender(&self) -> Result<&Sender, SendError> {
         let Inner { delivery, held, outbox, mode, sender, .. } = &*self.0;
-        let new = || Some(Sender::from_claim(outbox.clone(), &held.claim, *mode).continuing(delivery));
+        let new = || {
+            Some(
+                Sender::from_claim(outbox.clone(), &held.claim, *mode)
+                    .continuing(delivery)
+                    .suppressed_if(self.is_rebuilding()),
+            )
+        };
         sender.get_or_init(new).as_ref().ok_or(SendError::Closed)
     }
 
@@ -212,9 +238,11 @@ impl Context {
     ///
     /// It does not run for duplicates, and it is lost if the process dies first, so don't use it for work that must
     /// happen. In [`Observe` and `Off`](crate::Mode), it runs after every successful run, including those of
-    /// duplicates.
+    /// duplicates. It does not run while [rebuilding](Self::is_rebuilding).
     pub fn after_completion(&self, future: impl Future<Output = ()> + Send + 'static) {
-        self.0.completion_tasks.lock().unwrap_or_else(PoisonError::into_inner).push(Box::pin(future));
+        if !self.is_rebuilding() {
+            self.0.completion_tasks.lock().unwrap_or_else(PoisonError::into_inner).push(Box::pin(future));
+        }
     }
 
     /// Reports the progress of a [job](crate::jobs) in up to 1 KiB, which appears in the job's status. Each call

@@ -47,12 +47,15 @@ kinds! {
         MixedOrigins = "mixed_origins",
         JobOrder = "job order",
         Redrive = "redrive",
+        Rebuild = "rebuild",
+        Rewind = "rewind",
 
         // Any store
         Store = "store",
         StoreUnavailable = "store unavailable",
         StoreWrites = "store writes",
         Capacity = "capacity",
+        Disk = "disk",
         Purge = "purge",
 
         // Outbox and jobs
@@ -100,6 +103,7 @@ kinds! {
         PostgresDurability = "postgres_durability",
         PostgresStandby = "postgres_standby",
         PostgresSequences = "postgres_sequences",
+        PostgresVacuum = "postgres_vacuum",
 
         // Redis
         RedisSettings = "redis_settings",

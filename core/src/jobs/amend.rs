@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::{JobError, Jobs, Status, job};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
+use crate::outbox::is_suppressed;
 use crate::policy::Policy;
 use crate::queue_format::entry_id;
 use crate::store::queue::{AmendRequest, Amendment, NoteRequest};
@@ -21,6 +22,9 @@ impl Jobs {
     /// # Errors
     /// See [`status`](Self::status).
     pub async fn cancel(&self, id: &str) -> Result<Option<Status>, JobError> {
+        if is_suppressed() {
+            return self.status(id).await;
+        }
         let (key, retention) = (self.key(id)?, self.shared.cancelled_retention.get().copied());
         let retention = retention.unwrap_or_else(|| Policy::default().rules().retention);
         if self.amend(&key, Amendment::Cancel { retention }).await? == Some(true) {
@@ -52,6 +56,9 @@ impl Jobs {
         const UNSUPPORTED: &str =
             "the store can't reschedule jobs: run its migrations, or implement `QueueStore::amend` for it";
         let amendment = Amendment::Reschedule { delay: job::check_delay(delay)? };
+        if is_suppressed() {
+            return Ok(true);
+        }
         let is_amended = self.amend(&self.key(id)?, amendment).await?;
         if let Some(local) = self.shared.store.local_state().filter(|_| delay.is_zero()) {
             local.arrivals(&self.shared.queue).notify_one();

@@ -103,6 +103,9 @@ impl Producer {
         // Validate before the claim, whose fingerprint would make the corrected message a conflict.
         let trial = Sender::new(flow.outbox.clone(), key.clone(), Fence::default());
         trial.send(message.clone()).map_err(ProduceError::InvalidMessage)?;
+        if super::is_suppressed() {
+            return Ok(Produced::New);
+        }
         let deadline = flow.clock.monotonic() + flow.policy.max_wait();
         loop {
             let send = |sender: Sender| std::future::ready(sender.send(message.clone()).map(drop));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::error::Category;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Message, OutboxMonitor, reused_ids};
+use super::{Message, OutboxMonitor, is_suppressed, reused_ids};
 use crate::claim::{Claim, Fence};
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
@@ -75,17 +75,25 @@ struct Draft {
     /// The delivery whose trace context is propagated.
     traced_delivery: Option<Delivery>,
     is_closed: bool,
+    /// Whether the entries are dropped, because they were sent before a rebuild.
+    is_suppressed: bool,
+}
+
+impl Draft {
+    fn new() -> Mutex<Self> {
+        Mutex::new(Self { is_suppressed: is_suppressed(), ..Self::default() })
+    }
 }
 
 impl Sender {
     pub(crate) fn new(outbox: Option<Arc<OutboxMonitor>>, key: DedupKey, generation: Fence) -> Self {
-        Self(Arc::new(Inner { outbox, key, generation, may_reuse_ids: false, draft: Mutex::default() }))
+        Self(Arc::new(Inner { outbox, key, generation, may_reuse_ids: false, draft: Draft::new() }))
     }
 
     /// Creates a sender for a key that the user chose, and that is not claimed.
     pub(crate) fn from_unclaimed_key(outbox: Option<Arc<OutboxMonitor>>, key: DedupKey) -> Self {
         let generation = Fence::default();
-        Self(Arc::new(Inner { outbox, key, generation, may_reuse_ids: true, draft: Mutex::default() }))
+        Self(Arc::new(Inner { outbox, key, generation, may_reuse_ids: true, draft: Draft::new() }))
     }
 
     /// Creates the sender for a run under `claim`. Outside `Enforce`, duplicates run too and must produce the same
@@ -96,6 +104,13 @@ impl Sender {
             claim.key.clone(),
             if mode.is_enforced() { claim.generation } else { Fence::default() },
         )
+    }
+
+    pub(crate) fn suppressed_if(self, is_suppressed: bool) -> Self {
+        if is_suppressed {
+            self.draft().is_suppressed = true;
+        }
+        self
     }
 
     /// [Closes](Self::close) the sender, and returns its entries if there are any.
@@ -192,6 +207,7 @@ impl Sender {
         *draft = Draft {
             traced_delivery: draft.traced_delivery.take(),
             is_closed: draft.is_closed,
+            is_suppressed: draft.is_suppressed,
             ..Draft::default()
         };
     }
@@ -203,7 +219,8 @@ impl Sender {
     #[must_use]
     pub fn close(&self) -> Vec<Entry> {
         let mut draft = self.draft();
-        std::mem::replace(&mut *draft, Draft { is_closed: true, ..Draft::default() }).entries
+        let draft = std::mem::replace(&mut *draft, Draft { is_closed: true, ..Draft::default() });
+        if draft.is_suppressed { Vec::new() } else { draft.entries }
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use crate::defaults::Defaults;
 use crate::error::InvalidSetting;
 use crate::flow::control::{CircuitBreaker, PauseSwitch, RateLimit};
+use crate::flow::rebuild::{Rebuild, Rebuilding};
 use crate::flow::single_write::InboxMode;
 use crate::handler::{BatchHandler, BatchTxHandler, Context, Failure, Handler, Recovered, Run, TxHandler};
 use crate::idempotent::Idempotent;
@@ -108,6 +109,7 @@ pub struct Chosen<L> {
 pub struct WorkerBuilder<A: Adapter> {
     adapter: A,
     scope: Option<Scope>,
+    rebuild: Option<Rebuild>,
     chosen: Chosen<A::Letters>,
 }
 
@@ -121,7 +123,7 @@ impl<A: Adapter> WorkerBuilder<A> {
             letters: Some(A::Letters::default()),
             explicit: Explicit::default(),
         };
-        Self { adapter, scope: None, chosen }
+        Self { adapter, scope: None, rebuild: None, chosen }
     }
 
     pub(crate) const fn adapter(&self) -> &A {
@@ -150,6 +152,18 @@ impl<A: Adapter> WorkerBuilder<A> {
     /// Sets the scope within which a message ID is handled once. The default is the consumer group or the queue.
     pub fn scope(mut self, scope: Scope) -> Self {
         self.scope = Some(scope);
+        self
+    }
+
+    /// Rebuilds the projection of the Kafka group or NATS consumer `previous`, and then replaces it. This worker needs
+    /// a new name, so that it reads the whole log in a new scope.
+    ///
+    /// On its first start, it waits until `previous` has stopped, and records its position in the store. The handler
+    /// runs for every message, but its sends and jobs are dropped for those that `previous` has handled. See
+    /// [`Context::is_rebuilding`].
+    #[doc(alias("replay", "rewind"))]
+    pub fn rebuilds(mut self, previous: impl Into<Rebuild>) -> Self {
+        self.rebuild = Some(previous.into());
         self
     }
 
@@ -369,7 +383,7 @@ impl<A: Adapter> WorkerBuilder<A> {
         support: &StoreSupport,
         idempotent: impl FnOnce(Settings) -> Result<Idempotent<S, H>, InvalidSetting>,
     ) -> Result<A::Worker, A::Error> {
-        let Self { adapter, scope, mut chosen } = self;
+        let Self { adapter, scope, rebuild, mut chosen } = self;
         let has_broker = adapter.has_broker();
         let scope = match scope {
             Some(scope) => scope,
@@ -380,10 +394,13 @@ impl<A: Adapter> WorkerBuilder<A> {
                 )
             })?,
         };
-        chosen.settings.scope = Some(scope);
+        chosen.settings.scope = Some(scope.clone());
         chosen.resolve();
         let (config, explicit) = (chosen.worker, chosen.explicit);
         adapter.join(chosen, |mut settings| {
+            if let Some(rebuild) = rebuild {
+ settings.rebuilding = Some(Rebuilding::new(rebuild, &scope, settings.log.as_deref())?);
+}
             retries::resolve(&mut settings, &explicit, support)?;
             report::warn_of_unused(&settings, &config);
             log_settings(&settings, Some(&config));

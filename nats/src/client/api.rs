@@ -30,6 +30,9 @@ pub(crate) struct Consumer {
     pub(crate) ack_floor: Sequences,
     pub(crate) num_pending: u64,
     pub(crate) num_ack_pending: u64,
+    /// The number of open pull requests.
+    #[serde(default)]
+    pub(crate) num_waiting: u64,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -22,6 +22,7 @@ mod http_on_redis;
 mod postgres;
 mod postgres_handlers;
 mod pull;
+mod rebuild;
 mod retries;
 mod settings;
 mod wide_numbers;

@@ -21,6 +21,7 @@ use einmal::{DedupKey, DedupStore, MessageId, Scope};
 
 use crate::database::now_or_panic;
 use crate::process::{Process, SCOPE};
+use crate::rebuild;
 use crate::world::{SECOND, World};
 use crate::{control, retries};
 
@@ -191,13 +192,15 @@ pub(crate) fn check_outcome_order(world: &World, id: usize) {
 
 pub(crate) fn on_outbox_delivery(world: &World, id: usize, outbox_id: String) {
     world.log(format_args!("the destination receives the message of m{id}"));
+    rebuild::on_outbox_delivery(world, id);
     let mut history = world.history.lock().unwrap();
     history.last_outbox_progress = world.now();
     if !is_completed(world, id) {
         world.violation(format!("the message of m{id} is delivered without its outcome"));
     }
-    if let Some(previous) =
-        predecessors(world, id).into_iter().find(|id| world.scenario.sends(*id) && is_completed(world, *id))
+    if let Some(previous) = predecessors(world, id)
+        .into_iter()
+        .find(|id| rebuild::must_send(world, *id) && is_completed(world, *id))
         && !history.delivered.contains_key(&previous)
     {
         world.violation(format!("the message of m{id} is delivered ahead of that of m{previous}"));
@@ -282,7 +285,7 @@ pub(crate) fn at_end(world: &World) {
     }
     let history = world.history.lock().unwrap();
     let is_lost = |id: &usize| {
-        world.scenario.sends(*id) && is_completed(world, *id) && !history.delivered.contains_key(id)
+        rebuild::must_send(world, *id) && is_completed(world, *id) && !history.delivered.contains_key(id)
     };
     (0..count)
         .filter(is_lost)

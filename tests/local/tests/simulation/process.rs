@@ -266,6 +266,9 @@ impl App {
         if scenario.has_outbox {
             builder = builder.outbox(Outbox::new(["out"]));
         }
+        if scenario.rebuilds {
+            builder = builder.rebuilds(crate::rebuild::settings());
+        }
         let (app, inbox) = (self.clone(), scenario.inbox.zip(self.process.state().inbox.clone()));
         if let Some((inbox, store)) = inbox {
             match scenario.has_batch_handler {

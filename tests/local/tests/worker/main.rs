@@ -50,6 +50,7 @@ mod pause_and_rate;
 mod payload_json;
 mod producer;
 mod pull;
+mod rebuild;
 mod recover;
 mod relay;
 mod relay_faults;

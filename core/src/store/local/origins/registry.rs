@@ -31,6 +31,8 @@ struct RegistryState {
     is_exchanging: bool,
     /// The warnings that have been logged.
     warned: HashSet<String>,
+    /// The scopes that are new on purpose.
+    rebuilding: HashSet<String>,
 }
 
 struct KnownFeed {
@@ -53,6 +55,14 @@ pub(super) struct Exchange {
 impl Registry {
     fn lock(&self) -> MutexGuard<'_, RegistryState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn add_rebuilding(&self, scope: &str) {
+        self.lock().rebuilding.insert(scope.to_owned());
+    }
+
+    pub(super) fn is_rebuilding(&self, scope: &str) -> bool {
+        self.lock().rebuilding.contains(scope)
     }
 
     /// Adds or refreshes a feed of this process. Returns whether the caller must start the exchange with the store.

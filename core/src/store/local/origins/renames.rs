@@ -58,8 +58,8 @@ impl StoredFeeds {
     /// Logs a warning, once, if only scopes other than `scope` have consumed an origin.
     pub(super) fn warn_if_new(&self, registry: &Registry, scope: &str, has_origin: impl Fn(&Feed) -> bool) {
         let feeds: Vec<_> = self.0.iter().filter(|feed| has_origin(feed)).collect();
-        if let Some(finding) =
-            new_scope(scope, &feeds).filter(|finding| registry.is_new_warning(&finding.found))
+        if let Some(finding) = new_scope(scope, &feeds)
+            .filter(|finding| !registry.is_rebuilding(scope) && registry.is_new_warning(&finding.found))
         {
             log_finding!(finding);
         }
@@ -122,7 +122,8 @@ fn advice(earlier: &Feed) -> String {
         false => "restore its name".to_owned(),
     };
     format!(
-        "if you renamed this consumer or its group, {fix} to keep its outcomes. A second, independent consumer needs no change"
+        "if you renamed this consumer or its group, {fix} to keep its outcomes. To rebuild a projection, set \
+         `rebuilds`. A second, independent consumer needs no change"
     )
 }
 

@@ -1,0 +1,48 @@
+//! Reads the ack floor of the consumer that a rebuild replaces.
+
+use async_trait::async_trait;
+use einmal::worker::{Log, LogProgress};
+use einmal::{Delivery, Position};
+
+use crate::NatsConfig;
+use crate::client::Connector;
+use crate::message::POSITION_HEADER;
+
+#[derive(Debug)]
+pub(crate) struct NatsLog(pub(crate) NatsConfig);
+
+#[async_trait]
+impl Log for NatsLog {
+    fn consumer(&self) -> &str {
+        &self.0.consumer
+    }
+
+    fn scope_of(&self, consumer: &str) -> String {
+        format!("{}.{consumer}", self.0.stream)
+    }
+
+    fn reads(&self, stream: &str) -> bool {
+        stream == self.0.stream
+    }
+
+    fn position_of(&self, delivery: &Delivery) -> Option<Position> {
+        let mut parts = str::from_utf8(delivery.header(POSITION_HEADER).last()??).ok()?.split('.');
+        Some(Position::in_log(parts.next()?, 0, parts.next()?.parse().ok()?))
+    }
+
+    async fn progress(&self, consumer: &str) -> Result<LogProgress, String> {
+        let NatsConfig { connection, stream, .. } = &self.0;
+        let config = NatsConfig::builder(connection.clone(), stream.as_str(), consumer)
+            .build()
+            .map_err(|error| error.to_string())?;
+        let info = async { Connector::new(connection.clone()).session().await?.consumer(&config).await };
+        let Some(info) = info.await.map_err(|error| error.to_string())? else {
+            return Ok(LogProgress::default());
+        };
+        let next = info.ack_floor.stream_seq.cast_signed().saturating_add(1);
+        Ok(LogProgress {
+            positions: vec![Position::in_log(stream.as_str(), 0, next)],
+            is_running: info.num_waiting > 0,
+        })
+    }
+}

@@ -1,0 +1,280 @@
+//! Tests of rebuilding a projection, and of the report of a rewind.
+
+use std::sync::{Arc, Mutex};
+
+use einmal::jobs::{Job, Jobs};
+use einmal::outbox::{Outbox, Producer};
+use einmal::worker::{
+    Adapter, Chosen, DurableRetries, Lanes, Log, LogProgress, Rebuild, Worker, WorkerBuilder,
+};
+use einmal::{
+    Answers, Clock, Context, Delivery, Failure, InvalidSetting, OnLate, Policy, Position, Reply, Settings,
+    Timestamp,
+};
+use einmal_testkit::{ManualClock, START};
+
+use crate::common::controlled::{MINUTE, assert_degraded, health};
+use crate::common::outbox::{self, Store, message, run_until, waiting_texts};
+use crate::common::*;
+
+/// A consumer of a log. Clones share the broker and the store.
+#[derive(Clone, Debug)]
+struct Group {
+    name: &'static str,
+    clock: ManualClock,
+    store: Store,
+    /// The previous consumer's offset in each partition.
+    committed: Arc<Mutex<Vec<i64>>>,
+    projection: Journal,
+}
+
+impl Adapter for Group {
+    type Letters = ();
+    type Worker = Worker;
+    type Error = InvalidSetting;
+
+    fn scope(&self) -> &str {
+        self.name
+    }
+
+    fn join(
+        self,
+        chosen: Chosen<()>,
+        worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
+    ) -> Result<Worker, InvalidSetting> {
+        worker(chosen.settings.clock(self.clock.shared()).reading_log(self))
+    }
+}
+
+#[async_trait::async_trait]
+impl Log for Group {
+    fn consumer(&self) -> &str {
+        self.name
+    }
+
+    fn scope_of(&self, consumer: &str) -> String {
+        consumer.to_owned()
+    }
+
+    fn reads(&self, source: &str) -> bool {
+        source == "topic"
+    }
+
+    async fn progress(&self, _: &str) -> Result<LogProgress, String> {
+        let offsets = (0..).zip(self.committed.lock().unwrap().clone());
+        let positions =
+            offsets.map(|(partition, offset)| Position::in_log("topic", partition, offset)).collect();
+        Ok(LogProgress { positions, is_running: false })
+    }
+}
+
+impl Group {
+    fn new(name: &'static str, committed: &[i64]) -> Self {
+        let (clock, committed) = (ManualClock::new(), Arc::new(Mutex::new(committed.to_vec())));
+        Self { name, store: outbox::store(&clock), clock, committed, projection: Journal::default() }
+    }
+
+    fn renamed(&self, name: &'static str) -> Self {
+        Self { name, projection: Journal::default(), ..self.clone() }
+    }
+
+    fn builder(&self, previous: Option<&str>) -> WorkerBuilder<Self> {
+        let builder = WorkerBuilder::new(self.clone(), config(Lanes::Partition))
+            .outbox(Outbox::new(["out"]))
+            .store_dead_letters()
+            .durable_retries(DurableRetries::default());
+        previous.into_iter().fold(builder, WorkerBuilder::rebuilds)
+    }
+
+    fn build(&self, builder: WorkerBuilder<Self>, failing: &'static str) -> Result<Worker, InvalidSetting> {
+        let projection = self.projection.clone();
+        builder.build(self.store.clone(), move |context: Context| {
+            let id = context.key().id().as_str();
+            context.send(message(id)).unwrap();
+            if failing.contains(id) {
+                return std::future::ready(Err(Failure::retry_after(30 * SECOND)));
+            }
+            projection.append(id);
+            std::future::ready(Ok(()))
+        })
+    }
+
+    fn start(&self, previous: Option<&str>, failing: &'static str) -> RunningWorker {
+        run(self.build(self.builder(previous), failing).unwrap())
+    }
+
+    async fn deliver(&self, running: &mut RunningWorker, deliveries: impl IntoIterator<Item = Delivery>) {
+        deliveries.into_iter().for_each(|delivery| _ = running.source.push(delivery));
+        drive(&self.clock, running.source.wait_all()).await;
+    }
+
+    async fn stop(&self, running: RunningWorker) {
+        running.shutdown.cancel();
+        drive(&self.clock, running.ended()).await.unwrap();
+    }
+
+    async fn consume(&self, previous: Option<&str>, failing: &'static str, log: &[&str]) {
+        let mut running = self.start(previous, failing);
+        self.deliver(&mut running, records(log)).await;
+        self.stop(running).await;
+    }
+
+    /// Returns the IDs in this consumer's projection, and those in the outbox.
+    async fn effects(&self) -> [String; 2] {
+        [self.projection.lines(), waiting_texts(&self.store).await].map(|mut ids| {
+            ids.sort();
+            ids.concat()
+        })
+    }
+}
+
+/// Each text is a partition, and each of its characters is a message ID.
+fn records(log: &[&str]) -> Vec<Delivery> {
+    let partitions = (0..).zip(log).flat_map(|(partition, ids)| {
+        (0..).zip(ids.chars()).map(move |(offset, id)| delivery_from(partition, offset, &id.to_string()))
+    });
+    partitions.collect()
+}
+
+fn sent_at(deliveries: Vec<Delivery>, at: Timestamp) -> impl Iterator<Item = Delivery> {
+    deliveries.into_iter().map(move |delivery| delivery.with_sent_at(Some(at)))
+}
+
+#[tokio::test]
+async fn rebuild_runs_every_message_and_sends_only_what_the_old_consumer_did_not() {
+    // "b" waits for a retry, the offset of "d" is not committed, and the third partition is new.
+    let old = Group::new("old", &[3, 1]);
+    old.consume(None, "b", &["abcd", "m"]).await;
+    let new = old.renamed("new");
+    new.consume(Some("old"), "", &["abcde", "mna", "x"]).await;
+    assert_eq!(new.effects().await, ["abcdemnx", "abcdemnx"]);
+}
+
+#[tokio::test]
+async fn recorded_position_outlasts_a_restart_durable_retries_and_the_brokers_offsets() {
+    let new = Group::new("new", &[2, 1]);
+    new.consume(Some("old"), "bc", &["abc"]).await;
+    new.committed.lock().unwrap().clear();
+    let mut running = new.start(Some("old"), "");
+    new.deliver(&mut running, records(&["", "mn"])).await;
+    drive(&new.clock, new.projection.wait_len(5)).await;
+    new.stop(running).await;
+    assert_eq!(new.effects().await, ["abcmn", "cn"]);
+}
+
+#[tokio::test]
+async fn replicas_wait_for_a_position_and_until_the_old_consumer_has_stopped() {
+    let old = Group::new("old", &[]);
+    let (running, new) = (old.start(None, ""), old.renamed("new"));
+    let mut replicas = [["abc", ""], ["", "mn"]].map(|log| {
+        let mut replica = new.start(Some("old"), "");
+        records(&log).into_iter().for_each(|delivery| _ = replica.source.push(delivery));
+        replica
+    });
+    run_until(&old.clock, async || !health(&replicas[0]).ready).await;
+    assert!(health(&replicas[0]).reasons.concat().contains("Check its name"));
+    *old.committed.lock().unwrap() = vec![1, 0];
+    advance_time(&old.clock, 40 * SECOND).await;
+    assert_degraded(&replicas[0], &["\"old\"", "still running"]);
+    assert_eq!(new.effects().await, ["", ""]);
+    *old.committed.lock().unwrap() = vec![2, 1];
+    old.stop(running).await;
+    for replica in &mut replicas {
+        new.deliver(replica, []).await;
+        assert!(!health(replica).reasons.concat().contains("rebuild"));
+    }
+    assert_eq!(new.effects().await, ["abcmn", "cn"]);
+}
+
+#[tokio::test]
+async fn rebuild_of_an_unfinished_rebuild_keeps_the_first_position() {
+    let second = Group::new("second", &[3]);
+    second.consume(Some("first"), "b", &["ab"]).await;
+    *second.committed.lock().unwrap() = vec![2];
+    let third = second.renamed("third");
+    third.consume(Some("second"), "", &["abcd"]).await;
+    assert_eq!(third.effects().await, ["abcd", "d"]);
+}
+
+#[tokio::test]
+async fn old_messages_are_not_late_and_those_of_a_recreated_topic_are_sent() {
+    let new = Group::new("new", &[2]);
+    new.clock.advance(30 * 24 * 60 * MINUTE);
+    let policy = Policy::builder().on_late(OnLate::DeadLetter).build().unwrap();
+    let mut running = run(new.build(new.builder(Some("old")).policy(policy), "").unwrap());
+    new.deliver(&mut running, sent_at(records(&["ab"]), START)).await;
+    new.clock.advance(2 * MINUTE);
+    new.deliver(&mut running, sent_at(records(&["x"]), new.clock.wall())).await;
+    assert_eq!(new.effects().await, ["abx", "x"]);
+}
+
+#[tokio::test]
+async fn batch_ends_at_the_position_and_its_jobs_producers_and_tasks_are_suppressed() {
+    let new = Group::new("new", &[3]);
+    let jobs = Jobs::builder(new.store.clone(), "jobs").build().unwrap();
+    jobs.enqueue(Job::new("waiting", "")).await.unwrap();
+    let producer = Producer::with_settings(new.store.clone(), outbox::outbox_settings(&new.clock)).unwrap();
+    let state = (jobs.clone(), producer, new.projection.clone());
+    let handler = move |batch: Vec<Context>| {
+        let (jobs, producer, tasks) = state.clone();
+        async move {
+            let ids: String = batch.iter().map(|context| context.key().id().as_str()).collect();
+            jobs.enqueue(Job::new(&ids, "")).await?;
+            producer.send(&ids, message(&ids)).await?;
+            if batch[0].is_rebuilding() {
+                jobs.cancel("waiting").await?;
+            }
+            batch[0].after_completion(async move { tasks.append(ids) });
+            Ok::<Answers, Failure>(batch.iter().map(|_| Ok(Reply::none())).collect())
+        }
+    };
+    let mut running = run(new.builder(Some("old")).build_batch(new.store.clone(), handler).unwrap());
+    new.deliver(&mut running, records(&["abcde"])).await;
+    run_until_idle().await;
+    assert_eq!(new.effects().await, ["de", "de"]);
+    for (id, is_open) in [("abc", None), ("de", Some(true)), ("waiting", Some(true))] {
+        assert_eq!(jobs.status(id).await.unwrap().map(|status| status.is_open()), is_open, "{id}");
+    }
+}
+
+#[tokio::test]
+async fn rebuild_that_could_not_work_is_refused() {
+    let new = Group::new("new", &[]);
+    for (rebuild, problem) in [
+        (Rebuild::new("new"), "own scope"),
+        (Rebuild::new("new").scope("old"), "a rewind destroys"),
+        (Rebuild::new(""), "invalid scope"),
+        (Rebuild::new("old").up_to([]), "at least one position"),
+        (Rebuild::new("old").up_to([Position::in_log("typo", 0, 1)]), "that this consumer reads"),
+    ] {
+        let error = new.build(new.builder(None).rebuilds(rebuild), "").unwrap_err().to_string();
+        assert!(error.contains(problem), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn rewind_is_reported_but_redeliveries_and_resent_messages_are_not() {
+    // The first message is handled an hour before the second, and that an hour before the rest.
+    for (from, is_resent, is_reported) in
+        [(0, false, true), (1, false, true), (2, false, false), (1, true, false)]
+    {
+        let (group, log) = (Group::new("ledger", &[]), records(&["abcdefghijklmn"]));
+        let mut running = group.start(None, "");
+        for part in [&log[..1], &log[1..2], &log[2..]] {
+            group.deliver(&mut running, part.to_vec()).await;
+            group.clock.advance(60 * MINUTE);
+        }
+        group.stop(running).await;
+        let (mut running, at) = (group.start(None, ""), if is_resent { group.clock.wall() } else { START });
+        group.deliver(&mut running, sent_at(log[from..].to_vec(), at)).await;
+        advance_time(&group.clock, 2 * SECOND).await;
+        assert_eq!(
+            health(&running).reasons.concat().contains("`rebuilds`"),
+            is_reported,
+            "{from} {is_resent}"
+        );
+        group.clock.advance(15 * MINUTE);
+        run_until_idle().await;
+        assert!(!health(&running).reasons.concat().contains("rewound"));
+    }
+}
