@@ -13,8 +13,9 @@
 // - `writer`: the single thread that writes and syncs.
 // - `wal`: the write-ahead log in front of the database.
 // - `journal`: which handlers were running when the process died.
-// - `purge` and `disk_usage`: expiry and the limit on disk space.
-// - `listing`: paging through the records.
+// - `purge` and `periods`: expiry.
+// - `disk_usage`, `disk_watch` and `reserve`: the limits on disk space.
+// - `listing` and `early_expiry`: paging through the records, and removing them by age.
 // - `tx` and `view`: the inbox.
 // - `queue` and `accept`: the queue.
 // - `open` and `config`: opening a store, and its settings.
@@ -25,13 +26,17 @@
 mod accept;
 mod check;
 mod chunks;
+pub(crate) mod compact;
 mod config;
 pub(crate) mod disk;
 mod disk_usage;
+mod disk_watch;
+mod early_expiry;
 pub(crate) mod encoding;
 pub(crate) mod engine;
 mod fences;
-mod file_system;
+pub(crate) mod file_system;
+mod format;
 mod handle;
 mod in_order;
 pub(crate) mod journal;
@@ -39,11 +44,14 @@ mod key_table;
 mod listing;
 mod offline;
 pub(crate) mod open;
+pub(crate) mod periods;
 mod purge;
 mod queue;
+mod reserve;
 mod shared_state;
 #[cfg(unix)]
 mod socket;
+mod swap;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tx;
@@ -63,7 +71,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use self::handle::StoreHandle;
 use self::writer::{MAX_QUEUED_JOBS, Writer, WriterJob};
 use super::queue::QueueStore;
-use super::{Capabilities, DedupStore, Groups, LocalState, Purged, Stats};
+use super::{Capabilities, DedupStore, ExpireRequest, ExpiredPage, Groups, LocalState, Purged, Stats};
 use crate::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
@@ -71,9 +79,11 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 
 pub(crate) use self::config::BaseConfig;
+pub use self::check::check_capacity;
 pub use self::config::{Durability, EmbeddedConfig, EmbeddedConfigBuilder, WritePoint};
 pub use self::engine::Engine;
 pub use self::file_system::check_file_system;
+pub use self::format::StoreFormat;
 pub use self::offline::{Exported, Imported, Incomplete, Reset, Verified};
 #[cfg(unix)]
 pub use self::socket::SocketStore;
@@ -125,7 +135,7 @@ impl<E: Engine> EmbeddedStore<E> {
     /// # Errors
     /// - [`Locked`](StoreErrorKind::Locked) if the directory is still open elsewhere after two seconds.
     /// - [`Corrupt`](StoreErrorKind::Corrupt) if the directory's contents are damaged or are not an Einmal store.
-    /// - [`Unavailable`](StoreErrorKind::Unavailable) if the disk failed.
+    /// - [`Unavailable`](StoreErrorKind::Unavailable) if the disk failed, or is too small for a new store.
     pub async fn open(config: EmbeddedConfig<E>) -> Result<Self, StoreError> {
         let path = config.path().to_owned();
         let (sender, opened) = oneshot::channel();
@@ -162,6 +172,7 @@ impl<E: Engine> EmbeddedStore<E> {
                 max_bytes: shared.base.max_bytes,
                 is_volatile: check_file_system(&shared.base.path).severity == crate::check::Severity::Warning,
             }),
+            reclaim: disk_watch::ReclaimState::new(&shared.disk_usage).into(),
             shared,
             jobs,
             thread,
@@ -295,6 +306,10 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
         self.handle.run(|| shared.forget(key, shared.time.now())).await
     }
 
+    async fn expire_completed(&self, request: ExpireRequest) -> Result<ExpiredPage, StoreError> {
+        self.handle.expire_completed(&request).await
+    }
+
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
         let shared = &self.handle.shared;
         self.handle.run(|| shared.force(key, shared.time.now(), retention)).await
@@ -315,11 +330,16 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
         let shared = &self.handle.shared;
         shared.check_usable()?;
         let claims: usize = shared.table.shards().map(|shard| shard.len()).sum();
+        let measured = self.handle.watch_disk()?;
         Ok(Stats {
             keys: shared.counts.keys() as u64,
             claims: Some(claims as u64),
-            bytes_on_disk: shared.disk()?.size(),
+            bytes_on_disk: measured.file_bytes,
+            bytes_used: Some(measured.used_bytes),
+            bytes_left: Some(shared.disk_usage.bytes_left()),
+            key_capacity: shared.counts.capacity(),
             keys_left: Some(shared.counts.keys_left() as u64),
+            ..Stats::default()
         })
     }
 

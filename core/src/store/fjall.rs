@@ -1,8 +1,10 @@
 //! The embedded store on [fjall](https://docs.rs/fjall), an LSM-tree database.
 //!
-//! fjall does much of its work on background threads, and a failure there is reported only by the next write.
+//! Tables are written and compacted on background threads, and a failure there is reported only by the next write.
 
+mod compactor;
 mod disk;
+mod garbage;
 mod integrity;
 mod open;
 #[cfg(test)]
@@ -26,7 +28,7 @@ pub use super::embedded::{Durability, WritePoint};
 /// tables, bypassing fjall's own journal. That journal file has an apparent size of 64 MiB from the start, but uses
 /// almost no disk space.
 ///
-/// If one of fjall's two background threads fails, the store refuses all calls from the next write until a restart.
+/// If a flush or a compaction fails, the store refuses all calls from the next write until a restart.
 ///
 /// # Examples
 ///
@@ -94,6 +96,8 @@ impl Sealed for Fjall {
     const NAME: &'static str = "fjall";
 
     const LOG_BYTES: u64 = 16 << 20;
+
+    const DROPS_EXPIRED: bool = true;
 
     fn exists(path: &Path) -> bool {
         open::exists(path)

@@ -22,6 +22,15 @@ pub(crate) type Change<'a> = (&'a [u8], Option<&'a [u8]>);
 /// A key and its value.
 pub(crate) type Entry = (Bytes, Bytes);
 
+/// What becomes of the space of deleted entries.
+#[derive(Clone, Copy, Debug)]
+pub enum Space {
+    /// The files keep it for new entries. The entries have grown by `net_bytes` since the database was opened.
+    Reused { net_bytes: i64 },
+    /// The files are replaced by smaller copies. `current_bytes` is their size without unfinished copies.
+    Rewritten { current_bytes: u64 },
+}
+
 /// Read access to an ordered key-value store.
 pub trait Disk: fmt::Debug + Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
@@ -31,6 +40,15 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
 
     /// Returns the size of the files in bytes, if it is known.
     fn size(&self) -> Option<u64>;
+
+    fn space(&self) -> Space {
+        Space::Reused { net_bytes: 0 }
+    }
+
+    /// Takes one short step towards shrinking a [reused](Space::Reused) file. No entry changes.
+    fn shrink(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
 }
 
 /// An embedded database. Its errors may be permanent, so any error poisons the store.
@@ -38,6 +56,14 @@ pub trait Database: Disk {
     /// Makes the writes durable. They can be applied in any order, except that the key `last` must not become durable
     /// before the others. After a crash or an error, any subset of the writes may be present.
     fn write_durably(&self, writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError>;
+
+    /// Returns whether the database can afford a flush of a log file that is not full.
+    fn accepts_early_flush(&self) -> bool {
+        true
+    }
+
+    /// Starts to free the space of deleted and expired entries, even if that is costly.
+    fn reclaim(&self) {}
 
     /// Returns the form in which the database stores `key`, and in which [`Disk::scan`] returns it.
     fn physical_key<'a>(&self, key: &'a [u8]) -> Cow<'a, [u8]> {
@@ -52,6 +78,10 @@ pub(crate) trait Log: Disk {
 
     /// Makes all applied batches durable, to the given level.
     fn sync(&self, durability: Durability) -> Result<(), StoreError>;
+
+    /// Starts a flush, so that the database learns what has been removed. If `is_urgent`, the database then
+    /// [reclaims](Database::reclaim) the space. Returns `false` if the flush must be requested again later.
+    fn flush_early(&self, is_urgent: bool) -> Result<bool, StoreError>;
 
     /// Returns whether a log file has been deleted since it was opened.
     fn is_deleted(&self) -> bool;

@@ -22,6 +22,9 @@ pub trait Sealed: Clone + Copy + fmt::Debug + Send + Sync + 'static {
     /// The default for `log_bytes`: the amount of data that this database writes most efficiently in one flush.
     const LOG_BYTES: u64;
 
+    /// Whether the database drops expired records of the compact format by itself, so that they need no index.
+    const DROPS_EXPIRED: bool = false;
+
     /// Returns whether the directory contains the essential files of this kind of database.
     fn exists(path: &Path) -> bool;
 

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -19,7 +20,7 @@ use crate::store::{Groups, LocalState, Purged};
 
 /// The maximum number of records that one purge removes, regardless of the requested limit. They all go into one
 /// batch.
-const MAX_PURGE: usize = 4096;
+const MAX_PURGE: usize = 16_384;
 
 /// The state behind all clones of an `EmbeddedStore`. Dropping it shuts down the writer thread.
 pub(super) struct StoreHandle {
@@ -33,6 +34,7 @@ pub(super) struct StoreHandle {
     pub(super) thread: Mutex<Option<JoinHandle<()>>>,
     /// Ensures that only one purge runs at a time.
     pub(super) purging: Mutex<()>,
+    pub(super) reclaim: std::sync::Mutex<super::disk_watch::ReclaimState>,
     pub(super) local: LocalState,
 }
 
@@ -123,7 +125,7 @@ impl StoreHandle {
                     let Some(batch_size) = batch_size else { return Err(error) };
                     // Boxed, because this path is rare and would otherwise double the size of every claim future.
                     more = Box::pin(self.purge(batch_size)).await?.more;
-                    self.shared.disk_usage.measure(&*self.shared.disk()?, self.shared.counts.keys());
+                    self.watch_disk()?;
                 }
                 Err(error) => return Err(error),
             }
@@ -215,14 +217,18 @@ impl StoreHandle {
                 StoreError::new(StoreErrorKind::Unavailable, deleted.to_string()).with_source(deleted);
             return Err(self.shared.poison(cause));
         }
-        let mut plan = PurgePlan::make(&self.shared, limit.min(MAX_PURGE), self.shared.time.now());
-        let purged = Purged { removed: plan.writes.len() as u64, more: plan.more };
+        let now = self.shared.time.now();
+        let mut plan = PurgePlan::make(&self.shared, limit.min(MAX_PURGE), now);
+        let mut purged = Purged { removed: plan.writes.len() as u64, more: plan.more };
+        let purged_by_period = Arc::clone(&plan.purged_by_period);
         let failed = plan.failed.take();
         if !plan.is_empty() {
             let (done, write_status) = oneshot::channel();
             permit.send(WriterJob::Purge { plan, done });
             self.write_status(write_status).await?;
         }
+        purged.removed += purged_by_period.load(Ordering::Relaxed);
+        purged.more |= self.shared.periods.as_ref().is_some_and(|periods| periods.is_due(now));
         failed.map_or(Ok(purged), Err)
     }
 }

@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
+use super::chunks::Stored;
 use super::journal::Slot;
 use crate::claim::Record;
 use crate::clock::Timestamp;
@@ -20,9 +21,8 @@ const SHARDS: usize = 64;
 pub(super) struct TableEntry {
     /// The record that readers see. While a write is in flight, this is still the old record.
     pub(super) record: Record,
-    /// `Some` if the key has a record on disk, which may be older. The value is that record's number of result
-    /// chunks.
-    pub(super) on_disk: Option<u8>,
+    /// `Some` if the key has a record on disk, which may be older.
+    pub(super) on_disk: Option<Stored>,
     /// The journal slot with the handler's start marker.
     pub(super) slot: Option<Slot>,
     /// `Some` while the key has a write in flight.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::chunks::{self, CHUNK_LEN};
 use super::encoding::{self, KeyKind, RECORD};
+use super::key_table::TableEntry;
 use super::shared_state::SharedState;
 use crate::claim::{Phase, Record};
 use crate::clock::Timestamp;
@@ -47,7 +48,7 @@ impl SharedState {
                 let table_only = matches!(query.state, Some(State::InProgress | State::Interrupted));
                 let mut collector = PageCollector::new(after, pagination::limit(query))?;
                 for shard in self.table.shards() {
-                    let in_table = shard.iter().filter(|(_, entry)| table_only || entry.on_disk.is_none());
+                    let in_table = shard.iter().filter(|(_, entry)| table_only || !self.is_on_disk(entry));
                     in_table
                         .filter(|(key, entry)| query.matches(key, &entry.record, now))
                         .for_each(|(key, entry)| collector.offer(key, &entry.record));
@@ -65,6 +66,10 @@ impl SharedState {
         };
         self.add_from_disk(&mut page, query, after.to_vec(), now)?;
         Ok(page)
+    }
+
+    fn is_on_disk(&self, entry: &TableEntry) -> bool {
+        entry.on_disk.is_some_and(|stored| !self.is_purged(stored))
     }
 
     /// Looks up the query's ID in each scope. Returns `None` if it has no ID, or if that would take several pages.
@@ -122,10 +127,10 @@ impl SharedState {
         now: Timestamp,
     ) -> Result<Option<(DedupKey, Record)>, StoreError> {
         let KeyKind::Record(key) = encoding::kind(disk_key) else { return Ok(None) };
-        let Some(key) = DedupKey::decode(key) else { return Ok(None) };
+        let Some(key) = encoding::decode_key(key) else { return Ok(None) };
         // If the key is in the table, its record on disk is outdated or not durable yet.
         let found = match self.table.lock(&key).get(&key) {
-            Some(entry) => entry.on_disk.map(|_| (entry.record.clone(), 0)),
+            Some(entry) => self.is_on_disk(entry).then(|| (entry.record.clone(), 0)),
             None => chunks::decode(value),
         };
         let Some((record, chunks)) = found.filter(|(record, _)| query.matches(&key, record, now)) else {
@@ -139,7 +144,7 @@ impl SharedState {
         if let Some(entry) = shard.get(key) {
             return Ok(Some(entry.record.clone()));
         }
-        let value = self.read_disk(|disk| disk.get(&encoding::record_key(key)))?;
+        let value = self.read_disk(|disk| disk.get(&encoding::record_key(self.format, key)))?;
         let found = value.as_deref().and_then(chunks::decode);
         found.map_or(Ok(None), |(record, chunks)| self.with_result_len(key, record, chunks))
     }

@@ -3,23 +3,77 @@
 //! Each batch of writes adds a list of its keys to the index, under the time at which their records expire. When a
 //! list is due, each of its keys is checked, because the record may have been rewritten since and then also appears
 //! in a later list. Claims are not indexed. They are found by scanning the key table, which holds only the claims
-//! that are in flight or abandoned.
+//! that are in flight or abandoned. Records that are [counted by period](super::periods) are left to the writer.
 
-use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::disk::Batch;
+use super::disk::{Batch, Log};
 use super::encoding;
 use super::shared_state::{SharedState, Step, Write};
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::message::id::DedupKey;
+use crate::message::id::{DedupKey, KeyMap};
 
 /// How many indexed keys a purge checks per record that it may remove, and the minimum number that it checks.
 const CHECKS_PER_REMOVAL: usize = 4;
 const MIN_CHECKS: usize = 1024;
 /// The number of expiry lists to read per scan.
 const LISTS_PER_SCAN: usize = 64;
+/// The log is flushed early once this many records, and a quarter as many as remain, have been removed. Otherwise the
+/// database of an idle store would never learn that it can shrink.
+const MIN_REMOVALS_PER_FLUSH: u64 = 1024;
+/// The minimum time between two such flushes.
+const EARLY_FLUSH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What a store remembers from one purge to the next.
+#[derive(Debug, Default)]
+pub(super) struct PurgeState {
+    /// No expiry list is due earlier. Scans start here, so that they do not step over deleted lists.
+    first_list: AtomicU64,
+    /// The number of records that have been removed since the last early flush.
+    removals: AtomicU64,
+    next_early_flush: AtomicU64,
+    wants_space: AtomicBool,
+}
+
+impl PurgeState {
+    /// Makes the next purge scan the lists from `due` on. Call this after a new list has become readable.
+    pub(super) fn scan_from(&self, due: Timestamp) {
+        self.first_list.fetch_min(due.as_micros(), Ordering::AcqRel);
+    }
+
+    pub(super) fn count_removals(&self, records: u64) {
+        self.removals.fetch_add(records, Ordering::Relaxed);
+    }
+}
+
+impl SharedState {
+    /// Makes the next purge free as much disk space as the database can, even if that is costly.
+    pub(super) fn request_reclaim(&self) {
+        self.purge.wants_space.store(true, Ordering::Relaxed);
+    }
+
+    fn needs_early_flush(&self) -> bool {
+        let PurgeState { removals, next_early_flush, wants_space, .. } = &self.purge;
+        wants_space.load(Ordering::Relaxed)
+            || (removals.load(Ordering::Relaxed) >= MIN_REMOVALS_PER_FLUSH.max(self.counts.keys() as u64 / 4)
+                && self.time.now().as_micros() >= next_early_flush.load(Ordering::Relaxed))
+    }
+
+    /// Starts an early flush. Only the writer may call this, between two batches.
+    pub(super) fn flush_early(&self, log: &dyn Log) -> Result<(), StoreError> {
+        let PurgeState { removals, next_early_flush, wants_space, .. } = &self.purge;
+        if log.flush_early(wants_space.load(Ordering::Relaxed))? {
+            wants_space.store(false, Ordering::Relaxed);
+            removals.store(0, Ordering::Relaxed);
+            next_early_flush
+                .store(self.time.now().after(EARLY_FLUSH_INTERVAL).as_micros(), Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
 
 /// The changes that one purge will write.
 #[derive(Debug, Default)]
@@ -30,8 +84,13 @@ pub(super) struct PurgePlan {
     pub(super) index: Batch,
     /// The keys to add to the index again, with the time at which to check them next.
     pub(super) relisted: Vec<(Timestamp, DedupKey)>,
+    /// How many records the writer may purge by period.
+    pub(super) period_limit: u64,
+    /// How many it has purged.
+    pub(super) purged_by_period: Arc<AtomicU64>,
+    pub(super) flushes_early: bool,
     /// The keys of `writes`, for fast lookup.
-    planned: HashSet<DedupKey>,
+    planned: KeyMap<()>,
     /// Whether planning stopped at a limit, so that more expired records may remain.
     pub(super) more: bool,
     /// The error that ended planning early, if any.
@@ -59,25 +118,39 @@ impl PurgePlan {
                 Err(error) => plan.failed = Some(error),
             }
         }
-        if !plan.more
-            && plan.failed.is_none()
-            && let Err(error) = plan.scan_index(shared, limit, now)
-        {
-            plan.failed = Some(error);
+        if !plan.more && plan.failed.is_none() {
+            // Reset the start before the scan, so that a list that the writer adds meanwhile lowers it again.
+            let start = Timestamp::from_micros(shared.purge.first_list.swap(u64::MAX, Ordering::AcqRel));
+            let next = if start > now { Ok(start) } else { plan.scan_index(shared, start, limit, now) };
+            shared.purge.scan_from(*next.as_ref().unwrap_or(&start));
+            plan.failed = next.err();
         }
+        if shared.periods.as_ref().is_some_and(|periods| periods.is_due(now)) {
+            plan.period_limit = limit.saturating_sub(plan.writes.len()) as u64;
+        }
+        plan.flushes_early = !plan.more && shared.needs_early_flush();
         plan
     }
 
-    fn scan_index(&mut self, shared: &SharedState, limit: usize, now: Timestamp) -> Result<(), StoreError> {
+    /// Processes the lists from `start` on, and returns the due time of the first list that remains.
+    fn scan_index(
+        &mut self,
+        shared: &SharedState,
+        start: Timestamp,
+        limit: usize,
+        now: Timestamp,
+    ) -> Result<Timestamp, StoreError> {
         let mut checks_left = limit.saturating_mul(CHECKS_PER_REMOVAL).max(MIN_CHECKS);
-        let mut after = Vec::new();
-        'lists: loop {
+        // The sequence numbers of lists start at 1.
+        let mut after = encoding::expiry_key(start, 0);
+        loop {
             let page = shared.read_disk(|disk| disk.scan(&[encoding::EXPIRY], &after, LISTS_PER_SCAN))?;
-            let Some((last, _)) = page.last() else { break };
+            let Some((last, _)) = page.last() else { return Ok(Timestamp::MAX) };
             after = last.to_vec();
             for (list_key, list) in page {
-                if encoding::due_at(&list_key).is_some_and(|due| due > now) {
-                    break 'lists;
+                let due = encoding::due_at(&list_key).unwrap_or(start);
+                if due > now {
+                    return Ok(due);
                 }
                 let Some(keys) = encoding::decode_list(&list) else {
                     // A newer version may have written this list, so keep it. Its expired records still read as
@@ -103,15 +176,15 @@ impl PurgePlan {
                     remaining = rest;
                 }
                 if remaining.len() < keys.len() {
-                    let rest = (!remaining.is_empty()).then(|| encoding::encode_list(remaining));
+                    let rest =
+                        (!remaining.is_empty()).then(|| encoding::encode_list(shared.format, remaining));
                     self.index.insert(list_key.to_vec(), rest);
                 }
                 if self.more {
-                    break 'lists;
+                    return Ok(due);
                 }
             }
         }
-        Ok(())
     }
 
     fn check_key(
@@ -121,7 +194,7 @@ impl PurgePlan {
         limit: usize,
         now: Timestamp,
     ) -> Result<KeyCheck, StoreError> {
-        if self.planned.contains(key) {
+        if self.planned.contains_key(key) {
             return Ok(KeyCheck::Handled);
         }
         // The key is claimed, so its record on disk is outdated. Keep it indexed, because no other list covers it
@@ -149,12 +222,16 @@ impl PurgePlan {
     }
 
     fn remove(&mut self, write: Write) {
-        self.planned.insert(write.key.clone());
+        self.planned.insert(write.key.clone(), ());
         self.writes.push(write);
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.writes.is_empty() && self.index.is_empty() && self.relisted.is_empty()
+        self.writes.is_empty()
+            && self.index.is_empty()
+            && self.relisted.is_empty()
+            && self.period_limit == 0
+            && !self.flushes_early
     }
 }
 

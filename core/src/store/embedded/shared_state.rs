@@ -6,14 +6,17 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::chunks::{self, EncodedRecord};
+use super::chunks::{self, EncodedRecord, Stored};
 use super::config::BaseConfig;
 use super::disk::{Disk, Log, io_cause};
 use super::disk_usage::DiskUsage;
 use super::encoding;
 use super::fences::FenceAllocator;
+use super::format::StoreFormat;
 use super::journal::{Journal, Slot};
 use super::key_table::{KeyTable, Shard, TableEntry, Waiters};
+use super::periods::{self, Periods};
+use super::purge::PurgeState;
 use super::queue::QueueWrite;
 use crate::claim::{
     Claim, ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Phase, Record, SettleAnswer,
@@ -35,8 +38,12 @@ pub(super) struct SharedState {
     /// The name of the database engine.
     pub(super) engine: &'static str,
     pub(super) base: BaseConfig,
+    pub(super) format: StoreFormat,
     pub(super) table: KeyTable,
     pub(super) counts: KeyCounts,
+    /// `None` if all records are in the expiry index.
+    pub(super) periods: Option<Periods>,
+    pub(super) purge: PurgeState,
     pub(super) disk_usage: DiskUsage,
     pub(super) journal: Journal,
     pub(super) time: StoreTime,
@@ -67,7 +74,7 @@ pub(super) struct Write {
     /// The new encoded record, or `None` to delete the record.
     pub(super) value: Option<EncodedRecord>,
     /// The value of [`TableEntry::on_disk`] before this write.
-    pub(super) was_on_disk: Option<u8>,
+    pub(super) was_on_disk: Option<Stored>,
     /// The new generation, if this write comes from `force`.
     pub(super) forced: Option<Fence>,
     pub(super) queue_write: Option<QueueWrite>,
@@ -80,14 +87,17 @@ pub(super) enum NextState {
     Removed,
     /// The key is not claimed. Its record is only on disk, and expires at this time.
     Unclaimed(Timestamp),
+    /// Like `Unclaimed`, but the record is counted in this period instead of being indexed.
+    Counted(Timestamp),
     /// The key is still claimed, and stays in the key table with this record.
     Claimed(Box<Record>),
 }
 
 impl NextState {
-    pub(super) fn expires_at(&self) -> Option<Timestamp> {
+    /// Returns the time under which the key belongs in the expiry index.
+    pub(super) fn indexed_at(&self) -> Option<Timestamp> {
         match self {
-            Self::Removed => None,
+            Self::Removed | Self::Counted(_) => None,
             Self::Unclaimed(at) => Some(*at),
             Self::Claimed(record) => Some(record.expires_at),
         }
@@ -125,19 +135,31 @@ impl SharedState {
         read(&*self.disk()?).map_err(|error| self.poison(error))
     }
 
-    /// Reads a record from disk without its chunked result, and returns it with the number of chunks. Call this only
-    /// for keys that are not in the key table, which has the current state of any key that is being changed.
-    pub(super) fn read_without_chunks(&self, key: &DedupKey) -> Result<Option<(Record, u8)>, StoreError> {
-        let found = self.read_disk(|disk| disk.get(&encoding::record_key(key)));
+    /// Returns the period in which the record with this value is counted, unless it is in the expiry index.
+    pub(super) fn period_of(&self, value: &[u8]) -> Option<Timestamp> {
+        self.periods.as_ref().and_then(|_| periods::of(value))
+    }
+
+    /// Returns whether a record has been purged with its period. The database can drop such a record at any time.
+    pub(super) fn is_purged(&self, stored: Stored) -> bool {
+        self.periods.as_ref().zip(stored.period).is_some_and(|(periods, period)| periods.has_passed(period))
+    }
+
+    /// Reads a record from disk without its chunked result. Call this only for keys that are not in the key table,
+    /// which has the current state of any key that is being changed.
+    pub(super) fn read_without_chunks(&self, key: &DedupKey) -> Result<Option<(Record, Stored)>, StoreError> {
+        let found = self.read_disk(|disk| disk.get(&encoding::record_key(self.format, key)));
         let found = found.map_err(|error| error.with_key(key))?;
         let Some(bytes) = found else { return Ok(None) };
-        chunks::decode(&bytes).map(Some).ok_or_else(|| undecodable_error(key))
+        let (record, chunks) = chunks::decode(&bytes).ok_or_else(|| undecodable_error(key))?;
+        let stored = Stored { chunks, period: self.period_of(&bytes) };
+        Ok((!self.is_purged(stored)).then_some((record, stored)))
     }
 
     /// Reads a record from disk like [`Self::read_without_chunks`], but includes its full result.
-    pub(super) fn read(&self, key: &DedupKey) -> Result<Option<(Record, u8)>, StoreError> {
+    pub(super) fn read(&self, key: &DedupKey) -> Result<Option<(Record, Stored)>, StoreError> {
         self.read_without_chunks(key)?
-            .map(|(record, chunks)| Ok((self.load_chunks(key, record, chunks)?, chunks)))
+            .map(|(record, stored)| Ok((self.load_chunks(key, record, stored.chunks)?, stored)))
             .transpose()
     }
 
@@ -175,16 +197,16 @@ impl SharedState {
             Some(entry) => Some(&entry.record),
             None => {
                 read = self.read(key)?;
-                on_disk = read.as_ref().map(|(_, chunks)| *chunks);
+                on_disk = read.as_ref().map(|(_, stored)| *stored);
                 read.as_ref().map(|(record, _)| record)
             }
         };
         let fence = self.fences.next()?;
         let is_new = old.is_none();
+        if old.is_none_or(|old| old.is_expired(now)) {
+            self.disk_usage.check_capacity().map_err(|error| error.with_scope(key.scope()))?;
+        }
         if is_new {
-            self.disk_usage
-                .check_capacity(|| self.counts.keys())
-                .map_err(|error| error.with_scope(key.scope()))?;
             self.counts.add(key.scope())?;
         }
         let (change, response) = state::claim(old, request, now, fence);
@@ -208,12 +230,13 @@ impl SharedState {
         shard: &mut Shard,
         key: &DedupKey,
         record: Record,
-        on_disk: Option<u8>,
+        on_disk: Option<Stored>,
     ) -> Result<(), StoreError> {
         let old = shard.get_mut(key);
         let started = matches!(record.phase, Phase::InProgress { started: true, .. });
         let old_slot = old.as_ref().and_then(|entry| entry.slot.as_ref());
-        let new_slot = started.then(|| self.journal.mark_started(old_slot, key, &record)).transpose();
+        let mark = || self.journal.mark_started(old_slot, key, &record);
+        let new_slot = started.then(|| self.disk_usage.reserve.spend_on(mark)).transpose();
         let new_slot = new_slot.map_err(|error| self.poison(error).with_key(key))?;
         match old {
             Some(entry) => {
@@ -257,7 +280,7 @@ impl SharedState {
                 } else {
                     self.read_without_chunks(&claim.key)?
                 };
-                (read.as_ref().map(|(record, _)| record), read.as_ref().map(|(_, chunks)| *chunks))
+                (read.as_ref().map(|(record, _)| record), read.as_ref().map(|(_, stored)| *stored))
             }
         };
         let (change, response) = state::settle(old, claim, transition, now, self.base.max_value);
@@ -307,14 +330,14 @@ impl SharedState {
     }
 
     /// Passes the key's record to `decide`, and begins the write if `decide` returns a change.
-    fn change<A>(
+    pub(super) fn change<A>(
         &self,
         key: &DedupKey,
         decide: impl FnOnce(Option<&Record>) -> (state::Change, A),
     ) -> Result<Step<A>, StoreError> {
         self.check_usable()?;
         let mut shard = self.table.lock(key);
-        let read;
+        let mut read = None;
         let old = match shard.get_mut(key) {
             Some(TableEntry { write: Some(waiters), .. }) => return Ok(Step::Wait(waiters.join())),
             Some(entry) => Some(&entry.record),
@@ -325,7 +348,9 @@ impl SharedState {
         };
         match decide(old) {
             (state::Change::Keep, response) => Ok(Step::Done(response)),
-            (change, response) => Ok(Step::Write(response, self.begin_write(&mut shard, key, change)?)),
+            (change, response) => {
+                Ok(Step::Write(response, self.reserve(&mut shard, key, change, || Ok(read))?))
+            }
         }
     }
 
@@ -336,12 +361,25 @@ impl SharedState {
         key: &DedupKey,
         change: state::Change,
     ) -> Result<Write, StoreError> {
+        self.reserve(shard, key, change, || self.read_without_chunks(key))
+    }
+
+    /// Implements [`Self::begin_write`]. `read` provides the record if the key is not in the table.
+    fn reserve(
+        &self,
+        shard: &mut Shard,
+        key: &DedupKey,
+        change: state::Change,
+        read: impl FnOnce() -> Result<Option<(Record, Stored)>, StoreError>,
+    ) -> Result<Write, StoreError> {
         let (next, value) = match change {
             state::Change::Put(record) => {
-                let value = EncodedRecord::from_record(&record)?;
+                let value = EncodedRecord::from_record(self.format, &record)?;
                 let is_claimed = matches!(record.phase, Phase::InProgress { .. });
                 let next = if is_claimed {
                     NextState::Claimed(Box::new(record))
+                } else if let Some(period) = self.period_of(&value.record) {
+                    NextState::Counted(period)
                 } else {
                     NextState::Unclaimed(record.expires_at)
                 };
@@ -353,13 +391,13 @@ impl SharedState {
         if let Some(entry) = shard.get_mut(key) {
             entry.write = waiters;
             was_on_disk = entry.on_disk;
-        } else if let Some((mut record, chunks)) = self.read_without_chunks(key)? {
+        } else if let Some((mut record, stored)) = read()? {
             // Readers see the old record until the write finishes, so load its result. Skip that for expired records,
             // which are invisible and which a purge removes in bulk.
             if !record.is_expired(self.time.now()) {
-                record = self.load_chunks(key, record, chunks)?;
+                record = self.load_chunks(key, record, stored.chunks)?;
             }
-            was_on_disk = Some(chunks);
+            was_on_disk = Some(stored);
             shard
                 .insert(key.clone(), TableEntry { record, on_disk: was_on_disk, slot: None, write: waiters });
         }
@@ -376,7 +414,7 @@ impl SharedState {
             NextState::Claimed(record) => {
                 entry.record = *record;
                 // A claimed record has no result, and so no chunks.
-                entry.on_disk = Some(0);
+                entry.on_disk = Some(Stored::default());
                 entry.write = None;
             }
             next => {

@@ -34,7 +34,7 @@ use bytes::Bytes;
 use self::file::LogFiles;
 use self::memtables::{Memtable, Memtables};
 use super::config::{BaseConfig, Durability, Probe, WritePoint};
-use super::disk::{Batch, Database, Disk, Entry, Log, catch_panic};
+use super::disk::{Batch, Database, Disk, Entry, Log, Space, catch_panic};
 use super::encoding::{self, StoreMetadata};
 use crate::error::{StoreError, StoreErrorKind};
 
@@ -70,6 +70,8 @@ struct Flusher {
 struct FlushState {
     /// The memtable of the full log file, while it is waiting to be flushed or being flushed.
     full: Option<Arc<Memtable>>,
+    /// Whether the database should reclaim space after that flush.
+    then_reclaim: bool,
     shutting_down: bool,
     failed: Option<StoreError>,
 }
@@ -141,6 +143,24 @@ impl Disk for WriteAheadLog {
     fn size(&self) -> Option<u64> {
         Some(self.flusher.disk.size()? + self.disk_bytes.load(Ordering::Relaxed))
     }
+
+    fn space(&self) -> Space {
+        let mut space = self.flusher.disk.space();
+        if let Space::Rewritten { current_bytes } = &mut space {
+            *current_bytes += self.disk_bytes.load(Ordering::Relaxed);
+        }
+        space
+    }
+
+    fn shrink(&self) -> Result<(), StoreError> {
+        // The lock keeps a flush from starting, because a database has only one writer.
+        let mut flush_state = self.flusher.flush_state();
+        while flush_state.full.is_some() && flush_state.failed.is_none() {
+            flush_state = self.flusher.wait(flush_state);
+        }
+        flush_state.check()?;
+        self.flusher.disk.shrink().inspect_err(|error| flush_state.failed = Some(error.clone()))
+    }
 }
 
 impl Log for WriteAheadLog {
@@ -169,6 +189,24 @@ impl Log for WriteAheadLog {
             // open.
             self.flusher.flush_state().failed.get_or_insert(error).clone()
         })
+    }
+
+    fn flush_early(&self, is_urgent: bool) -> Result<bool, StoreError> {
+        let mut log = lock(&self.log);
+        let mut flush_state = self.flusher.flush_state();
+        if flush_state.full.is_some() {
+            return Ok(false);
+        }
+        let has_writes = self.flusher.memtables.has_active_writes();
+        if has_writes && self.flusher.disk.accepts_early_flush() {
+            flush_state.then_reclaim = is_urgent;
+            drop(flush_state);
+            return self.rotate(&mut log).map(|()| true);
+        }
+        if is_urgent {
+            self.flusher.disk.reclaim();
+        }
+        Ok(!has_writes)
     }
 
     fn is_deleted(&self) -> bool {
@@ -212,6 +250,9 @@ impl Flusher {
                 self.memtables.discard_immutable();
             }
             flush_state = self.flush_state();
+            if std::mem::take(&mut flush_state.then_reclaim) {
+                self.disk.reclaim();
+            }
             match flushed {
                 Ok(()) => flush_state.full = None,
                 Err(error) => flush_state.failed = Some(error),

@@ -10,6 +10,7 @@
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{mpsc, oneshot};
 
@@ -18,6 +19,7 @@ use super::disk::{Batch, Log};
 use super::encoding::{self, StoreMetadata};
 use super::in_order::ReservedHandovers;
 use super::journal::Slot;
+use super::periods::PeriodChanges;
 use super::purge::PurgePlan;
 use super::queue::{BatchOverlay, QueueCall, QueueWrite};
 use super::shared_state::{NextState, SharedState, Write, closed_error};
@@ -82,6 +84,9 @@ pub(super) struct PendingBatch {
     relisted_keys: Vec<(Timestamp, DedupKey)>,
     /// The new record counts of the scopes that this batch changes.
     changed_counts: HashMap<Scope, u64>,
+    periods: PeriodChanges,
+    /// The numbers of records that this batch purges by period.
+    purged: Vec<(Scope, u64)>,
     /// The new append sequence numbers of the trees that this batch appends to.
     pub(super) appended: HashMap<String, u64>,
     /// The error from a failed queue operation. If it is set, no part of the batch may be written.
@@ -159,6 +164,7 @@ impl Writer {
     /// still need to be cleared, and the callers to notify.
     fn write(&mut self, jobs: Vec<WriterJob>) -> (Result<Vec<Slot>, StoreError>, Vec<Waiting>) {
         let (mut pending, mut waiting) = (PendingBatch::default(), Vec::with_capacity(jobs.len()));
+        let (mut period_purge, mut flushes_early) = (None, false);
         for job in jobs {
             match job {
                 WriterJob::Write { writes, done } => {
@@ -169,6 +175,9 @@ impl Writer {
                     self.stage(&mut pending, plan.writes);
                     pending.batch.extend(plan.index);
                     pending.relisted_keys.extend(plan.relisted);
+                    period_purge =
+                        (plan.period_limit > 0).then_some((plan.period_limit, plan.purged_by_period));
+                    flushes_early |= plan.flushes_early;
                     waiting.push((done, Ok(WriteStatus::Written)));
                 }
                 WriterJob::Queue { call, done } => {
@@ -198,10 +207,15 @@ impl Writer {
             }
         }
         self.with_queues(&mut pending, |access| access.save());
-        let written = match pending.failed.take() {
-            Some(error) => Err(error),
-            None if pending.batch.is_empty() => Ok(Vec::new()),
-            None => self.make_durable(pending),
+        let written =
+            match pending.failed.take().or_else(|| self.stage_periods(&mut pending, period_purge).err()) {
+                Some(error) => Err(error),
+                None if pending.batch.is_empty() => Ok(Vec::new()),
+                None => self.make_durable(pending),
+            };
+        let written = match written {
+            Ok(written) if flushes_early => self.shared.flush_early(&*self.disk).map(|()| written),
+            written => written,
         };
         let publish = |written: Vec<Vec<Write>>| {
             let removes_records =
@@ -241,26 +255,65 @@ impl Writer {
         for write in &mut writes {
             let value = write.value.take();
             let is_put = value.is_some();
-            chunks::stage(&mut pending.batch, &write.key, write.was_on_disk.unwrap_or_default(), value);
-            if write.was_on_disk.is_some() == is_put {
-                continue;
-            }
+            chunks::stage(
+                self.shared.format,
+                &mut pending.batch,
+                &write.key,
+                write.was_on_disk.unwrap_or_default().chunks,
+                value,
+            );
             let scope = write.key.scope();
-            if !pending.changed_counts.contains_key(scope) {
-                let count = self.counts.get(scope).copied().unwrap_or_default();
-                pending.changed_counts.insert(scope.clone(), count);
+            if write.was_on_disk.take_if(|old| self.shared.is_purged(*old)).is_some() {
+                // The old record was purged after it was read, so the key has become a new key.
+                self.shared.counts.add_admitted(scope);
             }
-            if let Some(count) = pending.changed_counts.get_mut(scope) {
-                *count = if is_put { count.saturating_add(1) } else { count.saturating_sub(1) };
+            if let Some(period) = write.was_on_disk.and_then(|old| old.period) {
+                pending.periods.add(period, scope, -1);
+            }
+            if let NextState::Counted(period) = write.next {
+                pending.periods.add(period, scope, 1);
+            }
+            match (write.was_on_disk, is_put) {
+                (None, true) => *self.pending_count(pending, scope) += 1,
+                (Some(_), false) => self.count_removals(pending, scope, 1),
+                _ => {}
             }
         }
         pending.written.push(writes);
     }
 
+    fn pending_count<'a>(&self, pending: &'a mut PendingBatch, scope: &Scope) -> &'a mut u64 {
+        let stored = || self.counts.get(scope).copied().unwrap_or_default();
+        pending.changed_counts.entry(scope.clone()).or_insert_with(stored)
+    }
+
+    fn count_removals(&self, pending: &mut PendingBatch, scope: &Scope, records: u64) {
+        let count = self.pending_count(pending, scope);
+        *count = count.saturating_sub(records);
+        self.shared.purge.count_removals(records);
+    }
+
+    /// Adds the changed periods to the batch. `purge` has the limit of a purge, and receives its result.
+    fn stage_periods(
+        &self,
+        pending: &mut PendingBatch,
+        purge: Option<(u64, Arc<AtomicU64>)>,
+    ) -> Result<(), StoreError> {
+        if let Some((periods, (limit, total))) = self.shared.periods.as_ref().zip(purge) {
+            let purged = periods.expire(&*self.disk, &mut pending.periods, limit, self.shared.time.now())?;
+            for (scope, records) in &purged {
+                self.count_removals(pending, scope, *records);
+                total.fetch_add(*records, Ordering::Relaxed);
+            }
+            pending.purged = purged;
+        }
+        pending.periods.stage(&*self.disk, &mut pending.batch)
+    }
+
     fn make_durable(&mut self, pending: PendingBatch) -> Result<Vec<Vec<Write>>, StoreError> {
         let PendingBatch { mut batch, written, relisted_keys, changed_counts, appended, .. } = pending;
         let due = written.iter().flatten();
-        let due = due.filter_map(|write| Some((write.next.expires_at()?, &write.key)));
+        let due = due.filter_map(|write| Some((write.next.indexed_at()?, &write.key)));
         // An accepted key does not expire, so it enters the expiry index only when its outcome is written. Its expiry
         // time is `UNTIL_OUTCOME` after its acceptance, so any time beyond three quarters of that span counts as
         // "never".
@@ -269,7 +322,9 @@ impl Writer {
             .filter(|(at, _)| *at < never)
             .chain(relisted_keys.iter().map(|(at, key)| (*at, key)))
             .collect();
-        for (at, list) in encoding::expiry_lists(due) {
+        let lists = encoding::expiry_lists(self.shared.format, due);
+        let first_due = lists.first().map_or(Timestamp::MAX, |(at, _)| *at);
+        for (at, list) in lists {
             batch.insert(self.new_list_key(at), Some(list));
         }
         for (scope, count) in &changed_counts {
@@ -282,9 +337,17 @@ impl Writer {
 
         let len = |value: &Option<Vec<u8>>| value.as_ref().map_or(0, Vec::len);
         let bytes = batch.iter().map(|(key, value)| key.len() + len(value)).sum();
+        self.shared.disk_usage.before_write(bytes);
         self.disk.apply(batch)?;
         self.disk.sync(self.shared.base.durability)?;
-        self.shared.disk_usage.count_written(bytes, &*self.disk, self.shared.counts.keys());
+        self.shared.purge.scan_from(first_due);
+        if let Some(periods) = &self.shared.periods {
+            periods.publish(&pending.periods, &self.shared.table);
+        }
+        for (scope, records) in pending.purged {
+            self.shared.counts.subtract_many(&scope, usize::try_from(records).unwrap_or(usize::MAX));
+        }
+        self.shared.disk_usage.count_written(bytes, &*self.disk, &self.shared.journal);
 
         for (scope, count) in changed_counts {
             if count == 0 {
@@ -319,6 +382,7 @@ impl Writer {
             let (path, engine) = (shared.base.path.display(), shared.engine);
             tracing::error!(%path, "{engine} panicked while closing the database");
         }
+        shared.disk_usage.after_close();
     }
 }
 

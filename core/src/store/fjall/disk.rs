@@ -1,26 +1,22 @@
 //! Implements the embedded store's database traits for fjall.
 
 use std::borrow::Cow;
+use std::fmt;
 use std::fs::File;
 use std::path::PathBuf;
-use std::time::Duration;
-use std::{fmt, fs};
 
 use bytes::Bytes;
-use fjall::PersistMode;
 
+use super::compactor::Compactor;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::store::embedded::disk::{self, Change, Database, Disk, Entry, io_cause};
+use crate::store::embedded::disk::{self, Change, Database, Disk, Entry, Space, io_cause};
 use crate::store::embedded::encoding;
-
-/// The limits on fjall's backlog of background work. At either limit, a flush of the write-ahead log waits. fjall
-/// itself stalls writers at 4 memtables and 20 tables, but then waits forever if its background thread has died.
-const MAX_SEALED_MEMTABLES: usize = 2;
-const MAX_L0_TABLES: usize = 16;
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+use crate::store::embedded::file_system::directory_bytes;
 
 pub(super) struct FjallDisk {
-    pub(super) db: fjall::Database,
+    /// Declared first, so that it stops before fjall closes.
+    pub(super) compactor: Compactor,
+    pub(super) _db: fjall::Database,
     pub(super) keyspace: fjall::Keyspace,
     /// Whether record keys have a [hash prefix](encoding::hash_prefixed). The oldest stores do not use one.
     pub(super) has_hash_prefixes: bool,
@@ -32,20 +28,6 @@ pub(super) struct FjallDisk {
 impl fmt::Debug for FjallDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FjallDisk").finish_non_exhaustive()
-    }
-}
-
-impl FjallDisk {
-    /// Waits until fjall can take another flush. Returns an error if a background thread has failed.
-    fn wait_for_capacity(&self) -> fjall::Result<()> {
-        while self.keyspace.sealed_memtable_count() >= MAX_SEALED_MEMTABLES
-            || self.keyspace.l0_table_count() >= MAX_L0_TABLES
-        {
-            // This writes nothing, but fails if one of fjall's background threads has failed.
-            self.db.persist(PersistMode::Buffer)?;
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        Ok(())
     }
 }
 
@@ -77,18 +59,11 @@ impl Disk for FjallDisk {
     }
 
     fn size(&self) -> Option<u64> {
-        let (mut size, mut directories) = (0, vec![self.path.clone()]);
-        while let Some(directory) = directories.pop() {
-            // Ignore errors, because files are created and deleted during the scan.
-            for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-                match entry.metadata() {
-                    Ok(metadata) if metadata.is_dir() => directories.push(entry.path()),
-                    Ok(metadata) => size += allocated_bytes(&metadata),
-                    Err(_) => {}
-                }
-            }
-        }
-        Some(size)
+        Some(directory_bytes(&self.path))
+    }
+
+    fn space(&self) -> Space {
+        Space::Rewritten { current_bytes: self.keyspace.disk_space() }
     }
 }
 
@@ -103,8 +78,8 @@ impl Database for FjallDisk {
         let mut writes: Vec<_> =
             writes.into_iter().map(|(key, value)| (self.physical_key(key), value)).collect();
         writes.sort_unstable();
+        self.compactor.wait_for_capacity()?;
         catch_panic(|| {
-            self.wait_for_capacity()?;
             let mut table = self.keyspace.start_ingestion()?;
             for (key, value) in writes {
                 match value {
@@ -113,22 +88,21 @@ impl Database for FjallDisk {
                 }
             }
             table.finish()
-        })
+        })?;
+        self.compactor.notify_flushed();
+        Ok(())
+    }
+
+    fn accepts_early_flush(&self) -> bool {
+        self.compactor.accepts_early_flush()
+    }
+
+    fn reclaim(&self) {
+        self.compactor.reclaim();
     }
 }
 
-/// Returns the space that a file really uses. A new journal of fjall is a sparse file with a length of 64 MiB.
-#[cfg(unix)]
-fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
-    std::os::unix::fs::MetadataExt::blocks(metadata) * 512
-}
-
-#[cfg(not(unix))]
-fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
-    metadata.len()
-}
-
-fn catch_panic<T>(call: impl FnOnce() -> fjall::Result<T>) -> Result<T, StoreError> {
+pub(super) fn catch_panic<T>(call: impl FnOnce() -> fjall::Result<T>) -> Result<T, StoreError> {
     disk::catch_panic("fjall", || call().map_err(to_store_error))
 }
 

@@ -4,11 +4,15 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use fjall::CompressionType;
-use fjall::config::CompressionPolicy;
+use fjall::compaction::filter::Factory;
+use fjall::config::{CompressionPolicy, PartitioningPolicy, PinningPolicy};
 
+use super::compactor::Compactor;
 use super::disk::{FjallDisk, to_store_error};
+use super::garbage::ExpiryFilter;
 use super::integrity;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::BaseConfig;
@@ -33,8 +37,11 @@ const LOCK: &str = "einmal.lock";
 /// would use almost all of a typical process limit.
 const OPEN_FILES: usize = 256;
 
-/// The number of fjall's background threads: one for flushes, and one for compaction.
-const THREADS: usize = 2;
+/// Whether the filters and indexes of each level are split into blocks that go through the cache. Otherwise they are
+/// pinned in memory. Every new ID is looked up in one filter per level, so the first levels' filters are pinned. Those
+/// levels hold about 3 GiB at most, which bounds the memory.
+const PARTITIONED_FILTERS: [bool; 4] = [false, false, false, true];
+const PARTITIONED_INDEXES: [bool; 3] = [false, false, true];
 
 /// Returns whether fjall's version file and the root of each tree exist. If one is missing, fjall silently recreates
 /// it or deletes the rest of the tree.
@@ -59,6 +66,8 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
         // Creation was interrupted before any data was durable, and fjall cannot open its own partial files.
         fs::remove_dir_all(&database).map_err(io)?;
     }
+    let filter = ExpiryFilter::default();
+    let factory: Arc<dyn Factory> = Arc::new(filter.clone());
     let opened = catch_panic("fjall", || {
         if !creating {
             FOLDERS
@@ -69,7 +78,9 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
         let db = fjall::Database::builder(&database)
             .cache_size(base.cache_bytes)
             .max_cached_files(Some(OPEN_FILES))
-            .worker_threads(THREADS)
+            // The store writes tables directly, and `Compactor` compacts them.
+            .worker_threads_unchecked(0)
+            .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&factory))))
             .journal_compression(CompressionType::None)
             .open()
             .map_err(to_store_error)?;
@@ -83,6 +94,10 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
         let options = || {
             fjall::KeyspaceCreateOptions::default()
                 .data_block_compression_policy(CompressionPolicy::disabled())
+                .filter_block_partitioning_policy(PartitioningPolicy::new(PARTITIONED_FILTERS))
+                .index_block_partitioning_policy(PartitioningPolicy::new(PARTITIONED_INDEXES))
+                .filter_block_pinning_policy(PinningPolicy::all(true))
+                .index_block_pinning_policy(PinningPolicy::all(true))
         };
         let keyspace = db
             .keyspace(if has_hash_prefixes { KEYSPACE } else { LEGACY_KEYSPACE }, options)
@@ -105,7 +120,10 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
         // fjall syncs its directories, but does not sync `keyspaces` after adding the last entry to it.
         sync_directory(&database.join("keyspaces")).map_err(io)?;
     }
-    Ok(FjallDisk { db, keyspace, has_hash_prefixes, path: database, _lock: lock })
+    let compactor = Compactor::start(keyspace.clone(), filter).map_err(|error| {
+        base.error(StoreErrorKind::Unavailable, "a thread could not be started").with_source(error)
+    })?;
+    Ok(FjallDisk { compactor, _db: db, keyspace, has_hash_prefixes, path: database, _lock: lock })
 }
 
 fn lock(base: &BaseConfig) -> Result<File, StoreError> {

@@ -1,5 +1,5 @@
-//! Tests that are specific to fjall: damaged, partly created, locked, foreign and legacy databases, failures of its
-//! background threads, and its minimum `max_bytes`.
+//! Tests that are specific to fjall: damaged, partly created, locked, foreign and legacy databases, and failures of its
+//! background threads.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -166,26 +166,21 @@ async fn failure_on_a_fjall_background_thread_poisons_the_store() {
 /// fjall's own write stall would wait forever in this situation.
 #[tokio::test]
 async fn a_writer_does_not_wait_for_a_thread_that_has_died() {
-    use ::fjall::AbstractTree;
     let dir = tempfile::tempdir().unwrap();
     open_small(dir.path()).await.close().await.unwrap();
     let config = FjallConfig::new(dir.path()).unwrap();
     let disk = open::open(&config.base).unwrap();
-    fs::remove_dir_all(dir.path().join("db/keyspaces/1/tables")).unwrap();
-    for number in 0..4 {
-        disk.keyspace.tree.insert("key", "value", 1_000 + number);
-        assert!(disk.keyspace.tree.rotate_memtable().is_some());
+    // Flushes still succeed, but a compaction cannot open its input.
+    for table in fs::read_dir(dir.path().join("db/keyspaces/1/tables")).unwrap() {
+        fs::remove_file(table.unwrap().path()).unwrap();
     }
-    disk.keyspace.tree.insert("key", "value", 2_000);
-    assert!(disk.keyspace.rotate_memtable().unwrap(), "a background flush must be scheduled");
     let (sender, response) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        sender.send(disk.write_durably(vec![(b"key", None)], &[])).unwrap();
-        // Dropping the database would wait for the dead thread too.
-        std::mem::forget(disk);
+        let flush = |_| disk.write_durably(vec![(b"a", None), (b"z", None)], &[]);
+        sender.send((0..100).try_for_each(flush)).unwrap();
     });
     let error = response.recv_timeout(std::time::Duration::from_secs(60)).unwrap().unwrap_err();
-    assert!(error.to_string().contains("fjall stopped"), "{error}");
+    assert!(error.to_string().contains("the disk failed"), "{error}");
 }
 
 #[tokio::test]
@@ -282,10 +277,4 @@ async fn foreign_database_is_refused_and_left_untouched() {
     assert!(!other.keyspace_exists("einmal.2"));
     let theirs = other.keyspace("theirs", ::fjall::KeyspaceCreateOptions::default).unwrap();
     assert_eq!(theirs.get("a").unwrap().as_deref(), Some(b"b".as_slice()));
-}
-
-#[test]
-fn max_bytes_below_eight_times_the_default_log_size_is_refused() {
-    let field = |builder: FjallConfigBuilder| builder.build().unwrap_err().field();
-    assert_eq!(field(FjallConfig::builder("x").max_bytes(127 << 20)), "max_bytes");
 }

@@ -3,11 +3,17 @@
 use super::*;
 use crate::claim::Failing;
 
+/// Opens a store in the format that indexes every record.
+async fn open_indexed(path: &Path, clock: &Arc<ManualClock>) -> Store {
+    let config = Config::builder(path).clock(Arc::<ManualClock>::clone(clock));
+    Store::open(config.format(crate::StoreFormat::Original).build().unwrap()).await.unwrap()
+}
+
 #[tokio::test]
 async fn batch_writes_one_expiry_list_and_purge_removes_it() {
     let dir = tempfile::tempdir().unwrap();
     let clock = ManualClock::new();
-    let store = open_with_clock(dir.path(), &clock).await;
+    let store = open_indexed(dir.path(), &clock).await;
     let mut settles = Vec::new();
     for id in 0..20 {
         let claim = acquire(&store, &key(id)).await;
@@ -34,7 +40,7 @@ async fn batch_writes_one_expiry_list_and_purge_removes_it() {
 async fn rewritten_record_expires_by_its_later_list() {
     let dir = tempfile::tempdir().unwrap();
     let clock = ManualClock::new();
-    let store = open_with_clock(dir.path(), &clock).await;
+    let store = open_indexed(dir.path(), &clock).await;
     let claim = acquire(&store, &key("1")).await;
     store.fail(&claim, Failing::Retry { delay: Duration::ZERO }).await.unwrap();
     clock.advance(HOUR / 2);
@@ -52,7 +58,7 @@ async fn rewritten_record_expires_by_its_later_list() {
 async fn purge_keeps_and_relists_a_record_with_a_live_claim() {
     let dir = tempfile::tempdir().unwrap();
     let clock = ManualClock::new();
-    let store = open_with_clock(dir.path(), &clock).await;
+    let store = open_indexed(dir.path(), &clock).await;
     let claim = acquire(&store, &key("1")).await;
     store.fail(&claim, Failing::Retry { delay: Duration::ZERO }).await.unwrap();
     clock.advance(HOUR - Duration::from_secs(10));
@@ -77,10 +83,10 @@ async fn purge_keeps_and_relists_a_record_with_a_live_claim() {
 async fn purge_skips_an_undecodable_record_and_removes_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let clock = ManualClock::new();
-    let store = open_with_clock(dir.path(), &clock).await;
+    let store = open_indexed(dir.path(), &clock).await;
     complete(&store, "good").await;
     complete(&store, "bad").await;
-    let raw = encoding::record_key(&key("bad"));
+    let raw = encoding::record_key(store.handle.shared.format, &key("bad"));
     write_raw(&store, Batch::from([(raw, Some(vec![9]))]));
     clock.advance(HOUR);
     assert_eq!(store.purge_expired(9).await.unwrap(), Purged { removed: 1, more: false });

@@ -49,7 +49,9 @@ struct ManualClock(StdMutex<(Timestamp, Duration)>);
 
 impl ManualClock {
     fn new() -> Arc<Self> {
-        Arc::new(Self(StdMutex::new((SystemClock.wall(), HOUR))))
+        // Start at a whole second, because a purge may remove a record only at the end of its second.
+        let wall = Timestamp::from_micros(SystemClock.wall().as_micros().next_multiple_of(1_000_000));
+        Arc::new(Self(StdMutex::new((wall, HOUR))))
     }
 
     fn advance(&self, by: Duration) {
@@ -164,6 +166,9 @@ impl Log for FaultyDisk {
         self.disk.sync(durability)?;
         self.faults.syncs.fetch_add(1, Ordering::SeqCst);
         Ok(())
+    }
+    fn flush_early(&self, is_urgent: bool) -> Result<bool, StoreError> {
+        self.disk.flush_early(is_urgent)
     }
     fn is_deleted(&self) -> bool {
         self.disk.is_deleted()

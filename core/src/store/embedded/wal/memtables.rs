@@ -89,6 +89,11 @@ impl Memtables {
         self.0.write().unwrap_or_else(PoisonError::into_inner).active.put(batch);
     }
 
+    pub(super) fn has_active_writes(&self) -> bool {
+        // Every batch writes the metadata.
+        !self.0.read().unwrap_or_else(PoisonError::into_inner).active.others.is_empty()
+    }
+
     /// Makes the active memtable immutable and returns it. A new memtable becomes active.
     pub(super) fn rotate(&self) -> Arc<Memtable> {
         let mut pair = self.0.write().unwrap_or_else(PoisonError::into_inner);
