@@ -6,6 +6,7 @@
 //! | `fjall(path)` | `fjall` | a directory; it is faster and smaller than sled | one |
 //! | `postgres(url)` | `postgres` | PostgreSQL; handlers write through a `PostgresTx` | any number |
 //! | `inbox(pool)` | `sqlx` | PostgreSQL; handlers write through a transaction of your sqlx pool | any number |
+//! | `inbox_with(pool, configure)` | `sqlx` | the same, with other limits or settings | any number |
 //! | `redis(url)` | `redis` | Redis or Valkey; it has no transaction for handlers | any number |
 //!
 //! For other settings, or for another store, open the store yourself and pass it to
@@ -14,18 +15,16 @@
 use einmal::DedupStore;
 use einmal::defaults::Defaults;
 #[cfg(feature = "sqlx")]
-pub use einmal_postgres::inbox;
+pub use einmal_postgres::{inbox, inbox_with};
 
-/// The key limit of an embedded store. It is ten times the store's own default, because a consumer of a service
-/// retains its outcomes for eight days instead of one. It fits within the default size limit of 16 GiB.
+/// The highest key limit of an embedded store. It never applies, because so many keys do not fit in `max_bytes`.
 #[cfg(any(feature = "sled", feature = "fjall"))]
-const MAX_KEYS: usize = 10_000_000;
+const MAX_KEYS: usize = 1_000_000_000;
 
 /// Opens the sled store in the directory `path`, and creates it if it does not exist.
 ///
-/// Only one process can have the store open. It holds up to ten million outcomes, of about 520 bytes each. When it
-/// is full, consumers wait until outcomes expire, so choose a [retention](einmal::PolicyBuilder::retention) that fits
-/// your message rate.
+/// Only one process can have the store open. It is limited to 16 GiB and by the free space of its disk. When it is
+/// full, consumers wait until queues drain or outcomes expire.
 ///
 /// # Errors
 /// Fails if the directory is open in another process, is damaged, or can't be written.
@@ -37,7 +36,8 @@ pub async fn sled(path: impl AsRef<std::path::Path>) -> anyhow::Result<einmal::S
 
 /// Opens the fjall store in the directory `path`, and creates it if it does not exist.
 ///
-/// Only one process can have the store open. It holds up to ten million outcomes, of about 210 bytes each.
+/// Only one process can have the store open. It is limited to 16 GiB and to about half the space on its disk, because
+/// it frees space by copying. When it is full, consumers wait until queues drain or outcomes expire.
 ///
 /// # Errors
 /// Fails if the directory is open in another process, is damaged, or can't be written.

@@ -93,6 +93,8 @@ async fn work_on<E: Engine>(args: &[String]) -> Result<()> {
             WritePoint::Moved => KillPoint::AfterMoving,
         });
     });
+    // The tests of a full disk need a write to fail.
+    let config = config.watch_free_space(false);
     let store = EmbeddedStore::open(config.build()?).await.context("could not open the store")?;
     let poison = Poison::from_dir(&dir)?;
     let poisoned = poison.is_configured();

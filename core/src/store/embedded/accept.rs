@@ -41,6 +41,8 @@ impl From<StoreError> for AcceptFailure {
 
 impl StoreHandle {
     pub(super) async fn accept(&self, requests: &[AcceptRequest]) -> Result<Vec<AcceptAnswer>, StoreError> {
+        let bytes = requests.iter().map(|request| request.entry.body.len()).sum();
+        let _incoming = self.shared.disk_usage.incoming(bytes);
         let (permit, responses, accepted) = self.reserve(requests).await?;
         if accepted.is_empty() {
             return Ok(responses);
@@ -73,6 +75,7 @@ impl StoreHandle {
                     let batch_size =
                         batch_sizes.next().filter(|_| more_expired && error.kind() == StoreErrorKind::Full);
                     more_expired = self.purge(batch_size.ok_or(error)?).await?.more;
+                    self.watch_disk()?;
                 }
             }
         }
@@ -135,10 +138,10 @@ impl SharedState {
             (_, response) => return Ok(response),
         };
         let is_new = old.is_none();
+        if old.as_ref().is_none_or(|old| old.is_expired(now)) {
+            self.disk_usage.check_incoming().map_err(|error| error.with_scope(key.scope()))?;
+        }
         if is_new {
-            self.disk_usage
-                .check_capacity(|| self.counts.keys())
-                .map_err(|error| error.with_scope(key.scope()))?;
             self.counts.add(key.scope())?;
             // Insert an expired placeholder: readers treat the key as absent, and claims wait for the write.
             let record = Record { expires_at: Timestamp::MIN, ..record.clone() };

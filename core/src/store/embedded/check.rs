@@ -1,11 +1,16 @@
 //! Checks a store's directory without opening its database, because opening writes to it.
 
 use std::io::ErrorKind;
+use std::path::Path;
 
 use super::EmbeddedStore;
 use super::config::EmbeddedConfig;
+use super::disk_usage::{MIB, MIN_FREE_BYTES, SavedUsage};
 use super::engine::Engine;
+use super::file_system::free_bytes;
+use super::journal;
 use super::open::{CREATING_MARKER, UNFINISHED_MARKER, file_names};
+use super::reserve::Reserve;
 use crate::check::Finding;
 
 const CHECK: &str = "directory";
@@ -48,5 +53,36 @@ impl<E: Engine> EmbeddedStore<E> {
             let found = format!("the directory is not empty but has no complete {} database", E::NAME);
             Finding::failed(CHECK, found, "check the path and the engine, or restore a backup")
         }
+    }
+}
+
+/// Checks the free space for the store in `path`, and whether its latest worker has reached a limit on disk space.
+///
+/// ```
+/// println!("{}", einmal::store::embedded::check_capacity("billing-store".as_ref()));
+/// ```
+pub fn check_capacity(path: &Path) -> Finding {
+    const CHECK: &str = "capacity";
+    const FIX: &str =
+        "free space or enlarge the volume, because the store refuses new work before it is full";
+    const LOW_BYTES: u64 = 256 * MIB;
+    let path = std::path::absolute(path).unwrap_or_default();
+    let Some(free) = path.ancestors().find(|ancestor| ancestor.exists()).and_then(free_bytes) else {
+        return Finding::unchecked(CHECK, "the volume does not report its free space", "");
+    };
+    let found = format!("the volume has {} MiB free", free / MIB);
+    if free < MIN_FREE_BYTES && !path.join(journal::FILE_NAME).exists() {
+        Finding::failed(CHECK, format!("{found}, but a new store needs {} MiB", MIN_FREE_BYTES / MIB), FIX)
+    } else if free.saturating_add(Reserve::new(&path).measure()) < MIB {
+        Finding::failed(CHECK, found, FIX)
+    } else if let Some(limit) = SavedUsage::read(&path).reached {
+        // A failure could keep the worker from starting, and only the worker can drain the store.
+        let found =
+            format!("the store refused new work at its last check, because {}; {found}", limit.problem());
+        Finding::warning(CHECK, found, limit.fix())
+    } else if free < LOW_BYTES {
+        Finding::warning(CHECK, found, FIX)
+    } else {
+        Finding::passed(CHECK, found)
     }
 }

@@ -1,70 +1,297 @@
-//! Tracks the size of the store's files and enforces `max_bytes`.
+//! Decides whether new work fits within `max_bytes` and the free space of the disk.
 //!
-//! The database decides when to write and when to free space, so the size is measured instead of calculated. It is
-//! measured after every MiB of writes, and after each refused claim.
+//! The database decides when to write and when to free space, so the files are measured instead of calculated. That
+//! covers records, queues and handlers' trees alike. New work is refused while there is still *headroom*, because
+//! running handlers must finish, and because even a deletion is a write.
 //!
-//! Files that have reached the limit can still have free space, because sled never shrinks its file but reuses it.
-//! The store therefore remembers how many keys it had when the files last grew, and accepts new keys while it has
-//! fewer. If those keys do not fit after all, the files grow again and the lower key count becomes the new threshold.
-//!
-//! A running store is never compacted by copying it. Every outcome would have to be written to two databases, and a
-//! crash between the two renames would leave no store at all.
+//! sled rarely shrinks its file, but reuses it. The bytes that were deleted from it therefore count as free. If new
+//! data does not fit there after all, the file grows, which is counted as usual.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use super::disk::Disk;
+use super::config::BaseConfig;
+use super::disk::{Disk, Space};
+use super::file_system::{directory_bytes, free_bytes};
+use super::format::StoreFormat;
+use super::journal::{self, Journal};
+use super::reserve::Reserve;
 use crate::error::{StoreError, StoreErrorKind};
 
-/// The number of bytes written between measurements. The limit can be exceeded by this amount plus the writes in
-/// flight.
-const MEASURE_EVERY_BYTES: u64 = 1 << 20;
+pub(super) const MIB: u64 = 1 << 20;
+/// The free space that a new store needs: its headroom, its reserve, and a few of sled's segments.
+pub(super) const MIN_FREE_BYTES: u64 = 14 * MIB;
+const MAX_RESERVE_BYTES: u64 = 64 * MIB;
+/// With this much free space, a store that is smaller than the largest reserve does not hold one yet.
+const AMPLE_FREE_BYTES: u64 = 1 << 30;
+/// The most temporary space that is kept free for a store in the original format. Its disk was not sized for a
+/// complete rewrite, so it gets only what an ordinary compaction needs.
+const ORIGINAL_SCRATCH_BYTES: u64 = 1 << 30;
+/// sled reuses a segment only after it has written a few more. On a full disk, the reserve covers that.
+const REUSE_LAG_BYTES: u64 = 2 * MIB;
+/// A queued message is written to the log and to the database, which may copy it once more.
+const COPIES: u64 = 3;
+
+/// The limit that leaves less room.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Limit {
+    #[default]
+    MaxBytes = 1,
+    FreeSpace = 2,
+}
+
+impl Limit {
+    pub(super) const fn problem(self) -> &'static str {
+        match self {
+            Self::MaxBytes => "max_bytes is reached",
+            Self::FreeSpace => "the disk is almost full",
+        }
+    }
+
+    pub(super) const fn fix(self) -> &'static str {
+        match self {
+            Self::MaxBytes => "raise `max_bytes`, or wait for queues to drain and IDs to expire",
+            Self::FreeSpace => "free space on the disk, or wait for queues to drain and IDs to expire",
+        }
+    }
+}
+
+/// What the journal keeps for the next process and for `einmal doctor`. It is only a hint, so it is not synced.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct SavedUsage {
+    /// The bytes that were deleted from the database's file, and have not been reused or returned since.
+    pub(super) reusable_bytes: u64,
+    /// The limit at which the store is. It stays set while every freed byte is taken again at once.
+    pub(super) reached: Option<Limit>,
+}
+
+impl SavedUsage {
+    pub(super) fn read(directory: &Path) -> Self {
+        let [limit, reusable @ ..] = journal::read_disk_usage(directory).unwrap_or_default();
+        let reached = [Limit::MaxBytes, Limit::FreeSpace].into_iter().find(|known| *known as u8 == limit);
+        Self { reusable_bytes: u64::from_be_bytes(reusable), reached }
+    }
+
+    fn encode(self) -> [u8; 9] {
+        let mut bytes = [self.reached.map_or(0, |limit| limit as u8); 9];
+        let [_, reusable @ ..] = &mut bytes;
+        *reusable = self.reusable_bytes.to_be_bytes();
+        bytes
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Measurement {
+    pub(super) file_bytes: Option<u64>,
+    /// The size of the files, less what is reusable or temporary.
+    pub(super) used_bytes: u64,
+    pub(super) free_bytes: Option<u64>,
+    pub(super) saved: SavedUsage,
+    limit: Limit,
+    net_bytes: i64,
+}
 
 #[derive(Debug)]
 pub(super) struct DiskUsage {
+    path: PathBuf,
     max_bytes: u64,
-    used_bytes: AtomicU64,
-    /// The number of keys when the files last grew.
-    keys_at_last_growth: AtomicUsize,
-    /// The bytes written since the last measurement.
+    watches_free_space: bool,
+    headroom: u64,
+    max_scratch_bytes: u64,
+    measure_every_bytes: u64,
+    pub(super) reserve: Reserve,
+    last: Mutex<Measurement>,
+    bytes_left: AtomicU64,
     unmeasured_bytes: AtomicU64,
+    /// The size of the new messages that are on their way to the writer.
+    incoming_bytes: AtomicU64,
+}
+
+/// Makes room to open the store, and returns a `log_bytes` that suits the space that it has.
+pub(super) fn prepare(base: &BaseConfig, creating: bool) -> Result<u64, StoreError> {
+    let mut capacity = base.max_bytes;
+    if let Some(free) = free_bytes(&base.path).filter(|_| base.watch_free_space) {
+        let available = free.saturating_add(directory_bytes(&base.path));
+        // An existing store always opens, because it may have messages to forward.
+        if creating && available < MIN_FREE_BYTES {
+            let (free, min) = (free / MIB, MIN_FREE_BYTES / MIB);
+            let detail = format!(
+                "its disk has {free} MiB free, but a new store needs {min} MiB; free some space, or use a larger disk"
+            );
+            return Err(base.error(StoreErrorKind::Unavailable, &detail).without_advice());
+        }
+        if free < AMPLE_FREE_BYTES {
+            // Recovery may need the space. The first measurement takes it back.
+            Reserve::new(&base.path).release();
+        }
+        capacity = capacity.min(available);
+    }
+    Ok(base.log_bytes.min((capacity / 128).max(64 << 10)))
 }
 
 impl DiskUsage {
-    pub(super) fn new(max_bytes: u64, disk: &dyn Disk, keys: usize) -> Self {
-        let (used_bytes, keys_at_last_growth, unmeasured_bytes) = Default::default();
-        let disk_usage = Self { max_bytes, used_bytes, keys_at_last_growth, unmeasured_bytes };
-        disk_usage.measure(disk, keys);
-        disk_usage
+    pub(super) fn new(base: &BaseConfig, format: StoreFormat, disk: &dyn Disk, journal: &Journal) -> Self {
+        let usage = Self {
+            path: base.path.clone(),
+            max_bytes: base.max_bytes,
+            watches_free_space: base.watch_free_space,
+            // The log can hold six times `log_bytes`, which then take more than that in the database.
+            headroom: 2 * MIB + 16 * base.log_bytes,
+            max_scratch_bytes: if format == StoreFormat::Original {
+                ORIGINAL_SCRATCH_BYTES
+            } else {
+                u64::MAX
+            },
+            measure_every_bytes: base.log_bytes.min(MIB),
+            reserve: Reserve::new(&base.path),
+            last: Mutex::new(Measurement { saved: SavedUsage::read(&base.path), ..Measurement::default() }),
+            bytes_left: AtomicU64::new(base.max_bytes),
+            unmeasured_bytes: AtomicU64::new(0),
+            incoming_bytes: AtomicU64::new(0),
+        };
+        usage.measure(disk, journal);
+        usage
     }
 
-    /// Measures the files. If their size is unavailable, the previous measurement stays in effect.
-    pub(super) fn measure(&self, disk: &dyn Disk, keys: usize) {
-        self.unmeasured_bytes.store(0, Ordering::Relaxed);
-        if let Some(used_bytes) = disk.size()
-            && used_bytes > self.used_bytes.swap(used_bytes, Ordering::Relaxed)
+    pub(super) fn last(&self) -> MutexGuard<'_, Measurement> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn bytes_left(&self) -> u64 {
+        self.bytes_left.load(Relaxed)
+    }
+
+    /// Returns whether it is time to get space back. That takes a while, so it starts before anything is refused.
+    pub(super) fn is_short(&self) -> bool {
+        let last = self.last();
+        last.saved.reached.is_some() || self.bytes_left() < (last.used_bytes / 2).min(self.headroom)
+    }
+
+    /// Measures the files and the disk. If the size is unavailable, the previous measurement stays in effect.
+    pub(super) fn measure(&self, disk: &dyn Disk, journal: &Journal) -> Measurement {
+        let mut last = self.last();
+        self.unmeasured_bytes.store(0, Relaxed);
+        let Some(files) = disk.size() else { return *last };
+        let (before, space) = (*last, disk.space());
+        last.file_bytes = Some(files);
+        match space {
+            Space::Reused { net_bytes } => {
+                let returned = before.file_bytes.unwrap_or(files).saturating_sub(files);
+                let reusable =
+                    before.saved.reusable_bytes.saturating_add_signed(before.net_bytes - net_bytes);
+                last.saved.reusable_bytes = reusable.saturating_sub(returned).min(files);
+                (last.used_bytes, last.net_bytes) = (files - last.saved.reusable_bytes, net_bytes);
+            }
+            Space::Rewritten { current_bytes } => last.used_bytes = current_bytes.min(files),
+        }
+        last.free_bytes = self.watches_free_space.then(|| free_bytes(&self.path)).flatten();
+        let below_max = self.max_bytes.saturating_sub(last.used_bytes + self.headroom + REUSE_LAG_BYTES);
+        let on_disk =
+            last.free_bytes.map_or(u64::MAX, |free| self.left_on_disk(free, files, last.used_bytes, space));
+        last.limit = if on_disk < below_max { Limit::FreeSpace } else { Limit::MaxBytes };
+        let left = below_max.min(on_disk);
+        self.bytes_left.store(left, Relaxed);
+        let is_at_limit = left == 0 || before.saved.reached.is_some() && left < self.headroom / 16;
+        last.saved.reached = is_at_limit.then_some(last.limit);
+        if last.saved != before.saved {
+            // A failing disk is reported by the next write that matters.
+            let _ = journal.record_disk_usage(last.saved.encode());
+        }
+        *last
+    }
+
+    /// Returns how much more the disk can take, and holds or releases the reserve.
+    fn left_on_disk(&self, free: u64, files: u64, used: u64, space: Space) -> u64 {
+        let is_reused = matches!(space, Space::Reused { .. });
+        // sled writes a snapshot when it opens, and grows during a mass deletion. fjall copies what is live.
+        let scratch = |used: u64| {
+            let bytes = if is_reused { used.saturating_sub(8 * MIB) / 4 } else { used };
+            bytes.min(self.max_scratch_bytes)
+        };
+        let (reserve, held) = (self.headroom.min(MAX_RESERVE_BYTES), self.reserve.measure());
+        let spare =
+            if is_reused { free } else { free.saturating_sub(scratch(used).saturating_sub(files - used)) };
+        if spare < self.headroom / 2 {
+            self.reserve.release();
+        } else if held < reserve
+            && spare >= reserve - held + self.headroom * 3 / 4
+            && (free < AMPLE_FREE_BYTES || files >= MAX_RESERVE_BYTES)
         {
-            self.keys_at_last_growth.store(keys, Ordering::Relaxed);
+            self.reserve.hold(reserve);
+        }
+        if spare.saturating_add(held) < self.headroom {
+            // Reusable bytes are an estimate, on which the last free bytes must not depend.
+            return 0;
+        }
+        let available = free.saturating_add(held + files - used).saturating_sub(reserve + self.headroom);
+        let left = available.saturating_sub(scratch(used));
+        // The temporary space grows with the store.
+        available.saturating_sub(scratch(used.saturating_add(left))).max(left / 2)
+    }
+
+    /// Releases the reserve if another program has taken the space for a batch of `bytes` since the last measurement.
+    pub(super) fn before_write(&self, bytes: usize) {
+        let needed = self.headroom / 2 + COPIES * bytes as u64;
+        if self.reserve.is_held() && free_bytes(&self.path).is_some_and(|free| free < needed) {
+            self.reserve.release();
+            self.unmeasured_bytes.store(self.measure_every_bytes, Relaxed);
+        }
+    }
+
+    /// Takes back what is left of a released reserve, so that the store can open again.
+    pub(super) fn after_close(&self) {
+        if self.last().saved.reached == Some(Limit::FreeSpace)
+            && !self.reserve.is_held()
+            && let Some(free) = free_bytes(&self.path).filter(|free| *free >= MIB)
+        {
+            self.reserve.hold(self.headroom.min(MAX_RESERVE_BYTES).min(free - free / 8));
         }
     }
 
     /// Counts `bytes` as written, and measures the files if a measurement is due.
-    pub(super) fn count_written(&self, bytes: usize, disk: &dyn Disk, keys: usize) {
-        let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        if self.unmeasured_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes)
-            >= MEASURE_EVERY_BYTES
-        {
-            self.measure(disk, keys);
+    pub(super) fn count_written(&self, bytes: usize, disk: &dyn Disk, journal: &Journal) {
+        if self.unmeasured_bytes.fetch_add(bytes as u64, Relaxed) + bytes as u64 >= self.measure_every_bytes {
+            self.measure(disk, journal);
         }
     }
 
-    /// Returns a `Full` error if there is no space for another key. `keys` returns the current number of keys.
-    pub(super) fn check_capacity(&self, keys: impl FnOnce() -> usize) -> Result<(), StoreError> {
-        let (used_bytes, max) = (self.used_bytes.load(Ordering::Relaxed), self.max_bytes);
-        if used_bytes < max || keys() < self.keys_at_last_growth.load(Ordering::Relaxed) {
+    /// Counts new messages of this size for [`check_incoming`](Self::check_incoming) while the guard lives.
+    pub(super) fn incoming(&self, bytes: usize) -> impl Send + '_ {
+        self.incoming_bytes.fetch_add(bytes as u64, Relaxed);
+        scopeguard::guard((), move |()| {
+            self.incoming_bytes.fetch_sub(bytes as u64, Relaxed);
+        })
+    }
+
+    /// Returns a `Full` error if there is no space for new work.
+    pub(super) fn check_capacity(&self) -> Result<(), StoreError> {
+        if self.bytes_left() > 0 { Ok(()) } else { Err(self.full_error("new work")) }
+    }
+
+    /// Returns a `Full` error if there is no space for the incoming messages.
+    pub(super) fn check_incoming(&self) -> Result<(), StoreError> {
+        self.check_capacity()?;
+        let bytes = self.incoming_bytes.load(Relaxed);
+        if COPIES * bytes <= self.bytes_left() + self.headroom / 4 {
             return Ok(());
         }
-        let message =
-            format!("max_bytes is reached: the store's files use {used_bytes} bytes, and the limit is {max}");
-        Err(StoreError::new(StoreErrorKind::Full, message))
+        Err(self.full_error(&format!("{bytes} bytes of new messages")))
+    }
+
+    fn full_error(&self, refused: &str) -> StoreError {
+        StoreError::new(StoreErrorKind::Full, self.describe(refused)).without_advice()
+    }
+
+    pub(super) fn describe(&self, refused: &str) -> String {
+        let Measurement { limit, used_bytes, free_bytes, .. } = *self.last();
+        let rest = match limit {
+            Limit::MaxBytes => format!("of {} MiB, and keeps the rest", self.max_bytes / MIB),
+            Limit::FreeSpace => {
+                format!("MiB, and keeps the last {} MiB", free_bytes.unwrap_or_default() / MIB)
+            }
+        };
+        let (problem, used, fix) = (limit.problem(), used_bytes / MIB, limit.fix());
+        format!("{problem}, so the store refuses {refused}: it uses {used} {rest} to finish its work; {fix}")
     }
 }

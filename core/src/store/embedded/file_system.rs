@@ -1,5 +1,7 @@
-//! Recognizes the file systems on which a synced write does not outlast the machine or the container.
+//! What the file system says about a directory: its size, the free space, and whether a synced write outlasts the
+//! machine or the container.
 
+use std::fs;
 use std::path::Path;
 
 use crate::check::Finding;
@@ -13,7 +15,7 @@ const FIX: &str = "keep the store on a persistent block volume";
 /// println!("{}", einmal::store::embedded::check_file_system("billing-store".as_ref()));
 /// ```
 pub fn check_file_system(path: &Path) -> Finding {
-    let mounts = std::fs::read("/proc/self/mounts").unwrap_or_default();
+    let mounts = fs::read("/proc/self/mounts").unwrap_or_default();
     let mounts = String::from_utf8_lossy(&mounts);
     let path = std::path::absolute(path).unwrap_or_default();
     let nearest = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
@@ -42,4 +44,43 @@ fn file_system_type<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
         path.starts_with(&mount_point).then_some((mount_point.len(), kind))
     });
     containing.max_by_key(|(length, _)| *length).map(|(_, kind)| kind)
+}
+
+/// Returns the space that an unprivileged process can still use on the disk of `path`, if the disk reports it.
+#[cfg(unix)]
+pub(crate) fn free_bytes(path: &Path) -> Option<u64> {
+    let volume = rustix::fs::statvfs(path).ok().filter(|volume| volume.f_blocks > 0)?;
+    Some(volume.f_bavail.saturating_mul(volume.f_frsize))
+}
+
+#[cfg(not(unix))]
+pub(crate) fn free_bytes(_: &Path) -> Option<u64> {
+    None
+}
+
+/// Returns the size of all files below `path`.
+pub(crate) fn directory_bytes(path: &Path) -> u64 {
+    let (mut size, mut directories) = (0, vec![path.to_owned()]);
+    while let Some(directory) = directories.pop() {
+        // Ignore errors, because files are created and deleted during the scan.
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            match entry.metadata() {
+                Ok(metadata) if metadata.is_dir() => directories.push(entry.path()),
+                Ok(metadata) => size += allocated_bytes(&metadata),
+                Err(_) => {}
+            }
+        }
+    }
+    size
+}
+
+/// Returns the space that a file really uses. A new journal of fjall is a sparse file with a length of 64 MiB.
+#[cfg(unix)]
+fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
+    std::os::unix::fs::MetadataExt::blocks(metadata) * 512
+}
+
+#[cfg(not(unix))]
+fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
+    metadata.len()
 }

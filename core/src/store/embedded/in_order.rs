@@ -67,6 +67,8 @@ impl<E: Engine> InOrderQueue for EmbeddedStore<E> {
             .filter(|handover| handover.accepts_key())
             .map(|handover| handover.request.clone())
             .collect();
+        let bytes = to_accept.iter().map(|request| request.entry.body.len()).sum();
+        let _incoming = self.handle.shared.disk_usage.incoming(bytes);
         let (permit, decisions, reserved) = self.handle.reserve(&to_accept).await?;
         let ((done, write_status), (responses, receiver)) = (oneshot::channel(), oneshot::channel());
         let handovers = ReservedHandovers { requests, decisions, reserved, responses };

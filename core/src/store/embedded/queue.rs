@@ -148,6 +148,8 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
 
     async fn push(&self, entries: Vec<Entry>) -> Result<()> {
         let queue_changes = QueueChanges::from(entries);
+        let _incoming = self.handle.shared.disk_usage.incoming(queue_changes.bytes());
+        self.handle.check_incoming().await?;
         self.access(queue_changes.bytes(), |access| access.attach(queue_changes)).await
     }
 

@@ -142,6 +142,13 @@ impl Effects {
         self.bytes + self.queue_changes.iter().map(QueueChanges::bytes).sum::<usize>()
     }
 
+    /// Returns whether the transaction stores something and removes nothing.
+    fn only_adds(&self) -> bool {
+        let removes = self.writes.values().any(Option::is_none)
+            || self.queue_changes.iter().any(|changes| changes.done.is_some());
+        !removes && self.writes.len() + self.appends.len() + self.queue_changes.len() > 0
+    }
+
     fn count_operation(&mut self, bytes: usize) -> Result<(), StoreError> {
         let (operations, bytes) = (self.operations + 1, self.bytes + bytes);
         if operations > MAX_OPERATIONS {
@@ -289,6 +296,10 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
     }
 
     async fn commit_alone(&self, tx: EmbeddedTx) -> Result<bool, StoreError> {
+        // No claim has admitted this work.
+        if tx.effects.only_adds() {
+            self.handle.check_incoming().await?;
+        }
         self.commit_many(tx, Vec::new()).await
     }
 

@@ -5,6 +5,7 @@
 
 use std::error::Error;
 use std::fs::File;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -12,7 +13,13 @@ use sled::IVec;
 
 use super::watchdog::FlushWatchdog;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::store::embedded::disk::{self, Change, Database, Disk, Entry, io_cause};
+use crate::store::embedded::disk::{self, Change, Database, Disk, Entry, Space, io_cause};
+
+/// The sled tree that [`Disk::shrink`] writes to. Nothing reads it.
+const SCRATCH_TREE: &str = "einmal.scratch";
+/// sled frees a segment only several flushes after its last page has moved. Without a flush after this many deleted
+/// bytes, a mass deletion would grow the file by many segments.
+const DELETED_BYTES_PER_FLUSH: i64 = 256 << 10;
 
 /// A sled database, with the file handle that is used to sync it.
 pub(super) struct SledDisk {
@@ -22,11 +29,20 @@ pub(super) struct SledDisk {
     /// loss. Calling `sync_data` on any handle to the file provides the missing guarantee.
     pub(super) file: File,
     pub(super) watchdog: FlushWatchdog<sled::Db>,
+    /// See [`Space::Reused`].
+    pub(super) net_bytes: AtomicI64,
 }
 
 impl fmt::Debug for SledDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SledDisk").finish_non_exhaustive()
+    }
+}
+
+impl SledDisk {
+    fn sync(&self) -> Result<(), DiskError> {
+        self.watchdog.flush(&self.db)?;
+        Ok(self.file.sync_data()?)
     }
 }
 
@@ -50,6 +66,25 @@ impl Disk for SledDisk {
     fn size(&self) -> Option<u64> {
         catch_panic(|| Ok(self.db.size_on_disk()?)).ok()
     }
+
+    fn space(&self) -> Space {
+        Space::Reused { net_bytes: self.net_bytes.load(Ordering::Relaxed) }
+    }
+
+    /// Overwrites one value for about one segment. sled moves pages out of sparse segments, and cuts free segments
+    /// off its file, only as a side effect of writes.
+    fn shrink(&self) -> Result<(), StoreError> {
+        catch_panic(|| {
+            let scratch = self.db.open_tree(SCRATCH_TREE)?;
+            for _ in 0..4 {
+                for byte in (0..=u8::MAX).cycle().take(super::open::SEGMENT / 4 / 128) {
+                    scratch.insert([0], [byte; 100].as_slice())?;
+                }
+                self.sync()?;
+            }
+            Ok(())
+        })
+    }
 }
 
 impl Database for SledDisk {
@@ -57,17 +92,25 @@ impl Database for SledDisk {
     fn write_durably(&self, mut writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError> {
         // Sort, because adjacent keys share a page.
         writes.sort_unstable_by_key(|(key, _)| *key);
+        let mut deleted_bytes = 0;
         // Write and sync all other keys first, and then the key `last`.
         for is_last in [false, true] {
             catch_panic(|| {
                 for (key, value) in writes.iter().filter(|(key, _)| (*key == last) == is_last) {
-                    match value {
+                    let old = match value {
                         Some(value) => self.db.insert(key, *value)?,
                         None => self.db.remove(key)?,
                     };
+                    let len = |value: &[u8]| i64::try_from(key.len() + value.len()).unwrap_or_default();
+                    let growth = value.map_or(0, len) - old.as_deref().map_or(0, len);
+                    self.net_bytes.fetch_add(growth, Ordering::Relaxed);
+                    deleted_bytes = (deleted_bytes - growth).max(0);
+                    if deleted_bytes > DELETED_BYTES_PER_FLUSH {
+                        deleted_bytes = 0;
+                        self.sync()?;
+                    }
                 }
-                self.watchdog.flush(&self.db)?;
-                Ok(self.file.sync_data()?)
+                self.sync()
             })?;
         }
         Ok(())

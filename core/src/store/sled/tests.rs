@@ -31,7 +31,12 @@ fn failed_sync_of_the_sled_file_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let db = ::sled::open(dir.path()).unwrap();
     let file = std::fs::File::options().write(true).open("/dev/null").unwrap();
-    let disk = SledDisk { db, file, watchdog: super::watchdog::FlushWatchdog::start().unwrap() };
+    let disk = SledDisk {
+        db,
+        file,
+        watchdog: super::watchdog::FlushWatchdog::start().unwrap(),
+        net_bytes: 0.into(),
+    };
     let error = disk.write_durably(vec![(b"key", Some(b"value"))], b"key").unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unavailable);
     assert!(error.to_string().contains("the disk failed (Invalid argument"), "{error}");
@@ -43,7 +48,12 @@ fn batch_number_is_written_after_all_other_keys() {
     let dir = tempfile::tempdir().unwrap();
     let db = ::sled::open(dir.path()).unwrap();
     let file = fs::File::open(dir.path().join("db")).unwrap();
-    let disk = SledDisk { db: db.clone(), file, watchdog: super::watchdog::FlushWatchdog::start().unwrap() };
+    let disk = SledDisk {
+        db: db.clone(),
+        file,
+        watchdog: super::watchdog::FlushWatchdog::start().unwrap(),
+        net_bytes: 0.into(),
+    };
     let seen = std::thread::spawn(move || {
         while db.get("mstate").unwrap().is_none() {}
         db.scan_prefix("r").count()

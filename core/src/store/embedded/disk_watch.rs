@@ -1,0 +1,110 @@
+//! Reports a store that is short of space, and makes its database return what has been deleted.
+
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+
+use super::disk::Space;
+use super::disk_usage::{DiskUsage, MIB, Measurement};
+use super::file_system::free_bytes;
+use super::handle::StoreHandle;
+use super::queue::QueueCall;
+use super::writer::WriterJob;
+use crate::error::StoreError;
+use crate::health::IssueKind;
+
+/// The pause between two requests to reclaim space. Each causes a flush, so it grows while the shortage lasts. It
+/// paces real I/O, and therefore ignores the store's clock.
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+/// Limits the attempts to get space back, because they wear the disk, and are futile while the data is live.
+#[derive(Debug)]
+pub(super) struct ReclaimState {
+    short_since: Option<Instant>,
+    last_request: Option<Instant>,
+    /// How often a reused file may still be asked to shrink. This is renewed when it shrinks, and after deletions.
+    steps_left: u64,
+    requests: u64,
+    file_bytes: u64,
+    /// The lowest number of reusable bytes since `steps_left` was renewed.
+    reusable_bytes: u64,
+}
+
+impl ReclaimState {
+    pub(super) fn new(usage: &DiskUsage) -> Self {
+        // An earlier process may have deleted data without counting it, so a short store gets an attempt.
+        let file_bytes = if usage.is_short() { u64::MAX } else { 0 };
+        Self {
+            short_since: None,
+            last_request: None,
+            steps_left: 0,
+            requests: 0,
+            file_bytes,
+            reusable_bytes: 0,
+        }
+    }
+
+    fn should_shrink(&mut self, measured: &Measurement) -> bool {
+        let (files, reusable) = (measured.file_bytes.unwrap_or_default(), measured.saved.reusable_bytes);
+        self.reusable_bytes = self.reusable_bytes.min(reusable);
+        if files < self.file_bytes || reusable - self.reusable_bytes > files / 16 {
+            (self.steps_left, self.file_bytes, self.reusable_bytes) =
+                (8 + files / (8 * MIB), files, reusable);
+        }
+        // In a long shortage, an occasional step makes up for any error in the estimates.
+        self.requests += 1;
+        let has_step = self.steps_left > 0 || self.requests.is_multiple_of(64);
+        self.steps_left = self.steps_left.saturating_sub(1);
+        has_step
+    }
+}
+
+impl StoreHandle {
+    /// Measures the disk and acts on the result. This runs after each refusal, and with `stats`, which workers and
+    /// relays call every second.
+    pub(super) fn watch_disk(&self) -> Result<Measurement, StoreError> {
+        let (disk, usage) = (self.shared.disk()?, &self.shared.disk_usage);
+        let measured = usage.measure(&*disk, &self.shared.journal);
+        let problem = measured.saved.reached.map(|_| usage.describe("new work"));
+        self.local.health().issue(IssueKind::Disk).set_degraded(problem);
+
+        let mut state = self.reclaim.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_reused = matches!(disk.space(), Space::Reused { .. });
+        let is_short = usage.is_short() || state.steps_left > 0;
+        state.short_since = is_short.then(|| state.short_since.unwrap_or_else(Instant::now));
+        let Some(since) = state.short_since else { return Ok(measured) };
+        let pause =
+            if state.steps_left > 0 { MIN_PAUSE } else { (since.elapsed() / 8).clamp(MIN_PAUSE, MAX_PAUSE) };
+        if state.last_request.is_none_or(|last| last.elapsed() >= pause) {
+            state.last_request = Some(Instant::now());
+            self.shared.request_reclaim();
+            if is_reused && state.should_shrink(&measured) {
+                self.shrink_in_background();
+            }
+        }
+        Ok(measured)
+    }
+
+    fn shrink_in_background(&self) {
+        let shared = Arc::clone(&self.shared);
+        // The file can grow a little before it shrinks.
+        let shrink = move || match free_bytes(&shared.base.path) {
+            Some(free) if free < 3 * MIB => Ok(()),
+            _ => shared.disk()?.shrink(),
+        };
+        let call = QueueCall(Box::new(move |_| shrink()), 0);
+        let _ = self.jobs.try_send(WriterJob::Queue { call, done: oneshot::channel().0 });
+    }
+
+    /// Returns a `Full` error unless the incoming messages fit, if need be after a purge.
+    pub(super) async fn check_incoming(&self) -> Result<(), StoreError> {
+        if self.shared.disk_usage.check_incoming().is_ok() {
+            return Ok(());
+        }
+        self.purge(64).await?;
+        self.watch_disk()?;
+        self.shared.disk_usage.check_incoming()
+    }
+}
