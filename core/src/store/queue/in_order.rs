@@ -44,6 +44,7 @@ pub trait InOrderQueue: fmt::Debug + Send + Sync + 'static {
     /// - [`Take::limit`] counts runs.
     /// - A ready entry that has an earlier entry of its key moves to the key's blocked entries, together with those
     ///   before it, so that one key's backlog delays no other key. A key that is blocked this way is due immediately.
+    /// - Such keys alternate with the due keys whose first entry has a history, because a worker may hand those back.
     ///
     /// # Errors
     /// Returns an error if the store failed.

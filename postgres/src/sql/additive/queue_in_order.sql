@@ -1,5 +1,8 @@
 -- Pools that keep the order of each key. Like an outcome, these functions take shared locks on shards, then lock ready
 -- entries by `ctid`, and then rows of `queue_waits` by key.
+--
+-- A key that is blocked only by its own backlog has half of its time in `until`. Such keys are due for every release, and
+-- have their own range of the index, so that due retries can't hide them.
 
 CREATE FUNCTION @@queue_shards_of(orderings bigint[]) RETURNS integer[] LANGUAGE plpgsql IMMUTABLE AS $$
 BEGIN
@@ -55,7 +58,7 @@ BEGIN
         INSERT INTO @@queue_aside AS a SELECT o.*, 0, 0, NULL FROM old o RETURNING a.ordering, a.at
     )
     SELECT array_agg(k.ordering), array_agg(k.until) INTO orderings, untils
-    FROM (SELECT n.ordering, least(min(n.at), (SELECT @@now())) AS until FROM new n GROUP BY n.ordering) k;
+    FROM (SELECT n.ordering, least(min(n.at), (SELECT @@now())) / 2 AS until FROM new n GROUP BY n.ordering) k;
     PERFORM @@queue_block_keys(q, orderings, untils);
 EXCEPTION WHEN lock_not_available THEN
     RETURN;
@@ -63,7 +66,7 @@ END
 $$;
 
 -- Chooses the next runs from one snapshot. `to_move` is set if `queue_order_move` has work, and is its argument.
--- `backlogs` lists the chosen keys that have several entries.
+-- `backlogs` lists the chosen keys that have several entries and no retry.
 --
 -- No entry is chosen while another of its key is left out, even a later one, because a transaction that commits late
 -- can add an entry in front of one that is running.
@@ -80,6 +83,7 @@ DECLARE
     ready record;
     run record;
     most_blocked bigint;
+    backlog_is_last boolean := random() < 0.5;
     runs bigint := 0;
     bytes bigint := 0;
     n integer;
@@ -109,13 +113,18 @@ BEGIN
         -- An odd run goes to either side by chance, so that a limit of one starves neither.
         most_blocked := CASE WHEN ready.positions IS NULL THEN most ELSE (most + (random() < 0.5)::integer) / 2 END;
         FOR run IN
-            SELECT w.ordering, a.* FROM @@queue_keys_due(q, 0, clock) w, LATERAL (
-                SELECT array_agg(e.number) AS numbers, array_agg(octet_length(e.body)) AS lens,
-                    (array_agg(e.failures > 0 OR e.postponed > 0 OR e.last_error IS NOT NULL))[1] AS has_history,
-                    bool_or(e.number IN (SELECT unnest(left_out))) AS is_left_out
-                FROM (SELECT * FROM @@queue_aside t WHERE t.queue = q AND t.ordering = w.ordering ORDER BY t.number LIMIT 2 * @RUN) e
-            ) a WHERE NOT a.is_left_out AND (front.numbers[array_position(front.orderings, w.ordering)] < a.numbers[1]) IS NOT TRUE
-            LIMIT most_blocked + 1
+            SELECT k.* FROM (
+                VALUES (0, clock / 4 * 3, backlog_is_last), (clock / 4 * 3 + 1, clock, NOT backlog_is_last)
+            ) kind (earliest, latest, is_last), LATERAL (
+                SELECT w.ordering, a.*, row_number() OVER (ROWS UNBOUNDED PRECEDING) AS turn
+                FROM @@queue_keys_due(q, kind.earliest, kind.latest) w, LATERAL (
+                    SELECT array_agg(e.number) AS numbers, array_agg(octet_length(e.body)) AS lens,
+                        (array_agg(e.failures > 0 OR e.postponed > 0 OR e.last_error IS NOT NULL))[1] AS has_history,
+                        bool_or(e.number IN (SELECT unnest(left_out))) AS is_left_out
+                    FROM (SELECT * FROM @@queue_aside t WHERE t.queue = q AND t.ordering = w.ordering ORDER BY t.number LIMIT 2 * @RUN) e
+                ) a WHERE NOT a.is_left_out AND (front.numbers[array_position(front.orderings, w.ordering)] < a.numbers[1]) IS NOT TRUE
+                LIMIT most_blocked + 1
+            ) k ORDER BY k.turn, kind.is_last
         LOOP
             -- The numbers must fit into the socket's buffer, because the pool is locked until they are sent.
             IF runs >= most_blocked OR bytes >= most_bytes OR cardinality(taken) >= 1024 THEN
@@ -123,7 +132,7 @@ BEGIN
                 EXIT;
             END IF;
             runs := runs + 1;
-            IF cardinality(run.numbers) > 1 THEN
+            IF cardinality(run.numbers) > 1 AND NOT run.has_history THEN
                 backlogs := array_append(backlogs, run.ordering);
             END IF;
             FOR entry IN 1 .. least(cardinality(run.numbers), @RUN) LOOP
@@ -175,9 +184,9 @@ BEGIN
     IF to_move IS NOT NULL THEN
         RETURN;
     END IF;
-    -- Keys with a backlog go behind the other due keys, so that all take turns.
+    -- Backlogs take turns. A retry keeps its place, so that its successors follow as soon as it succeeds.
     IF backlogs IS NOT NULL THEN
-        UPDATE @@queue_waits t SET until = clock WHERE t.ctid = ANY (ARRAY(
+        UPDATE @@queue_waits t SET until = clock / 2 WHERE t.ctid = ANY (ARRAY(
             SELECT w.spot FROM unnest(backlogs) k, LATERAL (
                 SELECT e.ctid AS spot, e.until FROM @@queue_waits e WHERE e.queue = q AND e.ordering = k OFFSET 0 FOR UPDATE SKIP LOCKED
             ) w WHERE w.until < clock

@@ -158,10 +158,12 @@ pub async fn due_retries_do_not_hide_a_healthy_backlog<H: Harness>(harness: &H) 
     test.advance(MINUTE).await;
     test.push((0..6 * MAX_RUN as u64).map(|index| entry(50 + index % 2, "healthy"))).await;
     let worker = test.member().await.unwrap();
+    // A store may block a backlog only once a take has read several of its entries.
+    worker.runs(&[], 9).await;
     let mut completed = 0;
     for _ in 0..12 {
         let mut taken = worker.runs(&[], 2).await;
-        taken.retain(|taken| taken.place.order >= 50);
+        taken.retain(|taken| taken.body == "recovers" || taken.history.failures == 0);
         worker.complete(&taken).await;
         completed += taken.len();
     }

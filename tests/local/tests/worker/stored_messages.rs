@@ -313,3 +313,20 @@ async fn erasure_searches_the_decoded_json_of_a_stored_message() {
     let erasure = Erasure::default().text("cus_42").cancel_pending(true);
     assert_eq!(operator.erase(&erasure, &Actor::new("ada", "")).await.unwrap().cancelled, 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn ordered_jobs_pass_the_due_retries_of_other_keys() {
+    let world = World::new(10 * SECOND);
+    let jobs = Jobs::builder(world.store.clone(), "q").clock(world.clock.clone()).build().unwrap();
+    jobs.enqueue_all((0..300).map(|number| Job::new(format!("bug{number}"), ""))).await.unwrap();
+    let builder = jobs.worker().concurrency(8).durable_retries(DurableRetries::default());
+    let _worker = RunningJobWorker::spawn(builder.handle(world.handler()).unwrap());
+    sleep(15 * MINUTE).await;
+    let retries = world.calls("bug").len();
+    jobs.enqueue_all(["ok1", "ok2", "ok3", "ok4"].map(|id| Job::new(id, "").ordering_key("k")))
+        .await
+        .unwrap();
+    sleep(32 * SECOND).await;
+    assert_eq!(world.completed(), ["ok1", "ok2", "ok3", "ok4"]);
+    assert!(world.calls("bug").len() >= retries + 12, "retries keep their half of the slots");
+}

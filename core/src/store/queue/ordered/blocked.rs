@@ -24,6 +24,12 @@ pub(super) struct BlockedKey {
     pub(super) entries: u64,
 }
 
+/// Returns the time of a key that is blocked only by its own backlog. Such keys are due for every release, and have
+/// their own range of times, so that due retries can't hide them.
+pub(super) const fn backlog_time(now: Timestamp) -> Timestamp {
+    Timestamp::from_micros(now.as_micros() / 2)
+}
+
 #[derive(Debug, Default)]
 pub(super) struct BlockedKeys {
     /// The blocked keys, by their order hash.
@@ -74,6 +80,13 @@ impl BlockedKeys {
 
     pub(super) fn due(&self, now: Timestamp) -> impl Iterator<Item = (u64, BlockedKey)> {
         self.by_time.range(..=(now, u64::MAX)).filter_map(|&(_, order)| Some((order, self.get(order)?)))
+    }
+
+    /// Returns the due keys that have a [`backlog_time`], and the other due keys.
+    pub(super) fn due_by_kind(&self, now: Timestamp) -> [impl Iterator<Item = (u64, BlockedKey)>; 2] {
+        let boundary = (Timestamp::from_micros(now.as_micros() / 4 * 3), 0);
+        [self.by_time.range(..boundary), self.by_time.range(boundary..=(now, u64::MAX))]
+            .map(move |range| range.filter_map(move |&(_, order)| Some((order, self.get(order)?))))
     }
 
     /// Removes and returns the wake candidate that is due soonest after `now`.

@@ -50,6 +50,8 @@ pub(super) struct QueueLists {
     /// Whether ready entries get the larger half of the next `take_in_order`. Otherwise, due keys would starve them
     /// while a worker takes one run at a time.
     is_turn_of_ready: bool,
+    /// Whether the next run of a blocked key is a retry or a backlog, if both are due.
+    is_turn_of_retry: bool,
 }
 
 impl QueueLists {
@@ -64,6 +66,7 @@ impl QueueLists {
             next_due: None,
             blocked,
             is_turn_of_ready: false,
+            is_turn_of_retry: false,
         }
     }
 

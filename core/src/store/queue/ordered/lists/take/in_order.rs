@@ -8,12 +8,16 @@ use std::collections::HashMap;
 use super::{MAX_ROWS_PER_STEP, QueueLists, TakeInProgress};
 use crate::clock::Timestamp;
 use crate::store::queue::ordered::Result;
-use crate::store::queue::ordered::blocked::BlockedKey;
+use crate::store::queue::ordered::blocked::{BlockedKey, backlog_time};
 use crate::store::queue::ordered::layout::{self, BLOCKED, Row, Rows};
 use crate::store::queue::{History, MAX_RUN, Shard, Take, TakenBatch};
 
 /// The number of each key's ready entry, by order hash.
 type ReadyKeys = HashMap<u64, u64>;
+
+fn has_history(row: &Row) -> bool {
+    row.history != History::default()
+}
 
 impl QueueLists {
     pub(crate) fn take_in_order(
@@ -73,7 +77,12 @@ impl QueueLists {
 
     fn block_ready(&mut self, rows: &mut dyn Rows, number: u64, row: &Row, now: Timestamp) -> Result<()> {
         self.remove_ready(rows, number);
-        self.put_blocked(rows, number, row, self.blocked.get(row.order).map_or(now, |key| key.until))
+        self.put_blocked(
+            rows,
+            number,
+            row,
+            self.blocked.get(row.order).map_or(backlog_time(now), |key| key.until),
+        )
     }
 
     fn take_runs(
@@ -82,39 +91,48 @@ impl QueueLists {
         in_progress: &mut TakeInProgress<'_>,
         limit: usize,
     ) -> Result<()> {
-        let mut served = Vec::new();
-        for (order, key) in self.blocked.due(in_progress.now) {
-            if in_progress.skips(key.first) {
-                continue;
+        let (mut served, take) = (Vec::new(), in_progress.take);
+        {
+            let [mut backlogs, mut retries] = (self.blocked.due_by_kind(in_progress.now))
+                .map(|keys| keys.filter(|(_, key)| take.skip.binary_search(&key.first).is_err()));
+            while let Some((order, key)) = match self.is_turn_of_retry {
+                true => retries.next().or_else(|| backlogs.next()),
+                false => backlogs.next().or_else(|| retries.next()),
+            } && !in_progress.is_full(limit)
+            {
+                self.is_turn_of_retry = !self.is_turn_of_retry;
+                let first = self.blocked_row(rows, order, key.first)?;
+                // A retry keeps its place, so that healthy successors follow as soon as it succeeds.
+                let is_retry = has_history(&first);
+                in_progress.hand_out(rows, &self.keys, key.first, first)?;
+                if !is_retry {
+                    self.take_successors(rows, in_progress, order, key)?;
+                    served.push((order, BlockedKey { until: backlog_time(in_progress.now), ..key }));
+                } else if key.entries > 1
+                    && self
+                        .scan(rows, BLOCKED, &[order], key.first, 1)?
+                        .iter()
+                        .any(|(_, row)| has_history(row))
+                {
+                    served.push((order, BlockedKey { until: in_progress.now, ..key }));
+                }
             }
-            if in_progress.is_full(limit) {
-                break;
-            }
-            self.take_run(rows, in_progress, order, key)?;
-            served.push((order, key));
         }
-        // The keys move behind the others that are due, so that backlogs take turns. This need not be durable.
+        // Backlogs take turns. This need not be durable.
         for (order, key) in served {
-            self.blocked.update_indexes(order, Some(BlockedKey { until: in_progress.now, ..key }));
+            self.blocked.update_indexes(order, Some(key));
         }
         Ok(())
     }
 
-    fn take_run(
+    fn take_successors(
         &self,
         rows: &dyn Rows,
         in_progress: &mut TakeInProgress<'_>,
         order: u64,
         key: BlockedKey,
     ) -> Result<()> {
-        let has_history = |row: &Row| row.history != History::default();
-        let first = self.blocked_row(rows, order, key.first)?;
-        let len = if has_history(&first) {
-            1
-        } else {
-            usize::try_from(key.entries).unwrap_or(MAX_RUN).min(MAX_RUN)
-        };
-        in_progress.hand_out(rows, &self.keys, key.first, first)?;
+        let len = usize::try_from(key.entries).unwrap_or(MAX_RUN).min(MAX_RUN);
         let (mut after, mut left) = (key.first, len.saturating_sub(1));
         while left > 0 {
             let page = self.scan(rows, BLOCKED, &[order], after, left)?;
