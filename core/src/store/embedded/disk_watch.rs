@@ -90,9 +90,12 @@ impl StoreHandle {
     fn shrink_in_background(&self) {
         let shared = Arc::clone(&self.shared);
         // The file can grow a little before it shrinks.
-        let shrink = move || match free_bytes(&shared.base.path) {
-            Some(free) if free < 3 * MIB => Ok(()),
-            _ => shared.disk()?.shrink(),
+        let shrink = move || {
+            let has_room = || free_bytes(&shared.base.path).is_none_or(|free| free >= 2 * MIB);
+            if !has_room() {
+                shared.disk_usage.reserve.release();
+            }
+            if has_room() { shared.disk()?.shrink() } else { Ok(()) }
         };
         let call = QueueCall(Box::new(move |_| shrink()), 0);
         let _ = self.jobs.try_send(WriterJob::Queue { call, done: oneshot::channel().0 });
