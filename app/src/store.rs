@@ -17,10 +17,6 @@ use einmal::defaults::Defaults;
 #[cfg(feature = "sqlx")]
 pub use einmal_postgres::{inbox, inbox_with};
 
-/// The highest key limit of an embedded store. It never applies, because so many keys do not fit in `max_bytes`.
-#[cfg(any(feature = "sled", feature = "fjall"))]
-const MAX_KEYS: usize = 1_000_000_000;
-
 /// Opens the sled store in the directory `path`, and creates it if it does not exist.
 ///
 /// Only one process can have the store open. It is limited to 16 GiB and by the free space of its disk. When it is
@@ -30,7 +26,8 @@ const MAX_KEYS: usize = 1_000_000_000;
 /// Fails if the directory is open in another process, is damaged, or can't be written.
 #[cfg(feature = "sled")]
 pub async fn sled(path: impl AsRef<std::path::Path>) -> anyhow::Result<einmal::SledStore> {
-    let config = einmal::SledConfig::builder(path).max_keys(MAX_KEYS).max_keys_per_scope(MAX_KEYS).build()?;
+    let config =
+        einmal::SledConfig::builder(path).max_keys(usize::MAX).max_keys_per_scope(usize::MAX).build()?;
     Ok(einmal::SledStore::open(config).await?)
 }
 
@@ -44,7 +41,7 @@ pub async fn sled(path: impl AsRef<std::path::Path>) -> anyhow::Result<einmal::S
 #[cfg(feature = "fjall")]
 pub async fn fjall(path: impl AsRef<std::path::Path>) -> anyhow::Result<einmal::FjallStore> {
     let config =
-        einmal::FjallConfig::builder(path).max_keys(MAX_KEYS).max_keys_per_scope(MAX_KEYS).build()?;
+        einmal::FjallConfig::builder(path).max_keys(usize::MAX).max_keys_per_scope(usize::MAX).build()?;
     Ok(einmal::FjallStore::open(config).await?)
 }
 

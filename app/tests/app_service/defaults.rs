@@ -137,6 +137,13 @@ async fn scope_may_fill_its_store_unless_it_has_a_limit() {
 }
 
 #[tokio::test]
+async fn store_of_a_service_has_no_limit_on_keys() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = einmal_app::store::sled(directory.path()).await.unwrap();
+    assert_eq!(store.stats().await.unwrap().keys_left, Some(usize::MAX as u64));
+}
+
+#[tokio::test]
 async fn harness_runs_with_the_settings_and_defaults_of_a_consumer() {
     let clock = ManualClock::new();
     let store = MemoryStore::new(MemoryConfig::default(), clock.shared());

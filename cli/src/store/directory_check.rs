@@ -98,7 +98,7 @@ async fn worker(path: &Path) -> Result<Finding, einmal::StoreError> {
         Some(0) => Finding::failed(
             "worker",
             format!("{found}, and refuses new IDs"),
-            "raise `max_keys`, or remove old IDs with `einmal expire`",
+            "raise `max_keys` and `max_keys_per_scope`, or remove old IDs with `einmal expire`",
         ),
         _ => Finding::passed("worker", format!("{found}, and must stop before the next one starts")),
     })

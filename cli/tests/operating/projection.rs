@@ -1,9 +1,10 @@
-//! Tests that `stats` and the doctor show the projection, with the limits of the service and not their own.
+//! Tests that `stats` and the doctor judge a store's capacity by the limits of the service and not their own.
 
 use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
+use einmal::jobs::{Job, Jobs};
 use einmal::store::queue::{Entry, EntryId, History, QueueName};
 use einmal::{DedupStore, SledConfig, SledStore};
 use serde_json::json;
@@ -34,5 +35,20 @@ async fn stats_and_doctor_warn_of_a_store_that_will_not_hold_its_retention() {
         for part in ["138.2 million message IDs (38.6 GiB)", "full in 5 days", "at most 4 days"] {
             assert!(output.contains(part), "{output}");
         }
+    }
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn doctor_fails_for_a_worker_at_a_limit_on_keys() {
+    for (max_keys, per_scope, is_full) in [(1, 2, true), (2, 1, true), (usize::MAX, usize::MAX, false)] {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().to_str().unwrap();
+        let config = SledConfig::builder(path).max_keys(max_keys).max_keys_per_scope(per_scope);
+        let store = SledStore::open(config.build().unwrap()).await.unwrap();
+        Jobs::builder(store.clone(), "mail").build().unwrap().enqueue(Job::new("a", "")).await.unwrap();
+        let output = doctor(&["--store", path], &[], is_full.into());
+        assert_eq!(output.contains("refuses new IDs"), is_full, "{output}");
+        store.close().await.unwrap();
     }
 }

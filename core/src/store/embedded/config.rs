@@ -182,7 +182,7 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
         self
     }
 
-    /// Sets the maximum number of records in the store, from 1 to 1,000,000,000. The default is one million.
+    /// Sets the maximum number of records in the store. The default is one million, and `usize::MAX` means no limit.
     ///
     /// Not counting its result, a record in the compact format takes about 500 bytes on disk with sled. With fjall it
     /// takes about 100 bytes, plus the space of expired records that have not been dropped yet. The original format
@@ -192,7 +192,7 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
         self
     }
 
-    /// Sets the maximum number of records in one scope, from 1 to 1,000,000,000. The default is `max_keys` under
+    /// Sets the maximum number of records in one scope, which must be at least 1. The default is `max_keys` under
     /// `Service::builder`, and otherwise one million.
     pub const fn max_keys_per_scope(mut self, keys: usize) -> Self {
         self.config.base.max_keys_per_scope = Some(keys);
@@ -251,15 +251,14 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
     /// # Errors
     /// Returns an error if a setting is out of range.
     pub fn build(self) -> Result<EmbeddedConfig<E>, InvalidSetting> {
-        const MAX_KEYS: usize = 1_000_000_000;
         let base = &self.config.base;
         if base.path.as_os_str().is_empty() {
             return Err(InvalidSetting::new("path", "must not be empty"));
         }
         within("cache_bytes", &base.cache_bytes, 1 << 20..=64 << 30)?;
         within("log_bytes", &base.log_bytes, 64 << 10..=256 << 20)?;
-        within("max_keys", &base.max_keys, 1..=MAX_KEYS)?;
-        within("max_keys_per_scope", &base.max_keys_per_scope.unwrap_or(base.max_keys), 1..=MAX_KEYS)?;
+        within("max_keys", &base.max_keys, 1..=usize::MAX)?;
+        within("max_keys_per_scope", &base.max_keys_per_scope.unwrap_or(base.max_keys), 1..=usize::MAX)?;
         within("max_bytes", &base.max_bytes, 16 << 20..=16 << 40)?;
         within("max_value", &base.max_value, 0..=MAX_VALUE_LIMIT)?;
         Ok(self.config)

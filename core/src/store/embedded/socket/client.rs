@@ -320,7 +320,8 @@ impl DedupStore for SocketStore {
     }
 
     async fn stats(&self) -> Result<Stats> {
-        self.request(Request::Stats).await
+        let stats: Stats = self.request(Request::Stats).await?;
+        Ok(Stats { keys_left: self.request_if_supported(Request::KeysLeft).await?, ..stats })
     }
 }
 

@@ -74,6 +74,7 @@ pub(super) enum Request {
     Wake(QueueName, Wake),
     FirstEntries(QueueName, Vec<u64>),
     ExpireCompleted(crate::store::ExpireRequest),
+    KeysLeft,
 }
 
 /// The return value of the requested method. A [`WireError`] has the same encoding for every `T`.

@@ -180,6 +180,7 @@ async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreE
         Request::ListRecords(query) => single_response(store.list_records(query).await?),
         Request::StoreTime => single_response(store.store_time().await?),
         Request::Stats => single_response(store.stats().await?),
+        Request::KeysLeft => single_response(store.stats().await?.keys_left),
         Request::Forget(key) => single_response(store.forget(&key).await?),
         Request::ExpireCompleted(request) => single_response(store.expire_completed(request).await?),
         Request::Force(key, retention) => single_response(store.force(&key, retention).await?),
