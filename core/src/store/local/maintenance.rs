@@ -21,6 +21,8 @@ use crate::store::timed::TimedStore;
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// How long expiry must be behind before its throttling of new IDs is reported as a health issue.
 const THROTTLE_ISSUE_AFTER: Duration = Duration::from_secs(60);
+/// How long that issue lasts after an ID had to wait. The backlog itself can last for hours without slowing anything.
+const THROTTLE_ISSUE_FOR: Duration = Duration::from_secs(30);
 const THROTTLED: &str =
     "new messages are slowed down, because the store can't purge expired records as fast as new IDs arrive";
 /// The timeout of each call to the store.
@@ -168,7 +170,7 @@ async fn run(task: MaintenanceTask) {
     let health = task.0.health();
     let (mut gauges, mut forecast, mut failing_since) =
         (HealthGauges::new(health, "store"), Forecast::default(), None);
-    let (mut pacer, mut growth) = (Pacer::new(), Recorder::default());
+    let (mut pacer, mut growth, mut delayed_at) = (Pacer::new(), Recorder::default(), None);
     while let Some(clock) = task.handle().map(|handle| Arc::clone(&handle.clock)) {
         if pacer.behind_for(clock.monotonic()).is_none() {
             clock.sleep(ROUND_INTERVAL).await;
@@ -200,8 +202,10 @@ async fn run(task: MaintenanceTask) {
         } else {
             failing_since = None;
             health.issue(IssueKind::StoreUnavailable).clear();
-            let is_throttled = pacer.behind_for(clock.monotonic()) >= Some(THROTTLE_ISSUE_AFTER)
-                && task.throttle().has_delayed();
+            let now = clock.monotonic();
+            delayed_at = task.throttle().take_has_delayed().then_some(now).or(delayed_at);
+            let is_throttled = pacer.behind_for(now) >= Some(THROTTLE_ISSUE_AFTER)
+                && delayed_at.is_some_and(|at| now.saturating_sub(at) < THROTTLE_ISSUE_FOR);
             health.issue(IssueKind::Purge).set_degraded(is_throttled.then(|| THROTTLED.to_owned()));
         }
         gauges.update();

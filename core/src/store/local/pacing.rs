@@ -17,6 +17,8 @@ const MAX_BATCH: usize = MIN_BATCH << 8;
 const BATCHES_PER_DOUBLING: u32 = 8;
 /// A batch grows only while a call is quicker than this, or than two of the store's quickest calls.
 const QUICK_CALL: Duration = Duration::from_millis(50);
+/// No call this long counts as quick, so that twice its batch stays clear of the timeouts.
+const SLOW_CALL: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(20);
 /// How long expiry is behind before the pauses end, and before new IDs are throttled.
 const NO_PAUSE_AFTER: Duration = Duration::from_millis(500);
@@ -69,7 +71,7 @@ impl Pacer {
         backlog.calls = backlog.calls.wrapping_add(1);
         // The round trip to a distant store is no reason for small batches.
         backlog.quickest_call = backlog.quickest_call.min(took);
-        let quick = QUICK_CALL.max(2 * backlog.quickest_call);
+        let quick = (2 * backlog.quickest_call).clamp(QUICK_CALL, SLOW_CALL);
         let behind_for = now.saturating_sub(backlog.since);
         let is_urgent = behind_for >= NO_PAUSE_AFTER;
         if took > 2 * quick {
@@ -112,9 +114,9 @@ impl Throttle {
         self.allowance.store(0, Ordering::Relaxed);
     }
 
-    /// Returns whether an ID had to wait since the throttle was last lifted.
-    pub(super) fn has_delayed(&self) -> bool {
-        self.has_delayed.load(Ordering::Relaxed)
+    /// Returns whether an ID had to wait since the previous call.
+    pub(super) fn take_has_delayed(&self) -> bool {
+        self.has_delayed.swap(false, Ordering::Relaxed)
     }
 
     pub(crate) fn count_new_id(&self) {

@@ -204,6 +204,27 @@ async fn expiry_is_gentle_and_its_backlog_does_not_slow_a_modest_service() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn batch_of_a_slow_store_does_not_grow_into_the_timeout() {
+    let store = Replica { cost_per_record: SECOND / 40, ..Replica::unlimited(Duration::ZERO) };
+    let service = store.start("a", 3 * SECOND);
+    service.load(1_000, MINUTE, MINUTE).await;
+    assert_eq!((store.largest_batch.load(Ordering::Relaxed), store.keys().await), (250, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_slowed_burst_is_not_reported_for_the_rest_of_a_backlog() {
+    let store = Replica { cost_per_record: SECOND / 40, ..Replica::unlimited(Duration::ZERO) };
+    let service = store.start("a", 3 * SECOND);
+    service.load(4_000, 12 * SECOND, SECOND).await;
+    let began = Instant::now();
+    service.load(300, SECOND, SECOND).await;
+    assert!(began.elapsed() > 2 * SECOND, "the burst did not wait");
+    service.load(1, SECOND, MINUTE).await;
+    assert!(store.keys().await > 500, "the backlog has ended");
+    assert_eq!(service.issues(), "");
+}
+
+#[tokio::test(start_paused = true)]
 async fn projection_adds_up_replicas_survives_restarts_and_names_a_retention_that_fits() {
     let store = Replica::new(100_000, usize::MAX, 5 * SECOND);
     let services = [store.start("a", 8 * DAY), store.start("a", 8 * DAY), store.start("b", MINUTE)];
