@@ -7,18 +7,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use einmal::claim::{ClaimAnswer, ClaimRequest, Rules, Token};
+use einmal::jobs::{Job, Jobs};
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine, check_capacity};
 use einmal::store::fjall::Fjall;
 use einmal::store::queue::{AcceptRequest, Entry, EntryId, QueueName, QueueStore, Take, Verdict};
 use einmal::store::sled::Sled;
 use einmal::{
-    DedupKey, DedupStore, DedupStoreExt, Durability, MessageId, Scope, StoreError, StoreErrorKind,
-    TransactionalStore,
+    Context, DedupKey, DedupStore, DedupStoreExt, Durability, Failure, MessageId, Scope, StoreError,
+    StoreErrorKind, TransactionalStore,
 };
 use einmal_services::wait::until_async;
 use einmal_testkit::ManualClock;
 use futures_util::future::join_all;
 use tempfile::TempDir;
+use tokio_util::sync::CancellationToken;
 
 const MIB: u64 = 1 << 20;
 const LIMIT: u64 = 16 * MIB;
@@ -242,6 +244,32 @@ async fn message_that_does_not_fit_is_refused_alone<E: Engine>(_: &str) {
     store.accept(job(entry(READING.into()))).await.unwrap();
 }
 
+/// Jobs that a handler has sent get their records only when they run.
+async fn store_that_is_full_of_sent_jobs_runs_them<E: Engine>(_: &str) {
+    async fn run(_: Context) -> Result<(), Failure> {
+        Ok(())
+    }
+    let directory = TempDir::new().unwrap();
+    let config =
+        EmbeddedConfig::<E>::builder(directory.path()).max_bytes(LIMIT).durability(Durability::Flush);
+    let store = EmbeddedStore::open(config.build().unwrap()).await.unwrap();
+    let jobs = Jobs::builder(store.clone(), "reports").build().unwrap();
+    let job = || jobs.entry(Job::new(new_key().id().as_str(), READING.repeat(3))).unwrap();
+    until_async("a full store", TIMEOUT, async || {
+        while store.push((0..32).map(|_| job()).collect()).await.is_ok() {}
+        store.stats().await.unwrap().bytes_left == Some(0)
+    })
+    .await;
+
+    let (worker, stop) = (jobs.worker().handle(run).unwrap(), CancellationToken::new());
+    let recovers = async {
+        until_async("free space", TIMEOUT, async || store.stats().await.unwrap().bytes_left > Some(4 * MIB))
+            .await;
+        stop.cancel();
+    };
+    tokio::join!(worker.run(stop.clone()), recovers).0.unwrap();
+}
+
 /// Runs `test` again in a private mount namespace. Returns an empty disk there, and `None` here.
 fn small_disk(test: &str, bytes: u64) -> Option<std::path::PathBuf> {
     const DISK: &str = "EINMAL_TEST_DISK";
@@ -307,6 +335,31 @@ async fn new_store_is_refused_on_a_disk_that_is_too_small<E: Engine>(test: &str)
     assert!(check_capacity(&disk).is_failure());
 }
 
+/// Each opening adds a table, and fjall's list of tables overflows at 256.
+#[tokio::test]
+async fn fjall_survives_a_restart_loop_without_room_to_compact() {
+    let test = "disk_limits::fjall_survives_a_restart_loop_without_room_to_compact";
+    let Some(disk) = small_disk(test, LIMIT) else { return };
+    let config = EmbeddedConfig::<Fjall>::builder(disk.join("store")).watch_free_space(false).socket(false);
+    let config = config.build().unwrap();
+    let store = EmbeddedStore::open(config.clone()).await.unwrap();
+    for _ in 0..15 {
+        store.push((0..100).map(|_| entry(READING.into())).collect()).await.unwrap();
+    }
+    store.close().await.unwrap();
+    fs::write(disk.join("gap"), vec![1; 2 << 20]).unwrap();
+    fs::write(disk.join("other"), vec![1; 16 << 20]).unwrap_err();
+    fs::remove_file(disk.join("gap")).unwrap();
+    for _ in 0..260 {
+        match EmbeddedStore::open(config.clone()).await {
+            Ok(store) => drop(store.close().await),
+            Err(error) => assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}"),
+        }
+    }
+    fs::remove_file(disk.join("other")).unwrap();
+    assert_eq!(Gateway::<Fjall>::open(config.path(), None).await.drain().await, 1500);
+}
+
 macro_rules! on_both_engines {
     ($($test:ident,)*) => {$(
         mod $test {
@@ -328,6 +381,7 @@ on_both_engines! {
     expiry_frees_results_but_not_the_handlers_trees,
     store_far_above_max_bytes_shrinks_once_it_is_drained,
     message_that_does_not_fit_is_refused_alone,
+    store_that_is_full_of_sent_jobs_runs_them,
     outages_do_not_fill_a_small_disk,
     store_drains_on_a_disk_that_another_program_has_filled,
     work_in_flight_finishes_when_another_program_fills_the_disk,

@@ -269,6 +269,16 @@ impl DiskUsage {
         if self.bytes_left() > 0 { Ok(()) } else { Err(self.full_error("new work")) }
     }
 
+    /// Returns a `Full` error if there is no space to run a queued job that has no record yet. Such jobs may use the
+    /// headroom, because only running them frees their space. They get no more, because each can send further jobs.
+    pub(super) fn check_queued(&self) -> Result<(), StoreError> {
+        let has_headroom = || {
+            let Measurement { used_bytes, free_bytes, .. } = *self.last();
+            used_bytes < self.max_bytes && free_bytes.is_none_or(|free| free >= self.headroom / 4)
+        };
+        if self.bytes_left() > 0 || has_headroom() { Ok(()) } else { Err(self.full_error("queued jobs")) }
+    }
+
     /// Returns a `Full` error if there is no space for the incoming messages.
     pub(super) fn check_incoming(&self) -> Result<(), StoreError> {
         self.check_capacity()?;

@@ -28,6 +28,7 @@ use crate::message::id::DedupKey;
 use crate::outcome::{Outcome, StoredResult};
 use crate::store::StoreTime;
 use crate::store::key_counts::KeyCounts;
+use crate::store::queue::UNTIL_OUTCOME;
 
 /// The retry delay for a claim on a key whose outcome is being written.
 const RETRY_DURING_WRITE: Duration = Duration::from_millis(10);
@@ -204,7 +205,9 @@ impl SharedState {
         let fence = self.fences.next()?;
         let is_new = old.is_none();
         if old.is_none_or(|old| old.is_expired(now)) {
-            self.disk_usage.check_capacity().map_err(|error| error.with_scope(key.scope()))?;
+            let (usage, is_queued) = (&self.disk_usage, request.rules.retention == UNTIL_OUTCOME);
+            let capacity = if is_queued { usage.check_queued() } else { usage.check_capacity() };
+            capacity.map_err(|error| error.with_scope(key.scope()))?;
         }
         if is_new {
             self.counts.add(key.scope())?;

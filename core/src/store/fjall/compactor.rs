@@ -83,6 +83,10 @@ impl Compactor {
 
     /// Waits until the tree can take another flush. Returns an error if a compaction has failed.
     pub(super) fn wait_for_capacity(&self) -> Result<(), StoreError> {
+        // Each opening adds a table, and earlier processes may have ended before they could merge theirs.
+        if self.shared.keyspace.l0_table_count() >= MAX_L0_TABLES {
+            self.shared.update(|state| state.needs_compaction = true);
+        }
         let is_behind = |state: &mut State| {
             let max = if state.is_rewriting { MAX_L0_TABLES_IN_REWRITE } else { MAX_L0_TABLES };
             state.failed.is_none() && state.needs_compaction && self.shared.keyspace.l0_table_count() >= max
