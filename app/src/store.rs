@@ -19,30 +19,35 @@ pub use einmal_postgres::{inbox, inbox_with};
 
 /// Opens the sled store in the directory `path`, and creates it if it does not exist.
 ///
-/// Only one process can have the store open. It is limited to 16 GiB and by the free space of its disk. When it is
+/// Only one process can have the store open. It is limited to 128 GiB and by the free space of its disk. When it is
 /// full, consumers wait until queues drain or outcomes expire.
 ///
 /// # Errors
 /// Fails if the directory is open in another process, is damaged, or can't be written.
 #[cfg(feature = "sled")]
 pub async fn sled(path: impl AsRef<std::path::Path>) -> anyhow::Result<einmal::SledStore> {
-    let config =
-        einmal::SledConfig::builder(path).max_keys(usize::MAX).max_keys_per_scope(usize::MAX).build()?;
-    Ok(einmal::SledStore::open(config).await?)
+    Ok(einmal::SledStore::open(embedded_config(path.as_ref())?).await?)
 }
 
 /// Opens the fjall store in the directory `path`, and creates it if it does not exist.
 ///
-/// Only one process can have the store open. It is limited to 16 GiB and to about half the space on its disk, because
+/// Only one process can have the store open. It is limited to 128 GiB and to about half the space on its disk, because
 /// it frees space by copying. When it is full, consumers wait until queues drain or outcomes expire.
 ///
 /// # Errors
 /// Fails if the directory is open in another process, is damaged, or can't be written.
 #[cfg(feature = "fjall")]
 pub async fn fjall(path: impl AsRef<std::path::Path>) -> anyhow::Result<einmal::FjallStore> {
-    let config =
-        einmal::FjallConfig::builder(path).max_keys(usize::MAX).max_keys_per_scope(usize::MAX).build()?;
-    Ok(einmal::FjallStore::open(config).await?)
+    Ok(einmal::FjallStore::open(embedded_config(path.as_ref())?).await?)
+}
+
+/// The size limit carries several hundred messages a second on sled for the default retention of eight days.
+#[cfg(any(feature = "sled", feature = "fjall"))]
+fn embedded_config<E: einmal::store::embedded::Engine>(
+    path: &std::path::Path,
+) -> Result<einmal::store::embedded::EmbeddedConfig<E>, einmal::InvalidSetting> {
+    let builder = einmal::store::embedded::EmbeddedConfig::builder(path);
+    builder.max_bytes(128 << 30).max_keys(usize::MAX).max_keys_per_scope(usize::MAX).build()
 }
 
 /// Connects to the PostgreSQL database at `url`, and creates or updates the schema `einmal` if the role may do so.
