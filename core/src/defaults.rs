@@ -29,7 +29,7 @@ pub struct Defaults {
     pub retention: Duration,
     /// Whether a policy, `Limits` or `WorkerConfig` adds to the previous one, instead of replacing it.
     pub merges_settings: bool,
-    /// Whether a transaction's timeouts follow `time_limit`, and a scope's key limit that of its store.
+    /// Whether a transaction's timeouts follow `time_limit`, and an embedded store has only the key limits that are set.
     pub derives_store_limits: bool,
     /// Whether a router without a fallback dead-letters a message that has no type.
     pub dead_letters_missing_type: bool,
@@ -55,6 +55,12 @@ pub struct Defaults {
     pub dead_letters_fill_queues: bool,
     /// Whether the limits of a webhook receiver's own outbox take precedence over those of its service.
     pub prefers_webhook_outbox: bool,
+
+    /// Whether an embedded store leaves long downtimes out of the retention and the retry period.
+    pub ignores_downtime: bool,
+    /// Whether messages wait for an unavailable destination without a limit, unless the user has set one. On an embedded
+    /// store, they also wait that long for a handler's dependency.
+    pub outlasts_outages: bool,
 }
 
 impl Defaults {
@@ -81,6 +87,9 @@ impl Defaults {
         // Outbox
         dead_letters_fill_queues: true,
         prefers_webhook_outbox: false,
+        // Time
+        ignores_downtime: false,
+        outlasts_outages: false,
     };
 
     /// The column of `Service::new`.
@@ -112,6 +121,9 @@ impl Defaults {
         // Outbox
         dead_letters_fill_queues: false,
         prefers_webhook_outbox: true,
+        // Time
+        ignores_downtime: true,
+        outlasts_outages: true,
         ..Self::SERVICE
     };
 }
@@ -130,6 +142,8 @@ impl Defaults {
 pub const LOG_RETENTION: Duration = DAY.saturating_mul(8);
 /// How long durable retries last. Providers forget idempotency keys after 24 hours.
 pub const RETRY_PERIOD: Duration = HOUR.saturating_mul(18);
+/// The maximum age of an outgoing webhook.
+pub const WEBHOOK_MAX_AGE: Duration = DAY.saturating_mul(3);
 /// The retention on SQS: one day more than a queue retains its messages by default.
 pub const SQS_RETENTION: Duration = DAY.saturating_mul(5);
 /// The retention of the responses of an idempotent HTTP route.

@@ -119,10 +119,16 @@ async fn different_routers_may_not_share_a_scope() {
 }
 
 #[tokio::test]
-async fn scope_may_fill_its_store_unless_it_has_a_limit() {
-    for (per_scope, expected) in [(None, 5_000_000), (Some(1_000_000), 1_000_000)] {
+async fn only_key_limits_that_are_set_apply() {
+    for (max_keys, per_scope, expected) in [
+        (None, None, usize::MAX as u64),
+        (Some(1_000_000), None, 1_000_000),
+        (Some(5_000_000), None, 5_000_000),
+        (Some(5_000_000), Some(1_000_000), 1_000_000),
+    ] {
         let directory = tempfile::tempdir().unwrap();
-        let config = SledConfig::builder(directory.path()).max_keys(5_000_000);
+        let config = SledConfig::builder(directory.path()).max_bytes(100 << 30);
+        let config = max_keys.into_iter().fold(config, |config, max| config.max_keys(max));
         let config = per_scope.into_iter().fold(config, |config, max| config.max_keys_per_scope(max));
         let store = SledStore::open(config.build().unwrap()).await.unwrap();
         assert_eq!(store.stats().await.unwrap().keys_left, Some(1_000_000));

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::Scope;
 
-/// The limit of a scope, unless it is set or derived from `max_keys`.
-pub(crate) const MAX_KEYS_PER_SCOPE: usize = 1_000_000;
+/// The limit of a store and of a scope, unless it is set or the store derives its limits.
+pub(crate) const DEFAULT_MAX_KEYS: usize = 1_000_000;
 
 /// Returns the sizes of the successive purges that a claim runs when it hits a key limit. The caller stops once the
 /// key fits or no expired records remain.
@@ -22,7 +22,7 @@ pub(crate) fn purge_batch_sizes() -> impl Iterator<Item = usize> + Send {
 /// The number of keys in a store, in total and per scope, and the limits on both.
 #[derive(Debug)]
 pub(crate) struct KeyCounts {
-    max_keys: usize,
+    max_keys: Option<usize>,
     max_keys_per_scope: Option<usize>,
     pub(super) derives_limits: Arc<AtomicBool>,
     totals: Mutex<Totals>,
@@ -36,7 +36,7 @@ struct Totals {
 
 impl KeyCounts {
     pub(crate) fn new(
-        max_keys: usize,
+        max_keys: Option<usize>,
         max_keys_per_scope: Option<usize>,
         per_scope: HashMap<Scope, usize>,
     ) -> Self {
@@ -49,11 +49,19 @@ impl KeyCounts {
         }
     }
 
+    fn max_keys(&self) -> usize {
+        self.limit(self.max_keys)
+    }
+
     fn max_keys_per_scope(&self) -> usize {
-        match self.max_keys_per_scope {
+        self.limit(self.max_keys_per_scope)
+    }
+
+    fn limit(&self, setting: Option<usize>) -> usize {
+        match setting {
             Some(max) => max,
             None if self.derives_limits.load(Ordering::Relaxed) => usize::MAX,
-            None => MAX_KEYS_PER_SCOPE,
+            None => DEFAULT_MAX_KEYS,
         }
     }
 
@@ -76,8 +84,8 @@ impl KeyCounts {
     /// Returns how many more keys fit before the store or its fullest scope reaches its limit.
     pub(crate) fn keys_left(&self) -> usize {
         let totals = self.lock();
-        let in_store = self.max_keys.saturating_sub(totals.keys);
-        if self.max_keys_per_scope() >= self.max_keys {
+        let in_store = self.max_keys().saturating_sub(totals.keys);
+        if self.max_keys_per_scope() >= self.max_keys() {
             return in_store;
         }
         let fullest = totals.per_scope.values().max().copied().unwrap_or_default();
@@ -86,7 +94,7 @@ impl KeyCounts {
 
     /// See [`Stats::key_capacity`](super::Stats::key_capacity).
     pub(crate) fn capacity(&self) -> Option<u64> {
-        let (totals, max) = (self.lock(), self.max_keys as u64);
+        let (totals, max) = (self.lock(), self.max_keys() as u64);
         let per_scope = Some(self.max_keys_per_scope() as u64).filter(|per_scope| *per_scope < max)?;
         let fullest = *totals.per_scope.values().max()? as u64;
         Some(per_scope.saturating_mul(totals.keys as u64).checked_div(fullest)?.min(max))
@@ -104,8 +112,8 @@ impl KeyCounts {
         if scope_count.as_ref().is_some_and(|count| **count >= self.max_keys_per_scope()) {
             return full("max_keys_per_scope", self.max_keys_per_scope());
         }
-        if *keys >= self.max_keys {
-            return full("max_keys", self.max_keys);
+        if *keys >= self.max_keys() {
+            return full("max_keys", self.max_keys());
         }
         *keys += 1;
         match scope_count {

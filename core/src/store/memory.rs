@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::key_counts::{KeyCounts, MAX_KEYS_PER_SCOPE, purge_batch_sizes};
+use super::key_counts::{DEFAULT_MAX_KEYS, KeyCounts, purge_batch_sizes};
 use super::pagination::{self, PageCollector};
 use super::queue::QueueStore;
 use super::time::StoreTime;
@@ -53,7 +53,7 @@ pub struct MemoryConfig {
 
 impl Default for MemoryConfig {
     fn default() -> Self {
-        Self { max_keys: 1_000_000, max_keys_per_scope: MAX_KEYS_PER_SCOPE, max_value: 256 * 1024 }
+        Self { max_keys: 1_000_000, max_keys_per_scope: DEFAULT_MAX_KEYS, max_value: 256 * 1024 }
     }
 }
 
@@ -148,8 +148,8 @@ impl MemoryStore {
     /// Creates an empty store.
     #[must_use]
     pub fn new(config: MemoryConfig, clock: Arc<dyn Clock>) -> Self {
-        let per_scope = Some(config.max_keys_per_scope).filter(|&max| max != MAX_KEYS_PER_SCOPE);
-        let counts = KeyCounts::new(config.max_keys, per_scope, HashMap::new());
+        let per_scope = Some(config.max_keys_per_scope).filter(|&max| max != DEFAULT_MAX_KEYS);
+        let counts = KeyCounts::new(Some(config.max_keys), per_scope, HashMap::new());
         let local = LocalState::with_counts(&counts);
         let keys = ShardedRecords { shards: Default::default(), counts, last_fence: AtomicU64::new(0) };
         Self { keys: Arc::new(keys), queues: Arc::default(), time: StoreTime::begin(clock), config, local }

@@ -1,5 +1,6 @@
 //! Starts a rebuild: waits until the previous consumer has stopped, and records its position in the store. Later starts
-//! and other replicas read that row, because the broker forgets an idle consumer.
+//! and other replicas read that row, because the broker forgets an idle consumer. They also repeat the check, because
+//! a rollback may have started the previous consumer again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,12 +60,8 @@ pub(super) async fn prepare(Shared { flow, health, .. }: &Shared) {
 async fn load(flow: &Flow, rebuilding: &Rebuilding, store: &TimedStore) -> Result<(), Obstacle> {
     let (scope, previous) = (&flow.identifier.scope, &rebuilding.previous);
     let mut rows: Vec<_> = CUTOVERS.read(store).await?.into_iter().filter_map(|row| row.value).collect();
-    let explicit = rebuilding.settings.positions.as_deref().map(offsets);
     let recorded = rows.iter().rfind(|row| row.scope == *scope && row.previous == *previous);
-    let own = match recorded.filter(|row| explicit.as_ref().is_none_or(|offsets| *offsets == row.offsets)) {
-        Some(row) => row.clone(),
-        None => record(flow, rebuilding, store).await?,
-    };
+    let own = record(flow, rebuilding, store, recorded).await?;
     let counts = store.all_counts().await?;
     tracing::info!(%scope, %previous, offsets = ?own.offsets, "sends and jobs are suppressed before these offsets");
     if let Some(dead_letters @ 1..) = find(&counts, &consumer_queue(previous)).map(Counts::dead_letters) {
@@ -86,35 +83,52 @@ async fn load(flow: &Flow, rebuilding: &Rebuilding, store: &TimedStore) -> Resul
 }
 
 /// Replicas that start together can each store a row. The rows agree, because the previous consumer has stopped.
-async fn record(flow: &Flow, rebuilding: &Rebuilding, store: &TimedStore) -> Result<Cutover, Obstacle> {
+async fn record(
+    flow: &Flow,
+    rebuilding: &Rebuilding,
+    store: &TimedStore,
+    recorded: Option<&Cutover>,
+) -> Result<Cutover, Obstacle> {
     // A wrong name must fail readiness before a rolling update stops the previous consumer.
-    final_offsets(flow, rebuilding).await?;
+    final_offsets(flow, rebuilding, recorded).await?;
     let (scope, previous) = (flow.identifier.scope.clone(), rebuilding.previous.clone());
     if Operator::from_timed(store.clone()).workers().await?.iter().any(|worker| worker.scope == previous) {
         return Err(Obstacle::Running);
     }
-    let cutover =
-        Cutover { scope, previous, offsets: final_offsets(flow, rebuilding).await?, at: flow.clock.wall() };
+    let offsets = final_offsets(flow, rebuilding, recorded).await?;
+    if let Some(unchanged) = recorded.filter(|row| row.offsets == offsets) {
+        return Ok(unchanged.clone());
+    }
+    let cutover = Cutover { scope, previous, offsets, at: flow.clock.wall() };
     CUTOVERS.append(store, &cutover).await?;
     Ok(cutover)
 }
 
-async fn final_offsets(flow: &Flow, Rebuilding { settings, .. }: &Rebuilding) -> Result<Offsets, Obstacle> {
+async fn final_offsets(
+    flow: &Flow,
+    Rebuilding { settings, .. }: &Rebuilding,
+    recorded: Option<&Cutover>,
+) -> Result<Offsets, Obstacle> {
     if let Some(positions) = &settings.positions {
-        return Ok(offsets(positions));
+        return Ok(advanced(Offsets::new(), positions));
     }
     let log = flow.log.as_ref().ok_or(Obstacle::Unknown)?;
     match log.progress(&settings.consumer).await.map_err(Obstacle::Broker)? {
-        LogProgress { positions, .. } if positions.is_empty() => Err(Obstacle::Unknown),
+        LogProgress { positions, .. } if positions.is_empty() && recorded.is_none() => Err(Obstacle::Unknown),
         LogProgress { is_running: true, .. } => Err(Obstacle::Running),
-        LogProgress { positions, .. } => Ok(offsets(&positions)),
+        LogProgress { positions, .. } => {
+            Ok(advanced(recorded.map(|row| row.offsets.clone()).unwrap_or_default(), &positions))
+        }
     }
 }
 
-fn offsets(positions: &[Position]) -> Offsets {
-    let mut offsets = Offsets::new();
+/// No offset moves back, because what was sent stays sent when the broker forgets or rewinds a partition.
+fn advanced(mut offsets: Offsets, positions: &[Position]) -> Offsets {
     for at in positions {
-        offsets.entry(at.source().as_ref().to_owned()).or_default().extend(at.partition().zip(at.offset()));
+        let ends = offsets.entry(at.source().as_ref().to_owned()).or_default();
+        if let Some((partition, offset)) = at.partition().zip(at.offset()) {
+            ends.entry(partition).and_modify(|end| *end = offset.max(*end)).or_insert(offset);
+        }
     }
     offsets
 }

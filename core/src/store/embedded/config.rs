@@ -4,6 +4,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::engine::Engine;
 use super::format::StoreFormat;
@@ -74,14 +75,16 @@ impl fmt::Debug for Probe {
 pub struct BaseConfig {
     pub(crate) path: PathBuf,
     pub(crate) durability: Durability,
+    pub(crate) commit_interval: Duration,
     /// The format that was requested for a new store. An existing store may have another one.
     pub(crate) new_format: Option<StoreFormat>,
     pub(crate) cache_bytes: u64,
     pub(crate) log_bytes: u64,
-    pub(crate) max_keys: usize,
+    pub(crate) max_keys: Option<usize>,
     pub(crate) max_keys_per_scope: Option<usize>,
     pub(crate) max_bytes: u64,
     pub(crate) watch_free_space: bool,
+    pub(crate) count_downtime: Option<bool>,
     pub(crate) max_value: usize,
     #[cfg_attr(not(unix), allow(dead_code, reason = "only Unix has the socket"))]
     pub(crate) socket: bool,
@@ -112,13 +115,15 @@ impl<E: Engine> EmbeddedConfig<E> {
                 base: BaseConfig {
                     path: path.as_ref().to_owned(),
                     durability: Durability::default(),
+                    commit_interval: Duration::ZERO,
                     new_format: None,
                     cache_bytes: 64 << 20,
                     log_bytes: E::LOG_BYTES,
-                    max_keys: 1_000_000,
+                    max_keys: None,
                     max_keys_per_scope: None,
                     max_bytes: 16 << 30,
                     watch_free_space: true,
+                    count_downtime: None,
                     max_value: DEFAULT_MAX_VALUE,
                     socket: true,
                     clock: Arc::new(SystemClock),
@@ -158,6 +163,17 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
         self
     }
 
+    /// Sets how long the store collects writes between two syncs, up to 1 second. The default is zero. An interval
+    /// reduces the wear of flash storage, because each sync writes at least one page.
+    ///
+    /// Calls wait for the sync, so nothing is acknowledged early, and a caller that awaits each write before the next
+    /// makes only one per interval. So that backlogs still drain, the store syncs sooner once about 32 KiB are waiting,
+    /// and when a job or another message from its own queues has been handled.
+    pub const fn commit_interval(mut self, interval: Duration) -> Self {
+        self.config.base.commit_interval = interval;
+        self
+    }
+
     /// Sets the format in which the store is created. The default is [`StoreFormat::Compact`], but an import or a
     /// reset keeps the format of the old store. Opening an existing store never changes its format.
     pub const fn format(mut self, format: StoreFormat) -> Self {
@@ -182,13 +198,14 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
         self
     }
 
-    /// Sets the maximum number of records in the store. The default is one million, and `usize::MAX` means no limit.
+    /// Sets the maximum number of records in the store. `usize::MAX` means no limit, which is the default under
+    /// `Service::builder`. Otherwise the default is one million.
     ///
     /// Not counting its result, a record in the compact format takes about 500 bytes on disk with sled. With fjall it
     /// takes about 100 bytes, plus the space of expired records that have not been dropped yet. The original format
     /// takes twice as much.
     pub const fn max_keys(mut self, keys: usize) -> Self {
-        self.config.base.max_keys = keys;
+        self.config.base.max_keys = Some(keys);
         self
     }
 
@@ -214,6 +231,15 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
     /// system reports too little free space. A full disk then poisons the store.
     pub const fn watch_free_space(mut self, on: bool) -> Self {
         self.config.base.watch_free_space = on;
+        self
+    }
+
+    /// Sets whether a downtime of more than ten minutes counts towards the retention and the retry period. Disable it
+    /// on a device that can start with a wrong date, because the correction looks like downtime.
+    ///
+    /// Downtime counts by default, except under `Service::builder`. The store remembers that it was disabled.
+    pub const fn count_downtime(mut self, on: bool) -> Self {
+        self.config.base.count_downtime = Some(on);
         self
     }
 
@@ -255,10 +281,11 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
         if base.path.as_os_str().is_empty() {
             return Err(InvalidSetting::new("path", "must not be empty"));
         }
+        within("commit_interval", &base.commit_interval, Duration::ZERO..=Duration::from_secs(1))?;
         within("cache_bytes", &base.cache_bytes, 1 << 20..=64 << 30)?;
         within("log_bytes", &base.log_bytes, 64 << 10..=256 << 20)?;
-        within("max_keys", &base.max_keys, 1..=usize::MAX)?;
-        within("max_keys_per_scope", &base.max_keys_per_scope.unwrap_or(base.max_keys), 1..=usize::MAX)?;
+        within("max_keys", &base.max_keys.unwrap_or(usize::MAX), 1..=usize::MAX)?;
+        within("max_keys_per_scope", &base.max_keys_per_scope.unwrap_or(usize::MAX), 1..=usize::MAX)?;
         within("max_bytes", &base.max_bytes, 16 << 20..=16 << 40)?;
         within("max_value", &base.max_value, 0..=MAX_VALUE_LIMIT)?;
         Ok(self.config)

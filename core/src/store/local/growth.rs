@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::projection::{Projection, STEP, Series, Usage, step_at};
+use super::projection::{HISTORY_DAYS, Projection, STEP, Series, Usage, step_at};
 use crate::error::StoreError;
 use crate::store::system_tables::{Row, Table};
 use crate::store::timed::TimedStore;
@@ -20,7 +20,7 @@ const WRITE_EVERY: Duration = Duration::from_secs(60);
 /// A process that has just started writes only once it has this many IDs, so a short script leaves no rows.
 const MIN_IDS: u64 = 100;
 const STEPS_PER_SEGMENT: u64 = 48;
-const MAX_AGE: Duration = Duration::from_secs(3 * 86_400);
+const MAX_AGE: Duration = Duration::from_secs(HISTORY_DAYS * 86_400);
 /// Further scopes of one process are counted together, under an empty name.
 const MAX_SCOPES: usize = 64;
 

@@ -20,6 +20,9 @@ use crate::store::Stats;
 pub(super) const STEP: Duration = Duration::from_secs(300);
 const STEPS_PER_HOUR: u64 = 12;
 const STEPS_PER_DAY: u64 = 24 * STEPS_PER_HOUR;
+pub(super) const HISTORY_DAYS: u64 = 7;
+/// A load is usual if this many days of the history had it. One burst can fall on two.
+const USUAL_DAYS: usize = 3;
 /// The share of the capacity that the suggested retention fills.
 const SUGGESTED_FILL: f64 = 0.8;
 /// With fewer IDs, a store's size says little about the size of an ID.
@@ -67,6 +70,28 @@ impl Series {
         }
         Some(per_step / STEP.as_secs_f64())
     }
+
+    /// Returns the mean rate per second of the day before the step `end`.
+    fn rate_of_day(&self, end: u64) -> f64 {
+        self.ids.range(end.saturating_sub(STEPS_PER_DAY)..end).map(|(_, ids)| *ids as f64).sum::<f64>()
+            / 86_400.0
+    }
+}
+
+/// Returns each scope's rate and retention: the recent rates, or those of a usual day if it was busier, as on a weekend.
+///
+/// All scopes use the same day, so a renamed scope does not count twice.
+fn lasting_rates(scopes: &[&Series], end: u64) -> Vec<(f64, u64)> {
+    let ids =
+        |rates: &[(f64, u64)]| rates.iter().map(|(rate, retention)| rate * *retention as f64).sum::<f64>();
+    let recent: Vec<_> =
+        scopes.iter().filter_map(|scope| Some((scope.rate(end)?, scope.retention_seconds))).collect();
+    let mut days: Vec<Vec<_>> = (0..HISTORY_DAYS)
+        .map(|ago| end.saturating_sub(ago * STEPS_PER_DAY))
+        .map(|end| scopes.iter().map(|scope| (scope.rate_of_day(end), scope.retention_seconds)).collect())
+        .collect();
+    days.sort_by(|a, b| ids(b).total_cmp(&ids(a)));
+    days.into_iter().nth(USUAL_DAYS - 1).filter(|usual| ids(usual) > ids(&recent)).unwrap_or(recent)
 }
 
 /// A store's size and limits at one moment.
@@ -139,8 +164,7 @@ impl Projection {
         usage: Usage,
         bytes_per_id: Option<f64>,
     ) -> Option<Self> {
-        let rates: Vec<_> =
-            scopes.filter_map(|scope| Some((scope.rate(end)?, scope.retention_seconds))).collect();
+        let rates = lasting_rates(&scopes.collect::<Vec<_>>(), end);
         let ids_per_second =
             Some(rates.iter().map(|(rate, _)| rate).sum::<f64>()).filter(|rate| *rate > 0.0)?;
         let ids_within = |max: u64| -> f64 {

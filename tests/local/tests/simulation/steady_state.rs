@@ -278,7 +278,7 @@ async fn full_store_keeps_its_projection() {
 async fn projection_counts_a_nightly_batch_but_no_single_burst_and_its_rows_level_off() {
     let store = Replica::unlimited(10 * MINUTE);
     let (service, table) = (store.start("a", 8 * DAY), QueueName::new("einmal:growth").unwrap());
-    for (day, batch) in [100, 100, 100, 1_000, 100].into_iter().enumerate() {
+    for (day, batch) in [100, 100, 100, 1_000, 100, 100, 100, 100, 100, 100, 100].into_iter().enumerate() {
         service.load(1, HOUR, 12 * HOUR).await;
         service.load(batch, HOUR, HOUR).await;
         service.load(1, HOUR, 11 * HOUR).await;
@@ -287,5 +287,21 @@ async fn projection_counts_a_nightly_batch_but_no_single_burst_and_its_rows_leve
         }
     }
     let rows = store.queue().unwrap().list(&table, ListKind::Dead, None, 100).await.unwrap().entries.len();
-    assert!(rows <= 20, "{rows} rows");
+    assert!(rows <= 44, "{rows} rows");
+}
+
+#[tokio::test(start_paused = true)]
+async fn projection_of_office_hours_outlasts_the_weekend_but_not_an_idle_week() {
+    let store = Replica::unlimited(10 * MINUTE);
+    let service = store.start("a", 8 * DAY);
+    for (day, hour) in (0..10).flat_map(|day| (0..24).map(move |hour| (day, hour))) {
+        let is_open = day % 7 < 5 && (9..17).contains(&hour);
+        service.load(if is_open { 10 } else { 0 }, HOUR, HOUR).await;
+        if day >= 3 {
+            let ids = store.projection().await.map_or(0, |projection| projection.ids);
+            assert!(ids.abs_diff(640) <= 80, "{ids} IDs on day {day} at hour {hour}");
+        }
+    }
+    sleep(6 * DAY).await;
+    assert_eq!(store.projection().await, None);
 }

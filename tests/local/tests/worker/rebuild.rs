@@ -66,6 +66,10 @@ impl Log for Group {
             offsets.map(|(partition, offset)| Position::in_log("topic", partition, offset)).collect();
         Ok(LogProgress { positions, is_running: false })
     }
+
+    async fn bounds(&self) -> Result<einmal::worker::LogBounds, String> {
+        Ok((0..3).map(|partition| (("topic".to_owned(), partition), 0..12)).collect())
+    }
 }
 
 impl Group {
@@ -184,6 +188,29 @@ async fn replicas_wait_for_a_position_and_until_the_old_consumer_has_stopped() {
         assert!(!health(replica).reasons.concat().contains("rebuild"));
     }
     assert_eq!(new.effects().await, ["abcmn", "cn"]);
+}
+
+#[tokio::test]
+async fn deployment_after_a_rollback_waits_and_records_the_position_again() {
+    let old = Group::new("old", &[1, 1]);
+    let new = old.renamed("new");
+    new.consume(Some("old"), "", &["a"]).await;
+    let mut rolled_back = old.start(None, "");
+    advance_time(&old.clock, 5 * SECOND).await;
+    let mut running = new.start(Some("old"), "");
+    records(&["abc"]).into_iter().for_each(|delivery| _ = running.source.push(delivery));
+    advance_time(&old.clock, 10 * SECOND).await;
+    old.deliver(&mut rolled_back, [delivery_from(0, 1, "b")]).await;
+    assert_eq!(new.effects().await, ["a", "b"]);
+    assert_degraded(&running, &["still running"]);
+    // The broker has forgotten the second partition. Only the new position covers "c" and "d".
+    *old.committed.lock().unwrap() = vec![4];
+    old.stop(rolled_back).await;
+    new.deliver(&mut running, []).await;
+    new.stop(running).await;
+    new.committed.lock().unwrap().clear();
+    new.consume(Some("old"), "", &["abcde", "mn"]).await;
+    assert_eq!(new.effects().await, ["abcdemn", "ben"]);
 }
 
 #[tokio::test]
