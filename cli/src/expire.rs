@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use anyhow::Result;
-use einmal::operator::ExpiryReport;
 use einmal::operator::time::Zone;
+use einmal::operator::{ExpiryReport, Operator};
 use einmal::{Clock, SystemClock, Timestamp};
 
 use crate::args::GlobalArgs;
@@ -59,7 +59,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: &ExpireArgs) -> Result<Exit> 
         if args.dry_run || !args.confirmation.yes {
             let preview = store.operator.preview_expiry(&scope, args.age()).await?;
             if args.dry_run || preview.expired == 0 {
-                return print(global, "Dry run: this would expire", preview);
+                return print(global, &store.operator, "Dry run: this would expire", preview).await;
             }
             errln!("{} This can't be undone.", describe("About to expire", preview));
         }
@@ -73,17 +73,24 @@ pub(crate) async fn run(global: &GlobalArgs, args: &ExpireArgs) -> Result<Exit> 
                 errln!("Interrupted. Some IDs may be expired already; repeat the command to expire the others.");
                 Ok(Exit::Interrupted)
             }
-            report = store.operator.expire(&scope, args.age(), &actor) => print(global, "Expired", report?),
+            report = store.operator.expire(&scope, args.age(), &actor) => print(global, &store.operator, "Expired", report?).await,
         }
     };
     store::with_store(global, work).await
 }
 
-fn print(global: &GlobalArgs, action: &str, report: ExpiryReport) -> Result<Exit> {
+async fn print(global: &GlobalArgs, operator: &Operator, action: &str, report: ExpiryReport) -> Result<Exit> {
     if global.json {
         json(&report)?;
     } else {
         outln!("{}", describe(action, report));
+    }
+    if report.expired + report.retained == 0 {
+        let known = crate::scope::known(operator).await.unwrap_or_default();
+        let names: Vec<_> = known.iter().map(|scope| format!("\"{}\"", sanitize(scope.as_str()))).collect();
+        if !names.is_empty() {
+            errln!("The store's scopes include {}.", names.join(", "));
+        }
     }
     Ok(if report.expired == 0 { Exit::NotDone } else { Exit::Success })
 }
@@ -92,7 +99,7 @@ fn describe(action: &str, ExpiryReport { expired, retained, .. }: ExpiryReport) 
     let total = expired + retained;
     let ids = format!("{total} completed ID{}", if total == 1 { "" } else { "s" });
     match (expired, total) {
-        (_, 0) => "The scope has no completed IDs. Check its name with `einmal stats`.".to_owned(),
+        (_, 0) => "The scope has no completed IDs. Check its name.".to_owned(),
         (0, _) => format!("The scope has {ids}, and none is that old."),
         _ => format!("{action} {expired} of {ids}. A duplicate of an expired ID runs again."),
     }

@@ -15,12 +15,19 @@ async fn active(operator: &Operator) -> Result<BTreeSet<Scope>> {
     Ok(with_queue.chain(activity.into_iter().map(|activity| activity.scope)).collect())
 }
 
+/// Returns the active scopes, and the retired ones that may still have IDs.
+pub(crate) async fn known(operator: &Operator) -> Result<BTreeSet<Scope>> {
+    let mut known = active(operator).await?;
+    known.extend(operator.recent_scopes().await?);
+    Ok(known)
+}
+
 /// Returns the scope that `given` refers to. A scope's own name can start with `consumer:` too, and takes precedence.
 pub(crate) async fn resolve(operator: &Operator, given: Scope) -> Result<Scope> {
     let Some(short) = Scope::stored(queue_scope(given.as_str())).filter(|short| *short != given) else {
         return Ok(given);
     };
-    let mut known = active(operator).await?;
+    let mut known = known(operator).await?;
     known.extend(operator.pauses().await?.into_iter().map(|pause| pause.scope));
     let archived = operator.groups(&Filter { archived: true, ..Filter::default() }).await?;
     known.extend(archived.iter().filter_map(|group| Scope::stored(&group.scope)));

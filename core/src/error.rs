@@ -167,7 +167,9 @@ impl fmt::Display for StoreError {
         }
         f.write_str(match self.kind {
             StoreErrorKind::Unavailable => "; try again",
-            StoreErrorKind::Full => "; try again when records have expired, or raise the limit",
+            StoreErrorKind::Full => {
+                "; raise the limit, wait for records to expire, or remove old IDs with `einmal expire`"
+            }
             StoreErrorKind::Undecodable => "; the record is left as it is",
             StoreErrorKind::Poisoned => "; restart the process",
             StoreErrorKind::Locked => "; stop the other process first",

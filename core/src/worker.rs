@@ -70,7 +70,7 @@ use tokio::sync::mpsc::{Receiver, Sender};
 pub use crate::flow::control::{CircuitBreaker, PauseSwitch, RateLimit};
 pub use crate::flow::rebuild::Rebuild;
 #[doc(hidden)]
-pub use crate::flow::rebuild::{Log, LogProgress};
+pub use crate::flow::rebuild::{Log, LogBounds, LogProgress};
 pub use crate::flow::retries::DurableRetries;
 pub use crate::health::{Health, HealthCell};
 #[doc(hidden)]

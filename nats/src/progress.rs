@@ -1,7 +1,7 @@
 //! Reads the ack floor of the consumer that a rebuild replaces.
 
 use async_trait::async_trait;
-use einmal::worker::{Log, LogProgress};
+use einmal::worker::{Log, LogBounds, LogProgress};
 use einmal::{Delivery, Position};
 
 use crate::NatsConfig;
@@ -44,5 +44,17 @@ impl Log for NatsLog {
             positions: vec![Position::in_log(stream.as_str(), 0, next)],
             is_running: info.num_waiting > 0,
         })
+    }
+
+    async fn bounds(&self) -> Result<LogBounds, String> {
+        let NatsConfig { connection, stream, .. } = &self.0;
+        let info =
+            async { Connector::new(connection.clone()).session().await?.stream(stream.as_str()).await };
+        let Some(info) = info.await.map_err(|error| error.to_string())? else {
+            return Err(format!("the stream {stream:?} does not exist"));
+        };
+        let sequences =
+            info.state.first_seq.max(1).cast_signed()..info.state.last_seq.cast_signed().saturating_add(1);
+        Ok(LogBounds::from([((stream.as_str().to_owned(), 0), sequences)]))
     }
 }

@@ -7,6 +7,12 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports a fault by failing")]
 
+#[allow(dead_code, clippy::expect_used, reason = "the test kit's tests share this module")]
+#[path = "../shared/gateway.rs"]
+mod gateway;
+#[path = "failing_disk/small_disks.rs"]
+mod small_disks;
+
 use std::fs::{self, File};
 use std::path::Path;
 use std::sync::Arc;

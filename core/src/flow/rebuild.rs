@@ -22,7 +22,7 @@ use crate::message::delivery::{Delivery, Position};
 use crate::message::id::{DedupKey, Scope};
 use crate::mode::Mode;
 
-pub use settings::{Log, LogProgress, Rebuild};
+pub use settings::{Log, LogBounds, LogProgress, Rebuild};
 
 /// How far a producer's clock may be ahead.
 const CLOCK_SKEW: Duration = Duration::from_secs(60);

@@ -19,8 +19,8 @@ const LONG_AGO: Duration = Duration::from_secs(5 * 60);
 /// A rewind can be over in seconds, so its issue lasts this much longer.
 const REPORT_FOR: Duration = Duration::from_secs(15 * 60);
 const CLOCK_SKEW: Duration = Duration::from_secs(5);
-const ADVICE: &str = "A rewind restores nothing: to rebuild a projection, give the consumer a new name and set \
-    `rebuilds` to its current name";
+const ADVICE: &str = "A rewind restores nothing. To rebuild a projection, give the consumer a new name, set \
+    `rebuilds` to its current name, and pass the furthest offsets that it ever reached to `Rebuild::up_to`";
 
 #[derive(Debug)]
 pub(crate) struct RewindWatch {

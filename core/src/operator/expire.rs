@@ -1,5 +1,6 @@
 //! Expires a scope's completed IDs before their retention ends, to free capacity.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -8,6 +9,7 @@ use super::{Actor, Operator, Result, Task};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::message::id::Scope;
+use crate::store::local::origins::StoredFeeds;
 use crate::store::{ExpireRequest, ExpiredPage};
 
 /// How often, and at which interval, a step is retried, so that a lock timeout does not end a long scan.
@@ -25,6 +27,14 @@ pub struct ExpiryReport {
 }
 
 impl Operator {
+    /// Returns the scopes that have received messages or jobs within their retention, even if no worker runs them now.
+    ///
+    /// # Errors
+    /// When the store can't be read.
+    pub async fn recent_scopes(&self) -> Result<BTreeSet<Scope>> {
+        Ok(StoredFeeds::read(&self.store).await?.scopes())
+    }
+
     /// Returns what [`expire`](Self::expire) would do, without writing anything.
     ///
     /// # Errors

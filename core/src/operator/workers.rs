@@ -134,6 +134,10 @@ fn latest(rows: Vec<Row<Report>>, max_age: Duration) -> Vec<Report> {
     last.into_values().collect()
 }
 
+fn may_have_reports(counts: &[Counts]) -> bool {
+    find(counts, &WATCHERS.queue()).or(find(counts, &REPORTS.queue())).is_some()
+}
+
 impl Report {
     /// Returns the lag of a scope from the reports of its workers, or `None` if none of them knows its lag.
     pub fn total_lag<'a>(reports: impl IntoIterator<Item = &'a Self>) -> Option<u64> {
@@ -258,13 +262,24 @@ impl Operator {
         Ok(())
     }
 
+    /// Removes the reports of a worker that has stopped, so that it no longer counts as running.
+    pub(crate) async fn remove_reports(&self, counts: &[Counts], worker: u32) -> Result<(), StoreError> {
+        if !may_have_reports(counts) {
+            return Ok(());
+        }
+        let rows = REPORTS.read(&self.store).await?;
+        let own = rows.iter().filter(|row| row.value.as_ref().is_some_and(|report| report.worker == worker));
+        let numbers: Vec<_> = own.map(|row| row.number).collect();
+        REPORTS.remove(&self.store, &numbers).await
+    }
+
     /// Stores `report` if an operator is watching, and otherwise removes old requests and reports.
     pub(crate) async fn report_if_watched(
         &self,
         counts: &[Counts],
         report: &Report,
     ) -> Result<(), StoreError> {
-        if find(counts, &WATCHERS.queue()).or(find(counts, &REPORTS.queue())).is_none() {
+        if !may_have_reports(counts) {
             return Ok(());
         }
         let (store, watchers) = (&self.store, WATCHERS.read(&self.store).await?);

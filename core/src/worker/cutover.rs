@@ -2,15 +2,17 @@
 //! and other replicas read that row, because the broker forgets an idle consumer. They also repeat the check, because
 //! a rollback may have started the previous consumer again.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Shared;
 use crate::error::StoreError;
 use crate::flow::Flow;
-use crate::flow::rebuild::{Cutover, LogProgress, Offsets, Predecessor, Rebuilding};
+use crate::flow::rebuild::{Cutover, LogBounds, LogProgress, Offsets, Predecessor, Rebuilding};
 use crate::health::IssueKind;
 use crate::message::delivery::Position;
+use crate::message::id::Scope;
 use crate::operator::{Operator, OperatorError};
 use crate::store::queue::Counts;
 use crate::store::system_tables::{Table, consumer_queue, find};
@@ -18,6 +20,8 @@ use crate::store::timed::TimedStore;
 
 const CUTOVERS: Table<Cutover> = Table::new("rebuilds");
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the search for a successor may delay a worker's start.
+const START_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 enum Obstacle {
@@ -25,6 +29,21 @@ enum Obstacle {
     Running,
     #[error("the broker has no position for it. Check its name, or pass the positions to `Rebuild::up_to`")]
     Unknown,
+    #[error(
+        "its position is the start of the log, as after a rewind, so no send would be suppressed. Pass the furthest \
+         offsets that it ever reached to `Rebuild::up_to`"
+    )]
+    Rewound,
+    #[error(
+        "the offset {offset} is beyond the end ({end}) of partition {partition} of {topic:?}, so new messages would \
+         send nothing. Pass the right positions to `Rebuild::up_to`, and restart"
+    )]
+    BeyondEnd { topic: String, partition: i32, offset: i64, end: i64 },
+    #[error(
+        "the scope \"{0}\" has already replaced it, and its sends would be repeated. Pass that scope's consumer to \
+         `rebuilds`"
+    )]
+    Replaced(Scope),
     #[error("its position can't be read from the broker: {0}")]
     Broker(String),
     #[error("the store failed: {0}")]
@@ -34,7 +53,50 @@ enum Obstacle {
 }
 
 /// Returns when the worker may take messages.
-pub(super) async fn prepare(Shared { flow, health, .. }: &Shared) {
+pub(super) async fn prepare(shared: &Shared) {
+    take_over(shared).await;
+    warn_if_replaced(shared).await;
+}
+
+/// A rollback must be able to start, so this refuses nothing.
+async fn warn_if_replaced(Shared { flow, health, .. }: &Shared) {
+    let Some(log) = flow.log.as_ref().filter(|_| flow.mode.get().is_enforced()) else { return };
+    let store = TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), START_TIMEOUT);
+    let (scope, rows) = (&flow.identifier.scope, read_cutovers(&store).await.unwrap_or_default());
+    let Some(latest) = latest_successor(&rows, scope, |topic| log.reads(topic)) else { return };
+    let reason = format!(
+        "a rebuild has replaced the scope \"{scope}\" with \"{}\", whose sends this consumer repeats. Stop it. To go \
+         back, rebuild the latest consumer under a new name",
+        latest.scope
+    );
+    // A rollback can be permanent, but a health issue should not be.
+    if flow.clock.wall().since(latest.at) < flow.policy.rules().retention {
+        health.issue(IssueKind::Rebuild).degrade(reason);
+    } else {
+        tracing::warn!(%scope, "{reason}");
+    }
+}
+
+/// Follows the rebuilds that have replaced `scope`, and returns the last one.
+fn latest_successor<'a>(
+    rows: &'a [Cutover],
+    scope: &Scope,
+    reads: impl Fn(&str) -> bool,
+) -> Option<&'a Cutover> {
+    let mut latest: Option<&Cutover> = None;
+    for row in rows.iter().filter(|row| row.offsets.keys().any(|topic| reads(topic))) {
+        if row.previous == *scope || latest.is_some_and(|latest| row.previous == latest.scope) {
+            latest = Some(row);
+        }
+    }
+    latest.filter(|row| row.scope != *scope)
+}
+
+async fn read_cutovers(store: &TimedStore) -> Result<Vec<Cutover>, StoreError> {
+    Ok(CUTOVERS.read(store).await?.into_iter().filter_map(|row| row.value).collect())
+}
+
+async fn take_over(Shared { flow, health, .. }: &Shared) {
     let Some(rebuilding) = &flow.rebuilding else { return };
     flow.client.store.local().origins().add_rebuilding(flow.identifier.scope.as_str());
     let store =
@@ -52,6 +114,10 @@ pub(super) async fn prepare(Shared { flow, health, .. }: &Shared) {
             Obstacle::Running => issue.degrade_quietly(reason),
             _ => issue.fail_readiness(reason),
         }
+        // The log grows, so a later attempt would accept the wrong offset.
+        if matches!(obstacle, Obstacle::BeyondEnd { .. }) {
+            return std::future::pending().await;
+        }
         flow.clock.sleep(RETRY_INTERVAL).await;
     }
     issue.clear();
@@ -59,9 +125,8 @@ pub(super) async fn prepare(Shared { flow, health, .. }: &Shared) {
 
 async fn load(flow: &Flow, rebuilding: &Rebuilding, store: &TimedStore) -> Result<(), Obstacle> {
     let (scope, previous) = (&flow.identifier.scope, &rebuilding.previous);
-    let mut rows: Vec<_> = CUTOVERS.read(store).await?.into_iter().filter_map(|row| row.value).collect();
-    let recorded = rows.iter().rfind(|row| row.scope == *scope && row.previous == *previous);
-    let own = record(flow, rebuilding, store, recorded).await?;
+    let mut rows = read_cutovers(store).await?;
+    let own = record(flow, rebuilding, store, &rows).await?;
     let counts = store.all_counts().await?;
     tracing::info!(%scope, %previous, offsets = ?own.offsets, "sends and jobs are suppressed before these offsets");
     if let Some(dead_letters @ 1..) = find(&counts, &consumer_queue(previous)).map(Counts::dead_letters) {
@@ -87,11 +152,28 @@ async fn record(
     flow: &Flow,
     rebuilding: &Rebuilding,
     store: &TimedStore,
-    recorded: Option<&Cutover>,
+    rows: &[Cutover],
 ) -> Result<Cutover, Obstacle> {
-    // A wrong name must fail readiness before a rolling update stops the previous consumer.
-    final_offsets(flow, rebuilding, recorded).await?;
     let (scope, previous) = (flow.identifier.scope.clone(), rebuilding.previous.clone());
+    let recorded = rows.iter().rfind(|row| row.scope == scope && row.previous == previous);
+    // A wrong name or position must fail readiness before a rolling update stops the previous consumer.
+    let offsets = final_offsets(flow, rebuilding, recorded).await?;
+    let successor =
+        latest_successor(rows, &previous, |topic| offsets.contains_key(topic)).filter(|_| recorded.is_none());
+    if let Some(latest) = successor {
+        // If it has read on since then, a rollback has made it the latest consumer again.
+        if rows.iter().any(|row| row.previous == previous && !is_ahead(&offsets, &row.offsets)) {
+            return Err(Obstacle::Replaced(latest.scope.clone()));
+        }
+    }
+    if let Some(log) = flow.log.as_ref().filter(|_| recorded.is_none_or(|row| row.offsets != offsets)) {
+        let bounds = log.bounds().await.map_err(Obstacle::Broker)?;
+        match (&rebuilding.settings.positions, recorded) {
+            (Some(_), _) => check_ends(&offsets, &bounds)?,
+            (None, None) => check_ends(&offsets, &bounds).and_then(|()| check_starts(&offsets, &bounds))?,
+            (None, Some(_)) => {}
+        }
+    }
     if Operator::from_timed(store.clone()).workers().await?.iter().any(|worker| worker.scope == previous) {
         return Err(Obstacle::Running);
     }
@@ -99,9 +181,40 @@ async fn record(
     if let Some(unchanged) = recorded.filter(|row| row.offsets == offsets) {
         return Ok(unchanged.clone());
     }
+    if let Some(Cutover { scope: other, .. }) = successor {
+        tracing::warn!(%scope, %previous, %other, "another scope has replaced the previous one before; what only it has sent is sent again");
+    }
     let cutover = Cutover { scope, previous, offsets, at: flow.clock.wall() };
     CUTOVERS.append(store, &cutover).await?;
     Ok(cutover)
+}
+
+fn partitions(offsets: &Offsets) -> impl Iterator<Item = ((String, i32), i64)> {
+    offsets.iter().flat_map(|(topic, ends)| {
+        ends.iter().map(move |(partition, end)| ((topic.clone(), *partition), *end))
+    })
+}
+
+fn is_ahead(offsets: &Offsets, other: &Offsets) -> bool {
+    partitions(offsets).any(|((topic, partition), offset)| {
+        offset > other.get(&topic).and_then(|ends| ends.get(&partition)).copied().unwrap_or_default()
+    })
+}
+
+fn check_ends(offsets: &Offsets, bounds: &LogBounds) -> Result<(), Obstacle> {
+    for (key, offset) in partitions(offsets) {
+        let end = bounds.get(&key).map_or(0, |retained| retained.end);
+        if offset > end {
+            return Err(Obstacle::BeyondEnd { topic: key.0, partition: key.1, offset, end });
+        }
+    }
+    Ok(())
+}
+
+fn check_starts(offsets: &Offsets, bounds: &LogBounds) -> Result<(), Obstacle> {
+    let covers_any = partitions(offsets)
+        .any(|(key, offset)| bounds.get(&key).is_some_and(|retained| offset > retained.start));
+    if covers_any || bounds.values().all(Range::is_empty) { Ok(()) } else { Err(Obstacle::Rewound) }
 }
 
 async fn final_offsets(

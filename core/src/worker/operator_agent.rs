@@ -132,12 +132,17 @@ impl<'a> OperatorAgent<'a> {
         timeout(&*flow.clock, limit, read).await;
     }
 
-    /// Stores the activity that is not in the history yet.
+    /// Stores the activity that is not in the history yet, and removes the live reports that contain it.
     pub(super) async fn save_history(&self) {
         let (flow, mut status) = (&self.shared.flow, self.status.lock().await);
         if flow.mode.get().uses_store() && !flow.client.store.is_unavailable() {
             status.update(self.shared, &self.operator);
-            timeout(&*flow.clock, RELEASE_TIMEOUT, status.recorder.save_at_shutdown(&self.operator)).await;
+            let counts = Arc::clone(&self.counts.borrow());
+            let save = async {
+                status.recorder.save_at_shutdown(&self.operator).await?;
+                self.operator.remove_reports(&counts, status.recorder.report.worker).await
+            };
+            timeout(&*flow.clock, RELEASE_TIMEOUT, save).await;
         }
     }
 

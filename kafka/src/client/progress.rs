@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use einmal::Position;
-use einmal::worker::{Log, LogProgress};
+use einmal::worker::{Log, LogBounds, LogProgress};
 use rdkafka::consumer::Consumer;
 use rdkafka::error::{KafkaError as ClientError, KafkaResult};
 use rdkafka::{Offset, TopicPartitionList};
@@ -30,23 +30,35 @@ impl Log for KafkaLog {
     }
 
     async fn progress(&self, group: &str) -> Result<LogProgress, String> {
+        self.query(group, Self::read_progress).await
+    }
+
+    async fn bounds(&self) -> Result<LogBounds, String> {
+        self.query(self.consumer(), |log, consumer, _| log.read_bounds(consumer)).await
+    }
+}
+
+impl KafkaLog {
+    /// Runs `read`, which blocks, with a client that does not join `group`.
+    async fn query<T: Send + 'static>(
+        &self,
+        group: &str,
+        read: fn(&Self, &AuxiliaryConsumer, &str) -> KafkaResult<T>,
+    ) -> Result<T, String> {
         let (log, group) = (Self(self.0.with_fetched_credentials().await?), group.to_owned());
         let reading = tokio::task::spawn_blocking(move || {
             let mut client = log.0.probe_settings();
             client.set("group.id", &group).set("enable.auto.commit", "false");
             let consumer =
                 auxiliary::consumer(client, log.0.tokens.clone()).map_err(|error| error.to_string())?;
-            log.read(&consumer, &group).map_err(|error| {
+            read(&log, &consumer, &group).map_err(|error| {
                 auxiliary::take_last_error(&consumer).map_or_else(|| error.to_string(), |(_, cause)| cause)
             })
         });
         reading.await.map_err(|error| error.to_string())?
     }
-}
 
-impl KafkaLog {
-    /// This blocks.
-    fn read(&self, consumer: &AuxiliaryConsumer, group: &str) -> KafkaResult<LogProgress> {
+    fn partitions(&self, consumer: &AuxiliaryConsumer) -> KafkaResult<TopicPartitionList> {
         let (metadata, mut list) =
             (consumer.fetch_metadata(None, REQUEST_TIMEOUT)?, TopicPartitionList::new());
         for topic in metadata.topics().iter().filter(|topic| self.reads(topic.name())) {
@@ -58,6 +70,26 @@ impl KafkaLog {
                 list.add_partition(topic.name(), partition.id());
             }
         }
+        Ok(list)
+    }
+
+    fn read_bounds(&self, consumer: &AuxiliaryConsumer) -> KafkaResult<LogBounds> {
+        let (mut list, mut bounds) = (self.partitions(consumer)?, LogBounds::new());
+        for side in [Offset::Beginning, Offset::End] {
+            list.set_all_offsets(side)?;
+            for element in consumer.offsets_for_times(list.clone(), REQUEST_TIMEOUT)?.elements() {
+                element.error()?;
+                if let Offset::Offset(offset) = element.offset() {
+                    let partition = (element.topic().to_owned(), element.partition());
+                    bounds.entry(partition).or_insert(offset..offset).end = offset;
+                }
+            }
+        }
+        Ok(bounds)
+    }
+
+    fn read_progress(&self, consumer: &AuxiliaryConsumer, group: &str) -> KafkaResult<LogProgress> {
+        let list = self.partitions(consumer)?;
         if list.count() == 0 {
             return Ok(LogProgress::default());
         }

@@ -202,7 +202,9 @@ async fn open_or_damaged_store_is_not_converted<E: Engine>() {
     let fixture = Fixture::<E>::new(Some(Original));
     let records = fixture.fill(&[orders()]).await;
     let store = fixture.open().await;
-    assert_eq!(EmbeddedStore::convert(&fixture.config, Compact).unwrap_err().kind(), StoreErrorKind::Locked);
+    let error = EmbeddedStore::convert(&fixture.config, Compact).unwrap_err();
+    assert_eq!(error.kind(), StoreErrorKind::Locked);
+    assert!(std::error::Error::source(&error).is_none(), "{error:?}");
     store.close().await.unwrap();
 
     // A higher batch number in the journal means that the database has lost writes.

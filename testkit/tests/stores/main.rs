@@ -19,6 +19,8 @@ mod embedded_expiry;
 mod extending;
 mod faulty_store;
 mod formats;
+#[path = "../../../tests/shared/gateway.rs"]
+mod gateway;
 mod mutants;
 mod sled_clock;
 mod waiting_messages;

@@ -1,6 +1,8 @@
 //! [`Rebuild`], the user's setting, and [`Log`], through which an adapter supports it.
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 
 use async_trait::async_trait;
 
@@ -48,6 +50,8 @@ impl Rebuild {
 
     /// Sets the first offset in each partition that the previous consumer did not handle, instead of asking the
     /// broker. A partition that is left out counts as unread. On NATS, pass the stream, partition 0 and a sequence.
+    ///
+    /// If an offset is beyond the end of its partition, the worker takes no messages and is not ready.
     pub fn up_to(mut self, positions: impl IntoIterator<Item = Position>) -> Self {
         self.positions.get_or_insert_default().extend(positions);
         self
@@ -105,7 +109,16 @@ pub trait Log: fmt::Debug + Send + Sync {
     /// # Errors
     /// Describes why the broker did not respond.
     async fn progress(&self, consumer: &str) -> Result<LogProgress, String>;
+
+    /// Reads which offsets the broker retains in the partitions that the worker reads.
+    ///
+    /// # Errors
+    /// Describes why the broker did not respond.
+    async fn bounds(&self) -> Result<LogBounds, String>;
 }
+
+/// For adapters: the offsets that a [`Log`] retains, by topic and partition.
+pub type LogBounds = BTreeMap<(String, i32), Range<i64>>;
 
 /// For adapters: how far a consumer has read a [`Log`].
 #[derive(Debug, Default)]

@@ -226,6 +226,7 @@ fn stored_append_number(shared: &SharedState, tree: &str) -> Result<u64, StoreEr
 
 fn appends_exhausted_error(tree: &str) -> StoreError {
     StoreError::new(StoreErrorKind::Full, format!("the tree {tree:?} has run out of keys after 2^64 appends"))
+        .without_advice()
 }
 
 fn misuse<T>(message: String) -> Result<T, StoreError> {

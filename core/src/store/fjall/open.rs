@@ -134,7 +134,7 @@ fn lock(base: &BaseConfig) -> Result<File, StoreError> {
     };
     locked().map_err(|error| {
         if error.kind() == io::ErrorKind::WouldBlock {
-            return base.error(StoreErrorKind::Locked, "it is open elsewhere").with_source(error);
+            return base.error(StoreErrorKind::Locked, "it is open elsewhere");
         }
         let detail = format!("it cannot be locked ({error})");
         base.error(StoreErrorKind::Unavailable, &detail).with_source(error)

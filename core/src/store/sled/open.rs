@@ -33,7 +33,7 @@ pub(super) fn open(base: &BaseConfig) -> Result<SledDisk, StoreError> {
             Ok(true) => open_sled(base)?,
             Ok(false) => return Err(error),
             // Another process has opened the store in the meantime.
-            Err(held) if is_contended(&held) => return Err(locked_error(base).with_source(error)),
+            Err(held) if is_contended(&held) => return Err(locked_error(base)),
             Err(failed) => {
                 let path = base.path.display();
                 tracing::warn!(%path, error = %failed, "unfinished sled snapshots could not be renamed");

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use einmal::jobs::{Job, Jobs};
 use einmal::outbox::{Outbox, Producer};
 use einmal::worker::{
-    Adapter, Chosen, DurableRetries, Lanes, Log, LogProgress, Rebuild, Worker, WorkerBuilder,
+    Adapter, Chosen, DurableRetries, Lanes, Log, LogBounds, LogProgress, Rebuild, Worker, WorkerBuilder,
 };
 use einmal::{
     Answers, Clock, Context, Delivery, Failure, InvalidSetting, OnLate, Policy, Position, Reply, Settings,
@@ -67,7 +67,7 @@ impl Log for Group {
         Ok(LogProgress { positions, is_running: false })
     }
 
-    async fn bounds(&self) -> Result<einmal::worker::LogBounds, String> {
+    async fn bounds(&self) -> Result<LogBounds, String> {
         Ok((0..3).map(|partition| (("topic".to_owned(), partition), 0..12)).collect())
     }
 }
@@ -121,6 +121,16 @@ impl Group {
         let mut running = self.start(previous, failing);
         self.deliver(&mut running, records(log)).await;
         self.stop(running).await;
+    }
+
+    async fn assert_refused(&self, rebuild: Rebuild, problem: &str) {
+        let mut running = run(self.build(self.builder(None).rebuilds(rebuild), "").unwrap());
+        _ = running.source.push(delivery_from(0, 0, "z"));
+        advance_time(&self.clock, 5 * SECOND).await;
+        let health = health(&running);
+        assert!(!health.ready && health.reasons.concat().contains(problem), "{problem}: {health:?}");
+        self.stop(running).await;
+        assert!(self.projection.lines().is_empty());
     }
 
     /// Returns the IDs in this consumer's projection, and those in the outbox.
@@ -277,6 +287,52 @@ async fn rebuild_that_could_not_work_is_refused() {
         let error = new.build(new.builder(None).rebuilds(rebuild), "").unwrap_err().to_string();
         assert!(error.contains(problem), "{error}");
     }
+}
+
+#[tokio::test]
+async fn position_beyond_the_end_is_refused() {
+    let new = Group::new("new", &[13]);
+    let up_to = |partition, offset| Rebuild::new("old").up_to([Position::in_log("topic", partition, offset)]);
+    new.assert_refused(up_to(0, 1200), "1200 is beyond the end (12)").await;
+    new.assert_refused(up_to(7, 1), "partition 7").await;
+    new.assert_refused("old".into(), "13 is beyond the end").await;
+    let mut running = run(new.build(new.builder(None).rebuilds(up_to(0, 12)), "").unwrap());
+    new.deliver(&mut running, records(&["abcdefghijklm"])).await;
+    assert_eq!(new.effects().await[1], "m");
+}
+
+#[tokio::test]
+async fn position_of_a_rewound_consumer_is_refused() {
+    Group::new("new", &[0, 0]).assert_refused("old".into(), "ever reached to `Rebuild::up_to`").await;
+}
+
+#[tokio::test]
+async fn replaced_consumer_is_reported_and_is_rebuilt_only_after_a_rollback() {
+    let first = Group::new("a1", &[1]);
+    first.renamed("a2").consume(Some("a1"), "", &["ab"]).await;
+    first.renamed("a3").assert_refused("a1".into(), "\"a2\" has already replaced").await;
+    first.renamed("a3").consume(Some("a2"), "", &["ab"]).await;
+    first.renamed("a4").assert_refused("a1".into(), "\"a3\" has already replaced").await;
+    let running = first.start(None, "");
+    advance_time(&first.clock, 2 * SECOND).await;
+    assert_degraded(&running, &["has replaced", "\"a3\""]);
+    first.stop(running).await;
+    *first.committed.lock().unwrap() = vec![3];
+    let last = first.renamed("a4");
+    last.consume(Some("a1"), "", &["abcd"]).await;
+    assert_eq!(last.effects().await, ["abcd", "bd"]);
+}
+
+#[tokio::test]
+async fn consumer_that_has_shut_down_does_not_count_as_running() {
+    // As a rebuild, it asks for reports, and so stores its own.
+    let old = Group::new("old", &[1]);
+    let running = old.start(Some("first"), "");
+    advance_time(&old.clock, 5 * SECOND).await;
+    old.stop(running).await;
+    let running = old.renamed("new").start(Some("old"), "");
+    advance_time(&old.clock, SECOND).await;
+    assert!(!health(&running).reasons.concat().contains("still running"));
 }
 
 #[tokio::test]

@@ -55,6 +55,14 @@ impl StoredFeeds {
         read_live(store).await.map(Self)
     }
 
+    pub(crate) fn has_source(&self, source: &str) -> bool {
+        self.0.iter().any(|feed| &*feed.source == source)
+    }
+
+    pub(crate) fn scopes(&self) -> BTreeSet<Scope> {
+        self.0.iter().filter_map(|feed| Scope::stored(&feed.scope)).collect()
+    }
+
     /// Logs a warning, once, if only scopes other than `scope` have consumed an origin.
     pub(super) fn warn_if_new(&self, registry: &Registry, scope: &str, has_origin: impl Fn(&Feed) -> bool) {
         let feeds: Vec<_> = self.0.iter().filter(|feed| has_origin(feed)).collect();
