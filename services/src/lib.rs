@@ -1,12 +1,14 @@
-//! Support for tests that need Kafka, RabbitMQ, NATS, SQS, PostgreSQL or Redis.
+//! Support for tests that need Kafka, RabbitMQ, NATS, Mosquitto, SQS, PostgreSQL or Redis.
 //!
 //! `cargo xtask services` finds or starts the shared servers, and tests read their addresses from the environment
 //! with [`address_or_skip`]. A test that needs to stop or kill a server starts its own, with the module [`postgres`],
 //! [`rabbitmq`] or [`redis`]. The crate also has readiness [probes](probe), helpers that [`wait`] for a condition,
 //! and a TCP proxy that injects network faults.
 
+pub mod faketime;
 mod folder;
 pub mod images;
+pub mod mosquitto;
 pub mod nats;
 mod ports;
 pub mod postgres;

@@ -63,6 +63,8 @@ const PROGRAMS: &[(&str, &str, &str)] = &[
     ("openssl", "openssl", "openssl"),
     ("curl", "curl", "curl"),
     ("pgbouncer", "pgbouncer", "pgbouncer"),
+    ("mosquitto", "mosquitto", "mosquitto"),
+    ("mosquitto", "mosquitto_pub", "mosquitto-clients"),
     ("chromium", "chromium", "chromium"),
     ("chromium", "chromedriver", "chromium-driver"),
     ("faketime", "faketime", "faketime"),
