@@ -139,7 +139,7 @@ pub(crate) struct LoginArgs {
     /// The user, instead of the one in the address or the settings.
     #[arg(long, value_name = "NAME")]
     pub(crate) user: Option<String>,
-    /// The password. Or set EINMAL_KAFKA_PASSWORD, EINMAL_AMQP_PASSWORD or EINMAL_NATS_PASSWORD.
+    /// The password. Or set EINMAL_KAFKA_PASSWORD, EINMAL_AMQP_PASSWORD, EINMAL_MQTT_PASSWORD or EINMAL_NATS_PASSWORD.
     #[arg(long, value_name = "PATH")]
     password_file: Option<PathBuf>,
     /// Trust only these root certificates (PEM).
@@ -151,8 +151,8 @@ pub(crate) struct LoginArgs {
     /// The client certificate (PEM).
     #[arg(long, value_name = "PATH")]
     cert_file: Option<PathBuf>,
-    /// The client certificate's key (PEM). Or set EINMAL_KAFKA_TLS_KEY, EINMAL_AMQP_TLS_KEY or EINMAL_NATS_TLS_KEY to
-    /// its text.
+    /// The client certificate's key (PEM). Or set EINMAL_KAFKA_TLS_KEY, EINMAL_AMQP_TLS_KEY, EINMAL_MQTT_TLS_KEY or
+    /// EINMAL_NATS_TLS_KEY to its text.
     #[arg(long, value_name = "PATH")]
     key_file: Option<PathBuf>,
 }

@@ -24,6 +24,9 @@ pub(super) enum Broker {
     /// Check a NATS JetStream consumer, its stream and the dead-letter subject.
     #[cfg(feature = "nats")]
     Nats(Box<super::nats::Args>),
+    /// Check an MQTT broker's login and subscriptions, and that it queues messages for an offline client.
+    #[cfg(feature = "mqtt")]
+    Mqtt(Box<super::mqtt::Args>),
     /// Check an SQS queue's visibility timeout, retention, redrive policy and dead-letter queue.
     #[cfg(feature = "sqs")]
     Sqs(Box<super::sqs::Args>),
@@ -44,6 +47,9 @@ impl Broker {
             Self::Rabbitmq(args) => Some(super::rabbitmq::subscription(args)),
             #[cfg(feature = "nats")]
             Self::Nats(args) => Some(super::nats::subscription(args)),
+            // A new session starts without old messages, so a renamed consumer repeats nothing.
+            #[cfg(feature = "mqtt")]
+            Self::Mqtt(_) => None,
             #[cfg(feature = "sqs")]
             Self::Sqs(args) => Some(super::sqs::subscription(args)),
             #[allow(unreachable_patterns, reason = "only for the brokers that a build lacks")]
@@ -63,6 +69,8 @@ impl Broker {
             Self::Rabbitmq(args) => super::rabbitmq::check(args, worker).await,
             #[cfg(feature = "nats")]
             Self::Nats(args) => super::nats::check(args, worker).await,
+            #[cfg(feature = "mqtt")]
+            Self::Mqtt(args) => super::mqtt::check(args).await,
             #[cfg(feature = "sqs")]
             Self::Sqs(args) => super::sqs::check(args, worker).await,
             #[cfg(not(feature = "sqs"))]

@@ -9,7 +9,8 @@ use crate::output::outln;
 use crate::text::{sanitize, sanitize_with_limit};
 
 /// The findings name a worker's settings, which this command can't see. These phrases call for a flag.
-const FLAGS: [(&str, &str); 10] = [
+const FLAGS: [(&str, &str); 11] = [
+    ("a probe topic", "--probe-topic"),
     ("`wait_for_disk", "--wait-for-disk"),
     ("`aof_on_replicas", "--aof-on-replicas"),
     ("`wait_for_replicas", "--wait-for-replicas"),

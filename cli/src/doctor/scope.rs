@@ -51,7 +51,11 @@ pub(super) async fn check(
     let Subscription { scopes, sources } = subscription.unwrap_or_default();
     let scopes = args.scope.clone().map_or(scopes, |scope| vec![scope]);
     if sources.is_empty() || scopes.is_empty() {
-        let reason = if sources.is_empty() { "no broker was given" } else { "pass the worker's --scope" };
+        let reason = if sources.is_empty() {
+            "no stream, queue or Kafka topic was given"
+        } else {
+            "pass the worker's --scope"
+        };
         return Ok([operator.check_shared_origins().await?, vec![unchecked(reason)]].concat());
     }
     let mut findings = Vec::new();
