@@ -55,6 +55,7 @@ pages! {
     guides_batches: "../../docs/guides/batches.md",
     guides_kafka: "../../docs/guides/kafka.md",
     guides_rabbitmq: "../../docs/guides/rabbitmq.md",
+    guides_mqtt: "../../docs/guides/mqtt.md",
     guides_nats: "../../docs/guides/nats.md",
     guides_sqs: "../../docs/guides/sqs.md",
     guides_inbox: "../../docs/guides/inbox.md",

@@ -8,10 +8,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use async_trait::async_trait;
 use einmal::worker::pull::{PullAdapter, PullWorker, PullWorkerError};
-use einmal::worker::{HealthCell, Summary};
+use einmal::worker::{HealthCell, Summary, WorkerError};
 use einmal::{Clock, Context, Failure, SystemClock};
 use einmal_amqp::{AmqpWorker, AmqpWorkerError};
 use einmal_kafka::{KafkaWorker, KafkaWorkerError};
+use einmal_mqtt::MqttWorker;
 use einmal_services::wait;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -158,6 +159,7 @@ macro_rules! impl_broker_worker {
 
 impl_broker_worker!(KafkaWorker, KafkaWorkerError);
 impl_broker_worker!(AmqpWorker, AmqpWorkerError);
+impl_broker_worker!(MqttWorker, WorkerError);
 impl_broker_worker!(PullWorker<A>, PullWorkerError, A: PullAdapter + Send + Sync + 'static);
 
 /// A worker that runs in a background task.

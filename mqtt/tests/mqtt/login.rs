@@ -1,0 +1,83 @@
+//! Passwords and TLS, from a service's environment variables.
+
+use std::process::Command;
+
+use einmal::MemoryStore;
+use einmal::check::Severity::{Failed, Passed, Unchecked};
+use einmal_app::Mqtt;
+use einmal_mqtt::MqttConnection;
+use einmal_services::free_port;
+use einmal_tests::kafka_secure::SecureListeners;
+use einmal_tests::running::Running;
+
+use crate::doctor::assert_findings;
+use crate::fixture::{Handled, builder, config, reading, server, start, until_cleared};
+
+fn connection(variables: &[(&str, &str)]) -> MqttConnection {
+    Mqtt::from_vars(variables.iter().copied()).unwrap().connection()
+}
+
+#[tokio::test]
+async fn wrong_password_is_reported_and_its_file_is_read_again() {
+    let Some(mut server) = server("") else { return };
+    let folder = tempfile::tempdir().unwrap();
+    let [users, file] = ["users", "password"].map(|name| folder.path().join(name).display().to_string());
+    assert!(
+        Command::new("mosquitto_passwd")
+            .args(["-c", "-b", &users, "ada", "hush/@"])
+            .status()
+            .unwrap()
+            .success()
+    );
+    server.configure(&format!("allow_anonymous false\npassword_file {users}")).unwrap();
+    server.restart().unwrap();
+
+    let (url, with_login) = (server.address(), server.address().replace("//", "//ada:hush%2F%40@"));
+    for variables in [
+        &[("MQTT_URL", &*with_login)][..],
+        &[("MQTT_URL", &url), ("MQTT_USERNAME", "ada"), ("MQTT_PASSWORD", "hush/@")],
+    ] {
+        assert_findings(config(connection(variables)), [Passed; 4]).await;
+    }
+
+    std::fs::write(&file, "hush-old\n").unwrap();
+    let config =
+        config(connection(&[("MQTT_URL", &url), ("MQTT_USER", "ada"), ("MQTT_PASSWORD_FILE", &file)]));
+    let gateway =
+        Running::start(builder(config).build(MemoryStore::default(), Handled::default().handler()).unwrap());
+    let issue = gateway.until_not_ready("check the user and the password").await.unwrap();
+    assert!(!format!("{issue} {gateway:?}").contains("hush"));
+    std::fs::write(&file, "hush/@\n").unwrap();
+    until_cleared(&gateway, "mqtt broker").await;
+}
+
+#[tokio::test]
+async fn tls_verifies_the_broker_and_presents_the_client_certificate() {
+    let (files, port) = (SecureListeners::new().unwrap(), free_port().unwrap());
+    let [ca, broker, broker_key, cert, key, stranger] =
+        ["authority.pem", "broker.pem", "broker.key", "client.pem", "client.key", "stranger.pem"]
+            .map(|name| files.file(name).display().to_string());
+    let settings = format!(
+        "listener {port} 127.0.0.1\ncafile {ca}\ncertfile {broker}\nkeyfile {broker_key}\nrequire_certificate true"
+    );
+    let Some(server) = server(&settings) else { return };
+    let url = format!("mqtts://127.0.0.1:{port}");
+    let mutual = |url: &str, ca: &str| {
+        connection(&[("MQTT_URL", url), ("MQTT_CA", ca), ("MQTT_CERT", &cert), ("MQTT_KEY", &key)])
+    };
+
+    let handled = Handled::default();
+    let gateway = start(config(mutual(&url, &ca)), MemoryStore::default(), handled.handler()).await;
+    server.publish("sensors/a", [reading(0) + &" ".repeat(100_000)], &[]).unwrap();
+    handled.assert_becomes(&gateway, [0]).await;
+
+    for (wrong, cause) in [
+        (mutual(&url, &stranger), "UnknownIssuer"),
+        (mutual(&url.replace("127.0.0.1", "localhost"), &ca), "not valid for name"),
+        (connection(&[("MQTT_URL", &url), ("MQTT_CA", &ca)]), "client certificate"),
+        (connection(&[("MQTT_URL", &url.replace("mqtts", "mqtt"))]), "needs TLS"),
+    ] {
+        let findings = assert_findings(config(wrong), [Failed, Unchecked, Unchecked, Unchecked]).await;
+        assert!(findings.contains(cause), "{findings}");
+    }
+}

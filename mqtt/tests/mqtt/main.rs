@@ -1,0 +1,20 @@
+//! Integration tests of the MQTT adapter. Each test starts its own Mosquitto.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "tests report errors by panicking"
+)]
+
+mod acknowledgements;
+mod destination;
+mod doctor;
+mod fixture;
+mod login;
+mod messages;
+#[allow(dead_code, reason = "other test programs use the rest")]
+#[path = "../../../tests/tests/broker_support/relay.rs"]
+mod relay;
+mod sessions;
+mod wire;

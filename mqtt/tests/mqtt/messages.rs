@@ -1,0 +1,114 @@
+//! IDs, order, sizes, retained messages and QoS 0.
+
+use std::future::ready;
+
+use einmal::{Context, Failure, MemoryStore};
+use einmal_mqtt::MqttWorker;
+use tokio_util::sync::CancellationToken;
+
+use crate::fixture::{
+    Handled, config, connections, reading, send, server, start, subscribed, until_acked, until_cleared,
+    until_reported,
+};
+
+#[tokio::test]
+async fn user_property_identifies_equal_readings_with_equal_packet_ids() {
+    let Some(mut server) = server("") else { return };
+    let handled = Handled::default();
+    let builder = MqttWorker::builder(config(server.address()).build().unwrap());
+    let gateway = subscribed(builder.build(MemoryStore::default(), handled.handler()).unwrap()).await;
+    let id = |id| ["-D", "publish", "user-property", "message-id", id];
+    server.publish("sensors/a", ["21.5"], &id("0")).unwrap();
+    handled.assert_becomes(&gateway, [0]).await;
+    // A new session starts at the first packet ID again.
+    server.restart().unwrap();
+    until_reported(&gateway, "lost the session").await;
+    until_cleared(&gateway, "mqtt broker").await;
+    for number in ["1", "0", "1", "2"] {
+        server.publish("sensors/a", ["21.5"], &id(number)).unwrap();
+    }
+    handled.assert_becomes(&gateway, 0..3).await;
+}
+
+#[tokio::test]
+async fn failing_message_delays_only_its_own_topic() {
+    let Some(server) = server("") else { return };
+    let (repaired, handled) = (CancellationToken::new(), Handled::default());
+    let (gate, seen) = (repaired.clone(), handled.clone());
+    let handler = move |context: Context| {
+        if context.key().id().as_str() == "0" && !gate.is_cancelled() {
+            return ready(Err(Failure::unavailable("the database is down")));
+        }
+        seen.note(&context);
+        ready(Ok(()))
+    };
+    let gateway = start(config(server.address()), MemoryStore::default(), handler).await;
+    send(&server, 0..3);
+    server.publish("sensors/b", [3, 4].map(reading), &[]).unwrap();
+    until_acked(&gateway, &server, 5).await;
+    handled.assert_becomes(&gateway, [3, 4]).await;
+    repaired.cancel();
+    handled.assert_becomes(&gateway, [3, 4, 0, 1, 2]).await;
+}
+
+#[tokio::test]
+async fn messages_with_a_missing_or_reused_id_are_dead_lettered() {
+    let Some(server) = server("") else { return };
+    let handled = Handled::default();
+    let gateway = start(config(server.address()), MemoryStore::default(), handled.handler()).await;
+    send(&server, 0..1);
+    handled.assert_becomes(&gateway, [0]).await;
+    let unusable = [r#"{"id":"0","other":1}"#, "21.5", "21.5", "{", r#"{"id":""}"#, ""];
+    for payload in unusable {
+        server.publish("sensors/a", [payload], &[]).unwrap();
+    }
+    send(&server, 1..2);
+    handled.assert_becomes(&gateway, 0..2).await;
+    until_acked(&gateway, &server, unusable.len() + 2).await;
+    let dead = gateway.worker().jobs().dead_letters(9).await.unwrap();
+    assert_eq!(dead.len(), unusable.len(), "{dead:?}");
+}
+
+#[tokio::test]
+async fn one_mebibyte_is_handled_and_more_is_dead_lettered_without_reconnecting() {
+    let Some(server) = server("") else { return };
+    let handled = Handled::default();
+    let gateway = start(config(server.address()), MemoryStore::default(), handled.handler()).await;
+    for (id, size) in [1 << 20, (1 << 20) + 1, 6 << 20, 10].into_iter().enumerate() {
+        server.publish("sensors/a", [reading(id) + &" ".repeat(size - reading(id).len())], &[]).unwrap();
+    }
+    handled.assert_becomes(&gateway, [0, 3]).await;
+    let dead = gateway.worker().jobs().dead_letters(9).await.unwrap();
+    let errors: Vec<_> = dead.iter().filter_map(|job| job.history.last_error.as_ref()).collect();
+    assert_eq!(errors.iter().filter(|error| error.contains("`max_payload`")).count(), 2, "{dead:?}");
+    assert_eq!(connections(&server), 1);
+}
+
+#[tokio::test]
+async fn retained_message_is_replayed_only_on_request_and_only_to_a_new_session() {
+    for (retained, first_run) in [(false, 1..2), (true, 0..2)] {
+        let Some(server) = server("") else { return };
+        server.publish("sensors/a", [reading(0)], &["--retain"]).unwrap();
+        for ids in [first_run, 2..3] {
+            // A new store has forgotten the IDs, as it would after the retention.
+            let (config, handled) = (config(server.address()).retained(retained), Handled::default());
+            let gateway = start(config, MemoryStore::default(), handled.handler()).await;
+            server.publish("sensors/a", [reading(ids.end - 1)], &["--retain"]).unwrap();
+            handled.assert_becomes(&gateway, ids).await;
+            gateway.stop().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn message_with_qos_0_is_handled_and_reported() {
+    let Some(server) = server("") else { return };
+    let handled = Handled::default();
+    let gateway = start(config(server.address()), MemoryStore::default(), handled.handler()).await;
+    server.publish("sensors/a", [reading(0)], &["-q", "2", "-V", "311"]).unwrap();
+    handled.assert_becomes(&gateway, [0]).await;
+    assert_eq!(gateway.worker().health().read().reasons.concat(), "");
+    server.publish("sensors/b", [reading(1)], &["-q", "0"]).unwrap();
+    handled.assert_becomes(&gateway, 0..2).await;
+    gateway.until_degraded(r#""sensors/b" arrived with QoS 0"#).await.unwrap();
+}
