@@ -89,7 +89,7 @@ pub(crate) use renewal::Leases;
 pub(crate) use span::Spans;
 pub(crate) use start::Starter;
 pub(crate) use store_client::StoreClient;
-pub(crate) use unclaimed::settle_duplicate;
+pub(crate) use unclaimed::{dispose, reject, settle_duplicate};
 pub use unusable::UnusableMessages;
 
 /// The configuration and shared state of one handler's flow, built from [`Settings`](crate::Settings).

@@ -28,6 +28,7 @@
 mod amend;
 mod builder;
 mod dead_letters;
+mod intake;
 mod job;
 mod status;
 mod worker;
@@ -51,6 +52,7 @@ use crate::store::transactional::TransactionalStore;
 
 pub use builder::JobsBuilder;
 pub use dead_letters::DeadJob;
+pub use intake::JobIntake;
 pub use job::{Job, MAX_JOB};
 pub use status::Status;
 pub use worker::{JobLetters, JobWorker, JobWorkerBuilder};

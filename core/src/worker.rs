@@ -83,6 +83,7 @@ pub use builder::{InCode, Overrides, log_settings};
 pub use member::Member;
 pub use ordering::Lanes;
 pub use source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};
+pub(crate) use summary::FinalResult;
 pub use summary::Summary;
 
 /// The concurrency and memory limits of a worker.
@@ -293,6 +294,12 @@ impl Worker {
 
     pub(crate) fn flow(&self) -> &Flow {
         &self.shared.flow
+    }
+
+    /// Counts a message that was settled before it reached the worker.
+    pub(crate) fn count(&self, result: FinalResult) {
+        self.shared.counters.record_received(1);
+        self.shared.counters.record_result(result);
     }
 
     /// Stops the worker because its source has found that the store failed permanently.

@@ -14,6 +14,7 @@ use crate::store::queued_entry::QueuedEntry;
 
 pub(crate) struct Message {
     pub(crate) delivery: Delivery,
+    tracks_origin: bool,
     /// Set only once. `None` until the ID lookup has responded.
     identified: Option<Identified>,
     /// `None` for a delivery from a broker or a caller.
@@ -32,6 +33,7 @@ impl Message {
     pub(crate) const fn new(delivery: Delivery) -> Self {
         Self {
             delivery,
+            tracks_origin: true,
             identified: None,
             queued: None,
             retry_history: Mutex::new(None),
@@ -46,12 +48,20 @@ impl Message {
         Self { identified: Some(Ok(identity)), queued: Some(entry), ..Self::new(delivery) }
     }
 
+    /// For a caller that records the origin itself.
+    pub(crate) fn without_origin_tracking(self) -> Self {
+        Self { tracks_origin: false, ..self }
+    }
+
     /// Determines the key and fingerprint, unless they are already known.
     pub(crate) async fn identify(&mut self, flow: &Flow) -> Result<(), NotNow> {
         if self.identified.is_none() {
             let (identifier, delivery) = (&flow.identifier, &self.delivery);
-            let track_origin =
-                |id_has_source| flow.origins.observe_delivery(&identifier.scope, delivery, id_has_source);
+            let track_origin = |id_has_source| {
+                if self.tracks_origin {
+                    flow.origins.observe_delivery(&identifier.scope, delivery, id_has_source);
+                }
+            };
             self.identified = Some(identifier.resolve(delivery, track_origin).await?);
         }
         Ok(())

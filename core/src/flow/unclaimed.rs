@@ -9,9 +9,16 @@ use super::{Flow, Message, dead_letters};
 use crate::dead_letter::DeadLetterReason;
 use crate::error::StoreErrorKind;
 use crate::message::identify::{Identity, MissingIdPolicy, NoId};
-use crate::outcome::Outcome;
+use crate::outcome::{FailReason, Outcome};
 
-pub(super) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Unclaimed) -> Disposition {
+/// Dead-letters a message that its adapter can't accept.
+pub(crate) async fn reject(flow: &Flow, message: &Message, problem: &str) -> Disposition {
+    record_unusable(flow, message, problem);
+    let reason = DeadLetterReason::Failed(FailReason::Rejected(problem.to_owned()));
+    Box::pin(dead_letters::publish_unclaimed(flow, message, reason)).await
+}
+
+pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Unclaimed) -> Disposition {
     let Some(Identity { key, content, .. }) = message.identity() else {
         return match unclaimed {
             Unclaimed::Error(error) => Disposition::Unsettled(Unsettled::Store(error)),

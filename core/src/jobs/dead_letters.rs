@@ -99,6 +99,29 @@ impl Jobs {
         Ok(operator.redrive_one((&shared.queue, &job.row), stored, as_id, &actor, accept).await?)
     }
 
+    /// Permanently removes the oldest dead letters until at most `keep` remain, and returns how many it removed.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn trim_dead_letters(&self, keep: u64) -> Result<u64, JobError> {
+        /// A page is read with its payloads.
+        const PAGE: usize = 64;
+        let (store, queue) = (&self.shared.store, &self.shared.queue);
+        let counts = store.call(store.queue_store()?.look()).await?;
+        let total = counts.iter().find(|counts| counts.queue == *queue).map_or(0, |own| own.dead_letters());
+        let (surplus, mut removed) = (total.saturating_sub(keep), 0_u64);
+        while removed < surplus {
+            let limit = usize::try_from(surplus - removed).unwrap_or(PAGE).min(PAGE);
+            let rows: Vec<_> = self.dead_letters(limit).await?.iter().map(|job| job.row.number).collect();
+            if rows.is_empty() {
+                break;
+            }
+            store.remove_rows(queue, &rows).await?;
+            removed += rows.len() as u64;
+        }
+        Ok(removed)
+    }
+
     /// Removes a dead letter permanently. The job's ID stays marked as failed until its retention ends.
     ///
     /// # Errors

@@ -11,6 +11,7 @@ use crate::handler::{BatchHandler, Handler};
 use crate::message::delivery::Delivery;
 use crate::mode::Mode;
 use crate::settings::Settings;
+use crate::store::queue::QueueName;
 use crate::worker::{
     Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
     queue_source,
@@ -63,7 +64,7 @@ pub enum JobLetters {
 #[derive(Debug)]
 #[must_use = "jobs run only while `run` is awaited"]
 pub struct JobWorker {
-    worker: Worker,
+    pub(super) worker: Worker,
     jobs: Jobs,
     prepare: fn(Delivery) -> Delivery,
     ended: CancellationToken,
@@ -111,55 +112,65 @@ impl Adapter for Jobs {
 
     fn join(
         self,
-        chosen: Chosen<JobLetters>,
+        mut chosen: Chosen<JobLetters>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<JobWorker, InvalidSetting> {
-        self.shared.monitor.apply(chosen.settings.defaults);
-        let queue = self.name();
-        if !chosen.settings.mode.get().is_enforced() {
-            tracing::warn!(queue, "`mode` has no effect, because jobs are always deduplicated");
-        }
-        let lanes = chosen.worker.lanes;
-        if lanes != Lanes::None && (lanes != Lanes::default() || chosen.explicit.lanes.is_some()) {
-            tracing::warn!(
-                queue,
-                "`lanes` has no effect, because jobs are ordered only by `Job::ordering_key`"
-            );
-        }
-        let settings = chosen
-            .settings
-            .clock(Arc::clone(&self.shared.store.clock))
-            .mode(Mode::Enforce)
-            .for_jobs(&self.shared.queue);
-        let has_destination = matches!(chosen.letters, Some(JobLetters::To(_)));
-        let settings = match chosen.letters {
-            Some(JobLetters::Store) => settings.dead_letters(self.clone()),
-            Some(JobLetters::To(destination)) => settings.dead_letters(destination),
-            None => settings,
-        };
-        let worker = worker(settings)?.with_lanes(Lanes::None);
+        chosen.settings = chosen.settings.clock(Arc::clone(&self.shared.store.clock));
+        let worker =
+            build(&self.shared.queue, chosen, |settings| settings.dead_letters(self.clone()), worker)?;
         if worker.store().is_different_store(&self.shared.local) {
             return Err(InvalidSetting::new(
                 "store",
                 "must be the store that holds the job queue: pass a clone of it",
             ));
         }
-        if has_destination && worker.flow().dead_letter_holds_key() {
-            let problem = "needs the dead letters in the queue's store: remove `dead_letters`";
-            return Err(InvalidSetting::new("dead_letter_holds_key", problem));
-        }
-        if worker.flow().retries.is_some_and(|retries| retries.overtake) {
-            tracing::warn!(
-                queue,
-                "`overtake` has no effect on jobs: enqueue them without an ordering key instead"
-            );
-        }
-        self.shared.cancelled_retention.get_or_init(|| chosen.policy.rules().retention);
-        Ok(JobWorker { worker, jobs: self, prepare: std::convert::identity, ended: CancellationToken::new() })
+        Ok(JobWorker::new(worker, self))
     }
 }
 
+/// Builds a worker for the job queue `name`.
+pub(super) fn build(
+    name: &QueueName,
+    chosen: Chosen<JobLetters>,
+    store_dead_letters: impl FnOnce(Settings) -> Settings,
+    worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
+) -> Result<Worker, InvalidSetting> {
+    let queue = name.as_str();
+    if !chosen.settings.mode.get().is_enforced() {
+        tracing::warn!(queue, "`mode` has no effect, because jobs are always deduplicated");
+    }
+    let lanes = chosen.worker.lanes;
+    if lanes != Lanes::None && (lanes != Lanes::default() || chosen.explicit.lanes.is_some()) {
+        tracing::warn!(queue, "`lanes` has no effect, because jobs are ordered only by `Job::ordering_key`");
+    }
+    let settings = chosen.settings.mode(Mode::Enforce).for_jobs(name);
+    let has_destination = matches!(chosen.letters, Some(JobLetters::To(_)));
+    let settings = match chosen.letters {
+        Some(JobLetters::Store) => store_dead_letters(settings),
+        Some(JobLetters::To(destination)) => settings.dead_letters(destination),
+        None => settings,
+    };
+    let worker = worker(settings)?.with_lanes(Lanes::None);
+    if has_destination && worker.flow().dead_letter_holds_key() {
+        let problem = "needs the dead letters in the queue's store: remove `dead_letters`";
+        return Err(InvalidSetting::new("dead_letter_holds_key", problem));
+    }
+    if worker.flow().retries.is_some_and(|retries| retries.overtake) {
+        tracing::warn!(
+            queue,
+            "`overtake` has no effect on jobs: enqueue them without an ordering key instead"
+        );
+    }
+    Ok(worker)
+}
+
 impl JobWorker {
+    pub(super) fn new(worker: Worker, jobs: Jobs) -> Self {
+        jobs.shared.monitor.apply(worker.flow().defaults);
+        jobs.shared.cancelled_retention.get_or_init(|| worker.flow().policy.rules().retention);
+        Self { worker, jobs, prepare: std::convert::identity, ended: CancellationToken::new() }
+    }
+
     /// For adapters that reject messages before they reach the handler.
     #[doc(hidden)]
     #[must_use]

@@ -282,7 +282,8 @@ pub enum FingerprintPolicy {
     ///
     /// On NATS and SQS, the type that an event states is included: EventBridge's `source` and `detail-type`, or a header
     /// such as `type` or `event_type`. If it states none, and its ID is only in the payload, a worker includes the NATS
-    /// subject, or the name of the SNS topic and the notification's `Subject`.
+    /// subject, or the name of the SNS topic and the notification's `Subject`. On MQTT, it includes the topic if the
+    /// ID is only in the payload.
     Message,
     /// The bytes that a user-defined function returns. See [`FingerprintPolicy::custom`].
     Custom(CustomFingerprint),

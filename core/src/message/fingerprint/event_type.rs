@@ -9,6 +9,7 @@ use crate::message::delivery::Delivery;
 
 /// The headers that the adapters add to each message.
 const NATS_MARKER: &str = "stream-position";
+const MQTT_MARKER: &str = "mqtt-topic-name";
 const SQS_MARKER: &str = "sqs-message-id";
 /// In the order of precedence, and without `-`, `_`, `.` and the prefix `X-`.
 const TYPE_HEADERS: [&str; 9] = [
@@ -46,15 +47,18 @@ pub(super) fn stated(delivery: &Delivery) -> Option<EventType<'_>> {
     candidates.min().map(|(_, name)| [b"".as_slice(), name])
 }
 
-/// Returns the type that the address implies: the name of the SNS topic with the notification's subject, or the NATS
-/// subject.
+/// Returns the type that the address implies: the name of the SNS topic with the notification's subject, the NATS
+/// subject, or the MQTT topic.
 pub(super) fn implied(delivery: &Delivery) -> Option<EventType<'_>> {
     if let Some(topic) = header(delivery, "sns-TopicArn") {
         // A producer may retry in another region.
         let name = topic.rsplit(|byte| *byte == b':').next()?;
         return Some([name, header(delivery, "sns-Subject").unwrap_or_default()]);
     }
-    header(delivery, NATS_MARKER)?;
+    if header(delivery, NATS_MARKER).is_none() {
+        let topic = delivery.key()?.as_ref();
+        return (header(delivery, MQTT_MARKER)? == topic).then_some([b"".as_slice(), topic]);
+    }
     // A worker may consume a stream of dead letters, which have their original subject in a header.
     Some([b"".as_slice(), header(delivery, "einmal-subject").or(delivery.key().map(Bytes::as_ref))?])
 }

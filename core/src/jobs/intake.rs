@@ -1,0 +1,166 @@
+//! [`JobIntake`], with which an adapter stores its broker's messages as jobs before it acknowledges them.
+
+use futures_util::future::join_all;
+use tokio_util::sync::CancellationToken;
+
+use super::{Enqueued, Job, JobError, JobLetters, JobWorker, Jobs};
+use crate::cancellation::Stop;
+use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
+use crate::flow::claim::Unclaimed;
+use crate::flow::disposition::{Disposition, Unsettled};
+use crate::flow::{self, Flow, Message};
+use crate::health::IssueKind;
+use crate::message::delivery::{Delivery, Position};
+use crate::message::id::Scope;
+use crate::mode::Mode;
+use crate::outbox::Bound;
+use crate::settings::Settings;
+use crate::store::local::origins::{Arrival, StoredFeeds};
+use crate::store::queue::QueueName;
+use crate::worker::{Chosen, FinalResult, Worker};
+
+/// Stores a broker's messages as jobs, ordered by their [key](Delivery::key). Use it in an
+/// [`Adapter`](crate::worker::Adapter) for a broker that drops messages if they are not acknowledged quickly.
+///
+/// The builder's scope, ID sources and fingerprint apply, as they do to other consumers.
+///
+/// # Examples
+///
+/// ```
+/// # async fn example(intake: einmal::jobs::JobIntake, received: Vec<einmal::Delivery>) {
+/// if intake.accept(&received).await.is_ok() {
+///     println!("{} messages can be acknowledged", received.len());
+/// }
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct JobIntake {
+    worker: JobWorker,
+    /// All topics of a subscription count as this one origin, because there can be one for each device.
+    position: Position,
+}
+
+impl JobIntake {
+    /// Implements [`Adapter::join`](crate::worker::Adapter::join). The queue's name is `prefix` followed by the scope,
+    /// and `bound` limits what may wait in it.
+    ///
+    /// # Errors
+    /// When a setting is invalid, or the store has no queue.
+    pub fn join(
+        prefix: &str,
+        bound: Bound,
+        chosen: Chosen<JobLetters>,
+        worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
+    ) -> Result<Self, InvalidSetting> {
+        let invalid = || InvalidSetting::new("scope", "is too long for the name of its queue");
+        let scope = chosen.settings.scope.clone().ok_or_else(invalid)?;
+        let name = Scope::with_prefix(prefix, scope.as_str()).map_err(|_| invalid())?;
+        let queue = QueueName::new(name.as_str()).map_err(|_| invalid())?;
+        let worker = super::worker::build(&queue, chosen, Settings::store_dead_letters, worker)?;
+        let (flow, store) = (worker.flow(), worker.store().inner());
+        if !store.capabilities().durable {
+            tracing::warn!(%scope, "the store is not durable, but holds the only copy of each acknowledged message");
+        }
+        let jobs = Jobs::builder(store, scope.as_str()).prefix(prefix).bound(bound);
+        let jobs = jobs.clock(flow.clock.clone()).without_origin_tracking().build()?.in_scope(scope);
+        Ok(Self { worker: JobWorker::new(worker, jobs), position: Position::in_queue(queue.as_str()) })
+    }
+
+    /// Returns the worker, which the adapter must run.
+    pub const fn worker(&self) -> &JobWorker {
+        &self.worker
+    }
+
+    fn flow(&self) -> &Flow {
+        self.worker.worker.flow()
+    }
+
+    /// Returns whether the store remembers that this queue has received messages, which it does for the retention.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn has_history(&self) -> Result<bool, StoreError> {
+        Ok(StoredFeeds::read(&self.worker.jobs().shared.store).await?.has_source(self.position.source()))
+    }
+
+    /// Stores `deliveries`, of at most 32 MiB together. Duplicates are dropped, and messages with a missing or reused ID
+    /// are dead-lettered. After `Ok`, all of them may be acknowledged.
+    ///
+    /// # Errors
+    /// When the store is full or has failed. Unless the error is [fatal](Unsettled::is_fatal), repeat the call before
+    /// you pass later messages.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the messages may or may not be stored. It is safe to repeat the call.
+    pub async fn accept(&self, deliveries: &[Delivery]) -> Result<(), Unsettled> {
+        let (flow, never) = (self.flow(), CancellationToken::new());
+        let (mut jobs, mut identified, mut unusable) = (Vec::new(), Vec::new(), Vec::new());
+        for delivery in deliveries {
+            let (scope, origin) = (&flow.identifier.scope, delivery.origin());
+            flow.origins.observe(&Arrival { scope, position: &self.position, origin, id_has_source: false });
+            let mut message = Message::new(delivery.clone()).without_origin_tracking();
+            flow::identify(flow, Mode::Enforce, &mut message, Stop(&never, None)).await?;
+            let Some(identity) = message.identity() else {
+                unusable.push((message, Unclaimed::StoreNotCalled));
+                continue;
+            };
+            let job =
+                Job::from_delivery(identity.key.id().as_str(), delivery).compared_by(identity.fingerprint);
+            jobs.push(delivery.key().into_iter().fold(job, Job::ordering_key));
+            identified.push(message);
+        }
+        let mut duplicates = 0;
+        for (message, enqueued) in identified.into_iter().zip(self.enqueue(jobs).await?) {
+            match enqueued {
+                Enqueued::New => {}
+                Enqueued::Known(_) => duplicates += 1,
+                Enqueued::Conflict => unusable.push((message, Unclaimed::Conflict)),
+                Enqueued::InProgress => {
+                    let problem = "another consumer of the scope is handling a message with the same ID";
+                    return Err(store_error(StoreErrorKind::Unavailable, problem));
+                }
+            }
+        }
+        let dead_letters = unusable
+            .into_iter()
+            .map(|(message, why)| self.dead_letter(async move { flow::dispose(flow, &message, why).await }));
+        join_all(dead_letters).await.into_iter().collect::<Result<(), _>>()?;
+        (0..duplicates).for_each(|_| self.worker.worker.count(FinalResult::Duplicate));
+        Ok(())
+    }
+
+    /// Dead-letters a message that the adapter can't accept. `problem` completes "rejected because".
+    ///
+    /// # Errors
+    /// The same as for [`accept`](Self::accept).
+    pub async fn reject(&self, delivery: Delivery, problem: &str) -> Result<(), Unsettled> {
+        self.dead_letter(flow::reject(self.flow(), &Message::new(delivery), problem)).await
+    }
+
+    async fn enqueue(&self, jobs: Vec<Job>) -> Result<Vec<Enqueued>, Unsettled> {
+        if jobs.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.worker.jobs().enqueue_all(jobs).await.map_err(|error| match error {
+            JobError::Store(error) => Unsettled::Store(error),
+            invalid => store_error(StoreErrorKind::Misuse, &invalid.to_string()),
+        })
+    }
+
+    async fn dead_letter(&self, publish: impl Future<Output = Disposition>) -> Result<(), Unsettled> {
+        // A store never refuses a dead letter, so these could use up the space that it needs to drain.
+        if self.worker.health().issue(IssueKind::Disk).is_reported() {
+            return Err(store_error(StoreErrorKind::Full, "there is no space for a new dead letter"));
+        }
+        match publish.await {
+            Disposition::Settle(settled) => self.worker.worker.count(FinalResult::from_settled(&settled)),
+            Disposition::Unsettled(unsettled) => return Err(unsettled),
+            Disposition::Later { .. } => return Err(Unsettled::Cancelled),
+        }
+        Ok(())
+    }
+}
+
+fn store_error(kind: StoreErrorKind, problem: &str) -> Unsettled {
+    Unsettled::Store(StoreError::new(kind, problem.to_owned()).without_advice())
+}
