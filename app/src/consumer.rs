@@ -21,7 +21,8 @@ use crate::source::Source;
 type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
 
 /// What a [`Service`](crate::Service) consumes, and how. Get one from `Kafka::topic`, `RabbitMq::queue`,
-/// `Nats::consumer`, `Sqs::queue` or [`Consumer::jobs`], and pass it to [`Service::consume`](crate::Service::consume).
+/// `Nats::consumer`, `Sqs::queue`, `Mqtt::subscribe` or [`Consumer::jobs`], and pass it to
+/// [`Service::consume`](crate::Service::consume).
 ///
 #[cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
 #[cfg_attr(any(not(doctest), feature = "kafka"), doc = "```")]
@@ -42,6 +43,9 @@ type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
 /// | [order](Self::lanes) | by partition | none | none | FIFO: by group | none |
 /// | [scope](Self::scope) | the group | the queue | `<stream>.<consumer>` | the queue | the queue |
 /// | [message ID](Self::id_at) | [well-known headers](Identify::default) | the same, or `message_id` | the same, or `Nats-Msg-Id` | the same, in attributes | the job's ID |
+///
+/// MQTT messages run as jobs, ordered by topic. Their scope is the subscription's name, and their ID is in a well-known
+/// user property.
 ///
 /// Outcomes are [retained](Self::policy) for eight days. Under `Service::new`, that is five days on SQS, and one day
 /// on RabbitMQ and for jobs. Up to 64 handlers run concurrently. With [durable retries](Self::durable_retries), a

@@ -62,6 +62,7 @@
 //! | RabbitMQ | `RabbitMq::from_env()?.queue("payments").declare()` | `rabbitmq.destination("receipts")?` |
 //! | NATS JetStream | `Nats::from_env()?.consumer("payments", "ledger").declare()` | `nats.destination("receipts")?` |
 //! | Amazon SQS | `Sqs::from_env().await?.queue("payments")` | `sqs.destination("receipts")?` |
+//! | MQTT | `Mqtt::from_env()?.subscribe("payments/#", "ledger")` | `mqtt.destination("receipts")?` |
 //! | jobs in the store | `Consumer::jobs(&jobs)` | none; send [`Jobs::message`] |
 //! | another broker | [`Consumer::from_adapter`] | a [`relay::Destination`] |
 //! | webhooks, idempotent routes | none; call `Service::webhook` or `Service::api` | |
@@ -82,6 +83,7 @@
 //! | `RabbitMq::from_env()?` | queue | | queue |
 //! | `Nats::from_env()?` | stream | durable consumer | subject of a stream |
 //! | `Sqs::from_env().await?` | queue | | queue |
+//! | `Mqtt::from_env()?` | topic filter | client ID | topic |
 //!
 //! `ledger` is always the [scope](Consumer::scope), so the store still recognizes the IDs that it saw on the previous
 //! broker. The [default order](Consumer#defaults) differs. A queue divides its messages among all of its
@@ -149,6 +151,7 @@
 //! | `kafka`, `kafka-tls`, `kafka-zstd` | `Kafka`; it builds librdkafka, which needs a C compiler, and OpenSSL for TLS or SCRAM |
 //! | `schema-registry` | decoding of Kafka's schema registry format |
 //! | `amqp`, `amqp-tls` | `RabbitMq` |
+//! | `mqtt`, `mqtt-tls` | `Mqtt`; only TLS needs a C compiler |
 //! | `nats`, `sqs` | `Nats` and `Sqs`, both with TLS |
 //! | `http` | `Service::serve`, for your axum router |
 //! | `api`, `api-client` | `Service::api`, for idempotent routes and long-running operations, and a client for them |
@@ -161,8 +164,8 @@
 //! | `testkit` | a manual clock and source, and a store that injects faults |
 //! | `logs` (default) | the plain `tracing` subscriber |
 //!
-//! The underlying crates are re-exported as [`einmal`], `kafka`, `amqp`, `nats`, `sqs`, `postgres`, `redis`, `webhook`
-//! and `admin`, so your `Cargo.toml` needs none of them.
+//! The underlying crates are re-exported as [`einmal`], `kafka`, `amqp`, `mqtt`, `nats`, `sqs`, `postgres`, `redis`,
+//! `webhook` and `admin`, so your `Cargo.toml` needs none of them.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -242,6 +245,11 @@ pub use {
 pub use {
     einmal_kafka as kafka,
     source::kafka::{Kafka, KafkaTopics},
+};
+#[cfg(feature = "mqtt")]
+pub use {
+    einmal_mqtt as mqtt,
+    source::mqtt::{Mqtt, MqttTopics},
 };
 #[cfg(feature = "nats")]
 pub use {

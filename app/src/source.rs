@@ -4,13 +4,15 @@ pub(crate) mod custom;
 mod jobs;
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka;
+#[cfg(feature = "mqtt")]
+pub(crate) mod mqtt;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
 #[cfg(feature = "amqp")]
 pub(crate) mod rabbitmq;
 #[cfg(feature = "sqs")]
 pub(crate) mod sqs;
-#[cfg(any(feature = "amqp", feature = "nats"))]
+#[cfg(any(feature = "amqp", feature = "mqtt", feature = "nats"))]
 mod tls;
 
 #[cfg(any(feature = "kafka", feature = "amqp"))]

@@ -98,6 +98,14 @@ kinds! {
         DroppedMessages = "dropped messages",
         Discarded = "discarded",
 
+        // MQTT
+        MqttBroker = "mqtt broker",
+        MqttBacklog = "mqtt backlog",
+        MqttSession = "mqtt session",
+        MqttClientId = "mqtt client id",
+        MqttQos = "mqtt qos",
+        MqttSubscription = "mqtt subscription",
+
         // PostgreSQL
         PostgresDataLoss = "postgres_data_loss",
         PostgresDurability = "postgres_durability",

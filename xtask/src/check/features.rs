@@ -18,7 +18,7 @@ const C_LIBRARIES: [&str; 7] =
 
 /// Each row has a package, a crate that the package always depends on, a list of features, and the C libraries that
 /// those features must pull in.
-const EXPECTED_C_LIBRARIES: [(&str, &str, &str, &[&str]); 18] = [
+const EXPECTED_C_LIBRARIES: [(&str, &str, &str, &[&str]); 20] = [
     ("einmal-app", "sled", "", &[]),
     ("einmal-app", "rdkafka-sys", "kafka", &["zstd-sys"]),
     ("einmal-kafka", "rdkafka-sys", "", &[]),
@@ -28,6 +28,8 @@ const EXPECTED_C_LIBRARIES: [(&str, &str, &str, &[&str]); 18] = [
     ("einmal-kafka", "rdkafka-sys", "tls,sasl,zstd", &["openssl-sys", "zstd-sys"]),
     ("einmal-amqp", "lapin", "", &[]),
     ("einmal-amqp", "lapin", "tls", &["ring"]),
+    ("einmal-app", "rumqttc-v5-next", "mqtt", &[]),
+    ("einmal-app", "rumqttc-v5-next", "mqtt-tls", &["ring"]),
     ("einmal-nats", "async-nats", "", &["ring"]),
     ("einmal-sqs", "aws-sdk-sqs", "", &[]),
     ("einmal-sqs", "aws-sdk-sqs", "from-env", &["ring"]),

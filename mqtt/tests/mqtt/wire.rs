@@ -1,0 +1,208 @@
+//! Addresses, and packets that Mosquitto does not send, from a scripted broker.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use einmal::{Context, Failure, MemoryStore};
+use einmal_mqtt::{MqttConfig, MqttConfigBuilder, MqttConnection, MqttWorker};
+use rumqttc::{Packet, PubAck, PubComp, PubRec, PubRel, Publish, PublishProperties, QoS};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::sync::CancellationToken;
+
+struct Peer(TcpStream, BytesMut);
+
+impl Peer {
+    /// Accepts a connection, resumes its session, and grants its subscription.
+    async fn accept(listener: &TcpListener) -> Self {
+        let mut peer = Self(listener.accept().await.unwrap().0, BytesMut::new());
+        assert!(matches!(peer.next().await, Packet::Connect(..)));
+        peer.write(b"\x20\x03\x01\0\0").await;
+        assert!(matches!(peer.next().await, Packet::Subscribe(_)));
+        peer.write(b"\x90\x04\0\x01\0\x01").await;
+        peer
+    }
+
+    async fn next(&mut self) -> Packet {
+        loop {
+            match Packet::read(&mut self.1, None) {
+                Ok(Packet::PingReq) => {}
+                Ok(packet) => return packet,
+                Err(_) => assert_ne!(self.0.read_buf(&mut self.1).await.unwrap(), 0, "the client has left"),
+            }
+        }
+    }
+
+    async fn write(&mut self, bytes: &[u8]) {
+        self.0.write_all(bytes).await.unwrap();
+    }
+
+    async fn send(&mut self, packet: Packet) {
+        let mut bytes = BytesMut::new();
+        packet.write(&mut bytes, None).unwrap();
+        self.write(&bytes).await;
+    }
+
+    async fn expect_acks(&mut self, last: u16) {
+        for pkid in 1..=last {
+            assert_eq!(self.next().await, Packet::PubAck(PubAck::new(pkid, None)));
+        }
+    }
+}
+
+fn message(pkid: u16, headers: &[(&str, &str)], bytes: usize) -> Publish {
+    let user_properties = headers.iter().map(|&(name, value)| (name.into(), value.into())).collect();
+    let properties = PublishProperties { user_properties, ..Default::default() };
+    Publish { pkid, ..Publish::new("t", QoS::AtLeastOnce, vec![b'x'; bytes], Some(properties)) }
+}
+
+async fn with_worker(
+    configure: impl FnOnce(MqttConfigBuilder) -> MqttConfigBuilder,
+    script: impl AsyncFnOnce(&TcpListener, &MqttWorker),
+) {
+    async fn handle(_: Context) -> Result<(), Failure> {
+        Ok(())
+    }
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let config = configure(MqttConfig::builder(listener.local_addr().unwrap().to_string(), "t", "wire"));
+    let worker = MqttWorker::builder(config.build().unwrap()).build(MemoryStore::default(), handle).unwrap();
+    tokio::select! {
+        ended = worker.run(CancellationToken::new()) => panic!("{ended:?}"),
+        () = tokio::time::sleep(Duration::from_secs(60)) => panic!("{:?}", worker.health().read()),
+        () = script(&listener, &worker) => {}
+    }
+}
+
+#[tokio::test]
+async fn unreadable_messages_are_dead_lettered_and_acknowledged_in_order() {
+    with_worker(
+        |config| config.max_payload(10),
+        async |listener, worker| {
+            let (mut peer, long) = (Peer::accept(listener).await, "x".repeat(60_000));
+            peer.send(Packet::Publish(message(1, &[("message-id", "first")], 10))).await;
+            // The property 0x7f does not exist.
+            peer.write(b"\x32\x0a\0\x01t\0\x02\x02\x7f\0hi").await;
+            peer.send(Packet::Publish(message(3, &[("message-id", "large")], 11))).await;
+            peer.send(Packet::Publish(message(4, &[("message-id", "huge")], 3 << 20))).await;
+            peer.send(Packet::Publish(message(5, &[("long", long.as_str()); 4], 1))).await;
+            peer.send(Packet::Publish(message(6, &[("message-id", "last")], 1))).await;
+            peer.expect_acks(6).await;
+
+            let dead = worker.jobs().dead_letters(10).await.unwrap();
+            let mut sizes: Vec<_> =
+                dead.into_iter().map(|job| job.delivery.unwrap().payload().map(bytes::Bytes::len)).collect();
+            sizes.sort();
+            assert_eq!(sizes, [None, None, Some(2), Some(11)]);
+            assert!(worker.jobs().status("last").await.unwrap().is_some());
+        },
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn cloud_event_is_deduplicated_by_its_unprefixed_attributes() {
+    with_worker(
+        |config| config,
+        async |listener, worker| {
+            let mut peer = Peer::accept(listener).await;
+            let event = [("specversion", "1.0"), ("id", "100%"), ("source", "boiler"), ("type", "reading")];
+            for pkid in 1..=2 {
+                peer.send(Packet::Publish(message(pkid, &event, 1))).await;
+            }
+            peer.expect_acks(2).await;
+            assert_eq!((worker.summary().duplicate, worker.summary().rejected_before_claim), (1, 0));
+        },
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn inherited_subscription_with_qos_2_is_handled_and_reported() {
+    with_worker(
+        |config| config,
+        async |listener, worker| {
+            let (mut peer, publish) = (Peer::accept(listener).await, message(7, &[("message-id", "a")], 1));
+            peer.send(Packet::Publish(Publish { qos: QoS::ExactlyOnce, topic: "old".into(), ..publish }))
+                .await;
+            assert_eq!(peer.next().await, Packet::PubRec(PubRec::new(7, None)));
+            assert!(worker.jobs().status("a").await.unwrap().is_some());
+            peer.send(Packet::PubRel(PubRel::new(7, None))).await;
+            assert_eq!(peer.next().await, Packet::PubComp(PubComp::new(7, None)));
+            assert!(worker.health().has_issue("mqtt subscription"));
+        },
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn worker_reconnects_after_silence_and_reports_a_stated_takeover() {
+    with_worker(
+        |config| config.keep_alive(Duration::from_secs(1)),
+        async |listener, worker| {
+            let _silent = Peer::accept(listener).await;
+            let mut evicted = Peer::accept(listener).await;
+            assert!(!worker.health().has_issue("mqtt client id"));
+            evicted.write(b"\xe0\x01\x8e").await;
+            Peer::accept(listener).await;
+            assert!(worker.health().has_issue("mqtt client id"));
+        },
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn refused_filter_is_retried_while_the_others_keep_working() {
+    with_worker(
+        |config| config.filter("forbidden"),
+        async |listener, worker| {
+            let mut peer = Peer::accept(listener).await;
+            peer.write(b"\x90\x05\0\x01\0\x01\x87").await;
+            assert!(matches!(peer.next().await, Packet::Subscribe(_)));
+            peer.send(Packet::Publish(message(1, &[("message-id", "a")], 1))).await;
+            peer.expect_acks(1).await;
+            assert_eq!(worker.health().readiness_issues(), ["mqtt broker"]);
+        },
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn only_the_newest_dead_letters_are_kept() {
+    with_worker(
+        |config| config.max_dead_letters(2),
+        async |listener, worker| {
+            let mut peer = Peer::accept(listener).await;
+            for pkid in 1..=100 {
+                peer.send(Packet::Publish(message(pkid, &[], pkid.into()))).await;
+                peer.next().await;
+            }
+            while worker.jobs().dead_letters(3).await.unwrap().len() > 2 {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            let dead = worker.jobs().dead_letters(3).await.unwrap();
+            let sizes: Vec<_> =
+                dead.into_iter().map(|job| job.delivery.unwrap().payload().unwrap().len()).collect();
+            assert_eq!(sizes, [99, 100]);
+        },
+    )
+    .await;
+}
+
+#[test]
+fn addresses_are_read_in_their_usual_spellings_and_never_show_a_password() {
+    for (text, shown) in [
+        ("localhost", "mqtt://localhost:1883"),
+        (" \"TCP://localhost:7/\"\n", "mqtt://localhost:7"),
+        ("ssl://ada:secret@x@[::1]", "mqtts://[::1]:8883"),
+        ("ada:secret@[::1]:7", "mqtt://[::1]:7"),
+    ] {
+        assert_eq!(MqttConnection::new(text).address(), shown);
+    }
+    for text in
+        ["", "ws://h", "h:0", "h/topic", "a,b", "ada:secret", "mqtt://ada:secret/x@h", "h?password=secret"]
+    {
+        let builder = MqttConfig::builder(text, "t", "wire");
+        let shown = format!("{} {builder:?}", builder.clone().build().unwrap_err());
+        assert!(shown.starts_with("address") && !shown.contains("secret"), "{shown}");
+    }
+}
