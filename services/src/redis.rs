@@ -146,10 +146,7 @@ impl Server {
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = (child.kill(), child.wait());
-            // libfaketime leaves these files behind when a process is killed.
-            for name in ["faketime_shm", "sem.faketime_sem"] {
-                let _ = fs::remove_file(format!("/dev/shm/{name}_{}", child.id()));
-            }
+            crate::faketime::clean_up(&child);
         }
     }
 }

@@ -39,7 +39,7 @@ const STEPS: &[Step] = &[
     ("the command with its default features", lints_of_default_command),
     ("lints", lints),
     ("lints of the benchmarks", bench::lints),
-    ("the edge example on aarch64", edge::run),
+    ("the edge examples on aarch64", edge::run),
     ("the API of the releases", released_api),
     ("docs", docs),
 ];

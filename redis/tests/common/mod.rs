@@ -2,7 +2,7 @@
 
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of the helpers")]
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use einmal::check::Severity;
@@ -34,7 +34,7 @@ impl Node {
     /// Starts a server whose wall clock is set to `time`, in libfaketime's format. Returns `None` after the test was
     /// recorded as skipped.
     pub fn with_fake_clock(program: &Path, time: &str) -> Option<Self> {
-        let Some(library) = libfaketime() else {
+        let Some(library) = einmal_services::faketime::library() else {
             einmal_services::skip(std::thread::current().name().unwrap(), "faketime", ": install it");
             return None;
         };
@@ -85,14 +85,6 @@ impl Node {
         let (seconds, micros): (u64, u64) = self.query("TIME").await;
         seconds * 1_000_000 + micros
     }
-}
-
-fn libfaketime() -> Option<PathBuf> {
-    let folders = std::fs::read_dir("/usr/lib").ok()?.flatten().map(|entry| entry.path());
-    folders
-        .chain(["/usr/lib".into()])
-        .map(|folder| folder.join("faketime/libfaketimeMT.so.1"))
-        .find(|path| path.is_file())
 }
 
 pub fn key(id: &str) -> DedupKey {

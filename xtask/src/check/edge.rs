@@ -1,7 +1,7 @@
-//! Checks that the edge gateway example can be cross-compiled with only a Rust toolchain.
+//! Checks that the edge examples can be cross-compiled with only a Rust toolchain.
 //!
-//! Its dependency graph must contain no broker client, HTTP, SQL or C code, and it must compile for the most common
-//! edge target.
+//! Their dependency graphs must contain no C code, HTTP, SQL or broker client other than MQTT's, and they must compile
+//! for the most common edge target.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,7 +12,8 @@ use anyhow::{Context, Result, bail};
 use super::graph::{forbidden, names};
 use crate::command::{capture, cargo, run as run_command};
 
-const PACKAGE: &str = "einmal-edge";
+const PACKAGES: [&str; 2] = ["--package=einmal-edge", "--package=einmal-gateway"];
+const MQTT_CLIENT: &str = "rumqttc-v5-next";
 const TARGET: &str = "aarch64-unknown-linux-gnu";
 
 /// Crates that compile C code or search for a C library.
@@ -20,26 +21,15 @@ const C_BUILD_CRATES: &[&str] =
     &["autotools", "bindgen", "cc", "cmake", "pkg-config", "system-deps", "vcpkg"];
 
 pub(super) fn run(root: &Path) -> Result<()> {
-    let tree = capture(cargo(root).args([
-        "tree",
-        "-p",
-        PACKAGE,
-        "-e",
-        "normal,build",
-        "--target",
-        "all",
-        "--prefix",
-        "none",
-        "--format",
-        "{p}",
-    ]))?;
-    let names = names(&tree);
-    if !names.contains(PACKAGE) {
-        bail!("`cargo tree` did not list {PACKAGE} itself; has its output changed?");
+    let options = ["--edges=normal,build", "--target=all", "--prefix=none"];
+    let tree = capture(cargo(root).arg("tree").args(PACKAGES).args(options))?;
+    let mut names = names(&tree);
+    if !names.remove(MQTT_CLIENT) {
+        bail!("`cargo tree` did not list {MQTT_CLIENT}; has its output changed?");
     }
     let found = [forbidden(&names), c_build_crates(&names)].concat();
     if !found.is_empty() {
-        bail!("{PACKAGE} depends on {}", found.join(", "));
+        bail!("the edge examples depend on {}", found.join(", "));
     }
     if !is_installed()? {
         eprintln!("warning: NOT CHECKED for {TARGET}: its standard library is not installed");
@@ -47,7 +37,7 @@ pub(super) fn run(root: &Path) -> Result<()> {
         return Ok(());
     }
     // Use `check` instead of `build`, because linking would need the target's linker and libc.
-    run_command(cargo(root).args(["check", "-p", PACKAGE, "--target", TARGET]))
+    run_command(cargo(root).args(["check", "--target", TARGET]).args(PACKAGES))
 }
 
 fn c_build_crates<'a>(names: &BTreeSet<&'a str>) -> Vec<&'a str> {

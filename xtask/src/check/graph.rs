@@ -25,6 +25,7 @@ const FORBIDDEN: &[&str] = &[
     "rdkafka-sys",
     "rskafka",
     "rumqttc",
+    "rumqttc-v5-next",
     "samsa",
     // HTTP.
     "actix-http",

@@ -1,0 +1,116 @@
+//! Runs the edge guide's program on a 64 MiB disk through an outage that fills it, with kills and a wrong clock.
+//!
+//! `READING_BYTES` sets the size of a reading, and `SHOW_LOGS` prints the logs of a successful run.
+
+#![allow(clippy::unwrap_used, reason = "tests report failures by panicking")]
+
+mod rig;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use einmal_app::{DedupStore, store};
+use einmal_services::proxy::Proxy;
+use einmal_services::{faketime, mosquitto, skip};
+use rig::{Gateway, Receiver, SENSORS, broker, publish, reading_bytes};
+
+// The store disbelieves any date before its build, so "today" is in the future.
+const MONTH_AGO: &str = "+10d";
+const TODAY: &str = "+40d";
+const IN_TWO_WEEKS: &str = "+54d";
+const EPOCH: &str = "@1970-01-02 00:00:00";
+
+const FULL: &str = "the disk is almost full";
+const INVALID: [&str; 4] =
+    [" ", "not JSON", r#"{"id":"no sensor"}"#, r#"{"id":"huge","sensor":"0","value":1.7e308}"#];
+
+#[test]
+fn guide_shows_this_program() {
+    assert!(include_str!("../../../docs/guides/edge.md").contains(include_str!("../src/main.rs")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn every_reading_arrives_and_counts_once() {
+    const TEST: &str = "every_reading_arrives_and_counts_once";
+    let Some(program) = mosquitto::program_or_skip() else { return };
+    if faketime::library().is_none() {
+        return skip(TEST, "faketime", ": install it");
+    }
+    let Some(disk) = small_disk(TEST) else { return };
+    let (sensors, cloud) = (broker(&program), broker(&program));
+    let receiver = Receiver::start(&cloud).await;
+    let uplink = Proxy::start(format!("127.0.0.1:{}", cloud.port)).await.unwrap();
+    let boot = |clock| Gateway::start(&disk, &sensors, &format!("mqtt://{}", uplink.address()), Some(clock));
+    let bytes = reading_bytes(2000);
+    let backlog = (40 << 20) / (bytes + 500);
+
+    let mut gateway = boot(MONTH_AGO);
+    gateway.until("the subscription", |_| sensors.log().contains("sensors/#"));
+    sensors.publish("sensors/0", INVALID, &[]).unwrap();
+    publish(&sensors, 0..SENSORS, bytes);
+    gateway.until("the first readings", |_| receiver.numbers().len() >= SENSORS);
+    uplink.down();
+    drop(gateway);
+
+    // The backlog starts with duplicates, which arrive after the clock has been corrected.
+    publish(&sensors, 0..backlog, bytes);
+    for (clock, mebibytes) in [(TODAY, 12), (EPOCH, 24)] {
+        let size = || disk.join("edge-store/db").metadata().unwrap().len();
+        boot(clock).until("the store to grow", |_| size() >= mebibytes << 20);
+    }
+    boot(TODAY).until("a full store", |log| log.contains(FULL));
+
+    let refused = uplink.refused();
+    let mut gateway = boot(IN_TWO_WEEKS);
+    gateway.until("an offline boot on a full disk", |log| log.contains(FULL) && uplink.refused() > refused);
+    uplink.resume();
+    gateway.until("forwarding to resume", |_| receiver.numbers().len() >= backlog / 10);
+    drop(gateway);
+
+    let (mut gateway, count) = (boot(IN_TWO_WEEKS), backlog + SENSORS);
+    gateway.until("the backlog", |_| receiver.numbers().len() >= backlog);
+    publish(&sensors, backlog..count, bytes);
+    gateway.until("new readings", |_| receiver.numbers().len() >= count);
+    gateway.stop();
+    check(&disk, &receiver.numbers(), count).await;
+}
+
+async fn check(disk: &Path, received: &[usize], count: usize) {
+    let store = store::sled(disk.join("edge-store")).await.unwrap();
+    for sensor in 0..SENSORS {
+        let sent: Vec<_> = (sensor..count).step_by(SENSORS).collect();
+        let arrived: Vec<_> = received.iter().copied().filter(|number| number % SENSORS == sensor).collect();
+        assert_eq!(arrived, sent, "the readings of sensor {sensor}");
+        let totals = store.view("totals").unwrap().get(sensor.to_string().as_bytes()).unwrap().unwrap();
+        let totals: (usize, f64) = serde_json::from_slice(&totals).unwrap();
+        assert_eq!(totals, (sent.len(), sent.iter().sum::<usize>() as f64), "the totals of sensor {sensor}");
+    }
+    let queues = store.queue().unwrap().look().await.unwrap();
+    let dead_letters: u64 = queues.iter().flat_map(|queue| queue.dead.values()).sum();
+    assert_eq!(dead_letters, INVALID.len() as u64, "{queues:?}");
+    store.close().await.unwrap();
+}
+
+/// Runs `test` again in a private mount namespace. Returns an empty disk there, and `None` here.
+fn small_disk(test: &str) -> Option<PathBuf> {
+    const DISK: &str = "EINMAL_TEST_DISK";
+    if let Some(disk) = std::env::var_os(DISK) {
+        return Some(disk.into());
+    }
+    if !Command::new("unshare").args(["--mount", "true"]).output().is_ok_and(|output| output.status.success())
+    {
+        skip(test, "loop-devices", ": it needs root, util-linux and mount");
+        return None;
+    }
+    let (directory, mut child) = (tempfile::tempdir().unwrap(), Command::new("unshare"));
+    let script =
+        format!(r#"mount -t tmpfs -o size=64m einmal "${DISK}" && exec "$0" --exact {test} --nocapture"#);
+    child
+        .args(["--mount", "--propagation", "private", "sh", "-c", &script])
+        .arg(std::env::current_exe().unwrap());
+    let output = child.env(DISK, directory.path()).output().unwrap();
+    let output = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    println!("{output}");
+    assert!(output.contains("1 passed"), "the test failed on its disk");
+    None
+}
