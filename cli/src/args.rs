@@ -22,7 +22,7 @@ use crate::text::sanitize_with_limit;
 /// In an incident, start with `stats` and `dead-letters`. Fix the cause, and then `redrive --group GROUP`.
 ///
 /// Commands that take a directory as their argument need exclusive access to that embedded store, so stop its worker
-/// first.
+/// first, except for `export`.
 #[derive(Parser)]
 #[command(name = "einmal", version, after_help = exit::HELP)]
 pub(crate) struct Args {
@@ -164,7 +164,7 @@ pub(crate) enum OfflineCommand {
         /// The store's directory.
         directory: PathBuf,
     },
-    /// Export an embedded store to a file. Data that can't be read is skipped and reported.
+    /// Export an embedded store to a file, even while its service runs. Data that can't be read is skipped and reported.
     Export {
         /// The store's directory.
         directory: PathBuf,

@@ -1,5 +1,5 @@
-//! Dispatches the offline commands, which take an embedded store's directory as their argument. They need exclusive
-//! access to the store, and never prompt.
+//! Dispatches the offline commands, which take an embedded store's directory as their argument. All but `export` need
+//! exclusive access to the store, and never prompt.
 
 mod atomic_file;
 mod keys;

@@ -136,11 +136,19 @@ async fn damaged_or_locked_store_is_reported_and_left_unchanged() {
     let (store, file) = (directory.to_str().unwrap(), folder.path().join("file"));
     create_filled_store(&directory).await;
     let open_store = SledStore::open(SledConfig::new(&directory).unwrap()).await.unwrap();
-    for command in ["verify", "stats", "export"] {
+    for command in ["verify", "stats"] {
         assert!(expect_exit(2, &[command, store]).contains("is open elsewhere"));
     }
     assert!(expect_exit(2, &["stats", store]).contains(&format!("`einmal --store {store} stats`")));
-    expect_exit(2, &["export", store, "--to", file.to_str().unwrap()]);
+    if cfg!(unix) {
+        let printed = expect_exit(0, &["export", store, "--to", file.to_str().unwrap()]);
+        assert!(printed.contains("exported 2 records"), "{printed}");
+        std::fs::remove_file(&file).unwrap();
+    }
+    open_store.close().await.unwrap();
+    let without_socket = SledConfig::builder(&directory).socket(false).build().unwrap();
+    let open_store = SledStore::open(without_socket).await.unwrap();
+    assert!(expect_exit(2, &["export", store, "--to", file.to_str().unwrap()]).contains("is open elsewhere"));
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "a failed export must leave no file");
     open_store.close().await.unwrap();
 

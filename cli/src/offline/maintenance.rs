@@ -1,12 +1,12 @@
 //! `verify`, `export`, `import`, `convert` and `reset`: offline maintenance of a whole embedded store.
 
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, IsTerminal, Read};
+use std::io::{self, BufReader, BufWriter, IsTerminal, Read, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
+use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine, Exported};
 use einmal::{Incomplete, StoreFormat};
 
 use super::atomic_file::AtomicFile;
@@ -47,10 +47,10 @@ pub(super) fn export<E: Engine>(directory: &Path, to: &Path) -> Result<ExitCode>
                 "an export is binary and can't be written to a terminal: pass --to, or redirect the output"
             );
         }
-        EmbeddedStore::export(&config, BufWriter::new(io::stdout().lock()))?
+        write_export(&config, BufWriter::new(io::stdout().lock()))?
     } else {
         let file = AtomicFile::create(to)?;
-        let exported = EmbeddedStore::export(&config, BufWriter::new(&file.file))?;
+        let exported = write_export(&config, BufWriter::new(&file.file))?;
         file.commit()?;
         exported
     };
@@ -59,6 +59,28 @@ pub(super) fn export<E: Engine>(directory: &Path, to: &Path) -> Result<ExitCode>
         errln!("damaged bytes that were repaired in the store: {}; check the disk", exported.mended);
     }
     Ok(report_missing(&exported.missing))
+}
+
+/// Exports the store through the worker that has it open, or directly if there is none.
+fn write_export<E: Engine>(config: &EmbeddedConfig<E>, mut to: impl Write) -> Result<Exported> {
+    #[cfg(unix)]
+    match einmal::store::embedded::SocketStore::backup_to_writer(config.path(), &mut to) {
+        Ok(Some(exported)) => return Ok(exported),
+        Ok(None) => {}
+        // The socket that this user may not use can be left over from a crash. Nothing has been written yet.
+        Err(error) if is_permission_denied(&error) => {
+            return EmbeddedStore::export(config, to).context(error);
+        }
+        Err(error) => return Err(error.into()),
+    }
+    Ok(EmbeddedStore::export(config, &mut to)?)
+}
+
+#[cfg(unix)]
+fn is_permission_denied(error: &einmal::StoreError) -> bool {
+    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<io::Error>());
+    error.kind() == einmal::StoreErrorKind::Misuse
+        && cause.is_some_and(|cause| cause.kind() == io::ErrorKind::PermissionDenied)
 }
 
 pub(super) fn import<E: Engine>(directory: &Path, from: &Path, accept_incomplete: bool) -> Result<ExitCode> {

@@ -10,20 +10,23 @@
 // - `key_table`: the keys in memory.
 // - `shared_state`: the operations on one key, under its lock.
 // - `handle`: a call's path from the decision to the durable write.
-// - `writer`: the single thread that writes and syncs.
+// - `batching` and `writer`: the single thread that writes and syncs.
 // - `wal`: the write-ahead log in front of the database.
 // - `journal`: which handlers were running when the process died.
 // - `purge` and `periods`: expiry.
 // - `disk_usage`, `disk_watch` and `reserve`: the limits on disk space.
 // - `listing` and `early_expiry`: paging through the records, and removing them by age.
-// - `tx` and `view`: the inbox.
+// - `tx`, `view` and `range`: the inbox.
 // - `queue` and `accept`: the queue.
 // - `open` and `config`: opening a store, and its settings.
 // - `check` and `file_system`: what can be known about a directory without opening the store.
 // - `offline` and `socket`: access for tools, to a closed store and to an open store respectively.
+// - `backup`: the export of an open store.
 // - `disk` and `engine`: the traits that `store/sled` and `store/fjall` implement.
 
 mod accept;
+mod backup;
+mod batching;
 mod check;
 mod chunks;
 pub(crate) mod compact;
@@ -31,6 +34,7 @@ mod config;
 pub(crate) mod disk;
 mod disk_usage;
 mod disk_watch;
+mod downtime;
 mod early_expiry;
 pub(crate) mod encoding;
 pub(crate) mod engine;
@@ -47,6 +51,7 @@ pub(crate) mod open;
 pub(crate) mod periods;
 mod purge;
 mod queue;
+mod range;
 mod reserve;
 mod shared_state;
 #[cfg(unix)]
@@ -78,13 +83,14 @@ use crate::claim::{
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 
-pub(crate) use self::config::BaseConfig;
 pub use self::check::check_capacity;
+pub(crate) use self::config::BaseConfig;
 pub use self::config::{Durability, EmbeddedConfig, EmbeddedConfigBuilder, WritePoint};
 pub use self::engine::Engine;
 pub use self::file_system::check_file_system;
 pub use self::format::StoreFormat;
 pub use self::offline::{Exported, Imported, Incomplete, Reset, Verified};
+pub use self::range::EmbeddedRange;
 #[cfg(unix)]
 pub use self::socket::SocketStore;
 pub use self::tx::EmbeddedTx;
@@ -177,7 +183,9 @@ impl<E: Engine> EmbeddedStore<E> {
             jobs,
             thread,
             purging: Mutex::default(),
+            backlog: 0.into(),
         };
+        handle.local.set_timeline(&handle.shared.downtime.timeline);
         let store = Self { handle: Arc::new(handle), engine: PhantomData };
         #[cfg(unix)]
         socket::SocketServer::begin(&store);

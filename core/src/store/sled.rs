@@ -5,6 +5,7 @@
 mod disk;
 mod open;
 mod repair;
+mod reverse;
 #[cfg(test)]
 mod tests;
 mod watchdog;

@@ -14,6 +14,7 @@ mod conformance_memory;
 mod conformance_sled;
 mod contract;
 mod disk_limits;
+mod downtime;
 mod embedded;
 mod embedded_expiry;
 mod extending;
@@ -21,6 +22,7 @@ mod faulty_store;
 mod formats;
 #[path = "../../../tests/shared/gateway.rs"]
 mod gateway;
+mod long_running;
 mod mutants;
 mod sled_clock;
 mod waiting_messages;

@@ -6,11 +6,13 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::Bytes;
 
 use super::config::Durability;
+use super::wal::Snapshot;
 use crate::error::{StoreError, StoreErrorKind};
 
 /// A set of writes that become durable atomically. A value of `None` deletes the key.
@@ -57,6 +59,9 @@ pub trait Database: Disk {
     /// before the others. After a crash or an error, any subset of the writes may be present.
     fn write_durably(&self, writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError>;
 
+    /// Returns the last `limit` entries in `start..end`, highest key first. `start` must be less than `end`.
+    fn scan_back(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError>;
+
     /// Returns whether the database can afford a flush of a log file that is not full.
     fn accepts_early_flush(&self) -> bool {
         true
@@ -83,8 +88,27 @@ pub(crate) trait Log: Disk {
     /// [reclaims](Database::reclaim) the space. Returns `false` if the flush must be requested again later.
     fn flush_early(&self, is_urgent: bool) -> Result<bool, StoreError>;
 
+    /// Like [`Database::scan_back`], but not for records. Only an empty page marks the end.
+    fn scan_back(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError>;
+
+    /// Makes `snapshot` start after the next flush. Returns `false` if another snapshot exists.
+    fn request_snapshot(&self, snapshot: &Arc<Snapshot>) -> bool;
+
+    /// Starts that flush, unless an earlier one is running. Only the writer may call this, between two batches.
+    fn flush_for_snapshot(&self) -> Result<(), StoreError>;
+
+    /// Returns more entries of a snapshot that has started, or `None` at its end.
+    fn read_snapshot(&self, snapshot: &Snapshot) -> Result<Option<Vec<Entry>>, StoreError>;
+
     /// Returns whether a log file has been deleted since it was opened.
     fn is_deleted(&self) -> bool;
+}
+
+/// Returns the first key after all keys that start with `prefix`, if there is one.
+pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
+    let (byte, before) = prefix.get(..=last)?.split_last()?;
+    Some([before, &[byte + 1]].concat())
 }
 
 /// Returns the writes of a batch as borrowed slices.

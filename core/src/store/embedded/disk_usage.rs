@@ -158,6 +158,10 @@ impl DiskUsage {
         self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(super) const fn headroom(&self) -> u64 {
+        self.headroom
+    }
+
     pub(super) fn bytes_left(&self) -> u64 {
         self.bytes_left.load(Relaxed)
     }

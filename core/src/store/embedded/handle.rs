@@ -3,7 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -35,6 +35,8 @@ pub(super) struct StoreHandle {
     /// Ensures that only one purge runs at a time.
     pub(super) purging: Mutex<()>,
     pub(super) reclaim: std::sync::Mutex<super::disk_watch::ReclaimState>,
+    /// How many entries of a backlog a relay has taken and not finished. They skip the commit interval.
+    pub(super) backlog: AtomicUsize,
     pub(super) local: LocalState,
 }
 
@@ -222,13 +224,14 @@ impl StoreHandle {
         let mut purged = Purged { removed: plan.writes.len() as u64, more: plan.more };
         let purged_by_period = Arc::clone(&plan.purged_by_period);
         let failed = plan.failed.take();
-        if !plan.is_empty() {
+        if !plan.is_empty() || self.shared.downtime.needs_write(now) {
             let (done, write_status) = oneshot::channel();
             permit.send(WriterJob::Purge { plan, done });
             self.write_status(write_status).await?;
         }
         purged.removed += purged_by_period.load(Ordering::Relaxed);
-        purged.more |= self.shared.periods.as_ref().is_some_and(|periods| periods.is_due(now));
+        let until = self.shared.downtime.timeline.purge_until(now);
+        purged.more |= self.shared.periods.as_ref().is_some_and(|periods| periods.is_due(until));
         failed.map_or(Ok(purged), Err)
     }
 }

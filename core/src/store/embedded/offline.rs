@@ -27,6 +27,10 @@ use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
 
 pub use export::Exported;
+pub(super) use export::Exporter;
+#[cfg(unix)]
+pub(super) use format::write_error;
+pub(super) use format::{ExportHeader, ExportSummary};
 pub use import::{Imported, Incomplete};
 pub use reset::Reset;
 pub use verify::Verified;

@@ -7,6 +7,7 @@
 use std::fmt;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,7 +18,7 @@ use super::EmbeddedStore;
 use super::disk::{Batch, Disk};
 use super::engine::Engine;
 use super::shared_state::closed_error;
-use super::writer::WriterJob;
+use super::writer::{REMOVAL_BYTES, WriterJob};
 use crate::claim::{SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
 use crate::store::queue::ordered::{self, QueueAccess, Rows};
@@ -26,8 +27,12 @@ use crate::store::queue::{
     History, InOrderQueue, ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName,
     QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
+use crate::store::system_tables::is_internal;
 
 type Result<T> = std::result::Result<T, StoreError>;
+
+/// A take of this many entries indicates a backlog. It is what one take returns for a blocked ordering key.
+const BACKLOG_ENTRIES: usize = 32;
 
 /// A queue change that is written atomically with a key's record.
 #[derive(Debug)]
@@ -123,8 +128,8 @@ impl Rows for BatchOverlay<'_> {
 }
 
 impl<E: Engine> EmbeddedStore<E> {
-    /// Runs `call` on the writer thread, and waits until its changes are durable. `bytes` is the size of the entries
-    /// that it adds.
+    /// Runs `call` on the writer thread, and waits until its changes are durable. `bytes` is about how much it
+    /// writes. A call with 0 does not wait for the commit interval.
     pub(super) async fn access<T: Send + 'static>(
         &self,
         bytes: usize,
@@ -171,12 +176,19 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
     }
 
     async fn take(&self, take: Take) -> Result<TakenBatch> {
-        self.access(0, move |access| access.take(&take)).await
+        let batch = self.access(0, move |access| access.take(&take)).await?;
+        if batch.entries.len() >= BACKLOG_ENTRIES {
+            self.handle.backlog.fetch_max(batch.entries.len(), Relaxed);
+        }
+        Ok(batch)
     }
 
     async fn finish(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<Vec<bool>> {
         let queue = queue.clone();
-        self.access(0, move |access| access.finish(&queue, verdicts)).await
+        let backlog = self.handle.backlog.load(Relaxed);
+        self.handle.backlog.store(backlog.saturating_sub(verdicts.len()), Relaxed);
+        let bytes = if backlog > 0 { 0 } else { verdicts.len() * REMOVAL_BYTES };
+        self.access(bytes, move |access| access.finish(&queue, verdicts)).await
     }
 
     async fn note(&self, id: EntryId, note_request: NoteRequest) -> Result<Option<Progress>> {
@@ -194,7 +206,9 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
     }
 
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<()> {
-        self.access(entry.body.len(), move |access| access.push_dead_letter(entry, reason, history)).await
+        // Einmal's own rows are rare, and a worker that starts or stops waits only briefly for them.
+        let bytes = if is_internal(&entry.queue) { 0 } else { entry.body.len() };
+        self.access(bytes, move |access| access.push_dead_letter(entry, reason, history)).await
     }
 
     async fn look(&self) -> Result<Vec<Counts>> {

@@ -10,6 +10,7 @@ use super::chunks::{self, EncodedRecord, Stored};
 use super::config::BaseConfig;
 use super::disk::{Disk, Log, io_cause};
 use super::disk_usage::DiskUsage;
+use super::downtime::Downtime;
 use super::encoding;
 use super::fences::FenceAllocator;
 use super::format::StoreFormat;
@@ -48,6 +49,7 @@ pub(super) struct SharedState {
     pub(super) disk_usage: DiskUsage,
     pub(super) journal: Journal,
     pub(super) time: StoreTime,
+    pub(super) downtime: Downtime,
     pub(super) fences: FenceAllocator,
     /// Set to `None` when the store is closed, which releases its files.
     pub(super) disk: RwLock<Option<Arc<dyn Log>>>,
@@ -79,6 +81,8 @@ pub(super) struct Write {
     /// The new generation, if this write comes from `force`.
     pub(super) forced: Option<Fence>,
     pub(super) queue_write: Option<QueueWrite>,
+    /// Whether the write releases a claim, for which callers wait only briefly.
+    pub(super) is_release: bool,
 }
 
 /// The state of a key once its write is durable.
@@ -146,13 +150,20 @@ impl SharedState {
         self.periods.as_ref().zip(stored.period).is_some_and(|(periods, period)| periods.has_passed(period))
     }
 
+    /// Decodes a stored record and its number of chunks, with the expiry time that applies now.
+    pub(super) fn decode_record(&self, value: &[u8]) -> Option<(Record, u8)> {
+        let (mut record, chunks) = chunks::decode(value)?;
+        self.downtime.timeline.extend(&mut record);
+        Some((record, chunks))
+    }
+
     /// Reads a record from disk without its chunked result. Call this only for keys that are not in the key table,
     /// which has the current state of any key that is being changed.
     pub(super) fn read_without_chunks(&self, key: &DedupKey) -> Result<Option<(Record, Stored)>, StoreError> {
         let found = self.read_disk(|disk| disk.get(&encoding::record_key(self.format, key)));
         let found = found.map_err(|error| error.with_key(key))?;
         let Some(bytes) = found else { return Ok(None) };
-        let (record, chunks) = chunks::decode(&bytes).ok_or_else(|| undecodable_error(key))?;
+        let (record, chunks) = self.decode_record(&bytes).ok_or_else(|| undecodable_error(key))?;
         let stored = Stored { chunks, period: self.period_of(&bytes) };
         Ok((!self.is_purged(stored)).then_some((record, stored)))
     }
@@ -301,7 +312,9 @@ impl SharedState {
                     let max = self.base.max_value;
                     tracing::warn!(key = %claim.key, len, max, "the result exceeds `max_value` and is not stored");
                 }
-                Ok(Step::Write(response, self.begin_write(&mut shard, &claim.key, change)?))
+                let mut write = self.begin_write(&mut shard, &claim.key, change)?;
+                write.is_release = matches!(transition, Transition::Release { .. });
+                Ok(Step::Write(response, write))
             }
         }
     }
@@ -404,7 +417,15 @@ impl SharedState {
             shard
                 .insert(key.clone(), TableEntry { record, on_disk: was_on_disk, slot: None, write: waiters });
         }
-        Ok(Write { key: key.clone(), next, value, was_on_disk, forced: None, queue_write: None })
+        Ok(Write {
+            key: key.clone(),
+            next,
+            value,
+            was_on_disk,
+            forced: None,
+            queue_write: None,
+            is_release: false,
+        })
     }
 
     /// Makes a durable write visible to other callers, and removes the key from the table unless it is still claimed.

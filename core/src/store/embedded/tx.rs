@@ -16,7 +16,7 @@ use super::disk::Batch;
 use super::encoding;
 use super::engine::Engine;
 use super::shared_state::{SharedState, Step};
-use super::writer::{PendingBatch, WriteStatus, Writer, WriterJob};
+use super::writer::{PendingBatch, REMOVAL_BYTES, WriteStatus, Writer, WriterJob};
 use crate::claim::{Claim, SettleRequest, Token, Transition};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
@@ -138,6 +138,17 @@ impl EmbeddedTx {
 }
 
 impl Effects {
+    /// Returns the effects of removing these keys of the database.
+    pub(super) fn removing(keys: Vec<Vec<u8>>) -> Self {
+        let (operations, bytes) = (keys.len(), keys.len() * REMOVAL_BYTES);
+        Self {
+            writes: keys.into_iter().map(|key| (key, None)).collect(),
+            operations,
+            bytes,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.bytes + self.queue_changes.iter().map(QueueChanges::bytes).sum::<usize>()
     }
@@ -246,6 +257,11 @@ pub(super) fn full_key(tree: &str, key: &[u8]) -> Result<Vec<u8>, StoreError> {
         return misuse(format!("a key can have at most {MAX_KEY} bytes, not {}", key.len()));
     }
     Ok(encoding::user_key(tree, key))
+}
+
+/// Returns the database's key for a bound of a scan. An overlong bound is cut, which selects the same entries.
+pub(super) fn bound_key(tree: &str, key: &[u8]) -> Vec<u8> {
+    encoding::user_key(tree, key.get(..=MAX_KEY).unwrap_or(key))
 }
 
 fn check_value(value: &[u8]) -> Result<(), StoreError> {

@@ -1,13 +1,15 @@
 //! Read-only access, outside a transaction, to the trees that handlers write to.
 
+use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::disk::Entry;
 use super::encoding;
+use super::range::EmbeddedRange;
 use super::shared_state::SharedState;
-use super::tx::{check_tree, full_key};
+use super::tx::{bound_key, check_tree, full_key};
 use crate::error::StoreError;
 
 /// The maximum number of entries on a page.
@@ -38,6 +40,19 @@ impl EmbeddedView {
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
+    /// Returns all entries in key order. The latest 100 appended entries are `iter().rev().take(100)`.
+    pub fn iter(&self) -> EmbeddedRange {
+        self.range::<&[u8]>(..)
+    }
+
+    /// Returns the entries whose keys are in `range`, in key order. Keys are compared as bytes, so store numbers and
+    /// times in big-endian form. A range that ends before it starts is empty.
+    ///
+    /// Pass the bounds by value, or as `&str` or `&[u8]`. For a byte string, write `b"key".as_slice()`.
+    pub fn range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> EmbeddedRange {
+        EmbeddedRange::new(&self.shared, &self.tree, &range)
+    }
+
     /// Returns a page of entries in key order, starting after the key `after`, or at the first key if `after` is
     /// `None`. A page has at most `limit` entries, and never more than 10,000. An empty page marks the end.
     ///
@@ -46,7 +61,7 @@ impl EmbeddedView {
     pub fn scan(&self, after: Option<&[u8]>, limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.shared.check_usable()?;
         let prefix = encoding::user_prefix(&self.tree);
-        let after = after.map(|key| encoding::user_key(&self.tree, key)).unwrap_or_default();
+        let after = after.map(|key| bound_key(&self.tree, key)).unwrap_or_default();
         let found = self.shared.read_disk(|disk| disk.scan(&prefix, &after, limit.min(MAX_PAGE)))?;
         let entry = |(key, value): Entry| {
             let key = key.get(prefix.len()..).unwrap_or_default();
@@ -75,5 +90,14 @@ impl EmbeddedView {
     /// Returns an error if the store cannot be read.
     pub fn is_empty(&self) -> Result<bool, StoreError> {
         Ok(self.scan(None, 1)?.is_empty())
+    }
+}
+
+impl IntoIterator for &EmbeddedView {
+    type Item = Result<(Bytes, Bytes), StoreError>;
+    type IntoIter = EmbeddedRange;
+
+    fn into_iter(self) -> EmbeddedRange {
+        self.iter()
     }
 }

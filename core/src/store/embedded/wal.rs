@@ -20,12 +20,13 @@ mod file;
 mod memtables;
 mod recover;
 mod salvage;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
 use std::{fmt, io};
 
@@ -40,6 +41,7 @@ use crate::error::{StoreError, StoreErrorKind};
 
 pub(super) use self::recover::recover;
 pub(super) use self::salvage::SalvagedDisk;
+pub(crate) use self::snapshot::Snapshot;
 
 /// The writer blocks on the running flush once the active file reaches this multiple of
 /// [`log_bytes`](super::EmbeddedConfigBuilder::log_bytes).
@@ -72,6 +74,7 @@ struct FlushState {
     full: Option<Arc<Memtable>>,
     /// Whether the database should reclaim space after that flush.
     then_reclaim: bool,
+    snapshot: Weak<Snapshot>,
     shutting_down: bool,
     failed: Option<StoreError>,
 }
@@ -110,6 +113,9 @@ impl WriteAheadLog {
         log.sync().map_err(recover::log_io_error)?;
         flush_state.full = Some(self.flusher.memtables.rotate());
         log.rotate();
+        if let Some(snapshot) = flush_state.snapshot.upgrade() {
+            snapshot.after_rotation();
+        }
         self.flusher.changed.notify_all();
         Ok(())
     }
@@ -209,6 +215,33 @@ impl Log for WriteAheadLog {
         Ok(!has_writes)
     }
 
+    fn scan_back(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
+        self.flusher.memtables.scan_back(&*self.flusher.disk, start, end, limit)
+    }
+
+    fn request_snapshot(&self, snapshot: &Arc<Snapshot>) -> bool {
+        let current = &mut self.flusher.flush_state().snapshot;
+        let is_free = current.upgrade().is_none_or(|current| current.is_released());
+        if is_free {
+            *current = Arc::downgrade(snapshot);
+        }
+        is_free
+    }
+
+    fn flush_for_snapshot(&self) -> Result<(), StoreError> {
+        let mut log = lock(&self.log);
+        let flush_state = self.flusher.flush_state();
+        flush_state.check()?;
+        let is_due = flush_state.full.is_none()
+            && flush_state.snapshot.upgrade().is_some_and(|snapshot| snapshot.needs_rotation());
+        drop(flush_state);
+        if is_due { self.rotate(&mut log) } else { Ok(()) }
+    }
+
+    fn read_snapshot(&self, snapshot: &Snapshot) -> Result<Option<Vec<Entry>>, StoreError> {
+        snapshot.read(&*self.flusher.disk)
+    }
+
     fn is_deleted(&self) -> bool {
         lock(&self.log).is_deleted()
     }
@@ -266,13 +299,19 @@ impl Flusher {
 
     fn flush_memtable(&self, memtable: &Memtable) -> Result<(), StoreError> {
         let changes = memtable.changes();
-        if changes.is_empty() {
-            return Ok(());
+        let snapshot = self.flush_state().snapshot.upgrade();
+        if let Some(snapshot) = &snapshot {
+            snapshot.before_flush(&*self.disk, &changes);
         }
-        self.probe.call_at(WritePoint::Moving);
-        // The metadata is written last, because recovery skips all batches up to the number that it contains.
-        self.disk.write_durably(changes, encoding::METADATA_KEY)?;
-        self.probe.call_at(WritePoint::Moved);
+        if !changes.is_empty() {
+            self.probe.call_at(WritePoint::Moving);
+            // The metadata is written last, because recovery skips all batches up to the number that it contains.
+            self.disk.write_durably(changes, encoding::METADATA_KEY)?;
+            self.probe.call_at(WritePoint::Moved);
+        }
+        if let Some(snapshot) = snapshot {
+            snapshot.after_flush(&*self.disk);
+        }
         Ok(())
     }
 

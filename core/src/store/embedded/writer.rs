@@ -1,8 +1,7 @@
 //! The writer thread, which performs all writes of an embedded store using group commit.
 //!
 //! It combines the waiting jobs into one batch, applies the batch and syncs once. Only then does it publish the
-//! changes and notify the callers. There is no linger time: the next batch accumulates while the current batch is
-//! being synced.
+//! changes and notify the callers.
 //!
 //! A batch is atomic. As a result, the durable outcomes of an ordered group never have a gap, an inbox handler's
 //! writes are stored together with its outcome, and the stored key counts always match the records.
@@ -14,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{mpsc, oneshot};
 
+use super::batching::Batcher;
 use super::chunks::{self, EncodedRecord};
 use super::disk::{Batch, Log};
 use super::encoding::{self, StoreMetadata};
@@ -33,6 +33,8 @@ use crate::store::queue::ordered::{QueueAccess, Queues};
 /// A batch takes no more jobs once it has this many writes or this many bytes.
 pub(super) const MAX_WRITES: usize = 4096;
 pub(super) const MAX_BYTES: usize = 4 << 20;
+/// What the removal of an entry from a queue or a tree counts towards the size of a batch.
+pub(super) const REMOVAL_BYTES: usize = 512;
 /// The capacity of the writer's queue. Further callers wait for a free slot.
 pub(super) const MAX_QUEUED_JOBS: usize = 4096;
 
@@ -98,37 +100,32 @@ type Waiting = (oneshot::Sender<Result<WriteStatus, StoreError>>, Result<WriteSt
 
 impl Writer {
     /// Processes jobs until the last handle is dropped or the store is closed.
-    pub(super) fn run(mut self, mut jobs: mpsc::Receiver<WriterJob>) {
+    pub(super) fn run(mut self, jobs: mpsc::Receiver<WriterJob>) {
+        let mut batcher = Batcher::new(jobs, self.shared.base.commit_interval);
         let mut closing = None;
         while closing.is_none() {
-            let Some(first) = jobs.blocking_recv() else { break };
-            let (mut taken, mut writes, mut bytes) = (Vec::new(), 0, 0);
-            let mut next = Some(first);
-            while let Some(job) = next.take() {
-                match job {
-                    WriterJob::Close { done } => closing = Some(done),
-                    job => {
-                        let (more, len) = job.size();
-                        (writes, bytes) = (writes + more, bytes + len);
-                        taken.push(job);
-                        if writes < MAX_WRITES && bytes < MAX_BYTES {
-                            next = jobs.try_recv().ok();
-                        }
-                    }
-                }
+            let mut batch = batcher.next_batch();
+            match batch.pop() {
+                None => break,
+                Some(WriterJob::Close { done }) => closing = Some(done),
+                Some(job) => batch.push(job),
             }
-            self.process_jobs(taken);
+            if self.process_jobs(batch) {
+                batcher.hurry();
+            }
         }
-        self.shut_down(jobs);
+        self.shut_down(batcher.jobs);
         if let Some(done) = closing {
             let _ = done.send(());
         }
     }
 
-    fn process_jobs(&mut self, jobs: Vec<WriterJob>) {
+    /// Returns whether a transaction had a conflict.
+    fn process_jobs(&mut self, jobs: Vec<WriterJob>) -> bool {
         if let Err(error) = self.shared.check_usable() {
             jobs.into_iter().for_each(|job| refuse(job, &error));
-            return self.shared.abandon_writes();
+            self.shared.abandon_writes();
+            return false;
         }
         let before = self.metadata.batch;
         let attempt = catch_unwind(AssertUnwindSafe(|| self.write(jobs)));
@@ -136,6 +133,7 @@ impl Writer {
             let panicked = StoreError::new(StoreErrorKind::Corrupt, "the store's writer thread panicked");
             (Err(panicked), Vec::new())
         });
+        let has_conflict = waiting.iter().any(|(_, status)| matches!(status, Ok(WriteStatus::Conflict)));
         match result {
             Ok(finished_slots) => {
                 for (done, write_status) in waiting {
@@ -158,6 +156,7 @@ impl Writer {
                 }
             }
         }
+        has_conflict
     }
 
     /// Makes the jobs durable, and only then publishes their changes in the key table. Returns the journal slots that
@@ -210,7 +209,11 @@ impl Writer {
         let written =
             match pending.failed.take().or_else(|| self.stage_periods(&mut pending, period_purge).err()) {
                 Some(error) => Err(error),
-                None if pending.batch.is_empty() => Ok(Vec::new()),
+                None if pending.batch.is_empty()
+                    && !self.shared.downtime.needs_write(self.shared.time.now()) =>
+                {
+                    Ok(Vec::new())
+                }
                 None => self.make_durable(pending),
             };
         let written = match written {
@@ -300,7 +303,8 @@ impl Writer {
         purge: Option<(u64, Arc<AtomicU64>)>,
     ) -> Result<(), StoreError> {
         if let Some((periods, (limit, total))) = self.shared.periods.as_ref().zip(purge) {
-            let purged = periods.expire(&*self.disk, &mut pending.periods, limit, self.shared.time.now())?;
+            let until = self.shared.downtime.timeline.purge_until(self.shared.time.now());
+            let purged = periods.expire(&*self.disk, &mut pending.periods, limit, until)?;
             for (scope, records) in &purged {
                 self.count_removals(pending, scope, *records);
                 total.fetch_add(*records, Ordering::Relaxed);
@@ -333,6 +337,7 @@ impl Writer {
         }
         self.metadata.batch = self.metadata.batch.saturating_add(1);
         self.metadata.mark = self.shared.time.mark();
+        self.shared.downtime.stage(&mut batch, self.metadata.mark.store_time)?;
         batch.insert(encoding::METADATA_KEY.to_vec(), Some(encoding::encode(&self.metadata)?));
 
         let len = |value: &Option<Vec<u8>>| value.as_ref().map_or(0, Vec::len);
@@ -411,7 +416,7 @@ impl WriterJob {
     }
 
     /// Returns the number of record changes and the number of bytes that this job writes.
-    fn size(&self) -> (usize, usize) {
+    pub(super) fn size(&self) -> (usize, usize) {
         let writes = self.writes();
         let len = |write: &Write| {
             write.value.as_ref().map_or(0, EncodedRecord::len)

@@ -40,10 +40,7 @@ impl Disk for FjallDisk {
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let start = if after < prefix { Included(prefix) } else { Excluded(after) };
         // Give the range an upper bound. Otherwise fjall would step over all tombstones after the prefix.
-        let end = prefix.iter().rposition(|byte| *byte < u8::MAX).and_then(|last| {
-            let (byte, before) = prefix.get(..=last)?.split_last()?;
-            Some([before, &[byte + 1]].concat())
-        });
+        let end = disk::prefix_end(prefix);
         if end.as_deref().is_some_and(|end| end <= after) {
             return Ok(Vec::new());
         }
@@ -91,6 +88,14 @@ impl Database for FjallDisk {
         })?;
         self.compactor.notify_flushed();
         Ok(())
+    }
+
+    fn scan_back(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
+        catch_panic(|| {
+            let found = self.keyspace.range(start..end).rev().take(limit);
+            let entry = |(key, value)| (Bytes::from_owner(key), Bytes::from_owner(value));
+            found.map(|found| found.into_inner().map(entry)).collect()
+        })
     }
 
     fn accepts_early_flush(&self) -> bool {

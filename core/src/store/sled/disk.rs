@@ -73,12 +73,15 @@ impl Disk for SledDisk {
 
     /// Overwrites one value for about one segment. sled moves pages out of sparse segments, and cuts free segments
     /// off its file, only as a side effect of writes.
+    ///
+    /// The value must be tiny. sled moves one page per ten writes, from the first sparse segment, and the segments
+    /// that this fills are sparse too. With fewer writes per segment, it keeps moving the same pages.
     fn shrink(&self) -> Result<(), StoreError> {
         catch_panic(|| {
             let scratch = self.db.open_tree(SCRATCH_TREE)?;
             for _ in 0..4 {
-                for byte in (0..=u8::MAX).cycle().take(super::open::SEGMENT / 4 / 128) {
-                    scratch.insert([0], [byte; 100].as_slice())?;
+                for byte in (0..=u8::MAX).cycle().take(super::open::SEGMENT / 4 / 32) {
+                    scratch.insert([0], [byte].as_slice())?;
                 }
                 self.sync()?;
             }
@@ -88,6 +91,14 @@ impl Disk for SledDisk {
 }
 
 impl Database for SledDisk {
+    fn scan_back(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
+        catch_panic(|| {
+            let found = super::reverse::scan_back(&self.db, start, end, limit)?;
+            let entry = |(key, value)| (Bytes::from_owner::<IVec>(key), Bytes::from_owner::<IVec>(value));
+            Ok(found.into_iter().map(entry).collect())
+        })
+    }
+
     /// Writes the keys one by one, because a sled batch blocks all readers and is 20 to 25 % slower.
     fn write_durably(&self, mut writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError> {
         // Sort, because adjacent keys share a page.

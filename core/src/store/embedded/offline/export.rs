@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::format::{self, ExportHeader, ExportSummary, ExportWriter};
 use super::scanner::Scanner;
+use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::disk::Disk;
@@ -38,12 +39,12 @@ impl<E: Engine> EmbeddedStore<E> {
     /// pass and needs little memory.
     ///
     /// Unreadable data is skipped and listed in [`Exported::missing`]. Messages whose records are missing would run
-    /// again. The store must not be open. This function blocks.
+    /// again. The store must not be open; for an open store, use [`backup`](Self::backup). This function blocks.
     ///
     /// # Errors
     /// Returns an error if the directory has no store of this engine, if the store is open elsewhere or cannot be
     /// opened, or if writing to `to` fails.
-    pub fn export(config: &EmbeddedConfig<E>, to: impl Write) -> Result<Exported, StoreError> {
+    pub fn export(config: &EmbeddedConfig<E>, mut to: impl Write) -> Result<Exported, StoreError> {
         // The error is ignored, because opening the store next fails for the same reason and reports it.
         let mended = E::repair(&config.base.path).unwrap_or(0);
         let (disk, log_error) = super::open(config)?;
@@ -79,54 +80,81 @@ impl<E: Engine> EmbeddedStore<E> {
             ));
         }
         let header = ExportHeader::new(E::NAME, store_format.or(journaled.format), metadata);
-        let mut writer = ExportWriter::begin(to, &header)?;
         // If the horizon is unreadable, purged records are exported too. They have expired, so that does no harm.
         let horizon = periods::read_horizon(&*disk).ok();
+        let mut exporter = Exporter::begin(&mut to, &header, horizon, totals)?;
         let mut scanner = Scanner::new(&*disk);
         while let Some(page) = scanner.page() {
-            for (key, value) in page {
-                match encoding::kind(&key) {
-                    KeyKind::Record(_)
-                        if periods::of(&value).is_some_and(|period| Some(period) <= horizon) => {}
-                    KeyKind::Record(key) => {
-                        let Some(key) = encoding::decode_key(key) else {
-                            totals.add_missing(UNKNOWN_ENTRY.to_owned());
-                            continue;
-                        };
-                        let original = compact::decode_value(&value)
-                            .as_ref()
-                            .map(encoding::encode_record)
-                            .transpose()?;
-                        totals.records += 1;
-                        writer.frame(format::RECORD, &key.encode(), original.as_deref().unwrap_or(&value))?;
-                    }
-                    KeyKind::Chunk(chunk) => writer.frame(format::CHUNK, chunk, &value)?,
-                    KeyKind::User(key) => {
-                        totals.user_entries += 1;
-                        writer.frame(format::USER, key, &value)?;
-                    }
-                    KeyKind::Appended(tree) => {
-                        totals.appended += 1;
-                        writer.frame(format::APPENDED, tree, &value)?;
-                    }
-                    KeyKind::Queue(key) => writer.frame(format::QUEUE, key, &value)?,
-                    // The import rebuilds these from the records and the header.
-                    KeyKind::Count(_) | KeyKind::Expiry | KeyKind::Period | KeyKind::Metadata => {}
-                    KeyKind::Unknown => totals.add_missing(UNKNOWN_ENTRY.to_owned()),
-                }
-            }
+            page.iter().try_for_each(|(key, value)| exporter.add(key, value))?;
         }
         let gaps = scanner
             .gaps
             .iter()
             .map(|error| format!("the entries in an unreadable range of the database: {error}"));
-        totals.missing.extend(gaps);
+        exporter.totals.missing.extend(gaps);
+        Ok(Exported { mended, ..exporter.end(&journaled)? })
+    }
+}
+
+/// Turns the entries of a database, in any order, into an export.
+pub(in crate::store::embedded) struct Exporter<'a> {
+    writer: ExportWriter<&'a mut dyn Write>,
+    horizon: Option<Timestamp>,
+    totals: ExportSummary,
+}
+
+impl<'a> Exporter<'a> {
+    pub(in crate::store::embedded) fn begin(
+        to: &'a mut dyn Write,
+        header: &ExportHeader,
+        horizon: Option<Timestamp>,
+        totals: ExportSummary,
+    ) -> Result<Self, StoreError> {
+        Ok(Self { writer: ExportWriter::begin(to, header)?, horizon, totals })
+    }
+
+    pub(in crate::store::embedded) fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+        let Self { writer, horizon, totals } = self;
+        match encoding::kind(key) {
+            KeyKind::Record(_) if periods::of(value).is_some_and(|period| Some(period) <= *horizon) => {}
+            KeyKind::Record(key) => {
+                let Some(key) = encoding::decode_key(key) else {
+                    totals.add_missing(UNKNOWN_ENTRY.to_owned());
+                    return Ok(());
+                };
+                let original =
+                    compact::decode_value(value).as_ref().map(encoding::encode_record).transpose()?;
+                totals.records += 1;
+                writer.frame(format::RECORD, &key.encode(), original.as_deref().unwrap_or(value))?;
+            }
+            KeyKind::Chunk(chunk) => writer.frame(format::CHUNK, chunk, value)?,
+            KeyKind::User(key) => {
+                totals.user_entries += 1;
+                writer.frame(format::USER, key, value)?;
+            }
+            KeyKind::Appended(tree) => {
+                totals.appended += 1;
+                writer.frame(format::APPENDED, tree, value)?;
+            }
+            KeyKind::Queue(key) => writer.frame(format::QUEUE, key, value)?,
+            // The import rebuilds these from the records and the header.
+            KeyKind::Count(_) | KeyKind::Expiry | KeyKind::Period | KeyKind::Metadata => {}
+            KeyKind::Unknown => totals.add_missing(UNKNOWN_ENTRY.to_owned()),
+        }
+        Ok(())
+    }
+
+    pub(in crate::store::embedded) fn end(
+        self,
+        journaled: &journal::JournalContents,
+    ) -> Result<Exported, StoreError> {
+        let Self { mut writer, mut totals, .. } = self;
         for (_, key, record) in &journaled.started {
             totals.start_markers += 1;
             writer.frame(format::START_MARKER, &key.encode(), &encoding::encode(record)?)?;
         }
         writer.end(&totals)?;
         let ExportSummary { records, user_entries, missing, .. } = totals;
-        Ok(Exported { records, user_entries, missing, mended })
+        Ok(Exported { records, user_entries, missing, mended: 0 })
     }
 }

@@ -43,7 +43,7 @@ pub(super) const QUEUE: u8 = b'q';
 const END: u8 = b'z';
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct ExportHeader {
+pub(in crate::store::embedded) struct ExportHeader {
     /// The engine's name, followed by [`COMPACT_SUFFIX`] for a compact store. Versions up to 0.1.2 ignore it.
     source: String,
     /// The store's metadata, or `None` if it was unreadable.
@@ -51,7 +51,11 @@ pub(super) struct ExportHeader {
 }
 
 impl ExportHeader {
-    pub(super) fn new(engine: &str, format: Option<StoreFormat>, metadata: Option<StoreMetadata>) -> Self {
+    pub(in crate::store::embedded) fn new(
+        engine: &str,
+        format: Option<StoreFormat>,
+        metadata: Option<StoreMetadata>,
+    ) -> Self {
         let suffix = if format == Some(StoreFormat::Compact) { COMPACT_SUFFIX } else { "" };
         Self { source: format!("{engine}{suffix}"), metadata }
     }
@@ -63,7 +67,7 @@ impl ExportHeader {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ExportSummary {
+pub(in crate::store::embedded) struct ExportSummary {
     pub(super) records: u64,
     pub(super) user_entries: u64,
     /// The number of trees that have an append counter.
@@ -127,7 +131,7 @@ impl<W: Write> ExportWriter<W> {
     }
 }
 
-fn write_error(error: io::Error) -> StoreError {
+pub(in crate::store::embedded) fn write_error(error: io::Error) -> StoreError {
     let detail = format!("the export cannot be written ({error})");
     StoreError::new(StoreErrorKind::Unavailable, detail).with_source(error)
 }

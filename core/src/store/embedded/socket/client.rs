@@ -15,8 +15,8 @@ use tokio::sync::Semaphore;
 
 use super::file;
 use super::protocol::{
-    CLIENT_TIMEOUT, DeadlineStream, GREETING, Greeting, MAX_FRAME, MAX_GREETING, Request, Response, VERSION,
-    Welcome, frame,
+    BackupPart, CLIENT_TIMEOUT, DeadlineStream, GREETING, Greeting, MAX_FRAME, MAX_GREETING, Request,
+    Response, VERSION, Welcome, frame,
 };
 use crate::claim::{
     Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Token,
@@ -24,6 +24,7 @@ use crate::claim::{
 use crate::clock::{Clock, SystemClock, Timestamp};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
+use crate::store::embedded::offline::{Exported, write_error};
 use crate::store::embedded::open::SOCKET;
 use crate::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Amendment, BlockedKeysPage, Counts, EndDelayRequest, Entry,
@@ -89,10 +90,39 @@ impl SocketStore {
         Ok(Some(Self { has_in_order, ..store }))
     }
 
+    /// Asks the worker that has the store in `directory` open for a
+    /// [backup](crate::store::embedded::EmbeddedStore::backup), and writes it to `to`. Returns `None`, and writes
+    /// nothing, if no worker is listening. This function blocks, and needs no runtime.
+    ///
+    /// # Errors
+    /// Fails like [`connect`](Self::connect) and like the backup, and if `to` blocks for a minute.
+    pub fn backup_to_writer(directory: &Path, mut to: impl Write) -> Result<Option<Exported>> {
+        let pool = ConnectionPool::new(directory, CLIENT_TIMEOUT);
+        let Some((stream, _)) = pool.open_connection()? else { return Ok(None) };
+        let connection = || DeadlineStream::new(&stream, pool.timeout);
+        connection().send(&Request::Backup).map_err(|error| pool.connection_error(error))?;
+        let mut on_disconnect =
+            "its worker did not start a backup; if it runs Einmal 0.1.2 or earlier, stop it first";
+        loop {
+            let part: Response<BackupPart> = match connection().receive(MAX_FRAME) {
+                Err(error) if is_disconnect(&error) => {
+                    return Err(pool.error(StoreErrorKind::Unavailable, on_disconnect).without_advice());
+                }
+                part => part.map_err(|error| pool.connection_error(error))?,
+            };
+            on_disconnect = "its worker stopped during the backup, or the destination blocked; try again";
+            match part? {
+                BackupPart::Data(bytes) => to.write_all(&bytes).map_err(write_error)?,
+                BackupPart::End { records, user_entries, missing } => {
+                    to.flush().map_err(write_error)?;
+                    return Ok(Some(Exported { records, user_entries, missing, mended: 0 }));
+                }
+            }
+        }
+    }
+
     pub(super) async fn connect_with_timeout(directory: &Path, timeout: Duration) -> Result<Option<Self>> {
-        let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
-        let permits = Arc::new(Semaphore::new(MAX_CALLS));
-        let pool = Arc::new(ConnectionPool { directory, timeout, permits, idle: Mutex::default() });
+        let pool = Arc::new(ConnectionPool::new(directory, timeout));
         let handshake = |pool: &ConnectionPool| {
             let Some((stream, capabilities)) = pool.open_connection()? else { return Ok(None) };
             pool.put_idle(stream);
@@ -141,6 +171,11 @@ impl SocketStore {
 }
 
 impl ConnectionPool {
+    fn new(directory: &Path, timeout: Duration) -> Self {
+        let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
+        Self { directory, timeout, permits: Arc::new(Semaphore::new(MAX_CALLS)), idle: Mutex::default() }
+    }
+
     /// Waits for a permit, then runs `work` on a blocking thread.
     async fn run_blocking<T: Send + 'static>(
         self: &Arc<Self>,

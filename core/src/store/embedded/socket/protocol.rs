@@ -1,7 +1,7 @@
 //! The protocol on the store's socket. Each frame is a four-byte length followed by postcard data.
 //!
 //! In the handshake, the worker sends a [`Greeting`] and a [`Welcome`], and the client replies with a `Greeting`.
-//! After that, each [`Request`] gets one [`Response`].
+//! After that, each [`Request`] gets one [`Response`], except for a backup.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -75,6 +75,14 @@ pub(super) enum Request {
     FirstEntries(QueueName, Vec<u64>),
     ExpireCompleted(crate::store::ExpireRequest),
     KeysLeft,
+    Backup,
+}
+
+/// One of the responses to [`Request::Backup`]. They continue until `End` or an error.
+#[derive(Serialize, Deserialize)]
+pub(super) enum BackupPart {
+    Data(Bytes),
+    End { records: u64, user_entries: u64, missing: Vec<String> },
 }
 
 /// The return value of the requested method. A [`WireError`] has the same encoding for every `T`.

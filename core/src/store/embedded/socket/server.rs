@@ -1,25 +1,28 @@
 //! The server side of the store's socket: one thread accepts connections, and each connection has its own thread. The
 //! threads hold a reference to the store only during a call, so an idle client never keeps the store open.
 
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 use std::marker::PhantomData;
 use std::net::Shutdown;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::Serialize;
 use slab::Slab;
 
 use super::file::{self, SocketFile};
 use super::protocol::{
-    CLIENT_TIMEOUT, DeadlineStream, GREETING, Greeting, MAX_FRAME, MAX_GREETING, Request, Response, Welcome,
-    WireError, frame,
+    BackupPart, CLIENT_TIMEOUT, DeadlineStream, GREETING, Greeting, MAX_FRAME, MAX_GREETING, Request,
+    Response, Welcome, WireError, frame,
 };
 use crate::error::{StoreError, StoreErrorKind};
+use crate::store::embedded::backup::Backup;
+use crate::store::embedded::handle::StoreHandle;
 use crate::store::embedded::shared_state::closed_error;
-use crate::store::embedded::{EmbeddedStore, Engine, spawn_thread};
+use crate::store::embedded::{EmbeddedStore, Engine, Exported, spawn_thread};
 use crate::store::system_tables::with_internal_queues;
 use crate::store::{DedupStore, no_queue_error};
 
@@ -39,6 +42,7 @@ pub(in crate::store::embedded) struct SocketServer {
 struct Server {
     /// Returns a handle to the store, or `None` if its last handle has been dropped.
     store: Box<dyn Fn() -> Option<Box<dyn DedupStore>> + Send + Sync>,
+    handle: Weak<StoreHandle>,
     welcome: Welcome,
     /// `None` once the server has been stopped.
     open: Mutex<Option<OpenSockets>>,
@@ -77,6 +81,7 @@ impl SocketServer {
             store: Box::new(move || {
                 Some(Box::new(EmbeddedStore::<E> { handle: weak.upgrade()?, engine: PhantomData }))
             }),
+            handle: Arc::downgrade(&store.handle),
             welcome: Ok((E::NAME.to_owned(), base.max_value)),
             open: Mutex::new(Some(OpenSockets {
                 listener: OwnedFd::from(listener_clone).into(),
@@ -155,6 +160,10 @@ impl Server {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         loop {
             let request = DeadlineStream::new(stream, CLIENT_TIMEOUT).receive(MAX_FRAME)?;
+            if matches!(request, Request::Backup) {
+                let end = self.send_backup(stream).map_err(WireError::from);
+                return DeadlineStream::new(stream, CLIENT_TIMEOUT).send(&end);
+            }
             let store = (self.store)().ok_or_else(closed_error);
             let response = runtime.block_on(async move { run(&*store?, request).await });
             let mut connection = DeadlineStream::new(stream, CLIENT_TIMEOUT);
@@ -163,6 +172,30 @@ impl Server {
                 Err(error) => connection.send(&Response::<()>::Err(error.into()))?,
             }
         }
+    }
+
+    /// Sends the data of a backup, and returns its last part.
+    fn send_backup(&self, stream: &UnixStream) -> Result<BackupPart, StoreError> {
+        let backup = Backup::request(&*self.handle.upgrade().ok_or_else(closed_error)?)?;
+        let Exported { records, user_entries, missing, .. } =
+            backup.write(&mut BufWriter::with_capacity(32 << 10, BackupStream(stream)))?;
+        Ok(BackupPart::End { records, user_entries, missing })
+    }
+}
+
+/// Sends each write as one part of a backup.
+struct BackupStream<'a>(&'a UnixStream);
+
+impl Write for BackupStream<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let part = Response::Ok(BackupPart::Data(Bytes::copy_from_slice(bytes)));
+        let sent = DeadlineStream::new(self.0, CLIENT_TIMEOUT).send(&part);
+        // Nothing may follow a frame that was sent only in part.
+        sent.map(|()| bytes.len()).inspect_err(|_| drop(self.0.shutdown(Shutdown::Both)))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -181,6 +214,7 @@ async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreE
         Request::StoreTime => single_response(store.store_time().await?),
         Request::Stats => single_response(store.stats().await?),
         Request::KeysLeft => single_response(store.stats().await?.keys_left),
+        Request::Backup => Err(StoreError::new(StoreErrorKind::Misuse, "a backup has no single response")),
         Request::Forget(key) => single_response(store.forget(&key).await?),
         Request::ExpireCompleted(request) => single_response(store.expire_completed(request).await?),
         Request::Force(key, retention) => single_response(store.force(&key, retention).await?),

@@ -30,6 +30,7 @@ use crate::clock::{Clock, SystemClock, Timestamp};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::store::embedded::disk::{Batch, Disk, Entry, Log};
+use crate::store::embedded::wal::Snapshot;
 use crate::store::embedded::{
     Durability, EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, encoding, open as opening,
 };
@@ -166,6 +167,18 @@ impl Log for FaultyDisk {
         self.disk.sync(durability)?;
         self.faults.syncs.fetch_add(1, Ordering::SeqCst);
         Ok(())
+    }
+    fn scan_back(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
+        self.disk.scan_back(start, end, limit)
+    }
+    fn request_snapshot(&self, snapshot: &Arc<Snapshot>) -> bool {
+        self.disk.request_snapshot(snapshot)
+    }
+    fn flush_for_snapshot(&self) -> Result<(), StoreError> {
+        self.disk.flush_for_snapshot()
+    }
+    fn read_snapshot(&self, snapshot: &Snapshot) -> Result<Option<Vec<Entry>>, StoreError> {
+        self.disk.read_snapshot(snapshot)
     }
     fn flush_early(&self, is_urgent: bool) -> Result<bool, StoreError> {
         self.disk.flush_early(is_urgent)

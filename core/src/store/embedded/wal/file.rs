@@ -25,6 +25,7 @@ const REMOVED: u32 = u32::MAX;
 
 /// How many bytes a file grows by at a time. It is small in tests, which read whole files thousands of times.
 pub(super) const GROWTH_STEP: usize = if cfg!(test) { 4 << 10 } else { 256 << 10 };
+static ZERO_PAGE: [u8; 4096] = [0; 4096];
 
 pub(super) struct LogFiles {
     nonce: Nonce,
@@ -103,9 +104,14 @@ impl LogFiles {
         if end > *size {
             // Preallocate, so that most syncs do not change the file's length. That would cost the file system an
             // extra write to its own journal.
-            let zeroes = vec![0; usize::try_from(end - *size).unwrap_or_default() + GROWTH_STEP];
-            write_at(&self.file, &zeroes, *size)?;
-            *size += zeroes.len() as u64;
+            let new_size = end + GROWTH_STEP as u64;
+            while *size < new_size {
+                // Linux caches a larger write as one unit, and then counts all of it as written with every sync.
+                let len = usize::try_from(new_size - *size).unwrap_or(usize::MAX);
+                let zeroes = ZERO_PAGE.get(..len).unwrap_or(&ZERO_PAGE);
+                write_at(&self.file, zeroes, *size)?;
+                *size += zeroes.len() as u64;
+            }
         }
         write_at(&self.file, &self.next, self.offset)?;
         self.offset = end;

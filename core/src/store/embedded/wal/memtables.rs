@@ -114,6 +114,44 @@ impl Memtables {
         drop(flushed);
     }
 
+    /// Scans `start..end` like [`Self::scan`], but from the highest key down. The range must not contain records.
+    pub(super) fn scan_back(
+        &self,
+        disk: &dyn Database,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Entry>, StoreError> {
+        let mut end = Bytes::copy_from_slice(end);
+        while *start < *end {
+            let [immutable, active] = {
+                let pair = self.0.read().unwrap_or_else(PoisonError::into_inner);
+                [&*pair.immutable, &pair.active].map(|memtable| {
+                    let page = memtable
+                        .others
+                        .range::<[u8], _>((Included(start), Excluded(&*end)))
+                        .rev()
+                        .take(limit);
+                    page.map(|(key, value)| (Bytes::from(key.clone()), value.clone().map(Bytes::from)))
+                        .collect::<Vec<_>>()
+                })
+            };
+            let stored =
+                disk.scan_back(start, &end, limit)?.into_iter().map(|(key, value)| (key, Some(value)));
+            let mut found = BTreeMap::new();
+            found.extend(stored.chain(immutable).chain(active));
+            // Each source has provided all that it has of the highest `limit` keys.
+            let known = found.into_iter().rev().take(limit).collect::<Vec<_>>();
+            let Some((lowest, _)) = known.last() else { break };
+            end = lowest.clone();
+            let page: Vec<Entry> = known.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+            if !page.is_empty() {
+                return Ok(page);
+            }
+        }
+        Ok(Vec::new())
+    }
+
     /// Scans the merged contents of both memtables and `disk`.
     ///
     /// Each of the three sources provides one page. The result ends where the first full page ends, because that

@@ -59,6 +59,10 @@ impl Disk for MapDatabase {
 }
 
 impl Database for MapDatabase {
+    fn scan_back(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
+        let all = self.scan(&[], &[], usize::MAX)?.into_iter().rev();
+        Ok(all.filter(|(key, _)| (start..end).contains(&&key[..])).take(limit).collect())
+    }
     fn write_durably(&self, mut writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError> {
         drop(self.0.released.wait_while(lock(&self.0.held), |held| *held).unwrap());
         let fails = self.0.fails.load(Ordering::SeqCst);
