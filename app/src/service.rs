@@ -336,7 +336,7 @@ fn build_relay<S: DedupStore + Clone>(
     if destinations.is_empty() {
         return Ok(None);
     }
-    let (mut relay, mut names) = (Relay::builder(wiring.store.clone()), Vec::new());
+    let (mut relay, mut names) = (Relay::builder(wiring.store.clone()).defaults(wiring.defaults), Vec::new());
     for (name, destination) in destinations {
         relay = relay.destination(&name, destination);
         names.push(name);

@@ -74,6 +74,9 @@ pub(crate) fn apply_defaults(store: &impl DedupStore, defaults: &Defaults) {
     if defaults.derives_store_limits {
         state.derive_limits();
     }
+    if defaults.ignores_downtime {
+        state.ignore_downtime();
+    }
     if defaults.reserves_connections {
         state.reserve_connections();
     }

@@ -36,10 +36,12 @@
 // - `slots`: the choice of the entry that is delivered next.
 // - `addresses`, `ramp` and `parking`: the turns, concurrency limits and backlogs of a destination's addresses.
 // - `attempt`: one delivery, and the decision to retry or dead-letter it.
+// - `age_limit`: the decision that a message is too old.
 // - `pause`: the circuit breaker for a destination that is unavailable.
 // - `watchdog` and `summary`: stall detection and counters.
 // - `destination`: the public trait that users implement.
 mod addresses;
+mod age_limit;
 mod attempt;
 mod chain;
 mod destination;
@@ -66,6 +68,7 @@ use tracing::Span;
 
 use crate::claim::Token;
 use crate::clock::{Clock, SystemClock, jittered, timeout};
+use crate::defaults::Defaults;
 use crate::error::{InvalidSetting, StoreError, timeout_error};
 use crate::health::{HealthCell, HealthGauges, QueueIssueKind};
 use crate::mode::ModeSwitch;
@@ -75,6 +78,7 @@ use crate::policy::Policy;
 use crate::store::DedupStore;
 use crate::store::local::TrackedStore;
 use crate::store::queue::{QueueName, QueueStore, ShardAssignment};
+use age_limit::AgeLimit;
 pub use destination::{DeliveryPolicy, Destination, ErrorClass, Outgoing, Undelivered};
 use summary::Counters;
 pub use summary::Summary;
@@ -124,6 +128,7 @@ pub struct RelayBuilder {
     clock: Arc<dyn Clock>,
     health: HealthCell,
     on_span: Option<Arc<OnSpan>>,
+    defaults: &'static Defaults,
 }
 
 impl RelayBuilder {
@@ -153,13 +158,20 @@ impl RelayBuilder {
         self
     }
 
+    /// For `einmal-app`: sets the column of the table of defaults.
+    #[doc(hidden)]
+    pub const fn defaults(mut self, defaults: &'static Defaults) -> Self {
+        self.defaults = defaults;
+        self
+    }
+
     /// Builds the relay. It does nothing until [`Relay::run`] is called.
     ///
     /// # Errors
     /// Fails if the store has no queue, no destination was added, a name is invalid or used twice, or a delivery
     /// policy is out of range.
     pub fn build(self) -> Result<Relay, InvalidSetting> {
-        let Self { store, destinations, clock, health, on_span } = self;
+        let Self { store, destinations, clock, health, on_span, defaults } = self;
         crate::store::require_queue(&*store, "a relay")?;
         if destinations.is_empty() {
             return Err(InvalidSetting::new("destination", "must be set: a relay needs at least one"));
@@ -177,6 +189,7 @@ impl RelayBuilder {
                 ));
             }
             targets.push(Arc::new(Target {
+                age_limit: AgeLimit::new(&*destination, policy.max_age, max_per_address.is_some(), defaults),
                 counters: Counters::new(&queue),
                 attempts: watch::Sender::default(),
                 queue,
@@ -254,6 +267,7 @@ struct Target {
     queue: QueueName,
     destination: Arc<dyn Destination>,
     policy: DeliveryPolicy,
+    age_limit: AgeLimit,
     max_per_address: Option<usize>,
     counters: Counters,
     /// The deliveries that were in flight at the last lease renewal.
@@ -299,7 +313,14 @@ impl Relay {
     /// pass a clone of it.
     pub fn builder(store: impl DedupStore) -> RelayBuilder {
         let (store, clock) = (Arc::new(store), Arc::new(SystemClock));
-        RelayBuilder { store, destinations: Vec::new(), clock, health: HealthCell::default(), on_span: None }
+        RelayBuilder {
+            store,
+            destinations: Vec::new(),
+            clock,
+            health: HealthCell::default(),
+            on_span: None,
+            defaults: &Defaults::BUILDERS,
+        }
     }
 
     /// Returns the relay's health. The relay is not ready while its store is failing or a message is [too

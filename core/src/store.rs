@@ -27,6 +27,7 @@ pub(crate) mod system_tables;
 pub(crate) mod taken_entries;
 mod time;
 pub(crate) mod timed;
+pub(crate) mod timeline;
 pub mod transactional;
 #[doc(hidden)]
 pub mod tx_capacity;

@@ -58,7 +58,9 @@ impl Outage {
 
 /// Returns the time since the first claim. A job's record is created when it is enqueued, so its delay is left out.
 pub(super) fn age(clock: &dyn Clock, lease: &Lease) -> Duration {
-    let age = clock.wall().since(lease.claim().first_at);
+    let first_at = lease.claim().first_at;
+    let age =
+        lease.timeline().map_or_else(|| clock.wall().since(first_at), |timeline| timeline.age_of(first_at));
     lease.held.queued.as_ref().map_or(age, |entry| age.min(entry.age()))
 }
 
@@ -73,6 +75,7 @@ pub(super) fn unavailable(
     let (claim, age) = (lease.claim(), age(&*flow.clock, lease));
     // Nothing counts the tries of a declined job, so only its age can end them.
     match plan::has_period_ended(flow, lease).filter(|_| !is_local || declinable(lease).is_none()) {
+        _ if !is_local && plan::outlasts_outages(flow, lease.held.queued.as_deref()) => {}
         Some(true) => {
             return too_old(flow, claim, "a dependency was unavailable for the whole retry period", error);
         }

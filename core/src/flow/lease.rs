@@ -239,6 +239,11 @@ impl Lease {
         self.progress = if is_possible { Progress::EffectPossible } else { Progress::Started };
     }
 
+    /// Returns the timeline of the claim's times, if an embedded store has granted it.
+    pub(super) fn timeline(&self) -> Option<&crate::store::timeline::Timeline> {
+        self.renewal.as_ref()?.0.client.store.timeline()
+    }
+
     /// Passes a durable completion to the duplicates in the same batch. They get this process's time, not the store's.
     pub(super) fn share_outcome(&self, result: Option<&Bytes>) {
         if let (Some(shared), Some((leases, _))) = (&self.shared_outcome, &self.renewal) {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::Undelivered;
+use super::age_limit::{AgeLimit, MIN_TRIES};
 use super::chain::WindowEntry;
 use super::parking::{self, Parking};
 use super::ramp::Ramp;
@@ -193,6 +194,14 @@ impl Addresses {
         self.all.get(&entry.address?)?.last_error.clone()
     }
 
+    /// Returns the addresses with a backlog whose probes keep failing.
+    pub(super) fn unavailable(&self) -> BTreeSet<u64> {
+        self.pending()
+            .filter(|(_, address)| address.ramp.failed_probes >= MIN_TRIES)
+            .map(|(id, _)| id)
+            .collect()
+    }
+
     pub(super) fn next_resume_at(&self) -> Option<Duration> {
         self.pauses.first().map(|(until, _)| *until)
     }
@@ -287,11 +296,11 @@ impl Addresses {
     pub(super) fn park(
         &mut self,
         entry: &WindowEntry,
-        max_age: Duration,
+        age_limit: AgeLimit,
         now: Duration,
     ) -> (EntryLocation, Verdict) {
         let total = self.parked;
-        let delay = parking::delay(total, now).min(max_age.saturating_sub(entry.age(now)));
+        let delay = age_limit.cap(parking::delay(total, now), entry.age(now));
         if let Some(id) = entry.address {
             self.update(id, |address| address.parking.park(entry, now + delay, total));
         }

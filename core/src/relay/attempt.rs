@@ -7,7 +7,8 @@ use tracing::{Instrument, error_span};
 
 use super::chain::WindowEntry;
 use super::{ErrorClass, Outgoing, RelayContext, Target, Undelivered};
-use crate::clock::{Clock, jittered, timeout};
+use crate::clock::{jittered, timeout};
+use crate::store::LocalState;
 use crate::store::queue::{History, Taken, Verdict};
 use crate::unwind::{Caught, caught, drop_caught, panic_text};
 
@@ -84,8 +85,10 @@ pub(super) fn decide_verdict(
     target: &Target,
     entry: &WindowEntry,
     undelivered: Undelivered,
-    clock: &dyn Clock,
+    context: &RelayContext,
+    available_for: Duration,
 ) -> Verdict {
+    let clock = &*context.clock;
     let now = clock.monotonic();
     let (Undelivered { error_class, message, retry_after }, policy) = (undelivered, &target.policy);
     let mut history = History { last_error: Some(message), ..entry.taken.history.clone() };
@@ -101,6 +104,11 @@ pub(super) fn decide_verdict(
     if history.failures >= policy.max_attempts {
         return dead_letter(target, &entry.taken, "attempts", history);
     }
+    let timeline = context.store.local_state().and_then(LocalState::timeline);
+    let age = timeline.map_or(entry.age(now), |timeline| timeline.without_gaps(entry.age(now)));
+    if target.age_limit.ends_retries(age, error_class, &history, available_for) {
+        return dead_letter(target, &entry.taken, "too_old", history);
+    }
     // Wait at least half of the backoff, because immediate retries would only waste attempts.
     let backoff = |count| jittered(clock, policy.backoff.ceiling(count), 0.5..1.0);
     let delay = match (error_class, retry_after) {
@@ -109,9 +117,7 @@ pub(super) fn decide_verdict(
         (_, Some(asked)) => asked.max(backoff(1)),
         (_, None) => backoff(history.postponed),
     };
-    // Cap the delay, so that the message is due again when it reaches `max_age` and can be dead-lettered.
-    let delay =
-        delay.min(policy.max_age.saturating_sub(entry.age(now))).min(Duration::from_secs(u32::MAX.into()));
+    let delay = target.age_limit.cap(delay, entry.age(now)).min(Duration::from_secs(u32::MAX.into()));
     // Round up to whole milliseconds.
     let delay = Duration::from_millis(u64::try_from(delay.as_micros().div_ceil(1000)).unwrap_or(u64::MAX));
     let (destination, id, message) = (target.queue.as_str(), entry.taken.id, history.last_error.as_deref());

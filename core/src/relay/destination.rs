@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 
+use crate::defaults::WEBHOOK_MAX_AGE;
 use crate::error::{InvalidSetting, within};
 use crate::outbox::Content;
 use crate::policy::Backoff;
@@ -18,9 +19,18 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 /// The target of a relay's deliveries, such as a topic, an exchange or a webhook. It confirms each message.
 #[async_trait]
 pub trait Destination: Send + Sync + 'static {
-    /// Returns the delivery policy. It is called once, when the relay is built.
+    /// Returns the delivery policy. It is called when the relay is built.
     fn policy(&self) -> DeliveryPolicy {
         DeliveryPolicy::default()
+    }
+
+    /// Returns whether the policy's [`max_age`](DeliveryPolicy::max_age) was chosen as a deadline. By default, that is
+    /// so if it differs from the default for brokers or for webhooks. A destination that wraps another should forward it.
+    fn sets_max_age(&self) -> bool {
+        let policy = self.policy();
+        let is_like_webhook = policy.max_attempts == u32::MAX && policy.stalled_after.is_none();
+        policy.max_age != DeliveryPolicy::default().max_age
+            && !(is_like_webhook && policy.max_age == WEBHOOK_MAX_AGE)
     }
 
     /// Returns the maximum number of concurrent deliveries to one [address](Outgoing::address), if the addresses are
@@ -71,6 +81,10 @@ impl<D: Destination + ?Sized> Destination for Arc<D> {
         (**self).policy()
     }
 
+    fn sets_max_age(&self) -> bool {
+        (**self).sets_max_age()
+    }
+
     fn max_per_address(&self) -> Option<usize> {
         (**self).max_per_address()
     }
@@ -111,6 +125,10 @@ pub struct DeliveryPolicy {
     /// The number of failed attempts at which a message is dead-lettered. At least 1, default 5.
     pub max_attempts: u32,
     /// The age at which a message is dead-lettered, regardless of its attempts. At least 1 s, default 7 days.
+    ///
+    /// The default ends only retries that keep failing, so an older message is still tried. Under `Service::builder`,
+    /// it doesn't apply while the destination is unavailable, unless the destination has independent addresses.
+    /// A value that equals the default counts as the default, so add a second to make it a deadline.
     pub max_age: Duration,
     /// How long a failed message waits before it is retried. Later messages with its ordering key wait too. At most
     /// one day.

@@ -56,6 +56,9 @@ struct Dispatcher<'a> {
     context: &'a RelayContext,
     target: &'a Target,
     holder: Token,
+    running_since: Duration,
+    /// When the relay started, or last found the whole destination unavailable.
+    available_since: Duration,
     /// The time at which the current shard leases were requested, and those leases.
     leases: (Duration, Vec<ShardLease>),
     /// Whether other relays hold all shards of the queue.
@@ -101,11 +104,13 @@ pub(super) async fn run(
         context: &context,
         target: &target,
         holder,
+        running_since: clock.monotonic(),
+        available_since: clock.monotonic(),
         leases: Default::default(),
         is_standby: false,
         cancelled: 0,
         stale_before: Duration::ZERO,
-        window: Window::new(&target.policy, target.max_per_address),
+        window: Window::new(&target.policy, target.age_limit, target.max_per_address),
         in_flight: FuturesUnordered::new(),
         attempts: HashSet::new(),
         pause: Pause::new(&target.queue, &context.health, clock),
@@ -226,7 +231,7 @@ impl<'a> Dispatcher<'a> {
             } else if entry.taken_at < self.stale_before {
                 self.window.finish_head(entry.taken.place, None);
                 self.poll_at = Some(now);
-            } else if entry.age(now) >= target.policy.max_age {
+            } else if target.age_limit.ends_waiting(entry.age(now), Duration::ZERO) {
                 self.expire(&entry);
             } else {
                 self.window.slots.take(&entry, standing);
@@ -240,7 +245,14 @@ impl<'a> Dispatcher<'a> {
     }
 
     fn expire_ready_heads(&mut self, now: Duration) {
-        for entry in self.window.extract_ready_heads(|entry| entry.age(now) >= self.target.policy.max_age) {
+        let (limit, addresses) = (self.target.age_limit, self.window.slots.addresses.unavailable());
+        let paused_since = self.pause.until().map(|_| self.last_confirmed.unwrap_or(self.running_since));
+        let is_too_old = |entry: &WindowEntry| {
+            let address = entry.address.filter(|id| addresses.contains(id));
+            let since = address.map(|_| self.running_since).or(paused_since).unwrap_or(now);
+            limit.ends_waiting(entry.age(now), now.saturating_sub(since))
+        };
+        for entry in self.window.extract_ready_heads(is_too_old) {
             self.expire(&entry);
         }
     }
@@ -285,11 +297,13 @@ impl<'a> Dispatcher<'a> {
                 self.last_outage_error = Some(undelivered.message.clone());
             }
             if is_full_outage {
+                self.available_since = now;
                 return self.window.requeue(place, now);
             }
         }
         let is_attempt = undelivered.error_class == ErrorClass::Failed;
-        let verdict = attempt::decide_verdict(self.target, &entry, undelivered, &*self.context.clock);
+        let available_for = now.saturating_sub(self.available_since);
+        let verdict = attempt::decide_verdict(self.target, &entry, undelivered, self.context, available_for);
         match &verdict {
             Verdict::Wait { delay, history } => {
                 let (retry_at, mut failed_probes) = (now + *delay, 0);
@@ -394,7 +408,12 @@ impl<'a> Dispatcher<'a> {
                 if !entries.is_empty() {
                     self.read_time = now.saturating_sub(self.call_started_at);
                 }
+                let has_old = entries.iter().any(|taken| taken.age >= self.target.policy.max_age);
                 entries.into_iter().for_each(|taken| self.window.add(taken, now));
+                if has_old {
+                    // They could otherwise be parked again before the next check.
+                    self.expire_ready_heads(now);
+                }
                 (self.poll_interval < LEASE_RENEWAL_INTERVAL).then(|| now + self.poll_interval)
             }
         };

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::age_limit::AgeLimit;
 use super::chain::{Chain, WindowEntry};
 use super::ramp::SLOW_AFTER;
 use super::slots::{Slots, is_small};
@@ -32,7 +33,7 @@ const MAX_UNLOADED: usize = 1024 * MAX_RUN;
 
 pub(super) struct Window {
     limit: Amount,
-    max_age: Duration,
+    age_limit: AgeLimit,
     max_per_address: Option<usize>,
     /// The chains, by the hash of their ordering key.
     chains: BTreeMap<u64, Chain>,
@@ -62,10 +63,10 @@ struct Usage {
 }
 
 impl Window {
-    pub(super) fn new(policy: &DeliveryPolicy, max_per_address: Option<usize>) -> Self {
+    pub(super) fn new(policy: &DeliveryPolicy, age_limit: AgeLimit, max_per_address: Option<usize>) -> Self {
         Self {
             limit: Amount { messages: (2 * policy.at_once).max(1024), bytes: MAX_BYTES },
-            max_age: policy.max_age,
+            age_limit,
             max_per_address,
             chains: BTreeMap::new(),
             slots: Slots::new(Amount { messages: policy.at_once, bytes: MAX_BYTES }),
@@ -231,7 +232,7 @@ impl Window {
         let budget = self.budget(heads - self.slots.addresses.backlog());
         for head in self.slots.addresses.rebalance(budget, shards, now, &mut self.verdicts) {
             let entry = self.chains.remove(&head.order).and_then(|mut chain| chain.loaded.pop_front());
-            self.verdicts.extend(entry.map(|entry| self.slots.addresses.park(&entry, self.max_age, now)));
+            self.verdicts.extend(entry.map(|entry| self.slots.addresses.park(&entry, self.age_limit, now)));
         }
     }
 

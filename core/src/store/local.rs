@@ -20,6 +20,7 @@ pub(crate) mod writes;
 
 use std::collections::HashMap;
 use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -28,6 +29,7 @@ use tokio::sync::Notify;
 use crate::health::HealthCell;
 use crate::store::key_counts::KeyCounts;
 use crate::store::queue::QueueName;
+use crate::store::timeline::Timeline;
 use key_table::Keys;
 use maintenance::Maintenance;
 use origins::Registry;
@@ -46,6 +48,7 @@ struct State {
     id: std::sync::OnceLock<u64>,
     derives_limits: Arc<AtomicBool>,
     disk: std::sync::OnceLock<DiskInfo>,
+    timeline: std::sync::OnceLock<AssertUnwindSafe<Arc<Timeline>>>,
     keys: Keys,
     reserves_connections: AtomicBool,
     maintenance: Maintenance,
@@ -82,6 +85,22 @@ impl LocalState {
     #[doc(hidden)]
     pub fn reserve_connections(&self) {
         self.0.reserves_connections.store(true, Ordering::Relaxed);
+    }
+
+    /// For `einmal-app`: applies the row `ignores_downtime` of the table of defaults.
+    #[doc(hidden)]
+    pub fn ignore_downtime(&self) {
+        self.timeline().into_iter().for_each(Timeline::ignore_downtime);
+    }
+
+    /// Returns `None` unless the store is embedded.
+    pub(crate) fn timeline(&self) -> Option<&Timeline> {
+        self.0.timeline.get().map(|timeline| &*timeline.0)
+    }
+
+    #[cfg(any(feature = "sled", feature = "fjall"))]
+    pub(crate) fn set_timeline(&self, timeline: &Arc<Timeline>) {
+        self.0.timeline.get_or_init(|| AssertUnwindSafe(Arc::clone(timeline)));
     }
 
     pub(crate) fn reserves_connections(&self) -> bool {

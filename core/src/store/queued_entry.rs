@@ -71,10 +71,11 @@ impl QueuedEntry {
         self.run.started_at.get_or_init(|| self.store.clock.monotonic());
     }
 
-    /// Returns the time since the entry became due.
+    /// Returns the time since the entry became due, without any downtime that the store ignores.
     pub(crate) fn age(&self) -> Duration {
         let (taken_at, age) = self.taken;
-        age.saturating_add(self.store.clock.monotonic().saturating_sub(taken_at))
+        let age = age.saturating_add(self.store.clock.monotonic().saturating_sub(taken_at));
+        self.store.timeline().map_or(age, |timeline| timeline.without_gaps(age))
     }
 
     pub(crate) async fn report_progress(&self, note: Bytes) -> Result<(), StoreError> {

@@ -112,7 +112,7 @@ impl StoreTime {
     }
 }
 
-fn plausible_wall_time(clock: &dyn Clock) -> Option<Timestamp> {
+pub(super) fn plausible_wall_time(clock: &dyn Clock) -> Option<Timestamp> {
     Some(clock.wall()).filter(|wall| *wall >= build_date())
 }
 

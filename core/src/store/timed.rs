@@ -27,6 +27,10 @@ impl TimedStore {
         Self { store, clock, timeout }
     }
 
+    pub(crate) fn timeline(&self) -> Option<&super::timeline::Timeline> {
+        self.store.local_state()?.timeline()
+    }
+
     /// Returns the store's queue, or an error if the store has none.
     pub(crate) fn queue_store(&self) -> Result<&dyn QueueStore, StoreError> {
         self.store.queue().ok_or_else(super::no_queue_error)

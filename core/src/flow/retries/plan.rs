@@ -59,7 +59,9 @@ pub(in crate::flow) fn set_failure_rules(flow: &Flow, entry: Option<&QueuedEntry
     claim.rules.max_delay = flow.policy.rules().max_delay;
     let has_period =
         !flow.policy.is_set(Field::MaxAttempts) || retries.period != DurableRetries::default().period;
-    if has_period && is_last_try(flow, retries, entry, claim) {
+    // An outage may have used up the period and the tries, and the first error after it must not be the last.
+    let has_failed_enough = claim.counters.failures >= MIN_TRIES - 1 || !outlasts_outages(flow, entry);
+    if has_period && has_failed_enough && is_last_try(flow, retries, entry, claim) {
         claim.rules.max_failures = claim.counters.failures.saturating_add(1);
     }
 }
@@ -72,8 +74,21 @@ pub(in crate::flow) fn has_period_ended(flow: &Flow, lease: &Lease) -> Option<bo
     Some(is_last_try(flow, retries, entry, lease.claim()))
 }
 
+/// Returns whether the message waits for an unavailable dependency without a limit. An embedded store may be on a device
+/// where nobody can redrive it.
+pub(in crate::flow) fn outlasts_outages(flow: &Flow, entry: Option<&QueuedEntry>) -> bool {
+    flow.defaults.outlasts_outages
+        && flow.client.store.timeline().is_some()
+        && !flow.policy.is_set(Field::MaxAge)
+        && retries_of(flow, entry).is_some_and(|retries| retries.period == DurableRetries::default().period)
+}
+
 fn is_last_try(flow: &Flow, retries: DurableRetries, entry: Option<&QueuedEntry>, claim: &Claim) -> bool {
-    let age = || entry.map_or_else(|| flow.clock.wall().since(claim.first_at), QueuedEntry::age);
+    let age = || match (entry, flow.client.store.timeline()) {
+        (Some(entry), _) => entry.age(),
+        (None, Some(timeline)) => timeline.age_of(claim.first_at),
+        (None, None) => flow.clock.wall().since(claim.first_at),
+    };
     failed_tries(entry, claim) >= MIN_TRIES - 1 && age() >= retries.period
 }
 
@@ -127,8 +142,8 @@ pub(in crate::flow) fn next_try(
         AttemptError::Unavailable { delay, error } => {
             // Without an entry, nothing has counted these tries, so the delay follows from the age.
             if entry.is_some() {
-                *delay =
-                    backoff(if policy.is_set(Field::MaxAge) { policy.max_age() } else { retries.period });
+                let limit = if policy.is_set(Field::MaxAge) { policy.max_age() } else { retries.period };
+                *delay = backoff(if outlasts_outages(flow, entry) { Duration::MAX } else { limit });
             }
             (*delay, 0, error.clone())
         }

@@ -45,6 +45,9 @@ pub(crate) const FORMAT_KEY: &[u8] = b"mformat";
 pub(crate) const METADATA_KEY: &[u8] = b"mstate";
 /// The key of the [horizon](super::periods).
 pub(crate) const HORIZON_KEY: &[u8] = b"mhorizon";
+/// The key of the [gaps](super::downtime). It looks like the sequence number of a tree with an impossible name, because
+/// every version exports and imports those unchanged.
+pub(super) const GAPS_KEY: &[u8] = b"a\xffgaps";
 
 /// The maximum size of one expiry list, in bytes. sled is slow to free larger values.
 const MAX_LIST_BYTES: usize = 8 * 1024;

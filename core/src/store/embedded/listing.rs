@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::chunks::{self, CHUNK_LEN};
+use super::chunks::CHUNK_LEN;
 use super::encoding::{self, KeyKind, RECORD};
 use super::key_table::TableEntry;
 use super::shared_state::SharedState;
@@ -131,7 +131,7 @@ impl SharedState {
         // If the key is in the table, its record on disk is outdated or not durable yet.
         let found = match self.table.lock(&key).get(&key) {
             Some(entry) => self.is_on_disk(entry).then(|| (entry.record.clone(), 0)),
-            None => chunks::decode(value),
+            None => self.decode_record(value),
         };
         let Some((record, chunks)) = found.filter(|(record, _)| query.matches(&key, record, now)) else {
             return Ok(None);
@@ -145,7 +145,7 @@ impl SharedState {
             return Ok(Some(entry.record.clone()));
         }
         let value = self.read_disk(|disk| disk.get(&encoding::record_key(self.format, key)))?;
-        let found = value.as_deref().and_then(chunks::decode);
+        let found = value.as_deref().and_then(|value| self.decode_record(value));
         found.map_or(Ok(None), |(record, chunks)| self.with_result_len(key, record, chunks))
     }
 

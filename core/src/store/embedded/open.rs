@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::config::{BaseConfig, EmbeddedConfig};
 use super::disk::{Batch, Database, Disk, Log, changes};
 use super::disk_usage::{self, DiskUsage};
+use super::downtime::Downtime;
 use super::encoding::{self, StoreMetadata};
 use super::engine::Engine;
 use super::fences::{FenceAllocator, MAX_EPOCH};
@@ -135,11 +136,14 @@ pub(super) fn open<E: Engine>(
     } else {
         StoreTime::resume(Arc::clone(&base.clock), metadata.mark)
     };
+    let closed_at = (metadata.epoch > 0).then_some(metadata.mark.store_time);
     metadata = StoreMetadata { epoch: metadata.epoch + 1, batch: metadata.batch + 1, mark: time.mark() };
-    let first = Batch::from([
+    let mut first = Batch::from([
         (encoding::FORMAT_KEY.to_vec(), Some(vec![format.version()])),
         (encoding::METADATA_KEY.to_vec(), Some(encoding::encode(&metadata)?)),
     ]);
+    let downtime = Downtime::open(&*disk, &time, closed_at, base.count_downtime, &mut first)
+        .map_err(|e| with_context("its metadata cannot be read", e))?;
     // The new epoch must be durable before it is used, so that fencing tokens never repeat.
     disk.write_durably(changes(&first), encoding::METADATA_KEY)
         .map_err(|e| with_context("its first batch cannot be written", e))?;
@@ -175,6 +179,7 @@ pub(super) fn open<E: Engine>(
         table: KeyTable::new(),
         journal,
         time,
+        downtime,
         fences: FenceAllocator::new(metadata.epoch),
         disk: RwLock::new(Some(Arc::clone(&disk))),
         fatal_error: OnceLock::new(),
@@ -364,6 +369,7 @@ fn restore_interrupted_claims(shared: &SharedState, journaled: JournalContents) 
             Err(error) if error.kind() == StoreErrorKind::Undecodable => continue,
             Err(error) => return Err(error),
         };
+        shared.downtime.timeline.extend(&mut record);
         let is_superseded = on_disk.as_ref().is_some_and(|(known, _)| known.fence >= record.fence);
         if let Phase::InProgress { lease_until, .. } = &mut record.phase {
             *lease_until = now.min(*lease_until);

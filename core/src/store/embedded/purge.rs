@@ -108,7 +108,7 @@ enum KeyCheck {
 
 impl PurgePlan {
     pub(super) fn make(shared: &SharedState, limit: usize, now: Timestamp) -> Self {
-        let mut plan = Self::default();
+        let (mut plan, until) = (Self::default(), shared.downtime.timeline.purge_until(now));
         let expired_claims = shared.table.expired(limit.saturating_add(1), now);
         plan.more = expired_claims.len() > limit;
         for key in expired_claims.iter().take(limit) {
@@ -121,11 +121,11 @@ impl PurgePlan {
         if !plan.more && plan.failed.is_none() {
             // Reset the start before the scan, so that a list that the writer adds meanwhile lowers it again.
             let start = Timestamp::from_micros(shared.purge.first_list.swap(u64::MAX, Ordering::AcqRel));
-            let next = if start > now { Ok(start) } else { plan.scan_index(shared, start, limit, now) };
+            let next = if start > until { Ok(start) } else { plan.scan_index(shared, start, limit, now) };
             shared.purge.scan_from(*next.as_ref().unwrap_or(&start));
             plan.failed = next.err();
         }
-        if shared.periods.as_ref().is_some_and(|periods| periods.is_due(now)) {
+        if shared.periods.as_ref().is_some_and(|periods| periods.is_due(until)) {
             plan.period_limit = limit.saturating_sub(plan.writes.len()) as u64;
         }
         plan.flushes_early = !plan.more && shared.needs_early_flush();
@@ -141,6 +141,7 @@ impl PurgePlan {
         now: Timestamp,
     ) -> Result<Timestamp, StoreError> {
         let mut checks_left = limit.saturating_mul(CHECKS_PER_REMOVAL).max(MIN_CHECKS);
+        let until = shared.downtime.timeline.purge_until(now);
         // The sequence numbers of lists start at 1.
         let mut after = encoding::expiry_key(start, 0);
         loop {
@@ -149,7 +150,7 @@ impl PurgePlan {
             after = last.to_vec();
             for (list_key, list) in page {
                 let due = encoding::due_at(&list_key).unwrap_or(start);
-                if due > now {
+                if due > until {
                     return Ok(due);
                 }
                 let Some(keys) = encoding::decode_list(&list) else {

@@ -62,6 +62,10 @@ impl TrackedStore {
         Arc::clone(&self.store)
     }
 
+    pub(crate) fn timeline(&self) -> Option<&crate::store::timeline::Timeline> {
+        self.local.timeline()
+    }
+
     pub(crate) fn writes(&self) -> &Arc<PendingWrites> {
         &self.local.0.writes
     }

@@ -75,12 +75,14 @@ impl InFlightEntries {
     async fn check(&self, key: &DedupKey) -> Result<Verdict, StoreError> {
         let read_record = || self.store.call(self.store.get(key));
         let record = read_record().await?;
+        let age_of = |at| match self.store.timeline() {
+            Some(timeline) => timeline.age_of(at),
+            None => self.store.clock.wall().since(at),
+        };
         let is_held = match record.as_ref().map(|record| (&record.phase, record.is_accepted())) {
             Some((Phase::Completed(_), _)) => false,
             // The entry runs in place of the stranded one, and the claim makes that a duplicate.
-            Some((Phase::Released { not_before }, true))
-                if self.store.clock.wall().since(*not_before) >= STRANDED_AFTER =>
-            {
+            Some((Phase::Released { not_before }, true)) if age_of(*not_before) >= STRANDED_AFTER => {
                 return Ok(Verdict::Wait { delay: Duration::ZERO, history: History::default() });
             }
             // A redrive that begins meanwhile removes the dead letter too, but changes the record first.
