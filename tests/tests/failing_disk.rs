@@ -40,7 +40,9 @@ fn acknowledged_writes(acks: &Path) -> u64 {
 /// errors.
 async fn fail_under_load<S: Embedded>(disk: &FaultyDisk, acks: &Path) -> (S, Vec<StoreError>) {
     const PROGRESS_BEFORE_FAULT: u64 = 500;
-    let store = S::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
+    let store = S::open_in(&disk.path().join("store"), Durability::Fsync, einmal::StoreFormat::Compact)
+        .await
+        .unwrap();
     let ack_log = Arc::new(Lines::append_to(acks).unwrap());
     let mut load = load(&store, &Acks::new(), &ack_log);
     until("acknowledged writes", TIMEOUT, || acknowledged_writes(acks) > PROGRESS_BEFORE_FAULT).await;
@@ -76,7 +78,9 @@ async fn assert_recovered<S: Embedded>(disk: &FaultyDisk, acks: &Path) {
     let found = tokio::task::spawn_blocking(move || read_back(&subject, &directory, &path)).await.unwrap();
     let Findings { opened, error, lost, wrong, .. } = found.unwrap();
     assert_eq!((opened, error, lost, wrong), (true, None, 0, Vec::new()));
-    let store = S::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
+    let store = S::open_in(&disk.path().join("store"), Durability::Fsync, einmal::StoreFormat::Compact)
+        .await
+        .unwrap();
     let before = acknowledged_writes(acks);
     let ack_log = Arc::new(Lines::append_to(acks).unwrap());
     let mut load = load(&store, &acks::read(acks).unwrap(), &ack_log);
@@ -111,7 +115,10 @@ fn check_idle_store(fault: Fault, test: &str) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let disk = FaultyDisk::make(fault, sandbox.path()).unwrap();
-        let store = SledStore::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
+        let store =
+            SledStore::open_in(&disk.path().join("store"), Durability::Fsync, einmal::StoreFormat::Compact)
+                .await
+                .unwrap();
         disk.inject_fault().unwrap();
         assert_poisoned(&store, fault).await;
     });
@@ -124,7 +131,10 @@ fn check_start_sync(fault: Fault, test: &str) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let disk = FaultyDisk::make(fault, sandbox.path()).unwrap();
-        let store = SledStore::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
+        let store =
+            SledStore::open_in(&disk.path().join("store"), Durability::Fsync, einmal::StoreFormat::Compact)
+                .await
+                .unwrap();
         let response = store.claim(request("started", None).unwrap()).await.unwrap();
         let ClaimAnswer::Acquired(claim) = response else { panic!("{response:?}") };
         disk.inject_fault().unwrap();

@@ -86,11 +86,14 @@ macro_rules! suites {
                 },
                 without = [key_counts]
             );
-            einmal_testkit::in_order_conformance!(if let Some(harness) = RedisHarness::new($flavour) {
+            einmal_testkit::in_order_conformance!(
+                if let Some(harness) = RedisHarness::new($flavour) {
                     harness
                 } else {
                     return;
-                }, without = [key_counts]);
+                },
+                without = [key_counts]
+            );
         }
     };
 }

@@ -14,12 +14,12 @@ mod direct {
         without = []
     );
     einmal_testkit::in_order_conformance!({
-            let test = std::thread::current().name().unwrap_or("conformance").to_owned();
-            if address_or_skip(Service::Postgres, &test).is_none() {
-                return;
-            }
-            crate::common::PostgresHarness::default()
-        });
+        let test = std::thread::current().name().unwrap_or("conformance").to_owned();
+        if address_or_skip(Service::Postgres, &test).is_none() {
+            return;
+        }
+        crate::common::PostgresHarness::default()
+    });
 }
 
 mod pooled {
@@ -32,8 +32,8 @@ mod pooled {
         without = []
     );
     einmal_testkit::in_order_conformance!({
-            let test = std::thread::current().name().unwrap_or("conformance").to_owned();
-            let Some(pooler) = crate::common::pooler::Pooler::start(&test, "").await else { return };
-            crate::common::PostgresHarness::behind(pooler)
-        });
+        let test = std::thread::current().name().unwrap_or("conformance").to_owned();
+        let Some(pooler) = crate::common::pooler::Pooler::start(&test, "").await else { return };
+        crate::common::PostgresHarness::behind(pooler)
+    });
 }

@@ -46,10 +46,18 @@ async fn serves() {
         .init();
     match config.location.clone() {
         StoreLocation::Sled(path) => {
-            serve(config, SledStore::open_in(&path, Durability::Fsync).await.unwrap()).await
+            serve(
+                config,
+                SledStore::open_in(&path, Durability::Fsync, einmal::StoreFormat::Compact).await.unwrap(),
+            )
+            .await
         }
         StoreLocation::Fjall(path) => {
-            serve(config, FjallStore::open_in(&path, Durability::Fsync).await.unwrap()).await
+            serve(
+                config,
+                FjallStore::open_in(&path, Durability::Fsync, einmal::StoreFormat::Compact).await.unwrap(),
+            )
+            .await
         }
         StoreLocation::Postgres { address, schema } => {
             let postgres = PostgresConfig::builder(address).schema(schema).tx_connections(4).build().unwrap();

@@ -219,6 +219,9 @@ impl<const READS: bool> Disk for FullDisk<READS> {
 }
 
 impl<const READS: bool> disk::Database for FullDisk<READS> {
+    fn scan_back(&self, _: &[u8], _: &[u8], _: usize) -> Result<Vec<disk::Entry>, StoreError> {
+        Ok(Vec::new())
+    }
     fn write_durably(&self, _: Vec<disk::Change<'_>>, _: &[u8]) -> Result<(), StoreError> {
         Err(disk_full_error())
     }
