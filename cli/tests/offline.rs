@@ -143,6 +143,7 @@ async fn damaged_or_locked_store_is_reported_and_left_unchanged() {
     if cfg!(unix) {
         let printed = expect_exit(0, &["export", store, "--to", file.to_str().unwrap()]);
         assert!(printed.contains("exported 2 records"), "{printed}");
+        assert!(printed.contains("queued messages and dead letters"), "{printed}");
         std::fs::remove_file(&file).unwrap();
     }
     open_store.close().await.unwrap();
@@ -157,7 +158,9 @@ async fn damaged_or_locked_store_is_reported_and_left_unchanged() {
     std::fs::write(&file, &export[..export.len() - 1]).unwrap();
     let half_imported = folder.path().join("half");
     let arguments = ["import", half_imported.to_str().unwrap(), "--from", file.to_str().unwrap()];
-    assert!(expect_exit(2, &arguments).contains("the export ends too early"));
+    assert!(
+        expect_exit(2, &arguments).contains("the export ends too early; use another export, and first empty")
+    );
     assert!(expect_exit(2, &arguments).contains("was not finished there"));
     assert!(expect_exit(2, &["stats", half_imported.to_str().unwrap()]).contains("there is no store"));
 

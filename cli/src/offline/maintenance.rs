@@ -54,7 +54,11 @@ pub(super) fn export<E: Engine>(directory: &Path, to: &Path) -> Result<ExitCode>
         file.commit()?;
         exported
     };
-    errln!("exported {} records and {} user entries", exported.records, exported.user_entries);
+    errln!(
+        "exported {} records and {} user entries, plus any queued messages and dead letters",
+        exported.records,
+        exported.user_entries
+    );
     if exported.mended > 0 {
         errln!("damaged bytes that were repaired in the store: {}; check the disk", exported.mended);
     }
@@ -92,7 +96,11 @@ pub(super) fn import<E: Engine>(directory: &Path, from: &Path, accept_incomplete
         Box::new(File::open(from).with_context(|| format!("failed to read {}", from.display()))?)
     };
     let imported = EmbeddedStore::import(&config, BufReader::new(source), incomplete)?;
-    errln!("imported {} records and {} user entries", imported.records, imported.user_entries);
+    errln!(
+        "imported {} records and {} user entries, plus any queued messages and dead letters",
+        imported.records,
+        imported.user_entries
+    );
     Ok(report_missing(&imported.missing))
 }
 

@@ -94,12 +94,30 @@ async fn worker(path: &Path) -> Result<Finding, einmal::StoreError> {
     };
     let stats = einmal::DedupStore::stats(&store).await?;
     let found = format!("a worker has the store open (keys: {})", stats.keys);
-    Ok(match stats.keys_left {
-        Some(0) => Finding::failed(
+    if stats.keys_left == Some(0) {
+        return Ok(Finding::failed(
             "worker",
             format!("{found}, and refuses new IDs"),
             "raise `max_keys` and `max_keys_per_scope`, or remove old IDs with `einmal expire`",
+        ));
+    }
+    // As in `einmal stats`, this stores a short-lived request, because an idle worker does not report otherwise.
+    let reports = match einmal::operator::Operator::new(store).workers().await {
+        Ok(reports) => reports,
+        Err(error) => {
+            return Ok(Finding::unchecked(
+                "worker",
+                format!("{found}, but its health can't be read: {error}"),
+                "",
+            ));
+        }
+    };
+    Ok(match reports.iter().find(|report| !report.degraded && !report.troubles.is_empty()) {
+        Some(report) => Finding::warning(
+            "worker",
+            format!("{found}, but {:?} is not ready: {}", report.scope.as_str(), report.troubles.join("; ")),
+            "fix the cause; `einmal stats` lists the health issues of all workers",
         ),
-        _ => Finding::passed("worker", format!("{found}, and must stop before the next one starts")),
+        None => Finding::passed("worker", format!("{found}, and must stop before the next one starts")),
     })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use einmal::jobs::{Job, Jobs};
 use einmal::operator::{Actor, Operator};
 use einmal::store::queue::{Entry, EntryId, History, QueueName};
-use einmal::worker::CircuitBreaker;
+use einmal::worker::{CircuitBreaker, IssueKind};
 use einmal::{Context, DedupStore, Failure, Scope};
 use serde_json::json;
 
@@ -52,6 +52,7 @@ fn stats_show_an_open_circuit_breaker_and_consumer_lag() {
     let failing =
         jobs.worker().circuit_breaker(CircuitBreaker::default().failures(2)).handle(handler).unwrap();
     failing.health().set_lag(Some(4711), true);
+    let health = failing.health().clone();
     worker.run_jobs(failing, ["m-1", "m-2"].map(|id| Job::new(id, "")));
     let mut shown = String::new();
     until("the breaker to open", || {
@@ -59,6 +60,10 @@ fn stats_show_an_open_circuit_breaker_and_consumer_lag() {
         shown.contains("connection refused")
     });
     assert_contains(&shown, &["circuit breaker open", "LAG", "4711 (shared)"]);
+
+    health.issue(IssueKind::Broker).fail_readiness("the broker is down");
+    until("the issue to be reported", || worker.expect_exit(0, "stats").contains("the broker is down"));
+    assert_contains(&worker.expect_exit(0, "doctor"), &["WARNING    worker", "the broker is down"]);
 }
 
 #[test]
