@@ -82,7 +82,7 @@ impl Downtime {
         self.timeline.ignored_gaps().filter(|_| !self.has_written_gaps.load(Ordering::Relaxed))
     }
 
-    /// Returns whether even an empty batch must be written.
+    /// Returns whether a purge must write its batch even if it is empty.
     pub(super) fn needs_write(&self, now: Timestamp) -> bool {
         let written_at = Timestamp::from_micros(self.written_at.load(Ordering::Relaxed));
         let interval = written_at.since(self.opened_at).clamp(FIRST_WRITE_INTERVAL, WRITE_INTERVAL);

@@ -163,7 +163,7 @@ impl Writer {
     /// still need to be cleared, and the callers to notify.
     fn write(&mut self, jobs: Vec<WriterJob>) -> (Result<Vec<Slot>, StoreError>, Vec<Waiting>) {
         let (mut pending, mut waiting) = (PendingBatch::default(), Vec::with_capacity(jobs.len()));
-        let (mut period_purge, mut flushes_early) = (None, false);
+        let (mut period_purge, mut flushes_early, mut writes_time) = (None, false, false);
         for job in jobs {
             match job {
                 WriterJob::Write { writes, done } => {
@@ -177,6 +177,7 @@ impl Writer {
                     period_purge =
                         (plan.period_limit > 0).then_some((plan.period_limit, plan.purged_by_period));
                     flushes_early |= plan.flushes_early;
+                    writes_time = self.shared.downtime.needs_write(self.shared.time.now());
                     waiting.push((done, Ok(WriteStatus::Written)));
                 }
                 WriterJob::Queue { call, done } => {
@@ -209,11 +210,7 @@ impl Writer {
         let written =
             match pending.failed.take().or_else(|| self.stage_periods(&mut pending, period_purge).err()) {
                 Some(error) => Err(error),
-                None if pending.batch.is_empty()
-                    && !self.shared.downtime.needs_write(self.shared.time.now()) =>
-                {
-                    Ok(Vec::new())
-                }
+                None if pending.batch.is_empty() && !writes_time => Ok(Vec::new()),
                 None => self.make_durable(pending),
             };
         let written = match written {
