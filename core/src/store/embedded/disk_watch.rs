@@ -1,6 +1,8 @@
 //! Reports a store that is short of space, and makes its database return what has been deleted.
 
-use std::sync::{Arc, PoisonError};
+#![expect(clippy::disallowed_methods, reason = "the pauses limit real work, whatever the store's clock says")]
+
+use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
@@ -18,6 +20,8 @@ use crate::health::IssueKind;
 /// paces real I/O, and therefore ignores the store's clock.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// A step of shrinking blocks the writer, which then gets this many times as long for its other work.
+const REST_FACTOR: u32 = 4;
 
 /// Limits the attempts to get space back, because they wear the disk, and are futile while the data is live.
 #[derive(Debug)]
@@ -26,6 +30,8 @@ pub(super) struct ReclaimState {
     last_request: Option<Instant>,
     /// How often a reused file may still be asked to shrink. This is renewed when it shrinks, and after deletions.
     steps_left: u64,
+    /// When the next step may start. The previous step sets this when it ends.
+    next_step_at: Option<Arc<OnceLock<Instant>>>,
     requests: u64,
     file_bytes: u64,
     /// The lowest number of reusable bytes since `steps_left` was renewed.
@@ -40,6 +46,7 @@ impl ReclaimState {
             short_since: None,
             last_request: None,
             steps_left: 0,
+            next_step_at: None,
             requests: 0,
             file_bytes,
             reusable_bytes: 0,
@@ -47,11 +54,14 @@ impl ReclaimState {
     }
 
     fn should_shrink(&mut self, measured: &Measurement) -> bool {
+        if self.next_step_at.as_ref().is_some_and(|at| at.get().is_none_or(|at| *at > Instant::now())) {
+            return false;
+        }
         let (files, reusable) = (measured.file_bytes.unwrap_or_default(), measured.saved.reusable_bytes);
         self.reusable_bytes = self.reusable_bytes.min(reusable);
         if files < self.file_bytes || reusable - self.reusable_bytes > files / 16 {
             (self.steps_left, self.file_bytes, self.reusable_bytes) =
-                (8 + files / (8 * MIB), files, reusable);
+                (16 + files / (8 * MIB), files, reusable);
         }
         // In a long shortage, an occasional step makes up for any error in the estimates.
         self.requests += 1;
@@ -81,13 +91,13 @@ impl StoreHandle {
             state.last_request = Some(Instant::now());
             self.shared.request_reclaim();
             if is_reused && state.should_shrink(&measured) {
-                self.shrink_in_background();
+                state.next_step_at = self.shrink_in_background();
             }
         }
         Ok(measured)
     }
 
-    fn shrink_in_background(&self) {
+    fn shrink_in_background(&self) -> Option<Arc<OnceLock<Instant>>> {
         let shared = Arc::clone(&self.shared);
         // The file can grow a little before it shrinks.
         let shrink = move || {
@@ -97,8 +107,15 @@ impl StoreHandle {
             }
             if has_room() { shared.disk()?.shrink() } else { Ok(()) }
         };
-        let call = QueueCall(Box::new(move |_| shrink()), 0);
-        let _ = self.jobs.try_send(WriterJob::Queue { call, done: oneshot::channel().0 });
+        let next_step_at = Arc::new(OnceLock::new());
+        let ended = Arc::clone(&next_step_at);
+        let step = move || {
+            let (began, result) = (Instant::now(), shrink());
+            ended.get_or_init(|| Instant::now() + REST_FACTOR * began.elapsed());
+            result
+        };
+        let call = QueueCall(Box::new(move |_| step()), 0);
+        self.jobs.try_send(WriterJob::Queue { call, done: oneshot::channel().0 }).ok().map(|()| next_step_at)
     }
 
     /// Returns a `Full` error unless the incoming messages fit, if need be after a purge.

@@ -5,8 +5,9 @@
 
 use std::error::Error;
 use std::fs::File;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::{fmt, io};
+use std::{fmt, io, mem};
 
 use bytes::Bytes;
 use sled::IVec;
@@ -14,12 +15,16 @@ use sled::IVec;
 use super::watchdog::FlushWatchdog;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::disk::{self, Change, Database, Disk, Entry, Space, io_cause};
+use crate::store::embedded::file_system::free_bytes;
 
-/// The sled tree that [`Disk::shrink`] writes to. Nothing reads it.
+/// The sled tree that [`SledDisk::clean`] writes to. Nothing reads it.
 const SCRATCH_TREE: &str = "einmal.scratch";
 /// sled frees a segment only several flushes after its last page has moved. Without a flush after this many deleted
 /// bytes, a mass deletion would grow the file by many segments.
 const DELETED_BYTES_PER_FLUSH: i64 = 256 << 10;
+/// On a small disk, each deletion of this size pays for one write of [`SledDisk::clean`]. Otherwise sled frees hardly
+/// any segments while a queue drains, and its file can double.
+const DELETED_BYTES_PER_CLEANING_WRITE: usize = 64;
 
 /// A sled database, with the file handle that is used to sync it.
 pub(super) struct SledDisk {
@@ -28,6 +33,7 @@ pub(super) struct SledDisk {
     /// file's length nor the drive's cache. In tests, a database that was flushed this way did not open after a power
     /// loss. Calling `sync_data` on any handle to the file provides the missing guarantee.
     pub(super) file: File,
+    pub(super) directory: PathBuf,
     pub(super) watchdog: FlushWatchdog<sled::Db>,
     /// See [`Space::Reused`].
     pub(super) net_bytes: AtomicI64,
@@ -43,6 +49,33 @@ impl SledDisk {
     fn sync(&self) -> Result<(), DiskError> {
         self.watchdog.flush(&self.db)?;
         Ok(self.file.sync_data()?)
+    }
+
+    /// Overwrites one value, because sled moves pages out of sparse segments, and cuts free segments off its file,
+    /// only as a side effect of writes.
+    ///
+    /// The value must be tiny. sled moves one page per ten writes, from the first sparse segment, and the segments
+    /// that this fills are sparse too. With fewer writes per segment, it keeps moving the same pages.
+    fn clean(&self, writes: usize) -> Result<(), DiskError> {
+        let scratch = self.db.open_tree(SCRATCH_TREE)?;
+        for byte in (0..=u8::MAX).cycle().take(writes) {
+            scratch.insert([0], [byte].as_slice())?;
+        }
+        Ok(())
+    }
+
+    fn sync_after_deleting(&self, bytes: usize) -> Result<(), DiskError> {
+        let writes = bytes / DELETED_BYTES_PER_CLEANING_WRITE;
+        if writes > 0 && self.is_disk_small()? {
+            self.clean(writes)?;
+        }
+        self.sync()
+    }
+
+    /// Returns whether the file could outgrow its disk, and there is still room to clean it.
+    fn is_disk_small(&self) -> io::Result<bool> {
+        let small = 2 * super::open::SEGMENT as u64..4 * self.file.metadata()?.len();
+        Ok(free_bytes(&self.directory).is_some_and(|free| small.contains(&free)))
     }
 }
 
@@ -71,18 +104,11 @@ impl Disk for SledDisk {
         Space::Reused { net_bytes: self.net_bytes.load(Ordering::Relaxed) }
     }
 
-    /// Overwrites one value for about one segment. sled moves pages out of sparse segments, and cuts free segments
-    /// off its file, only as a side effect of writes.
-    ///
-    /// The value must be tiny. sled moves one page per ten writes, from the first sparse segment, and the segments
-    /// that this fills are sparse too. With fewer writes per segment, it keeps moving the same pages.
+    /// Writes about one segment.
     fn shrink(&self) -> Result<(), StoreError> {
         catch_panic(|| {
-            let scratch = self.db.open_tree(SCRATCH_TREE)?;
             for _ in 0..4 {
-                for byte in (0..=u8::MAX).cycle().take(super::open::SEGMENT / 4 / 32) {
-                    scratch.insert([0], [byte].as_slice())?;
-                }
+                self.clean(super::open::SEGMENT / 4 / 32)?;
                 self.sync()?;
             }
             Ok(())
@@ -103,7 +129,7 @@ impl Database for SledDisk {
     fn write_durably(&self, mut writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError> {
         // Sort, because adjacent keys share a page.
         writes.sort_unstable_by_key(|(key, _)| *key);
-        let mut deleted_bytes = 0;
+        let (mut deleted_bytes, mut uncleaned_bytes) = (0, 0);
         // Write and sync all other keys first, and then the key `last`.
         for is_last in [false, true] {
             catch_panic(|| {
@@ -115,13 +141,14 @@ impl Database for SledDisk {
                     let len = |value: &[u8]| i64::try_from(key.len() + value.len()).unwrap_or_default();
                     let growth = value.map_or(0, len) - old.as_deref().map_or(0, len);
                     self.net_bytes.fetch_add(growth, Ordering::Relaxed);
+                    uncleaned_bytes += old.map_or(0, |old| key.len() + old.len());
                     deleted_bytes = (deleted_bytes - growth).max(0);
                     if deleted_bytes > DELETED_BYTES_PER_FLUSH {
                         deleted_bytes = 0;
-                        self.sync()?;
+                        self.sync_after_deleting(mem::take(&mut uncleaned_bytes))?;
                     }
                 }
-                self.sync()
+                self.sync_after_deleting(mem::take(&mut uncleaned_bytes))
             })?;
         }
         Ok(())

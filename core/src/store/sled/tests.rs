@@ -32,6 +32,7 @@ fn failed_sync_of_the_sled_file_is_an_error() {
     let db = ::sled::open(dir.path()).unwrap();
     let file = std::fs::File::options().write(true).open("/dev/null").unwrap();
     let disk = SledDisk {
+        directory: std::path::PathBuf::new(),
         db,
         file,
         watchdog: super::watchdog::FlushWatchdog::start().unwrap(),
@@ -49,6 +50,7 @@ fn batch_number_is_written_after_all_other_keys() {
     let db = ::sled::open(dir.path()).unwrap();
     let file = fs::File::open(dir.path().join("db")).unwrap();
     let disk = SledDisk {
+        directory: std::path::PathBuf::new(),
         db: db.clone(),
         file,
         watchdog: super::watchdog::FlushWatchdog::start().unwrap(),
