@@ -73,13 +73,13 @@ pub fn check_capacity(path: &Path) -> Finding {
     let found = format!("the volume has {} MiB free", free / MIB);
     if free < MIN_FREE_BYTES && !path.join(journal::FILE_NAME).exists() {
         Finding::failed(CHECK, format!("{found}, but a new store needs {} MiB", MIN_FREE_BYTES / MIB), FIX)
-    } else if free.saturating_add(Reserve::new(&path).measure()) < MIB {
-        Finding::failed(CHECK, found, FIX)
     } else if let Some(limit) = SavedUsage::read(&path).reached {
         // A failure could keep the worker from starting, and only the worker can drain the store.
         let found =
             format!("the store refused new work at its last check, because {}; {found}", limit.problem());
         Finding::warning(CHECK, found, limit.fix())
+    } else if free.saturating_add(Reserve::new(&path).measure()) < MIB {
+        Finding::failed(CHECK, found, FIX)
     } else if free < LOW_BYTES {
         Finding::warning(CHECK, found, FIX)
     } else {
