@@ -139,6 +139,7 @@ async fn idle_store_shrinks_and_no_older_record_reappears() {
         let store = FjallStore::open(config.clone()).await.unwrap();
         complete(&store, 0..1, HOUR).await;
         clock.advance(HOUR);
+        #[expect(clippy::disallowed_methods, reason = "compaction runs in real time")]
         let start = Instant::now();
         while table_bytes(dir.path()) > full / 10 {
             assert_eq!(keys_after_purge(&store).await, 99);
