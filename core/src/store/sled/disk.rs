@@ -25,6 +25,8 @@ const DELETED_BYTES_PER_FLUSH: i64 = 256 << 10;
 /// On a small disk, each deletion of this size pays for one write of [`SledDisk::clean`]. Otherwise sled frees hardly
 /// any segments while a queue drains, and its file can double.
 const DELETED_BYTES_PER_CLEANING_WRITE: usize = 64;
+const CLEANING_WRITES_PER_CHECK: usize = 1024;
+const MIN_FREE_BYTES_TO_CLEAN: u64 = 2 * super::open::SEGMENT as u64;
 
 /// A sled database, with the file handle that is used to sync it.
 pub(super) struct SledDisk {
@@ -58,7 +60,15 @@ impl SledDisk {
     /// that this fills are sparse too. With fewer writes per segment, it keeps moving the same pages.
     fn clean(&self, writes: usize) -> Result<(), DiskError> {
         let scratch = self.db.open_tree(SCRATCH_TREE)?;
-        for byte in (0..=u8::MAX).cycle().take(writes) {
+        let has_free = |bytes| free_bytes(&self.directory).is_none_or(|free| free >= bytes);
+        for (write, byte) in (0..writes).zip((0..=u8::MAX).cycle()) {
+            // Moved pages grow the file until flushes have freed their old segments, which could fill the disk.
+            if write.is_multiple_of(CLEANING_WRITES_PER_CHECK) && !has_free(4 * MIN_FREE_BYTES_TO_CLEAN) {
+                self.sync()?;
+                if !has_free(MIN_FREE_BYTES_TO_CLEAN) {
+                    break;
+                }
+            }
             scratch.insert([0], [byte].as_slice())?;
         }
         Ok(())
@@ -74,7 +84,7 @@ impl SledDisk {
 
     /// Returns whether the file could outgrow its disk, and there is still room to clean it.
     fn is_disk_small(&self) -> io::Result<bool> {
-        let small = 2 * super::open::SEGMENT as u64..4 * self.file.metadata()?.len();
+        let small = MIN_FREE_BYTES_TO_CLEAN..4 * self.file.metadata()?.len();
         Ok(free_bytes(&self.directory).is_some_and(|free| small.contains(&free)))
     }
 }
