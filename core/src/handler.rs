@@ -7,6 +7,7 @@ mod effect;
 mod provisional;
 mod recover;
 mod run;
+mod steps;
 mod timer;
 
 use std::error::Error;
@@ -31,6 +32,8 @@ pub(crate) use recover::Recover;
 pub use recover::Recovered;
 pub(crate) use run::{Batch, Effects};
 pub use run::{InTx, Run};
+pub(crate) use steps::Journal;
+pub use steps::{Step, StepError, Steps};
 pub(crate) use timer::{AttemptTimer, Hold, TxGate};
 
 /// Handles one message. Any async function that takes a [`Context`] is a handler.
@@ -219,9 +222,9 @@ impl Failure {
     }
 
     /// Retries the message after the policy's backoff. This counts as an attempt, and the message is dead-lettered
-    /// after the last one.
+    /// after the last one. If `source` comes from a [step](StepError), the failure of that step applies instead.
     pub fn retry(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { kind: FailureKind::Retry(None), source: Some(source.into()) }
+        StepError::restore(source.into())
     }
 
     /// Retries the message after `delay`, and counts an attempt. The delay is capped at 5 minutes or the maximum

@@ -3,6 +3,7 @@
 
 mod run;
 mod send;
+mod steps;
 
 use std::sync::Arc;
 

@@ -17,6 +17,7 @@
 //! | [`Idempotent`] | Claims each message ID, runs the handler and stores the outcome. |
 //! | [`Handler`], [`TxHandler`] | Your code for one message, without or inside the store's transaction. |
 //! | [`Context`] | The handler's argument: payload, key, attempt and outbox. |
+//! | [`Steps`] | Stores the results of parts of a handler, so that a retry skips them. |
 //! | [`Reply`], [`Failure`] | The handler's result, and its error: retry, reject, park or ignore. |
 //! | [`Settings`], [`Policy`] | Scope, dead-letter queue, retention, retries and time limits. |
 //! | [`DedupKey`], [`Scope`] | A message ID, and the consumer within which it is handled once. |
@@ -157,7 +158,7 @@ pub use flow::disposition::{Disposition, Later, Settled, Unsettled};
 pub use flow::single_write::InboxMode;
 pub use handler::{
     Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx, Context, Effect, Failure, Handler, InTx,
-    Recovered, Reply, Run, TxHandler,
+    Recovered, Reply, Run, Step, StepError, Steps, TxHandler,
 };
 pub use idempotent::{Answer, Idempotent, RunError};
 pub use message::delivery::{Delivery, Header, KeptOriginal, Position};
@@ -178,5 +179,6 @@ pub use store::fjall::{FjallConfig, FjallConfigBuilder, FjallStore, FjallTx, Fja
 pub use store::memory::{MemoryConfig, MemoryStore};
 #[cfg(feature = "sled")]
 pub use store::sled::{SledConfig, SledConfigBuilder, SledStore, SledTx, SledView};
+pub use store::step_value::StepState;
 pub use store::transactional::{TransactionalStore, TxAnswer};
 pub use store::{Capabilities, DedupStore, DedupStoreExt, Purged, Stats};

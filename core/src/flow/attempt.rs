@@ -200,6 +200,9 @@ pub(super) async fn run(
             retry_error(flow, claim, None, Some(ErrorChain::from_display(&error)))
         }
         None => {
+            if let Some(error) = lease.held.journal.outage() {
+                return Err(AttemptError::Stopped(Unsettled::Store(error)));
+            }
             let hint = if slot.as_ref().is_some_and(TxSlot::may_exhaust_pool) { POOL_HINT } else { "" };
             log_failure!(
                 error,
@@ -250,8 +253,14 @@ pub(super) fn stop_reason(lease: &Lease, stop: Stop<'_>) -> Option<AttemptError>
 
 /// Converts the handler's `failure` into an [`AttemptError`], and logs it. A store outage does not count as an
 /// attempt.
-pub(super) fn classify_failure(flow: &Flow, lease: &Lease, failure: Failure) -> AttemptError {
+pub(super) fn classify_failure(flow: &Flow, lease: &Lease, mut failure: Failure) -> AttemptError {
     let claim = lease.claim();
+    if let Some(fault) = lease.held.journal.fault() {
+        drop_caught(std::mem::replace(&mut failure, fault));
+        if lease.held.lost.is_raised() {
+            return AttemptError::Stopped(Unsettled::LeaseLost);
+        }
+    }
     if let Some(error) = failure.store_error() {
         if !error.is_conflict() {
             flow.client.count_error(error);

@@ -247,7 +247,10 @@ fn new_lease(
     claim.interrupted |= subject.message().is_some_and(Message::was_interrupted);
     plan::set_failure_rules(flow, subject.queued().map(Arc::as_ref), &mut claim);
     let provisional = if let ClaimKind::Provisional(provisional) = kind { Some(provisional) } else { None };
-    Lease::new(&flow.leases, claim, subject.position(), subject.queued().cloned(), provisional, mode, sent_at)
+    let (position, queued) = (subject.position(), subject.queued().cloned());
+    let lease = Lease::new(&flow.leases, claim, position, queued, provisional, mode, sent_at);
+    lease.enable_steps(subject.identity().and_then(|identity| identity.fingerprint));
+    lease
 }
 
 /// Returns the claim in `response`, or why there is none.

@@ -186,6 +186,7 @@ impl Completion {
         if self.lease.is_claimed() {
             flow.client.store.count_outcome(&flow.client.scope_label);
         }
+        self.lease.held.complete_steps();
         drop(self.lease);
         finish_run(mode, result, self.context)
     }

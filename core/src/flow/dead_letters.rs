@@ -167,7 +167,8 @@ pub(super) async fn publish_failed_operation(
     let uncounted = ran || matches!(reason, FailReason::Rejected(_) | FailReason::Parked(_));
     let attempts = counters.attempts().saturating_add(u32::from(uncounted));
     // A cancelled job needs no operator's attention.
-    if !lease.is_queued() || reason != FailReason::cancelled() {
+    let is_cancelled_job = lease.is_queued() && reason == FailReason::cancelled();
+    if !is_cancelled_job {
         let route = flow.dead_letters.routes.select(lease.held.queued.as_ref());
         tokio::select! {
             biased;
@@ -184,6 +185,9 @@ pub(super) async fn publish_failed_operation(
     flow.client.store.count_outcome(&flow.client.scope_label);
     flow.dead_letters.last_errors().remove(&operation);
     flow.dead_letters.failed_attempts().remove(&operation);
+    if is_cancelled_job {
+        lease.held.discard_steps().await;
+    }
     Ok(Settled::DeadLettered { reason: DeadLetterReason::Failed(reason), ran })
 }
 

@@ -99,6 +99,7 @@ async fn write(
         AttemptError::HeldBack => return Err(Unsettled::Cancelled),
         AttemptError::Ignored => {
             write(Write::ignored()).await?;
+            lease.held.discard_steps().await;
             return Ok(Disposition::Settle(Settled::Ignored));
         }
         AttemptError::Postponed(delay) | AttemptError::Unavailable { delay, .. } => {

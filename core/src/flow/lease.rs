@@ -23,8 +23,9 @@ use crate::cancellation::Signal;
 use crate::claim::{Claim, Counters, Failing, Fence, SettleAnswer, SettleRequest, Stage, Token, Transition};
 use crate::clock::Clock;
 use crate::error::StoreErrorKind;
-use crate::handler::{Context, HeldClaim, Provisional};
+use crate::handler::{Context, HeldClaim, Journal, Provisional, Steps};
 use crate::message::delivery::{Delivery, Position};
+use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
 use crate::outcome::{Outcome, StoredResult};
@@ -115,7 +116,8 @@ impl Lease {
         mode: Mode,
         sent_at: Duration,
     ) -> Self {
-        let held = Arc::new(HeldClaim { claim, position, lost: Signal::default(), queued, provisional });
+        let (lost, journal) = (Signal::default(), Journal::default());
+        let held = Arc::new(HeldClaim { claim, position, lost, queued, provisional, journal });
         let renewal = Some((Arc::clone(leases), leases.insert(Arc::clone(&held), mode, sent_at)));
         let progress = if mode.is_enforced() && held.provisional.is_none() {
             Progress::Unannounced
@@ -128,8 +130,8 @@ impl Lease {
     /// Returns a placeholder for a run without a claim, with attempt 1 and fencing token 0.
     pub(crate) fn unclaimed(flow: &Flow, key: DedupKey, position: Option<Position>, mode: Mode) -> Self {
         let claim = placeholder_claim(flow, key, Fence::default());
-        let held =
-            Arc::new(HeldClaim { claim, position, lost: Signal::default(), queued: None, provisional: None });
+        let (lost, journal) = (Signal::default(), Journal::default());
+        let held = Arc::new(HeldClaim { claim, position, lost, queued: None, provisional: None, journal });
         Self::from_parts(held, mode, None, Progress::Started)
     }
 
@@ -170,6 +172,19 @@ impl Lease {
             self.is_rebuilding,
             flow.defaults,
         )
+    }
+
+    /// Lets the handler record steps for the content with this `fingerprint`. Outside `Enforce`, duplicates run too, so
+    /// nothing is recorded.
+    pub(super) fn enable_steps(&self, fingerprint: Option<Fingerprint>) {
+        if let Some((leases, index)) = self.renewal.as_ref().filter(|_| self.is_enforced()) {
+            self.held.journal.enable(leases, *index, fingerprint);
+        }
+    }
+
+    /// Creates the steps for one run of work that has no context.
+    pub(crate) fn steps(&self) -> Steps {
+        Steps::new(&self.held, self.held.journal.begin_run(self.is_rebuilding))
     }
 
     pub(crate) const fn is_claimed(&self) -> bool {
@@ -390,6 +405,7 @@ impl Drop for Lease {
             runtime.spawn(self.successor().release());
         } else if let Some((leases, index)) = self.renewal.take() {
             drop(self.held.take_begun());
+            self.held.journal.end_run();
             leases.remove(index);
             leases.client.store.unlock(&self.claim().key);
         }

@@ -18,7 +18,7 @@ use crate::names;
 /// The claims that a flow holds.
 #[derive(Debug)]
 pub(crate) struct Leases {
-    pub(super) client: StoreClient,
+    pub(crate) client: StoreClient,
     /// If set, a claim whose effect may have happened is left to expire instead of being released, so that the next
     /// attempt learns of the interruption.
     pub(super) tracks_interruptions: bool,
@@ -68,7 +68,7 @@ impl Leases {
         self.lock().entries.try_remove(index);
     }
 
-    pub(super) fn remaining(&self, index: usize) -> Option<Duration> {
+    pub(crate) fn remaining(&self, index: usize) -> Option<Duration> {
         let period_start = self.lock().entries.get(index)?.period_start?;
         self.remaining_since(period_start)
     }

@@ -133,7 +133,7 @@ impl StoreClient {
     }
 
     /// Counts `refusal` in the metrics, and returns it as an error.
-    pub(super) fn count_refusal(&self, refusal: Refusal) -> Unsettled {
+    pub(crate) fn count_refusal(&self, refusal: Refusal) -> Unsettled {
         metrics::counter!(names::REFUSED, "scope" => self.scope_label.clone(), "refusal" => refusal.to_string()).increment(1);
         Unsettled::Refused(refusal)
     }

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use super::adapt::UNREADABLE;
-use super::{Failure, Provisional};
+use super::{Failure, Journal, Provisional, Steps};
 use crate::cancellation::Signal;
 use crate::claim::{Claim, Fence};
 use crate::defaults::Defaults;
@@ -33,6 +33,7 @@ pub(crate) struct HeldClaim {
     pub(crate) queued: Option<Arc<QueuedEntry>>,
     /// Set if the store has no record of the claim.
     pub(crate) provisional: Option<Provisional>,
+    pub(crate) journal: Journal,
 }
 
 /// Gives a handler its message, its key and attempt, and access to the outbox. It is cheap to clone.
@@ -42,6 +43,8 @@ pub struct Context(Arc<Inner>);
 struct Inner {
     delivery: Delivery,
     held: Arc<HeldClaim>,
+    /// The number of this run in the journal of its claim.
+    run: u32,
     /// Created on first use, because most handlers never need it.
     cancelled: OnceLock<CancellationToken>,
     completion_tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
@@ -72,6 +75,7 @@ impl Context {
         let (cancelled, completion_tasks, sender) = Default::default();
         Self(Arc::new(Inner {
             delivery,
+            run: held.journal.begin_run(is_rebuilding),
             held,
             cancelled,
             completion_tasks,
@@ -99,6 +103,7 @@ impl Context {
     /// Ends an unsuccessful run: discards its outbox messages and cancels the tasks that work for it.
     pub(crate) fn abort(&self) {
         drop(self.close().map(|sender| sender.close()));
+        self.0.held.journal.end_run();
         self.cancelled().cancel();
     }
 
@@ -204,12 +209,18 @@ impl Context {
         self.key().downstream_key(label, max_len)
     }
 
+    /// Returns the [`Steps`] of this message, which let a retry skip the calls that have already succeeded.
+    #[must_use]
+    pub fn steps(&self) -> Steps {
+        Steps::new(&self.0.held, self.0.run)
+    }
+
     /// Adds `message` to the outbox. Once this run's outcome is stored, a [relay](crate::relay) delivers the message.
     /// It is discarded if the handler fails, ignores its message, is interrupted or has to run again.
     ///
     /// # Errors
     /// When the destination is not [declared](crate::Settings::outbox), the message's name was already used in this
-    /// run, or the handler has ended.
+    /// run, a [step](Steps) is running, or the handler has ended.
     pub fn send(&self, message: Message) -> Result<EntryId, SendError> {
         self.open_sender()?.send(message)
     }
@@ -228,6 +239,7 @@ impl Context {
             Some(
                 Sender::from_claim(outbox.clone(), &held.claim, *mode)
                     .continuing(delivery)
+                    .guarded_by(&self.steps())
                     .suppressed_if(self.is_rebuilding()),
             )
         };
@@ -238,9 +250,10 @@ impl Context {
     ///
     /// It does not run for duplicates, and it is lost if the process dies first, so don't use it for work that must
     /// happen. In [`Observe` and `Off`](crate::Mode), it runs after every successful run, including those of
-    /// duplicates. It does not run while [rebuilding](Self::is_rebuilding).
+    /// duplicates. It does not run while [rebuilding](Self::is_rebuilding). Calling this inside a [step](Steps)
+    /// parks the message.
     pub fn after_completion(&self, future: impl Future<Output = ()> + Send + 'static) {
-        if !self.is_rebuilding() {
+        if !self.is_rebuilding() && !self.0.held.journal.refuses("after_completion") {
             self.0.completion_tasks.lock().unwrap_or_else(PoisonError::into_inner).push(Box::pin(future));
         }
     }

@@ -122,6 +122,7 @@ impl<'a> AttemptTimer<'a> {
         claim: &Claim,
         contexts: &[Context],
     ) -> Result<S::Tx, StoreError> {
+        contexts.iter().try_for_each(|context| context.held().journal.begin_tx())?;
         let started_at = self.started_at().take();
         let elapsed = started_at.map_or(Duration::ZERO, |at| self.clock.monotonic().saturating_sub(at));
         let resume = || *self.started_at() = Some(self.clock.monotonic().saturating_sub(elapsed));

@@ -21,7 +21,7 @@ use crate::flow::claim::{self, Subject, Unclaimed};
 use crate::flow::disposition::{Later, Unsettled};
 use crate::flow::writer::WaitLimit;
 use crate::flow::{self, CommitResult, Completion};
-use crate::handler::{Effect, Reply};
+use crate::handler::{Effect, Reply, Steps};
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
 use crate::message::identify::Identity;
@@ -109,11 +109,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         F: FnOnce() -> Fut,
         Fut: Future<Output = Result<T, E>>,
     {
-        let to_effect = |value: T| match serde_json::to_vec(&value) {
-            Ok(bytes) => (value, Ok(Reply::bytes(bytes).into())),
-            Err(error) => (value, Err(error.classify())),
-        };
-        self.run_once(key, fingerprint, |_| work(), to_effect, from_json).await
+        self.run_once(key, fingerprint, |_, _| work(), to_json, from_json).await
     }
 
     /// For adapters: like [`run`](Idempotent::run), for work that needs its claim and returns an [`Effect`]. An
@@ -133,6 +129,24 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     ) -> Result<Answer<Bytes>, RunError<E>>
     where
         F: FnOnce(Claim) -> Fut,
+        Fut: Future<Output = Result<Effect, E>>,
+    {
+        self.run_claimed_with_steps(key, fingerprint, |claim, _| work(claim)).await
+    }
+
+    /// For adapters: like [`run_claimed`](Idempotent::run_claimed), for work that has [`Steps`].
+    ///
+    /// # Errors
+    /// See [`Idempotent::run`].
+    #[doc(hidden)]
+    pub async fn run_claimed_with_steps<E, F, Fut>(
+        &self,
+        key: &DedupKey,
+        fingerprint: Option<Fingerprint>,
+        work: F,
+    ) -> Result<Answer<Bytes>, RunError<E>>
+    where
+        F: FnOnce(Claim, Steps) -> Fut,
         Fut: Future<Output = Result<Effect, E>>,
     {
         let to_effect = |effect: Effect| (effect.reply.0.clone().unwrap_or_default(), Ok(effect));
@@ -224,7 +238,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         replay: impl FnOnce(&StoredResult) -> Result<Answer<T>, RunError<E>>,
     ) -> Result<Answer<T>, RunError<E>>
     where
-        F: FnOnce(Claim) -> Fut,
+        F: FnOnce(Claim, Steps) -> Fut,
         Fut: Future<Output = Result<W, E>>,
     {
         let (flow, identity) = (&*self.flow, Identity { key: key.clone(), fingerprint, content: None });
@@ -260,7 +274,8 @@ impl<S: DedupStore, H> Idempotent<S, H> {
             return Ok(Answer::GivenUp(reason));
         }
         lease.start();
-        let work = async { work(lease.claim().clone()).await.map(to_effect).map_err(RunError::Work) };
+        let work =
+            async { work(lease.claim().clone(), lease.steps()).await.map(to_effect).map_err(RunError::Work) };
         let work_result = tokio::select! {
             biased;
             work_result = AssertUnwindSafe(work).catch_unwind() => work_result,
@@ -314,6 +329,11 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         }
         Err(committed.map_or_else(RunError::NotCommitted, |_| RunError::Outrun))
     }
+}
+
+pub(super) fn to_json<T: Serialize>(value: T) -> (T, Result<Effect, Category>) {
+    let json = serde_json::to_vec(&value).map_err(|error| error.classify());
+    (value, json.map(|bytes| Reply::bytes(bytes).into()))
 }
 
 pub(super) fn from_json<T: DeserializeOwned, E>(result: &StoredResult) -> Result<Answer<T>, RunError<E>> {

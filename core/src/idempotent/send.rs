@@ -31,7 +31,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         F: FnOnce(Sender) -> Fut,
         Fut: Future<Output = Result<T, E>>,
     {
-        let work = |claim: Claim| async move {
+        let work = |claim: Claim, _| async move {
             let sender = scopeguard::guard(self.sender(&claim), |sender| drop(sender.close()));
             let value = work(sender.clone()).await?;
             Ok((value, scopeguard::ScopeGuard::into_inner(sender)))

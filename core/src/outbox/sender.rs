@@ -10,6 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Message, OutboxMonitor, is_suppressed, reused_ids};
 use crate::claim::{Claim, Fence};
+use crate::handler::Steps;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
@@ -49,6 +50,11 @@ pub enum SendError {
     /// The message is invalid for every destination.
     #[error("the message can't be sent: {0}")]
     Invalid(&'static str),
+    /// The message was sent inside a [step](Steps), or by another task while a step was running.
+    #[error(
+        "nothing can be sent while a step is running, because a retry would skip it: send after the step"
+    )]
+    InStep,
 }
 
 /// Collects the outbox messages of one run. It is cheap to clone.
@@ -74,6 +80,8 @@ struct Draft {
     bytes: usize,
     /// The delivery whose trace context is propagated.
     traced_delivery: Option<Delivery>,
+    /// The steps of the run, which must not send.
+    steps: Option<Steps>,
     is_closed: bool,
     /// Whether the entries are dropped, because they were sent before a rebuild.
     is_suppressed: bool,
@@ -104,6 +112,14 @@ impl Sender {
             claim.key.clone(),
             if mode.is_enforced() { claim.generation } else { Fence::default() },
         )
+    }
+
+    /// For adapters: refuses messages that are sent inside one of `steps`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn guarded_by(self, steps: &Steps) -> Self {
+        self.draft().steps = Some(steps.clone());
+        self
     }
 
     pub(crate) fn suppressed_if(self, is_suppressed: bool) -> Self {
@@ -152,6 +168,9 @@ impl Sender {
         let mut draft = self.draft();
         if draft.is_closed {
             return Err(SendError::Closed);
+        }
+        if draft.steps.as_ref().is_some_and(|steps| steps.journal().refuses("send")) {
+            return Err(SendError::InStep);
         }
         if draft.entries.len() >= MAX_MESSAGES || draft.bytes + body.len() > MAX_BYTES {
             return Err(SendError::TooMuch);
@@ -206,6 +225,7 @@ impl Sender {
         let mut draft = self.draft();
         *draft = Draft {
             traced_delivery: draft.traced_delivery.take(),
+            steps: draft.steps.take(),
             is_closed: draft.is_closed,
             is_suppressed: draft.is_suppressed,
             ..Draft::default()

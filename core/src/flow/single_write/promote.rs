@@ -69,6 +69,7 @@ pub(in crate::flow) async fn many(flow: &Flow, mut leases: Vec<Lease>, purpose: 
     let promoted = |(mut old, response): (Lease, _)| {
         let (claim, position) = (granted(flow, response)?, old.held.position.clone());
         let mut lease = Lease::new(&flow.leases, claim, position, None, None, Mode::Enforce, sent_at);
+        lease.enable_steps(old.held.journal.fingerprint());
         lease.is_rebuilding = old.is_rebuilding;
         lease.shared_outcome = old.shared_outcome.take();
         lease.admission = std::mem::take(&mut old.admission);

@@ -1,0 +1,233 @@
+//! [`Steps`], the parts of a handler whose results are stored so that a retry skips them.
+//!
+//! This file has the generic API. `call` takes one step from its start to its stored result, and `journal` has the
+//! state that the steps of a claim share.
+
+mod call;
+mod error;
+mod journal;
+
+use std::any::Any;
+use std::fmt;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use self::call::Call;
+pub use self::error::StepError;
+pub(crate) use self::journal::Journal;
+use super::adapt::AnyError;
+use super::{Failure, HeldClaim, Recovered};
+
+/// Takes the error out of an `Option<E>` and converts it, if it knows the type `E`.
+type Convert = fn(&mut dyn Any) -> Option<Failure>;
+
+/// Runs parts of a handler as steps. A step's result is stored durably, and later attempts get that result without
+/// running the step again. It is cheap to clone.
+///
+/// A step is identified by its name, so steps can run in any order, concurrently or nested. Code outside of steps
+/// runs on every attempt. Results are removed when the message completes, and stay with its dead letter. In
+/// [`Observe` and `Off`](crate::Mode), steps always run and nothing is stored.
+///
+/// # Rules
+///
+/// A message whose handler breaks one of these rules is [parked](Failure::park):
+///
+/// - A name has 1 to 255 bytes and no control characters. Within one attempt, it can be used again only after its step
+///   has failed. Names appear in logs.
+/// - A result has at most 256 KiB of JSON, and can be deserialized by the code that retries the message. No new step
+///   starts once a message has 1,000 steps or 4 MiB of results.
+/// - A step does not [send](super::Context::send) or call [`after_completion`](super::Context::after_completion), and
+///   neither does another task while a step runs. A failed attempt discards both, and its retry would skip the step.
+/// - No step runs during the handler's transaction, or while the handler [is rebuilding](super::Context::is_rebuilding).
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Context, Failure};
+/// # async fn charge(_: u64, _: &str) -> std::io::Result<String> { Ok(String::new()) }
+/// # async fn send_receipt(_: &str) -> std::io::Result<()> { Ok(()) }
+///
+/// async fn fulfil(context: Context) -> Result<(), Failure> {
+///     let (cents, steps) = (context.json()?, context.steps());
+///     let charge_id = steps.run("charge", async |step| charge(cents, step.key()).await).await?;
+///     // If this fails, the retry does not charge again.
+///     steps.run("email", async |_| send_receipt(&charge_id).await).await?;
+///     Ok(())
+/// }
+/// # fn check(_: impl einmal::Handler) {}
+/// # check(fulfil);
+/// ```
+#[derive(Clone)]
+pub struct Steps {
+    held: Arc<HeldClaim>,
+    /// Tells the runs of one claim apart, so that a task that outlives its run starts no step.
+    run: u32,
+    convert: Option<Convert>,
+}
+
+impl Steps {
+    pub(crate) fn new(held: &Arc<HeldClaim>, run: u32) -> Self {
+        Self { held: Arc::clone(held), run, convert: None }
+    }
+
+    /// Runs `work` and stores its result, unless an earlier attempt has done so. Every attempt, including the first,
+    /// gets the value that is deserialized from the stored JSON. A step costs one durable write.
+    ///
+    /// A step that fails or is interrupted runs again, so pass [`Step::key`] to the service that it calls.
+    ///
+    /// # Errors
+    /// When `work` fails, the store fails, or a [rule](Self#rules) is broken. Return the error from the handler.
+    ///
+    /// # Cancel safety
+    /// Dropping the future interrupts the step. `try_join!` does that when another step fails, so prefer `join!`.
+    pub async fn run<T, E, F, Fut>(&self, name: &str, work: F) -> Result<T, StepError>
+    where
+        T: Serialize + DeserializeOwned,
+        E: AnyError,
+        F: FnOnce(Step) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+    {
+        self.complete(Call::open(self, name).await?, work).await
+    }
+
+    /// Like [`run`](Self::run), for a service that takes no idempotency key. The start is stored too, which costs a
+    /// second write. An attempt that finds a start without a result parks the message.
+    ///
+    /// That also happens after `work` has returned an error, because a call that timed out may have had its effect.
+    /// Call [`Step::allow_retry`] if you know that it had none.
+    ///
+    /// # Errors
+    /// See [`run`](Self::run).
+    #[doc(alias("never_repeat", "run_once"))]
+    pub async fn run_at_most_once<T, E, F, Fut>(&self, name: &str, work: F) -> Result<T, StepError>
+    where
+        T: Serialize + DeserializeOwned,
+        E: AnyError,
+        F: FnOnce(Step) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+    {
+        let mut call = Call::open(self, name).await?;
+        if call.was_interrupted() {
+            return Err(call.unknown_effect());
+        }
+        call.record_start().await?;
+        self.complete(call, work).await
+    }
+
+    /// Like [`run_at_most_once`](Self::run_at_most_once), but an attempt that finds a start without a result calls
+    /// `check`. [`Done`](Recovered::Done) supplies the result, [`NotDone`](Recovered::NotDone) runs `work` again, and
+    /// [`Unknown`](Recovered::Unknown) parks the message.
+    ///
+    /// # Errors
+    /// See [`run`](Self::run). If `check` fails, the next attempt calls it again.
+    pub async fn run_or_recover<T, E, F, Fut, CheckError, Check, CheckFut>(
+        &self,
+        name: &str,
+        work: F,
+        check: Check,
+    ) -> Result<T, StepError>
+    where
+        T: Serialize + DeserializeOwned,
+        E: AnyError,
+        F: FnOnce(Step) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+        CheckError: AnyError,
+        Check: FnOnce(Step) -> CheckFut,
+        CheckFut: Future<Output = Result<Recovered<T>, CheckError>>,
+    {
+        let mut call = Call::open(self, name).await?;
+        if call.was_interrupted() {
+            let checked =
+                self.invoke(&call, call.step()?, check).await?.map(|value| serde_json::to_vec(&value));
+            match checked {
+                Recovered::Done(json) => call.record_result(json).await?,
+                Recovered::NotDone => {}
+                Recovered::Unknown => return Err(call.unknown_effect()),
+            }
+        }
+        call.record_start().await?;
+        self.complete(call, work).await
+    }
+
+    /// Runs `work` unless the step is done, and returns the stored result.
+    async fn complete<T, E, F, Fut>(&self, mut call: Call<'_>, work: F) -> Result<T, StepError>
+    where
+        T: Serialize + DeserializeOwned,
+        E: AnyError,
+        F: FnOnce(Step) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+    {
+        if !call.is_done() {
+            let step = call.step()?;
+            let result = self.invoke(&call, step.clone(), work).await.map(|value| serde_json::to_vec(&value));
+            match result {
+                Ok(json) => call.record_result(json).await?,
+                Err(error) => return call.record_failure(&step).await.and(Err(error)),
+            }
+        }
+        let json = call.result(size_of::<T>() == 0)?;
+        serde_json::from_slice(&json).map_err(|error| call.undecodable(&error, std::any::type_name::<T>()))
+    }
+
+    /// Calls the user's function, and tells the journal whenever its code is executing.
+    async fn invoke<T, E, F, Fut>(&self, call: &Call<'_>, step: Step, function: F) -> Result<T, StepError>
+    where
+        E: AnyError,
+        F: FnOnce(Step) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+    {
+        call.enter();
+        let mut future = pin!(function(step));
+        let result = std::future::poll_fn(|context| {
+            call.enter();
+            let poll = future.as_mut().poll(context);
+            call.leave(poll.is_ready());
+            poll
+        });
+        result.await.map_err(|error| {
+            let mut error = Some(error);
+            let failure =
+                self.convert.and_then(|convert| convert(&mut error)).or_else(|| error.map(E::into_failure));
+            StepError::new(failure.unwrap_or_else(|| Failure::retry("the step failed")))
+        })
+    }
+
+    /// For `einmal-app`: converts errors that would lose their type in a box, as those of `anyhow` do.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn converting(self, convert: Convert) -> Self {
+        Self { convert: Some(convert), ..self }
+    }
+}
+
+impl fmt::Debug for Steps {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Steps").field("key", &self.held.claim.key).finish_non_exhaustive()
+    }
+}
+
+/// The argument of a [step's](Steps::run) function.
+#[derive(Clone, Debug)]
+pub struct Step {
+    key: String,
+    may_retry: Arc<AtomicBool>,
+}
+
+impl Step {
+    /// Returns an idempotency key of 32 hexadecimal digits. It is the [`downstream_key`](super::Context::downstream_key)
+    /// for the step's name, so it is the same on every attempt and in a redrive.
+    #[must_use]
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// Declares that this run of an [at-most-once step](Steps::run_at_most_once) had no effect, for example because its
+    /// connection was refused. If the step then returns an error, it may run again.
+    pub fn allow_retry(&self) {
+        self.may_retry.store(true, Ordering::Relaxed);
+    }
+}

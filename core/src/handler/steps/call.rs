@@ -1,0 +1,379 @@
+//! [`Call`], one use of a step: its checks, and its reads and writes. Nothing here is generic, and the futures are
+//! boxed, so that each step adds little to a handler's size and compile time.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+use super::journal::{Entry, Fault, Progress, RunState};
+use super::{Step, StepError, Steps};
+use crate::clock::jittered;
+use crate::error::{StoreError, StoreErrorKind};
+use crate::flow::Leases;
+use crate::handler::Failure;
+use crate::policy::Backoff;
+use crate::store::step_value::{StepState, StepValue};
+use crate::store::steps::{StepStore, StepWrite};
+
+const MAX_NAME_LEN: usize = 255;
+const MAX_RESULT_BYTES: usize = 256 << 10;
+const MAX_TOTAL_BYTES: usize = 4 << 20;
+const MAX_STEPS: usize = 1000;
+const KEY_LEN: usize = 32;
+const WRITE_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(20), Duration::from_secs(1));
+/// For how many leases a write is retried while renewals succeed. Some work has no time limit that would end it.
+const MAX_WRITE_LEASES: u32 = 10;
+
+type Pending<'a, T = ()> = BoxFuture<'a, Result<T, StepError>>;
+
+pub(super) struct Call<'a> {
+    steps: &'a Steps,
+    name: &'a str,
+    /// Whether this call has reserved its name, and frees it when dropped.
+    holds_name: bool,
+    entry: Option<Entry>,
+    has_recorded_start: bool,
+}
+
+impl<'a> Call<'a> {
+    /// Reserves `name`, and looks up what is recorded for it.
+    pub(super) fn open(steps: &'a Steps, name: &'a str) -> Pending<'a, Self> {
+        Box::pin(async move {
+            let mut call = Self { steps, name, holds_name: false, entry: None, has_recorded_start: false };
+            call.reserve_name()?;
+            call.read().await?;
+            call.entry = call.look_up()?;
+            // An earlier call under this claim was dropped during its write.
+            if let Some(entry) = call.entry.clone().filter(|entry| !entry.is_durable) {
+                call.write(entry.state, entry.result).await?;
+            }
+            Ok(call)
+        })
+    }
+
+    fn reserve_name(&mut self) -> Result<(), StepError> {
+        self.check_run()?;
+        let (name, is_provisional) = (self.name, self.steps.held.provisional.is_some());
+        if name.is_empty() || name.len() > MAX_NAME_LEN || name.contains(char::is_control) {
+            return Err(self.fail(Fault::Park(format!(
+                "the name of a step must have 1 to {MAX_NAME_LEN} bytes and no control characters, but it has {} bytes \
+                 and starts with {:?}",
+                name.len(),
+                name.chars().take(40).collect::<String>()
+            ))));
+        }
+        let problem = self.with_run(|run| {
+            Some(if run.is_in_tx || is_provisional {
+                "can't run in a transaction: run it before the transaction begins, for example in `prepare`"
+            } else if run.is_rebuilding {
+                "would repeat its effect in a rebuild: skip it if `Context::is_rebuilding` is true"
+            } else if run.calls.contains_key(name) {
+                "has a name that was already used in this attempt: in a loop, add the item's ID to the name"
+            } else {
+                run.calls.insert(name.to_owned(), Progress::Open);
+                return None;
+            })
+        });
+        problem.flatten().map_or(Ok(()), |problem| Err(self.park(problem)))?;
+        self.holds_name = true;
+        Ok(())
+    }
+
+    /// Reads the key's steps, once for each claim.
+    async fn read(&self) -> Result<(), StepError> {
+        let journal = self.steps.journal();
+        let reading = Arc::clone(journal.lock().reading.get_or_insert_default());
+        let _reading = reading.lock().await;
+        self.check_run()?;
+        if journal.lock().entries.is_some() {
+            return Ok(());
+        }
+        let Some(leases) = self.leases()? else { return Ok(()) };
+        let (client, read) = (&leases.client, self.store(&leases)?.read_steps(&self.steps.held.claim.key));
+        let stored = client.call(read, client.call_timeout()).await.map_err(|error| match error.kind() {
+            StoreErrorKind::Undecodable => self.park(&format!("can't be read: {error}")),
+            _ => self.fail(Fault::Store(error)),
+        })?;
+        let (own, mut entries) = (journal.fingerprint(), BTreeMap::new());
+        for step in stored {
+            let park = |problem| self.fail(Fault::Park(format!("the step {:?} {problem}", step.name)));
+            let Some(StepValue { state, fingerprint, result }) = StepValue::decode(&step.value) else {
+                return Err(park(
+                    "is stored in an unknown format: upgrade this worker, and redrive the message",
+                ));
+            };
+            if state != StepState::Failed
+                && own.zip(fingerprint).is_some_and(|(own, old)| old.conflicts_with(&own))
+            {
+                return Err(park(
+                    "ran for a message with the same ID but different content: use a new ID, or remove the steps with \
+                     `einmal forget`, after which all of them run again",
+                ));
+            }
+            entries.insert(step.name, Entry { state, result, is_durable: true });
+        }
+        journal.lock().entries = Some(entries);
+        Ok(())
+    }
+
+    /// Returns the step's entry. For a new step, it checks the limits, because a result can't be refused afterwards.
+    fn look_up(&self) -> Result<Option<Entry>, StepError> {
+        let state = self.steps.journal().lock();
+        let Some(entries) = &state.entries else { return Ok(None) };
+        if let Some(entry) = entries.get(self.name) {
+            return Ok(Some(entry.clone()));
+        }
+        let is_new = |(name, progress): &(&String, &Progress)| {
+            **progress != Progress::Returned && !entries.contains_key(*name)
+        };
+        let count = entries.len() + state.run.calls.iter().filter(is_new).count();
+        let bytes: usize = entries.values().map(|entry| entry.result.len()).sum();
+        drop(state);
+        if count > MAX_STEPS || bytes >= MAX_TOTAL_BYTES {
+            return Err(self.park(
+                "did not run, because a message can have at most 1,000 steps and 4 MiB of results: split the work into jobs",
+            ));
+        }
+        Ok(None)
+    }
+
+    fn state(&self) -> Option<StepState> {
+        self.entry.as_ref().map(|entry| entry.state)
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        matches!(self.state(), Some(StepState::Done | StepState::DoneWithoutResult))
+    }
+
+    pub(super) fn was_interrupted(&self) -> bool {
+        self.state() == Some(StepState::Started)
+    }
+
+    /// Returns the argument for the user's function, if that may still start.
+    pub(super) fn step(&self) -> Result<Step, StepError> {
+        // A step whose start is stored would be parked if it stopped because of another step.
+        if !self.has_recorded_start {
+            self.check_run()?;
+        }
+        // A process that was suspended can get here before its renewal task notices that the lease has expired.
+        let lease = self.steps.journal().lock().lease.clone();
+        if lease.is_some_and(|(leases, index)| {
+            leases.upgrade().and_then(|leases| leases.remaining(index)).is_none()
+        }) {
+            return Err(self.lose_lease("expired"));
+        }
+        let key = self.steps.held.claim.key.downstream_key(self.name, KEY_LEN);
+        Ok(Step { key: key.map_err(|error| StepError::new(error.into()))?, may_retry: Arc::default() })
+    }
+
+    pub(super) fn enter(&self) {
+        self.set_progress(Progress::Executing);
+    }
+
+    pub(super) fn leave(&self, has_ended: bool) {
+        self.set_progress(if has_ended {
+            Progress::Open
+        } else {
+            Progress::Suspended(tokio::task::try_id())
+        });
+    }
+
+    fn set_progress(&self, progress: Progress) {
+        self.with_run(|run| run.calls.get_mut(self.name).into_iter().for_each(|old| *old = progress));
+    }
+
+    /// Stores that the step starts, unless it is done.
+    pub(super) fn record_start(&mut self) -> Pending<'_> {
+        Box::pin(async move {
+            if !self.is_done() {
+                self.check_run()?;
+                self.write(StepState::Started, Bytes::new()).await?;
+                self.has_recorded_start = true;
+            }
+            Ok(())
+        })
+    }
+
+    pub(super) fn record_result(&mut self, json: serde_json::Result<Vec<u8>>) -> Pending<'_> {
+        Box::pin(async move {
+            let is_recorded = self.steps.journal().lock().lease.is_some();
+            let problem = match json {
+                Ok(json) if json.len() <= MAX_RESULT_BYTES || !is_recorded => {
+                    return self.write(StepState::Done, json.into()).await;
+                }
+                Ok(json) => {
+                    format!("is too large ({} bytes, and the limit is {MAX_RESULT_BYTES})", json.len())
+                }
+                Err(_) => "can't be serialized as JSON".to_owned(),
+            };
+            self.write(StepState::DoneWithoutResult, Bytes::new()).await?;
+            Err(self.missing_result(&problem))
+        })
+    }
+
+    /// Withdraws the stored start if the user has declared that the step had no effect.
+    pub(super) fn record_failure(&mut self, step: &Step) -> Pending<'_> {
+        let may_retry = self.has_recorded_start && step.may_retry.load(Ordering::Relaxed);
+        Box::pin(
+            async move { if may_retry { self.write(StepState::Failed, Bytes::new()).await } else { Ok(()) } },
+        )
+    }
+
+    /// Returns the JSON of a step that is done. A result that `is_unit` need not have been stored.
+    pub(super) fn result(&mut self, is_unit: bool) -> Result<Bytes, StepError> {
+        self.check_run()?;
+        self.set_progress(Progress::Returned);
+        self.holds_name = false;
+        match self.entry.take() {
+            Some(Entry { state: StepState::Done, result, .. }) => Ok(result),
+            _ if is_unit => Ok(Bytes::from_static(b"null")),
+            _ => Err(self.missing_result("was too large or could not be serialized")),
+        }
+    }
+
+    async fn write(&mut self, state: StepState, result: Bytes) -> Result<(), StepError> {
+        let entry = Entry { state, result: result.clone(), is_durable: false };
+        self.entry = Some(entry.clone());
+        let Some(leases) = self.leases()? else { return Ok(()) };
+        let request = {
+            let mut journal = self.steps.journal().lock();
+            // A later run of this claim may already have used another result.
+            if journal.run.number != self.steps.run {
+                return Err(ended());
+            }
+            journal.entries.get_or_insert_default().insert(self.name.to_owned(), entry);
+            journal.revision = journal.revision.saturating_add(1);
+            let value = StepValue { state, fingerprint: journal.fingerprint, result }.encode();
+            StepWrite { name: self.name.to_owned(), revision: journal.revision, value }
+        };
+        self.send(&leases, request).await?;
+        let journal = &mut *self.steps.journal().lock();
+        if journal.run.number == self.steps.run
+            && let Some(entry) = journal.entries.as_mut().and_then(|entries| entries.get_mut(self.name))
+        {
+            (entry.is_durable, journal.run.outage) = (true, None);
+        }
+        Ok(())
+    }
+
+    /// Retries the write during an outage, because giving up would repeat the step's effect.
+    async fn send(&self, leases: &Leases, request: StepWrite) -> Result<(), StepError> {
+        let (client, held, store) = (&leases.client, &self.steps.held, self.store(leases)?);
+        let deadline = client.clock.monotonic().saturating_add(client.lease.saturating_mul(MAX_WRITE_LEASES));
+        let mut pause = WRITE_BACKOFF.initial;
+        loop {
+            let error = match client
+                .call(store.write_step(&held.claim, request.clone()), client.call_timeout())
+                .await
+            {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(refusal)) => {
+                    drop(client.count_refusal(refusal));
+                    return Err(self.lose_lease(&refusal.to_string()));
+                }
+                Err(error) => error,
+            };
+            if !error.is_retryable() && !error.is_fatal() && self.is_done() {
+                return Err(self.park(&format!("has run, but the store refused its result: {error}")));
+            }
+            if !error.is_retryable() || held.lost.is_raised() || client.clock.monotonic() >= deadline {
+                return Err(self.fail(Fault::Store(error)));
+            }
+            if pause == WRITE_BACKOFF.initial {
+                tracing::warn!(key = %held.claim.key, step = self.name, %error, "a step could not be stored; retrying the write");
+            }
+            self.with_run(|run| run.outage = Some(Box::new(error)));
+            client.clock.sleep(jittered(&*client.clock, pause, 0.5..1.0)).await;
+            pause = WRITE_BACKOFF.after(pause);
+        }
+    }
+
+    /// Returns `None` if steps are not recorded.
+    fn leases(&self) -> Result<Option<Arc<Leases>>, StepError> {
+        let state = self.steps.journal().lock();
+        state.lease.as_ref().map(|(leases, _)| leases.upgrade().ok_or_else(ended)).transpose()
+    }
+
+    fn store<'s>(&self, leases: &'s Leases) -> Result<&'s dyn StepStore, StepError> {
+        leases.client.store.steps().ok_or_else(|| {
+            let message = format!(
+                "the step {:?} did not run, because the store ({}) does not support steps: implement \
+                 `DedupStore::steps`, or forward it if the store wraps another",
+                self.name,
+                leases.client.store.capabilities().name
+            );
+            self.fail(Fault::Store(StoreError::new(StoreErrorKind::Misuse, message)))
+        })
+    }
+
+    /// Applies `change` to the state of this call's run, unless that run has ended.
+    fn with_run<T>(&self, change: impl FnOnce(&mut RunState) -> T) -> Option<T> {
+        let run = &mut self.steps.journal().lock().run;
+        (run.number == self.steps.run && !run.has_ended).then(|| change(run))
+    }
+
+    fn check_run(&self) -> Result<(), StepError> {
+        let fault = self.with_run(|run| run.fault.as_deref().map(Fault::to_failure)).ok_or_else(ended)?;
+        fault.map_or(Ok(()), |failure| Err(StepError::new(failure)))
+    }
+
+    fn fail(&self, fault: Fault) -> StepError {
+        let error = StepError::new(fault.to_failure());
+        self.with_run(|run| {
+            run.fault.get_or_insert_with(|| Box::new(fault));
+        });
+        error
+    }
+
+    fn park(&self, problem: &str) -> StepError {
+        self.fail(Fault::Park(format!("the step {:?} {problem}", self.name)))
+    }
+
+    fn lose_lease(&self, reason: &str) -> StepError {
+        let message = format!("the lease was lost at the step {:?} ({reason})", self.name);
+        tracing::warn!(key = %self.steps.held.claim.key, "{message}");
+        self.steps.held.lost.raise();
+        self.fail(Fault::Store(StoreError::new(StoreErrorKind::Unavailable, message)))
+    }
+
+    pub(super) fn unknown_effect(&self) -> StepError {
+        self.park(
+            "was interrupted or failed, and must not repeat: check whether its effect has happened, and if not, run \
+             `einmal force` for this ID and redrive the message",
+        )
+    }
+
+    fn missing_result(&self, problem: &str) -> StepError {
+        self.park(&format!(
+            "has run, but its result {problem}: make the step return `()` and redrive the message, or run all steps \
+             again with `einmal forget`"
+        ))
+    }
+
+    /// Omits the text of `error`, which can quote the result.
+    pub(super) fn undecodable(&self, error: &serde_json::Error, type_name: &str) -> StepError {
+        self.park(&format!(
+            "has run, but its result can't be decoded as `{type_name}` (at byte {}): make that type accept the stored \
+             JSON, and redrive the message",
+            error.column()
+        ))
+    }
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        if self.holds_name {
+            self.with_run(|run| run.calls.remove(self.name));
+        }
+    }
+}
+
+fn ended() -> StepError {
+    StepError::new(Failure::retry(
+        "the handler has ended, so its steps can't run: await them before it returns",
+    ))
+}

@@ -1,0 +1,69 @@
+//! The format of a step's value, which is opaque to stores: a version byte, a header, and the result as JSON.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::steps::StoredStep;
+use crate::message::fingerprint::Fingerprint;
+
+const VERSION: u8 = 1;
+
+/// What is recorded about a [step](crate::Steps).
+// The order of the variants is part of the stored format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum StepState {
+    /// A step that must not repeat has started, and its effect may have happened.
+    Started,
+    /// Such a step has failed without an effect, so it may run again.
+    Failed,
+    /// The step has finished, and its result is stored.
+    Done,
+    /// The step has finished, but its result was too large or could not be serialized.
+    DoneWithoutResult,
+}
+
+impl StepState {
+    /// Returns the state in the [value](StoredStep::value) of a step, or `None` if its format is unknown.
+    #[must_use]
+    pub fn of(value: &Bytes) -> Option<Self> {
+        StepValue::decode(value).map(|value| value.state)
+    }
+}
+
+impl StoredStep {
+    /// Returns the step's state, or `None` if its format is unknown.
+    #[must_use]
+    pub fn state(&self) -> Option<StepState> {
+        StepState::of(&self.value)
+    }
+
+    /// Returns the result of a finished step as JSON. It is as private as a payload.
+    #[must_use]
+    pub fn result(&self) -> Option<Bytes> {
+        let value = StepValue::decode(&self.value)?;
+        (value.state == StepState::Done).then_some(value.result)
+    }
+}
+
+pub(crate) struct StepValue {
+    pub(crate) state: StepState,
+    /// The fingerprint of the message. The key's record has it too, but can expire before the step is removed.
+    pub(crate) fingerprint: Option<Fingerprint>,
+    pub(crate) result: Bytes,
+}
+
+impl StepValue {
+    pub(crate) fn encode(&self) -> Bytes {
+        // Serializing these types can't fail.
+        let header = postcard::to_allocvec(&(self.state, self.fingerprint)).unwrap_or_default();
+        [[VERSION].as_slice(), &header, &self.result].concat().into()
+    }
+
+    pub(crate) fn decode(value: &Bytes) -> Option<Self> {
+        let ((state, fingerprint), result) =
+            postcard::take_from_bytes(value.strip_prefix(&[VERSION])?).ok()?;
+        Some(Self { state, fingerprint, result: value.slice_ref(result) })
+    }
+}
