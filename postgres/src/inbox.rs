@@ -24,6 +24,7 @@ use einmal::claim::{
 };
 use einmal::store::queue::{QueueChanges, QueueStore};
 use einmal::store::single_write::SingleWriteStore;
+use einmal::store::steps::StepStore;
 use einmal::store::tx_capacity::{PoolSize, TxCapacity};
 use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
 use einmal::{
@@ -438,6 +439,10 @@ impl<P: TxPool> DedupStore for Inbox<P> {
 
     fn queue(&self) -> Option<&dyn QueueStore> {
         self.store.queue()
+    }
+
+    fn steps(&self) -> Option<&dyn StepStore> {
+        self.store.steps()
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {

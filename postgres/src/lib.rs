@@ -125,6 +125,7 @@ mod session;
 mod settle;
 mod single_key;
 mod single_write;
+mod steps;
 mod store;
 mod suspects;
 mod tls;

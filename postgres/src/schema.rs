@@ -69,14 +69,14 @@ pub fn migrations(config: &PostgresConfig) -> Vec<Migration> {
 }
 
 /// Returns the migrations of the queue's tables, which are versioned separately. Run them after [`migrations`], and
-/// grant the same privileges. A store that sends no messages works without them.
+/// grant the same privileges. A store without messages to send or steps to record works without them.
 ///
 /// | table | contents |
 /// |---|---|
 /// | `queue_ready`, `queue_delayed` | messages that are due, and not yet due |
 /// | `queue_aside`, `queue_waits` | messages whose ordering key is blocked by a failure, and until when |
 /// | `queue_dead` | dead letters |
-/// | `queue_notes` | progress and cancellation of accepted work |
+/// | `queue_notes` | progress and cancellation of accepted work, and the results of handlers' steps |
 /// | `queue_shards`, `queue_holders` | the leases of relays and job workers |
 /// | `queue_counts` | partial counts, of which only the sums are meaningful |
 ///

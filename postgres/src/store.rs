@@ -16,6 +16,7 @@ use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
 use einmal::store::queue::QueueStore;
+use einmal::store::steps::StepStore;
 use einmal::store::tx_capacity::{PoolSize, TxCapacity};
 use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, Timestamp};
@@ -38,6 +39,7 @@ use crate::settle::renewal;
 use crate::single_key::SingleKey;
 use crate::single_write::claim::TryClaim;
 use crate::single_write::lookup::Lookups;
+use crate::steps::StepCalls;
 use crate::suspects::SuspectKeys;
 use crate::{access, begin, list, pooler, schema};
 
@@ -84,6 +86,7 @@ pub(crate) struct StoreInner {
     settles: GroupCommit<SettleRequest>,
     pub(crate) writes_with_changes: GroupCommit<WriteWithChanges>,
     pub(crate) queue: queue::Statements,
+    pub(crate) steps: StepCalls,
     pub(crate) list_sql: list::Statements,
     pub(crate) purger: Purger,
     pub(crate) reclaimer: Reclaimer,
@@ -219,6 +222,7 @@ impl PostgresStore {
             settles: GroupCommit::new(calls),
             writes_with_changes: GroupCommit::new(calls),
             queue: queue::Statements::new(&config.names, config.allow_read_only, has_in_order),
+            steps: StepCalls::new(&config, calls),
             list_sql: list::Statements::new(&config.names),
             purger: Purger::new(&config.names),
             reclaimer: Reclaimer::new(&config.names),
@@ -274,6 +278,7 @@ impl PostgresStore {
         self.inner.try_claims.wait_idle().await;
         self.inner.lookups.wait_idle().await;
         self.inner.settles.wait_idle().await;
+        self.inner.steps.writes.wait_idle().await;
         self.inner.writes_with_changes.wait_idle().await;
     }
 
@@ -310,6 +315,10 @@ impl DedupStore for PostgresStore {
     }
 
     fn queue(&self) -> Option<&dyn QueueStore> {
+        Some(self)
+    }
+
+    fn steps(&self) -> Option<&dyn StepStore> {
         Some(self)
     }
 

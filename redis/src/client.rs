@@ -36,7 +36,7 @@ mod tls;
 mod topology;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -73,6 +73,8 @@ pub(crate) struct Client {
     pub(crate) is_cluster: bool,
     /// The number of consecutive calls that claimed only keys with an outcome.
     pub(crate) duplicate_streak: AtomicU32,
+    /// Whether this client has set the marker that `steps.rs` describes.
+    pub(crate) has_marked_steps: AtomicBool,
     /// Set if the store connected with `allow_read_only`, and the user can't write.
     pub(crate) read_only_reason: Option<String>,
     topology: Cached<Topology>,
@@ -101,6 +103,7 @@ impl Client {
             keys,
             is_cluster,
             duplicate_streak: AtomicU32::new(0),
+            has_marked_steps: AtomicBool::new(false),
             read_only_reason: None,
             topology: Cached::new(topology),
             sentinels: None,

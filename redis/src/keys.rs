@@ -1,5 +1,7 @@
 //! The names of a store's Redis keys, and their hash slots in a Cluster.
 
+use std::sync::LazyLock;
+
 use einmal::store::RecordQuery;
 use einmal::{DedupKey, MAX_LEN, MessageId, Scope};
 
@@ -8,6 +10,17 @@ use crate::config::Placement;
 const SLOTS: u16 = 16384;
 /// The number of marker keys that are spread over a Cluster, so that every node has some.
 const MARKERS: usize = 64;
+
+/// For each slot, the lowest number whose decimal digits hash to it. Stored key names depend on these numbers.
+static SLOT_TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
+    let mut tags = vec![0; usize::from(SLOTS)];
+    for number in (0..110_000_u32).rev() {
+        if let Some(tag) = tags.get_mut(usize::from(slot(itoa::Buffer::new().format(number).as_bytes()))) {
+            *tag = number;
+        }
+    }
+    tags
+});
 
 #[derive(Clone, Debug)]
 pub(crate) struct Keys {
@@ -66,6 +79,25 @@ impl Keys {
         Some(DedupKey::new(scope.ok()?, MessageId::new(id.strip_prefix(':')?).ok()?))
     }
 
+    /// Returns the name of a key's steps, which is in the slot of its record. The record's name can't be the hash tag,
+    /// because an ID may contain braces.
+    pub(crate) fn steps(&self, key: &DedupKey) -> Vec<u8> {
+        let record = self.record(key);
+        let start = match self.placement {
+            Placement::OneNode => self.named("steps:"),
+            Placement::ById => {
+                let tag = SLOT_TAGS.get(usize::from(slot(&record))).unwrap_or(&0);
+                self.named(&format!("steps:{{{tag}}}"))
+            }
+        };
+        [start.into_bytes(), record].concat()
+    }
+
+    /// Reverses [`steps`](Self::steps) for `Placement::ById`.
+    pub(crate) fn parse_steps_name(&self, name: &[u8]) -> Option<DedupKey> {
+        self.parse_record_name(name.splitn(2, |byte| *byte == b'}').nth(1)?)
+    }
+
     /// Returns the marker keys, which never expire. If a marker is missing, the records on its server are lost too.
     pub(crate) fn markers(&self) -> Vec<String> {
         match self.placement {
@@ -104,6 +136,12 @@ mod tests {
         assert_eq!(slot(b"foo{bar}{zap}"), slot(b"bar"));
         assert_eq!(slot(b"foo{{bar}}zap"), slot(b"{bar"));
         assert_ne!(slot(b"foo{}{bar}"), slot(b"bar"));
+    }
+
+    #[test]
+    fn every_slot_has_a_stable_tag() {
+        assert!(SLOT_TAGS.iter().map(|tag| slot(tag.to_string().as_bytes())).eq(0..SLOTS));
+        assert_eq!(SLOT_TAGS.first(), Some(&3560));
     }
 
     #[test]

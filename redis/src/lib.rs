@@ -41,7 +41,7 @@
 
 // Start reading at `store`. The other main modules are:
 // - `scripts` assembles the Lua scripts, one per operation.
-// - `record` and `queue` encode the scripts' arguments and decode their replies.
+// - `record`, `queue` and `steps` encode the scripts' arguments and decode their replies.
 // - `client` routes each call to its server.
 mod address;
 mod batch;
@@ -54,6 +54,7 @@ pub mod names;
 mod queue;
 mod record;
 mod scripts;
+mod steps;
 mod store;
 
 pub use client::doctor::check;

@@ -1,8 +1,9 @@
-//! Paginated listing of records, by running `SCAN` on each primary in turn, and reading the server's time. `SCAN`
-//! only matches names, so states are filtered here.
+//! Paginated listing of records and steps, by running `SCAN` on each primary in turn, and reading the server's time.
+//! `SCAN` only matches names, so states are filtered here.
 
 use bytes::{Buf, Bytes};
 use einmal::claim::{Phase, Record};
+use einmal::store::steps::StepPage;
 use einmal::store::{RecordPage, RecordQuery};
 use einmal::{DedupKey, Outcome, StoreError, StoreErrorKind, StoredResult, Timestamp};
 use futures_util::future::{join_all, try_join_all};
@@ -30,6 +31,18 @@ struct PageCursor {
 }
 
 impl PageCursor {
+    /// Returns the position after the previous page, given the addresses of the current primaries.
+    fn resume(after: Option<&[u8]>, addresses: &[String]) -> StoreResult<Self> {
+        let invalid_cursor =
+            || StoreError::new(StoreErrorKind::Misuse, "`after` is not from a page of this store");
+        let position = after.map(|after| Self::read(after).ok_or_else(invalid_cursor)).transpose()?;
+        let primaries_checksum = crc16::State::<crc16::XMODEM>::calculate(addresses.join(" ").as_bytes());
+        // A `SCAN` cursor is only valid on the server that issued it, so the listing restarts after a failover.
+        Ok(position
+            .filter(|position| position.primaries_checksum == primaries_checksum)
+            .unwrap_or(Self { primaries_checksum, ..Self::default() }))
+    }
+
     fn read(mut bytes: &[u8]) -> Option<Self> {
         let (primaries_checksum, primary_index) = (bytes.try_get_u16().ok()?, bytes.try_get_u16().ok()?);
         Some(Self { primaries_checksum, primary_index, cursor: bytes.try_get_u64().ok()? })
@@ -52,17 +65,9 @@ pub(crate) async fn page(client: &Client, query: &RecordQuery) -> StoreResult<Re
         let found = matching_records(client, query, vec![DedupKey::new(scope.clone(), id.clone())]).await?;
         return Ok(RecordPage { records: durable_records(client, found).await?, next: None });
     }
-    let invalid_cursor =
-        || StoreError::new(StoreErrorKind::Misuse, "`after` is not from a page of this store");
-    let position =
-        query.after.as_deref().map(|after| PageCursor::read(after).ok_or_else(invalid_cursor)).transpose()?;
     let links = client.links_to_primaries().await.map_err(CallError::into_error)?;
     let addresses: Vec<_> = links.iter().map(|link| link.endpoint.to_string()).collect();
-    let primaries_checksum = crc16::State::<crc16::XMODEM>::calculate(addresses.join(" ").as_bytes());
-    // A `SCAN` cursor is only valid on the server that issued it, so the listing restarts after a failover.
-    let mut position = position
-        .filter(|position| position.primaries_checksum == primaries_checksum)
-        .unwrap_or(PageCursor { primaries_checksum, ..PageCursor::default() });
+    let mut position = PageCursor::resume(query.after.as_deref(), &addresses)?;
 
     let (pattern, limit) = (client.keys.scan_pattern(query), query.limit.max(1));
     let is_unfiltered = query.scope.is_none() && query.id.is_none() && query.state.is_none();
@@ -92,6 +97,31 @@ pub(crate) async fn page(client: &Client, query: &RecordQuery) -> StoreResult<Re
         records,
         next: (usize::from(position.primary_index) < links.len()).then(|| position.bytes()),
     })
+}
+
+/// Lists the keys that have steps in a store with `Placement::ById`.
+pub(crate) async fn keys_with_steps(
+    client: &Client,
+    after: Option<&[u8]>,
+    limit: usize,
+) -> StoreResult<StepPage> {
+    let links = client.links_to_primaries().await.map_err(CallError::into_error)?;
+    let addresses: Vec<_> = links.iter().map(|link| link.endpoint.to_string()).collect();
+    let mut position = PageCursor::resume(after, &addresses)?;
+    let (pattern, mut keys) = (client.keys.named("steps:*"), Vec::new());
+    for _ in 0..MAX_SCANS {
+        let Some(link) = links.get(usize::from(position.primary_index)).filter(|_| keys.len() < limit) else {
+            break;
+        };
+        let scan =
+            cmd("SCAN").arg(position.cursor).arg("MATCH").arg(&pattern).arg("COUNT").arg(SCAN_COUNT).clone();
+        let (cursor, names): (u64, Vec<Vec<u8>>) =
+            link.command(&scan, false).await.map_err(CallError::into_error)?;
+        keys.extend(names.iter().filter_map(|name| client.keys.parse_steps_name(name)));
+        position.cursor = cursor;
+        position.primary_index += u16::from(cursor == 0);
+    }
+    Ok(StepPage { keys, next: (usize::from(position.primary_index) < links.len()).then(|| position.bytes()) })
 }
 
 async fn matching_records(

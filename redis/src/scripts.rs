@@ -127,9 +127,13 @@ pub(crate) static DEAD_LETTER_NUMBERS: Script = script!("queue/common" "queue/de
 pub(crate) static READ_DEAD_LETTERS: Script = script!("queue/common" "queue/read_dead_letters");
 pub(crate) static REMOVE_DEAD_LETTERS: Script = script!(once "queue/common", "queue/remove_dead_letters");
 
+pub(crate) static READ_STEPS: Script = script!("steps/read");
+pub(crate) static WRITE_STEP: Script = script!("formats" "record" "steps/common" "steps/write");
+pub(crate) static REMOVE_STEPS: Script = script!("steps/common" "steps/remove");
+
 pub(crate) static MARKER: Script = script!("marker");
 
-pub(crate) static ALL: [&Script; 37] = [
+pub(crate) static ALL: [&Script; 40] = [
     &CLAIM,
     &CLAIM_WHEN_FULL,
     &SETTLE,
@@ -166,6 +170,9 @@ pub(crate) static ALL: [&Script; 37] = [
     &DEAD_LETTER_NUMBERS,
     &READ_DEAD_LETTERS,
     &REMOVE_DEAD_LETTERS,
+    &READ_STEPS,
+    &WRITE_STEP,
+    &REMOVE_STEPS,
     &MARKER,
 ];
 

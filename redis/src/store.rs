@@ -9,6 +9,7 @@ use einmal::claim::{
     Transition, state,
 };
 use einmal::store::queue::QueueStore;
+use einmal::store::steps::StepStore;
 use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, Timestamp};
 use futures_util::future::join_all;
@@ -40,6 +41,7 @@ use crate::{list, record};
 /// # Keys
 /// The record of the ID `42` in the scope `orders` is the string `{einmal}:6:orders:42`, where 6 is the scope's length
 /// in bytes. If another program overwrites it, claims of that ID fail as `Undecodable` until you `DEL` the key.
+/// The keys of handlers' steps start with `{einmal}:steps`. They have no expiry time, because workers remove them.
 ///
 /// A call whose connection breaks is resent, and takes effect once. For that purpose `forget`, `force`, and messages
 /// that are stored or resent without an outcome leave a small key. It expires after 100 times the `timeout`, and no
@@ -109,6 +111,10 @@ impl DedupStore for RedisStore {
 
     fn queue(&self) -> Option<&dyn QueueStore> {
         (self.client.keys.placement == Placement::OneNode).then_some(self)
+    }
+
+    fn steps(&self) -> Option<&dyn StepStore> {
+        Some(self)
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<StoreResult<ClaimAnswer>> {

@@ -66,7 +66,7 @@ async fn queue(
     may_create: bool,
 ) -> Result<Option<Finding>, CallError> {
     if !probe::has_table(connections, names, "queue_meta").await? {
-        let found = "the tables for the outbox, jobs and stored dead letters are missing";
+        let found = "the tables for the outbox, jobs, steps and stored dead letters are missing";
         return Ok(Some(pending(found, may_create, "queue_migrations")));
     }
     // The check of privileges reports a table that this role can't read.

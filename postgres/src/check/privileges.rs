@@ -47,8 +47,7 @@ pub(super) async fn findings(
         findings.push(Finding::failed("permissions", "this role lacks privileges that the store needs", fix));
     }
     if let Some(fix) = missing_grants(connections, config, optional, false).await? {
-        let found =
-            "this role lacks privileges for the outbox, jobs, stored dead letters or the single-write inbox";
+        let found = "this role lacks privileges for the outbox, jobs, steps, stored dead letters or the single-write inbox";
         findings.push(Finding::warning("permissions", found, fix));
     }
     if findings.is_empty() {

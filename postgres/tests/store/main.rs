@@ -47,6 +47,7 @@ mod single_write;
 mod slow_calls;
 mod state_machine;
 mod steady_state;
+mod steps;
 mod switchover;
 #[cfg(feature = "tls")]
 mod tls;

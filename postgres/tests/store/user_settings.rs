@@ -51,6 +51,9 @@ async fn write_in_every_way(database: &Database, store: &PostgresStore, round: &
     let id = |name: &str| format!("{round} {name}");
     let held = claim(store, &id("single")).await;
     store.renew(&held).await.unwrap();
+    let steps = store.steps().unwrap();
+    steps.write_step(&held, crate::steps::step("charge")).await.unwrap().unwrap();
+    steps.remove_step(&held.key, "charge", held.fence).await.unwrap();
     store.complete(&held, None).await.unwrap();
     store.force(&held.key, Duration::from_secs(60)).await.unwrap();
     DedupStoreExt::release(store, &claim(store, &id("single")).await, Duration::ZERO).await.unwrap();

@@ -1,4 +1,4 @@
-//! Runs the store and queue conformance suites on Redis and Valkey, using libfaketime to advance the server's clock.
+//! Runs the conformance suites on Redis and Valkey, using libfaketime to advance the server's clock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -87,6 +87,14 @@ macro_rules! suites {
                 without = [key_counts]
             );
             einmal_testkit::in_order_conformance!(
+                if let Some(harness) = RedisHarness::new($flavour) {
+                    harness
+                } else {
+                    return;
+                },
+                without = [key_counts]
+            );
+            einmal_testkit::steps_conformance!(
                 if let Some(harness) = RedisHarness::new($flavour) {
                     harness
                 } else {

@@ -12,3 +12,4 @@ mod common;
 
 mod conformance;
 mod state_machine;
+mod steps;
