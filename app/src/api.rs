@@ -21,7 +21,8 @@
 //! # }
 //! ```
 //!
-//! Handlers are ordinary axum handlers. They can also take [`Tx`], [`LazyTx`], [`Out`] and [`Json`](crate::Json).
+//! Handlers are ordinary axum handlers. They can also take [`Tx`], [`LazyTx`], [`Out`], [`Steps`](crate::Steps)
+//! and [`Json`](crate::Json).
 
 mod error;
 mod extract;

@@ -5,8 +5,8 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-use einmal::Failure;
 use einmal::adapt::{AnyError, take_error, without_error};
+use einmal::{Failure, StepError};
 
 pub(crate) type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -132,13 +132,20 @@ pub(crate) fn to_failure<E: AnyError>(error: E) -> Failure {
         Some(error) => error.into_failure(),
         None => Failure::retry(anyhow.map_or_else(|| "unknown error".into(), unwrap_anyhow)),
     };
-    let mark = chain(&failure).find_map(<dyn Error>::downcast_ref::<Mark>).filter(|_| failure.is_retry());
+    let mark = chain(&failure).find_map(<dyn Error>::downcast_ref::<Mark>);
+    let mark = mark.filter(|mark| failure.is_retry() || surrounds_step(mark, &failure));
     let Some(marked) = mark.map(|mark| without_error(&mark.0)) else { return failure };
     match take_error(&mut failure).map(<dyn Error + Send + Sync>::downcast::<HandlerError>) {
         Some(Ok(outermost)) => outermost.0.0,
         Some(Err(error)) => marked.because(error),
         None => marked,
     }
+}
+
+/// Returns whether `mark` was added outside the step from which `failure` has its kind.
+fn surrounds_step(mark: &Mark, failure: &Failure) -> bool {
+    let outermost = chain(failure).next().and_then(StepError::find);
+    outermost.zip(StepError::find(mark)).is_some_and(|(outermost, marked)| std::ptr::eq(outermost, marked))
 }
 
 /// Boxes `error` without hiding a type from `downcast_ref`, as `into` would.

@@ -9,19 +9,24 @@
 //! | [`Headers`] | The message's headers. |
 //! | [`Attempt`] | The number of this attempt. |
 //! | [`Sender`] | The outbox. |
+//! | [`Steps`] | Steps, whose results are stored so that a retry skips them. |
 //! | [`Context`] | All of the above, and more. |
 //!
 //! Implement [`FromContext`] to write your own.
+
+use std::ops::Deref;
 
 use bytes::Bytes;
 use einmal::outbox::Sender;
 use einmal::{Context, Delivery, Failure, Header, MessageId};
 use serde::de::DeserializeOwned;
 
+use crate::error::to_failure;
+
 /// An extractor: a value that is taken from the message, or from the handler's state of type `S`.
 ///
 /// Extractors are synchronous, because they can run while a transaction is open. Make slow calls in a
-/// [step before the transaction](crate::HandlerFn::prepare).
+/// [`prepare`](crate::HandlerFn::prepare) function.
 ///
 /// ```
 /// use einmal_app::{Context, Failure, FromContext, Headers};
@@ -106,7 +111,7 @@ impl<T: Clone + Send + 'static> FromContext<T> for State<T> {
     }
 }
 
-/// The result of the [step before the transaction](crate::HandlerFn::prepare). It must be the first argument.
+/// The result of the [`prepare`](crate::HandlerFn::prepare) function. It must be the first argument.
 #[derive(Clone, Copy, Debug)]
 pub struct Prepared<T>(pub T);
 
@@ -192,6 +197,49 @@ impl<S> FromContext<S> for MessageId {
 impl<S> FromContext<S> for Sender {
     fn from_context(context: &Context, _: &S) -> Result<Self, Failure> {
         Ok(context.sender()?)
+    }
+}
+
+/// Runs parts of a handler as steps, whose results are stored so that a retry skips them. [`einmal::Steps`] has the
+/// rules.
+///
+/// This is also an axum extractor for the routes of an `Api`. Steps can't run in a transaction, so a transactional
+/// handler runs them in its [`prepare`](crate::HandlerFn::prepare) function, and a route before `LazyTx::begin`.
+///
+/// ```
+/// use einmal_app::{Json, Steps};
+///
+/// # async fn charge(_: u64, _: &str) -> std::io::Result<String> { Ok(String::new()) }
+/// # async fn send_receipt(_: &str) -> std::io::Result<()> { Ok(()) }
+/// async fn fulfil(Json(cents): Json<u64>, steps: Steps) -> anyhow::Result<()> {
+///     let charge_id = steps.run("charge", async |step| charge(cents, step.key()).await).await?;
+///     // If this step fails, the retry does not charge again.
+///     steps.run("receipt", async |_| send_receipt(&charge_id).await).await?;
+///     Ok(())
+/// }
+/// # einmal_app::testing::Harness::new(einmal_app::handler(fulfil));
+/// ```
+#[derive(Clone, Debug)]
+pub struct Steps(einmal::Steps);
+
+impl From<einmal::Steps> for Steps {
+    fn from(steps: einmal::Steps) -> Self {
+        // Boxing an `anyhow::Error`, as the core crate would, hides the type of its error from classifiers.
+        Self(steps.converting(|error| error.downcast_mut::<Option<anyhow::Error>>()?.take().map(to_failure)))
+    }
+}
+
+impl Deref for Steps {
+    type Target = einmal::Steps;
+
+    fn deref(&self) -> &einmal::Steps {
+        &self.0
+    }
+}
+
+impl<S> FromContext<S> for Steps {
+    fn from_context(context: &Context, _: &S) -> Result<Self, Failure> {
+        Ok(context.steps().into())
     }
 }
 

@@ -24,7 +24,7 @@ use crate::middleware::{Layered, Next};
     message = "this is not a handler for the store `{S}`",
     label = "not a handler for this store",
     note = "wrap an async function in `handler(..)`, and an `einmal::Handler` in `Plain(..)`",
-    note = "a function that takes `Prepared<T>` needs `.prepare(step)`",
+    note = "a function that takes `Prepared<T>` needs `.prepare(..)`",
     note = "a router must end with `.unknown(..)` or `.fallback(..)`"
 )]
 pub trait IntoHandler<S: DedupStore>: Send + 'static {

@@ -99,6 +99,8 @@
 //! | marks its error as [`permanent`](ResultExt::permanent) | is dead-lettered immediately |
 //! | can't be called, because the ID is missing or the JSON does not fit | is dead-lettered immediately |
 //!
+//! A retry runs the whole handler again, except for the [`Steps`] that have finished.
+//!
 //! Dead letters are in the store. Inspect and redrive them with the `einmal` command, or on the admin page.
 //! `Service::webhook` leaves retries to the sender instead, and responds with 500 to an event that fails.
 //!
@@ -188,9 +190,9 @@ pub mod store;
 pub use bytes::Bytes;
 pub use einmal;
 pub use einmal::outbox::{Message, Producer, Sender};
-pub use einmal::{Context, Failure, MessageId, Reply};
+pub use einmal::{Context, Failure, MessageId, Reply, Step, StepError};
 pub use error::{HandlerError, ResultExt};
-pub use extract::{Attempt, FromContext, Headers, Json, Prepared, State};
+pub use extract::{Attempt, FromContext, Headers, Json, Prepared, State, Steps};
 pub use handler::{HandlerFn, IntoHandler, IntoReply, Plain, handler};
 pub use route::{Router, Unknown};
 

@@ -52,6 +52,7 @@ pages! {
     concepts_alternatives: "../../docs/concepts/alternatives.md",
     guides_handlers: "../../docs/guides/handlers.md",
     guides_errors: "../../docs/guides/errors.md",
+    guides_steps: "../../docs/guides/steps.md",
     guides_batches: "../../docs/guides/batches.md",
     guides_kafka: "../../docs/guides/kafka.md",
     guides_rabbitmq: "../../docs/guides/rabbitmq.md",

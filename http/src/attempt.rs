@@ -1,8 +1,8 @@
 //! One attempt at a request: claim the key, run the handler, store the response.
 //!
-//! The handler runs inside `Idempotent::run_claimed`. A response that must not be stored is reported to that method
-//! as an error, which releases the claim. Retries are left to the client, so the layer has no attempt limit, backoff
-//! or dead letters.
+//! The handler runs inside `Idempotent::run_claimed_with_steps`. A response that must not be stored is reported to
+//! that method as an error, which releases the claim. Retries are left to the client, so the layer has no attempt
+//! limit, backoff or dead letters.
 //!
 //! By default the handler runs on its own task, because a server drops the request future when the client
 //! disconnects, possibly in the middle of an effect. The task is spawned before the handler starts. If the handler
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use einmal::claim::Claim;
-use einmal::{Answer, DedupKey, Fingerprint, Mode, RunError, StoreErrorKind};
+use einmal::{Answer, DedupKey, Fingerprint, Mode, RunError, Steps, StoreErrorKind};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::{Request, Response, request};
@@ -34,7 +34,9 @@ use crate::problem::{self, Problem};
 use crate::recording::RecordedResponse;
 use crate::replay;
 use crate::request::run_unclaimed;
+use crate::response_policy::DoNotKeep;
 use crate::route::Route;
+use crate::steps::is_step_failure;
 use crate::writes::{NotStored, Responded};
 
 /// The inner service and the request for it. Callers box this, because it moves between several futures.
@@ -185,7 +187,7 @@ where
     }
     let (mut call, mut recorded, mut permit) = (Some(call), None, None);
     let (call_slot, response_slot, permit) = (&mut call, &mut recorded, &mut permit);
-    let work = move |claim: Claim| async move {
+    let work = move |claim: Claim, steps: Steps| async move {
         drop(claim_permit);
         // The permit is held until the response is stored, which can last as long as a store outage.
         *permit = route.handler_permits.try_acquire().ok();
@@ -200,12 +202,16 @@ where
             route.config.inboxes.as_ref().map(|_| Box::new((parts.clone(), body.clone_buffered())));
         let mut request = Request::from_parts(parts, body);
         request.extensions_mut().insert(Operation::from_claim(&claim));
-        let writes = route.attach_writes(&claim, &mut request);
+        request.extensions_mut().insert(steps.clone());
+        let writes = route.attach_writes(&claim, &steps, &mut request);
         let call_result = AssertUnwindSafe(async { inner.call(request).await }).catch_unwind().await;
         let mut finished_writes = None;
         let RecordedResponse { response, record, code } = match call_result {
             Ok(Ok(response)) => {
-                let (parts, body) = response.into_parts();
+                let (mut parts, body) = response.into_parts();
+                if is_step_failure(&steps, &parts) {
+                    parts.extensions.insert(DoNotKeep);
+                }
                 finished_writes = writes.zip(Some(Responded::new(&parts)));
                 route.record_by_policy(parts, body).await
             }
@@ -236,7 +242,7 @@ where
             retry_copy.map(|retry_copy| Box::new(Call { inner, parts: retry_copy.0, body: retry_copy.1 }));
         effect
     };
-    let run_result = route.idempotent.run_claimed(key, Some(fingerprint), work).await;
+    let run_result = route.idempotent.run_claimed_with_steps(key, Some(fingerprint), work).await;
     if let Some((response, code)) = recorded {
         match run_result {
             Ok(_) => route.count_request(code.unwrap_or("ran")),

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use einmal::claim::Claim;
 use einmal::outbox::Sender;
 use einmal::store::tx_capacity::TxSlot;
-use einmal::{Effect, StoreError, StoreErrorKind, TransactionalStore};
+use einmal::{Effect, Steps, StoreError, StoreErrorKind, TransactionalStore};
 use http::Extensions;
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
 
@@ -50,6 +50,7 @@ pub struct Inbox<S: TransactionalStore>(Arc<InboxInner<S>>);
 struct InboxInner<S: TransactionalStore> {
     store: Arc<S>,
     claim: Claim,
+    steps: Steps,
     tx: Arc<Mutex<TxState<S::Tx>>>,
     /// The outbox sender, if the route has an outbox.
     sender: Option<Sender>,
@@ -80,7 +81,8 @@ impl<S: TransactionalStore> Inbox<S> {
     /// returns.
     ///
     /// # Errors
-    /// Fails if the store cannot begin the transaction, another guard exists, or the handler has already responded.
+    /// Fails if the store cannot begin the transaction, another guard exists, a [step](Steps) is running, or the
+    /// handler has already responded.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
@@ -97,7 +99,8 @@ impl<S: TransactionalStore> Inbox<S> {
     async fn begin(&self) -> Result<OwnedMappedMutexGuard<TxState<S::Tx>, S::Tx>, StoreError> {
         let mut state = self.lock()?;
         if matches!(*state, TxState::Unused | TxState::BeginFailed(_)) {
-            let begun = self.0.begin().await;
+            self.0.steps.begin_tx()?;
+            let begun = self.0.begin().await.inspect_err(|_| self.0.steps.end_tx());
             *state = TxState::Begun(begun.inspect_err(|error| *state = TxState::BeginFailed(error.clone()))?);
         }
         let begun = OwnedMutexGuard::try_map(state, |state| match state {
@@ -120,6 +123,9 @@ impl<S: TransactionalStore> Inbox<S> {
         let mut state = self.lock()?;
         if matches!(*state, TxState::Begun(_)) {
             *state = TxState::Unused;
+        }
+        if !matches!(*state, TxState::Closed) {
+            self.0.steps.end_tx();
         }
         self.0.sender.iter().for_each(Sender::discard);
         Ok(())
@@ -156,6 +162,7 @@ pub(crate) trait InboxFactory: Send + Sync {
     fn open(
         &self,
         claim: Claim,
+        steps: Steps,
         sender: Option<Sender>,
         extensions: &mut Extensions,
     ) -> Box<dyn PendingWrites>;
@@ -189,12 +196,14 @@ impl<S: TransactionalStore> InboxFactory for StoreInboxes<S> {
     fn open(
         &self,
         claim: Claim,
+        steps: Steps,
         sender: Option<Sender>,
         extensions: &mut Extensions,
     ) -> Box<dyn PendingWrites> {
         let inner = InboxInner {
             store: Arc::clone(&self.0),
             claim,
+            steps,
             tx: Arc::new(Mutex::new(TxState::Unused)),
             sender,
         };

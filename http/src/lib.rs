@@ -52,6 +52,7 @@
 //! 5xx responses are not selected, so a handler that fails after its effect runs again. For payments, use
 //! [`ResponsePolicy::Everything`]. A handler also runs again if its process dies. The effect then happens once only
 //! if the callee deduplicates by [`Operation::downstream_key`], or if the effect is a write to the layer's own store.
+//! To let a retry skip the calls that have finished, use the request's [`Steps`](einmal::Steps) extension.
 //!
 //! # Effects that happen exactly once
 //!
@@ -180,6 +181,7 @@ mod response_policy;
 mod retry_after;
 mod route;
 mod service;
+mod steps;
 mod tasks;
 mod timeout;
 #[cfg(feature = "webhook")]

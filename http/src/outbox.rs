@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::Claim;
 use einmal::outbox::{Outbox, Sender};
-use einmal::{Delivery, Effect, Position, StoreError};
+use einmal::{Delivery, Effect, Position, Steps, StoreError};
 use http::{HeaderMap, Request};
 
 use crate::config::IdempotencyLayerBuilder;
@@ -45,17 +45,21 @@ impl Route {
     pub(crate) fn attach_writes<B>(
         &self,
         claim: &Claim,
+        steps: &Steps,
         request: &mut Request<B>,
     ) -> Option<Box<dyn PendingWrites>> {
         let inboxes = self.config.inboxes.as_ref();
         if self.config.outbox.is_none() {
-            return inboxes.map(|inboxes| inboxes.open(claim.clone(), None, request.extensions_mut()));
+            return inboxes
+                .map(|inboxes| inboxes.open(claim.clone(), steps.clone(), None, request.extensions_mut()));
         }
         let sender =
             self.trace(request.headers()).iter().fold(self.idempotent.sender(claim), Sender::continuing);
+        let sender = sender.guarded_by(steps);
         let extensions = request.extensions_mut();
         extensions.insert(sender.clone());
-        let inbox = inboxes.map(|inboxes| inboxes.open(claim.clone(), Some(sender.clone()), extensions));
+        let inbox = inboxes
+            .map(|inboxes| inboxes.open(claim.clone(), steps.clone(), Some(sender.clone()), extensions));
         Some(Box::new(OutboxWrites { sender, inbox, has_ended: AtomicBool::new(false) }))
     }
 

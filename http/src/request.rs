@@ -146,11 +146,12 @@ where
         return Ok(route.refuse(&problem::from_store_error(&error)));
     }
     route.count_request(if key.is_some() { "store_ignored" } else { "passed" });
+    let steps = route.attach_unclaimed_steps(key, request.extensions_mut());
     let writes = if has_outbox || route.config.inboxes.is_some() {
         let mut claim = route.idempotent.unclaimed();
         // With the request's own key, every unclaimed run of that request sends messages with the same IDs.
         claim.key = key.cloned().unwrap_or(claim.key);
-        route.attach_writes(&claim, &mut request)
+        route.attach_writes(&claim, &steps, &mut request)
     } else {
         None
     };

@@ -51,13 +51,17 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<B>) -> Self::Future {
+    fn call(&mut self, mut request: Request<B>) -> Self::Future {
         let config = &self.route.config;
         // A handler that uses an inbox, an outbox or progress reports needs those extensions in every mode.
         let needs_no_extensions =
             config.inboxes.is_none() && config.outbox.is_none() && self.route.acceptor.is_none();
         let is_off = config.mode.get() == Mode::Off && needs_no_extensions;
-        if StoredRequestMarker::mark(&request) || is_off || !config.methods.contains(request.method()) {
+        let needs_key = config.methods.contains(request.method());
+        if is_off && needs_key {
+            self.route.attach_unclaimed_steps(None, request.extensions_mut());
+        }
+        if StoredRequestMarker::mark(&request) || is_off || !needs_key {
             return ResponseFuture::pass_through(self.inner.call(request.map(Body::unread)));
         }
         // Call the instance that `poll_ready` was called on, and leave a clone in its place.

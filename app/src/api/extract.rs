@@ -1,4 +1,4 @@
-//! The axum extractors for the transaction, the outbox and JSON.
+//! The axum extractors for the transaction, the outbox, steps and JSON.
 
 use std::any::type_name;
 use std::fmt;
@@ -19,13 +19,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Error;
-use crate::Json;
+use crate::{Json, Steps};
 
 /// The transaction that stores the response, in a route of [`Service::api_in_tx`](crate::Service::api_in_tx). `T` is
 /// the store's transaction, such as `SledTx` or sqlx's `PgTransaction<'static>`.
 ///
 /// Einmal commits it with a response below 400, and otherwise rolls it back; [`Writes`](super::Writes) overrides that.
-/// It begins before the handler runs. To make a slow call first, take [`LazyTx`].
+/// It begins before the handler runs. To make a slow call or run [`Steps`] first, take [`LazyTx`].
 pub struct Tx<T>(Box<dyn DerefMut<Target = T> + Send>);
 
 impl<T> Deref for Tx<T> {
@@ -64,7 +64,8 @@ impl<T> LazyTx<T> {
     /// Returns the request's transaction, and begins it on first use.
     ///
     /// # Errors
-    /// Fails if the store can't begin it, another [`Tx`] exists, or the handler has already responded.
+    /// Fails if the store can't begin it, another [`Tx`] exists, a [step](Steps) is running, or the handler has
+    /// already responded.
     pub async fn begin(&self) -> Result<Tx<T>, StoreError> {
         self.0.begin().await
     }
@@ -151,6 +152,20 @@ impl<S: Send + Sync> FromRequestParts<S> for Out {
             reject(anyhow!(
                 "this {} request has no outbox: pass its route to `Service::api`, give the service a destination or a \
                  job queue, and use a method that needs a key (POST or PATCH by default)",
+                parts.method
+            ))
+        })
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Steps {
+    type Rejection = Error;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Error> {
+        parts.extensions.get::<einmal::Steps>().cloned().map(Self::from).ok_or_else(|| {
+            reject(anyhow!(
+                "this {} request has no steps: pass its route to `Service::api`, and use a method that needs a key \
+                 (POST or PATCH by default)",
                 parts.method
             ))
         })

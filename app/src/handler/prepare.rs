@@ -1,4 +1,4 @@
-//! Runs a step before the transaction, and passes its result to the transactional function.
+//! Runs a function before the transaction, and passes its result to the transactional function.
 
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,20 +12,20 @@ use super::signature::{Call, Function, NeedsStep, Provides, SameTx, Single};
 use super::{HandlerFn, IntoHandler, IntoReply};
 use crate::extract::Prepared;
 
-/// The kind of a transactional handler that has its step.
+/// The kind of a transactional handler that has its `prepare` function.
 #[derive(Debug)]
 pub struct WithStep<T, Tx>(PhantomData<(T, Tx)>);
 
-type Steps<G, F, StepArgs, Args, T, Tx, St, Given> =
+type WithPrepare<G, F, StepArgs, Args, T, Tx, St, Given> =
     HandlerFn<(G, F), (StepArgs, Args), WithStep<T, Tx>, St, Given>;
 
 impl<F, Args, T, Tx, St, Given> HandlerFn<F, Args, NeedsStep<T, Tx>, St, Given> {
-    /// Runs `step` before the transaction begins, so that no connection is held during a slow call. The handler
-    /// receives the step's result as its first argument, [`Prepared<T>`].
+    /// Runs `prepare` before the transaction begins, so that no connection is held during a slow call. The handler
+    /// receives its result as the first argument, [`Prepared<T>`].
     ///
-    /// The step is an async function with extractors. It shares the handler's state, classifiers and time limit. It
+    /// `prepare` is an async function with extractors. It shares the handler's state, classifiers and time limit. It
     /// does not run for duplicates, but it runs again for every retry and after a transaction conflict. Use
-    /// [`Context::downstream_key`] if its call has an effect. Each message gets its own transaction, whatever the
+    /// [`Steps`](crate::Steps) for calls that have an effect. Each message gets its own transaction, whatever the
     /// policy's `shared_tx` says.
     ///
     /// Such a handler runs in a `Service`. It is not a [`TxHandler`], whose transaction has already begun.
@@ -52,22 +52,22 @@ impl<F, Args, T, Tx, St, Given> HandlerFn<F, Args, NeedsStep<T, Tx>, St, Given> 
     /// # fn check(_: impl einmal_app::IntoHandler<einmal_app::SledStore>) {}
     /// # check(book);
     /// ```
-    pub fn prepare<G, StepArgs>(self, step: G) -> Steps<G, F, StepArgs, Args, T, Tx, St, Given>
+    pub fn prepare<G, StepArgs>(self, prepare: G) -> WithPrepare<G, F, StepArgs, Args, T, Tx, St, Given>
     where
         G: Function<StepArgs> + Call<StepArgs, Single, St, Value = T>,
     {
         let Self { function, state, classifiers, .. } = self;
-        HandlerFn { function: (step, function), state, classifiers, signature: PhantomData }
+        HandlerFn { function: (prepare, function), state, classifiers, signature: PhantomData }
     }
 }
 
-/// The two parts of a handler with a step, for the store `S`.
+/// The two parts of a handler with a `prepare` function, for the store `S`.
 #[async_trait]
 pub trait TwoParts<S: TransactionalStore>: Send + Sync + 'static {
-    /// The result of the step.
+    /// The result of `prepare`.
     type Value: Send + 'static;
 
-    /// Runs the step.
+    /// Runs `prepare`.
     async fn before_tx(&self, context: &Context) -> Result<Self::Value, Failure>;
 
     /// Runs the transactional function.
@@ -76,7 +76,7 @@ pub trait TwoParts<S: TransactionalStore>: Send + Sync + 'static {
 
 #[async_trait]
 impl<S, G, F, StepArgs: 'static, Args: 'static, T: Send + 'static, Tx, St: 'static, Given> TwoParts<S>
-    for Steps<G, F, StepArgs, Args, T, Tx, St, Given>
+    for WithPrepare<G, F, StepArgs, Args, T, Tx, St, Given>
 where
     S: TransactionalStore,
     G: Call<StepArgs, Single, St, Value = T>,
@@ -110,7 +110,8 @@ where
     }
 }
 
-/// Adapts a handler with a step to [`Run`].
+/// Adapts a handler with a `prepare` function to [`Run`]. It has no `lookup_store`, so its messages always get the
+/// stored claim that steps need.
 #[derive(Debug)]
 pub struct StepThenTx<S, H> {
     store: Arc<S>,
@@ -156,7 +157,7 @@ struct AfterStep<H, T> {
 impl<S: TransactionalStore, T: Send + 'static, H: TwoParts<S, Value = T>> TxHandler<S> for AfterStep<H, T> {
     async fn handle(&self, context: Context, tx: &mut S::Tx) -> Result<Reply, Failure> {
         let value = self.value.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let value = value.ok_or_else(|| Failure::retry("the result of the step was already used"))?;
+        let value = value.ok_or_else(|| Failure::retry("the result of `prepare` was already used"))?;
         self.handler.in_tx(value, &context, tx).await
     }
 }

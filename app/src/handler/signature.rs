@@ -22,7 +22,7 @@ pub trait Function<Args> {}
     message = "`{Self}` can't be an argument of a handler",
     label = "this function takes `{Self}`",
     note = "use `Json<T>` for the payload (`T` must implement `Deserialize`) and `State<T>` for state (`T` must implement `Clone`, and there is one state type)",
-    note = "the other extractors are `Bytes`, `MessageId`, `Headers`, `Attempt`, `Sender`, `Context`, and your implementations of `FromContext`",
+    note = "the other extractors are `Bytes`, `MessageId`, `Headers`, `Attempt`, `Sender`, `Steps`, `Context`, and your implementations of `FromContext`",
     note = "a transaction is taken as `&mut Tx`, and a batch as a `Vec` of extractors"
 )]
 pub trait Argument<Role, St> {}
@@ -58,7 +58,7 @@ pub struct Many<T>(PhantomData<T>);
 #[derive(Debug)]
 pub struct ManyWithTx<T, Tx>(PhantomData<(T, Tx)>);
 
-/// The kind of a transactional handler that needs the result `T` of a step.
+/// The kind of a transactional handler that needs the result `T` of `prepare`.
 #[derive(Debug)]
 pub struct NeedsStep<T, Tx>(PhantomData<(T, Tx)>);
 
@@ -294,7 +294,7 @@ macro_rules! extractors {
 }
 
 extractors!(A1 R1 A2 R2 A3 R3 A4 R4 A5 R5 A6 R6 A7 R7 A8 R8);
-// Eight extractors can be joined by a transaction and by the result of a step.
+// Eight extractors can be joined by a transaction and by the result of `prepare`.
 arity!(A1 R1 A2 R2 A3 R3 A4 R4 A5 R5 A6 R6 A7 R7 A8 R8 A9 R9);
 arity!(A1 R1 A2 R2 A3 R3 A4 R4 A5 R5 A6 R6 A7 R7 A8 R8 A9 R9 A10 R10);
 

@@ -10,6 +10,7 @@
 
 mod api;
 mod common;
+mod crashes;
 mod custom_sources;
 #[allow(dead_code, reason = "the worker tests use the rest")]
 #[path = "../../../tests/local/tests/worker/common/database.rs"]
@@ -23,5 +24,6 @@ mod pool;
 mod rollout;
 mod runner;
 mod settings;
+mod steps;
 mod traces;
 mod unusable;

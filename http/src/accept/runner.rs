@@ -21,6 +21,7 @@ use super::{Acceptor, Cancelled, Progress, stored_request};
 use crate::operation::Operation;
 use crate::replay;
 use crate::route::Route;
+use crate::steps::is_step_failure;
 use crate::writes::{NotStored, Responded, is_store_failure};
 
 /// How long after its acceptance a request is still retried if this process has no route for it.
@@ -63,10 +64,12 @@ where
     R: http_body::Body<Data = Bytes> + Send + 'static,
 {
     async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
+        let steps = context.steps();
         let (route, mut request) = (&*self.route, request(&self.acceptor, context)?.map(Full::new));
-        let (writes, uri, marker) =
-            (route.attach_writes(claim, &mut request), request.uri().clone(), StoredRequestMarker::default());
+        let writes = route.attach_writes(claim, &steps, &mut request);
+        let (uri, marker) = (request.uri().clone(), StoredRequestMarker::default());
         request.extensions_mut().insert(marker.clone());
+        request.extensions_mut().insert(steps.clone());
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let is_last_attempt = claim.counters.failures.saturating_add(1) >= self.acceptor.settings.attempts;
         let failed = |error: Box<dyn Error + Send + Sync>| match is_last_attempt {
@@ -90,6 +93,10 @@ where
         }
         if parts.extensions.get::<Cancelled>().is_some() {
             return Err(Failure::cancelled());
+        }
+        if is_step_failure(&steps, &parts) {
+            // The worker replaces this failure with the step's, which parks the request or waits for the store.
+            return Err(failed("a step could not be run or replayed".into()));
         }
         let is_stored_by_policy = route.config.responses.stores(&parts);
         // If the handler failed because the store was unavailable, retry, as a synchronous client would. The

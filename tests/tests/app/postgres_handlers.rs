@@ -9,7 +9,7 @@ use einmal_app::postgres::{Inbox, PostgresConfig, PostgresStore, PostgresTx};
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{
     Attempt, Failure, HandlerError, IntoHandler, Json, Kafka, Message, Policy, Prepared, ResultExt, Router,
-    Sender, State, Unknown, handler,
+    Sender, State, Steps, Unknown, handler,
 };
 use einmal_services::{Service, address_or_skip};
 use sqlx::postgres::PgPoolOptions;
@@ -113,6 +113,34 @@ async fn classified_foreign_key_violation_is_not_retried() {
 }
 
 #[tokio::test]
+async fn crash_test_rolls_back_a_stored_or_provisional_claim() {
+    async fn record(State(insert): State<String>, tx: &mut PgTransaction<'static>) -> sqlx::Result<()> {
+        sqlx::query(&insert).execute(&mut **tx).await.map(drop)
+    }
+    let Some(database) = Database::new("crash_test_rolls_back_a_stored_or_provisional_claim").await else {
+        return;
+    };
+    let insert = format!("INSERT INTO {}.ledger VALUES (1)", database.schema);
+    let delete = format!("DELETE FROM {}.ledger", database.schema);
+    for mode in [einmal::InboxMode::SingleWrite, einmal::InboxMode::ClaimFirst] {
+        let test = Harness::crash_test(
+            async || {
+                let store = PostgresStore::connect(database.config.clone()).await.unwrap();
+                Inbox::new(store, database.pool.clone()).await.unwrap()
+            },
+            |inbox| {
+                Harness::with_store(inbox.clone(), handler(record).with_state(insert.clone()))
+                    .settings(|settings| settings.inbox_mode(mode))
+            },
+            async |_, _| database.pool.execute(delete.as_str()).await.unwrap().rows_affected(),
+        );
+        let report = test.check("a", &1).await.unwrap();
+        assert!(report.effects == 1 && report.points.len() > 1, "{mode:?}: {report:?}");
+    }
+    database.remove().await;
+}
+
+#[tokio::test]
 async fn step_holds_no_connection() {
     // The pool has one connection, so this query would wait for an open transaction.
     async fn step(State(pool): State<PgPool>) -> sqlx::Result<i64> {
@@ -124,6 +152,33 @@ async fn step_holds_no_connection() {
     let Some(database) = Database::new("step_holds_no_connection").await else { return };
     let record = handler(record).with_state(database.pool.clone()).prepare(step);
     assert_eq!(Harness::with_store(database.inbox().await, record).deliver("a", &1).await, Outcome::Handled);
+    database.remove().await;
+}
+
+#[tokio::test]
+async fn steps_in_prepare_survive_a_rollback_next_to_a_single_write_route() {
+    async fn charge(steps: Steps, Attempt(attempt): Attempt) -> anyhow::Result<u32> {
+        Ok(steps.run("charge", async |_| anyhow::Ok(attempt)).await?)
+    }
+    async fn record(
+        Prepared(charged_in): Prepared<u32>,
+        attempt: Attempt,
+        _: &mut PgTransaction<'static>,
+    ) -> anyhow::Result<()> {
+        anyhow::ensure!((charged_in, attempt.0) == (1, 2), "charged in attempt {charged_in}");
+        Ok(())
+    }
+    async fn write(_: &mut PgTransaction<'static>) {}
+    async fn pass(request: Request<'_>) -> Result<Response, HandlerError> {
+        request.run().await
+    }
+    let Some(database) = Database::new("steps_in_prepare_survive_a_rollback").await else { return };
+    let record = handler(record).prepare(charge).with_state(()).layer(from_fn(pass));
+    let router = Router::by_topic().route("test", record).fallback(handler(write));
+    let test = Harness::with_store(database.inbox().await, router);
+    for expected in [Outcome::Retry, Outcome::Handled, Outcome::Duplicate] {
+        assert_eq!(test.deliver("a", &1).await, expected);
+    }
     database.remove().await;
 }
 
