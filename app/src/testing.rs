@@ -1,4 +1,4 @@
-//! [`Harness`], which tests a handler without a broker.
+//! [`Harness`], which tests a handler without a broker, and [`CrashTest`], which interrupts it.
 //!
 //! ```
 //! use einmal_app::testing::{Harness, Outcome};
@@ -19,6 +19,8 @@
 //! ```
 #![allow(clippy::panic, reason = "a test fails by panicking")]
 
+mod crash;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -37,6 +39,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
+pub use self::crash::{CrashError, CrashReport, CrashTest, mock_call};
 use crate::consumer::Consumer;
 use crate::handler::IntoHandler;
 use crate::source::Source;
@@ -174,14 +177,8 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
     /// Delivers `payload` as JSON from the queue `test`, with `id` in the header `message-id`, or in the
     /// [consumer](Self::consumer)'s `id_header`. A consumer that reads the ID from the payload ignores `id`.
     pub async fn deliver(&self, id: &str, payload: &(impl Serialize + ?Sized)) -> Outcome {
-        let payload = or_panic(serde_json::to_vec(payload));
-        // Single writes apply only to messages that have a redelivery flag or an offset.
-        let delivery =
-            Delivery::new(Position::in_queue("test"), Some(payload.into())).with_redelivered(false);
-        self.process(
-            &delivery.with_headers(vec![(self.id_header.clone().into(), Some(id.to_owned().into()))]),
-        )
-        .await
+        let delivery = self.delivery(id, or_panic(serde_json::to_vec(payload)));
+        self.process(&delivery).await
     }
 
     /// Delivers a message with any topic, headers and payload.
@@ -234,6 +231,13 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
     #[must_use]
     pub fn dead_letters(&self) -> Vec<DeadLetter> {
         lock(&self.dead_letters.0).clone()
+    }
+
+    fn delivery(&self, id: &str, payload: Vec<u8>) -> Delivery {
+        // Single writes apply only to messages that have a redelivery flag or an offset.
+        Delivery::new(Position::in_queue("test"), Some(payload.into()))
+            .with_redelivered(false)
+            .with_headers(vec![(self.id_header.clone().into(), Some(id.to_owned().into()))])
     }
 
     async fn stored_messages(&self, destination: &str) -> anyhow::Result<Vec<Outgoing>> {
