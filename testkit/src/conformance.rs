@@ -66,6 +66,7 @@ pub mod release;
 pub mod renew;
 mod run;
 pub mod single_write;
+pub mod steps;
 
 #[doc(hidden)]
 pub use crate::released_names::case_name;

@@ -2,6 +2,7 @@
 
 mod plan;
 mod queue;
+mod steps;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Transition,
 };
 use einmal::store::queue::QueueStore;
+use einmal::store::steps::StepStore;
 use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, Timestamp};
 
@@ -135,6 +137,10 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
 
     fn queue(&self) -> Option<&dyn QueueStore> {
         self.inner.queue().and(Some(self))
+    }
+
+    fn steps(&self) -> Option<&dyn StepStore> {
+        self.inner.steps().and(Some(self))
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {

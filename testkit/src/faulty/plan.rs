@@ -10,6 +10,7 @@ use tokio::sync::{Notify, watch};
 
 /// A method of [`DedupStore`](einmal::DedupStore). Queue calls count as `SettleMany` if they add, finish or remove
 /// entries, and as `Get` otherwise. `list_records` and `store_time` also count as `Get`.
+/// Reading or listing steps counts as `Get`, writing one as `SettleMany`, and removing them as `Forget`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[allow(missing_docs, reason = "each variant is named after its method")]
 pub enum Method {

@@ -1,4 +1,4 @@
-//! Runs the store and queue suites against the embedded store on fjall.
+//! Runs the conformance suites against the embedded store on fjall.
 use crate::embedded;
 
 einmal_testkit::conformance!(
@@ -10,3 +10,7 @@ einmal_testkit::queue_conformance!(
     without = []
 );
 einmal_testkit::in_order_conformance!(embedded::Embedded::<einmal::store::fjall::Fjall>::default());
+einmal_testkit::steps_conformance!(
+    embedded::Embedded::<einmal::store::fjall::Fjall>::default(),
+    without = [sharing]
+);

@@ -57,6 +57,7 @@ mod typed {
     );
     einmal_testkit::queue_conformance!(Memory::new(|store| store), without = []);
     einmal_testkit::in_order_conformance!(Memory::new(|store| store));
+    einmal_testkit::steps_conformance!(Memory::new(|store| store), without = [durability, sharing]);
 }
 
 mod erased {
@@ -77,4 +78,5 @@ mod wrapped {
     );
     einmal_testkit::queue_conformance!(Memory::new(FaultyStore::new), without = []);
     einmal_testkit::in_order_conformance!(Memory::new(FaultyStore::new));
+    einmal_testkit::steps_conformance!(Memory::new(FaultyStore::new), without = [durability, sharing]);
 }

@@ -1,4 +1,4 @@
-//! Runs the store and queue suites against the embedded store on sled.
+//! Runs the conformance suites against the embedded store on sled.
 use crate::embedded;
 
 einmal_testkit::conformance!(
@@ -7,3 +7,7 @@ einmal_testkit::conformance!(
 );
 einmal_testkit::queue_conformance!(embedded::Embedded::<einmal::store::sled::Sled>::default(), without = []);
 einmal_testkit::in_order_conformance!(embedded::Embedded::<einmal::store::sled::Sled>::default());
+einmal_testkit::steps_conformance!(
+    embedded::Embedded::<einmal::store::sled::Sled>::default(),
+    without = [sharing]
+);

@@ -52,7 +52,7 @@ on_postgres_and_redis!(
     killed_workers_lose_no_job,
 );
 
-async fn on_postgres(test: impl AsyncFnOnce(&Fixture)) {
+pub(crate) async fn on_postgres(test: impl AsyncFnOnce(&Fixture)) {
     let Some(address) = address_or_skip(Service::Postgres, std::thread::current().name().unwrap()) else {
         return;
     };
@@ -64,7 +64,7 @@ async fn on_postgres(test: impl AsyncFnOnce(&Fixture)) {
     let _ = client.batch_execute(&format!("DROP SCHEMA {} CASCADE", fixture.name)).await;
 }
 
-async fn on_redis(test: impl AsyncFnOnce(&Fixture)) {
+pub(crate) async fn on_redis(test: impl AsyncFnOnce(&Fixture)) {
     let Some(program) = Flavour::Redis.program_or_skip() else { return };
     let folder = einmal_services::server_folder().unwrap();
     let mut server = Server::new(&program, folder.path(), &[]).unwrap();
@@ -80,7 +80,7 @@ async fn run(address: String, test: impl AsyncFnOnce(&Fixture)) -> Fixture {
     fixture
 }
 
-async fn open(name: &str, address: &str) -> Store {
+pub(crate) async fn open(name: &str, address: &str) -> Store {
     if address.starts_with("redis") {
         let config = RedisConfig::builder(address).prefix(name).build().unwrap();
         return Arc::new(RedisStore::connect(config).await.unwrap());
@@ -94,9 +94,9 @@ fn jobs(store: &Store) -> Jobs {
 }
 
 /// A store on a shared server, and a record of what its workers ran.
-struct Fixture {
-    name: String,
-    address: String,
+pub(crate) struct Fixture {
+    pub(crate) name: String,
+    pub(crate) address: String,
     store: Store,
     /// The number of the worker for each run of a handler.
     runs: Arc<Mutex<Vec<usize>>>,

@@ -20,6 +20,7 @@ mod proxy;
 mod pull;
 mod relay;
 mod shared_store;
+mod steps;
 mod store_outage;
 #[allow(dead_code, reason = "other test programs use the rest")]
 #[path = "../broker_support/mod.rs"]

@@ -23,7 +23,7 @@ use crate::database::now_or_panic;
 use crate::process::{Process, SCOPE};
 use crate::rebuild;
 use crate::world::{SECOND, World};
-use crate::{control, retries};
+use crate::{control, retries, steps};
 
 const STALL_LIMIT: Duration = Duration::from_secs(60);
 /// The duration of a relay's lease. A standby relay can't deliver until the previous relay's lease has ended.
@@ -45,6 +45,8 @@ pub(crate) struct History {
     /// The outbox ID under which each message was delivered.
     delivered: BTreeMap<usize, String>,
     last_outbox_progress: Duration,
+    /// The effects of steps, by message ID and name.
+    pub(crate) steps: BTreeMap<(usize, &'static str), steps::Effects>,
 }
 
 struct FinishedRun {
@@ -88,7 +90,7 @@ pub(crate) fn outcome(world: &World, id: usize) -> Option<Phase> {
     record.map(|record| record.phase).filter(|phase| matches!(phase, Phase::Completed(_) | Phase::Failed(_)))
 }
 
-fn is_completed(world: &World, id: usize) -> bool {
+pub(crate) fn is_completed(world: &World, id: usize) -> bool {
     matches!(outcome(world, id), Some(Phase::Completed(_)))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Several simulated processes share one store and one consumer group. Store outages, lost responses, rebalances,
 //! shutdowns, crashes, pauses, and slow or failing handlers overlap at random, with or without a circuit breaker, a
-//! rate limit and offloading. The `checks` and `control` modules list the rules that every run must meet. Each seed
+//! rate limit and offloading. The `checks`, `control` and `steps` modules list the rules for every run. Each seed
 //! runs three times: with a plain store, with an inbox whose server also crashes and refuses commits, and with durable
 //! `retries` on one of the two.
 //!
@@ -35,6 +35,7 @@ mod rebuild;
 mod relay_fairness;
 mod retries;
 mod steady_state;
+mod steps;
 mod store;
 mod world;
 

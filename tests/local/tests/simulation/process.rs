@@ -27,7 +27,7 @@ use crate::inbox::{self, Style};
 use crate::retries::Ending;
 use crate::store::Connection;
 use crate::world::{SECOND, SimClock, World};
-use crate::{FAULT_PHASE, control};
+use crate::{FAULT_PHASE, control, steps};
 
 pub(crate) const SCOPE: &str = "simulation";
 
@@ -297,6 +297,10 @@ impl App {
             let id = self.message_id(context);
             let message = world.broker.lock().unwrap().messages[id];
             checks::on_handler_start(world, process, id, &finished);
+            if let Err(failure) = steps::run(world, context, id).await {
+                results.push(Err(failure));
+                break;
+            }
             let is_slow = message.behaviour == Behaviour::IsSlow;
             sleep(match world.scenario.inbox {
                 Some(_) => inbox::run_time(world, is_slow),

@@ -10,6 +10,7 @@ use einmal::claim::{
 };
 use einmal::store::LocalState;
 use einmal::store::queue::QueueStore;
+use einmal::store::steps::StepStore;
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError};
 use tokio::time::sleep;
 
@@ -86,6 +87,10 @@ impl DedupStore for Connection {
 
     fn queue(&self) -> Option<&dyn QueueStore> {
         Some(if self.world.scenario.retries.is_some() { self } else { self.world.queue() })
+    }
+
+    fn steps(&self) -> Option<&dyn StepStore> {
+        Some(self)
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer>> {

@@ -57,6 +57,7 @@ mod relay_faults;
 mod shutdown;
 mod single_write;
 mod stalls;
+mod steps;
 mod store_faults;
 mod stored_messages;
 mod unusable_messages;

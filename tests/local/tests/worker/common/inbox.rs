@@ -11,6 +11,7 @@ use bytes::Bytes;
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
+use einmal::store::steps::StepStore;
 use einmal::{
     Capabilities, Context, DedupKey, DedupStore, DedupStoreExt, Failure, Purged, Reply, Stats, StoreError,
     StoreErrorKind, TransactionalStore, TxAnswer, TxHandler,
@@ -144,6 +145,9 @@ impl TransactionalStore for MemoryInbox {
 impl DedupStore for MemoryInbox {
     fn capabilities(&self) -> Capabilities {
         self.dedup.capabilities().transactional(true)
+    }
+    fn steps(&self) -> Option<&dyn StepStore> {
+        self.dedup.steps()
     }
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
         self.dedup.claim_many(requests).await

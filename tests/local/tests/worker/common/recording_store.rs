@@ -9,6 +9,7 @@ use einmal::claim::{
     Transition,
 };
 use einmal::store::LocalState;
+use einmal::store::steps::StepStore;
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind};
 use tokio::sync::watch;
 
@@ -106,6 +107,10 @@ impl<S: DedupStore> DedupStore for RecordingStore<S> {
 
     fn local_state(&self) -> Option<&LocalState> {
         self.local.as_ref()
+    }
+
+    fn steps(&self) -> Option<&dyn StepStore> {
+        self.inner.steps()
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
