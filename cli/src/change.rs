@@ -81,7 +81,9 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
                 );
             }
         };
-        let Some(current) = &history.key else {
+        let state = history.key.as_ref().map(|key| key.state);
+        let effect_on_steps = decision.effect_on_steps(state, &history.steps);
+        if state.is_none() && effect_on_steps.is_none() {
             suggest_redrive();
             if decision == Decision::Forget && !store.operator.past_redrives(&key).await?.is_empty() {
                 errln!("Store: {}\nAbout to remove the earlier errors of {key_name}.", store.name);
@@ -92,13 +94,16 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
                 }
             }
             return Ok((Some(Decided::Absent), store.name.clone()));
-        };
+        }
         errln!(
             "Store: {}\nAbout to {action} {key_name} (state: {}).",
             store.name,
-            inspect::state_label(current.state)
+            state.map_or("no record", inspect::state_label)
         );
         errln!("{}", decision.effect());
+        if let Some(effect) = effect_on_steps {
+            errln!("{}", text::sanitize(effect));
+        }
         suggest_redrive();
         if !store.operator.has_queue() {
             errln!("This store has no audit log.");
@@ -163,7 +168,7 @@ pub(crate) async fn move_dead_letters(
         ArchiveAction::Delete => (
             "delete",
             "Deleted",
-            "They are deleted from the archive, including their payloads. This can't be undone.\n\
+            "They are deleted from the archive, including their payloads and steps. This can't be undone.\n\
              Their errors can remain in records and logs: to remove a customer's data, use `einmal erase`.",
         ),
     };

@@ -101,6 +101,7 @@ fn describe(title: &str, report: &ErasureReport) -> String {
             "outcomes lose their",
             "result or error; duplicates are still detected",
         ),
+        (report.steps, "step is", "steps are", "removed, and would run again with the message"),
         (
             report.forgotten,
             "ID contains the text and is",

@@ -1,4 +1,4 @@
-//! `einmal get`: finds one message, and shows its state, dead letters and audit log entries.
+//! `einmal get`: finds one message, and shows its state, steps, dead letters and audit log entries.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use anyhow::Result;
 use einmal::operator::{Filter, Key, KeyHistory, Operator, PastRedrive};
 use einmal::store::RecordQuery;
-use einmal::{DedupKey, MessageId, Timestamp};
+use einmal::{DedupKey, MessageId, StepState, Timestamp};
 use serde::Serialize;
 
 use crate::args::GlobalArgs;
@@ -14,7 +14,7 @@ use crate::exit::Exit;
 use crate::inspect::{audit_table, format_next_run, reason, state_label};
 use crate::output::{errln, json, outln};
 use crate::store::{self, Store};
-use crate::text::{self, local_time, relative_time, sanitize};
+use crate::text::{self, local_time, relative_time, sanitize, shell_word};
 use crate::{dead_letters, filter, progress, redrive, scope};
 
 /// The number of pages of records that are scanned before the search is limited to the known scopes.
@@ -45,7 +45,7 @@ struct MessageHistory {
 
 impl MessageHistory {
     fn exists(&self) -> bool {
-        self.history.key.is_some() || !self.history.letters.is_empty()
+        self.history.key.is_some() || !self.history.letters.is_empty() || !self.history.steps.is_empty()
     }
 }
 
@@ -151,6 +151,9 @@ async fn print(
             outln!("  last error       {}", sanitize(error));
         }
     }
+    for step in &history.steps {
+        outln!("  step             {}: {} ({})", sanitize(&step.name), step.label(), local_time(step.at));
+    }
     for PastRedrive { id, at, actor, failed_at, cause, .. } in past_redrives {
         let failed_at = failed_at.map(|at| format!("{}, ", local_time(at))).unwrap_or_default();
         let why = if actor.why.is_empty() { String::new() } else { format!(": {}", sanitize(&actor.why)) };
@@ -174,6 +177,12 @@ async fn print(
         audit_table(&history.audit).print()?;
     }
     if let Some(command) = redrive::suggest_command(dedup_key, history) {
+        if history.steps.iter().any(|step| step.state == Some(StepState::Started)) {
+            let [scope, id] = [dedup_key.scope().as_str(), dedup_key.id().as_str()].map(shell_word);
+            errln!(
+                "\nIf the started step had no effect, first allow it to run again:\n  einmal force {scope} {id}"
+            );
+        }
         errln!("\nTo run it again once the cause is fixed:\n  {command}");
     }
     Ok(())

@@ -157,6 +157,9 @@ async fn redrive(
         (true, false) => outln!("{preview}"),
         (false, _) => errln!("{preview}"),
     }
+    if args.as_id.is_some() {
+        errln!("Under a new ID, the handler runs all its steps, with new downstream keys.");
+    }
     let overlaps =
         |redrive: &&Redrive| !redrive.state.has_ended() && selection.includes_queue(&redrive.queue);
     for unfinished in store.operator.redrives().await?.iter().filter(overlaps) {

@@ -29,6 +29,7 @@
 // - `pause` holds back workers, `history` has their past activity, and `queues` has the entries that wait for them.
 // - `content` filters by record key and payload, and `erase` removes a text everywhere. Both search with `spelling`.
 // - `expire` removes completed IDs by age.
+// - `steps` shows a message's steps, and removes those that the actions above make obsolete.
 // - `audit` records who did what.
 //
 // These modules keep their own state in the store: in its system tables, and as the keys that `markers` describes.
@@ -56,6 +57,7 @@ mod scopes;
 mod search;
 mod selection;
 mod spelling;
+pub(crate) mod steps;
 mod text;
 #[cfg(feature = "time")]
 pub mod time;
@@ -95,6 +97,7 @@ pub use redrive::{
     PastRedrive, Preview, Redrivability, Redrive, RedriveCounts, RedriveOptions, RedriveState, Started,
 };
 pub use selection::{Filter, MAX_SELECTION, Selection};
+pub use steps::StepInfo;
 pub use text::is_unseen;
 pub use workers::{OpenBreaker, Report, WorkerStatus};
 

@@ -282,6 +282,7 @@ impl RelayContext {
     /// such a store, maintenance only checks the server, and a relay needs those checks as much as a worker does.
     /// Maintenance runs until the returned handle is dropped.
     fn start_server_checks(&self) -> Option<Arc<TrackedStore>> {
+        crate::operator::steps::assist_sweep(&*self.store);
         (!self.store.capabilities().counts_keys).then(|| {
             let handle = TrackedStore::new(
                 Arc::clone(&self.store),

@@ -121,7 +121,7 @@ impl ActionRequest {
             }
             DeadLetterAction::Delete => {
                 html! {
-                    p.notice.bad { "The dead letters and their payloads are deleted permanently. This cannot be undone." }
+                    p.notice.bad { "The dead letters, their payloads and their steps are deleted permanently. This cannot be undone." }
                     p {
                         "Their errors can remain in records and logs. To remove a customer's data, run "
                         code { "einmal erase" } "."
@@ -249,7 +249,7 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
         ("gone", preview.gone, "were redriven or archived by someone else just now."),
     ];
     html! {
-        @if let Some(id) = &options.as_id { p { "With the ID " strong.id { (short_text(id.as_str())) } } }
+        @if let Some(id) = &options.as_id { p { "With the ID " strong.id { (short_text(id.as_str())) } ", under which all steps run" } }
         dl.preview {
             @for (name, dead_letters, text) in all {
                 @if dead_letters > 0 || (name == "run" && runs_nothing) {

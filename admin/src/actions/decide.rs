@@ -12,6 +12,7 @@ use crate::context::{PageResult, RequestContext};
 use crate::pages::message::key_details;
 use crate::params::Params;
 use crate::problem::Problem;
+use crate::text::long_text;
 
 const DEFAULT_FORCE_WINDOW: &str = "24h";
 /// The actions and their button labels. The duration in `Force` is a placeholder for the value entered in the form.
@@ -63,11 +64,13 @@ async fn read(context: &RequestContext) -> Result<(Key, Decision, &'static str),
     Ok((context.operator().key(&context.key()?).await?.ok_or_else(no_record)?, decision, label))
 }
 
-fn confirmation(context: &RequestContext, key: &Key, decision: Decision, label: &str) -> PageResult {
+async fn confirmation(context: &RequestContext, key: &Key, decision: Decision, label: &str) -> PageResult {
+    let steps = context.operator().steps(&key.key).await?;
     let confirmation = Confirmation {
         title: format!("{label} this message"),
         effect: html! {
             p.notice.warn { (decision.effect()) }
+            @if let Some(effect) = decision.effect_on_steps(Some(key.state), &steps) { p.notice.warn { (long_text(effect)) } }
             @if key.state == State::Failed { p { "This does not run the message. To run it now, go back and choose Redrive." } }
             (key_details(key))
         },
@@ -90,13 +93,13 @@ fn confirmation(context: &RequestContext, key: &Key, decision: Decision, label: 
 pub(crate) async fn confirm(context: RequestContext) -> PageResult {
     context.actor()?;
     let (key, decision, label) = read(&context).await?;
-    confirmation(&context, &key, decision, label)
+    confirmation(&context, &key, decision, label).await
 }
 
 pub(crate) async fn execute(context: RequestContext) -> PageResult {
     let (actor, (key, mut decision, label)) = (context.actor()?, read(&context).await?);
     if context.form.get("digest") != Some(&digest(&key)) {
-        return confirmation(&context, &key, decision, label);
+        return confirmation(&context, &key, decision, label).await;
     }
     if let Decision::Force(within) = &mut decision {
         let given =

@@ -1,12 +1,13 @@
-//! The page for a single message: its state, its error, its dead letters and its audit entries.
+//! The page for a single message: its state, its steps, its error, its dead letters and its audit entries.
 
-use einmal::operator::Key;
+use einmal::operator::{Key, StepInfo};
 use einmal::store::State;
+use einmal::{StepState, Timestamp};
 use maud::{Markup, html};
 
 use super::{audit, dead_letter, dead_letters, keys, queue};
 use crate::actions::decide;
-use crate::components::{cell, facts, with_progress};
+use crate::components::{cell, facts, table, with_progress};
 use crate::context::{PageResult, RequestContext};
 use crate::filter;
 use crate::params::Params;
@@ -49,6 +50,7 @@ async fn render(context: RequestContext) -> PageResult {
                 },
             }
         }
+        (steps_card(&history.steps, history.key.as_ref().map_or(now, |key| key.now), current.is_some()))
         @if let Some(stored) = &history.stored {
             @let (list, entry) = (Params::new("queue", &stored.queue), stored.entry.as_ref());
             section.card #stored {
@@ -78,6 +80,26 @@ async fn render(context: RequestContext) -> PageResult {
         @if let (Some(key), true) = (&history.key, context.can_operate()) { (decide::card(key)) }
     };
     Ok(context.page("Message", "keys", &body))
+}
+
+/// Renders nothing for a message without steps.
+fn steps_card(steps: &[StepInfo], now: Timestamp, has_dead_letter: bool) -> Markup {
+    let row =
+        |step: &StepInfo| [short_text(&step.name), cell(step.label()), relative_time_and_date(step.at, now)];
+    html! {
+        @if !steps.is_empty() {
+            section.card #steps {
+                h2 { "Steps" }
+                (table(["Step", "State", "Since"], steps.iter().map(row), ""))
+                @if has_dead_letter && steps.iter().any(|step| step.state == Some(StepState::Started)) {
+                    p.notice.warn {
+                        "A redrive alone does not repeat a started step. If that step had no effect, first choose "
+                        "Force under Advanced, or run " code { "einmal force" } "."
+                    }
+                }
+            }
+        }
+    }
 }
 
 pub(crate) fn key_details(key: &Key) -> Markup {

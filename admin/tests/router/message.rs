@@ -17,12 +17,16 @@ async fn failed_job() -> (Router, Arc<AtomicU32>) {
     let (fixture, runs) = (Fixture::new().await, Arc::new(AtomicU32::new(0)));
     let jobs = Jobs::builder(fixture.store.clone(), "mail").build().unwrap();
     let counter = runs.clone();
-    let handler = move |_: Context| {
-        std::future::ready(match counter.fetch_add(1, Ordering::SeqCst) {
+    let handler = move |context: Context| {
+        let result = match counter.fetch_add(1, Ordering::SeqCst) {
             0 => Err(Failure::retry("<connection> reset")),
             1 => Err(Failure::reject("cannot send").because("<mailbox> is full")),
             _ => Ok(()),
-        })
+        };
+        async move {
+            context.steps().run("<render>", async |_| Ok::<_, Failure>("PRIVATE".to_owned())).await?;
+            result
+        }
     };
     let backoff = Backoff { initial: Duration::from_millis(1), ..Backoff::default() };
     let worker =
@@ -72,6 +76,15 @@ async fn highlighted_button_runs_a_failed_message_once_after_any_other_action() 
         scenario(Some("forget")),
         scenario(Some("archive"))
     );
+}
+
+#[tokio::test]
+async fn steps_are_shown_without_their_results() {
+    let (router, _) = failed_job().await;
+    let page = open(&router, PAGE).await;
+    page.assert_shows(&["<render>done"]);
+    assert!(!page.text.contains("PRIVATE"));
+    open(&router, &page.link_after(r#"id="forget""#)).await.assert_shows(&[r#"will run again: "<render>""#]);
 }
 
 #[tokio::test]

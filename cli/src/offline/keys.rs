@@ -6,14 +6,14 @@ use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
-use einmal::claim::{ForceAnswer, ForgetAnswer, Phase, Record};
-use einmal::operator::Operator;
+use einmal::claim::{Fence, ForceAnswer, ForgetAnswer, Phase, Record};
+use einmal::operator::{Decision, Operator};
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::{DedupKey, DedupStore, FailReason, Failed, StoredResult, Timestamp};
 
 use crate::args::KeyArgs;
 use crate::output::{errln, outln};
-use crate::text::shell_word;
+use crate::text::{sanitize, shell_word};
 
 pub(super) fn stats<E: Engine>(directory: &Path) -> Result<ExitCode> {
     with_existing_store::<E, _>(directory, async |store| {
@@ -102,13 +102,16 @@ pub(super) fn forget<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitC
     let key = key.key()?;
     with_existing_store::<E, _>(directory, async |store| {
         suggest_redrive(directory, store, &key).await;
+        let operator = Operator::new(store.clone());
+        let steps_up_to = operator.prepare_step_reset(&key).await?;
         match store.forget(&key).await? {
             ForgetAnswer::Forgotten => outln!("forgotten: the next delivery of {key} runs"),
             ForgetAnswer::Absent => outln!("there is no record of {key}"),
             ForgetAnswer::RefusedLive => bail!("{key} is claimed: its handler may be running"),
             ForgetAnswer::RefusedOwed => bail!("the dead letter of {key} is not published yet"),
         }
-        Operator::new(store.clone()).forget_errors(&key).await?;
+        reset_steps(&operator, &key, steps_up_to, Decision::Forget).await?;
+        operator.forget_errors(&key).await?;
         Ok(ExitCode::SUCCESS)
     })
 }
@@ -117,6 +120,8 @@ pub(super) fn force<E: Engine>(directory: &Path, key: &KeyArgs, retention: Durat
     let key = key.key()?;
     with_existing_store::<E, _>(directory, async |store| {
         suggest_redrive(directory, store, &key).await;
+        let operator = Operator::new(store.clone());
+        let steps_up_to = operator.prepare_step_reset(&key).await?;
         match store.force(&key, retention).await? {
             ForceAnswer::Forced(fence) => {
                 outln!("the next delivery of {key} runs, as generation {}", fence.get());
@@ -124,8 +129,23 @@ pub(super) fn force<E: Engine>(directory: &Path, key: &KeyArgs, retention: Durat
             ForceAnswer::Absent => outln!("there is no record of {key}: its next delivery runs anyway"),
             ForceAnswer::RefusedLive => bail!("{key} is claimed: its handler may be running"),
         }
+        reset_steps(&operator, &key, steps_up_to, Decision::Force(retention)).await?;
         Ok(ExitCode::SUCCESS)
     })
+}
+
+async fn reset_steps(
+    operator: &Operator,
+    key: &DedupKey,
+    up_to: Option<Fence>,
+    decision: Decision,
+) -> Result<()> {
+    let effect = decision.effect_on_steps(None, &operator.steps(key).await?);
+    operator.reset_steps(key, up_to, decision).await?;
+    if let Some(effect) = effect {
+        outln!("{}", sanitize(effect));
+    }
+    Ok(())
 }
 
 /// Points to `redrive` if `key` has failed. A read error is ignored, because `forget` also removes damaged records.

@@ -11,6 +11,7 @@ mod missing_ids;
 mod output;
 #[cfg(feature = "serve")]
 mod retries;
+mod steps;
 mod stores;
 
 use std::process::{Command, Output, Stdio};

@@ -81,6 +81,8 @@ impl Jobs {
     /// If the job has been completed in the meantime, only the dead letter is removed. Nothing changes if the job is
     /// open, has failed again since, or can't be read.
     ///
+    /// Finished steps are skipped. If you have changed the job's key, they run again, and a warning names them.
+    ///
     /// # Errors
     /// When the store fails or the queue is full.
     pub async fn redrive(&self, job: &DeadJob) -> Result<bool, JobError> {
@@ -93,6 +95,13 @@ impl Jobs {
         // The fields are public, so the caller may have corrected the payload or the key.
         let is_own_key = stored.metadata.is_operation && stored.key().as_ref() == Some(key);
         let as_id = (!is_own_key).then(|| key.id().clone());
+        if let Some(old_key) = stored.key().filter(|_| stored.metadata.is_operation && !is_own_key) {
+            let steps: Vec<_> =
+                shared.store.steps_of(&old_key).await?.into_iter().map(|step| step.name).collect();
+            if !steps.is_empty() {
+                tracing::warn!(%old_key, %key, ?steps, "a job is redriven under a new ID, so its steps run again");
+            }
+        }
         (stored.delivery, stored.metadata.scope) = (delivery.clone(), key.scope().clone());
         let (operator, actor) = (Operator::from_timed(shared.store.clone()), Actor::new("Jobs::redrive", ""));
         let accept = |requests| shared.accept(requests);
@@ -116,18 +125,24 @@ impl Jobs {
             if rows.is_empty() {
                 break;
             }
-            store.remove_rows(queue, &rows).await?;
+            self.discard_rows(&rows).await?;
             removed += rows.len() as u64;
         }
         Ok(removed)
     }
 
-    /// Removes a dead letter permanently. The job's ID stays marked as failed until its retention ends.
+    /// Removes a dead letter and its steps permanently. The job's ID stays marked as failed until its retention ends.
     ///
     /// # Errors
     /// When the store fails.
     pub async fn discard(&self, job: &DeadJob) -> Result<(), JobError> {
-        self.shared.store.remove_rows(&self.shared.queue, &[job.row.number]).await?;
-        Ok(())
+        self.discard_rows(&[job.row.number]).await
+    }
+
+    async fn discard_rows(&self, numbers: &[u64]) -> Result<(), JobError> {
+        let (operator, queue) = (Operator::from_timed(self.shared.store.clone()), &self.shared.queue);
+        let steps = operator.steps_of_rows(queue, numbers).await?;
+        self.shared.store.remove_rows(queue, numbers).await?;
+        Ok(operator.remove_discarded_steps(steps).await?)
     }
 }

@@ -66,21 +66,23 @@ impl Operator {
         Ok(self.move_all(selection, |_, row| unpack(row).map(|(queue, _, body)| (queue, body))).await?)
     }
 
-    /// Deletes archived dead letters permanently, and returns how many still existed.
+    /// Deletes archived dead letters and their steps permanently, and returns how many still existed.
     ///
     /// # Errors
     /// When the store fails, or the selection is not from the archive.
     pub async fn delete(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
         self.begin_action("delete", selection, true, actor).await?;
-        let (mut removed, mut done) = (0, 0);
+        let (mut removed, mut done, mut steps) = (0, 0, Vec::new());
         for (queue, part) in &selection.parts {
             self.store.remove_rows(queue, &part.duplicates).await?;
             for numbers in part.numbers().chunks(BATCH_SIZE) {
+                steps.extend(self.steps_of_rows(queue, numbers).await?);
                 removed += self.store.remove_rows(queue, numbers).await?;
                 done += numbers.len() as u64;
                 self.report_progress(Task::Deleting, done, selection.len() as u64);
             }
         }
+        self.remove_discarded_steps(steps).await?;
         Ok(removed)
     }
 

@@ -2,11 +2,13 @@
 //!
 //! - `redaction` decides what matches, and collects the report.
 //! - `records` rewrites the records of keys.
+//! - `steps` removes the steps of erased messages.
 //!
 //! Each system table is redacted by the module that owns its format. The index has only hashes.
 
 mod records;
 mod redaction;
+mod steps;
 
 use std::fmt;
 
@@ -100,6 +102,8 @@ pub struct ErasureReport {
     pub cancelled: u64,
     /// Outcomes that lost their result or error. Their duplicates are still detected.
     pub outcomes: u64,
+    /// Removed steps. They run again if their message does.
+    pub steps: u64,
     /// Records that were removed because their ID or scope contains a text. Their duplicates run again.
     pub forgotten: u64,
     /// Redacted audit entries, redrives, pauses and worker reports.
@@ -120,7 +124,7 @@ impl ErasureReport {
     /// Returns the total number of changes.
     #[must_use]
     pub const fn changes(&self) -> u64 {
-        self.dead_letters + self.cancelled + self.outcomes + self.forgotten + self.log_entries
+        self.dead_letters + self.cancelled + self.outcomes + self.steps + self.forgotten + self.log_entries
     }
 }
 
@@ -205,6 +209,7 @@ impl Operator {
 
     /// Searches in the direction in which messages move, so that none is missed on its way.
     async fn run_erasure(&self, mut redaction: Redaction<'_>) -> Result<ErasureReport> {
+        self.find_erased_steps(&mut redaction).await?;
         for counts in self.store.all_counts().await? {
             if counts.waiting > 0 && !is_internal(&counts.queue) {
                 self.erase_entries(&counts.queue, &mut redaction).await?;
@@ -225,6 +230,7 @@ impl Operator {
         redaction.end_place(|| "the pauses".to_owned());
         self.redact_history(&mut redaction).await?;
         redaction.end_place(|| "the workers' history".to_owned());
+        self.erase_steps(&mut redaction).await?;
         // Dead letters go last, because a repeated erasure needs them to find their messages' other traces.
         if !redaction.is_preview {
             for (table, numbers) in dead_letters {

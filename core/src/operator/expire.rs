@@ -72,6 +72,8 @@ impl Operator {
             Err(error) if error.kind() == StoreErrorKind::Full => {}
             result => result?,
         }
+        // Without their records, leftover steps would look like those of unfinished messages.
+        self.remove_completed_steps(scope).await?;
         let report = self.run_expiry(request).await?;
         self.record(actor, "expire", format!("{what}: {} removed", report.expired), None).await?;
         Ok(report)

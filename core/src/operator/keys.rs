@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::{
     Actor, AuditEntry, DeadLetterInfo, DeadLetterKind, Filter, Operator, Period, Redrivability, Result,
-    StoredMessage,
+    StepInfo, StoredMessage,
 };
 use crate::claim::{
     ClaimAnswer, ClaimRequest, Counters, Failing, ForceAnswer, ForgetAnswer, Phase, Record, Rules,
@@ -142,6 +142,8 @@ pub struct KeyHistory {
     pub audit: Vec<AuditEntry>,
     /// Where it waits, if it is in one of the store's queues.
     pub stored: Option<StoredMessage>,
+    /// Its recorded steps, oldest first.
+    pub steps: Vec<StepInfo>,
 }
 
 /// A change that an operator can make to a key. No change is made while the key has a live claim.
@@ -169,9 +171,12 @@ pub struct KeyHistory {
 #[non_exhaustive]
 pub enum Decision {
     /// Removes the record, so that the next delivery is a new operation. The errors that redrives and the audit log
-    /// have retained of the message are removed too, even if it has no record.
+    /// have retained of the message are removed too, and so are its steps, even if it has no record.
     Forget,
     /// Lets the message run again if it is delivered or redriven within this time, whatever its earlier outcome.
+    ///
+    /// Unless the message was completed, its finished steps are still skipped. An interrupted step runs again, even
+    /// if it must not repeat. That also works after the record has expired.
     Force(Duration),
     /// Marks the message as failed. The next delivery does not run, and is dead-lettered with the reason `parked`.
     Fail,
@@ -284,6 +289,7 @@ impl Operator {
             key: state,
             stored,
             letters,
+            steps: self.steps(key).await?,
             audit: self.audit_for(Some(key), MAX_HISTORY).await?,
         })
     }
@@ -306,11 +312,17 @@ impl Operator {
     /// # Errors
     /// When the store fails.
     pub async fn decide(&self, key: &DedupKey, decision: Decision, actor: &Actor) -> Result<Decided> {
+        let steps_up_to = match decision {
+            Decision::Forget | Decision::Force(_) => self.prepare_step_reset(key).await?,
+            Decision::Fail | Decision::Release => None,
+        };
         let Some(record) = self.call(self.store.get(key)).await? else {
-            if decision == Decision::Forget && self.forget_errors(key).await? {
+            let had_errors = decision == Decision::Forget && self.forget_errors(key).await?;
+            if had_errors || steps_up_to.is_some() {
                 self.record(actor, decision.name(), "it had no record".to_owned(), Some(key)).await?;
             }
-            return Ok(Decided::Absent);
+            let is_changed = self.reset_steps(key, steps_up_to, decision).await?;
+            return Ok(if is_changed { Decided::Done } else { Decided::Absent });
         };
         self.record(actor, decision.name(), format!("it was {}", record.phase_name()), Some(key)).await?;
         let decided = match decision {
@@ -337,7 +349,10 @@ impl Operator {
         };
         if let Decided::Refused(why) = decided {
             self.record(actor, decision.name(), format!("refused: {why}"), Some(key)).await?;
-        } else if decision == Decision::Forget {
+            return Ok(decided);
+        }
+        self.reset_steps(key, steps_up_to, decision).await?;
+        if decision == Decision::Forget {
             self.forget_errors(key).await?;
         } else if record.is_accepted() {
             self.wake_message(key).await?;

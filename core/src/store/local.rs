@@ -3,6 +3,7 @@
 //! - `key_table` tracks which keys this process holds.
 //! - `tracked_store` routes claims through that table.
 //! - `maintenance` purges expired records, as fast as `pacing` says.
+//! - `step_sweep` removes the steps that no message needs any more.
 //! - `forecast` warns hours before the store is full.
 //! - `growth` records the rate of new IDs, from which `projection` derives the steady size days ahead.
 //! - `writes` tracks outcomes that are not stored yet.
@@ -15,6 +16,7 @@ mod maintenance;
 pub(crate) mod origins;
 mod pacing;
 pub(crate) mod projection;
+pub(crate) mod step_sweep;
 mod tracked_store;
 pub(crate) mod writes;
 
@@ -52,6 +54,7 @@ struct State {
     keys: Keys,
     reserves_connections: AtomicBool,
     maintenance: Maintenance,
+    dead_letter_filter: std::sync::OnceLock<step_sweep::DeadLetterFilter>,
     writes: Arc<writes::PendingWrites>,
     health: HealthCell,
     origins: Registry,
@@ -134,6 +137,10 @@ impl LocalState {
 
     pub(crate) fn disk(&self) -> Option<DiskInfo> {
         self.0.disk.get().copied()
+    }
+
+    pub(crate) fn set_dead_letter_filter(&self, filter: step_sweep::DeadLetterFilter) {
+        self.0.dead_letter_filter.get_or_init(|| filter);
     }
 
     pub(crate) fn origins(&self) -> &Registry {

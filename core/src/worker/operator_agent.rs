@@ -76,6 +76,7 @@ pub(super) struct OperatorAgent<'a> {
 impl<'a> OperatorAgent<'a> {
     pub(super) fn new(shared: &'a Shared, redriven: Option<mpsc::Sender<ErasedIncoming>>) -> Self {
         let operator = Operator::from_parts(shared.flow.client.store.inner(), Arc::clone(&shared.flow.clock));
+        crate::operator::steps::assist_sweep(&*operator.store);
         let (pending, fill_level) = (watch::Sender::default(), FillLevel::new(Bound::default()));
         let (counts, status) = (watch::Sender::default(), Mutex::new(Status::new(shared)));
         Self {

@@ -10,7 +10,7 @@ use crate::operator::redrive::MAX_CAUSE_CHARS;
 use crate::operator::spelling::Found;
 use crate::operator::{Actor, MAX_SELECTION, Report};
 use crate::outbox::Content;
-use crate::queue_format::DecodedEntry;
+use crate::queue_format::{DecodedEntry, StoredDeadLetter};
 use crate::store::queue::{Listed, QueueName};
 
 pub(super) const ERASED: &str = "[erased]";
@@ -35,6 +35,8 @@ pub(crate) struct Redaction<'a> {
     pub(crate) report: ErasureReport,
     /// The keys of the erased messages. Their errors and results are erased whatever they contain.
     pub(crate) keys: HashSet<DedupKey>,
+    /// Those of them whose steps match.
+    pub(super) matched_in_steps: HashSet<DedupKey>,
     /// The descriptions of the redrives that ran those messages.
     pub(crate) descriptions: Vec<String>,
     /// Whether a text was within a longer word since the last call of `end_place`.
@@ -48,6 +50,7 @@ impl<'a> Redaction<'a> {
             is_preview,
             report: ErasureReport::default(),
             keys: HashSet::new(),
+            matched_in_steps: HashSet::new(),
             descriptions: Vec::new(),
             is_near: false,
         }
@@ -115,6 +118,11 @@ impl<'a> Redaction<'a> {
     pub(crate) fn is_in_message(&mut self, queue: &QueueName, row: &Listed, note: &[u8]) -> bool {
         let content = Content::decode(&row.body);
         let stored = DecodedEntry::read(queue, &row.body).and_then(DecodedEntry::into_dead_letter);
+        let own_key =
+            stored.as_ref().filter(|stored| stored.metadata.is_operation).and_then(StoredDeadLetter::key);
+        if own_key.is_some_and(|key| self.matched_in_steps.contains(&key)) {
+            return true;
+        }
         let (mut parts, mut keys) = (vec![note], Vec::<&[u8]>::new());
         parts.extend(row.history.last_error.iter().map(String::as_bytes));
         if let Some(content) = &content {

@@ -9,6 +9,7 @@ use super::forecast::Forecast;
 use super::growth::{NewIds, Recorder};
 use super::pacing::{Pacer, Throttle};
 use super::projection::Usage;
+use super::step_sweep::StepSweep;
 use super::{LocalState, TrackedStore};
 use crate::clock::{Clock, timeout};
 use crate::error::{StoreError, StoreErrorKind, timeout_error};
@@ -94,9 +95,9 @@ impl MaintenanceTask {
         handles.iter().find(|handle| handle.mode.get().uses_store()).or(handles.first()).cloned()
     }
 
-    fn longest_retention(&self) -> Duration {
+    fn retentions(&self) -> impl Iterator<Item = Duration> {
         let handles: Vec<_> = self.0.0.maintenance.lock().handles.iter().filter_map(Weak::upgrade).collect();
-        handles.iter().map(|handle| handle.retention).max().unwrap_or_default()
+        handles.into_iter().map(|handle| handle.retention)
     }
 
     fn throttle(&self) -> &Throttle {
@@ -157,7 +158,7 @@ impl MaintenanceTask {
             metrics::gauge!(names::PROJECTED_FILL)
                 .set(capacity.map_or(0.0, |max| ids as f64 / max.max(1) as f64));
         }
-        let soon = forecast.update(clock.monotonic(), &stats, self.longest_retention());
+        let soon = forecast.update(clock.monotonic(), &stats, self.retentions().max().unwrap_or_default());
         let later = projection.filter(|to| !to.fits()).map(|to| to.finding().to_string());
         let warning =
             soon.into_iter().chain(later).reduce(|soon, later| format!("{soon}. In the long run, {later}"));
@@ -171,6 +172,7 @@ async fn run(task: MaintenanceTask) {
     let (mut gauges, mut forecast, mut failing_since) =
         (HealthGauges::new(health, "store"), Forecast::default(), None);
     let (mut pacer, mut growth, mut delayed_at) = (Pacer::new(), Recorder::default(), None);
+    let step_sweep = StepSweep::default();
     while let Some(clock) = task.handle().map(|handle| Arc::clone(&handle.clock)) {
         if pacer.behind_for(clock.monotonic()).is_none() {
             clock.sleep(ROUND_INTERVAL).await;
@@ -209,5 +211,8 @@ async fn run(task: MaintenanceTask) {
             health.issue(IssueKind::Purge).set_degraded(is_throttled.then(|| THROTTLED.to_owned()));
         }
         gauges.update();
+        if let Some(handle) = task.handle().filter(|handle| is_reachable && handle.mode.get().uses_store()) {
+            step_sweep.advance(&handle, task.retentions().min().unwrap_or_default());
+        }
     }
 }

@@ -11,6 +11,7 @@ mod queries;
 mod queues;
 mod redrive;
 mod retries;
+mod steps;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

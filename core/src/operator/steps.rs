@@ -1,0 +1,258 @@
+//! Shows the steps of a message, and removes those that an operator's action makes obsolete.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+
+use super::search::{Matches, Query, Reader};
+use super::{DeadLetterInfo, DeadLetterKind, Decision, Filter, Operator, Result, join_calls};
+use crate::claim::{Fence, Phase, Record};
+use crate::clock::Timestamp;
+use crate::error::{StoreError, StoreErrorKind};
+use crate::message::id::{DedupKey, Scope};
+use crate::queue_format::FOREIGN;
+use crate::store::local::step_sweep::{Removals, last_fence};
+use crate::store::queue::{Listed, QueueName};
+use crate::store::step_value::StepState;
+use crate::store::steps::StoredStep;
+use crate::store::timed::TimedStore;
+use crate::store::{DedupStore, State};
+
+/// The number of keys whose dead letters are looked up together.
+const BATCH_SIZE: usize = 1024;
+/// The number of steps that a prompt names in one sentence.
+const MAX_NAMES: usize = 10;
+/// The highest fencing token that every store can represent.
+const ANY_FENCE: Fence = Fence::new(i64::MAX.cast_unsigned());
+
+/// A recorded step of a message. Its result is left out, because that is as private as a payload.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct StepInfo {
+    /// The name that the handler gave it.
+    pub name: String,
+    /// Its state, or `None` if it is damaged or a newer version has written it.
+    pub state: Option<StepState>,
+    /// When it reached that state, by the store's clock.
+    pub at: Timestamp,
+}
+
+impl StepInfo {
+    /// Describes the state in a few words.
+    #[must_use]
+    pub const fn label(&self) -> &'static str {
+        match self.state {
+            Some(StepState::Started) => "started, effect unknown",
+            Some(StepState::Failed) => "failed without an effect",
+            Some(StepState::Done) => "done",
+            Some(StepState::DoneWithoutResult) => "done, result not stored",
+            None => "unreadable",
+        }
+    }
+}
+
+impl Decision {
+    /// Says which `steps` of a message in this `state` will run again, for a confirmation prompt. Returns `None` if
+    /// there is nothing to say.
+    #[must_use]
+    pub fn effect_on_steps(self, state: Option<State>, steps: &[StepInfo]) -> Option<String> {
+        if !matches!(self, Self::Forget | Self::Force(_)) {
+            return None;
+        }
+        let sentence = |start: &str, states: &[StepState]| {
+            let matching =
+                steps.iter().filter(|step| states.contains(&step.state.unwrap_or(StepState::Done)));
+            let mut names: Vec<_> = matching.map(|step| format!("\"{}\"", step.name)).collect();
+            if let more @ 1.. = names.len().saturating_sub(MAX_NAMES) {
+                names.truncate(MAX_NAMES);
+                names.push(format!("and {more} more"));
+            }
+            (!names.is_empty()).then(|| format!("{start}: {}.", names.join(", ")))
+        };
+        let finished = match self == Self::Forget || state == Some(State::Completed) {
+            true => "These finished steps will run again",
+            false => "These finished steps will not run again",
+        };
+        let sentences = [
+            sentence(finished, &[StepState::Done, StepState::DoneWithoutResult]),
+            sentence(
+                "These steps may already have had their effect, and will run again",
+                &[StepState::Started],
+            ),
+        ];
+        sentences.into_iter().flatten().reduce(|first, second| format!("{first} {second}"))
+    }
+}
+
+impl Operator {
+    /// Returns the recorded steps of `key`, oldest first. If they are damaged, it returns one step named `?`.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn steps(&self, key: &DedupKey) -> Result<Vec<StepInfo>> {
+        let Some(mut steps) = unless_damaged(self.store.steps_of(key).await)? else {
+            return Ok(vec![StepInfo { name: "?".to_owned(), state: None, at: self.now() }]);
+        };
+        steps.sort_by_key(|step| (step.fence, step.revision));
+        Ok(steps
+            .into_iter()
+            .map(|step| StepInfo { state: step.state(), name: step.name, at: step.at })
+            .collect())
+    }
+
+    /// For the `einmal` command: precedes `force` and `forget`. Removes the leftovers of a completed run, and otherwise
+    /// returns the argument for [`reset_steps`](Self::reset_steps).
+    #[doc(hidden)]
+    pub async fn prepare_step_reset(&self, key: &DedupKey) -> Result<Option<Fence>> {
+        let steps = unless_damaged(self.store.steps_of(key).await)?;
+        let Some(up_to) = steps.as_deref().map_or(Some(ANY_FENCE), last_fence) else { return Ok(None) };
+        match unless_damaged(self.call(self.store.get(key)).await)?.flatten() {
+            Some(Record { phase: Phase::Completed(_), fence, .. }) => {
+                self.store.remove_steps_of(vec![(key.clone(), fence)]).await?;
+                Ok(None)
+            }
+            record => Ok(Some(record.map_or(up_to, |record| record.fence))),
+        }
+    }
+
+    /// For the `einmal` command: follows a `force` or `forget` that was not refused. Returns whether it removed a step.
+    #[doc(hidden)]
+    pub async fn reset_steps(
+        &self,
+        key: &DedupKey,
+        up_to: Option<Fence>,
+        decision: Decision,
+    ) -> Result<bool> {
+        let Some(up_to) = up_to else { return Ok(false) };
+        // They are read again, because a started step could finish until the decision was applied.
+        let Some(mut steps) = unless_damaged(self.store.steps_of(key).await)? else {
+            if decision == Decision::Forget {
+                self.store.remove_steps_of(vec![(key.clone(), up_to)]).await?;
+            }
+            return Ok(decision == Decision::Forget);
+        };
+        steps.retain(|step| {
+            step.fence <= up_to && (decision == Decision::Forget || step.state() == Some(StepState::Started))
+        });
+        self.remove_durably(key, &steps).await?;
+        Ok(!steps.is_empty())
+    }
+
+    pub(super) async fn remove_durably(
+        &self,
+        key: &DedupKey,
+        steps: &[StoredStep],
+    ) -> Result<(), StoreError> {
+        let Some(store) = self.store.steps() else { return Ok(()) };
+        let calls =
+            steps.iter().map(|step| self.call(store.remove_step(key, &step.name, step.fence))).collect();
+        join_calls(calls).await.map(drop)
+    }
+
+    /// Removes the leftover steps of the completed IDs of `scope`.
+    pub(super) async fn remove_completed_steps(&self, scope: &Scope) -> Result<(), StoreError> {
+        let mut after = None;
+        loop {
+            let (page, mut removals) = (self.store.step_page(after).await?, Vec::new());
+            for key in page.keys {
+                if key.scope() == scope
+                    && let Some(Record { phase: Phase::Completed(_), fence, .. }) =
+                        self.call(self.store.get(&key)).await?
+                {
+                    removals.push((key, fence));
+                }
+            }
+            self.store.remove_steps_of(removals).await?;
+            let Some(next) = page.next else { return Ok(()) };
+            after = Some(next);
+        }
+    }
+
+    /// Returns the steps that may become obsolete when these dead letters of `table` are deleted.
+    pub(crate) async fn steps_of_rows(
+        &self,
+        table: &QueueName,
+        numbers: &[u64],
+    ) -> Result<Removals, StoreError> {
+        if self.store.step_page(None).await.is_ok_and(|first| first.keys.is_empty() && first.next.is_none()) {
+            return Ok(Vec::new());
+        }
+        let (mut rows, mut calls) = (self.rows_by_number(table, numbers.to_vec()), Vec::new());
+        for &number in numbers {
+            let key = rows.seek(number).await?.and_then(|row| self.own_key(table, &row));
+            calls.extend(key.map(|key| self.removal(key)));
+        }
+        Ok(join_calls(calls).await?.into_iter().flatten().collect())
+    }
+
+    /// The key of a conflict belongs to another message.
+    fn own_key(&self, table: &QueueName, row: &Listed) -> Option<DedupKey> {
+        let (DeadLetterInfo { key, kind, .. }, _) = self.decode_row(table, row);
+        key.filter(|_| kind == DeadLetterKind::Operation)
+    }
+
+    async fn removal(&self, key: DedupKey) -> Result<Option<(DedupKey, Fence)>, StoreError> {
+        let Some(fence) = last_fence(&self.store.steps_of(&key).await?) else { return Ok(None) };
+        let record = self.call(self.store.get(&key)).await?;
+        Ok(Some((key, record.map_or(fence, |record| record.fence))))
+    }
+
+    /// Removes the steps of deleted dead letters, unless their message has another one or runs again.
+    pub(crate) async fn remove_discarded_steps(&self, removals: Removals) -> Result<(), StoreError> {
+        for batch in removals.chunks(BATCH_SIZE) {
+            let unused = without_dead_letters(self.store.clone(), batch.to_vec()).await?;
+            self.store.remove_steps_unless_reopened(unused).await?;
+        }
+        Ok(())
+    }
+}
+
+/// `forget` must work on damaged records and steps, because it is the way to remove them.
+fn unless_damaged<T>(read: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
+    match read {
+        Err(error) if error.kind() == StoreErrorKind::Undecodable => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+/// Lets the sweep of `store` find out which messages have a dead letter.
+pub(crate) fn assist_sweep(store: &dyn DedupStore) {
+    if let Some(local) = store.local_state() {
+        local.set_dead_letter_filter(without_dead_letters);
+    }
+}
+
+fn without_dead_letters(
+    store: TimedStore,
+    mut removals: Removals,
+) -> BoxFuture<'static, Result<Removals, StoreError>> {
+    Box::pin(async move {
+        let operator = Operator::from_timed(store);
+        // The second search of the queues finds a dead letter that was restored from the archive in between.
+        for archived in [false, true, false] {
+            if removals.is_empty() {
+                break;
+            }
+            let (operator, mut found) = (operator.snapshot(), BTreeSet::new());
+            let ids = removals.iter().map(|(key, _)| key.id().as_str().to_owned()).collect();
+            let filter = Filter { ids, archived, ..Filter::default() };
+            for Matches { view, positions, .. } in operator.find_matches(&Query::new(&filter)).await? {
+                let mut reader = Reader::new(&operator, &view, &positions);
+                for position in positions {
+                    found.extend(reader.read(position).await?.and_then(|dead_letter| dead_letter.key));
+                }
+            }
+            // The ID of a message that the broker has dead-lettered is unknown until its redrive.
+            let filter = Filter { reason: Some(FOREIGN.to_owned()), archived, ..Filter::default() };
+            let foreign = operator.find_matches(&Query::new(&filter)).await?;
+            let scopes: BTreeSet<&str> = foreign
+                .iter()
+                .flat_map(Matches::summaries)
+                .map(|(_, summary)| &*summary.label.scope)
+                .collect();
+            removals.retain(|(key, _)| !found.contains(key) && !scopes.contains(key.scope().as_str()));
+        }
+        Ok(removals)
+    })
+}
