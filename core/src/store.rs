@@ -4,7 +4,7 @@
 //! `einmal-testkit` checks its rules. To call a store directly, use [`DedupStoreExt`], which adds single-key methods.
 //!
 //! A store can also provide a [queue](queue::QueueStore), which the outbox and jobs need, and
-//! [transactions](transactional::TransactionalStore), which the inbox needs.
+//! [transactions](transactional::TransactionalStore), which the inbox needs, and [steps](steps::StepStore).
 
 mod capabilities;
 mod early_expiry;
@@ -23,6 +23,8 @@ mod record_query;
 pub mod single_write;
 #[cfg(feature = "sled")]
 pub mod sled;
+pub(crate) mod step_value;
+pub mod steps;
 pub(crate) mod system_tables;
 pub(crate) mod taken_entries;
 mod time;
@@ -55,6 +57,7 @@ pub use groups::Groups;
 pub use local::LocalState;
 use queue::QueueStore;
 pub use record_query::{RecordPage, RecordQuery, State};
+use steps::StepStore;
 pub use time::{StoreTime, TimeMark};
 
 /// Statistics of a store. They come from counters instead of scans, so they are cheap to poll.
@@ -169,6 +172,12 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     ///
     /// If a wrapper returns the inner queue, outcomes that have outgoing messages bypass the wrapper's `settle_many`.
     fn queue(&self) -> Option<&dyn QueueStore> {
+        None
+    }
+
+    /// Returns the storage for the results of a handler's steps, or `None` if the store has none. A wrapper returns
+    /// that of the inner store.
+    fn steps(&self) -> Option<&dyn StepStore> {
         None
     }
 
@@ -392,6 +401,10 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
 
     fn queue(&self) -> Option<&dyn QueueStore> {
         (**self).queue()
+    }
+
+    fn steps(&self) -> Option<&dyn StepStore> {
+        (**self).steps()
     }
 
     // `claim_many` and `settle_many` are expanded by hand, because `async_trait` would box the inner store's future a

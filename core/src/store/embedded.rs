@@ -18,6 +18,7 @@
 // - `listing` and `early_expiry`: paging through the records, and removing them by age.
 // - `tx`, `view` and `range`: the inbox.
 // - `queue` and `accept`: the queue.
+// - `steps`: the results of handlers' steps.
 // - `open` and `config`: opening a store, and its settings.
 // - `check` and `file_system`: what can be known about a directory without opening the store.
 // - `offline` and `socket`: access for tools, to a closed store and to an open store respectively.
@@ -56,6 +57,7 @@ mod reserve;
 mod shared_state;
 #[cfg(unix)]
 mod socket;
+mod steps;
 mod swap;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -76,6 +78,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use self::handle::StoreHandle;
 use self::writer::{MAX_QUEUED_JOBS, Writer, WriterJob};
 use super::queue::QueueStore;
+use super::steps::StepStore;
 use super::{Capabilities, DedupStore, ExpireRequest, ExpiredPage, Groups, LocalState, Purged, Stats};
 use crate::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
@@ -256,6 +259,10 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
 
     fn queue(&self) -> Option<&dyn QueueStore> {
         Some(self)
+    }
+
+    fn steps(&self) -> Option<&dyn StepStore> {
+        Some(&*self.handle)
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {

@@ -1,6 +1,7 @@
 //! The in-memory store. It is the reference implementation of the store contract, but persists nothing.
 
 mod queue;
+mod steps;
 #[cfg(test)]
 mod tests;
 
@@ -16,6 +17,7 @@ use async_trait::async_trait;
 use super::key_counts::{DEFAULT_MAX_KEYS, KeyCounts, purge_batch_sizes};
 use super::pagination::{self, PageCollector};
 use super::queue::QueueStore;
+use super::steps::StepStore;
 use super::time::StoreTime;
 use super::{
     Capabilities, DedupStore, ExpireRequest, ExpiredPage, Groups, LocalState, Purged, RecordPage,
@@ -76,6 +78,7 @@ impl Default for MemoryConfig {
 pub struct MemoryStore {
     keys: Arc<ShardedRecords>,
     queues: Arc<queue::MemoryQueues>,
+    steps: Arc<Mutex<steps::StepsByKey>>,
     time: StoreTime,
     config: MemoryConfig,
     local: LocalState,
@@ -152,7 +155,14 @@ impl MemoryStore {
         let counts = KeyCounts::new(Some(config.max_keys), per_scope, HashMap::new());
         let local = LocalState::with_counts(&counts);
         let keys = ShardedRecords { shards: Default::default(), counts, last_fence: AtomicU64::new(0) };
-        Self { keys: Arc::new(keys), queues: Arc::default(), time: StoreTime::begin(clock), config, local }
+        Self {
+            keys: Arc::new(keys),
+            queues: Arc::default(),
+            steps: Arc::default(),
+            time: StoreTime::begin(clock),
+            config,
+            local,
+        }
     }
 
     fn claim_one(&self, request: &ClaimRequest, now: Timestamp) -> Result<ClaimAnswer, StoreError> {
@@ -372,6 +382,10 @@ impl DedupStore for MemoryStore {
     }
 
     fn queue(&self) -> Option<&dyn QueueStore> {
+        Some(self)
+    }
+
+    fn steps(&self) -> Option<&dyn StepStore> {
         Some(self)
     }
 

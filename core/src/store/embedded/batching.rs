@@ -44,7 +44,7 @@ impl Batcher {
             if !self.time_left().is_zero() {
                 match &job {
                     // Polls, reads and lease renewals rarely write, so they overtake the held jobs.
-                    WriterJob::Queue { .. } if bytes == 0 => return vec![job],
+                    WriterJob::Queue { .. } | WriterJob::Steps { .. } if bytes == 0 => return vec![job],
                     WriterJob::Write { .. } if writes == 0 => return vec![job],
                     _ if is_urgent(&job) => {
                         self.due = self.due.min(SystemClock.monotonic() + URGENT_DELAY);
@@ -91,8 +91,8 @@ impl Batcher {
     }
 }
 
-/// Returns whether the job releases a claim or finishes a queued message. The next message of the same ordering key
-/// waits for that, so holding it for a whole interval would let the queue grow without limit.
+/// Returns whether the job releases a claim, stores a step or finishes a queued message. The next message of the same
+/// ordering key waits for that, so holding it for a whole interval would let the queue grow without limit.
 fn is_urgent(job: &WriterJob) -> bool {
     match job {
         WriterJob::Commit { effects, .. } => {
@@ -101,6 +101,7 @@ fn is_urgent(job: &WriterJob) -> bool {
         WriterJob::Write { writes, .. } => writes
             .iter()
             .any(|write| write.is_release || matches!(write.queue_write, Some(QueueWrite::SentAndDone(_)))),
+        WriterJob::Steps { .. } => true,
         _ => false,
     }
 }

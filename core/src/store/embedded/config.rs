@@ -168,7 +168,7 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
     ///
     /// Calls wait for the sync, so nothing is acknowledged early, and a caller that awaits each write before the next
     /// makes only one per interval. So that backlogs still drain, the store syncs sooner once about 32 KiB are waiting,
-    /// after a conflict between transactions, and when a job or an MQTT message has been handled.
+    /// after a conflict between transactions, for a step, and when a job or an MQTT message has been handled.
     pub const fn commit_interval(mut self, interval: Duration) -> Self {
         self.config.base.commit_interval = interval;
         self

@@ -48,6 +48,8 @@ pub(crate) const HORIZON_KEY: &[u8] = b"mhorizon";
 /// The key of the [gaps](super::downtime). It looks like the sequence number of a tree with an impossible name, because
 /// every version exports and imports those unchanged.
 pub(super) const GAPS_KEY: &[u8] = b"a\xffgaps";
+/// The prefix of the rows of [steps](super::steps). Earlier versions preserve them like [`GAPS_KEY`].
+pub(super) const STEPS_PREFIX: &[u8] = b"a\xffs";
 
 /// The maximum size of one expiry list, in bytes. sled is slow to free larger values.
 const MAX_LIST_BYTES: usize = 8 * 1024;

@@ -224,7 +224,7 @@ impl StoreHandle {
         let mut purged = Purged { removed: plan.writes.len() as u64, more: plan.more };
         let purged_by_period = Arc::clone(&plan.purged_by_period);
         let failed = plan.failed.take();
-        if !plan.is_empty() || self.shared.downtime.needs_write(now) {
+        if !plan.is_empty() || self.shared.downtime.needs_write(now) || self.shared.steps.has_removals() {
             let (done, write_status) = oneshot::channel();
             permit.send(WriterJob::Purge { plan, done });
             self.write_status(write_status).await?;

@@ -170,6 +170,7 @@ pub(super) fn open<E: Engine>(
     let log = WriteAheadLog::start(&base, disk).map_err(io("its write-ahead log cannot be created"))?;
     let disk = wrap(Arc::new(log));
     let shared = SharedState {
+        steps: super::steps::PendingSteps::default(),
         engine: E::NAME,
         format,
         disk_usage: DiskUsage::new(&base, format, &*disk, &journal),
@@ -189,6 +190,7 @@ pub(super) fn open<E: Engine>(
     // Starting from the epoch keeps the keys of expiry lists unique across restarts.
     let last_list_id = metadata.epoch << 40;
     Ok(Writer {
+        deferred: Batch::new(),
         shared: Arc::new(shared),
         disk,
         metadata,

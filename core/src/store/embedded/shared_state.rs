@@ -19,6 +19,7 @@ use super::key_table::{KeyTable, Shard, TableEntry, Waiters};
 use super::periods::{self, Periods};
 use super::purge::PurgeState;
 use super::queue::QueueWrite;
+use super::steps::PendingSteps;
 use crate::claim::{
     Claim, ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Phase, Record, SettleAnswer,
     Transition, state,
@@ -46,6 +47,7 @@ pub(super) struct SharedState {
     /// `None` if all records are in the expiry index.
     pub(super) periods: Option<Periods>,
     pub(super) purge: PurgeState,
+    pub(super) steps: PendingSteps,
     pub(super) disk_usage: DiskUsage,
     pub(super) journal: Journal,
     pub(super) time: StoreTime,

@@ -23,6 +23,7 @@ use super::periods::PeriodChanges;
 use super::purge::PurgePlan;
 use super::queue::{BatchOverlay, QueueCall, QueueWrite};
 use super::shared_state::{NextState, SharedState, Write, closed_error};
+use super::steps;
 use super::tx::Effects;
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
@@ -46,7 +47,9 @@ pub(super) enum WriterJob {
     Purge { plan: PurgePlan, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
     /// An inbox transaction, with or without outcomes.
     Commit { writes: Vec<Write>, effects: Effects, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
-    /// A queue operation.
+    /// An operation on steps, after which all changes to steps are durable.
+    Steps { call: QueueCall, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
+    /// A queue operation, or a removal of steps that can be deferred.
     Queue { call: QueueCall, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
     /// Messages that must wait in the queue.
     HandOver { handovers: ReservedHandovers, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
@@ -74,6 +77,8 @@ pub(super) struct Writer {
     /// The sequence number in the key of the last expiry list.
     pub(super) last_list_id: u64,
     pub(super) queues: Queues,
+    /// Removals of steps, which do not justify a sync of their own. The next batch starts with them.
+    pub(super) deferred: Batch,
 }
 
 /// The batch that is being assembled.
@@ -114,6 +119,10 @@ impl Writer {
                 batcher.hurry();
             }
         }
+        if !self.deferred.is_empty() {
+            let call = QueueCall(Box::new(|_| Ok(())), 0);
+            self.process_jobs(vec![WriterJob::Steps { call, done: oneshot::channel().0 }]);
+        }
         self.shut_down(batcher.jobs);
         if let Some(done) = closing {
             let _ = done.send(());
@@ -136,6 +145,7 @@ impl Writer {
         let has_conflict = waiting.iter().any(|(_, status)| matches!(status, Ok(WriteStatus::Conflict)));
         match result {
             Ok(finished_slots) => {
+                self.shared.steps.end_batch(&self.deferred);
                 for (done, write_status) in waiting {
                     let _ = done.send(write_status);
                 }
@@ -164,6 +174,9 @@ impl Writer {
     fn write(&mut self, jobs: Vec<WriterJob>) -> (Result<Vec<Slot>, StoreError>, Vec<Waiting>) {
         let (mut pending, mut waiting) = (PendingBatch::default(), Vec::with_capacity(jobs.len()));
         let (mut period_purge, mut flushes_early, mut writes_time) = (None, false, false);
+        pending.batch = std::mem::take(&mut self.deferred);
+        let syncs_steps =
+            jobs.iter().any(|job| matches!(job, WriterJob::Steps { .. } | WriterJob::Purge { .. }));
         for job in jobs {
             match job {
                 WriterJob::Write { writes, done } => {
@@ -180,7 +193,7 @@ impl Writer {
                     writes_time = self.shared.downtime.needs_write(self.shared.time.now());
                     waiting.push((done, Ok(WriteStatus::Written)));
                 }
-                WriterJob::Queue { call, done } => {
+                WriterJob::Queue { call, done } | WriterJob::Steps { call, done } => {
                     self.with_queues(&mut pending, call.0);
                     waiting.push((done, Ok(WriteStatus::Written)));
                 }
@@ -211,6 +224,10 @@ impl Writer {
             match pending.failed.take().or_else(|| self.stage_periods(&mut pending, period_purge).err()) {
                 Some(error) => Err(error),
                 None if pending.batch.is_empty() && !writes_time => Ok(Vec::new()),
+                None if !syncs_steps && steps::can_defer(&pending.batch) => {
+                    self.deferred = pending.batch;
+                    Ok(Vec::new())
+                }
                 None => self.make_durable(pending),
             };
         let written = match written {
@@ -394,6 +411,7 @@ fn refuse(job: WriterJob, error: &StoreError) {
         | WriterJob::Purge { done, .. }
         | WriterJob::Commit { done, .. }
         | WriterJob::HandOver { done, .. }
+        | WriterJob::Steps { done, .. }
         | WriterJob::Queue { done, .. } => {
             let _ = done.send(Err(error.clone()));
         }
@@ -408,7 +426,7 @@ impl WriterJob {
         match self {
             Self::Write { writes, .. } | Self::Commit { writes, .. } => writes,
             Self::Purge { plan, .. } => &plan.writes,
-            Self::Queue { .. } | Self::HandOver { .. } | Self::Close { .. } => &[],
+            Self::Queue { .. } | Self::Steps { .. } | Self::HandOver { .. } | Self::Close { .. } => &[],
         }
     }
 
@@ -422,7 +440,7 @@ impl WriterJob {
         let records: usize = writes.iter().map(len).sum();
         let more = match self {
             Self::Commit { effects, .. } => effects.bytes(),
-            Self::Queue { call, .. } => call.1,
+            Self::Queue { call, .. } | Self::Steps { call, .. } => call.1,
             Self::HandOver { handovers, .. } => return handovers.size(),
             Self::Write { .. } | Self::Purge { .. } | Self::Close { .. } => 0,
         };

@@ -12,6 +12,7 @@ use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::encoding::{self, KeyKind};
 use crate::store::embedded::engine::Engine;
 use crate::store::embedded::open::{MetadataLookup, decode_scope, read_metadata};
+use crate::store::embedded::steps::StepVerifier;
 use crate::store::embedded::{EmbeddedStore, StoreFormat, journal, periods};
 
 /// The maximum number of problems that are described individually.
@@ -119,6 +120,7 @@ struct Verifier {
     horizon: Option<Timestamp>,
     /// The stored count of each period after the horizon, minus the number of records found.
     periods: HashMap<(Timestamp, Scope), i128>,
+    steps: StepVerifier,
     stored_counts: HashMap<Scope, u64>,
     actual_counts: HashMap<Scope, u64>,
 }
@@ -189,12 +191,20 @@ impl Verifier {
                 None => self.add_finding("a count of expiring records cannot be decoded".to_owned()),
             },
             KeyKind::User(_) => self.report.user_entries += 1,
+            KeyKind::Appended(_) if key.starts_with(encoding::STEPS_PREFIX) => {
+                if let Some(problem) = self.steps.add(key, value) {
+                    self.add_finding(problem);
+                }
+            }
             KeyKind::Appended(_) | KeyKind::Queue(_) | KeyKind::Metadata => {}
             KeyKind::Unknown => self.add_finding("an entry is of an unknown kind".to_owned()),
         }
     }
 
     fn finish(mut self) -> Verified {
+        if let Some(problem) = self.steps.finish() {
+            self.add_finding(problem);
+        }
         let unlisted = self
             .expires_at
             .iter()

@@ -19,7 +19,8 @@ use super::protocol::{
     Response, VERSION, Welcome, frame,
 };
 use crate::claim::{
-    Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Token,
+    Claim, ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Record, Refusal, SettleAnswer,
+    SettleRequest, Token,
 };
 use crate::clock::{Clock, SystemClock, Timestamp};
 use crate::error::{StoreError, StoreErrorKind};
@@ -32,6 +33,7 @@ use crate::store::queue::{
     NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
     Verdict, Wake,
 };
+use crate::store::steps::{StepPage, StepStore, StepWrite, StoredStep};
 use crate::store::{
     Capabilities, DedupStore, ExpireRequest, ExpiredPage, Purged, RecordPage, RecordQuery, Stats,
 };
@@ -56,6 +58,8 @@ pub struct SocketStore {
     capabilities: Capabilities,
     /// Whether the worker had the calls of [`InOrderQueue`] when this client connected.
     has_in_order: bool,
+    /// Likewise for [`StepStore`].
+    has_steps: bool,
 }
 
 struct ConnectionPool {
@@ -87,7 +91,8 @@ impl SocketStore {
     pub async fn connect(directory: &Path) -> Result<Option<Self>> {
         let Some(store) = Self::connect_with_timeout(directory, CALL_TIMEOUT).await? else { return Ok(None) };
         let has_in_order = store.request_if_supported::<()>(Request::HasInOrder).await?.is_some();
-        Ok(Some(Self { has_in_order, ..store }))
+        let has_steps = store.request_if_supported::<()>(Request::HasSteps).await?.is_some();
+        Ok(Some(Self { has_in_order, has_steps, ..store }))
     }
 
     /// Asks the worker that has the store in `directory` open for a
@@ -132,6 +137,7 @@ impl SocketStore {
             pool,
             capabilities,
             has_in_order: false,
+            has_steps: false,
         }))
     }
 
@@ -303,6 +309,10 @@ impl DedupStore for SocketStore {
         Some(self)
     }
 
+    fn steps(&self) -> Option<&dyn StepStore> {
+        if self.has_steps { Some(self) } else { None }
+    }
+
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer>> {
         self.request_many(requests.len(), Request::Claim(requests)).await
     }
@@ -466,6 +476,29 @@ impl QueueStore for SocketStore {
             Err(error) if is_cancel && error.is_retryable() => Ok(None),
             response => response,
         }
+    }
+}
+
+#[async_trait]
+impl StepStore for SocketStore {
+    async fn read_steps(&self, key: &DedupKey) -> Result<Vec<StoredStep>> {
+        self.request(Request::ReadSteps(key.clone())).await
+    }
+
+    async fn write_step(&self, claim: &Claim, step: StepWrite) -> Result<std::result::Result<(), Refusal>> {
+        self.request(Request::WriteStep(Box::new(claim.clone()), step)).await
+    }
+
+    async fn remove_steps(&self, keys: Vec<(DedupKey, Fence)>) -> Result<()> {
+        self.request(Request::RemoveSteps(keys)).await
+    }
+
+    async fn remove_step(&self, key: &DedupKey, name: &str, up_to: Fence) -> Result<()> {
+        self.request(Request::RemoveStep(key.clone(), name.to_owned(), up_to)).await
+    }
+
+    async fn keys_with_steps(&self, after: Option<Bytes>, limit: usize) -> Result<StepPage> {
+        self.request(Request::KeysWithSteps(after, limit)).await
     }
 }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::claim::{ClaimRequest, SettleRequest};
+use crate::claim::{Claim, ClaimRequest, Fence, SettleRequest};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
@@ -20,6 +20,7 @@ use crate::store::queue::{
     AcceptRequest, AmendRequest, EndDelayRequest, Entry, EntryId, EntryLocation, Handover, History, ListKind,
     NoteRequest, QueueName, Verdict, Wake,
 };
+use crate::store::steps::StepWrite;
 
 /// The protocol version. postcard is not self-describing, so increment this whenever a type in a request or response
 /// changes.
@@ -76,6 +77,12 @@ pub(super) enum Request {
     ExpireCompleted(crate::store::ExpireRequest),
     KeysLeft,
     Backup,
+    HasSteps,
+    ReadSteps(DedupKey),
+    WriteStep(Box<Claim>, StepWrite),
+    RemoveSteps(Vec<(DedupKey, Fence)>),
+    RemoveStep(DedupKey, String, Fence),
+    KeysWithSteps(Option<Bytes>, usize),
 }
 
 /// One of the responses to [`Request::Backup`]. They continue until `End` or an error.

@@ -208,6 +208,8 @@ fn greet(connection: &mut DeadlineStream<'_>, welcome: &Welcome) -> io::Result<(
 async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreError> {
     let queue = store.queue().ok_or_else(no_queue_error)?;
     let in_order = || queue.in_order().ok_or_else(no_queue_error);
+    let steps =
+        || store.steps().ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, "this store has no steps"));
     match request {
         Request::Get(key) => single_response(store.get(&key).await?),
         Request::ListRecords(query) => single_response(store.list_records(query).await?),
@@ -254,6 +256,16 @@ async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreE
         Request::Wake(name, keys) => single_response(in_order()?.wake(&name, keys).await?),
         Request::Resend(name, numbers) => single_response(queue.resend(&name, numbers).await?),
         Request::Discard(name, numbers) => single_response(queue.discard(&name, numbers).await?),
+        Request::HasSteps => single_response(store.steps().map(|_| ())),
+        Request::ReadSteps(key) => single_response(steps()?.read_steps(&key).await?),
+        Request::WriteStep(claim, step) => single_response(steps()?.write_step(&claim, step).await?),
+        Request::RemoveSteps(keys) => single_response(steps()?.remove_steps(keys).await?),
+        Request::RemoveStep(key, name, up_to) => {
+            single_response(steps()?.remove_step(&key, &name, up_to).await?)
+        }
+        Request::KeysWithSteps(after, limit) => {
+            single_response(steps()?.keys_with_steps(after, limit).await?)
+        }
     }
 }
 
