@@ -38,17 +38,10 @@ impl StepError {
         chain(error).find_map(<dyn Error>::downcast_ref::<Cause>).map(|cause| &cause.0)
     }
 
-    /// For adapters: returns the failure that this error carries.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn into_failure(self) -> Failure {
-        self.0.0
-    }
-
     /// Returns the failure that a step has put in the chain of `error`, or else an ordinary retry.
     pub(crate) fn restore(error: Box<dyn Error + Send + Sync>) -> Failure {
         match error.downcast::<Self>() {
-            Ok(outermost) => Self::into_failure(*outermost),
+            Ok(outermost) => outermost.0.0,
             Err(error) => {
                 let kind =
                     Self::find(&*error).map_or(FailureKind::Retry(None), |failure| failure.kind.clone());

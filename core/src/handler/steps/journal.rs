@@ -232,12 +232,4 @@ impl Steps {
     pub fn has_failed(&self) -> bool {
         self.journal().lock().run.fault.is_some()
     }
-
-    /// For adapters: lets middleware call the handler again with the same context.
-    #[doc(hidden)]
-    pub fn restart(&self) {
-        let run = &mut self.journal().lock().run;
-        run.calls.retain(|_, progress| *progress != Progress::Returned);
-        run.is_in_tx = false;
-    }
 }

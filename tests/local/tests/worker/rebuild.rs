@@ -361,3 +361,24 @@ async fn rewind_is_reported_but_redeliveries_and_resent_messages_are_not() {
         assert!(!health(&running).reasons.concat().contains("rewound"));
     }
 }
+
+#[tokio::test]
+async fn step_does_not_repeat_its_effect_in_a_rebuild() {
+    let old = Group::new("v1", &[1]);
+    old.consume(None, "", &["a"]).await;
+    let new = old.renamed("v2");
+    let effects = new.projection.clone();
+    let handler = move |context: Context| {
+        let effects = effects.clone();
+        async move {
+            let charge = async |_| {
+                effects.append(context.key().id().as_str());
+                Ok::<_, Failure>(())
+            };
+            context.steps().run("charge", charge).await
+        }
+    };
+    let mut running = run(new.builder(Some("v1")).build(new.store.clone(), handler).unwrap());
+    new.deliver(&mut running, [delivery_from(0, 0, "a"), delivery_from(0, 1, "b")]).await;
+    assert_eq!(new.projection.lines(), ["b"]);
+}
