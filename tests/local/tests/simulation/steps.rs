@@ -14,6 +14,7 @@ use einmal::store::steps::{StepPage, StepStore, StepWrite, StoredStep};
 use einmal::{Context, DedupKey, DedupStore, Failure, Recovered, Step, StoreError};
 use tokio::time::sleep;
 
+use crate::FAULT_PHASE;
 use crate::checks::{id_of, is_completed, key_of, parse_id};
 use crate::database::now_or_panic;
 use crate::store::Connection;
@@ -54,8 +55,10 @@ async fn call(world: &World, id: usize, name: &'static str, step: Step) -> Resul
     {
         world.violation(format!("step {name} of m{id} runs again"));
     }
-    sleep(world.millis(0..100)).await;
-    Ok(count)
+    // Slow calls give the other faults a chance to hit between the effect and its record.
+    let misbehaves = || world.now() < FAULT_PHASE && world.chance(15);
+    sleep(world.millis(if misbehaves() { 1000..8000 } else { 0..100 })).await;
+    if misbehaves() { Err(Failure::retry("the response was lost")) } else { Ok(count) }
 }
 
 pub(crate) async fn run(world: &World, context: &Context, id: usize) -> Result<(), Failure> {
