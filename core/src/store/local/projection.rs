@@ -129,7 +129,7 @@ impl Usage {
             growth.filter(|growth| *growth >= MIN_BYTES_PER_ID).map_or(mean, |growth| growth.min(mean));
         let typical = match store {
             "fjall" => 150.0,
-            "sled" => 400.0,
+            "sled" => 500.0,
             _ => return Some(measured),
         };
         let logs = LOG_BYTES.min(bytes.saturating_add(self.bytes_left.unwrap_or(u64::MAX)) / 4);
