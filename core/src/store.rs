@@ -237,6 +237,8 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     /// Deletes the record of `key`, so that the next delivery is treated as a new operation. The request is refused
     /// if the key has a live claim or a pending dead letter.
     ///
+    /// The key's [steps](DedupStore::steps) remain, and are still skipped. `Operator::decide` also resets them.
+    ///
     /// # Errors
     /// Returns an error if the store failed. The record may or may not have been deleted.
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError>;
@@ -255,6 +257,8 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
 
     /// Resets `key` so that its handler runs again, as a new [generation](Record::generation). The reset record
     /// expires unless it is claimed within `retention`. The request is refused if the key has a live claim.
+    ///
+    /// The key's [steps](DedupStore::steps) remain, and are still skipped. `Operator::decide` also resets them.
     ///
     /// # Errors
     /// Returns an error if the store failed. The record may or may not have been reset.

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use einmal::claim::Claim;
-use einmal::{Answer, DedupKey, Fingerprint, Mode, RunError, Steps, StoreErrorKind};
+use einmal::{Answer, DedupKey, Fingerprint, Mode, RunError, Steps, StoreError, StoreErrorKind};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::{Request, Response, request};
@@ -34,9 +34,8 @@ use crate::problem::{self, Problem};
 use crate::recording::RecordedResponse;
 use crate::replay;
 use crate::request::run_unclaimed;
-use crate::response_policy::DoNotKeep;
 use crate::route::Route;
-use crate::steps::is_step_failure;
+use crate::steps::report_fault;
 use crate::writes::{NotStored, Responded};
 
 /// The inner service and the request for it. Callers box this, because it moves between several futures.
@@ -158,6 +157,8 @@ where
 
 /// The reason why a claim is released without a stored response.
 enum ReleaseReason {
+    /// A step could not be run or replayed.
+    StepFault(StoreError),
     /// The response policy does not select the response, or the inner service failed.
     NotStored,
     /// `max_running` handlers are already running.
@@ -205,13 +206,16 @@ where
         request.extensions_mut().insert(steps.clone());
         let writes = route.attach_writes(&claim, &steps, &mut request);
         let call_result = AssertUnwindSafe(async { inner.call(request).await }).catch_unwind().await;
+        // The handler may have mistaken the fault for a declined payment. Storing any response would also complete the
+        // request without its remaining steps.
+        if let Some(fault) = steps.fault() {
+            release_on_drop.0 = None;
+            return Err(ReleaseReason::StepFault(fault));
+        }
         let mut finished_writes = None;
         let RecordedResponse { response, record, code } = match call_result {
             Ok(Ok(response)) => {
-                let (mut parts, body) = response.into_parts();
-                if is_step_failure(&steps, &parts) {
-                    parts.extensions.insert(DoNotKeep);
-                }
+                let (parts, body) = response.into_parts();
                 finished_writes = writes.zip(Some(Responded::new(&parts)));
                 route.record_by_policy(parts, body).await
             }
@@ -284,6 +288,7 @@ where
             problem::key_reused()
         }
         Ok(Answer::GivenUp(_)) => problem::failed_permanently(),
+        Err(RunError::Work(ReleaseReason::StepFault(error))) => report_fault(key, &error),
         Err(RunError::Work(ReleaseReason::Busy)) => busy(),
         Err(RunError::Work(ReleaseReason::NotCommitted(reason))) => {
             tracing::error!(%key, "{reason}; rolling back");

@@ -42,6 +42,7 @@
 //! | the store fails, the store or outbox is full, too many handlers are running, or the server is shutting down | 503 `store-unavailable`, `full`, `busy`, `draining`, with `retry-after` |
 //! | the transaction ([`Inbox`]) or [messages](IdempotencyLayerBuilder::outbox) could not be committed | 503 `not-committed` with `retry-after`, or 500 `commit-refused` if the database refused the writes |
 //! | the handler panicked | 500 `handler-panicked`, replayed to duplicates if the [response policy](ResponsePolicy) stores a 500 |
+//! | a [step](einmal::Steps) broke a rule or met a store failure | 500 `step-failed` or 503 `store-unavailable`, whatever the handler responds; never stored |
 //! | the response body failed | 500 `response-broken`; duplicates get 410 `response-not-kept` |
 //!
 //! The layer's own responses are `application/problem+json` with a `code` member. They never contain the key.

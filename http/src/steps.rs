@@ -1,8 +1,9 @@
 //! The [`Steps`] of a request, which its handler finds among the request's extensions.
 
-use einmal::{DedupKey, Steps};
-use http::{Extensions, response};
+use einmal::{DedupKey, Steps, StoreError};
+use http::Extensions;
 
+use crate::problem::{self, Problem};
 use crate::route::Route;
 
 impl Route {
@@ -17,8 +18,11 @@ impl Route {
     }
 }
 
-/// Returns whether `response` reports that a step could not be run or replayed. No policy may store such a response,
-/// because that would complete the request and remove its finished steps.
-pub(crate) fn is_step_failure(steps: &Steps, response: &response::Parts) -> bool {
-    response.status.as_u16() >= 400 && steps.has_failed()
+/// Logs why a step could not be run or replayed, and returns the response to the request.
+pub(crate) fn report_fault(key: &DedupKey, error: &StoreError) -> Problem {
+    tracing::error!(%key, %error, "a step could not be run or replayed; discarding the handler's response");
+    if error.is_retryable() || error.is_fatal() {
+        return problem::from_store_error(error);
+    }
+    problem::internal_error("step-failed", "a step could not be run; the request may be partially applied")
 }

@@ -327,3 +327,19 @@ async fn test_that_would_show_nothing_is_an_error() {
 async fn mock_call_works_outside_a_crash_test() {
     assert_eq!(mock_call("read", async { 7 }).await.unwrap(), 7);
 }
+
+#[tokio::test]
+async fn suspension_counts_while_a_concurrent_step_waits_for_the_disk() {
+    async fn pay(context: Context, State(bank): State<Provider>) -> Result<()> {
+        tokio::join!(charge_in_step(context, bank), yield_now()).0
+    }
+    let test = Harness::crash_test(
+        async || {
+            let directory = tempfile::tempdir().unwrap();
+            (einmal_app::store::sled(directory.path()).await.unwrap(), Provider::default(), directory)
+        },
+        |(store, bank, _)| Harness::with_store(store.clone(), handler(pay).with_state(bank.clone())),
+        async |(_, bank, _), _| bank.effects(),
+    );
+    passes(test.only("crash at suspension 1"), &["charge"]).await;
+}

@@ -207,7 +207,9 @@ async fn store_outage_in_a_step_is_never_the_final_response() {
         if shop.call("handler", "").await.is_ok() {
             faults.at(Method::Get, 1, Fault::ErrorBefore);
         }
-        Ok(steps.run("a", async |_| anyhow::Ok(())).await?)
+        // Dropping the error must not complete the request without its step.
+        let _ = steps.run("a", async |_| anyhow::Ok(())).await;
+        Ok(())
     }
     for (accept, statuses) in [(None, [503, 200]), (Some(Accept::new("orders", "/operations")), [200, 200])] {
         let ((server, address), shop) = (listener(), Shop::default());

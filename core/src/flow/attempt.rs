@@ -166,7 +166,7 @@ pub(super) async fn run(
         .with_slot(slot, &gate);
     let run = Caught::new(handler.run_within(context.clone(), claim, &timer)).instrument(span.clone());
     flow.runs.add(1);
-    let run_result = tokio::select! {
+    let mut run_result = tokio::select! {
         biased;
         run_result = timer.run(suppress_if(lease.is_rebuilding, run)) => run_result,
         stopped = wait_for_stop(lease, stop) => return Err(stopped),
@@ -179,11 +179,12 @@ pub(super) async fn run(
         lease.set_effect_possible(false);
         return Err(hold.into());
     }
+    let has_returned = matches!(run_result, Some(Ok(_)));
+    lease.held.journal.overrule(&mut run_result);
     let slot = timer.into_slot();
     flow.handler_seconds.record(flow.clock.monotonic().saturating_sub(began));
     flow.spans.record_run(std::slice::from_ref(&span), run_result.as_ref());
     let _in_span = span.enter();
-    let has_returned = matches!(run_result, Some(Ok(_)));
     let attempt_error = match run_result {
         Some(Ok(Ok(mut effect))) => {
             std::mem::forget(abort_guard);

@@ -352,6 +352,9 @@ async fn run_handler(
     flow.handler_seconds.record(clock.monotonic().saturating_sub(*began));
     let ran = if let Some(Ok(Ok(effects))) = &run_result { effects.results.len() } else { contexts.len() };
     flow.runs.add(ran as u64);
+    if let Some(Ok(Ok(effects))) = &mut run_result {
+        apply_step_faults(effects, &contexts);
+    }
     if let Some(Ok(Ok(Effects { tx: Some(tx), .. }))) = &mut run_result {
         let spans = flow.spans.until_commit(spans.get(..ran).unwrap_or_default());
         *tx.guards() = TxGuards { slot: timer.into_slot(), spans };
@@ -380,6 +383,17 @@ async fn run_handler(
             BatchEnd::Interrupted(Some(cause))
         }
         None => BatchEnd::Interrupted(Some(format!("the handler exceeded its time limit of {time_limit:?}"))),
+    }
+}
+
+/// Fails each message whose handler has returned `Ok` although a step was refused. Its writes can't be separated from
+/// the others any more, so a transaction is rolled back.
+fn apply_step_faults(effects: &mut Effects, contexts: &[Context]) {
+    for (result, context) in effects.results.iter_mut().zip(contexts).filter(|(result, _)| result.is_ok()) {
+        if let Some(fault) = context.held().journal.fault() {
+            *result = Err(fault);
+            effects.is_rolled_back |= effects.tx.take().is_some();
+        }
     }
 }
 

@@ -131,11 +131,12 @@ async fn call_recover(
         (AbortGuard(std::slice::from_ref(&context)), flow.spans.attempt(claim, delivery));
     let recovery = Caught::new(recover.call(context.clone())).instrument(span.clone());
     let recovery = suppress_if(lease.is_rebuilding, recovery);
-    let response = tokio::select! {
+    let mut response = tokio::select! {
         biased;
         response = timeout(&*flow.clock, flow.policy.time_limit(), recovery) => response,
         stopped = wait_for_stop(lease, stop) => return Err(stopped),
     };
+    lease.held.journal.overrule(&mut response);
     let _in_span = span.enter();
     let attempt_error = match response {
         Some(Ok(Ok(recovered))) => {

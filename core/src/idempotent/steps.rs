@@ -14,7 +14,8 @@ use crate::store::DedupStore;
 
 impl<S: DedupStore, H> Idempotent<S, H> {
     /// Like [`run`](Idempotent::run), for work that has [`Steps`]. If the work fails, the next call for `key` skips the
-    /// steps that have finished. Where a message would be parked, the step only returns its error.
+    /// steps that have finished. Where a message would be parked, the step only returns its error. Return that
+    /// error, because `Ok` completes the operation without its remaining steps.
     ///
     /// # Errors
     /// See [`run`](Idempotent::run).

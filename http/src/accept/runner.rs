@@ -21,7 +21,6 @@ use super::{Acceptor, Cancelled, Progress, stored_request};
 use crate::operation::Operation;
 use crate::replay;
 use crate::route::Route;
-use crate::steps::is_step_failure;
 use crate::writes::{NotStored, Responded, is_store_failure};
 
 /// How long after its acceptance a request is still retried if this process has no route for it.
@@ -94,7 +93,7 @@ where
         if parts.extensions.get::<Cancelled>().is_some() {
             return Err(Failure::cancelled());
         }
-        if is_step_failure(&steps, &parts) {
+        if steps.fault().is_some() {
             // The worker replaces this failure with the step's, which parks the request or waits for the store.
             return Err(failed("a step could not be run or replayed".into()));
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::{pending, poll_fn};
 use std::io;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{self, Poll, Wake, Waker};
@@ -19,6 +20,8 @@ use crate::testing::lock;
 
 tokio::task_local! {
     static INJECTOR: Arc<Injector>;
+    /// Set while the step store wakes the handler.
+    static STORE_WAKES: ();
 }
 
 /// Marks `effect` in a mock as a call to another service. A [`CrashTest`](super::CrashTest) crashes before it, crashes
@@ -60,8 +63,6 @@ pub(super) fn suspension(number: usize) -> String {
 pub(super) struct Injector {
     target: Option<String>,
     pub(super) crashed: CancellationToken,
-    /// Each call to the step store holds a clone.
-    pub(super) store_calls: Arc<()>,
     trace: Mutex<Trace>,
 }
 
@@ -116,10 +117,6 @@ impl Injector {
     }
 
     fn reach_suspension(&self) {
-        // A wait for the step store has named points around it. Counting it would tie the numbers to the disk's speed.
-        if Arc::strong_count(&self.store_calls) > 1 {
-            return;
-        }
         let mut trace = lock(&self.trace);
         trace.suspensions += 1;
         if self.target == Some(suspension(trace.suspensions)) {
@@ -139,7 +136,9 @@ impl Injector {
                 if !flag.is_woken.swap(false, Ordering::SeqCst) {
                     return Poll::Pending;
                 }
-                self.reach_suspension();
+                if flag.ends_suspension.swap(false, Ordering::SeqCst) {
+                    self.reach_suspension();
+                }
             }
             match self.crashed.is_cancelled() {
                 true => Poll::Pending,
@@ -153,13 +152,35 @@ impl Injector {
 #[derive(Default)]
 struct WakeFlag {
     is_woken: AtomicBool,
+    /// Whether something other than the step store has woken the handler.
+    ends_suspension: AtomicBool,
     task: AtomicWaker,
 }
 
 impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
+        self.ends_suspension.fetch_or(STORE_WAKES.try_with(|()| ()).is_err(), Ordering::SeqCst);
         self.is_woken.store(true, Ordering::SeqCst);
         self.task.wake();
+    }
+}
+
+/// Awaits a call to the step store, whose waits don't count as suspensions. A write has named points around it, and
+/// counting would tie the numbers to the disk's speed. The waits of concurrent branches still count.
+pub(super) async fn uncounted<T>(call: impl Future<Output = T>) -> T {
+    let mut call = pin!(call);
+    poll_fn(|context| {
+        let waker = Waker::from(Arc::new(StoreWaker(context.waker().clone())));
+        call.as_mut().poll(&mut task::Context::from_waker(&waker))
+    })
+    .await
+}
+
+struct StoreWaker(Waker);
+
+impl Wake for StoreWaker {
+    fn wake(self: Arc<Self>) {
+        STORE_WAKES.sync_scope((), || self.0.wake_by_ref());
     }
 }
 

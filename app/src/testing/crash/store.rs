@@ -14,7 +14,7 @@ use einmal::store::queue::QueueStore;
 use einmal::store::steps::{StepPage, StepStore, StepWrite, StoredStep};
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StepState, StoreError, Timestamp};
 
-use super::injector::Injector;
+use super::injector::{Injector, uncounted};
 use crate::testing::or_panic;
 
 #[derive(Clone, Debug)]
@@ -32,18 +32,16 @@ impl InterruptibleStore {
 #[async_trait]
 impl StepStore for InterruptibleStore {
     async fn read_steps(&self, key: &DedupKey) -> Result<Vec<StoredStep>, StoreError> {
-        let _call = Arc::clone(&self.injector.store_calls);
-        self.inner_steps().read_steps(key).await
+        uncounted(self.inner_steps().read_steps(key)).await
     }
 
     async fn write_step(&self, claim: &Claim, step: StepWrite) -> Result<Result<(), Refusal>, StoreError> {
-        let _call = Arc::clone(&self.injector.store_calls);
         let event = match StepState::of(&step.value) {
             Some(StepState::Started) => format!("the start of step `{}` is recorded", step.name),
             _ => format!("step `{}` is recorded", step.name),
         };
         self.injector.crash_point(&format!("before {event}")).await;
-        let response = self.inner_steps().write_step(claim, step).await;
+        let response = uncounted(self.inner_steps().write_step(claim, step)).await;
         self.injector.crash_point(&format!("after {event}")).await;
         response
     }

@@ -12,7 +12,7 @@ const MAX_DEPTH: usize = 32;
 ///
 /// An error of the step's function has the same effect on the message as it would have outside of a step. If the store
 /// has failed or a [rule](super::Steps#rules) was broken, no further step starts in this attempt, and that cause
-/// replaces any error that the handler returns.
+/// replaces whatever the handler returns, even `Ok`.
 #[derive(Debug)]
 pub struct StepError(Cause);
 

@@ -14,6 +14,7 @@ use crate::flow::Leases;
 use crate::handler::{Failure, HeldClaim};
 use crate::message::fingerprint::Fingerprint;
 use crate::store::step_value::StepState;
+use crate::unwind::drop_caught;
 
 /// Every claim has one. It allocates nothing until a step runs.
 #[derive(Default)]
@@ -98,7 +99,9 @@ impl Journal {
     /// Starts a run of the handler, and returns its number.
     pub(crate) fn begin_run(&self, is_rebuilding: bool) -> u32 {
         let run = &mut self.lock().run;
-        *run = RunState { number: run.number.wrapping_add(1), is_rebuilding, ..RunState::default() };
+        // A broken rule stays, because the new run may skip the step that broke it.
+        let fault = run.fault.take().filter(|fault| matches!(**fault, Fault::Park(_)));
+        *run = RunState { number: run.number.wrapping_add(1), is_rebuilding, fault, ..RunState::default() };
         run.number
     }
 
@@ -109,6 +112,14 @@ impl Journal {
     /// Returns the failure that replaces the handler's own, so that it can't mistake an outage for a declined payment.
     pub(crate) fn fault(&self) -> Option<Failure> {
         self.lock().run.fault.as_deref().map(Fault::to_failure)
+    }
+
+    /// Replaces the end of a run with its fault, even if the handler has dropped the step's error or panicked on it. A
+    /// success would complete the message without the steps that were refused.
+    pub(crate) fn overrule<T, Panic>(&self, end: &mut Option<Result<Result<T, Failure>, Panic>>) {
+        if let Some(fault) = self.fault() {
+            drop_caught(end.replace(Ok(Err(fault))));
+        }
     }
 
     /// Returns the store's error if a step is waiting to retry its write.
@@ -226,10 +237,13 @@ impl Steps {
         self.journal().lock().run.is_in_tx = false;
     }
 
-    /// For adapters: returns whether the store has failed or a rule was broken in this run.
+    /// For adapters: returns the error if the store has failed in this run, or a `Misuse` if a rule was broken.
     #[doc(hidden)]
     #[must_use]
-    pub fn has_failed(&self) -> bool {
-        self.journal().lock().run.fault.is_some()
+    pub fn fault(&self) -> Option<StoreError> {
+        self.journal().lock().run.fault.as_deref().map(|fault| match fault {
+            Fault::Park(reason) => StoreError::new(StoreErrorKind::Misuse, reason.clone()).without_advice(),
+            Fault::Store(error) => error.clone(),
+        })
     }
 }

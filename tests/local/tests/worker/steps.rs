@@ -1,5 +1,6 @@
 //! Tests that a handler's finished steps are skipped by its later attempts.
 
+mod batches;
 mod interruptions;
 mod refusals;
 mod runs;

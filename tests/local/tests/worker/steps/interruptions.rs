@@ -178,3 +178,20 @@ async fn next_step_waits_until_the_result_is_stored() {
         assert_eq!(test.state().await, ("completed", Counters::default()));
     }
 }
+
+#[tokio::test]
+async fn handler_cannot_mistake_a_store_outage_for_a_declined_payment() {
+    for test in fixtures() {
+        test.handle(|context, test| async move {
+            if test.store.faults().total() == 0 {
+                test.store.faults().at(Method::Get, 1, Fault::ErrorBefore);
+            }
+            let charge = test.step(context.steps(), "charge").await;
+            context.send(outbox::message(if charge.is_ok() { "paid" } else { "declined" }))?;
+            Ok(())
+        })
+        .await;
+        assert_eq!(outbox::waiting_texts(&test.store).await, ["paid"]);
+        assert_eq!(test.state().await, ("completed", Counters::default()));
+    }
+}

@@ -177,3 +177,46 @@ async fn store_without_steps_fails_before_the_effect() {
     let error = test.dead_letters.published().remove(0).last_error.unwrap();
     assert!(error.contains("does not support steps") && test.journal.lines().is_empty(), "{error}");
 }
+
+#[tokio::test]
+async fn refused_send_parks_a_handler_that_drops_the_error_or_panics() {
+    for panics in [false, true] {
+        let [test, _] = fixtures();
+        test.handle(move |context, _| async move {
+            let email = async { Ok::<_, Failure>(context.send(outbox::message("receipt")).is_ok()) };
+            let result = context.steps().run("email", |_| email).await;
+            assert!(result.is_ok() || !panics, "the handler panics");
+            Ok(())
+        })
+        .await;
+        test.assert_parked(&["while a step"], &[]);
+    }
+}
+
+#[tokio::test]
+async fn no_step_starts_after_four_mebibytes_of_results() {
+    let [test, _] = fixtures();
+    test.handle(|context, test| async move {
+        for number in 0..17 {
+            // With its quotes, this is the largest result that is allowed.
+            let charge = test.effect("charge").map(|result| result.map(|_| "x".repeat((256 << 10) - 2)));
+            context.steps().run(&number.to_string(), |_| charge).await?;
+        }
+        Ok(())
+    })
+    .await;
+    test.assert_parked(&["4 MiB"], &["charge"; 16]);
+}
+
+#[tokio::test]
+async fn invalid_name_parks_the_message_before_the_effect() {
+    for (part, count) in [("", 1), ("a\0b", 1), ("a\n", 1), ("ä", 128)] {
+        let [test, _] = fixtures();
+        test.handle(move |context, test| async move {
+            context.steps().run(&"x".repeat(255), |_| test.effect("longest")).await?;
+            test.step(context.steps(), &part.repeat(count)).await.map(drop)
+        })
+        .await;
+        test.assert_parked(&["1 to 255 bytes"], &["longest"]);
+    }
+}
