@@ -247,6 +247,11 @@ async fn change(
         entry.last_error.iter().for_each(|error| errln!("Its last error: {}", sanitize(error)));
         if action != Action::Cancel || entry.can_cancel {
             errln!("{}", effect(entry, action));
+            if action == Action::Cancel
+                && let Some(steps) = store.operator.steps_before_cancel(entry.key.as_ref()).await?
+            {
+                errln!("{}", sanitize(steps));
+            }
         }
         if !store.confirm(global, confirmation, "Continue?").await? {
             return Ok(Exit::NotDone);
@@ -300,7 +305,7 @@ const fn effect(entry: &QueueEntry, action: Action) -> &'static str {
             "Its handler is asked to stop, and may still complete the job."
         }
         (Action::Cancel, _) if entry.key.is_some() => {
-            "The job is removed without running. This can't be undone."
+            "The job is removed, and no further attempt starts. This can't be undone."
         }
         (Action::Cancel, _) => {
             "It becomes a dead letter, which you can redrive. A delivery in flight may still arrive."

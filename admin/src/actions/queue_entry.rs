@@ -10,21 +10,22 @@ use crate::components::facts;
 use crate::context::{PageResult, RequestContext};
 use crate::pages::queue;
 use crate::problem::Problem;
-use crate::text::short_text;
+use crate::text::{long_text, short_text};
 
 pub(crate) async fn confirm_cancel(context: RequestContext) -> PageResult {
     let entry = find(&context).await?;
     let (title, effect) = match entry.key {
         Some(_) => (
             "Cancel this job",
-            "The job is removed without running. If it is already running, it is asked to stop, and may still finish.",
+            "The job is removed, and no further attempt starts. If it is already running, it is asked to stop, and may still finish.",
         ),
         None => (
             "Cancel this message",
             "The message becomes a dead letter, which you can redrive later. A delivery in flight may still arrive.",
         ),
     };
-    Ok(confirmation(&context, &entry, "cancel", title, effect))
+    let steps = context.operator().steps_before_cancel(entry.key.as_ref()).await?.unwrap_or_default();
+    Ok(confirmation(&context, &entry, "cancel", title, format!("{effect} {steps}").trim_end()))
 }
 
 pub(crate) async fn confirm_run_now(context: RequestContext) -> PageResult {
@@ -103,7 +104,7 @@ fn confirmation(
     ]);
     let confirmation = Confirmation {
         title: title.to_owned(),
-        effect: html! { (facts) p { (effect) } },
+        effect: html! { (facts) p { (long_text(effect)) } },
         fields: html! {},
         cancel: list.link("queue"),
         target: list.with("entry", &entry.handle).link(path),

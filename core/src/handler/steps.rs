@@ -4,6 +4,7 @@
 //! state that the steps of a claim share.
 
 mod call;
+mod encode;
 mod error;
 mod journal;
 
@@ -17,6 +18,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::call::Call;
+use self::encode::encode;
 pub use self::error::StepError;
 pub(crate) use self::journal::Journal;
 use super::adapt::AnyError;
@@ -40,6 +42,7 @@ type Convert = fn(&mut dyn Any) -> Option<Failure>;
 ///   has failed. Names appear in logs.
 /// - A result has at most 256 KiB of JSON, and can be deserialized by the code that retries the message. No new step
 ///   starts once a message has 1,000 steps or 4 MiB of results.
+/// - A result contains no value like `Some(())` or `Some(None)`, which JSON turns into `None`.
 /// - A step does not [send](super::Context::send) or call [`after_completion`](super::Context::after_completion), and
 ///   neither does another task while a step runs. A failed attempt discards both, and its retry would skip the step.
 /// - No step runs during the handler's transaction, or while the handler [is rebuilding](super::Context::is_rebuilding).
@@ -77,7 +80,8 @@ impl Steps {
     /// Runs `work` and stores its result, unless an earlier attempt has done so. Every attempt, including the first,
     /// gets the value that is deserialized from the stored JSON. A step costs one durable write.
     ///
-    /// A step that fails or is interrupted runs again, so pass [`Step::key`] to the service that it calls.
+    /// A step that fails or is interrupted runs again, so pass [`Step::key`] to the service that it calls. If it was
+    /// started as an [at-most-once step](Self::run_at_most_once), it parks the message instead.
     ///
     /// # Errors
     /// When `work` fails, the store fails, or a [rule](Self#rules) is broken. Return the error from the handler.
@@ -91,7 +95,12 @@ impl Steps {
         F: FnOnce(Step) -> Fut,
         Fut: Future<Output = Result<T, E>>,
     {
-        self.complete(Call::open(self, name).await?, work).await
+        let call = Call::open(self, name).await?;
+        // The call that recorded its start may have had no key.
+        if call.was_interrupted() {
+            return Err(call.unknown_effect());
+        }
+        self.complete(call, work).await
     }
 
     /// Like [`run`](Self::run), for a service that takes no idempotency key. The start is stored too, which costs a
@@ -141,8 +150,7 @@ impl Steps {
     {
         let mut call = Call::open(self, name).await?;
         if call.was_interrupted() {
-            let checked =
-                self.invoke(&call, call.step()?, check).await?.map(|value| serde_json::to_vec(&value));
+            let checked = self.invoke(&call, call.step()?, check).await?.map(|value| encode(&value));
             match checked {
                 Recovered::Done(json) => call.record_result(json).await?,
                 Recovered::NotDone => {}
@@ -163,13 +171,14 @@ impl Steps {
     {
         if !call.is_done() {
             let step = call.step()?;
-            let result = self.invoke(&call, step.clone(), work).await.map(|value| serde_json::to_vec(&value));
+            call.mark_executed();
+            let result = self.invoke(&call, step.clone(), work).await.map(|value| encode(&value));
             match result {
                 Ok(json) => call.record_result(json).await?,
                 Err(error) => return call.record_failure(&step).await.and(Err(error)),
             }
         }
-        let json = call.result(size_of::<T>() == 0)?;
+        let json = call.result(size_of::<T>() == 0 && serde_json::from_slice::<T>(b"null").is_ok())?;
         serde_json::from_slice(&json).map_err(|error| call.undecodable(&error, std::any::type_name::<T>()))
     }
 
@@ -192,7 +201,7 @@ impl Steps {
             let mut error = Some(error);
             let failure =
                 self.convert.and_then(|convert| convert(&mut error)).or_else(|| error.map(E::into_failure));
-            StepError::new(failure.unwrap_or_else(|| Failure::retry("the step failed")))
+            call.own_error(failure.unwrap_or_else(|| Failure::retry("the step failed")))
         })
     }
 

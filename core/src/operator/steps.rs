@@ -60,29 +60,29 @@ impl Decision {
         if !matches!(self, Self::Forget | Self::Force(_)) {
             return None;
         }
-        let sentence = |start: &str, states: &[StepState]| {
-            let matching =
-                steps.iter().filter(|step| states.contains(&step.state.unwrap_or(StepState::Done)));
-            let mut names: Vec<_> = matching.map(|step| format!("\"{}\"", step.name)).collect();
-            if let more @ 1.. = names.len().saturating_sub(MAX_NAMES) {
-                names.truncate(MAX_NAMES);
-                names.push(format!("and {more} more"));
-            }
-            (!names.is_empty()).then(|| format!("{start}: {}.", names.join(", ")))
-        };
         let finished = match self == Self::Forget || state == Some(State::Completed) {
             true => "These finished steps will run again",
             false => "These finished steps will not run again",
         };
-        let sentences = [
-            sentence(finished, &[StepState::Done, StepState::DoneWithoutResult]),
-            sentence(
-                "These steps may already have had their effect, and will run again",
-                &[StepState::Started],
-            ),
-        ];
-        sentences.into_iter().flatten().reduce(|first, second| format!("{first} {second}"))
+        name_steps(steps, finished, "These steps may already have had their effect, and will run again")
     }
+}
+
+fn name_steps(steps: &[StepInfo], finished: &str, started: &str) -> Option<String> {
+    let sentence = |start: &str, states: &[StepState]| {
+        let matching = steps.iter().filter(|step| states.contains(&step.state.unwrap_or(StepState::Done)));
+        let mut names: Vec<_> = matching.map(|step| format!("\"{}\"", step.name)).collect();
+        if let more @ 1.. = names.len().saturating_sub(MAX_NAMES) {
+            names.truncate(MAX_NAMES);
+            names.push(format!("and {more} more"));
+        }
+        (!names.is_empty()).then(|| format!("{start}: {}.", names.join(", ")))
+    };
+    let sentences = [
+        sentence(finished, &[StepState::Done, StepState::DoneWithoutResult]),
+        sentence(started, &[StepState::Started]),
+    ];
+    sentences.into_iter().flatten().reduce(|first, second| format!("{first} {second}"))
 }
 
 impl Operator {
@@ -99,6 +99,17 @@ impl Operator {
             .into_iter()
             .map(|step| StepInfo { state: step.state(), name: step.name, at: step.at })
             .collect())
+    }
+
+    /// For the prompt that cancels a job: names the steps that have run, if any.
+    #[doc(hidden)]
+    pub async fn steps_before_cancel(&self, key: Option<&DedupKey>) -> Result<Option<String>> {
+        let Some(key) = key else { return Ok(None) };
+        Ok(name_steps(
+            &self.steps(key).await?,
+            "These steps have finished, and are not undone",
+            "These steps may already have had their effect",
+        ))
     }
 
     /// For the `einmal` command: precedes `force` and `forget`. Removes the leftovers of a completed run, and otherwise

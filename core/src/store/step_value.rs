@@ -51,19 +51,21 @@ pub(crate) struct StepValue {
     pub(crate) state: StepState,
     /// The fingerprint of the message. The key's record has it too, but can expire before the step is removed.
     pub(crate) fingerprint: Option<Fingerprint>,
+    /// The steps that this one is nested in. It is skipped together with them.
+    pub(crate) outer: Vec<String>,
     pub(crate) result: Bytes,
 }
 
 impl StepValue {
     pub(crate) fn encode(&self) -> Bytes {
         // Serializing these types can't fail.
-        let header = postcard::to_allocvec(&(self.state, self.fingerprint)).unwrap_or_default();
+        let header = postcard::to_allocvec(&(self.state, self.fingerprint, &self.outer)).unwrap_or_default();
         [[VERSION].as_slice(), &header, &self.result].concat().into()
     }
 
     pub(crate) fn decode(value: &Bytes) -> Option<Self> {
-        let ((state, fingerprint), result) =
+        let ((state, fingerprint, outer), result) =
             postcard::take_from_bytes(value.strip_prefix(&[VERSION])?).ok()?;
-        Some(Self { state, fingerprint, result: value.slice_ref(result) })
+        Some(Self { state, fingerprint, outer, result: value.slice_ref(result) })
     }
 }

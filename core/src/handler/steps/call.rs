@@ -9,12 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use super::encode::Encoded;
 use super::journal::{Entry, Fault, Progress, RunState};
 use super::{Step, StepError, Steps};
 use crate::clock::jittered;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::Leases;
-use crate::handler::Failure;
+use crate::handler::{Failure, FailureKind};
 use crate::policy::Backoff;
 use crate::store::step_value::{StepState, StepValue};
 use crate::store::steps::{StepStore, StepWrite};
@@ -101,7 +102,7 @@ impl<'a> Call<'a> {
         let (own, mut entries) = (journal.fingerprint(), BTreeMap::new());
         for step in stored {
             let park = |problem| self.fail(Fault::Park(format!("the step {:?} {problem}", step.name)));
-            let Some(StepValue { state, fingerprint, result }) = StepValue::decode(&step.value) else {
+            let Some(StepValue { state, fingerprint, outer, result }) = StepValue::decode(&step.value) else {
                 return Err(park(
                     "is stored in an unknown format: upgrade this worker, and redrive the message",
                 ));
@@ -114,7 +115,7 @@ impl<'a> Call<'a> {
                      `einmal forget`, after which all of them run again",
                 ));
             }
-            entries.insert(step.name, Entry { state, result, is_durable: true });
+            entries.insert(step.name, Entry { state, outer, result, is_durable: true });
         }
         journal.lock().entries = Some(entries);
         Ok(())
@@ -170,6 +171,10 @@ impl<'a> Call<'a> {
         Ok(Step { key: key.map_err(|error| StepError::new(error.into()))?, may_retry: Arc::default() })
     }
 
+    pub(super) fn mark_executed(&self) {
+        self.with_run(|run| run.executed.insert(self.name.to_owned()));
+    }
+
     pub(super) fn enter(&self) {
         self.set_progress(Progress::Executing);
     }
@@ -198,7 +203,7 @@ impl<'a> Call<'a> {
         })
     }
 
-    pub(super) fn record_result(&mut self, json: serde_json::Result<Vec<u8>>) -> Pending<'_> {
+    pub(super) fn record_result(&mut self, json: Encoded) -> Pending<'_> {
         Box::pin(async move {
             let is_recorded = self.steps.journal().lock().lease.is_some();
             let problem = match json {
@@ -208,7 +213,7 @@ impl<'a> Call<'a> {
                 Ok(json) => {
                     format!("is too large ({} bytes, and the limit is {MAX_RESULT_BYTES})", json.len())
                 }
-                Err(_) => "can't be serialized as JSON".to_owned(),
+                Err(problem) => problem.to_owned(),
             };
             self.write(StepState::DoneWithoutResult, Bytes::new()).await?;
             Err(self.missing_result(&problem))
@@ -223,20 +228,26 @@ impl<'a> Call<'a> {
         )
     }
 
-    /// Returns the JSON of a step that is done. A result that `is_unit` need not have been stored.
+    /// Returns the JSON of a step that is done. A result that `is_unit` ignores what was stored.
     pub(super) fn result(&mut self, is_unit: bool) -> Result<Bytes, StepError> {
         self.check_run()?;
         self.set_progress(Progress::Returned);
         self.holds_name = false;
         match self.entry.take() {
-            Some(Entry { state: StepState::Done, result, .. }) => Ok(result),
             _ if is_unit => Ok(Bytes::from_static(b"null")),
+            Some(Entry { state: StepState::Done, result, .. }) => Ok(result),
             _ => Err(self.missing_result("was too large or could not be serialized")),
         }
     }
 
     async fn write(&mut self, state: StepState, result: Bytes) -> Result<(), StepError> {
-        let entry = Entry { state, result: result.clone(), is_durable: false };
+        let outer: Vec<_> = self
+            .with_run(|run| {
+                let executing = run.calls.iter().filter(|(_, progress)| **progress == Progress::Executing);
+                executing.map(|(name, _)| name.clone()).collect()
+            })
+            .unwrap_or_default();
+        let entry = Entry { state, outer: outer.clone(), result: result.clone(), is_durable: false };
         self.entry = Some(entry.clone());
         let Some(leases) = self.leases()? else { return Ok(()) };
         let request = {
@@ -247,7 +258,7 @@ impl<'a> Call<'a> {
             }
             journal.entries.get_or_insert_default().insert(self.name.to_owned(), entry);
             journal.revision = journal.revision.saturating_add(1);
-            let value = StepValue { state, fingerprint: journal.fingerprint, result }.encode();
+            let value = StepValue { state, fingerprint: journal.fingerprint, outer, result }.encode();
             StepWrite { name: self.name.to_owned(), revision: journal.revision, value }
         };
         self.send(&leases, request).await?;
@@ -340,10 +351,19 @@ impl<'a> Call<'a> {
         self.fail(Fault::Store(StoreError::new(StoreErrorKind::Unavailable, message)))
     }
 
+    /// Logs an error of the user's function, which the handler may drop. The warning is left to the flow.
+    pub(super) fn own_error(&self, failure: Failure) -> StepError {
+        if matches!(failure.kind, FailureKind::Retry(_) | FailureKind::Reject(_) | FailureKind::Park(_)) {
+            let cause = failure.chain().as_ref().map(ToString::to_string);
+            tracing::info!(key = %self.steps.held.claim.key, step = self.name, cause, "a step failed");
+        }
+        StepError::new(failure)
+    }
+
     pub(super) fn unknown_effect(&self) -> StepError {
         self.park(
-            "was interrupted or failed, and must not repeat: check whether its effect has happened, and if not, run \
-             `einmal force` for this ID and redrive the message",
+            "was interrupted or failed, and must not repeat: if it had no effect, run `einmal force` for this ID and \
+             redrive; if it had, deploy a `run_or_recover` check and redrive without `force`",
         )
     }
 

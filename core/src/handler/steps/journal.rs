@@ -1,6 +1,6 @@
 //! [`Journal`], the state that the steps of one claim share, and the calls through which the flow takes part in it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -42,6 +42,8 @@ pub(super) struct RunState {
     pub(super) is_rebuilding: bool,
     pub(super) is_in_tx: bool,
     pub(super) calls: BTreeMap<String, Progress>,
+    /// The steps whose function was called.
+    pub(super) executed: BTreeSet<String>,
     pub(super) fault: Option<Box<Fault>>,
     /// The error of a write that is being retried.
     pub(super) outage: Option<Box<StoreError>>,
@@ -50,6 +52,7 @@ pub(super) struct RunState {
 #[derive(Clone)]
 pub(super) struct Entry {
     pub(super) state: StepState,
+    pub(super) outer: Vec<String>,
     pub(super) result: Bytes,
     pub(super) is_durable: bool,
 }
@@ -169,16 +172,26 @@ impl fmt::Debug for Journal {
 }
 
 impl HeldClaim {
-    /// Reports unused steps and starts to remove all of them. Call it once the completion is durable.
+    /// Reports unused and unfinished steps, and starts to remove all of them. Call it once the completion is durable.
     pub(crate) fn complete_steps(&self) {
         let state = self.journal.lock();
         let Some(entries) = state.entries.as_ref().filter(|entries| !entries.is_empty()) else { return };
         let unused = entries.iter().filter(|(name, entry)| {
             matches!(entry.state, StepState::Done | StepState::DoneWithoutResult)
                 && !state.run.calls.contains_key(*name)
+                && entry.outer.iter().all(|outer| state.run.executed.contains(outer))
         });
         let unused: Vec<_> = unused.map(|(name, _)| name.clone()).take(10).collect();
+        let started = entries.iter().filter(|(_, entry)| entry.state == StepState::Started);
+        let started: Vec<_> = started.map(|(name, _)| name.clone()).take(10).collect();
         drop(state);
+        if !started.is_empty() {
+            tracing::warn!(
+                key = %self.claim.key,
+                steps = ?started,
+                "the message completed with unfinished at-most-once steps; check whether they had their effect"
+            );
+        }
         if !unused.is_empty() {
             tracing::warn!(
                 key = %self.claim.key,

@@ -298,3 +298,35 @@ async fn work_without_a_message_has_steps() {
         assert_eq!(test.stored_steps().await, usize::from(fails));
     }
 }
+
+#[tokio::test]
+async fn unit_accepts_any_stored_result() {
+    let [test, _] = fixtures();
+    test.handle(|context, test| async move {
+        if context.attempt() == 1 {
+            test.step(context.steps(), "charge").await?;
+        } else {
+            context.steps().run("charge", async |_| test.effect("charge").await.map(drop)).await?;
+        }
+        fail_first_attempt(&context)
+    })
+    .await;
+    test.assert_completed(&["charge"]);
+}
+
+#[tokio::test]
+async fn nested_step_is_reported_as_unused_only_if_its_outer_step_ran() {
+    for outer_fails in [false, true] {
+        let ([test, _], capture) = (fixtures(), TraceCapture::start());
+        test.handle(move |context, test| async move {
+            let outer = async {
+                test.step(context.steps(), &context.attempt().to_string()).await?;
+                if outer_fails { fail_first_attempt(&context) } else { Ok(()) }
+            };
+            context.steps().run("outer", |_| outer).await?;
+            fail_first_attempt(&context)
+        })
+        .await;
+        assert_eq!(capture.messages("were not used").len(), usize::from(outer_fails));
+    }
+}

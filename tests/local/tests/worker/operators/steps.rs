@@ -147,6 +147,11 @@ async fn force_repeats_only_the_interrupted_step_and_forget_repeats_all() {
         assert_eq!(fixture.redrive_all().await.counts.failed, 1, "a redrive alone parks it");
         fixture.skip_days(days).await;
 
+        let prompt = fixture.operator.steps_before_cancel(Some(&key)).await.unwrap().unwrap();
+        assert!(
+            prompt.contains("not undone: \"charge\".") && prompt.ends_with("effect: \"ship\"."),
+            "{prompt}"
+        );
         let history = fixture.operator.history(&key).await.unwrap();
         let prompt = decision.effect_on_steps(history.key.map(|key| key.state), &history.steps).unwrap();
         assert!(prompt.contains(&format!("will {verb} again: \"charge\".")), "{prompt}");

@@ -195,3 +195,25 @@ async fn handler_cannot_mistake_a_store_outage_for_a_declined_payment() {
         assert_eq!(test.state().await, ("completed", Counters::default()));
     }
 }
+
+#[tokio::test]
+async fn recorded_start_parks_a_step_that_has_become_repeatable() {
+    let [test, _] = fixtures();
+    test.kill_after("charge", test.start(charge_at_most_once)).await;
+    test.handle(charge_and_email).await;
+    test.assert_parked(&["was interrupted", "run_or_recover", "without `force`"], &["charge"]);
+}
+
+#[tokio::test]
+async fn dropped_error_and_its_unfinished_step_are_logged() {
+    let ([test, _], capture) = (fixtures(), TraceCapture::start());
+    test.handle(|context, _| async move {
+        let _ = context.steps().run_at_most_once("charge", async |_| fail_first_attempt(&context)).await;
+        Ok(())
+    })
+    .await;
+    assert_eq!(capture.messages("unfinished at-most-once").len(), 1);
+    let events = capture.events.lock().unwrap().clone();
+    let event = events.iter().find(|event| event.contains_key("step")).unwrap();
+    assert_eq!([&event["step"], &event["cause"]], ["charge", "the first attempt fails"]);
+}

@@ -220,3 +220,22 @@ async fn invalid_name_parks_the_message_before_the_effect() {
         test.assert_parked(&["1 to 255 bytes"], &["longest"]);
     }
 }
+
+#[tokio::test]
+async fn result_that_would_lose_a_some_parks_the_message() {
+    async fn run<T: Serialize + serde::de::DeserializeOwned + Copy + Send + Sync + 'static>(
+        value: T,
+    ) -> Fixture {
+        let [test, _] = fixtures();
+        test.handle(move |context, _| async move {
+            context.steps().run("find", |_| std::future::ready(Ok::<_, Failure>(value))).await?;
+            Ok(())
+        })
+        .await;
+        test
+    }
+    for test in [run(Some(())).await, run((1, [Some(None::<u8>)])).await, run(Some(f64::NAN)).await] {
+        test.assert_parked(&["find", "turns into `None`"], &[]);
+    }
+    run((None::<()>, Some([()]), Some(Some(true)))).await.assert_completed(&[]);
+}
