@@ -3,6 +3,7 @@
 //! sled's `insert` is not durable, and its `flush` is not a full sync, so this module syncs sled's file itself.
 
 mod disk;
+mod garbage;
 mod open;
 mod repair;
 mod reverse;

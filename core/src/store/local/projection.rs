@@ -127,9 +127,10 @@ impl Usage {
         let growth = per_id(bytes.saturating_sub(earlier.bytes?), self.keys.saturating_sub(earlier.keys));
         let measured =
             growth.filter(|growth| *growth >= MIN_BYTES_PER_ID).map_or(mean, |growth| growth.min(mean));
-        let typical = match store {
-            "fjall" => 150.0,
-            "sled" => 500.0,
+        let (typical, measured) = match store {
+            "fjall" => (150.0, measured),
+            // sled's file takes more per ID once IDs expire than while it grows.
+            "sled" => (750.0, measured.max(750.0)),
             _ => return Some(measured),
         };
         let logs = LOG_BYTES.min(bytes.saturating_add(self.bytes_left.unwrap_or(u64::MAX)) / 4);

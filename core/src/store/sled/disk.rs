@@ -12,20 +12,27 @@ use std::{fmt, io, mem};
 use bytes::Bytes;
 use sled::IVec;
 
+use super::garbage::DataSize;
 use super::watchdog::FlushWatchdog;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::disk::{self, Change, Database, Disk, Entry, Space, io_cause};
 use crate::store::embedded::file_system::free_bytes;
 
-/// The sled tree that [`SledDisk::clean`] writes to. Nothing reads it.
+/// The sled tree that [`SledDisk::clean`] writes to.
 const SCRATCH_TREE: &str = "einmal.scratch";
+/// The sled tree whose only value is the [`DataSize`]. In the scratch tree, it would be copied with every tenth write.
+const SIZE_TREE: &str = "einmal.size";
 /// sled frees a segment only several flushes after its last page has moved. Without a flush after this many deleted
 /// bytes, a mass deletion would grow the file by many segments.
 const DELETED_BYTES_PER_FLUSH: i64 = 256 << 10;
 /// On a small disk, each deletion of this size pays for one write of [`SledDisk::clean`]. Otherwise sled frees hardly
 /// any segments while a queue drains, and its file can double.
 const DELETED_BYTES_PER_CLEANING_WRITE: usize = 64;
-const CLEANING_WRITES_PER_CHECK: usize = 1024;
+/// This many writes move less than [`MIN_FREE_BYTES_TO_CLEAN`], even with the largest pages.
+const CLEANING_WRITES_PER_CHECK: usize = 128;
+const CLEANING_WRITES_PER_SYNC: usize = 1024;
+/// Routine cleaning leaves the default headroom to the handlers that are running.
+const MIN_FREE_BYTES_TO_COLLECT: u64 = 20 << 20;
 const MIN_FREE_BYTES_TO_CLEAN: u64 = 2 * super::open::SEGMENT as u64;
 
 /// A sled database, with the file handle that is used to sync it.
@@ -58,14 +65,16 @@ impl SledDisk {
     ///
     /// The value must be tiny. sled moves one page per ten writes, from the first sparse segment, and the segments
     /// that this fills are sparse too. With fewer writes per segment, it keeps moving the same pages.
-    fn clean(&self, writes: usize) -> Result<(), DiskError> {
+    fn clean(&self, writes: usize, min_free_bytes: u64) -> Result<(), DiskError> {
         let scratch = self.db.open_tree(SCRATCH_TREE)?;
         let has_free = |bytes| free_bytes(&self.directory).is_none_or(|free| free >= bytes);
         for (write, byte) in (0..writes).zip((0..=u8::MAX).cycle()) {
             // Moved pages grow the file until flushes have freed their old segments, which could fill the disk.
-            if write.is_multiple_of(CLEANING_WRITES_PER_CHECK) && !has_free(4 * MIN_FREE_BYTES_TO_CLEAN) {
+            if write.is_multiple_of(CLEANING_WRITES_PER_SYNC) && !has_free(4 * MIN_FREE_BYTES_TO_CLEAN)
+                || write.is_multiple_of(CLEANING_WRITES_PER_CHECK) && !has_free(min_free_bytes)
+            {
                 self.sync()?;
-                if !has_free(MIN_FREE_BYTES_TO_CLEAN) {
+                if !has_free(min_free_bytes) {
                     break;
                 }
             }
@@ -74,10 +83,23 @@ impl SledDisk {
         Ok(())
     }
 
+    /// Cleans as much as `changes` writes require, which have added `growth` bytes of data.
+    fn collect_garbage(&self, changes: usize, growth: i64) -> Result<(), DiskError> {
+        let file_bytes = self.file.metadata()?.len();
+        let tree = self.db.open_tree(SIZE_TREE)?;
+        let mut size = DataSize::restore(tree.get([0])?.as_deref(), file_bytes);
+        size.add(growth, file_bytes);
+        tree.insert([0], size.encode())?;
+        match usize::try_from(size.cleaning_writes(changes as u64, file_bytes)) {
+            Ok(0) | Err(_) => Ok(()),
+            Ok(writes) => self.clean(writes, MIN_FREE_BYTES_TO_COLLECT),
+        }
+    }
+
     fn sync_after_deleting(&self, bytes: usize) -> Result<(), DiskError> {
         let writes = bytes / DELETED_BYTES_PER_CLEANING_WRITE;
         if writes > 0 && self.is_disk_small()? {
-            self.clean(writes)?;
+            self.clean(writes, MIN_FREE_BYTES_TO_CLEAN)?;
         }
         self.sync()
     }
@@ -118,7 +140,7 @@ impl Disk for SledDisk {
     fn shrink(&self) -> Result<(), StoreError> {
         catch_panic(|| {
             for _ in 0..4 {
-                self.clean(super::open::SEGMENT / 4 / 32)?;
+                self.clean(super::open::SEGMENT / 4 / 32, MIN_FREE_BYTES_TO_CLEAN)?;
                 self.sync()?;
             }
             Ok(())
@@ -140,6 +162,7 @@ impl Database for SledDisk {
         // Sort, because adjacent keys share a page.
         writes.sort_unstable_by_key(|(key, _)| *key);
         let (mut deleted_bytes, mut uncleaned_bytes) = (0, 0);
+        let bytes_before = self.net_bytes.load(Ordering::Relaxed);
         // Write and sync all other keys first, and then the key `last`.
         for is_last in [false, true] {
             catch_panic(|| {
@@ -157,6 +180,10 @@ impl Database for SledDisk {
                         deleted_bytes = 0;
                         self.sync_after_deleting(mem::take(&mut uncleaned_bytes))?;
                     }
+                }
+                if !is_last {
+                    let growth = self.net_bytes.load(Ordering::Relaxed) - bytes_before;
+                    self.collect_garbage(writes.len(), growth)?;
                 }
                 self.sync_after_deleting(mem::take(&mut uncleaned_bytes))
             })?;

@@ -200,3 +200,38 @@ async fn damaged_files_are_an_error_or_lose_nothing() {
     }
     assert!(errors >= 6, "{errors}");
 }
+
+/// Random keys expire beside a few permanent ones. Without garbage collection, this file exceeds 50 MiB.
+#[test]
+fn file_levels_off_while_keys_expire_across_restarts() {
+    const RETAINED: u64 = 20_000;
+    const PER_FLUSH: u64 = 2_000;
+    let dir = tempfile::tempdir().unwrap();
+    let settings = ::sled::Config::new().path(dir.path()).segment_size(super::open::SEGMENT);
+    let db = settings.flush_every_ms(None).open().unwrap();
+    let key = |prefix: u8, n: u64| [[prefix; 8], n.to_be_bytes(), n.to_be_bytes()].concat();
+    let record = |n: u64| key(b'r', n.wrapping_mul(0x9E37_79B9_7F4A_7C15).swap_bytes());
+    for flush in 0..18 * RETAINED / PER_FLUSH {
+        // Each flush knows only what is in the database, as after a restart.
+        let disk = SledDisk {
+            directory: std::path::PathBuf::new(),
+            db: db.clone(),
+            file: fs::File::options().write(true).open(dir.path().join("db")).unwrap(),
+            watchdog: super::watchdog::FlushWatchdog::start().unwrap(),
+            net_bytes: 0.into(),
+        };
+        let mut changes: Vec<(Vec<u8>, Option<&[u8]>)> = Vec::new();
+        for n in flush * PER_FLUSH..(flush + 1) * PER_FLUSH {
+            changes.push((record(n), Some(&[1; 45])));
+            changes.extend(n.checked_sub(RETAINED).map(|old| (record(old), None)));
+            if n % 50 == 0 {
+                changes.push((key(b'u', n), Some(&[1; 8])));
+                changes.push((key(b'e', n), Some(&[1; 1250])));
+                changes.extend(n.checked_sub(RETAINED).map(|old| (key(b'e', old), None)));
+            }
+        }
+        disk.write_durably(changes.iter().map(|(key, value)| (&key[..], *value)).collect(), b"").unwrap();
+        let mib = db.size_on_disk().unwrap() >> 20;
+        assert!(mib < 42, "the file has {mib} MiB after {flush} flushes");
+    }
+}
