@@ -19,7 +19,7 @@ use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
 use crate::check::{DOC_ARGS, DOCKER_FEATURE};
-use crate::command::{capture, cargo, run as run_command};
+use crate::command::{capture, cargo, run as run_command, without_c_builds};
 use crate::test::ALL_CLIENT_FEATURES;
 use listing::Listing;
 
@@ -129,7 +129,7 @@ fn generate(root: &Path, checkout: &Path, mut doc: Command) -> Result<Listing> {
     let features: Vec<_> = ALL_CLIENT_FEATURES.split(',').chain([DOCKER_FEATURE]).filter(exists).collect();
     let names: Vec<_> = libraries.iter().map(|(package, _)| package.name.as_str()).collect();
     doc.args(DOC_ARGS).args(["--features", &features.join(",")]).env("EINMAL_API_PACKAGES", names.join(" "));
-    doc.env("RUSTDOC", root.join("xtask/rustdoc-json.sh"));
+    doc.args(without_c_builds()?).env("RUSTDOC", root.join("xtask/rustdoc-json.sh"));
     run_command(doc.env("RUSTDOCFLAGS", RUSTDOC_FLAGS.join(" ")))?;
 
     let mut listing = Listing::default();

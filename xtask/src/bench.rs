@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use clap::Subcommand;
 use einmal_services::Service;
 
-use crate::command::{capture, cargo, run as run_command};
+use crate::command::{capture, cargo, run as run_command, without_c_builds};
 use crate::services::{Provider, Session};
 
 #[derive(Subcommand)]
@@ -185,12 +185,7 @@ fn build_revision(root: &Path, revision: &str) -> Result<PathBuf> {
 pub(crate) fn lints(root: &Path) -> Result<()> {
     let mut command = cargo_bench(root, "clippy");
     command.args(["--locked", "--all-targets"]);
-    // Clippy links nothing, so override these libraries' build scripts to skip their C builds.
-    let host = capture(Command::new("rustc").args(["--print", "host-tuple"]))?;
-    for library in ["rdkafka", "mimalloc"] {
-        command.args(["--config", &format!("target.{}.{library}.rustc-link-lib=[]", host.trim())]);
-    }
-    run_command(command.args(["--", "-D", "warnings"]))
+    run_command(command.args(without_c_builds()?).args(["--", "-D", "warnings"]))
 }
 
 pub(crate) fn format(root: &Path) -> Result<()> {

@@ -14,7 +14,7 @@ use std::process::Command;
 
 use anyhow::{Result, bail};
 
-use crate::command::{capture, cargo, run as run_command, timed};
+use crate::command::{capture, cargo, run as run_command, timed, without_c_builds};
 use crate::test::ALL_CLIENT_FEATURES;
 use crate::{api, bench};
 
@@ -82,8 +82,7 @@ fn lints_of_default_command(root: &Path) -> Result<()> {
     run_command(cargo(root).args(["clippy", "-p", "einmal-cli", "--bin", "einmal", "--", "-D", "warnings"]))
 }
 
-/// Lints the workspace with all client features. The docs and the tests in CI use the same features, so they share
-/// one build of librdkafka.
+/// Lints the workspace with all client features. The docs use the same features, so they share the results.
 fn lints(root: &Path) -> Result<()> {
     let all = [
         "clippy",
@@ -94,7 +93,7 @@ fn lints(root: &Path) -> Result<()> {
         "--features",
         DOCKER_FEATURE,
     ];
-    run_command(cargo(root).args(all).args(["--", "-D", "warnings"]))
+    run_command(cargo(root).args(all).args(without_c_builds()?).args(["--", "-D", "warnings"]))
 }
 
 /// The arguments for `cargo doc`. The examples and the CLI are included so that the dependencies get the same
@@ -114,6 +113,7 @@ fn docs(root: &Path) -> Result<()> {
         with_clippy_env(cargo(root))?
             .env("RUSTDOCFLAGS", "-D warnings")
             .args(DOC_ARGS)
+            .args(without_c_builds()?)
             .args(features)
             .args(programs),
     )

@@ -32,6 +32,13 @@ pub(crate) fn outside_xtask(program: &Path, root: &Path) -> Command {
     command
 }
 
+/// Returns the arguments that make cargo skip the build scripts of the large C libraries. Lints and docs link nothing.
+pub(crate) fn without_c_builds() -> Result<[String; 2]> {
+    let host = capture(Command::new("rustc").args(["--print", "host-tuple"]))?;
+    Ok(["rdkafka", "mimalloc"]
+        .map(|name| format!("--config=target.{}.{name}.rustc-link-lib=[]", host.trim())))
+}
+
 /// Returns the command that installs a conda-forge package into `folder`, or `None` if micromamba is missing.
 pub(crate) fn conda_forge(package: &str, folder: &Path) -> Option<Command> {
     let mut command = Command::new(einmal_services::which("micromamba")?);
