@@ -141,7 +141,7 @@ pub mod worker;
 #[doc(hidden)]
 pub mod json {
     pub use crate::message::fingerprint::Canonicalizer;
-    pub use crate::message::payload::{has_mark, hidden_json, read, without_mark};
+    pub use crate::message::payload::{decoded, has_mark, hidden_json, read, without_mark};
 }
 
 #[doc(hidden)]
@@ -163,6 +163,7 @@ pub use handler::{
 pub use idempotent::{Answer, Idempotent, RunError};
 pub use message::delivery::{Delivery, Header, KeptOriginal, Position};
 pub use message::fingerprint::{CustomFingerprint, Fingerprint, FingerprintPolicy};
+pub use message::format;
 pub use message::id::{DedupKey, InvalidId, MAX_LEN, MAX_PREFIX_LEN, MessageId, Scope};
 pub use message::identify::{
     CustomId, Decode, IdSource, Identify, LookupId, MissingIdPolicy, NoId, NotNow, Tombstones, Undecoded,

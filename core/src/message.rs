@@ -3,6 +3,7 @@
 pub(crate) mod cloud_event;
 pub(crate) mod delivery;
 pub(crate) mod fingerprint;
+pub mod format;
 pub(crate) mod id;
 pub(crate) mod identify;
 pub(crate) mod origin;

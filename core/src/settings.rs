@@ -18,6 +18,7 @@ use crate::flow::{
 use crate::handler::{Context, Failure, Recover, Recovered};
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::FingerprintPolicy;
+use crate::message::format::{Decoder, Format};
 use crate::message::id::Scope;
 use crate::message::identify::{Identifier, Identify, Tombstones};
 use crate::metric::Metric;
@@ -49,6 +50,7 @@ use crate::store::system_tables::consumer_queue;
 pub struct Settings {
     pub(crate) defaults: &'static Defaults,
     pub(crate) scope: Option<Scope>,
+    decoder: Option<Decoder>,
     identify: Identify,
     fingerprint: FingerprintPolicy,
     tombstones: Tombstones,
@@ -83,6 +85,7 @@ impl Default for Settings {
         Self {
             defaults: &Defaults::BUILDERS,
             scope: None,
+            decoder: None,
             identify: Identify::default(),
             fingerprint: FingerprintPolicy::Message,
             tombstones: Tombstones::default(),
@@ -133,6 +136,13 @@ impl Settings {
     /// Sets the scope within which a message ID is handled once.
     pub fn scope(mut self, scope: Scope) -> Self {
         self.scope = Some(scope);
+        self
+    }
+
+    /// Sets the [format](crate::format) that messages are decoded with. ID sources stay in force, and stored outcomes
+    /// still match their duplicates.
+    pub fn format(mut self, format: impl Format) -> Self {
+        self.decoder = Some(Decoder::new(Box::new(format)));
         self
     }
 
@@ -320,6 +330,7 @@ impl Settings {
     pub(crate) fn flow(mut self, store: Arc<dyn DedupStore>) -> Result<Flow, InvalidSetting> {
         self.policy = self.defaults.resolve(self.policy);
         self.policy.check()?;
+        self.decoder.iter().try_for_each(Decoder::check)?;
         self.identify.check()?;
         self.fingerprint.check()?;
         let pause = PauseState::new(self.control.pause.clone());
@@ -363,7 +374,7 @@ impl Settings {
         let store = TrackedStore::new(store, &self.policy, Arc::clone(&clock), self.mode.clone());
         let activity = Arc::new(Activity::new(Arc::clone(&clock)));
         let client = StoreClient { store, clock, activity, lease, scope_label: Arc::clone(&scope_label) };
-        let Self { identify, fingerprint, tombstones, .. } = self;
+        let Self { decoder, identify, fingerprint, tombstones, .. } = self;
         let (retention, is_shared) = (self.policy.rules().retention, identify.is_shared_across_origins());
         let origins = Tracker::new(
             Arc::clone(&client.store),
@@ -386,7 +397,15 @@ impl Settings {
             defaults: self.defaults,
             mode: self.mode,
             retry_rejected: self.retry_rejected,
-            identifier: Identifier { scope, identify, fingerprint, tombstones, clock, next_warning_at },
+            identifier: Identifier {
+                scope,
+                decoder,
+                identify,
+                fingerprint,
+                tombstones,
+                clock,
+                next_warning_at,
+            },
             queue,
             origins,
             recover: self.recover,

@@ -1,8 +1,8 @@
 //! Takes one measurement of the worker with an in-memory source, or of its store without a worker. The `quick`
 //! benchmark runs this program several times, and compares the measurements.
 //!
-//! The handler does nothing, except in the two subjects that compare handler styles. Messages have 100 bytes and come from six partitions. The measured time includes
-//! creating them.
+//! The handler does nothing, except in the subjects that read JSON. Messages have about 100 bytes and come from six
+//! partitions. The measured time includes creating them.
 
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -83,10 +83,19 @@ enum Subject {
     Plain,
     /// The same handler, written with extractors.
     Extractors,
+    /// The handler with extractors, for messages whose ID is in their JSON.
+    IdAt,
 }
 
-const OPAQUE_PAYLOAD: &[u8] = &[b'x'; 100];
-const JSON_PAYLOAD: &[u8] =
+/// Returns the payload of the message with the given number.
+type Payload = fn(u64) -> Bytes;
+
+const OPAQUE_PAYLOAD: Payload = |_| Bytes::from_static(&[b'x'; 100]);
+const JSON_PAYLOAD: Payload = |_| Bytes::from_static(PAYMENT);
+const JSON_PAYLOAD_WITH_ID: Payload = |number| {
+    format!(r#"{{"id":"m-{number}","account":4711,"cents":1250,"currency":"EUR","reference":"invoice 2026-000123"}}"#).into()
+};
+const PAYMENT: &[u8] =
     br#"{"account":4711,"cents":1250,"currency":"EUR","reference":"invoice 2026-000123 of the 1st of March"}"#;
 
 #[derive(serde::Deserialize)]
@@ -147,6 +156,11 @@ async fn measure(args: &Args, store: impl DedupStore + Clone) -> Result<f64> {
             let add = handler(add_with_extractors).with_state(Arc::<AtomicU64>::default());
             worker_rate(&builder.build(store, add)?, args, JSON_PAYLOAD).await
         }
+        (Figure::Rate, Subject::IdAt) => {
+            let add = handler(add_with_extractors).with_state(Arc::<AtomicU64>::default());
+            let identify = Identify::new([IdSource::json_pointer("/id")]).strict_json();
+            worker_rate(&builder.identify(identify).build(store, add)?, args, JSON_PAYLOAD_WITH_ID).await
+        }
         (Figure::Rate, Subject::Batches) => {
             let no_op = |batch: Vec<Context>| async move {
                 Ok::<Answers, Failure>(batch.iter().map(|_| Ok(Reply::none())).collect())
@@ -154,7 +168,15 @@ async fn measure(args: &Args, store: impl DedupStore + Clone) -> Result<f64> {
             worker_rate(&builder.build_batch(store, no_op)?, args, OPAQUE_PAYLOAD).await
         }
         (Figure::Rate, _) => worker_rate(&builder.build(store, no_op)?, args, OPAQUE_PAYLOAD).await,
-        (_, Subject::Alone | Subject::Loop | Subject::Plain | Subject::Extractors | Subject::Batches) => {
+        (
+            _,
+            Subject::Alone
+            | Subject::Loop
+            | Subject::Plain
+            | Subject::Extractors
+            | Subject::IdAt
+            | Subject::Batches,
+        ) => {
             bail!("only the rate can be measured for this subject")
         }
         (Figure::Latency, _) => latency(builder.build(store, no_op)?, count).await,
@@ -260,24 +282,15 @@ impl Ack for NotifyingAck {
     }
 }
 
-fn message(
-    number: u64,
-    key: Option<u64>,
-    payload: &'static [u8],
-    ack: NotifyingAck,
-) -> Incoming<NotifyingAck> {
+fn message(number: u64, key: Option<u64>, payload: Payload, ack: NotifyingAck) -> Incoming<NotifyingAck> {
     let position = Position::in_log("t", (key.unwrap_or(number) % 6) as i32, number.cast_signed());
-    let delivery = Delivery::new(position, Some(Bytes::from_static(payload)))
+    let delivery = Delivery::new(position, Some(payload(number)))
         .with_key(key.map(|key| Bytes::copy_from_slice(&key.to_be_bytes())))
         .with_headers(vec![(ID_HEADER.into(), Some(format!("m-{number}").into()))]);
     Incoming { delivery, assignment: Assignment::default(), ack }
 }
 
-fn source(
-    count: u64,
-    keys: Option<NonZeroU64>,
-    payload: &'static [u8],
-) -> mpsc::Receiver<Incoming<NotifyingAck>> {
+fn source(count: u64, keys: Option<NonZeroU64>, payload: Payload) -> mpsc::Receiver<Incoming<NotifyingAck>> {
     let (sender, source) = mpsc::channel(4096);
     tokio::spawn(async move {
         for number in 0..count {
@@ -315,7 +328,7 @@ async fn loop_rate(store: Arc<impl DedupStore>, count: u64) -> Result<f64> {
     Ok(rate(count, began.elapsed().as_secs_f64()))
 }
 
-async fn worker_rate(worker: &Worker, args: &Args, payload: &'static [u8]) -> Result<f64> {
+async fn worker_rate(worker: &Worker, args: &Args, payload: Payload) -> Result<f64> {
     let (count, began) = (args.messages, now());
     let summary = worker.run(source(count, args.keys, payload), CancellationToken::new()).await?;
     ensure!(summary.ran_ok == count, "{summary:?}");

@@ -8,6 +8,7 @@ use super::disposition::{Disposition, Later, Settled, Unsettled};
 use super::{Flow, Message, dead_letters};
 use crate::dead_letter::DeadLetterReason;
 use crate::error::StoreErrorKind;
+use crate::message::format::hint::hint;
 use crate::message::identify::{Identity, MissingIdPolicy, NoId};
 use crate::outcome::{FailReason, Outcome};
 
@@ -48,7 +49,8 @@ pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Uncla
         Unclaimed::Wait(why, retry_after) => return Disposition::Later { why, retry_after },
         Unclaimed::Behind | Unclaimed::StoreNotCalled => return retry_now,
         Unclaimed::Conflict => {
-            tracing::error!(%key, %position, "the message ID was already used for a message with different content");
+            let hint = hint(&message.delivery);
+            tracing::error!(%key, %position, hint, "the message ID was already used for a message with different content");
             record_unusable(flow, message, "its ID was already used for a message with different content");
             DeadLetterReason::Conflict
         }

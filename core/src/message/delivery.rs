@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::clock::Timestamp;
+use crate::message::format::{Event, View};
 use crate::message::origin::Origin;
 use crate::message::trace_context;
 
@@ -102,6 +103,7 @@ struct Parts {
     size: usize,
     payload: Option<Bytes>,
     json: Option<Bytes>,
+    view: Option<Arc<View>>,
     key: Option<Bytes>,
     headers: Vec<Header>,
     position: Position,
@@ -136,6 +138,7 @@ impl Delivery {
             size,
             payload,
             json: None,
+            view: None,
             key,
             headers,
             position,
@@ -227,7 +230,29 @@ impl Delivery {
         self.change(|parts| parts.payload = payload)
     }
 
+    /// Changes the headers but not the size, by which a message that is fetched again is recognized.
+    pub(super) fn with_uncounted_headers(mut self, change: impl FnOnce(&mut Vec<Header>)) -> Self {
+        change(&mut Arc::make_mut(&mut self.0).headers);
+        self
+    }
+
+    pub(crate) fn with_view(mut self, view: View) -> Self {
+        Arc::make_mut(&mut self.0).view = Some(Arc::new(view));
+        self
+    }
+
+    pub(crate) fn without_view(mut self) -> Self {
+        if self.is_decoded() {
+            Arc::make_mut(&mut self.0).view = None;
+        }
+        self
+    }
+
     pub(crate) fn json(&self) -> Option<&Bytes> {
+        self.event().map_or_else(|| self.original_json(), Event::data)
+    }
+
+    pub(super) fn original_json(&self) -> Option<&Bytes> {
         self.0.json.as_ref().or(self.payload())
     }
 
@@ -245,10 +270,57 @@ impl Delivery {
         self
     }
 
-    /// Returns the payload, or `None` if the message has none.
+    /// Returns the payload as it was sent, or `None` if the message has none. See also [`data`](Self::data).
     #[must_use]
     pub fn payload(&self) -> Option<&Bytes> {
         self.0.payload.as_ref()
+    }
+
+    /// Returns the event that the consumer's [format](crate::format) has decoded, or `None` without a format.
+    #[must_use]
+    pub fn event(&self) -> Option<&Event> {
+        let View::Event { event, .. } = self.0.view.as_deref()? else { return None };
+        Some(event)
+    }
+
+    /// Returns the data of the decoded [event](Self::event). Without a format, it returns the payload.
+    #[must_use]
+    pub fn data(&self) -> Option<&Bytes> {
+        self.event().map_or(self.payload(), Event::data)
+    }
+
+    /// Returns the ordering key of the decoded [event](Self::event) if it has one, and otherwise the [key](Self::key).
+    #[must_use]
+    pub fn ordering_key(&self) -> Option<&Bytes> {
+        self.event().and_then(Event::ordering_key).or(self.key())
+    }
+
+    /// Returns whether a format was applied, even if it has found no event.
+    pub(crate) fn is_decoded(&self) -> bool {
+        self.0.view.is_some()
+    }
+
+    pub(crate) fn is_skipped(&self) -> bool {
+        matches!(self.0.view.as_deref(), Some(View::Skipped))
+    }
+
+    pub(crate) fn decode_error(&self) -> Option<&str> {
+        let View::Unreadable(reason) = self.0.view.as_deref()? else { return None };
+        Some(reason)
+    }
+
+    /// Returns the event's index, if the message is a list of events.
+    pub(crate) fn event_index(&self) -> Option<u32> {
+        let View::Event { index, .. } = self.0.view.as_deref()? else { return None };
+        *index
+    }
+
+    /// Like [`size`](Self::size), but a decoded event counts its data and its share of the original.
+    pub(crate) fn footprint(&self) -> usize {
+        match self.0.view.as_deref() {
+            Some(View::Event { footprint, .. }) => *footprint,
+            _ => self.0.size,
+        }
     }
 
     /// Returns the broker's record key. It determines the order of messages, and is neither the message ID nor the

@@ -4,6 +4,7 @@
 //! the new content. Each record therefore stores a hash of the content that its key was claimed with.
 
 mod canonical;
+mod decoded;
 mod event_type;
 
 use std::fmt;
@@ -57,6 +58,8 @@ impl Fingerprint {
     const CLOUD_EVENT: u8 = 3;
     /// Version of [`FingerprintPolicy::Message`], for an envelope.
     const ENVELOPE: u8 = 4;
+    /// Version for an event that a format has decoded.
+    const DECODED: u8 = 5;
     /// A version flag that [`Fingerprint::from_json`] sets if the digest includes exact numbers. As a special case,
     /// the version that consists of only this flag is the exact form of [`Fingerprint::FIRST_CUSTOM_VERSION`].
     /// [`Fingerprint::with_type`] sets it too.
@@ -243,6 +246,9 @@ fn remove(value: &mut Value, pointer: &str) {
 
 /// Selects the part of a delivery that must be equal for two messages with the same ID to be duplicates.
 ///
+/// With a [format](crate::format), a consumer compares the [decoded event](crate::format::Event::compared_by) instead
+/// of the payload, unless the policy is `Unchecked` or `Custom`, or the ID is the position.
+///
 /// # Examples
 ///
 /// ```
@@ -353,20 +359,27 @@ impl FingerprintPolicy {
     #[doc(alias = "fingerprint")]
     #[must_use]
     pub fn of(&self, delivery: &Delivery) -> Option<Fingerprint> {
+        Some(self.of_payload(delivery)?.with_type(self.stated_type(delivery)))
+    }
+
+    fn stated_type<'a>(&self, delivery: &'a Delivery) -> Option<EventType<'a>> {
         // A Kafka record may carry the headers of a forwarded event, and `for_record` expects no type.
         let has_type = matches!(self, Self::Message | Self::CanonicalJson { .. })
             && delivery.position().offset().is_none();
-        Some(self.of_payload(delivery)?.with_type(has_type.then(|| event_type::stated(delivery)).flatten()))
+        has_type.then(|| event_type::stated(delivery)).flatten()
     }
 
     /// Returns the fingerprint of a message whose `id` was read from its payload. That may be the ID of an entity, whose
     /// events differ only in their address. An ID in a header names the message, whichever address it was sent to.
     pub(crate) fn for_payload_id(&self, delivery: &Delivery, id: &str) -> Option<Fingerprint> {
+        Some(self.of(delivery)?.with_type(self.implied_type(delivery, id)))
+    }
+
+    fn implied_type<'a>(&self, delivery: &'a Delivery, id: &str) -> Option<EventType<'a>> {
         let is_in_header = |name| delivery.header(name).flatten().any(|value| value == id);
         let has_type = *self == Self::Message && delivery.position().offset().is_none();
         let implied = has_type.then(|| event_type::implied(delivery)).flatten();
-        let implied = implied.filter(|_| !["message-id", "Nats-Msg-Id"].into_iter().any(is_in_header));
-        Some(self.of(delivery)?.with_type(implied))
+        implied.filter(|_| !["message-id", "Nats-Msg-Id"].into_iter().any(is_in_header))
     }
 
     fn of_payload(&self, delivery: &Delivery) -> Option<Fingerprint> {

@@ -1,6 +1,7 @@
 //! Message ID extraction. [`Identify`] holds an ordered list of ID sources. [`MissingIdPolicy`] and [`Tombstones`]
 //! determine what happens to messages without an ID or without a payload.
 
+mod decoded;
 mod event_id;
 mod frameworks;
 mod identity;
@@ -14,11 +15,13 @@ mod source;
 
 use futures_util::FutureExt;
 
+pub(crate) use self::event_id::event_id;
 pub(crate) use self::frameworks::is_envelope;
 pub(crate) use self::identity::{Identified, Identifier, Identity};
 pub use self::lookup::{Decode, LookupId, NotNow, Undecoded};
 pub(crate) use self::no_id::IdError;
 pub use self::no_id::NoId;
+pub(crate) use self::normalize::unwrapped;
 pub use self::source::{CustomId, IdSource};
 use crate::error::InvalidSetting;
 use crate::message::delivery::Delivery;
@@ -96,6 +99,8 @@ pub struct Identify {
     sources: Vec<IdSource>,
     /// Sources that are tried only in the [second pass](search).
     fallback: Vec<IdSource>,
+    /// Whether the ID that a format sets is used, which is the case unless the user has chosen the sources.
+    uses_format_id: bool,
     missing: MissingIdPolicy,
     per_topic: bool,
     shared_across_origins: bool,
@@ -113,6 +118,8 @@ pub struct Identify {
 ///    as a conflict, so the mistake is visible. Celery puts its task ID in this header. A retry of a Celery task is a
 ///    separate operation with the ID `<id>#retry-1`.
 /// 5. The headers `NServiceBus.MessageId` and `Nats-Msg-Id`, unless the policy for missing IDs is to use the position.
+/// 6. The [ID that the consumer's format sets](crate::format::Event::with_id), with the same exception. For an event in
+///    a list, it comes first.
 ///
 /// A record's key is never used, because its purpose is ordering. Its position is not used, because it changes when a
 /// producer resends. The header `idempotency-key` is not used, because services copy a request's key to every message
@@ -130,7 +137,11 @@ impl Default for Identify {
             IdSource::mass_transit(),
             IdSource::debezium_outbox(),
         ]);
-        Self { fallback: ["NServiceBus.MessageId", "Nats-Msg-Id"].map(IdSource::header).into(), ..defaults }
+        Self {
+            fallback: ["NServiceBus.MessageId", "Nats-Msg-Id"].map(IdSource::header).into(),
+            uses_format_id: true,
+            ..defaults
+        }
     }
 }
 
@@ -141,6 +152,7 @@ impl Identify {
         Self {
             sources: sources.into_iter().collect(),
             fallback: Vec::new(),
+            uses_format_id: false,
             missing: MissingIdPolicy::default(),
             per_topic: false,
             shared_across_origins: false,

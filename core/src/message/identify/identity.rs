@@ -6,6 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::clock::Clock;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::{Fingerprint, FingerprintPolicy};
+use crate::message::format::Decoder;
+use crate::message::format::hint::hint;
+use crate::message::format::celery;
 use crate::message::id::{DedupKey, Scope};
 use crate::message::identify::{IdSource, Identify, MissingIdPolicy, NoId, NotNow, Tombstones};
 use crate::message::payload;
@@ -30,11 +33,13 @@ pub(crate) type Identified = Result<Identity, NoId>;
 #[derive(Debug)]
 pub(crate) struct Identifier {
     pub(crate) scope: Scope,
+    /// The consumer's format. Callers apply it before [`resolve`](Self::resolve).
+    pub(crate) decoder: Option<Decoder>,
     pub(crate) identify: Identify,
     pub(crate) fingerprint: FingerprintPolicy,
     pub(crate) tombstones: Tombstones,
     pub(crate) clock: Arc<dyn Clock>,
-    /// The earliest time for the next warning about a skipped payload, in seconds of the monotonic clock.
+    /// The earliest time for the next warning about a message, in seconds of the monotonic clock.
     pub(crate) next_warning_at: AtomicU64,
 }
 
@@ -46,18 +51,34 @@ impl Identifier {
         delivery: &Delivery,
         on_found: impl FnOnce(bool),
     ) -> Result<Identified, NotNow> {
+        if delivery.is_skipped() {
+            return Ok(Err(NoId::Skipped));
+        }
+        if let Some(problem) = delivery.decode_error() {
+            return Ok(Err(NoId::Unreadable {
+                looked_in: self.identify.format_sources(),
+                problem: problem.to_owned(),
+            }));
+        }
         let missing = match self.tombstones {
-            _ if delivery.payload().is_some() => self.identify.missing(),
+            _ if delivery.data().is_some() => self.identify.missing(),
             Tombstones::RunWithId => self.identify.missing(),
             Tombstones::Run => MissingIdPolicy::Position,
             Tombstones::PassOver | Tombstones::DeadLetter => return Ok(Err(NoId::Tombstone)),
         };
+        self.warn_of_early_task(delivery);
         let found = self.identify.find(delivery, missing).await?;
-        Ok(found.map(|found| {
+        Ok(found.map_err(|no_id| no_id.with_hint(self.advice(delivery))).map(|found| {
             on_found(found.is_position || self.identify.per_topic);
             let key = DedupKey::new(self.scope.clone(), found.id);
             if let Some(problem) = &found.skipped_payload {
                 self.warn_of_skipped_payload(&key, delivery, problem);
+            }
+            let payload_id = found.is_from_payload.then(|| key.id().as_str());
+            if !found.is_position
+                && let Some(fingerprint) = self.fingerprint.for_event(delivery, payload_id)
+            {
+                return Identity { key, fingerprint: Some(fingerprint), content: None };
             }
             let is_custom_rule = matches!(self.fingerprint, FingerprintPolicy::Custom(_));
             let unwrapped = found.unwrapped.or_else(|| self.strip_bom_if_strict(delivery));
@@ -76,6 +97,21 @@ impl Identifier {
         }))
     }
 
+    /// Returns the line that would give `delivery` an ID, if one is known.
+    fn advice(&self, delivery: &Delivery) -> Option<&'static str> {
+        let Identify { sources, uses_format_id, .. } = &self.identify;
+        let has_decoding_source = sources.iter().any(|source| matches!(source, IdSource::Decoded(..)));
+        match hint(delivery).filter(|_| !has_decoding_source) {
+            None if *uses_format_id && delivery.header("sqs-deduplication-id").next().is_some() => Some(
+                "add `.id_from_deduplication_id()` to the consumer, or use the ID source `sqs_deduplication_id()`",
+            ),
+            None if *uses_format_id && delivery.is_decoded() => {
+                Some("the format sets no ID, so name its field, as in `.id_at(\"/id\")`")
+            }
+            hint => hint,
+        }
+    }
+
     /// Strips the byte order mark for fingerprints that parse JSON. Fingerprints of raw bytes include the mark.
     fn strip_bom_if_strict(&self, delivery: &Delivery) -> Option<Delivery> {
         let reads_json = matches!(
@@ -88,11 +124,28 @@ impl Identifier {
         Some(delivery.clone().with_payload(Some(bytes.slice_ref(payload::without_mark(bytes)))))
     }
 
-    /// Warns that an ID was determined without reading the payload. It logs at most once a minute.
-    fn warn_of_skipped_payload(&self, key: &DedupKey, delivery: &Delivery, problem: &str) {
+    /// Allows one warning a minute.
+    fn may_warn(&self) -> bool {
         let now = self.clock.monotonic().as_secs();
         let next = |from| (now >= from).then_some(now + 60);
-        if self.next_warning_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok() {
+        self.next_warning_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+    }
+
+    fn warn_of_early_task(&self, delivery: &Delivery) {
+        if let Some(left) = celery::time_until_eta(delivery, &*self.clock).filter(|_| self.may_warn()) {
+            tracing::warn!(
+                scope = %self.scope,
+                position = %delivery.position(),
+                "a Celery task is handled {} s before its `eta`, because Einmal does not wait for it. Send the task \
+                 when it is due, or let its handler enqueue a delayed job",
+                left.as_secs()
+            );
+        }
+    }
+
+    /// Warns that an ID was determined without reading the payload.
+    fn warn_of_skipped_payload(&self, key: &DedupKey, delivery: &Delivery, problem: &str) {
+        if self.may_warn() {
             tracing::warn!(
                 %key,
                 position = %delivery.position(),
@@ -114,13 +167,15 @@ impl Identifier {
     /// Returns whether identifying `delivery` is too cheap to be worth a separate task: it is small, and no user code
     /// is called.
     pub(crate) fn is_cheap(&self, delivery: &Delivery) -> bool {
-        delivery.size() <= 2048
+        delivery.size().max(delivery.footprint()) <= 2048
+            && (self.decoder.is_none() || delivery.is_decoded())
             && !matches!(self.fingerprint, FingerprintPolicy::Custom(_))
             && !self.identify.sources.iter().any(IdSource::is_function)
     }
 
-    /// Returns whether a message with this problem is a tombstone that is settled without further processing.
+    /// Returns whether a message with this problem is settled without further processing, because the tombstone
+    /// policy or the format skips it.
     pub(crate) fn is_skipped_tombstone(&self, no_id: &NoId) -> bool {
-        *no_id == NoId::Tombstone && self.tombstones == Tombstones::PassOver
+        *no_id == NoId::Skipped || *no_id == NoId::Tombstone && self.tombstones == Tombstones::PassOver
     }
 }

@@ -61,7 +61,8 @@ impl fmt::Display for NotNow {
 /// The function type of [`IdSource::Decoded`](crate::IdSource::Decoded).
 pub type Decode = Arc<dyn Fn(Delivery) -> BoxFuture<'static, Result<Value, Undecoded>> + Send + Sync>;
 
-/// The error of a payload [decoder](crate::IdSource::decoded). Its message is logged, so keep the payload out of it.
+/// The error of a [format](crate::format) or a payload [decoder](crate::IdSource::decoded). Its message is logged, so
+/// keep the payload out of it.
 ///
 /// # Examples
 ///
@@ -83,6 +84,15 @@ pub enum Undecoded {
     /// A service that the decoder needs is unavailable. The message waits, as it does for a failed
     /// [lookup](crate::IdSource::lookup).
     NotNow(NotNow),
+}
+
+/// Lets `?` pass the error on in [`from_fn`](crate::format::from_fn). `Undecoded` does not implement `Error`, because
+/// `?` would then turn an unreadable payload into a [`NotNow`], which is retried forever.
+impl From<Undecoded> for Box<dyn Error + Send + Sync> {
+    fn from(error: Undecoded) -> Self {
+        let (Undecoded::Unreadable(reason) | Undecoded::NotNow(NotNow(reason))) = error;
+        reason.into()
+    }
 }
 
 /// The outer error is transient, and the lookup is retried. The inner error means that the message has no usable ID.

@@ -54,6 +54,25 @@ pub enum NoId {
     /// The message is a tombstone, and the [tombstone policy](crate::Tombstones) does not run tombstones.
     #[error("the message is a tombstone")]
     Tombstone,
+    /// The consumer's [format](crate::format) has found no event in the message.
+    #[error("the consumer's format skips the message")]
+    Skipped,
+}
+
+impl NoId {
+    /// Adds advice on the setting that would find an ID.
+    pub(super) fn with_hint(mut self, hint: Option<&'static str>) -> Self {
+        match (&mut self, hint) {
+            (Self::Missing { looked_in: text } | Self::Unreadable { problem: text, .. }, Some(hint))
+                if !text.contains(".format(") =>
+            {
+                text.extend(["; ", hint]);
+            }
+            (Self::Malformed { problem, .. }, Some(hint)) if problem.contains("batch") => *problem = hint,
+            _ => {}
+        }
+        self
+    }
 }
 
 /// An error from a single ID source. It becomes a [`NoId`] once the source's name is added.

@@ -44,6 +44,11 @@ pub(super) fn with_topic(id: &MessageId, delivery: &Delivery) -> Result<MessageI
     hash_if_too_long(&format!("{kind}:{}:{}:{}", position.source().len(), position.source(), id.as_str()))
 }
 
+/// Derives the ID of the event at `index` from the ID of its message.
+pub(super) fn with_event_index(id: &MessageId, index: u32) -> Result<MessageId, InvalidId> {
+    hash_if_too_long(&format!("{}#{index}", id.as_str()))
+}
+
 fn hash_if_too_long(id: &str) -> Result<MessageId, InvalidId> {
     if id.len() <= MAX_LEN {
         MessageId::new(id)

@@ -14,11 +14,14 @@ use serde_json::Value;
 use super::payload_reader::PayloadReader;
 use super::source::{extract_id, id_from_position};
 use super::{
-    IdError, IdSource, Identify, MissingIdPolicy, NoId, NotNow, is_envelope, lookup, normalize, qualify,
+    IdError, IdSource, Identify, MissingIdPolicy, NoId, NotNow, decoded, is_envelope, lookup, normalize,
+    qualify,
 };
 use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
 use crate::message::{cloud_event, payload};
+
+const FORMAT_SOURCE: &str = "the consumer's format";
 
 pub(super) struct FoundId {
     pub(super) id: MessageId,
@@ -29,6 +32,21 @@ pub(super) struct FoundId {
     pub(super) skipped_payload: Option<String>,
     /// Whether the ID came from the payload, in which case the payload was not skipped after all.
     pub(super) is_from_payload: bool,
+    /// Whether the ID belongs to a decoded event, as opposed to the whole message.
+    is_of_event: bool,
+}
+
+impl FoundId {
+    const fn new(id: MessageId) -> Self {
+        Self {
+            id,
+            is_position: false,
+            unwrapped: None,
+            skipped_payload: None,
+            is_from_payload: false,
+            is_of_event: false,
+        }
+    }
 }
 
 impl Identify {
@@ -37,8 +55,16 @@ impl Identify {
         original: &Delivery,
         missing: MissingIdPolicy,
     ) -> Result<Result<FoundId, NoId>, NotNow> {
+        if let Some(found) = original.event_index().and_then(|_| self.format_id(original)) {
+            return Ok(found);
+        }
         let mut reader = PayloadReader::new(self.strict_json);
         Ok(self.search(original, missing, &mut reader).await?.and_then(|mut found| {
+            // The first event keeps the ID that the message had without a format.
+            if let Some(index @ 1..) = original.event_index().filter(|_| !found.is_of_event) {
+                found.id = qualify::with_event_index(&found.id, index)
+                    .map_err(|problem| NoId::Invalid { place: self.looked_in(), problem })?;
+            }
             found.skipped_payload =
                 found.skipped_payload.or(reader.skipped_payload.filter(|_| !found.is_from_payload));
             match found.skipped_payload {
@@ -60,19 +86,27 @@ impl Identify {
         let delivery = normalized.as_ref().unwrap_or(original);
         let mut failed_source = None;
         for source in &self.sources {
-            let result = match source {
-                IdSource::Lookup(function) => lookup::look_up(function, original).await?,
-                IdSource::Decoded(pointer, function) => lookup::decode(function, pointer, original).await?,
-                // `false` disables normalization: a user's function gets the original delivery.
-                IdSource::Custom(_) => extract_id(source, original, false),
-                IdSource::JsonPointer(pointer) => reader.at_pointer(delivery, pointer),
-                source => extract_id(source, delivery, self.normalized),
+            let (result, is_of_event) = match decoded::read(source, original) {
+                Some(read) => read,
+                None => {
+                    let result = match source {
+                        IdSource::Lookup(function) => lookup::look_up(function, original).await?,
+                        IdSource::Decoded(pointer, function) => {
+                            lookup::decode(function, pointer, original).await?
+                        }
+                        // `false` disables normalization: a user's function gets the original delivery.
+                        IdSource::Custom(_) => extract_id(source, original, false),
+                        IdSource::JsonPointer(pointer) => reader.at_pointer(delivery, pointer),
+                        source => extract_id(source, delivery, self.normalized),
+                    };
+                    (result, false)
+                }
             };
             match self.qualify_id(result, source, delivery) {
                 Ok(Some(found)) => {
                     // Unwrap as the second pass would, so that enabling strict mode does not change the fingerprint.
                     let unwrapped = reader.has_unwrapped.then(|| normalize::unwrapped(delivery));
-                    return Ok(Ok(FoundId { unwrapped, ..found }));
+                    return Ok(Ok(FoundId { unwrapped, is_of_event, ..found }));
                 }
                 Ok(None) => continue,
                 Err(error) => failed_source = Some((source, error)),
@@ -84,15 +118,20 @@ impl Identify {
             && missing == MissingIdPolicy::Position
             && let Some(Ok(id)) = id_from_position(delivery)
         {
-            return Ok(Ok(FoundId {
-                id,
-                is_position: true,
-                unwrapped: None,
-                skipped_payload: None,
-                is_from_payload: false,
-            }));
+            return Ok(Ok(FoundId { is_position: true, ..FoundId::new(id) }));
         }
-        Ok(self.second_pass(delivery, failed_source))
+        Ok(self.second_pass(delivery, failed_source).or_else(|no_id| {
+            let has_no_other_id = is_missing || matches!(no_id, NoId::Unreadable { .. });
+            self.format_id(original).filter(|_| has_no_other_id).unwrap_or(Err(no_id))
+        }))
+    }
+
+    /// Returns the ID that the format has set, unless the user has chosen the sources.
+    fn format_id(&self, delivery: &Delivery) -> Option<Result<FoundId, NoId>> {
+        let id = decoded::from_format(delivery.event().filter(|_| self.uses_format_id)?);
+        // Like a record's key, this ID has no retry count, and implies no type.
+        let found = self.qualify_id(id, &IdSource::RecordKey, delivery);
+        found.map_err(|error| error.into_no_id(FORMAT_SOURCE.to_owned())).transpose()
     }
 
     /// Searches the unwrapped delivery. If a source failed in the first pass, only that source is tried.
@@ -106,7 +145,10 @@ impl Identify {
             Some((source, _)) => vec![*source],
             None => self.sources.iter().chain(&self.fallback).collect(),
         };
-        for source in sources.into_iter().filter(|source| !source.is_function()) {
+        let is_exhausted = |source: &IdSource| {
+            source.is_function() || delivery.is_decoded() && matches!(source, IdSource::JsonPointer(_))
+        };
+        for source in sources.into_iter().filter(|source| !is_exhausted(source)) {
             match self.qualify_id(extract_id(source, &unwrapped, self.normalized), source, &unwrapped) {
                 Ok(Some(found)) => return Ok(FoundId { unwrapped: Some(unwrapped), ..found }),
                 Ok(None) => {}
@@ -134,12 +176,16 @@ impl Identify {
         let id = if self.per_topic && !is_position { qualify::with_topic(&id, delivery)? } else { id };
         let is_from_payload = matches!(source, IdSource::JsonPointer(_) | IdSource::Decoded(..));
         Ok(Some(FoundId {
-            id,
             is_position,
-            unwrapped: None,
             skipped_payload: reader.skipped_payload,
             is_from_payload,
+            ..FoundId::new(id)
         }))
+    }
+
+    /// Names the ID sources of a message that the format can't read.
+    pub(super) fn format_sources(&self) -> String {
+        if self.uses_format_id { FORMAT_SOURCE.to_owned() } else { self.looked_in() }
     }
 
     /// Lists all ID sources, for an error message.
@@ -150,7 +196,7 @@ impl Identify {
     /// Builds the error for a message in which no source found an ID. It includes a diagnosis if the payload is
     /// unreadable.
     fn missing_id_error(&self, delivery: &Delivery) -> NoId {
-        let bytes = delivery.payload().map(AsRef::as_ref);
+        let bytes = delivery.data().map(AsRef::as_ref);
         let has_source = |predicate: fn(&IdSource) -> bool| self.sources.iter().any(predicate);
         let problem = if bytes.is_some() && has_source(|source| matches!(source, IdSource::Decoded(..))) {
             None

@@ -41,6 +41,9 @@ pub enum IdSource {
     /// MassTransit's message ID. See [`IdSource::mass_transit`].
     MassTransit,
     /// The string or integer at this JSON pointer (RFC 6901) in the payload.
+    ///
+    /// With a [format](crate::format), the decoded data is read if the payload has nothing there. For an event in a
+    /// list, its data is read first.
     JsonPointer(Arc<str>),
     /// The record's key. Use this only if every message has a unique key.
     RecordKey,
@@ -51,6 +54,9 @@ pub enum IdSource {
     /// Only the content is compared if the record has no timestamp, or if version 0.1.0 stored the outcome.
     Position,
     /// A user-defined function, which returns `None` if it finds no ID. It is called once per delivery.
+    ///
+    /// For an event in a [list](crate::format::Decoded::Many), it may also be called with the undecoded message. If both
+    /// results are equal, the ID belongs to the whole message.
     Custom(CustomId),
     /// An async lookup in another system. See [`IdSource::lookup`].
     Lookup(LookupId),

@@ -1,0 +1,51 @@
+//! Reads the ID of an event that a [format](crate::format) has decoded.
+//!
+//! A message that is one event keeps the ID that a source finds in the original, so that adding a format does not run
+//! it again. An event in a list prefers an ID of its own, because a producer may resend it in another list.
+
+use bytes::Bytes;
+
+use super::source::{extract_id, id_at_pointer};
+use super::{IdError, IdSource};
+use crate::message::delivery::Delivery;
+use crate::message::format::Event;
+use crate::message::id::MessageId;
+use crate::message::payload;
+
+type IdResult = Result<Option<MessageId>, IdError>;
+
+/// Reads a synchronous source. The flag says whether the ID belongs to the event, as opposed to the whole message.
+/// Returns `None` if the format makes no difference to `source`.
+pub(super) fn read(source: &IdSource, delivery: &Delivery) -> Option<(IdResult, bool)> {
+    let event = delivery.event()?;
+    match (source, delivery.event_index()) {
+        (IdSource::JsonPointer(pointer), None) => Some(match at_pointer(delivery.original_json(), pointer) {
+            Ok(None) => (at_pointer(event.id_data(), pointer), true),
+            found => (found, false),
+        }),
+        (IdSource::JsonPointer(pointer), Some(_)) => Some(match at_pointer(event.id_data(), pointer) {
+            Ok(None) => (at_pointer(delivery.original_json(), pointer), false),
+            found => (found, true),
+        }),
+        (IdSource::CloudEvents, Some(_)) => {
+            let is_cloud_event =
+                event.id().is_some_and(|id| id.starts_with("ce:") || id.starts_with("ce-sha256:"));
+            is_cloud_event.then(|| (from_format(event), true))
+        }
+        (IdSource::Custom(_), Some(1..)) => {
+            let found = extract_id(source, delivery, false);
+            let is_own = matches!(found, Ok(Some(_)))
+                && found != extract_id(source, &delivery.clone().without_view(), false);
+            Some((found, is_own))
+        }
+        _ => None,
+    }
+}
+
+pub(super) fn from_format(event: &Event) -> IdResult {
+    Ok(event.id().map(MessageId::new).transpose()?)
+}
+
+fn at_pointer(json: Option<&Bytes>, pointer: &str) -> IdResult {
+    json.and_then(|json| payload::read(json).ok()).map_or(Ok(None), |value| id_at_pointer(&value, pointer))
+}
