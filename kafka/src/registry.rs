@@ -1,36 +1,46 @@
 //! Decodes payloads in the schema registry wire format, for JSON Schema, Avro and Protobuf.
 
+mod avro;
+mod record;
+
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
+use async_trait::async_trait;
+use einmal::format::{Decoded, Event, Format};
 use einmal::{Context, Delivery, Failure, IdSource, NotNow, Undecoded};
 use schema_registry_converter::async_impl::avro::AvroDecoder;
 use schema_registry_converter::async_impl::proto_decoder::ProtoDecoder;
 use schema_registry_converter::async_impl::schema_registry::{SrSettings, get_schema_by_id};
 use schema_registry_converter::error::SRCError;
-use schema_registry_converter::prost_reflect::SerializeOptions;
-use schema_registry_converter::schema_registry_common::{BytesResult, SchemaType, get_bytes_result};
+use schema_registry_converter::schema_registry_common::{
+    BytesResult, SchemaType, VALUE_SCHEMA_ID_HEADER, get_bytes_result,
+};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use tokio::sync::RwLock;
 
-/// Decodes payloads that Confluent's serializers wrote, using the schemas of a registry. Each schema is fetched on
-/// first use. Clones share the schema cache.
+use self::record::{Record, Unset};
+
+/// The [`Format`] of payloads that Confluent's serializers wrote. Each schema is fetched from the registry on first
+/// use. Clones share the schema cache.
+///
+/// An event's data is the record as JSON, with the schema's field names. Avro decimals, NaN and infinities are strings,
+/// which numeric fields accept too. The event's type is the full name of the Avro record or Protobuf message. Fields
+/// with their default values are not part of the fingerprint. JSON is not validated against its schema.
+///
+/// While the registry is unavailable or refuses the login, a message with an uncached schema waits. That does not
+/// count as an attempt.
 ///
 /// ```no_run
-/// use einmal::{Context, Failure, Identify};
+/// use einmal::{IdSource, Identify, Scope, Settings};
 /// use einmal_kafka::{SchemaRegistry, SrSettings};
 ///
 /// let registry = SchemaRegistry::new(SrSettings::new("http://localhost:8081".to_owned()));
-/// let identify = Identify::new([registry.id_at("/payment_id")]);
-/// let handler = move |context: Context| {
-///     let registry = registry.clone();
-///     async move {
-///         let payment: serde_json::Value = registry.read(&context).await?;
-///         Ok::<(), Failure>(())
-///     }
-/// };
+/// let settings = Settings::new(Scope::new("ledger")?)
+///     .format(registry)
+///     .identify(Identify::new([IdSource::json_pointer("/payment_id")]));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone)]
 pub struct SchemaRegistry(Arc<RegistryInner>);
@@ -51,67 +61,69 @@ impl SchemaRegistry {
     }
 
     /// Returns an ID source that reads the message ID from the field at `pointer`, using the schema's field names.
-    ///
-    /// While the registry is unavailable or refuses the login, messages with an uncached schema wait. That does not
-    /// count as an attempt.
+    /// With the registry as the format, [`IdSource::json_pointer`] finds the same IDs.
     #[must_use]
     pub fn id_at(&self, pointer: impl Into<Arc<str>>) -> IdSource {
         let registry = self.clone();
         IdSource::decoded(pointer, move |delivery| {
             let registry = registry.clone();
-            // Skip Protobuf defaults, because all messages without an ID would otherwise share the ID 0.
-            async move {
-                registry.decode(&delivery, /* with_defaults */ false).await
-            }
+            async move { registry.record(&delivery).await?.to_value(Unset::Omitted) }
         })
     }
 
-    /// Decodes the payload as `T`. JSON is not validated against its schema.
+    /// Decodes the payload as `T`, for a consumer without a format. With the registry as the format, use
+    /// [`Context::json`] instead.
+    ///
+    /// Avro decimals are arrays of bytes if `T` accepts that, as `serde_json::Value` does.
     ///
     /// # Errors
-    /// Returns a rejection if the payload can't be decoded, and a retryable failure while the registry is
+    /// Returns a rejection if the payload can't be decoded, and [`Failure::unavailable`] while the registry is
     /// unavailable.
     pub async fn read<T: DeserializeOwned>(&self, context: &Context) -> Result<T, Failure> {
-        let reject = |reason: &str| Failure::reject(format!("the payload can't be read: {reason}"));
-        match self.decode(context.delivery(), /* with_defaults */ true).await {
-            Ok(value) => serde_json::from_value(value).map_err(|error| match error.to_string() {
-                // Only this error is safe to show, because the others can quote a value from the payload.
-                message if message.starts_with("missing field `") => reject(&message),
-                _ => reject("a value does not have the expected type"),
-            }),
-            Err(Undecoded::Unreadable(reason)) => Err(reject(&reason)),
-            Err(Undecoded::NotNow(reason)) => Err(Failure::retry(reason.to_string())),
-        }
+        let read = self.record(context.delivery()).await.and_then(|record| {
+            serde_json::from_value(record.to_value(Unset::Included)?).or_else(|_| {
+                let event = record.to_event()?;
+                einmal::json::decoded(event.data().map(AsRef::as_ref)).map_err(Undecoded::Unreadable)
+            })
+        });
+        read.map_err(|error| match error {
+            Undecoded::Unreadable(reason) => Failure::reject(format!("the payload can't be read: {reason}")),
+            Undecoded::NotNow(reason) => Failure::unavailable(reason.to_string()),
+        })
     }
 
-    async fn decode(&self, delivery: &Delivery, with_defaults: bool) -> Result<Value, Undecoded> {
-        let (RegistryInner { avro, protobuf, .. }, payload) =
-            (&*self.0, delivery.payload().map(AsRef::as_ref));
-        let BytesResult::Valid(id, content) = get_bytes_result(payload) else {
-            return Err(Undecoded::Unreadable("it has no schema registry prefix".to_owned()));
+    async fn record(&self, delivery: &Delivery) -> Result<Record, Undecoded> {
+        let payload = delivery.payload().cloned().unwrap_or_default();
+        let BytesResult::Valid(id, content) = get_bytes_result(Some(&payload)) else {
+            let advice = match delivery.header(VALUE_SCHEMA_ID_HEADER).next() {
+                Some(_) => "; schema IDs in headers are not supported, so have the producer write the prefix",
+                None => "",
+            };
+            return Err(Undecoded::Unreadable(format!("it has no schema registry prefix{advice}")));
         };
-        let decoded = match self.type_of(id).await? {
-            SchemaType::Json => Ok(einmal::json::read(content).ok()),
-            SchemaType::Avro => Box::pin(avro.decode(payload)).await.map(|read| read.value.try_into().ok()),
-            SchemaType::Protobuf => Box::pin(protobuf.decode_with_context(payload)).await.map(|read| {
-                let options =
-                    SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
-                let options = options.skip_default_fields(!with_defaults);
-                read?.value.serialize_with_options(serde_json::value::Serializer, &options).ok()
-            }),
-            other => return Err(Undecoded::Unreadable(format!("its schema {id} is of the type {other:?}"))),
-        };
-        match decoded {
-            Ok(Some(value)) => Ok(value),
-            // The decoders cache schema errors but not payload errors, so a cached error is not the message's fault.
-            Err(error) if error.retriable || error.cached => {
-                avro.remove_errors_from_cache();
-                protobuf.remove_errors_from_cache();
-                Err(unavailable(id, &error))
+        match self.type_of(id).await? {
+            SchemaType::Json => Ok(Record::Json(payload.slice_ref(content))),
+            SchemaType::Avro => {
+                let schema = Box::pin(self.0.avro.get_schema(id)).await.map_err(|error| {
+                    self.0.avro.remove_errors_from_cache();
+                    unavailable(id, &error)
+                })?;
+                let value = avro::read(&schema.parsed, content).map_err(|error| {
+                    Undecoded::Unreadable(format!("it does not fit its schema {id}: it {error}"))
+                })?;
+                Ok(Record::Avro(value, schema))
             }
-            _ => {
-                Err(Undecoded::Unreadable(format!("it does not fit its schema {id}, or has NaN or Infinity")))
-            }
+            SchemaType::Protobuf => match Box::pin(self.0.protobuf.decode_with_context(Some(&payload))).await
+            {
+                Ok(Some(read)) => Ok(Record::Protobuf(read.value)),
+                // The decoder caches schema errors but not payload errors, so a cached one is not the message's fault.
+                Err(error) if error.retriable || error.cached => {
+                    self.0.protobuf.remove_errors_from_cache();
+                    Err(unavailable(id, &error))
+                }
+                _ => Err(Undecoded::Unreadable(format!("it does not fit its schema {id}"))),
+            },
+            other => Err(Undecoded::Unreadable(format!("its schema {id} is of the type {other:?}"))),
         }
     }
 
@@ -128,6 +140,16 @@ impl SchemaRegistry {
             }
             Err(error) => Err(unavailable(id, &error)),
         }
+    }
+}
+
+#[async_trait]
+impl Format for SchemaRegistry {
+    async fn decode(&self, delivery: &Delivery) -> Result<Decoded, Undecoded> {
+        if delivery.payload().is_none() {
+            return Ok(Decoded::One(Event::tombstone()));
+        }
+        self.record(delivery).await?.to_event().map(Decoded::One)
     }
 }
 

@@ -1,11 +1,13 @@
 //! Tests decoding of schema registry payloads, against a stub that responds like Confluent's registry.
 
+mod format;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use axum::extract::Path;
 use axum::http::StatusCode;
-use einmal::{Context, Failure, Identify, MemoryStore, Tombstones};
+use einmal::{Context, Failure, IdSource, Identify, MemoryStore, Tombstones};
 use einmal_kafka::{KafkaWorker, SchemaRegistry, SrSettings};
 use einmal_tests::kafka::Topic;
 use einmal_tests::kafka_worker::Running;
@@ -19,15 +21,22 @@ const AVRO: &str = r#"{"type":"record","name":"Paid","fields":[
 const PROTOBUF: &str = r#"syntax = "proto3"; message Paid { int64 payment_id = 1; int64 cents = 2; }"#;
 
 async fn registry(accepts_login: Arc<AtomicBool>) -> SchemaRegistry {
-    let schema = async move |Path(id): Path<u32>| {
-        let (status, body) = match id {
+    let schemas = json!({
+        "1": {"schemaType": "JSON", "schema": "{}"},
+        "2": {"schema": AVRO},
+        "3": {"schemaType": "PROTOBUF", "schema": PROTOBUF},
+    });
+    serve(schemas, accepts_login).await
+}
+
+async fn serve(schemas: Value, accepts_login: Arc<AtomicBool>) -> SchemaRegistry {
+    let schema = async move |Path(id): Path<String>| {
+        let (status, body) = match schemas.get(id) {
             _ if !accepts_login.load(Ordering::SeqCst) => {
                 (401, json!({"error_code": 401, "message": "Unauthorized"}))
             }
-            1 => (200, json!({"schemaType": "JSON", "schema": "{}"})),
-            2 => (200, json!({ "schema": AVRO })),
-            3 => (200, json!({"schemaType": "PROTOBUF", "schema": PROTOBUF})),
-            _ => (404, json!({"error_code": 40403, "message": "Schema not found"})),
+            Some(schema) => (200, schema.clone()),
+            None => (404, json!({"error_code": 40403, "message": "Schema not found"})),
         };
         (StatusCode::from_u16(status).unwrap(), body.to_string())
     };
@@ -40,7 +49,15 @@ async fn registry(accepts_login: Arc<AtomicBool>) -> SchemaRegistry {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn schema_registry_payloads_are_identified_and_decoded() {
-    let test = "schema_registry_payloads_are_identified_and_decoded";
+    consume("schema_registry_payloads_are_identified_and_decoded", /* as_format */ false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_with_the_registry_as_its_format_waits_for_it() {
+    consume("a_worker_with_the_registry_as_its_format_waits_for_it", /* as_format */ true).await;
+}
+
+async fn consume(test: &str, as_format: bool) {
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let dead_letters = topic.dead_letters().await.unwrap();
     // Each payload starts with a zero byte and a four-byte schema ID: 1 is JSON, 2 is Avro and 3 is Protobuf.
@@ -65,13 +82,17 @@ async fn schema_registry_payloads_are_identified_and_decoded() {
 
     let (accepts_login, read) = (Arc::<AtomicBool>::default(), Arc::new(Mutex::new(Vec::new())));
     let (registry, recorded) = (registry(accepts_login.clone()).await, read.clone());
-    let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
-        .identify(Identify::new([registry.id_at("/payment_id")]))
-        .tombstones(Tombstones::PassOver);
+    let worker =
+        KafkaWorker::builder(topic.config(topic.member()).build().unwrap()).tombstones(Tombstones::PassOver);
+    let worker = if as_format {
+        worker.format(registry.clone()).identify(Identify::new([IdSource::json_pointer("/payment_id")]))
+    } else {
+        worker.identify(Identify::new([registry.id_at("/payment_id")]))
+    };
     let handler = move |context: Context| {
         let (registry, recorded) = (registry.clone(), recorded.clone());
         async move {
-            let paid: Value = registry.read(&context).await?;
+            let paid: Value = if as_format { context.json()? } else { registry.read(&context).await? };
             recorded.lock().unwrap().push(format!("{} {}", context.key().id(), paid["cents"]));
             Ok::<(), Failure>(())
         }

@@ -5,7 +5,8 @@
 use std::fmt::Write;
 use std::ops::Range;
 
-use serde::de::DeserializeOwned;
+/// Parses JSON as the type that failed, and returns the error.
+type Parse<'a> = &'a dyn Fn(&[u8]) -> Option<serde_json::Error>;
 
 /// Each key on the path costs one more parse of the payload.
 const MAX_DEPTH: usize = 8;
@@ -17,14 +18,14 @@ enum Step {
 }
 
 /// Returns the path at which `error` occurred, or `None` if that is the top level.
-pub(super) fn find<T: DeserializeOwned>(payload: &[u8], error: &serde_json::Error) -> Option<String> {
+pub(super) fn find(payload: &[u8], error: &serde_json::Error, parse: Parse<'_>) -> Option<String> {
     let at = offset(payload, error);
     let mut path = String::new();
     for step in open_steps(payload.get(..at)?).into_iter().take(MAX_DEPTH) {
         let separator = if path.is_empty() { "" } else { "." };
         match step {
             Step::Index(index) => write!(path, "[{index}]"),
-            Step::Key(Some(key)) if is_field::<T>(payload, key.clone(), at) => {
+            Step::Key(Some(key)) if is_field(payload, key.clone(), at, parse) => {
                 write!(path, "{separator}{}", String::from_utf8_lossy(payload.get(key)?))
             }
             Step::Key(Some(_)) => write!(path, "{separator}*"),
@@ -67,16 +68,16 @@ fn open_steps(json: &[u8]) -> Vec<Step> {
     steps
 }
 
-/// Returns whether `T` defines the name at `key`. If it does, then under another name the faulty value is skipped, or
+/// Returns whether the type defines the name at `key`. If so, then under another name the faulty value is skipped, or
 /// the name is refused before the value is read. A map reads the value under any name, or refuses the key's format.
-fn is_field<T: DeserializeOwned>(payload: &[u8], key: Range<usize>, error_at: usize) -> bool {
+fn is_field(payload: &[u8], key: Range<usize>, error_at: usize, parse: Parse<'_>) -> bool {
     // If the key itself was refused, another name proves nothing.
     if error_at <= key.end + 1 {
         return false;
     }
     let mut renamed = payload.to_vec();
     renamed.get_mut(key).unwrap_or_default().fill(b'#');
-    let Err(error) = serde_json::from_slice::<T>(&renamed) else { return true };
+    let Some(error) = parse(&renamed) else { return true };
     let (at, message) = (offset(&renamed, &error), error.to_string());
     at > error_at
         || at < error_at && ["unknown field", "unknown variant"].iter().any(|it| message.starts_with(it))

@@ -1,0 +1,88 @@
+//! Converts a record of any schema type to JSON.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use einmal::Undecoded;
+use einmal::format::Event;
+use schema_registry_converter::avro_common::AvroSchema;
+use schema_registry_converter::prost_reflect::{DynamicMessage, ReflectMessage, SerializeOptions};
+use serde::Serializer;
+use serde_json::Value;
+
+use super::avro::{self, Invalid, Style};
+
+/// A payload that has been read with its writer's schema.
+pub(super) enum Record {
+    Json(Bytes),
+    Avro(apache_avro::types::Value, Arc<AvroSchema>),
+    Protobuf(DynamicMessage),
+}
+
+/// Whether the unset fields of a Protobuf message appear with their default values.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unset {
+    Included,
+    /// For IDs, because all messages without an ID would otherwise share the ID 0.
+    Omitted,
+}
+
+impl Record {
+    /// Fields with their default values are not compared, so that an event is still a duplicate when it is resent
+    /// under a schema with more fields.
+    pub(super) fn to_event(&self) -> Result<Event, Undecoded> {
+        match self {
+            Self::Json(json) => Ok(Event::new(json.clone())),
+            Self::Avro(value, schema) => {
+                let json = |style| {
+                    avro::to_json(value, &schema.parsed, style)
+                        .map(|json| json.to_string())
+                        .map_err(unreadable)
+                };
+                let event = Event::new(json(Style::Exact)?).compared_by(json(Style::WithoutDefaults)?);
+                Ok(match schema.parsed.name() {
+                    Some(name) => event.with_type(name.fullname(None)),
+                    None => event,
+                })
+            }
+            Self::Protobuf(message) => {
+                let json = |unset| {
+                    let mut json = serde_json::Serializer::new(Vec::new());
+                    serialize(message, unset, &mut json).map(|()| Bytes::from(json.into_inner()))
+                };
+                let set_fields = json(Unset::Omitted)?;
+                Ok(Event::new(json(Unset::Included)?)
+                    .with_type(message.descriptor().full_name())
+                    .compared_by(set_fields.clone())
+                    .with_id_data(set_fields))
+            }
+        }
+    }
+
+    pub(super) fn to_value(&self, unset: Unset) -> Result<Value, Undecoded> {
+        match self {
+            Self::Json(json) => einmal::json::decoded(Some(json)).map_err(Undecoded::Unreadable),
+            Self::Avro(value, schema) => avro::to_json(value, &schema.parsed, Style::Raw).map_err(unreadable),
+            Self::Protobuf(message) => serialize(message, unset, serde_json::value::Serializer),
+        }
+    }
+}
+
+fn serialize<S: Serializer>(
+    message: &DynamicMessage,
+    unset: Unset,
+    serializer: S,
+) -> Result<S::Ok, Undecoded> {
+    let options = SerializeOptions::new()
+        .use_proto_field_name(true)
+        .stringify_64_bit_integers(false)
+        .skip_default_fields(unset == Unset::Omitted);
+    message.serialize_with_options(serializer, &options).map_err(|_| {
+        let reason = "it has a Protobuf value without a JSON form, such as an `Any` of an unknown type";
+        Undecoded::Unreadable(reason.to_owned())
+    })
+}
+
+fn unreadable(error: Invalid) -> Undecoded {
+    Undecoded::Unreadable(format!("it {error}"))
+}
