@@ -21,6 +21,7 @@ use crate::claim::Fence;
 use crate::clock::Timestamp;
 use crate::error::ErrorChain;
 use crate::message::delivery::Delivery;
+use crate::message::format::{EVENT_HEADER, ORDERING_KEY_HEADER};
 use crate::message::id::DedupKey;
 use crate::outcome::FailReason;
 
@@ -211,6 +212,7 @@ impl DeadLetter {
     /// - `einmal-scope` and `einmal-id`
     /// - `einmal-topic`, `einmal-partition` and `einmal-offset`, or else `einmal-queue`
     /// - `einmal-sent-at`, `einmal-first-at` and `einmal-last-at`, in microseconds since the Unix epoch
+    /// - `einmal-event` and `einmal-ordering-key`, if a [format](crate::format) has set them
     ///
     /// A header whose value is unknown is omitted.
     #[must_use]
@@ -218,6 +220,7 @@ impl DeadLetter {
         let position = self.delivery.position();
         let micros = |at: Timestamp| at.as_micros().to_string();
         let source = if position.offset().is_some() { "einmal-topic" } else { "einmal-queue" };
+        let copied = |name| (name, header_text(&self.delivery, name).map(str::to_owned));
         let all = [
             (Self::ID_HEADER, Some(self.id.clone())),
             ("einmal-reason", Some(self.reason.code().to_owned())),
@@ -232,6 +235,8 @@ impl DeadLetter {
             ("einmal-sent-at", self.delivery.sent_at().map(micros)),
             ("einmal-first-at", self.first_at.map(micros)),
             ("einmal-last-at", Some(micros(self.last_at))),
+            copied(EVENT_HEADER),
+            copied(ORDERING_KEY_HEADER),
         ];
         all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }
@@ -276,7 +281,17 @@ pub(crate) fn message_id(delivery: &Delivery) -> String {
             .chain_update(payload.map(AsRef::as_ref).unwrap_or_default()),
         (Some(_), _) => hash,
     };
-    hex(&hash.finalize())
+    // The events of one message share its position and payload.
+    hex(&hash.chain_update(header_text(delivery, EVENT_HEADER).unwrap_or_default()).finalize())
+}
+
+/// Returns which event of its message a dead letter is.
+pub(crate) fn event_index(delivery: &Delivery) -> Option<u32> {
+    header_text(delivery, EVENT_HEADER)?.split_once(':')?.0.parse().ok()
+}
+
+fn header_text<'a>(delivery: &'a Delivery, name: &'a str) -> Option<&'a str> {
+    std::str::from_utf8(delivery.header(name).flatten().last()?).ok()
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {

@@ -15,6 +15,7 @@
 //! |---|---|
 //! | `lease`, `renewal` | Hold claims and renew them. |
 //! | `control` | Holds messages back for a pause, an open circuit breaker or a rate limit. |
+//! | `decode` | Applies the consumer's format before the claim. |
 //! | `deferral` | Delays a message that snoozes, or whose dependency is unavailable. |
 //! | `isolation` | Runs a message that may have crashed the process while no other handler runs. |
 //! | `modes`, `observed` | Implement the `Observe` and `Off` modes. |
@@ -33,6 +34,7 @@ mod commit;
 mod completion;
 pub(crate) mod control;
 mod dead_letters;
+pub(crate) mod decode;
 mod deferral;
 pub(crate) mod disposition;
 mod end;

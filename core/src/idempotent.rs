@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cancellation::Stop;
 use crate::error::InvalidSetting;
 use crate::flow::claim::{self, Subject};
-use crate::flow::disposition::{Disposition, Unsettled};
+use crate::flow::disposition::{Disposition, Settled, Unsettled};
 use crate::flow::single_write::{InboxMode, SingleWrite};
 use crate::flow::writer::WaitLimit;
 use crate::flow::{self, Flow, Handled, Message, Observed, RunPermit};
@@ -179,6 +179,9 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
 
     /// Processes one delivery, and returns whether to settle it with the broker.
     ///
+    /// If its [format](crate::format) yields several events, they run in order until one of them can't be settled.
+    /// When all are settled, the result is that of a dead-lettered event, or else of one that ran.
+    ///
     /// `cancel` stops a running handler and releases its claim, which does not count as an attempt.
     ///
     /// Once the handler has finished, this waits until the store accepts its outcome. After `cancel` has fired, it
@@ -190,8 +193,27 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
     /// next attempt is told about the interruption. The outcome of a finished handler is still stored in the
     /// background, unless it is part of a transaction, which is rolled back.
     pub async fn process(&self, delivery: &Delivery, cancel: &CancellationToken) -> Disposition {
+        if self.flow.identifier.decoder.is_none() {
+            return self.process_event(delivery.clone(), cancel).await;
+        }
+        let events = match cancel.run_until_cancelled(flow::decode::events(&self.flow, delivery)).await {
+            Some(Ok(events)) => events,
+            Some(Err(not_now)) => return Disposition::Unsettled(Unsettled::NoIdNow(not_now)),
+            None => return Disposition::Unsettled(Unsettled::Cancelled),
+        };
+        let mut result = Settled::Ignored;
+        for event in events {
+            match self.process_event(event, cancel).await {
+                Disposition::Settle(settled) => result = std::cmp::max_by_key(result, settled, precedence),
+                unsettled => return unsettled,
+            }
+        }
+        Disposition::Settle(result)
+    }
+
+    async fn process_event(&self, event: Delivery, cancel: &CancellationToken) -> Disposition {
         let (flow, mode, stop) = (&self.flow, self.flow.mode.get(), Stop(cancel, None));
-        let mut message = Message::new(delivery.clone());
+        let mut message = Message::new(event);
         if let Err(unsettled) = flow::identify(flow, mode, &mut message, stop).await {
             return Disposition::Unsettled(unsettled);
         }
@@ -209,6 +231,16 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
             Handled::Decided(disposition) => disposition,
             Handled::HeldBack => Disposition::Unsettled(Unsettled::Cancelled),
         }
+    }
+}
+
+const fn precedence(settled: &Settled) -> u8 {
+    match settled {
+        Settled::DeadLettered { .. } => 4,
+        Settled::Ran { .. } => 3,
+        Settled::FailedBefore(_) => 2,
+        Settled::Duplicate(_) | Settled::Passed { .. } => 1,
+        Settled::Ignored => 0,
     }
 }
 

@@ -28,6 +28,7 @@
 mod amend;
 mod builder;
 mod dead_letters;
+mod decode;
 mod intake;
 mod job;
 mod status;
@@ -52,6 +53,8 @@ use crate::store::transactional::TransactionalStore;
 
 pub use builder::JobsBuilder;
 pub use dead_letters::DeadJob;
+#[doc(hidden)]
+pub use decode::JobDecoder;
 pub use intake::JobIntake;
 pub use job::{Job, MAX_JOB};
 pub use status::Status;

@@ -4,7 +4,8 @@
 //! delivery is durable.
 
 // The path of a delivery:
-// 1. `intake` receives it, within the limits of `budget`, and wraps it as an `InFlight`.
+// 1. `intake` receives it, within the limits of `budget`, and wraps it as an `InFlight`. With a format, `decode`
+//    first turns it into events.
 // 2. A `lane`, or the `unordered` dispatcher, passes it to the flow.
 // 3. `pipeline` stores its outcome and settles it. If it can't finish yet, `wait` delays it, and step 2 is repeated.
 //    With durable retries, `handover` moves it into the store instead.
@@ -15,6 +16,7 @@ mod budget;
 mod builder;
 mod control_report;
 mod cutover;
+mod decode;
 mod erased;
 mod handover;
 mod housekeeping;
@@ -30,6 +32,7 @@ pub mod pull;
 pub(crate) mod queue_source;
 #[doc(hidden)]
 pub mod quota;
+mod shared_ack;
 mod slow_lanes;
 mod source;
 mod summary;
@@ -292,7 +295,7 @@ impl Worker {
         &self.shared.flow.client.store
     }
 
-    pub(crate) fn flow(&self) -> &Flow {
+    pub(crate) fn flow(&self) -> &Arc<Flow> {
         &self.shared.flow
     }
 
@@ -376,6 +379,14 @@ impl Worker {
         shutdown: CancellationToken,
     ) -> Result<Summary, WorkerError> {
         let (shared, tasks) = (&self.shared, Tasks::new());
+        let mut decoding;
+        // Entries of the store's queue are single events already, and are decoded when they are identified.
+        let source: &mut dyn AnySource = if redrives.is_some() && shared.flow.identifier.decoder.is_some() {
+            decoding = decode::DecodingSource::new(shared, source);
+            &mut decoding
+        } else {
+            source
+        };
         let (sender, redriven) = redrives.unzip();
         let agent = OperatorAgent::new(shared, sender);
         let spawner = tasks.spawner();

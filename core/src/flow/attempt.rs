@@ -8,7 +8,7 @@ use super::batch::BatchRole;
 use super::disposition::Unsettled;
 use super::retries::other_sources;
 use super::start::Gate;
-use super::{Flow, Lease, RunPermit, Starter, deferral, late_messages, recover};
+use super::{Flow, Lease, RunPermit, Starter, decode, deferral, late_messages, recover};
 use crate::cancellation::Stop;
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Transition};
 use crate::clock::jittered;
@@ -80,7 +80,7 @@ pub(super) async fn attempt(
     if let Some(stopped) = stop_reason(lease, stop) {
         return Err(stopped);
     }
-    if let Some(left) = other_sources::check(flow, lease) {
+    if let Some(left) = other_sources::check(flow, lease).or_else(|| decode::refusal(delivery)) {
         lease.permit = None;
         return Err(left);
     }

@@ -119,6 +119,11 @@ pub(crate) async fn run(
     // other handlers meanwhile. So the batch takes one permit, and the others are dropped.
     let leases = members.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
     let mut permit = leases.fold(None, |permit, lease| lease.permit.take().or(permit));
+    for member in &mut members {
+        if can_join_batch(member.claimed) && super::decode::refusal(&member.message.delivery).is_some() {
+            member.set_role(BatchRole::Single);
+        }
+    }
     if flow.policy.on_late() != OnLate::Run {
         exclude_late_messages(flow, &mut members);
     }

@@ -26,22 +26,24 @@ const CONTENTION_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(1), 
 const LASTING_CONFLICT_BACKOFF: Backoff = Backoff::doubling(CONTENTION_BACKOFF.max, Duration::from_secs(10));
 const CANCELLED: AttemptError = AttemptError::Stopped(Unsettled::Cancelled);
 
-/// Determines the key of `message` before its claim. Only `Enforce` waits the full timeout for an ID lookup.
+/// Determines the key of `message` before its claim. Only `Enforce` waits the full timeout for an ID lookup, but
+/// every mode waits for the format.
 pub(crate) async fn identify(
     flow: &Flow,
     mode: Mode,
     message: &mut Message,
     stop: Stop<'_>,
 ) -> Result<(), Unsettled> {
+    let must_wait = |message: &Message| mode.is_enforced() || message.awaits_decoding(flow);
     let limit =
-        flow.client.call_timeout().min(if mode.is_enforced() { Duration::MAX } else { SHORT_TIMEOUT });
+        flow.client.call_timeout().min(if must_wait(message) { Duration::MAX } else { SHORT_TIMEOUT });
     let found = tokio::select! {
         biased;
         found = timeout(&*flow.clock, limit, message.identify(flow)) => found,
         () = stop.requested() => return Err(Unsettled::Cancelled),
     };
     match found.unwrap_or_else(|| Err(NotNow::new(format!("no response within {limit:?}")))) {
-        Err(not_now) if mode.is_enforced() => Err(Unsettled::NoIdNow(not_now)),
+        Err(not_now) if must_wait(message) => Err(Unsettled::NoIdNow(not_now)),
         _ => Ok(()),
     }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::FutureExt;
 
-use super::Flow;
+use super::{Flow, decode};
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::message::identify::{Identified, Identity, NoId, NotNow};
@@ -53,8 +53,17 @@ impl Message {
         Self { tracks_origin: false, ..self }
     }
 
-    /// Determines the key and fingerprint, unless they are already known.
+    /// Returns whether the delivery lacks its view, as it does after it was stored or offloaded. It must not be claimed
+    /// until it is [identified](Self::identify) again.
+    pub(crate) fn awaits_decoding(&self, flow: &Flow) -> bool {
+        flow.identifier.decoder.is_some() && !self.delivery.is_decoded()
+    }
+
+    /// Determines the view, the key and the fingerprint, unless they are already known.
     pub(crate) async fn identify(&mut self, flow: &Flow) -> Result<(), NotNow> {
+        if self.awaits_decoding(flow) {
+            self.delivery = Box::pin(decode::one_event(flow, &self.delivery)).await?;
+        }
         if self.identified.is_none() {
             let (identifier, delivery) = (&flow.identifier, &self.delivery);
             let track_origin = |id_has_source| {
@@ -69,6 +78,9 @@ impl Message {
 
     /// Identifies the message if that needs no asynchronous lookup. Returns whether it is identified now.
     pub(crate) fn try_identify(&mut self, flow: &Flow) -> bool {
+        if self.awaits_decoding(flow) {
+            return false;
+        }
         if self.identified.is_none() && !flow.identifier.has_async_lookup() {
             let _ = self.identify(flow).now_or_never();
         }

@@ -13,7 +13,7 @@ use super::observed::Observation;
 use super::{AttemptError, Flow, Lease, Message};
 use crate::claim::{Failing, SettleAnswer, Stage, Standing, Token};
 use crate::error::{StoreError, StoreErrorKind};
-use crate::message::delivery::Position;
+use crate::message::delivery::Delivery;
 use crate::message::id::{DedupKey, MessageId};
 use crate::mode::Mode;
 
@@ -40,7 +40,11 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
     if mode.is_enforced() || no_id.is_some_and(|no_id| flow.identifier.is_skipped_tombstone(no_id)) {
         return claimed;
     }
-    let position = subject.position();
+    let (position, delivery) = (subject.position(), subject.message().map(|message| &message.delivery));
+    // The handler could not read it either, so it is dead-lettered in every mode.
+    if delivery.is_some_and(|delivery| delivery.decode_error().is_some()) && no_id.is_some() {
+        return claimed;
+    }
     let at = position.as_ref().map(tracing::field::display);
     let observation = match (&claimed, no_id) {
         (_, Some(problem)) => {
@@ -78,7 +82,7 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
     match subject.key() {
         _ if observation == Observation::Run => claimed,
         Some(key) => Ok(Lease::unclaimed(flow, key.clone(), position, mode)),
-        None => Ok(lease_without_key(flow, position)),
+        None => Ok(lease_without_key(flow, delivery)),
     }
 }
 
@@ -158,9 +162,11 @@ fn bypass_store(flow: &Flow, error: &StoreError) {
 /// Returns a lease without a claim for a message that has no ID. A substitute ID is derived from the position, so
 /// that it is the same on every attempt. It is random if the position has no offset. Its prefix can't occur in a real
 /// ID.
-pub(crate) fn lease_without_key(flow: &Flow, position: Option<Position>) -> Lease {
+pub(crate) fn lease_without_key(flow: &Flow, delivery: Option<&Delivery>) -> Lease {
+    let position = delivery.map(|delivery| delivery.position().clone());
+    let event = delivery.and_then(Delivery::event_index).map(|index| format!("#{index}")).unwrap_or_default();
     let id_bytes = match position.as_ref().filter(|position| position.offset().is_some()) {
-        Some(position) => Sha256::digest(position.to_string()).to_vec(),
+        Some(position) => Sha256::digest(format!("{position}{event}")).to_vec(),
         None => Token::random().as_bytes().to_vec(),
     };
     let id = MessageId::internal(&crate::dead_letter::hex(&id_bytes));

@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
-use super::{Enqueued, Job, JobError, JobLetters, JobWorker, Jobs};
+use super::{Enqueued, Job, JobDecoder, JobError, JobLetters, JobWorker, Jobs};
 use crate::cancellation::Stop;
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::flow::claim::Unclaimed;
@@ -22,7 +22,7 @@ use crate::worker::{Chosen, FinalResult, Worker};
 /// Stores a broker's messages as jobs, ordered by their [key](Delivery::key). Use it in an
 /// [`Adapter`](crate::worker::Adapter) for a broker that drops messages if they are not acknowledged quickly.
 ///
-/// The builder's scope, ID sources and fingerprint apply, as they do to other consumers.
+/// The builder's scope, format, ID sources and fingerprint apply, as they do to other consumers.
 ///
 /// # Examples
 ///
@@ -94,23 +94,43 @@ impl JobIntake {
     /// If the future is dropped, the messages may or may not be stored. It is safe to repeat the call.
     pub async fn accept(&self, deliveries: &[Delivery]) -> Result<(), Unsettled> {
         let (flow, never) = (self.flow(), CancellationToken::new());
-        let (mut jobs, mut identified, mut unusable) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut identified, mut unusable, mut bytes, mut duplicates) = (Vec::new(), Vec::new(), 0, 0);
         for delivery in deliveries {
             let (scope, origin) = (&flow.identifier.scope, delivery.origin());
             flow.origins.observe(&Arrival { scope, position: &self.position, origin, id_has_source: false });
-            let mut message = Message::new(delivery.clone()).without_origin_tracking();
-            flow::identify(flow, Mode::Enforce, &mut message, Stop(&never, None)).await?;
-            let Some(identity) = message.identity() else {
-                unusable.push((message, Unclaimed::StoreNotCalled));
-                continue;
-            };
-            let job =
-                Job::from_delivery(identity.key.id().as_str(), delivery).compared_by(identity.fingerprint);
-            jobs.push(delivery.key().into_iter().fold(job, Job::ordering_key));
-            identified.push(message);
+            for event in flow::decode::events(flow, delivery).await.map_err(Unsettled::NoIdNow)? {
+                bytes += JobDecoder::write_size(&event);
+                let mut message = Message::new(event).without_origin_tracking();
+                flow::identify(flow, Mode::Enforce, &mut message, Stop(&never, None)).await?;
+                let job = job(&message);
+                // The views of all messages together could be large.
+                message.delivery = message.delivery.without_view();
+                match job {
+                    Some(job) => identified.push((job, message)),
+                    None => unusable.push((message, Unclaimed::StoreNotCalled)),
+                }
+                if bytes >= JobDecoder::WRITE_BYTES {
+                    duplicates += self.store(std::mem::take(&mut identified), &mut unusable).await?;
+                    bytes = 0;
+                }
+            }
         }
+        duplicates += self.store(identified, &mut unusable).await?;
+        // These come last, because a repeated call would store them again.
+        self.dispose(unusable).await?;
+        (0..duplicates).for_each(|_| self.worker.worker.count(FinalResult::Duplicate));
+        Ok(())
+    }
+
+    /// Enqueues the jobs in one write, adds the conflicts to `unusable`, and returns the number of duplicates.
+    async fn store(
+        &self,
+        identified: Vec<(Job, Message)>,
+        unusable: &mut Vec<(Message, Unclaimed)>,
+    ) -> Result<usize, Unsettled> {
+        let (jobs, messages): (Vec<_>, Vec<_>) = identified.into_iter().unzip();
         let mut duplicates = 0;
-        for (message, enqueued) in identified.into_iter().zip(self.enqueue(jobs).await?) {
+        for (message, enqueued) in messages.into_iter().zip(self.enqueue(jobs).await?) {
             match enqueued {
                 Enqueued::New => {}
                 Enqueued::Known(_) => duplicates += 1,
@@ -121,12 +141,20 @@ impl JobIntake {
                 }
             }
         }
-        let dead_letters = unusable
-            .into_iter()
-            .map(|(message, why)| self.dead_letter(async move { flow::dispose(flow, &message, why).await }));
-        join_all(dead_letters).await.into_iter().collect::<Result<(), _>>()?;
-        (0..duplicates).for_each(|_| self.worker.worker.count(FinalResult::Duplicate));
-        Ok(())
+        Ok(duplicates)
+    }
+
+    async fn dispose(&self, unusable: Vec<(Message, Unclaimed)>) -> Result<(), Unsettled> {
+        let (flow, mut writes, mut bytes) = (self.flow(), Vec::new(), 0);
+        for (message, why) in unusable {
+            bytes += message.delivery.size();
+            writes.push(self.dead_letter(async move { flow::dispose(flow, &message, why).await }));
+            if bytes >= JobDecoder::WRITE_BYTES {
+                join_all(std::mem::take(&mut writes)).await.into_iter().collect::<Result<(), _>>()?;
+                bytes = 0;
+            }
+        }
+        join_all(writes).await.into_iter().collect()
     }
 
     /// Dead-letters a message that the adapter can't accept. `problem` completes "rejected because".
@@ -159,6 +187,14 @@ impl JobIntake {
         }
         Ok(())
     }
+}
+
+/// Returns `None` if the message has no ID.
+fn job(message: &Message) -> Option<Job> {
+    let (identity, delivery) = (message.identity()?, &message.delivery);
+    let job = Job::from_delivery(identity.key.id().as_str(), delivery).compared_by(identity.fingerprint);
+    // A job has only one key, and its format must see the original one again.
+    Some(delivery.key().or(delivery.ordering_key()).into_iter().fold(job, Job::ordering_key))
 }
 
 fn store_error(kind: StoreErrorKind, problem: &str) -> Unsettled {

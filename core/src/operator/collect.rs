@@ -10,6 +10,7 @@ use crate::clock::Timestamp;
 use crate::dead_letter::{DeadLetter, hex};
 use crate::error::StoreError;
 use crate::message::delivery::{Delivery, Position};
+use crate::message::format::{EVENT_HEADER, ORDERING_KEY_HEADER};
 use crate::message::id::{MessageId, Scope};
 use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter, history};
 use crate::store::system_tables::{consumer_queue, encoding_error};
@@ -136,7 +137,9 @@ fn parse_dead_letter(dead_letter: &Delivery, scope: Option<&Scope>) -> Option<(S
             .map_or_else(|| dead_letter.position().clone(), Position::in_queue),
     };
     let mut headers = dead_letter.headers().to_vec();
-    headers.retain(|(name, _)| !name.starts_with(DeadLetter::HEADER_PREFIX));
+    headers.retain(|(name, _)| {
+        !name.starts_with(DeadLetter::HEADER_PREFIX) || [EVENT_HEADER, ORDERING_KEY_HEADER].contains(&&**name)
+    });
     let delivery = dead_letter
         .clone()
         .with_position(position)

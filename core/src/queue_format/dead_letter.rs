@@ -211,7 +211,7 @@ impl StoredDeadLetter {
 /// Returns the ordering key of a broker's message. It leaves out the partition, which changes when a topic grows. This is
 /// a stored format.
 fn ordering_key(delivery: &Delivery) -> Option<Vec<u8>> {
-    Some([delivery.position().source().as_bytes(), b"\0", delivery.key()?].concat())
+    Some([delivery.position().source().as_bytes(), b"\0", delivery.ordering_key()?].concat())
 }
 
 /// Returns the order hash that the waiting messages of one record key share.

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::message::delivery::Delivery;
+use crate::message::format::ORDERING_KEY_HEADER;
 use crate::message::id::Scope;
 use crate::outbox::Content;
 use crate::store::queue::{Entry, EntryId, QueueName};
@@ -29,7 +30,12 @@ pub(crate) fn job_key_prefix(queue: &QueueName, scope: &Scope) -> String {
 /// Returns the ordering key under which `delivery` is redriven. It differs from that of live messages, which a redrive
 /// must not delay.
 pub(crate) fn redrive_key(scope: &Scope, delivery: &Delivery) -> Option<Bytes> {
-    let key = delivery.key().filter(|key| !key.is_empty())?;
+    let key = delivery
+        .header(ORDERING_KEY_HEADER)
+        .flatten()
+        .last()
+        .or(delivery.key())
+        .filter(|key| !key.is_empty())?;
     let prefix = format!("\0redrive\0{}\0{}\0", scope.as_str(), delivery.position().source());
     Some([prefix.as_bytes(), key].concat().into())
 }

@@ -38,6 +38,12 @@ struct Usage {
 }
 
 impl Usage {
+    fn replace(&mut self, budget_index: usize, delivery: &Delivery) {
+        let Some((_, registered)) = self.deliveries.get_mut(budget_index) else { return };
+        let replaced = std::mem::replace(registered, delivery.clone());
+        self.bytes = self.bytes.saturating_sub(replaced.footprint()) + delivery.footprint();
+    }
+
     fn loaded_count(&self) -> usize {
         self.deliveries.len().saturating_sub(self.offloaded)
     }
@@ -185,7 +191,7 @@ impl Budget {
     ) -> Vec<usize> {
         let mut used = self.lock();
         let budget_index = |delivery: &Delivery| {
-            used.bytes += delivery.size();
+            used.bytes += delivery.footprint();
             used.deliveries.insert((at, delivery.clone()))
         };
         deliveries.map(budget_index).collect()
@@ -194,17 +200,20 @@ impl Budget {
     /// Replaces a delivery with its placeholder if it `is_offloaded`, and otherwise a placeholder with its delivery.
     pub(super) fn replace(&self, budget_index: usize, delivery: &Delivery, is_offloaded: bool) {
         let mut used = self.lock();
-        let Some((_, registered)) = used.deliveries.get_mut(budget_index) else { return };
-        let replaced = std::mem::replace(registered, delivery.clone());
-        used.bytes = used.bytes.saturating_sub(replaced.size()) + delivery.size();
+        used.replace(budget_index, delivery);
         used.offloaded = used.offloaded.saturating_add_signed(if is_offloaded { 1 } else { -1 });
         self.wake_intake(used);
+    }
+
+    /// Charges the view of a delivery that was decoded after it was registered.
+    pub(super) fn record_decoded(&self, budget_index: usize, delivery: &Delivery) {
+        self.lock().replace(budget_index, delivery);
     }
 
     pub(super) fn free(&self, budget_index: usize, is_offloaded: bool) {
         let mut used = self.lock();
         used.offloaded = used.offloaded.saturating_sub(usize::from(is_offloaded));
-        let size = used.deliveries.try_remove(budget_index).map_or(0, |(_, delivery)| delivery.size());
+        let size = used.deliveries.try_remove(budget_index).map_or(0, |(_, delivery)| delivery.footprint());
         used.bytes = used.bytes.saturating_sub(size);
         self.wake_intake(used);
     }

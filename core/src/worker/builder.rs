@@ -16,6 +16,7 @@ use crate::handler::{BatchHandler, BatchTxHandler, Context, Failure, Handler, Re
 use crate::idempotent::Idempotent;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::FingerprintPolicy;
+use crate::message::format::Format;
 use crate::message::id::Scope;
 use crate::message::identify::{Identify, Tombstones};
 use crate::mode::ModeSwitch;
@@ -171,6 +172,12 @@ impl<A: Adapter> WorkerBuilder<A> {
     /// structured CloudEvent. It never uses the record key or the offset.
     pub fn identify(mut self, identify: Identify) -> Self {
         self.chosen.settings = self.chosen.settings.identify(identify);
+        self
+    }
+
+    /// Sets the [format](crate::format) that decodes each message for its ID, its fingerprint and the handler.
+    pub fn format(mut self, format: impl Format) -> Self {
+        self.chosen.settings = self.chosen.settings.format(format);
         self
     }
 

@@ -70,7 +70,11 @@ impl InFlight {
     /// Determines the key and fingerprint, unless they are already known.
     pub(super) async fn identify(&mut self) -> Result<(), Unsettled> {
         let (flow, closing) = (&self.shared.flow, Stop(&self.assignment.closing, Some(&self.shared.closing)));
+        let decodes = self.message.awaits_decoding(flow);
         flow::identify(flow, flow.mode.get(), &mut self.message, closing).await?;
+        if decodes {
+            self.shared.budget.record_decoded(self.budget_index, &self.message.delivery);
+        }
         self.wait_state.iter_mut().for_each(|wait_state| wait_state.record_identified());
         Ok(())
     }

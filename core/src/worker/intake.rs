@@ -65,7 +65,7 @@ pub(super) async fn run_intake(
         // Also take what is ready without waiting. Sizes are unknown in advance, so one delivery can exceed the byte
         // limit.
         while let Some(Some(incoming)) = next {
-            capacity = capacity - Amount::of_one(incoming.message.delivery.size());
+            capacity = capacity - Amount::of_one(incoming.message.delivery.footprint());
             arrived.push(incoming);
             next = if capacity.is_used_up() || arrived.len() == MAX_BATCH { None } else { source.try_next() };
         }

@@ -169,8 +169,11 @@ impl Lane<'_> {
             return None;
         }
         let count = if mode.is_enforced() { self.batch_size.current() } else { 1 };
-        let claimable =
-            self.window.iter().take(self.loaded_count(count)).take_while(|item| !item.awaits_handover());
+        let claimable = self
+            .window
+            .iter()
+            .take(self.loaded_count(count))
+            .take_while(|item| !item.message.awaits_decoding(flow) && !item.awaits_handover());
         let count @ 1.. = claimable.count() else { return None };
         let count = admission.extend_to(count, self.shared.batch(mode).is_some());
         let subjects: Vec<_> =

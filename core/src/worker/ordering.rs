@@ -21,7 +21,8 @@ pub enum Lanes {
     /// One lane for each partition or queue. This is the default.
     #[default]
     Partition,
-    /// One lane for each record key. Messages without a key are unordered.
+    /// One lane for each [ordering key](Delivery::ordering_key), which is usually the record key. Messages without a key
+    /// are unordered.
     Key,
     /// No ordering: all messages can run concurrently.
     None,
@@ -45,7 +46,7 @@ impl Lanes {
         let lane = |key| LaneId(Arc::clone(position.source()), position.partition(), key);
         match self {
             Self::Partition => Some(lane(None)),
-            Self::Key => delivery.key().map(|key| lane(Some(key.clone()))),
+            Self::Key => delivery.ordering_key().map(|key| lane(Some(key.clone()))),
             Self::None => None,
         }
     }

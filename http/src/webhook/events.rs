@@ -4,11 +4,10 @@
 //! A body is split only if its provider asks for it. Splitting by heuristic would change the payloads and IDs that
 //! existing handlers get.
 
-use std::collections::HashMap;
 use std::fmt;
 
 use bytes::Bytes;
-use serde_json::value::RawValue;
+use einmal::format::split_array;
 use serde_json::{Number, Value};
 
 use super::verify::{Refused, Verified, Webhook};
@@ -84,11 +83,8 @@ impl Webhook<'_> {
 
     /// Like [`events`](Self::events), but does not extract IDs.
     pub(super) fn split_events(&self, pointer: &str) -> Result<Vec<Event>, Refused> {
-        // Events are slices of the original body, so numbers keep all their digits.
-        let events =
-            array(self.body, pointer).filter(|events| events.len() <= MAX_EVENTS).ok_or(Refused::Events)?;
-        let event = |event: &RawValue| Event::new(None, self.body.slice_ref(event.get().as_bytes()));
-        Ok(events.into_iter().map(event).collect())
+        let events = split_array(self.body, pointer, MAX_EVENTS).map_err(|_| Refused::Events)?;
+        Ok(events.into_iter().map(|event| Event::new(None, event)).collect())
     }
 }
 
@@ -128,29 +124,6 @@ fn identifies_one_of_several_events(id: &str, body: &[u8]) -> bool {
 
 /// The maximum number of events in one webhook.
 pub(super) const MAX_EVENTS: usize = 10_000;
-
-fn array<'a>(body: &'a [u8], pointer: &str) -> Option<Vec<&'a RawValue>> {
-    serde_json::from_str(value_at(body, pointer)?.get()).ok()
-}
-
-pub(super) fn value_at<'a>(body: &'a [u8], pointer: &str) -> Option<&'a RawValue> {
-    let mut value: &RawValue = einmal::json::read(body).ok()?;
-    for name in pointer.strip_prefix('/').unwrap_or(pointer).split('/').filter(|_| !pointer.is_empty()) {
-        value = child(value, name)?;
-    }
-    Some(value)
-}
-
-/// Returns the member or element that one segment of a JSON pointer selects.
-fn child<'a>(parent: &'a RawValue, segment: &str) -> Option<&'a RawValue> {
-    if parent.get().starts_with('[') {
-        // RFC 6901 allows neither a sign nor leading zeros.
-        let index = segment.parse::<usize>().ok().filter(|index| index.to_string() == segment)?;
-        return serde_json::from_str::<Vec<&RawValue>>(parent.get()).ok()?.get(index).copied();
-    }
-    let mut members: HashMap<String, &RawValue> = serde_json::from_str(parent.get()).ok()?;
-    members.remove(&segment.replace("~1", "/").replace("~0", "~"))
-}
 
 #[cfg(test)]
 mod tests {

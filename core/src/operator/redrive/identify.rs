@@ -1,8 +1,8 @@
 //! Identifies a dead letter that has no ID of its own, with the current settings of the worker that redrives it.
 
 use crate::error::{StoreError, StoreErrorKind};
-use crate::flow::Flow;
-use crate::message::identify::{Identity, MissingIdPolicy};
+use crate::flow::{Flow, decode};
+use crate::message::identify::{Identity, MissingIdPolicy, NotNow};
 use crate::queue_format::{FOREIGN, StoredDeadLetter};
 use crate::store::system_tables::consumer_queue;
 
@@ -31,12 +31,17 @@ pub(super) async fn identify(
         return Ok(None);
     }
     let delivery = (flow.dead_letters.originals.restore)(delivery.clone());
-    let identified = identifier.resolve(&delivery, |_| {}).await.map_err(|not_now| {
+    let unavailable = |not_now: NotNow| {
         StoreError::new(
             StoreErrorKind::Unavailable,
             format!("the ID lookup for a dead letter is unavailable: {not_now}"),
         )
-    })?;
+    };
+    let delivery = decode::one_event(flow, &delivery).await.map_err(unavailable)?;
+    if let Some(problem) = delivery.decode_error() {
+        tracing::warn!(position = %delivery.position(), problem, "a dead letter can't be redriven");
+    }
+    let identified = identifier.resolve(&delivery, |_| {}).await.map_err(unavailable)?;
     // The ID of a conflict belongs to the other message, even after its record has expired.
     let taken = metadata.message_id.as_ref().filter(|_| reason == "conflict");
     Ok(identified.ok().filter(|found| Some(found.key.id()) != taken))

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::dead_letter::event_index;
 use crate::error::StoreError;
 use crate::operator::{Operator, Task};
 use crate::queue_format::{DecodedEntry, redrive_key};
@@ -28,8 +29,10 @@ impl Operator {
             let Some(stored) = stored else { continue };
             let Some(key) = redrive_key(&stored.metadata.scope, &stored.delivery) else { continue };
             let position = stored.delivery.position();
+            let event = event_index(&stored.delivery);
+            let in_log = position.offset().map(|offset| (offset, event));
             // A redrive begins with a key's oldest dead letters, so those have been redriven most often.
-            let rank = (position.offset(), Reverse(stored.redrives()), stored.metadata.last_at);
+            let rank = (in_log, Reverse(stored.redrives()), stored.metadata.last_at);
             ranked.push(((xxh3_64(&key), position.partition()), rank, number));
         }
         ranked.sort_unstable();

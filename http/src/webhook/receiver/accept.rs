@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use einmal::jobs::{Enqueued, Job, Jobs};
+use einmal::jobs::{Enqueued, Job, JobDecoder, Jobs};
 use einmal::{
     DeadLetter, DeadLetterReason, DeadLetters, DedupKey, Delivery, FingerprintPolicy, Identify, MessageId,
     Scope,
@@ -19,6 +19,7 @@ use crate::problem::{self, Problem};
 
 /// Identifies verified events and enqueues them as jobs.
 pub(super) struct Admission {
+    pub(super) decoder: Option<JobDecoder>,
     pub(super) jobs: Jobs,
     pub(super) scope: Scope,
     pub(super) identify: Identify,
@@ -34,11 +35,29 @@ impl Admission {
         endpoint: &ReceiverState,
         events: impl Iterator<Item = Delivery>,
     ) -> Result<(), Problem> {
+        let events: Vec<_> = events.collect();
+        let (mut decoder, mut batch, mut bytes) = (self.decoder.as_ref(), Vec::new(), 0);
+        for whole in events {
+            for event in decode(&mut decoder, whole).await {
+                if bytes >= JobDecoder::WRITE_BYTES {
+                    self.store(endpoint, std::mem::take(&mut batch)).await?;
+                    bytes = 0;
+                }
+                bytes += JobDecoder::write_size(&event);
+                batch.push(event);
+            }
+        }
+        self.store(endpoint, batch).await
+    }
+
+    /// Enqueues `events` in one write.
+    async fn store(&self, endpoint: &ReceiverState, events: Vec<Delivery>) -> Result<(), Problem> {
         let (mut identified, mut dead_letters) = (Vec::new(), Vec::new());
         let dead_letter = |event, reason| DeadLetter::from_message(event, reason, endpoint.clock.wall());
         for event in events {
             let key = self.ordering_key.as_ref().and_then(|key| key.extract(&event));
-            let event = event.with_key(key.map(Into::into));
+            let key = key.map(Into::into).or_else(|| event.ordering_key().cloned());
+            let event = event.with_key(key);
             match self.identify.identify(&event) {
                 Ok(id) => identified.push((id, event)),
                 Err(no_id) => {
@@ -73,6 +92,19 @@ impl Admission {
         .collect::<Result<(), _>>()?;
         if is_in_progress { Err(in_progress(std::time::Duration::ZERO)) } else { Ok(()) }
     }
+}
+
+/// Returns the events of `whole`. If there are none, it is stored as it is, and its worker decides. The same applies to
+/// the rest of a webhook whose `decoder` is unavailable, because the sender may not retry.
+async fn decode(decoder: &mut Option<&JobDecoder>, whole: Delivery) -> Vec<Delivery> {
+    if let Some(available) = *decoder {
+        match available.decode(&whole).await {
+            Ok(events) if events.iter().all(|event| event.event().is_some()) => return events,
+            Ok(_) => {}
+            Err(_) => *decoder = None,
+        }
+    }
+    vec![whole]
 }
 
 /// Logs and counts a correctly signed webhook that was refused, and that its sender will not redeliver.

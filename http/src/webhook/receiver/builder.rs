@@ -4,7 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use einmal::defaults::{self, Defaults};
-use einmal::jobs::{JobLetters, JobWorker, JobWorkerBuilder, Jobs};
+use einmal::format::Format;
+use einmal::jobs::{JobDecoder, JobLetters, JobWorker, JobWorkerBuilder, Jobs};
 use einmal::outbox::{Bound, Outbox};
 use einmal::worker::{DurableRetries, InCode, Overrides, WorkerConfig, log_settings};
 use einmal::{
@@ -36,6 +37,7 @@ impl WebhookReceiver {
             provider,
             endpoint: endpoint.into(),
             fingerprint: FingerprintPolicy::Unchecked,
+            format: None,
             ordering_key: None,
             retries: None,
             outbox: None,
@@ -75,6 +77,14 @@ impl fmt::Debug for OnSpan {
     }
 }
 
+struct AnyFormat(Arc<dyn Format>);
+
+impl fmt::Debug for AnyFormat {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Format")
+    }
+}
+
 /// Builds a [`WebhookReceiver`].
 #[derive(Debug)]
 #[must_use]
@@ -82,6 +92,7 @@ pub struct WebhookReceiverBuilder {
     provider: Provider,
     endpoint: String,
     fingerprint: FingerprintPolicy,
+    format: Option<AnyFormat>,
     ordering_key: Option<OrderingKey>,
     /// `Some(None)` turns durable retries off.
     retries: Option<Option<DurableRetries>>,
@@ -111,6 +122,13 @@ impl WebhookReceiverBuilder {
     /// dead-lettered as a whole and acknowledged.
     pub fn dead_letters(mut self, dead_letters: impl DeadLetters) -> Self {
         self.dead_letters = Some(Arc::new(dead_letters));
+        self
+    }
+
+    /// Sets the [format](einmal::format) that decodes each verified event. IDs still come from the provider, so prefer
+    /// [`Webhook::events`](crate::webhook::Webhook::events) for a sender that may batch a redelivery differently.
+    pub fn format(mut self, format: impl Format) -> Self {
+        self.format = Some(AnyFormat(Arc::new(format)));
         self
     }
 
@@ -386,6 +404,8 @@ impl WebhookReceiverBuilder {
             .fingerprint(self.fingerprint.clone());
         let settings =
             settings.clock(Arc::clone(&self.clock)).mode(self.mode.get_or_insert_default().clone());
+        let settings =
+            self.format.take().into_iter().fold(settings, |settings, format| settings.format(format.0));
         let settings = self.outbox.take().into_iter().fold(settings, Settings::outbox);
         let settings = self
             .recover
@@ -443,7 +463,10 @@ impl WebhookReceiverBuilder {
         let worker =
             self.on_span.take().into_iter().fold(worker, |worker, OnSpan(hook)| worker.on_span(hook));
         let worker = self.retries.into_iter().fold(worker, JobWorkerBuilder::durable_retries);
+        let worker = self.format.take().into_iter().fold(worker, |worker, format| worker.format(format.0));
+        let worker = build(worker)?.preparing(with_json_from_form);
         let admission = Admission {
+            decoder: JobDecoder::new(&worker),
             jobs,
             scope: scope.clone(),
             identify: self.identify(),
@@ -451,7 +474,6 @@ impl WebhookReceiverBuilder {
             ordering_key: self.ordering_key.take(),
             dead_letters,
         };
-        let worker = build(worker)?.preparing(with_json_from_form);
         Ok((self.receiver(&scope, ReceiverMode::Accept(admission), worker.unusable_messages()), worker))
     }
 

@@ -4,11 +4,11 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use einmal::format::value_at;
 use einmal::{Delivery, InvalidSetting};
 use serde_json::value::RawValue;
 
 use super::json_from_form;
-use crate::webhook::events::value_at;
 
 type KeyFn = dyn Fn(&Delivery) -> Option<String> + Send + Sync;
 
@@ -38,7 +38,8 @@ impl OrderingKey {
             }),
             Self::Pointer { pointer, has_warned } => {
                 let json = json_from_form(event).or_else(|| event.payload().cloned()).unwrap_or_default();
-                let key = value_at(&json, pointer).and_then(string_or_number);
+                let decoded = || value_at(event.event()?.data()?, pointer);
+                let key = decoded().or_else(|| value_at(&json, pointer)).and_then(string_or_number);
                 if key.is_none() && !has_warned.swap(true, Ordering::Relaxed) {
                     tracing::warn!(%endpoint, pointer, "an event has no string or number at `ordering_key_at`; such events run in no particular order");
                 }

@@ -51,14 +51,15 @@ impl Message {
 
 #[derive(Default)]
 pub(crate) struct Broker {
+    pub(crate) has_format: bool,
     pub(crate) messages: Vec<Message>,
     pub(crate) partitions: [Partition; PARTITIONS],
 }
 
 #[derive(Default)]
 pub(crate) struct Partition {
-    /// The message ID at each offset.
-    pub(crate) log: Vec<usize>,
+    /// The message IDs at each offset. There are several only with a format.
+    pub(crate) log: Vec<Vec<usize>>,
     pub(crate) settled: BTreeSet<usize>,
     owner: Option<Owner>,
     is_rebalancing: bool,
@@ -104,9 +105,11 @@ pub(crate) struct CheckedAck {
 impl Ack for CheckedAck {
     fn settle(self) {
         let Self { ack, world, process, partition, offset } = self;
-        let id = world.broker.lock().unwrap().partitions[partition].log[offset];
-        world.log(format_args!("{process} settles m{id} at {partition}/{offset}"));
-        checks::on_settle(&world, id);
+        let ids = world.broker.lock().unwrap().partitions[partition].log[offset].clone();
+        for id in ids {
+            world.log(format_args!("{process} settles m{id} at {partition}/{offset}"));
+            checks::on_settle(&world, id);
+        }
         process.made_progress(&world);
         world.broker.lock().unwrap().partitions[partition].settled.insert(offset);
         ack.settle();
@@ -131,8 +134,12 @@ impl Ack for CheckedAck {
 
 impl Broker {
     fn read(&self, partition: usize, offset: usize) -> Delivery {
-        let id = self.partitions[partition].log[offset];
+        let ids = &self.partitions[partition].log[offset];
         let position = Position::in_log("topic", partition as i32, offset as i64);
+        if self.has_format {
+            return Delivery::new(position, Some(format!("{ids:?}").into()));
+        }
+        let id = ids[0];
         Delivery::new(position, Some(id.to_string().into()))
             .with_key(Some(Bytes::from(format!("{partition}-{}", self.messages[id].key))))
             .with_headers(vec![("message-id".into(), Some(format!("m{id}").into()))])
@@ -145,16 +152,16 @@ impl Broker {
         }
     }
 
-    fn append(&mut self, id: usize) {
-        let partition = self.messages[id].partition;
-        self.partitions[partition].log.push(id);
+    fn append(&mut self, ids: Vec<usize>) {
+        let partition = self.messages[ids[0]].partition;
+        self.partitions[partition].log.push(ids);
         self.deliver(partition, self.partitions[partition].log.len() - 1);
     }
 
     pub(crate) fn append_new(&mut self, message: Message) -> usize {
         let id = self.messages.len();
         self.messages.push(message);
-        self.append(id);
+        self.append(vec![id]);
         id
     }
 
@@ -169,6 +176,7 @@ impl Broker {
 pub(crate) async fn produce(world: &Arc<World>) {
     let keys = if world.scenario.retries.is_some() { crate::retries::KEYS } else { 2 };
     while world.now() < FAULT_PHASE {
+        let mut batches: [Vec<usize>; PARTITIONS] = Default::default();
         for _ in 0..world.pick(if world.scenario.inbox.is_some() { 1..20 } else { 1..10 }) {
             let mut broker = world.broker.lock().unwrap();
             let count = broker.messages.len();
@@ -187,7 +195,14 @@ pub(crate) async fn produce(world: &Arc<World>) {
                 broker.messages.push(message);
                 count
             };
-            broker.append(id);
+            let batch = &mut batches[broker.messages[id].partition];
+            batch.push(id);
+            if !world.scenario.has_format || world.chance(40) {
+                broker.append(std::mem::take(batch));
+            }
+        }
+        for batch in batches.into_iter().filter(|batch| !batch.is_empty()) {
+            world.broker.lock().unwrap().append(batch);
         }
         sleep(world.millis(1..25_000)).await;
     }

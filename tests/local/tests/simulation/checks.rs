@@ -236,7 +236,7 @@ pub(crate) fn describe(world: &World) -> String {
         broker
             .partitions
             .iter()
-            .map(|partition| partition.log.get(partition.first_unsettled()).copied())
+            .map(|partition| partition.log.get(partition.first_unsettled()).cloned())
             .collect()
     };
     let (backlog, issues) = (backlog(world, "out"), health_issues(world));

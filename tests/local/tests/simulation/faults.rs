@@ -39,7 +39,7 @@ async fn one_fault(world: Arc<World>) {
     }
     let store = async |name, counter| store_fault(world, name, &affected, duration, counter).await;
     let outage = async |name, counter| outage(world, name, duration, counter).await;
-    match world.pick(0..128) {
+    match world.pick(0..if world.scenario.has_format { 144 } else { 128 }) {
         0..14 => store("store outage", |state| &mut state.store_down).await,
         14..22 => store("store write outage", |state| &mut state.writes_down).await,
         22..32 => store("lossy network", |state| &mut state.lossy_network).await,
@@ -59,7 +59,8 @@ async fn one_fault(world: Arc<World>) {
         110..115 if world.scenario.inbox.is_some() => {
             outage("refused commits", |outages| &mut outages.commits_refused).await
         }
-        120.. => outage("backlog of expired records", |outages| &mut outages.expiry_is_behind).await,
+        128.. => outage("decoder outage", |outages| &mut outages.decoder_fails).await,
+        120..128 => outage("backlog of expired records", |outages| &mut outages.expiry_is_behind).await,
         _ => outage("failing handlers", |outages| &mut outages.handlers_fail).await,
     }
 }

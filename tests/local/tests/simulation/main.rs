@@ -2,9 +2,10 @@
 //!
 //! Several simulated processes share one store and one consumer group. Store outages, lost responses, rebalances,
 //! shutdowns, crashes, pauses, and slow or failing handlers overlap at random, with or without a circuit breaker, a
-//! rate limit and offloading. The `checks`, `control` and `steps` modules list the rules for every run. Each seed
-//! runs three times: with a plain store, with an inbox whose server also crashes and refuses commits, and with durable
-//! `retries` on one of the two.
+//! rate limit, offloading and a `format`. The `checks`, `control` and `steps` modules list the rules for every run.
+//!
+//! Each seed runs three times: with a plain store, with an inbox whose server also crashes and refuses commits, and
+//! with durable `retries` on one of the two.
 //!
 //! `EINMAL_SIM_SEED` runs one seed and prints its trace. `EINMAL_SIM_SECONDS` runs consecutive seeds for that many
 //! real seconds, starting at `EINMAL_SIM_SEED` or at 0.
@@ -26,6 +27,7 @@ mod control;
 #[path = "../worker/common/database.rs"]
 mod database;
 mod faults;
+mod format;
 mod inbox;
 mod jobs;
 mod lane_fairness;

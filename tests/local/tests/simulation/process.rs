@@ -242,7 +242,10 @@ impl App {
         if context.payload().is_empty() {
             self.world.violation(format!("{} reached its handler while it was offloaded", context.key()));
         }
-        parse_id(context.payload())
+        if self.world.scenario.has_format && context.delivery().event().is_none() {
+            self.world.violation(format!("{} reached its handler without being decoded", context.key()));
+        }
+        parse_id(context.delivery().data().unwrap())
     }
 
     fn worker(&self, store: FaultyStore<Connection>) -> Worker {
@@ -265,6 +268,9 @@ impl App {
             .pause_switch(self.process.pause.clone());
         if scenario.has_outbox {
             builder = builder.outbox(Outbox::new(["out"]));
+        }
+        if scenario.has_format {
+            builder = builder.format(self.clone());
         }
         if scenario.rebuilds {
             builder = builder.rebuilds(crate::rebuild::settings());
@@ -357,7 +363,7 @@ impl DeadLetters for App {
         if world.outages().dead_letters_fail > 0 {
             return Err(DeadLetterError::new("the dead-letter queue is unavailable"));
         }
-        checks::on_dead_letter(world, parse_id(dead_letter.delivery.payload().unwrap()));
+        checks::on_dead_letter(world, parse_id(dead_letter.delivery.data().unwrap()));
         Ok(())
     }
 }

@@ -19,7 +19,7 @@ fn sides(world: &World, id: usize) -> (bool, bool) {
     let partition = broker.messages[id].partition;
     let log = &broker.partitions[partition].log;
     let (before, after) = log.split_at(log.len().min(ENDS[partition].into()));
-    (before.contains(&id), after.contains(&id))
+    (before.concat().contains(&id), after.concat().contains(&id))
 }
 
 pub(crate) fn must_send(world: &World, id: usize) -> bool {

@@ -36,6 +36,7 @@ pub(crate) struct Scenario {
     pub(crate) has_batch_handler: bool,
     pub(crate) has_outbox: bool,
     pub(crate) rebuilds: bool,
+    pub(crate) has_format: bool,
     pub(crate) inbox: Option<Inbox>,
     /// Set if the workers have durable retries.
     pub(crate) retries: Option<Ending>,
@@ -66,6 +67,7 @@ pub(crate) struct Outages {
     pub(crate) dead_letters_hang: u32,
     pub(crate) destination_fails: u32,
     pub(crate) confirmations_lost: u32,
+    pub(crate) decoder_fails: u32,
     pub(crate) expiry_is_behind: u32,
     /// Whether the messages that always failed now succeed.
     pub(crate) is_bug_fixed: bool,
@@ -110,6 +112,7 @@ impl World {
             has_batch_handler: inbox.map_or(one_of(&[0, 0, 1]) == 1, |inbox| inbox.style == Style::Batch),
             has_outbox: one_of(&[0, 1]) == 1,
             rebuilds: seed % 5 == 2,
+            has_format: matches!(seed % 7, 1 | 3 | 6),
             inbox,
             retries,
             controls: Controls::from_seed(seed, retries.is_none()),
@@ -125,7 +128,7 @@ impl World {
             database: Database::new(clock.clone(), store.clone()),
             store,
             outages: Mutex::default(),
-            broker: Mutex::default(),
+            broker: Mutex::new(Broker { has_format: scenario.has_format, ..Broker::default() }),
             history: Mutex::default(),
             processes: Mutex::default(),
             clock,

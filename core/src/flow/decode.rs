@@ -1,0 +1,37 @@
+//! Applies the consumer's format. This precedes the claim, so an unavailable decoder uses up no attempt.
+
+use super::{AttemptError, Flow, recover};
+use crate::clock::timeout;
+use crate::message::delivery::Delivery;
+use crate::message::format::View;
+use crate::message::identify::NotNow;
+use crate::outcome::{FailReason, truncate_reason};
+
+const SEVERAL_EVENTS: &str = "it has several events, but is in the store as one message: publish it again, or \
+    enqueue one job per event";
+
+/// Returns at least one event. Without a format, that is `delivery` itself.
+pub(crate) async fn events(flow: &Flow, delivery: &Delivery) -> Result<Vec<Delivery>, NotNow> {
+    let Some(decoder) = &flow.identifier.decoder else { return Ok(vec![delivery.clone()]) };
+    let limit = flow.client.call_timeout();
+    let decoded = Box::pin(timeout(&*flow.clock, limit, decoder.decode(delivery))).await;
+    decoded.unwrap_or_else(|| Err(NotNow::new(format!("no response within {limit:?}"))))
+}
+
+/// Decodes a stored or refetched delivery, which can't be split any more.
+pub(crate) async fn one_event(flow: &Flow, delivery: &Delivery) -> Result<Delivery, NotNow> {
+    Ok(match <[Delivery; 1]>::try_from(events(flow, delivery).await?) {
+        Ok([event]) => event,
+        Err(_) => delivery.clone().with_view(View::Unreadable(SEVERAL_EVENTS.to_owned())),
+    })
+}
+
+/// Returns how the attempt ends if `delivery` has no event for the handler. Only a message whose identity was stored
+/// gets that far.
+pub(super) fn refusal(delivery: &Delivery) -> Option<AttemptError> {
+    if delivery.is_skipped() {
+        return Some(AttemptError::Ignored);
+    }
+    let reason = format!("the payload can't be read: {}", delivery.decode_error()?);
+    Some(recover::permanent_failure(FailReason::Rejected(truncate_reason(reason))))
+}
