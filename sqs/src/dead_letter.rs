@@ -8,7 +8,7 @@ use crate::client::error::{ErrorKind, SqsError, with_timeout};
 use crate::client::queue::{FIFO_SUFFIX, Queue};
 use crate::config::SqsConfig;
 use crate::message::encoding::encode;
-use crate::message::{KEY, MESSAGE_ID, SOURCE_ARN, TRACE_HEADER, header, header_text};
+use crate::message::{DEDUPLICATION_ID, KEY, MESSAGE_ID, SOURCE_ARN, TRACE_HEADER, header, header_text};
 
 const SUFFIX: &str = "-dead-letter";
 const SOURCE_QUEUE: &str = "einmal-queue";
@@ -92,7 +92,8 @@ impl SqsDeadLetters {
         };
         let DeadLetter { id, delivery, last_at, .. } = dead_letter;
         let is_current = |(name, _): &&Header| !name.starts_with(DeadLetter::HEADER_PREFIX);
-        let is_added = |(name, _): &Header| [MESSAGE_ID, SOURCE_ARN, TRACE_HEADER].contains(&&**name);
+        let is_added =
+            |(name, _): &Header| [MESSAGE_ID, DEDUPLICATION_ID, SOURCE_ARN, TRACE_HEADER].contains(&&**name);
         let (mut added, own): (Vec<_>, Vec<_>) =
             delivery.headers().iter().filter(is_current).cloned().partition(is_added);
         added.extend(dead_letter.headers().into_iter().map(|(name, value)| header(name, value)));

@@ -41,7 +41,7 @@ pub use client::client_from_env;
 pub use config::{SqsConfig, SqsConfigBuilder};
 pub use dead_letter::{DeadLetterQueue, SqsDeadLetters};
 pub use destination::{SqsDestination, SqsDestinationBuilder};
-pub use message::{delivery_from, sqs_message_id};
+pub use message::{delivery_from, sqs_deduplication_id, sqs_message_id};
 pub use worker::{SqsWorker, SqsWorkerBuilder, collector};
 
 /// The AWS SDK's crate for SQS, whose types appear in this crate's API.

@@ -11,6 +11,7 @@ use einmal::relay::Outgoing;
 use einmal::{Delivery, Header, IdSource, Identify, NoId, Position, Timestamp};
 
 pub(crate) const MESSAGE_ID: &str = "sqs-message-id";
+pub(crate) const DEDUPLICATION_ID: &str = "sqs-deduplication-id";
 pub(crate) const SOURCE_ARN: &str = "sqs-dead-letter-source-arn";
 pub(crate) const TRACE_HEADER: &str = "sqs-trace-header";
 const LETTER_ID: &str = "einmal-letter-id";
@@ -28,10 +29,30 @@ pub fn sqs_message_id() -> IdSource {
     IdSource::header(MESSAGE_ID)
 }
 
+/// Uses the message group and the `MessageDeduplicationId` of a FIFO message.
+///
+/// **The producer must never reuse a deduplication ID.** SQS forgets one after five minutes, but Einmal remembers it
+/// for the whole retention. With content-based deduplication, an equal body in the same group is therefore a duplicate
+/// for that long.
+///
+/// ```
+/// let identify = einmal::Identify::new([einmal_sqs::sqs_deduplication_id()]);
+/// ```
+#[must_use]
+pub fn sqs_deduplication_id() -> IdSource {
+    IdSource::custom(|delivery| {
+        let id = header_text(delivery, DEDUPLICATION_ID)?;
+        // In high-throughput mode, a deduplication ID is unique only within its group.
+        let group = String::from_utf8_lossy(delivery.key().map_or(&[], |key| key));
+        Some(encoding::fifo_id(format!("sqs:{}:{group}:{id}", group.len()).as_bytes()))
+    })
+}
+
 /// Converts a message as a worker does, for your own receive loop. Receive it with all message and system attributes.
 ///
-/// Message attributes become headers, and the message group becomes the key. The headers `sqs-message-id` and
-/// `sqs-trace-header` have the `MessageId` and the X-Ray header.
+/// Message attributes become headers, and the message group becomes the key. The headers `sqs-message-id`,
+/// `sqs-deduplication-id` and `sqs-trace-header` have the `MessageId`, the `MessageDeduplicationId` and the
+/// X-Ray header.
 ///
 /// The payload of an SNS notification is its `Message`, and that of an EventBridge event is its `detail`. The
 /// envelope's other members become the headers `sns-…` and `eventbridge-…`. If [`Identify::default`] finds no ID in
@@ -63,10 +84,13 @@ pub(crate) fn to_delivery(message: Message, queue: Arc<str>, unwrap_envelopes: b
         if let Some(payload) = payload.as_mut().filter(|_| unwrap_envelopes) {
             envelope_id = envelope::unwrap(payload, &mut headers);
         }
-        // A producer may have copied this header from another message.
-        headers.retain(|(name, _)| !name.eq_ignore_ascii_case(MESSAGE_ID));
+        // A producer may have copied these headers from another message.
+        headers.retain(|(name, _)| {
+            ![MESSAGE_ID, DEDUPLICATION_ID].iter().any(|own| name.eq_ignore_ascii_case(own))
+        });
         let added = [
             (MESSAGE_ID, message.message_id),
+            (DEDUPLICATION_ID, system.remove(&System::MessageDeduplicationId)),
             (SOURCE_ARN, system.remove(&System::DeadLetterQueueSourceArn)),
             (TRACE_HEADER, system.remove(&System::AwsTraceHeader)),
         ];

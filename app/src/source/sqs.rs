@@ -111,6 +111,15 @@ pub struct SqsQueue {
 }
 
 impl Consumer<SqsQueue> {
+    /// Uses the group and the `MessageDeduplicationId` of a FIFO message as its ID, which the producer
+    /// [must never reuse](einmal_sqs::sqs_deduplication_id). Like [`id_at`](Self::id_at), this replaces the default
+    /// sources.
+    pub fn id_from_deduplication_id(mut self) -> Self {
+        self.id_sources.push(einmal_sqs::sqs_deduplication_id());
+        self.id_header.get_or_insert_with(|| "sqs-deduplication-id".to_owned());
+        self
+    }
+
     /// Also sends dead letters to the queue with this name or URL, which must exist. By default they are only in the
     /// store.
     pub fn dead_letter_queue(mut self, queue: impl Into<String>) -> Self {

@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde::Deserialize;
 
-pub(crate) use self::digest::fingerprint;
+pub(crate) use self::digest::{decode_base64, fingerprint, is_json};
 use crate::message::delivery::Delivery;
 use crate::message::identify::IdError;
 use crate::message::payload;
@@ -34,7 +34,7 @@ enum ValueEncoding {
 }
 
 /// The content mode of an event, which determines where its attributes are.
-enum ContentMode<'a> {
+pub(crate) enum ContentMode<'a> {
     /// The attributes are in headers.
     Binary(Binary<'a>),
     /// The attributes are in the JSON payload.
@@ -43,10 +43,10 @@ enum ContentMode<'a> {
 
 /// The required attributes of a binary-mode event. A message that has any of them is treated as an event.
 #[derive(Default)]
-struct Binary<'a> {
-    id: Option<Cow<'a, str>>,
-    source: Option<Cow<'a, str>>,
-    event_type: Option<Cow<'a, str>>,
+pub(crate) struct Binary<'a> {
+    pub(crate) id: Option<Cow<'a, str>>,
+    pub(crate) source: Option<Cow<'a, str>>,
+    pub(crate) event_type: Option<Cow<'a, str>>,
     specversion: Option<Cow<'a, str>>,
 }
 
@@ -97,8 +97,24 @@ pub(crate) fn is_undeclared(delivery: &Delivery) -> bool {
     matches!(content_mode(delivery), Ok(None)) && delivery.payload().is_some_and(is_event)
 }
 
+/// Returns whether the payload is a batch. Without a header that declares a mode, any array of events is one.
+pub(crate) fn is_batch(delivery: &Delivery) -> bool {
+    #[derive(Deserialize)]
+    struct Event {
+        #[serde(rename = "specversion")]
+        _version: serde::de::IgnoredAny,
+    }
+    let is_array_of_events = |body: &Bytes| {
+        let start = payload::without_mark(body).iter().filter(|byte| !byte.is_ascii_whitespace()).take(2);
+        start.eq(b"[{") && payload::read::<Vec<Event>>(body).is_ok()
+    };
+    let mut types = delivery.header("content-type").flatten();
+    types.any(|value| Format::from_media_type(media_type(value)) == Some(Format::Batch))
+        || (delivery.payload().is_some_and(is_array_of_events) && matches!(content_mode(delivery), Ok(None)))
+}
+
 /// Returns the content mode of the event in `delivery`, or `None` if the delivery is not a CloudEvent.
-fn content_mode(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
+pub(crate) fn content_mode(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
     let mut formats =
         delivery.header("content-type").flatten().map(|value| Format::from_media_type(media_type(value)));
     let format = formats.next().flatten();
@@ -110,9 +126,9 @@ fn content_mode(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError>
         (Some(Format::Json), None) => {
             Err(IdError::Malformed("the content type declares a structured event, but there is no payload"))
         }
-        (Some(Format::Batch), _) => {
-            Err(IdError::Malformed("the message is a batch of events; send each event as a separate message"))
-        }
+        (Some(Format::Batch), _) => Err(IdError::Malformed(
+            "the message is a batch of events; add `.format(CloudEvents)` to the consumer",
+        )),
         (Some(Format::Other), _) => {
             Err(IdError::Malformed("the event is in an unsupported format; use JSON or binary mode"))
         }

@@ -114,8 +114,8 @@ pub enum Decoded {
     /// The message is a list of events, each of which is deduplicated and retried separately. Use this for a list of one
     /// event too, so that the event gets the same ID as in a longer list.
     ///
-    /// If an ID belongs to the whole message, as a header does, the events after the first get the suffixes `#1`, `#2`
-    /// and so on.
+    /// If an ID belongs to the whole message, as a header does, and there are several events, they get the suffixes
+    /// `#0`, `#1` and so on.
     Many(Vec<Event>),
     /// The message is settled without running the handler, and counted as `passed`.
     Skip,

@@ -7,6 +7,7 @@ mod conformance;
 mod dead_letters;
 mod environment;
 mod faults;
+mod formats;
 mod gateway;
 mod messages;
 mod relay;

@@ -78,7 +78,8 @@ async fn payloads_headers_and_keys_beyond_the_limits_are_encoded_and_restored() 
         let delivery = take_deliveries(&queue).await.remove(0);
         assert_eq!(delivery.payload().unwrap(), value);
         assert!(names.iter().all(|name| delivery.header(name).next().flatten().unwrap() == value));
-        assert_eq!(delivery.headers().len(), names.len() + 2);
+        assert_eq!(header(&delivery, "sqs-deduplication-id"), header(&delivery, "message-id"));
+        assert_eq!(delivery.headers().len(), names.len() + 3);
     }
     relay.send([message().tombstone()]).await;
     relay.until_sent(7, 0).await;

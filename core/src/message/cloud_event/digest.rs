@@ -73,7 +73,7 @@ fn data_from_bytes(bytes: &[u8], content_type: Option<&[u8]>, canonicalizer: &Ca
 }
 
 /// Returns whether the data is JSON, which is the default if there is no content type.
-fn is_json(content_type: Option<&[u8]>) -> bool {
+pub(crate) fn is_json(content_type: Option<&[u8]>) -> bool {
     content_type.is_none_or(|value| {
         let name = media_type(value).to_ascii_lowercase();
         name.ends_with(b"/json") || name.ends_with(b"+json")
@@ -81,7 +81,7 @@ fn is_json(content_type: Option<&[u8]>) -> bool {
 }
 
 /// Decodes base64 in the standard alphabet, with or without padding.
-fn decode_base64(text: &str) -> Option<Vec<u8>> {
+pub(crate) fn decode_base64(text: &str) -> Option<Vec<u8>> {
     let digits = text.trim_end_matches('=');
     let (mut bytes, mut bits, mut bit_count) = (Vec::with_capacity(digits.len()), 0_u32, 0_u32);
     for digit in digits.bytes() {

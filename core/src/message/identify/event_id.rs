@@ -2,6 +2,7 @@
 
 use sha2::{Digest, Sha256};
 
+use super::normalize::normalize_id;
 use crate::dead_letter::hex;
 use crate::message::cloud_event::Identity;
 use crate::message::id::{InvalidId, MAX_LEN, MessageId, check};
@@ -11,7 +12,7 @@ use crate::message::id::{InvalidId, MAX_LEN, MessageId, check};
 ///
 /// If that is too long, the ID is `ce-sha256:<hash of the pair>:` followed by as much of the source as fits, for
 /// readability. An unhashed ID never starts with `ce-sha256:`, so the two forms cannot collide.
-pub(super) fn event_id(event: &Identity<'_>) -> Result<MessageId, InvalidId> {
+pub(crate) fn event_id(event: &Identity<'_>) -> Result<MessageId, InvalidId> {
     let (source, id) = (event.source.as_ref(), event.id.as_ref());
     for part in [source, id] {
         // An attribute may be longer than a message ID, but must not be empty or contain control characters.
@@ -31,6 +32,13 @@ pub(super) fn event_id(event: &Identity<'_>) -> Result<MessageId, InvalidId> {
         long.push(character);
     }
     MessageId::new(long)
+}
+
+/// Normalizes both attributes in an unhashed [`event_id`]. Returns `None` for any other ID.
+pub(super) fn normalized(id: &str) -> Option<Result<MessageId, InvalidId>> {
+    let (len, attributes) = id.strip_prefix("ce:")?.split_once(':')?;
+    let (source, id) = attributes.split_at_checked(len.parse().ok()?)?;
+    Some(event_id(&Identity { source: normalize_id(source), id: normalize_id(id.strip_prefix(':')?) }))
 }
 
 #[cfg(test)]

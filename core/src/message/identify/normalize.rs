@@ -30,7 +30,7 @@ pub(super) fn normalize_headers(delivery: &Delivery) -> Delivery {
 
 /// Returns a copy of `delivery` without a byte order mark in its payload and without AMQP 1.0 type tags in its
 /// headers. If the payload is a CloudEvent that no header declares, the CloudEvents content type is added.
-pub(super) fn unwrapped(delivery: &Delivery) -> Delivery {
+pub(crate) fn unwrapped(delivery: &Delivery) -> Delivery {
     let payload = delivery.payload().map(|bytes| bytes.slice_ref(payload::without_mark(bytes)));
     let mut headers = map_headers(delivery, |value| {
         MessageId::from_bytes(value).is_err().then(|| decode_amqp_value(value))?

@@ -1,0 +1,29 @@
+//! Detects Celery tasks that arrive before their `eta`. Celery publishes them at once, and expects its worker to wait.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use crate::clock::Clock;
+use crate::message::delivery::Delivery;
+
+/// Returns the time until the `eta` of a Celery task, if that is at least a second.
+pub(crate) fn time_until_eta(delivery: &Delivery, clock: &dyn Clock) -> Option<Duration> {
+    let eta = delivery.header("eta").flatten().next()?;
+    delivery.header("task").next()??;
+    let now = Duration::from_micros(clock.wall().as_micros());
+    since_epoch(str::from_utf8(eta).ok()?)?.checked_sub(now).filter(|left| left.as_secs() > 0)
+}
+
+/// Parses the output of Python's `isoformat`. Celery reads a time without an offset as UTC.
+fn since_epoch(time: &str) -> Option<Duration> {
+    let as_utc = |time| humantime::parse_rfc3339_weak(time).ok()?.duration_since(UNIX_EPOCH).ok();
+    let (local, offset) = time.split_at_checked(time.len().checked_sub("+00:00".len())?)?;
+    let Some((hours, minutes)) = offset.strip_prefix(['+', '-']).and_then(|rest| rest.split_once(':')) else {
+        return as_utc(time);
+    };
+    let shift = Duration::from_secs(hours.parse::<u64>().ok()? * 3600 + minutes.parse::<u64>().ok()? * 60);
+    if offset.starts_with('+') {
+        as_utc(local)?.checked_sub(shift)
+    } else {
+        as_utc(local)?.checked_add(shift)
+    }
+}
