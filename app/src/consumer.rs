@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use einmal::format::Format;
 use einmal::worker::{
     CircuitBreaker, DurableRetries, Lanes, Limits, PauseSwitch, RateLimit, Rebuild, WorkerBuilder,
     WorkerConfig,
@@ -61,7 +62,7 @@ pub struct Consumer<K: Source> {
     /// The broker's destination for dead letters, in addition to the store.
     pub(crate) dead_letters: Option<K::Letters>,
     scope: Option<String>,
-    id_sources: Vec<IdSource>,
+    pub(crate) id_sources: Vec<IdSource>,
     /// The first header among `id_sources`.
     pub(crate) id_header: Option<String>,
     has_identify: bool,
@@ -87,6 +88,22 @@ impl<K: Source> Consumer<K> {
             drain: None,
             changes: Vec::new(),
         }
+    }
+
+    /// Sets the [format](mod@crate::format) of the messages. Each message is decoded once, and its ID, fingerprint,
+    /// route and extractors use the result. An ID source that you have set stays in force.
+    ///
+    /// ```
+    /// use einmal_app::format::CloudEvents;
+    ///
+    /// # use einmal_app::{Consumer, Source};
+    /// # fn example<K: Source>(consumer: Consumer<K>) -> Consumer<K> {
+    /// consumer.format(CloudEvents)
+    /// # }
+    /// ```
+    #[doc(alias("avro", "codec", "debezium", "decode", "deserializer", "protobuf"))]
+    pub fn format(self, format: impl Format) -> Self {
+        self.configure(|builder| builder.format(format))
     }
 
     /// Reads the message ID from the JSON payload, at a JSON pointer such as `/id` or `/order/number`.

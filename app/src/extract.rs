@@ -12,6 +12,8 @@
 //! | [`Steps`] | Steps, whose results are stored so that a retry skips them. |
 //! | [`Context`] | All of the above, and more. |
 //!
+//! If the consumer has a [format](crate::Consumer::format), `Json<T>` and `Bytes` read the decoded data.
+//!
 //! Implement [`FromContext`] to write your own.
 
 use std::ops::Deref;
@@ -57,7 +59,7 @@ pub trait FromContext<S>: Sized + Send + 'static {
 /// The payload, deserialized from JSON. As a handler's result, the value is stored as JSON for duplicates.
 ///
 /// A payload that is not JSON of type `T` is dead-lettered immediately. The reason has the path of the faulty field,
-/// but none of the content.
+/// and the expected and the found type, but none of the content.
 ///
 /// ```
 /// use einmal_app::{Json, handler};
@@ -184,7 +186,7 @@ impl<S> FromContext<S> for Headers {
 
 impl<S> FromContext<S> for Bytes {
     fn from_context(context: &Context, _: &S) -> Result<Self, Failure> {
-        Ok(context.delivery().payload().cloned().unwrap_or_default())
+        Ok(context.delivery().data().cloned().unwrap_or_default())
     }
 }
 

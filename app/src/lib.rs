@@ -54,7 +54,8 @@
 //! replica. For several replicas use PostgreSQL: with the feature `sqlx`, pass `store::inbox(pool).await?`, and let
 //! the handler take `tx: &mut sqlx::PgTransaction<'static>`.
 //!
-//! **The [`Consumer`]** says where messages come from, where their ID is, and which of them are ordered:
+//! **The [`Consumer`]** says where messages come from, which [format](mod@format) they have, where their ID is, and
+//! which of them are ordered:
 //!
 //! | source | consumer | destination for [`Service::destination`] |
 //! |---|---|---|
@@ -151,7 +152,7 @@
 //! | `sqlx-0_9`, `diesel-async` | other clients for `postgres::Inbox` |
 //! | `redis`, `redis-tls` | the Redis store |
 //! | `kafka`, `kafka-tls`, `kafka-zstd` | `Kafka`; it builds librdkafka, which needs a C compiler, and OpenSSL for TLS or SCRAM |
-//! | `schema-registry` | decoding of Kafka's schema registry format |
+//! | `schema-registry` | `kafka::SchemaRegistry`, the format for Avro, Protobuf and JSON Schema |
 //! | `amqp`, `amqp-tls` | `RabbitMq` |
 //! | `mqtt`, `mqtt-tls` | `Mqtt`; only TLS needs a C compiler |
 //! | `nats`, `sqs` | `Nats` and `Sqs`, both with TLS |
@@ -205,7 +206,7 @@ pub use einmal::{
     Idempotent, Identify, InvalidSetting, Later, MemoryConfig, MemoryStore, MissingIdPolicy, Mode,
     ModeSwitch, OnLate, OnUnknown, Origin, Password, PolicyBuilder, Position, Recovered, RunError, Scope,
     Settings, Settled, StoreError, StoreErrorKind, Timestamp, Tls, Tombstones, TransactionalStore, Unsettled,
-    jobs, operator, outbox, relay, worker,
+    format, jobs, operator, outbox, relay, worker,
 };
 #[cfg(feature = "fjall")]
 pub use einmal::{FjallConfig, FjallStore, FjallTx, FjallView};

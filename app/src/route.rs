@@ -7,7 +7,7 @@ use std::error::Error;
 use std::sync::{Arc, Once};
 
 use async_trait::async_trait;
-use einmal::adapt::{AttemptTimer, LookupStore, NO_ROUTE, NO_TYPE, Running};
+use einmal::adapt::{AttemptTimer, LookupStore, NO_ROUTE, NO_TYPE, Running, with_hint};
 use einmal::claim::Claim;
 use einmal::store::tx_capacity::TxCapacity;
 use einmal::{
@@ -20,7 +20,7 @@ use crate::error::Classifier;
 use crate::handler::{Classify, IntoHandler};
 use crate::middleware::{Layered, Next};
 
-/// Chooses a handler by the type of each message: its topic, a header, its CloudEvents type, or a JSON field.
+/// Chooses a handler by the type of each message: its topic, a header, its event type, or a JSON field.
 ///
 /// A router must end with [`unknown`](Router::unknown) or [`fallback`](Router::fallback), which decide about messages
 /// whose type has no route. [`missing_type`](Router::missing_type) decides about messages that have no type at all.
@@ -128,14 +128,21 @@ impl Router {
         Self::new(Selector::Header(name.into()))
     }
 
+    /// Routes by the type that the consumer's [format](crate::Consumer::format) reports, such as the name of an Avro
+    /// record or Debezium's operation. Without a format, no message has such a type.
+    pub const fn by_event_type() -> Self {
+        Self::new(Selector::EventType)
+    }
+
     /// Routes by the CloudEvents attribute `type`, in binary or structured mode. In structured mode, a route's
-    /// payload is the whole event.
+    /// payload is the whole event, unless the consumer has the format [`CloudEvents`](crate::format::CloudEvents).
     pub const fn by_cloud_event_type() -> Self {
         Self::new(Selector::CloudEventType)
     }
 
     /// Routes by a string, number or boolean in the JSON payload. `field` is a JSON pointer such as `/event/type`, or
-    /// the name of a top-level field. A payload that is not JSON is dead-lettered.
+    /// the name of a top-level field. A payload that is not JSON is dead-lettered. With a
+    /// [format](crate::Consumer::format), the field is read from the decoded data.
     pub fn by_json_field(field: impl Into<String>) -> Self {
         Self::new(Selector::JsonField(field.into()))
     }
@@ -209,7 +216,7 @@ impl<Routes, Fallback> Router<Routes, Fallback> {
             message_type.as_ref().and_then(|found| self.types.iter().position(|known| known == found));
         let is_missing = route.is_none()
             && message_type.is_none_or(|found| found.is_empty())
-            && context.delivery().payload().is_some();
+            && context.delivery().data().is_some();
         let choice = match self.missing {
             MissingType::Fallback => None,
             MissingType::LikeUnknown(_) if context.defaults().dead_letters_missing_type => {
@@ -219,7 +226,8 @@ impl<Routes, Fallback> Router<Routes, Fallback> {
         };
         match choice.filter(|_| is_missing) {
             Some(choice) => {
-                Err(choice.failure(format!("{NO_TYPE} {} (see `Router::missing_type`)", self.selector)))
+                let reason = format!("{NO_TYPE} {} (see `Router::missing_type`)", self.selector);
+                Err(choice.failure(with_hint(reason, context.delivery())))
             }
             None => Ok(route),
         }

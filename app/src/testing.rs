@@ -139,8 +139,8 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
     /// Takes the settings of the consumer that you run in production, with the defaults of
     /// [`Service::builder`](crate::Service::builder). Call this before the first delivery.
     ///
-    /// The harness uses its ID sources, policy, fingerprint, modes and `recover` function, and does not connect to its
-    /// broker. It keeps its own scope, and ignores the backoff and flow control.
+    /// The harness uses its format, ID sources, policy, fingerprint, modes and `recover` function, and does not
+    /// connect to its broker. It keeps its own scope, and ignores the backoff and flow control.
     ///
     /// Attempts are limited as with [durable retries](Consumer::durable_retries), so by default a failing message keeps
     /// returning [`Outcome::Retry`]. It is not stored, and holds no key.
@@ -182,6 +182,9 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
     }
 
     /// Delivers a message with any topic, headers and payload.
+    ///
+    /// If a format splits the message, its events run in order until one has to be delivered again. Once all are
+    /// settled, the outcome is `DeadLettered` if any event was, or else `Handled` if any ran.
     pub async fn process(&self, delivery: &Delivery) -> Outcome {
         self.note_leftovers().await;
         let disposition = self.idempotent().process(delivery, &CancellationToken::new()).await;
@@ -191,6 +194,7 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
             Disposition::Settle(Settled::Duplicate(_) | Settled::FailedBefore(_)) => Outcome::Duplicate,
             Disposition::Settle(Settled::DeadLettered { .. }) => Outcome::DeadLettered,
             Disposition::Settle(Settled::Ignored) => Outcome::Skipped,
+            Disposition::Settle(Settled::Passed { .. }) if self.idempotent().uses_store() => Outcome::Skipped,
             Disposition::Settle(_) => Outcome::Handled,
             Disposition::Later { why: Later::Failed, .. } => {
                 // Stores count in whole milliseconds, so the next attempt is due after twice the backoff.

@@ -51,6 +51,7 @@ pages! {
     concepts_stores: "../../docs/concepts/stores.md",
     concepts_alternatives: "../../docs/concepts/alternatives.md",
     guides_handlers: "../../docs/guides/handlers.md",
+    guides_formats: "../../docs/guides/formats.md",
     guides_errors: "../../docs/guides/errors.md",
     guides_steps: "../../docs/guides/steps.md",
     guides_batches: "../../docs/guides/batches.md",

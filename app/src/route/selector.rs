@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use einmal::format::Event;
 use einmal::{Context, Failure};
 use serde_json::Value;
 
@@ -17,6 +18,7 @@ const STRUCTURED_MODE: &str = "application/cloudevents";
 pub(super) enum Selector {
     Topic,
     Header(String),
+    EventType,
     CloudEventType,
     JsonField(String),
 }
@@ -30,18 +32,24 @@ impl Selector {
                 header("content-type").and_then(|value| value.trim_start().get(..STRUCTURED_MODE.len()));
             start.is_some_and(|start| start.eq_ignore_ascii_case(STRUCTURED_MODE))
         };
+        let decoded = context.delivery().event().and_then(Event::event_type);
         Ok(match self {
             Self::Topic => Some(Cow::Borrowed(context.delivery().position().source())),
             Self::Header(name) => header(name).map(Cow::Borrowed),
-            Self::CloudEventType if is_structured() => json_field(context, "type")?.map(Cow::Owned),
-            Self::CloudEventType => TYPE_HEADERS.into_iter().find_map(header).map(Cow::Borrowed),
+            Self::EventType => decoded.map(Cow::Borrowed),
+            Self::CloudEventType if is_structured() => match decoded {
+                Some(name) => Some(Cow::Borrowed(name)),
+                None => json_field(context, "type")?.map(Cow::Owned),
+            },
+            // The headers come first, because the data can be in a format with types of its own, such as Avro.
+            Self::CloudEventType => TYPE_HEADERS.into_iter().find_map(header).or(decoded).map(Cow::Borrowed),
             Self::JsonField(field) => json_field(context, field)?.map(Cow::Owned),
         })
     }
 }
 
 fn json_field(context: &Context, field: &str) -> Result<Option<String>, Failure> {
-    if context.delivery().payload().is_none() {
+    if context.delivery().data().is_none() {
         return Ok(None);
     }
     let payload: Value = context.json()?;
@@ -57,6 +65,7 @@ impl fmt::Display for Selector {
         match self {
             Self::Topic => f.write_str("the message's topic or queue"),
             Self::Header(name) => write!(f, "the header `{name}`"),
+            Self::EventType => f.write_str("the event from the consumer's `format`"),
             Self::CloudEventType => f.write_str("the CloudEvents type"),
             Self::JsonField(field) => write!(f, "the JSON field `{field}`"),
         }

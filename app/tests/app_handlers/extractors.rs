@@ -64,7 +64,7 @@ async fn function_is_a_core_handler_and_its_json_result_is_stored() {
     assert!(matches!(done, Disposition::Settle(Settled::Ran { result: Some(result) }) if result == "[4,4]"));
 }
 
-async fn rejection<T: DeserializeOwned + Send + 'static>(payload: &str) -> String {
+pub(crate) async fn rejection<T: DeserializeOwned + Send + 'static>(payload: &str) -> String {
     let test = Harness::new(handler(|_: Json<T>| async {}));
     assert_eq!(test.process(&delivery("a", payload, &[])).await, Outcome::DeadLettered);
     dead_letter(&test).0

@@ -2,7 +2,10 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "test helpers")]
 
 mod batches;
+mod cloud_formats;
 mod common;
+mod debezium;
+mod decoding;
 mod errors;
 mod extractors;
 mod middleware;

@@ -6,6 +6,7 @@ use super::Failure;
 pub use super::provisional::LookupStore;
 pub use super::run::{Batch, Effects, Running};
 pub use super::timer::AttemptTimer;
+pub use crate::message::format::hint::with_hint;
 
 /// The start of the reason for a payload that can't be deserialized.
 pub const UNREADABLE: &str = "the payload can't be read";

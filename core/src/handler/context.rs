@@ -15,7 +15,9 @@ use crate::claim::{Claim, Fence};
 use crate::defaults::Defaults;
 use crate::error::{InvalidSetting, StoreError};
 use crate::message::delivery::{Delivery, Position};
+use crate::message::format::hint::with_hint;
 use crate::message::id::DedupKey;
+use crate::message::payload;
 use crate::mode::Mode;
 use crate::outbox::{Message, OutboxMonitor, SendError, Sender};
 use crate::store::queue::EntryId;
@@ -136,19 +138,23 @@ impl Context {
     }
 
     /// Returns the payload, or an empty slice if there is none. [`Delivery::payload`] distinguishes the two cases.
+    ///
+    /// These are the original bytes. [`Delivery::data`] returns what a [format](crate::format) has decoded.
     #[must_use]
     pub fn payload(&self) -> &[u8] {
         self.0.delivery.payload().map(AsRef::as_ref).unwrap_or_default()
     }
 
-    /// Deserializes the payload from JSON. A leading byte order mark is allowed.
+    /// Deserializes the payload from JSON, or the event's data if the consumer has a [format](crate::format). A leading
+    /// byte order mark is allowed.
     ///
     /// # Errors
     /// Returns a rejection if the payload is not JSON of this type, because a retry would not help. The reason names
     /// the problem, its location and the field's path, but none of the content.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
-        let read = crate::message::payload::json(self.0.delivery.json().map(AsRef::as_ref));
-        read.map_err(|error| Failure::reject(format!("{UNREADABLE}: {error}")))
+        let json = self.0.delivery.json().map(AsRef::as_ref);
+        let read = if self.0.delivery.is_decoded() { payload::decoded(json) } else { payload::json(json) };
+        read.map_err(|error| Failure::reject(with_hint(format!("{UNREADABLE}: {error}"), &self.0.delivery)))
     }
 
     /// Returns the producer's trace context. See [`Delivery::traceparent`].

@@ -1,6 +1,8 @@
 //! Parses payloads as JSON, and diagnoses payloads that are not JSON. The diagnoses never include the payload's
 //! content.
 
+mod lenient;
+mod mismatch;
 mod path;
 
 use serde::Deserialize;
@@ -36,14 +38,27 @@ pub(crate) fn read_rejecting_bom<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> s
 
 /// Parses a JSON payload. The error is a diagnosis that completes the sentence "the payload can't be read: ".
 pub(crate) fn json<T: DeserializeOwned>(payload: Option<&[u8]>) -> Result<T, String> {
+    diagnosed(payload, |json| read_rejecting_bom(json))
+}
+
+/// Parses the data of a decoded event, in which a numeric field also accepts a number in a string.
+///
+/// # Errors
+/// Returns a diagnosis that includes none of the content.
+pub fn decoded<T: DeserializeOwned>(data: Option<&[u8]>) -> Result<T, String> {
+    diagnosed(data, lenient::read)
+}
+
+fn diagnosed<T>(payload: Option<&[u8]>, parse: fn(&[u8]) -> serde_json::Result<T>) -> Result<T, String> {
     let payload =
         without_mark(payload.ok_or("the message has no payload (it is a tombstone); see `Tombstones`")?);
-    read_rejecting_bom(payload).map_err(|error| match detect_encoding(payload) {
+    parse(payload).map_err(|error| match detect_encoding(payload) {
         Some(encoding) => format!("it {encoding}"),
         None if payload.trim_ascii().is_empty() => "it is empty".to_owned(),
         None => {
             let (problem, line, column) = (describe_error(payload, &error), error.line(), error.column());
-            let path = error.is_data().then(|| path::find::<T>(payload, &error)).flatten();
+            let path =
+                error.is_data().then(|| path::find(payload, &error, &|json| parse(json).err())).flatten();
             let path = path.map(|path| format!(", in `{path}`")).unwrap_or_default();
             format!("{problem}, at line {line} column {column}{path}")
         }
@@ -67,8 +82,10 @@ pub(crate) fn is_encoded_twice(value: &Value) -> bool {
     value.as_str().is_some_and(|text| text.starts_with('{'))
 }
 
+pub(crate) const REGISTRY_PREFIX: &str = "begins with a schema registry prefix";
+
 /// Recognizes a payload's format by its first bytes. The text completes a sentence that starts with "it".
-fn detect_encoding(payload: &[u8]) -> Option<&'static str> {
+pub(crate) fn detect_encoding(payload: &[u8]) -> Option<&'static str> {
     Some(match payload {
         [0x1f, 0x8b, ..] => "is compressed with gzip: unpack it first",
         [0x78, 0x01 | 0x9c | 0xda, ..] => "is compressed with zlib: unpack it first",
@@ -78,9 +95,7 @@ fn detect_encoding(payload: &[u8]) -> Option<&'static str> {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{' | b'[', 0, _, 0, ..] | [0, b'{' | b'[', 0, ..] => {
             "is UTF-16: JSON must be UTF-8"
         }
-        [0, _, _, _, _, _, ..] => {
-            "begins with a schema registry prefix: read it with the feature `schema-registry` of einmal-kafka"
-        }
+        [0, _, _, _, _, _, ..] => REGISTRY_PREFIX,
         [b'O', b'b', b'j', 1, ..] => "is an Avro container, not JSON",
         [0xac, 0xed, ..] => "is a serialized Java object, not JSON",
         [b'e', b'y', b'J', ..] | [b'H', b'4', b's', b'I', ..] => "is base64: decode it first",
@@ -96,13 +111,7 @@ fn describe_error(payload: &[u8], error: &serde_json::Error) -> String {
     match error.classify() {
         Category::Eof => "its JSON is truncated",
         Category::Data if payload.starts_with(b"\"{") => DOUBLE_ENCODED,
-        // These two messages contain only a field name. Serde's other messages can contain a value from the payload.
-        Category::Data
-            if message.starts_with("missing field `") || message.starts_with("duplicate field `") =>
-        {
-            message
-        }
-        Category::Data => "a value has the wrong type",
+        Category::Data => return mismatch::describe(message),
         _ if at_error.starts_with(b"NaN") => "it has NaN, which is not valid JSON",
         _ if at_error.starts_with(b"Infinity") => "it has Infinity, which is not valid JSON",
         _ if at_error.starts_with(b"'") => "it has single quotes, but JSON requires double quotes",
