@@ -67,7 +67,9 @@ impl SchemaRegistry {
         let registry = self.clone();
         IdSource::decoded(pointer, move |delivery| {
             let registry = registry.clone();
-            async move { registry.record(&delivery).await?.to_value(Unset::Omitted) }
+            async move {
+                registry.record(&delivery, /* limit_size */ false).await?.to_value(Unset::Omitted)
+            }
         })
     }
 
@@ -80,7 +82,7 @@ impl SchemaRegistry {
     /// Returns a rejection if the payload can't be decoded, and [`Failure::unavailable`] while the registry is
     /// unavailable.
     pub async fn read<T: DeserializeOwned>(&self, context: &Context) -> Result<T, Failure> {
-        let read = self.record(context.delivery()).await.and_then(|record| {
+        let read = self.record(context.delivery(), /* limit_size */ false).await.and_then(|record| {
             serde_json::from_value(record.to_value(Unset::Included)?).or_else(|_| {
                 let event = record.to_event()?;
                 einmal::json::decoded(event.data().map(AsRef::as_ref)).map_err(Undecoded::Unreadable)
@@ -92,7 +94,7 @@ impl SchemaRegistry {
         })
     }
 
-    async fn record(&self, delivery: &Delivery) -> Result<Record, Undecoded> {
+    async fn record(&self, delivery: &Delivery, limit_size: bool) -> Result<Record, Undecoded> {
         let payload = delivery.payload().cloned().unwrap_or_default();
         let BytesResult::Valid(id, content) = get_bytes_result(Some(&payload)) else {
             let advice = match delivery.header(VALUE_SCHEMA_ID_HEADER).next() {
@@ -104,11 +106,11 @@ impl SchemaRegistry {
         match self.type_of(id).await? {
             SchemaType::Json => Ok(Record::Json(payload.slice_ref(content))),
             SchemaType::Avro => {
-                let schema = Box::pin(self.0.avro.get_schema(id)).await.map_err(|error| {
-                    self.0.avro.remove_errors_from_cache();
-                    unavailable(id, &error)
-                })?;
-                let value = avro::read(&schema.parsed, content).map_err(|error| {
+                let schema = Box::pin(self.0.avro.get_schema(id))
+                    .await
+                    .map_err(|error| self.schema_error(id, &error))?;
+                let checked = if limit_size { avro::check_size(&schema.parsed, content) } else { Ok(()) };
+                let value = checked.and_then(|()| avro::read(&schema.parsed, content)).map_err(|error| {
                     Undecoded::Unreadable(format!("it does not fit its schema {id}: it {error}"))
                 })?;
                 Ok(Record::Avro(value, schema))
@@ -117,14 +119,25 @@ impl SchemaRegistry {
             {
                 Ok(Some(read)) => Ok(Record::Protobuf(read.value)),
                 // The decoder caches schema errors but not payload errors, so a cached one is not the message's fault.
-                Err(error) if error.retriable || error.cached => {
-                    self.0.protobuf.remove_errors_from_cache();
-                    Err(unavailable(id, &error))
-                }
+                Err(error) if error.retriable || error.cached => Err(self.schema_error(id, &error)),
                 _ => Err(Undecoded::Unreadable(format!("it does not fit its schema {id}"))),
             },
             other => Err(Undecoded::Unreadable(format!("its schema {id} is of the type {other:?}"))),
         }
+    }
+
+    /// A registered schema never changes, so waiting for one that can't be parsed would stop the consumer forever.
+    fn schema_error(&self, id: u32, error: &SRCError) -> Undecoded {
+        // The client's errors differ only in their texts.
+        let unparsable =
+            ["failed to parse Avro schema", "Supplied raw value", "Error creating proto context"];
+        if unparsable.iter().any(|start| error.error.starts_with(start)) {
+            let cause = error.cause.as_ref().unwrap_or(&error.error);
+            return Undecoded::Unreadable(format!("its schema {id} can't be parsed: {cause}"));
+        }
+        self.0.avro.remove_errors_from_cache();
+        self.0.protobuf.remove_errors_from_cache();
+        unavailable(id, error)
     }
 
     async fn type_of(&self, id: u32) -> Result<SchemaType, Undecoded> {
@@ -149,7 +162,7 @@ impl Format for SchemaRegistry {
         if delivery.payload().is_none() {
             return Ok(Decoded::One(Event::tombstone()));
         }
-        self.record(delivery).await?.to_event().map(Decoded::One)
+        self.record(delivery, /* limit_size */ true).await?.to_event().map(Decoded::One)
     }
 }
 

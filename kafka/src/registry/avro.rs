@@ -1,6 +1,8 @@
 //! Reads an Avro record and converts it to JSON. The conversion in `apache_avro` does not know the schema, so it can't
 //! scale a decimal or recognize a default, and it fails on NaN.
 
+mod size;
+
 use std::io::{self, Read};
 
 use apache_avro::reader::datum::GenericDatumReader;
@@ -9,6 +11,8 @@ use apache_avro::types::Value as Avro;
 use apache_avro::{BigDecimal, Decimal, Schema};
 use einmal::format::MAX_DECODED_SIZE;
 use serde_json::{Map, Value};
+
+pub(super) use self::size::check_size;
 
 /// The deepest nesting that `serde_json` parses.
 const MAX_DEPTH: usize = 127;
@@ -21,7 +25,7 @@ const MAX_DIGITS: u64 = 1_000;
 
 /// Why a record can't be read. The message completes a sentence that starts with "it".
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-pub(super) enum Invalid {
+pub(crate) enum Invalid {
     #[error("is malformed")]
     Malformed,
     #[error("is truncated")]
@@ -85,7 +89,7 @@ pub(super) fn to_json(value: &Avro, schema: &Schema, style: Style) -> Result<Val
 struct Converter<'a> {
     resolved: ResolvedSchema<'a>,
     style: Style,
-    /// A lower bound of the JSON's size so far. One byte of Avro can stand for a long field name or symbol.
+    /// The size of the strings so far. `check_size` doesn't count the zeros that a decimal's scale adds.
     size: usize,
 }
 
@@ -116,7 +120,6 @@ impl Converter<'_> {
                 for ((name, value), field) in values.iter().zip(&record.fields) {
                     let default = field.default.as_ref().filter(|_| self.style == Style::WithoutDefaults);
                     if !default.is_some_and(|default| is_default(value, default)) {
-                        self.size += name.len();
                         members
                             .insert(name.clone(), self.convert(value, &field.schema, namespace, depth + 1)?);
                     }
@@ -141,7 +144,7 @@ impl Converter<'_> {
             (Avro::Double(value), _) => float(*value),
             _ => Value::try_from(value.clone()).map_err(|_| Invalid::Malformed)?,
         };
-        self.size += json.as_str().map_or(1, str::len);
+        self.size += json.as_str().map_or(0, str::len);
         if is_exact && self.size > MAX_DECODED_SIZE { Err(Invalid::TooLarge) } else { Ok(json) }
     }
 }

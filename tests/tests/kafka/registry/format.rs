@@ -39,7 +39,11 @@ fn record(name: &str) -> Delivery {
 
 async fn registry() -> (SchemaRegistry, Arc<AtomicBool>) {
     let is_up = Arc::new(AtomicBool::new(true));
-    (super::serve(captured("schemas"), is_up.clone()).await, is_up)
+    let mut schemas = captured("schemas");
+    schemas["96"] = json!({"schema": r#"{"type":"array","items":"null"}"#});
+    schemas["97"] = json!({"schema": r#"{"type":"record"}"#});
+    schemas["98"] = json!({"schemaType": "PROTOBUF", "schema": "message {"});
+    (super::serve(schemas, is_up.clone()).await, is_up)
 }
 
 fn with_format(registry: SchemaRegistry) -> impl FnOnce(Settings) -> Settings {
@@ -146,6 +150,9 @@ async fn unreadable_records_are_dead_lettered_with_their_original_bytes() {
         // The lengths are 40,960 items and 1,024 bytes.
         (with_body("avro_flags", &[b"\x80\x80\x05", &[0; 40_961]]), "limit of 16 MiB"),
         (with_body("avro", &[b"\x02a\0\x80\x10", &[1; 1_024 + 8]]), "more than 1000 digits"),
+        (b"\0\0\0\0\x60\x80\x80\x80\x10\0".to_vec(), "limit of 16 MiB"),
+        (b"\0\0\0\0\x61\0".to_vec(), "schema 97 can't be parsed"),
+        (b"\0\0\0\0\x62\0".to_vec(), "schema 98 can't be parsed"),
         (b"\0\0\0\0\x63{}".to_vec(), "does not know its schema 99"),
         (b"{}".to_vec(), "no schema registry prefix"),
     ] {
@@ -153,6 +160,17 @@ async fn unreadable_records_are_dead_lettered_with_their_original_bytes() {
         let dead_letter = test.dead_letters().pop().unwrap();
         assert!(dead_letter.reason.detail().unwrap().contains(expected), "{expected}: {dead_letter:?}");
         assert_eq!(*dead_letter.delivery.payload().unwrap(), payload);
+    }
+}
+
+#[tokio::test]
+async fn id_at_refuses_truncated_and_deeply_recursive_records() {
+    let identify = Identify::new([registry().await.0.id_at("/id")]);
+    let test = recording(MemoryStore::default()).0.settings(|settings| settings.identify(identify));
+    for (depth, expected) in [(1, "is truncated"), (100_000, "nested too deeply")] {
+        test.process(&delivery([&payload("avro_recursive")[..5], &vec![2; depth]].concat())).await;
+        let reason = test.dead_letters().pop().unwrap().reason;
+        assert!(reason.detail().unwrap().contains(expected), "{reason:?}");
     }
 }
 
