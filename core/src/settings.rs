@@ -140,7 +140,8 @@ impl Settings {
     }
 
     /// Sets the [format](crate::format) that messages are decoded with. ID sources stay in force, and stored outcomes
-    /// still match their duplicates.
+    /// still match their duplicates. IDs change only for the events of a list, and if a pointer now finds an ID in a
+    /// message that was identified by its position.
     pub fn format(mut self, format: impl Format) -> Self {
         self.decoder = Some(Decoder::new(Box::new(format)));
         self

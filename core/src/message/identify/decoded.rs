@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::source::{extract_id, id_at_pointer};
 use super::{IdError, IdSource};
 use crate::message::delivery::Delivery;
-use crate::message::format::Event;
+use crate::message::format::{EVENT_HEADER, Event};
 use crate::message::id::MessageId;
 use crate::message::payload;
 
@@ -16,7 +16,7 @@ type IdResult = Result<Option<MessageId>, IdError>;
 
 /// Reads a synchronous source. The flag says whether the ID belongs to the event, as opposed to the whole message.
 /// Returns `None` if the format makes no difference to `source`.
-pub(super) fn read(source: &IdSource, delivery: &Delivery) -> Option<(IdResult, bool)> {
+pub(super) fn read(source: &IdSource, delivery: &Delivery, normalized: bool) -> Option<(IdResult, bool)> {
     let event = delivery.event()?;
     match (source, delivery.event_index()) {
         (IdSource::JsonPointer(pointer), None) => Some(match at_pointer(delivery.original_json(), pointer) {
@@ -30,9 +30,9 @@ pub(super) fn read(source: &IdSource, delivery: &Delivery) -> Option<(IdResult, 
         (IdSource::CloudEvents, Some(_)) => {
             let is_cloud_event =
                 event.id().is_some_and(|id| id.starts_with("ce:") || id.starts_with("ce-sha256:"));
-            is_cloud_event.then(|| (from_format(event), true))
+            is_cloud_event.then(|| (from_format(event, normalized), true))
         }
-        (IdSource::Custom(_), Some(1..)) => {
+        (IdSource::Custom(_), _) if index_among_several(delivery).is_some() => {
             let found = extract_id(source, delivery, false);
             let is_own = matches!(found, Ok(Some(_)))
                 && found != extract_id(source, &delivery.clone().without_view(), false);
@@ -42,8 +42,15 @@ pub(super) fn read(source: &IdSource, delivery: &Delivery) -> Option<(IdResult, 
     }
 }
 
-pub(super) fn from_format(event: &Event) -> IdResult {
-    Ok(event.id().map(MessageId::new).transpose()?)
+pub(super) fn from_format(event: &Event, normalized: bool) -> IdResult {
+    // A CloudEvent must have the same ID in a batch as on its own.
+    let cloud_event = event.id().filter(|_| normalized).and_then(super::event_id::normalized);
+    Ok(cloud_event.or_else(|| event.id().map(MessageId::new)).transpose()?)
+}
+
+/// Returns the event's index, unless it is the only event of its message.
+pub(super) fn index_among_several(delivery: &Delivery) -> Option<u32> {
+    delivery.event_index().filter(|_| delivery.header(EVENT_HEADER).next().is_some())
 }
 
 fn at_pointer(json: Option<&Bytes>, pointer: &str) -> IdResult {

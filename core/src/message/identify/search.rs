@@ -9,6 +9,7 @@
 //!
 //! The documentation of `Identify::default` explains which headers are used by default, and why.
 
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::payload_reader::PayloadReader;
@@ -60,8 +61,8 @@ impl Identify {
         }
         let mut reader = PayloadReader::new(self.strict_json);
         Ok(self.search(original, missing, &mut reader).await?.and_then(|mut found| {
-            // The first event keeps the ID that the message had without a format.
-            if let Some(index @ 1..) = original.event_index().filter(|_| !found.is_of_event) {
+            // The first event needs a suffix too: the whole message may have failed before the format was added.
+            if let Some(index) = decoded::index_among_several(original).filter(|_| !found.is_of_event) {
                 found.id = qualify::with_event_index(&found.id, index)
                     .map_err(|problem| NoId::Invalid { place: self.looked_in(), problem })?;
             }
@@ -84,9 +85,12 @@ impl Identify {
     ) -> Result<Result<FoundId, NoId>, NotNow> {
         let normalized = self.normalized.then(|| normalize::normalize_headers(original));
         let delivery = normalized.as_ref().unwrap_or(original);
-        let mut failed_source = None;
+        let (mut failed_source, mut from_data) = (None, None);
         for source in &self.sources {
-            let (result, is_of_event) = match decoded::read(source, original) {
+            if from_data.is_some() && matches!(source, IdSource::Position) {
+                break;
+            }
+            let (result, is_of_event) = match decoded::read(source, original, self.normalized) {
                 Some(read) => read,
                 None => {
                     let result = match source {
@@ -103,6 +107,11 @@ impl Identify {
                 }
             };
             match self.qualify_id(result, source, delivery) {
+                found if is_of_event && self.prefers_original(original) => {
+                    let found = found.map_err(|error| explain_error(source, error, delivery));
+                    from_data = from_data.or(found.transpose());
+                    continue;
+                }
                 Ok(Some(found)) => {
                     // Unwrap as the second pass would, so that enabling strict mode does not change the fingerprint.
                     let unwrapped = reader.has_unwrapped.then(|| normalize::unwrapped(delivery));
@@ -112,6 +121,10 @@ impl Identify {
                 Err(error) => failed_source = Some((source, error)),
             }
             break;
+        }
+        if let Some(found) = from_data {
+            let in_original = self.second_pass(delivery, failed_source).ok();
+            return Ok(in_original.filter(|other| !other.is_position).map_or(found, Ok));
         }
         let is_missing = failed_source.as_ref().is_none_or(|(_, error)| *error == IdError::EMPTY);
         if is_missing
@@ -126,9 +139,17 @@ impl Identify {
         }))
     }
 
+    /// Returns whether another source may have identified this message before the format was added. That ID then takes
+    /// precedence over one in the decoded data. The position does not, because it would never detect a resend.
+    fn prefers_original(&self, delivery: &Delivery) -> bool {
+        let is_json =
+            || delivery.original_json().is_some_and(|json| payload::read::<IgnoredAny>(json).is_ok());
+        self.sources.len() > 1 && delivery.event_index().is_none() && (!self.strict_json || is_json())
+    }
+
     /// Returns the ID that the format has set, unless the user has chosen the sources.
     fn format_id(&self, delivery: &Delivery) -> Option<Result<FoundId, NoId>> {
-        let id = decoded::from_format(delivery.event().filter(|_| self.uses_format_id)?);
+        let id = decoded::from_format(delivery.event().filter(|_| self.uses_format_id)?, self.normalized);
         // Like a record's key, this ID has no retry count, and implies no type.
         let found = self.qualify_id(id, &IdSource::RecordKey, delivery);
         found.map_err(|error| error.into_no_id(FORMAT_SOURCE.to_owned())).transpose()

@@ -42,8 +42,8 @@ pub enum IdSource {
     MassTransit,
     /// The string or integer at this JSON pointer (RFC 6901) in the payload.
     ///
-    /// With a [format](crate::format), the decoded data is read if the payload has nothing there. For an event in a
-    /// list, its data is read first.
+    /// With a [format](crate::format), the decoded data is read if no source except the position finds an ID in the
+    /// message as it was sent. For an event in a list, its data is read first.
     JsonPointer(Arc<str>),
     /// The record's key. Use this only if every message has a unique key.
     RecordKey,

@@ -42,6 +42,10 @@ fn id_at(pointer: &str) -> Identify {
     Identify::new([IdSource::json_pointer(pointer)]).strict_json()
 }
 
+fn nr_or(other: IdSource) -> Identify {
+    Identify::new([IdSource::json_pointer("/nr"), other]).strict_json()
+}
+
 fn bare(payload: &str) -> Delivery {
     Delivery::new(Position::in_log("t", 0, 7), Some(payload.to_owned().into()))
 }
@@ -86,6 +90,8 @@ async fn adding_or_removing_a_format_keeps_ids_and_duplicates() {
         (Identify::default(), named(ONE), "m"),
         (Identify::default().or(MissingIdPolicy::Position), bare(ONE), "t[0]@7"),
         (id_at("/id"), named(ONE), "outer"),
+        (nr_or(IdSource::header("message-id")), named(ONE), "m"),
+        (nr_or(IdSource::json_pointer("/uid")), bare(ONE), "u"),
         (id_at("/payload/id"), named(ONE), "inner"),
     ] {
         for (before, after) in [(plain(), enveloped()), (enveloped(), plain())] {
@@ -113,13 +119,16 @@ async fn each_event_gets_its_own_id() {
         (id_at("/typo"), bare(ONE), r#"no message id was found in [JsonPointer("/typo")]"#),
         (Identify::default(), named(LIST), "u v"),
         (Identify::default(), bare(LIST).with_headers(copied_header), "u v"),
-        (Identify::default(), named("[{},{},{}]"), "m m#1 m#2"),
+        (Identify::default(), named("[{},{},{}]"), "m#0 m#1 m#2"),
+        (Identify::default(), named("[{}]"), "m"),
+        (nr_or(IdSource::header("message-id")), bare(ONE), "1"),
+        (nr_or(IdSource::Position), bare(ONE), "1"),
         (Identify::default(), named("[]"), "passed"),
-        (Identify::default().or(MissingIdPolicy::Position), bare("[{},{}]"), "t[0]@7 t[0]@7#1"),
+        (Identify::default().or(MissingIdPolicy::Position), bare("[{},{}]"), "t[0]@7#0 t[0]@7#1"),
         (id_at("/id"), named(LIST), "a b"),
-        (id_at("/0/uid"), named(LIST), "u u#1"),
+        (id_at("/0/uid"), named(LIST), "u#0 u#1"),
         (Identify::new([from_data]), bare(LIST), "a b"),
-        (Identify::new([IdSource::custom(|_| Some("c".into()))]), bare(LIST), "c c#1"),
+        (Identify::new([IdSource::custom(|_| Some("c".into()))]), bare(LIST), "c#0 c#1"),
     ] {
         assert_eq!(process_new(enveloped().identify(identify), &delivery).await, expected);
     }
