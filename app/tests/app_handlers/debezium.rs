@@ -143,6 +143,17 @@ async fn inserts_without_a_key_or_transaction_metadata_are_repeated_and_not_lost
 }
 
 #[tokio::test]
+async fn renumbered_transaction_loses_no_row_and_repeats_none_that_has_a_key() {
+    let all = records(&captured("resumed"));
+    assert_eq!(operations(&all).await, "rrcccccuuddttmmccc");
+    let is_row_d = |record: &Delivery| {
+        record.payload().is_some_and(|json| String::from_utf8_lossy(json).contains(r#"{"page":"d"}"#))
+    };
+    let keyed: Vec<_> = all.into_iter().filter(is_row_d).map(|row| row.with_key(Some("d".into()))).collect();
+    assert_eq!((keyed.len(), operations(&keyed).await.as_str()), (2, "c"));
+}
+
+#[tokio::test]
 async fn each_initial_or_incremental_snapshot_runs() {
     assert_eq!(operations(&records(&captured("snapshots"))).await, "rr".repeat(4));
 }

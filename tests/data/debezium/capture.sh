@@ -44,7 +44,7 @@ SQL
     connector 0
     connector 0
     ;;
-keyless | transactions)
+keyless | transactions | resumed)
     settings=(converter.schemas.enable=false skipped.operations=none)
     [ "$scenario" = keyless ] || settings+=(provide.transaction.metadata=true heartbeat.interval.ms=600000)
     sql <<SQL
@@ -68,8 +68,12 @@ DELETE FROM visits WHERE page = 'b';
 TRUNCATE visits, other;
 SELECT pg_logical_emit_message(true, 'audit', 'x'), pg_logical_emit_message(true, 'audit', 'x');
 SQL
-    connector 0
-    connector 4
+    if [ "$scenario" = resumed ]; then
+        connector 3
+    else
+        connector 0
+        connector 4
+    fi
     connector 0
     ;;
 snapshots)

@@ -2,7 +2,9 @@
 //!
 //! The IDs rest on these properties, which the records in `tests/data/debezium` show:
 //!
-//! - A resent change keeps `source.lsn` and `transaction.total_order`, but not `ts_ms` or `source.sequence`.
+//! - A resent change keeps `source.lsn`, but not `ts_ms` or `source.sequence`.
+//! - `transaction.total_order` starts again if Debezium 3.1 resumes inside a transaction, so only rows without a key
+//!   use it.
 //! - An LSN is shared by the rows of a snapshot or a `COPY`, by the tables of a `TRUNCATE`, and by the delete and the
 //!   insert that change a primary key.
 //! - The rows of an incremental snapshot have no LSN.
@@ -35,7 +37,11 @@ const ALTERNATIVE: &str = "use `.format(KafkaConnect)` with an ID source that is
 ///
 /// - Each snapshot reads its rows anew, so they run again.
 /// - A resent insert without a record key looks like a second, equal row of one `COPY`. It runs again unless the
-///   connector has `provide.transaction.metadata=true`.
+///   connector has `provide.transaction.metadata=true`. Even then, it can run again if the connector resumes inside
+///   its transaction.
+///
+/// Don't set `message.key.columns` for a table that can have completely equal rows. In a snapshot or `COPY`, they would
+/// count as one.
 ///
 /// # Examples
 ///
@@ -164,7 +170,7 @@ impl Change<'_> {
             || (!key.is_empty() && self.columns().any(|(_, value)| is_key(value)))
     }
 
-    /// Distinguishes equal rows at one LSN. Only the transaction's order survives a resend, but repeating a row is
+    /// Distinguishes equal rows at one LSN. Only the transaction's order can survive a resend, but repeating a row is
     /// better than losing one.
     fn occurrence(&self, delivery: &Delivery) -> Option<String> {
         if self.op == "c" {
