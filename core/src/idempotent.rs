@@ -146,6 +146,13 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         self.flow.dead_letters.take_latest_error()
     }
 
+    /// For `einmal-app`: returns whether the mode uses the store, in which case `Settled::Passed` means a skip.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn uses_store(&self) -> bool {
+        self.flow.mode.get().uses_store()
+    }
+
     /// Returns the counters of [`Observe`](crate::Mode::Observe) mode.
     #[must_use]
     pub fn observed(&self) -> Observed {

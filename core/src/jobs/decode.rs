@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::JobWorker;
 use crate::flow::{Flow, decode};
 use crate::message::delivery::Delivery;
+use crate::message::fingerprint::Fingerprint;
 use crate::message::identify::NotNow;
 
 /// For adapters that enqueue jobs: the format of a worker.
@@ -29,6 +30,12 @@ impl JobDecoder {
     /// When the format needs a service that is unavailable.
     pub async fn decode(&self, delivery: &Delivery) -> Result<Vec<Delivery>, NotNow> {
         decode::events(&self.0, delivery).await
+    }
+
+    /// Returns `None` if the format makes no difference to the fingerprint of `event`.
+    #[must_use]
+    pub fn fingerprint(&self, event: &Delivery) -> Option<Fingerprint> {
+        self.0.identifier.fingerprint.for_event(event, None)
     }
 
     /// Returns what `event` counts towards [`WRITE_BYTES`](Self::WRITE_BYTES).

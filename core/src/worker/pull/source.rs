@@ -12,7 +12,7 @@ use super::rescue::Rescue;
 use crate::cancellation::Signal;
 use crate::clock::Clock;
 use crate::names;
-use crate::worker::{Ack, Assignment, ClaimWatch, Incoming, Shared, Source, Worker, WorkerConfig};
+use crate::worker::{Ack, Assignment, ClaimWatch, Incoming, Lanes, Shared, Source, Worker, WorkerConfig};
 
 pub(super) struct Consumer {
     pub(super) shared: Arc<Shared>,
@@ -186,7 +186,10 @@ impl Ack for PullAck {
 
 impl Drop for PullAck {
     fn drop(&mut self) {
-        if let Some(number) = self.number {
+        // A format can give an ordering key to a message that has none at its broker.
+        let may_be_ordered = self.consumer.config.lanes == Lanes::Key
+            && self.consumer.shared.flow.identifier.decoder.is_some();
+        if let Some(number) = self.number.filter(|_| !may_be_ordered) {
             self.consumer.held().record_dropped(number);
         }
         self.consumer.call_due.notify_one();

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use einmal::jobs::{Enqueued, Job, JobDecoder, Jobs};
 use einmal::{
     DeadLetter, DeadLetterReason, DeadLetters, DedupKey, Delivery, FingerprintPolicy, Identify, MessageId,
-    Scope,
+    Scope, Unsettled,
 };
 use futures_util::future::join_all;
 
 use super::ordering::OrderingKey;
-use super::{ReceiverState, in_progress, publish};
+use super::{ReceiverState, in_progress, publish, unsettled_problem};
 use crate::names;
 use crate::problem::{self, Problem};
 
@@ -38,7 +38,7 @@ impl Admission {
         let events: Vec<_> = events.collect();
         let (mut decoder, mut batch, mut bytes) = (self.decoder.as_ref(), Vec::new(), 0);
         for whole in events {
-            for event in decode(&mut decoder, whole).await {
+            for event in decode(endpoint, &mut decoder, whole).await? {
                 if bytes >= JobDecoder::WRITE_BYTES {
                     self.store(endpoint, std::mem::take(&mut batch)).await?;
                     bytes = 0;
@@ -67,7 +67,9 @@ impl Admission {
             }
         }
         let job = |(id, event): &(MessageId, Delivery)| {
-            let job = Job::from_delivery(id.as_str(), event).compared_by(self.fingerprint.of(event));
+            let decoded = self.decoder.as_ref().and_then(|decoder| decoder.fingerprint(event));
+            let job = Job::from_delivery(id.as_str(), event)
+                .compared_by(decoded.or_else(|| self.fingerprint.of(event)));
             event.key().into_iter().fold(job, Job::ordering_key)
         };
         let results = self.jobs.enqueue_all(identified.iter().map(job)).await.map_err(|error| {
@@ -95,16 +97,23 @@ impl Admission {
 }
 
 /// Returns the events of `whole`. If there are none, it is stored as it is, and its worker decides. The same applies to
-/// the rest of a webhook whose `decoder` is unavailable, because the sender may not retry.
-async fn decode(decoder: &mut Option<&JobDecoder>, whole: Delivery) -> Vec<Delivery> {
+/// the rest of a webhook whose `decoder` is unavailable, if its sender does not retry.
+async fn decode(
+    endpoint: &ReceiverState,
+    decoder: &mut Option<&JobDecoder>,
+    whole: Delivery,
+) -> Result<Vec<Delivery>, Problem> {
     if let Some(available) = *decoder {
         match available.decode(&whole).await {
-            Ok(events) if events.iter().all(|event| event.event().is_some()) => return events,
+            Ok(events) if events.iter().all(|event| event.event().is_some()) => return Ok(events),
             Ok(_) => {}
+            Err(not_now) if endpoint.provider.comes_back => {
+                return Err(unsettled_problem(&Unsettled::NoIdNow(not_now)));
+            }
             Err(_) => *decoder = None,
         }
     }
-    vec![whole]
+    Ok(vec![whole])
 }
 
 /// Logs and counts a correctly signed webhook that was refused, and that its sender will not redeliver.

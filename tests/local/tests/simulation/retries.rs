@@ -95,10 +95,10 @@ pub(crate) async fn outlast_bug(world: &Arc<World>) -> Duration {
 
 /// Sends a failing message, its successor and a message of another key to each partition.
 async fn check_delay_of_other_keys(world: &World) {
-    // The last batch of the backlog may have overdrawn the rate limit.
-    sleep(world.scenario.controls.time_to_start(64)).await;
     let limit = 2 * SECOND + world.scenario.controls.time_to_start(4);
     for partition in 0..PARTITIONS {
+        // The last batch of the backlog, or the first retries of the previous round, may use up the rate limit.
+        sleep(world.scenario.controls.time_to_start(64)).await;
         let [.., other] =
             [(KEYS, Behaviour::AlwaysFails), (KEYS, Behaviour::Succeeds), (KEYS + 1, Behaviour::Succeeds)]
                 .map(|(key, behaviour)| {

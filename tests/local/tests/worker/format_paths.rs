@@ -10,8 +10,9 @@ use einmal::operator::{Actor, Filter, Operator, Reading, RedriveOptions};
 use einmal::outbox::Bound;
 use einmal::worker::{Adapter, Chosen, DurableRetries, Lanes, Worker, WorkerBuilder};
 use einmal::{
-    Answers, Context, DeadLetter, DedupStore, Delivery, Disposition, Failure, Handler, IdSource, Idempotent,
-    Identify, InvalidSetting, MemoryStore, Mode, NotNow, Position, Reply, Settings, Settled, Undecoded,
+    Answers, Context, DeadLetter, DedupStore, Delivery, Disposition, Failure, FingerprintPolicy, Handler,
+    IdSource, Idempotent, Identify, InvalidSetting, MemoryStore, Mode, NotNow, Position, Reply, Settings,
+    Settled, Undecoded,
 };
 use einmal_http::webhook::{Provider, Verified, WebhookReceiver};
 use einmal_testkit::Settlement;
@@ -322,5 +323,19 @@ async fn webhook_is_split_under_the_same_ids_in_both_modes() {
         assert!(response.unwrap().status().is_success());
         scene.done_after(2).await;
         assert_eq!(["a", "b"].map(|id| scene.done.count(id)), [runs; 2]);
+    }
+}
+
+#[tokio::test]
+async fn accepted_webhook_needs_its_decoder_and_is_compared_as_decoded() {
+    let scene = Scene::new(Faults { undecoded: "c", ..Faults::default() });
+    let provider = Provider::custom("acme", |_| Ok(Verified::Event(Some("1".into()))));
+    let builder = WebhookReceiver::builder(provider, "orders").fingerprint(FingerprintPolicy::Message);
+    let (receiver, worker) =
+        builder.format(scene.clone()).build_accepting(scene.store.clone(), scene.handler()).unwrap();
+    for (body, conflicts) in [("a c", 0), ("a b", 0), ("a   b", 0), ("a d", 1)] {
+        let request = http::Request::post("/").body(Full::new(Bytes::from(body))).unwrap();
+        assert_eq!(receiver.clone().oneshot(request).await.unwrap().status() == 503, body == "a c");
+        assert_eq!(worker.jobs().dead_letters(9).await.unwrap().len(), conflicts, "{body}");
     }
 }
