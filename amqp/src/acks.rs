@@ -4,6 +4,9 @@
 //! and never passes an unsettled delivery. A settled delivery behind an unsettled one is a *straggler*, and is
 //! acknowledged individually. Requeues are sent first, because a multiple ack would otherwise cover those deliveries
 //! too.
+//!
+//! Invariant: A delivery is acknowledged once, on the channel that delivered it.
+//! Tested by `only_settled_deliveries_are_acknowledged_and_each_once`.
 
 use std::collections::VecDeque;
 use std::mem;

@@ -1,5 +1,8 @@
 //! `einmal doctor`: makes the checks of a starting worker on a store and a broker, without changing either. The checks
 //! themselves are in the crates of the stores and the adapters.
+//!
+//! Invariant: A finding passes only for what was examined, and the rest is unchecked.
+//! Tested by `skipped_checks_and_a_missing_broker_are_unchecked`.
 
 mod broker;
 #[cfg(feature = "kafka")]

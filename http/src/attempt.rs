@@ -11,6 +11,9 @@
 //!
 //! The handler permit (`max_running`) is acquired after the claim, so that stored responses are replayed even when
 //! all permits are in use.
+//!
+//! Invariant: An HTTP client that disconnects does not cancel its handler.
+//! Tested by `http2_stream_reset_does_not_cancel_the_handler`.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;

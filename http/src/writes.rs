@@ -2,6 +2,9 @@
 //!
 //! This is separate from the response policy, so that an error response can be replayed without the writes that
 //! preceded the error.
+//!
+//! Invariant: Under `Writes::RollBack`, an error response is stored without its handler's writes and messages.
+//! Tested by `error_response_is_replayed_without_its_writes_and_messages`.
 
 use std::fmt;
 use std::sync::atomic::Ordering;

@@ -3,6 +3,9 @@
 //! A committed offset means that all earlier messages are settled, so it must never pass an unsettled message, in
 //! whatever order messages finish. Only *received* messages count, because compaction and transaction markers leave
 //! gaps in a log for which no message ever arrives.
+//!
+//! Invariant: A committed offset never passes an unsettled message, and never goes backwards.
+//! Tested by `commit_never_passes_an_unsettled_message_or_goes_backwards`.
 
 pub(crate) mod lag;
 pub(crate) mod ledger;

@@ -1,4 +1,7 @@
 //! Keeps a worker connected and subscribed, passes its messages to the backlog, and reports what can lose messages.
+//!
+//! Invariant: A message is acknowledged after it is stored, in order of arrival.
+//! Tested by `nothing_is_acknowledged_while_the_store_fails_and_then_everything_in_order`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

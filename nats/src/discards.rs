@@ -3,6 +3,9 @@
 //! NATS does not report them, so they are derived from the counters of the stream and the consumer, which cover all
 //! workers. The result is a lower bound: the counters include redeliveries, and don't show which subject a removed
 //! message had.
+//!
+//! Invariant: An unread message that a NATS stream removes is counted once, also across restarts of the worker.
+//! Tested by `each_unread_message_is_counted_once_and_no_other`.
 
 use einmal::worker::pull::Discards;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,7 @@
 //! The calls with which Einmal's pull source reads and acknowledges a consumer's messages.
+//!
+//! Invariant: A receipt is not used once its consumer is known to be replaced.
+//! Tested by `receipt_from_a_replaced_stream_does_not_acknowledge_another_message`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

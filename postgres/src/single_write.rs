@@ -2,6 +2,16 @@
 //!
 //! A message in a lane costs one round trip besides its handler's statements, because its commit carries the `BEGIN` and
 //! the insert of the next message.
+//!
+//! A deferred commit is confirmed by reading its row in a durable transaction. A bare wait for the disk would prove
+//! nothing after a reconnect.
+//!
+//! Invariants:
+//!
+//! - No lookup or claim returns an outcome before it is durable.
+//!   Tested by `deferred_outcome_survives_a_server_crash_once_it_was_returned_or_confirmed`.
+//! - A frozen holder loses its lock when its transaction's idle timeout ends.
+//!   Tested by `frozen_holder_loses_its_lock`.
 
 pub(crate) mod arguments;
 mod begin;

@@ -1,4 +1,4 @@
-//! Checks that the tests named in ARCHITECTURE.md exist.
+//! Checks that the tests named in ARCHITECTURE.md and in the invariants of modules exist.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests report problems by panicking")]
 
@@ -26,6 +26,12 @@ fn defined(line: &str) -> impl Iterator<Item = &str> {
     named.chain(listed)
 }
 
+/// Returns the test that a line of a module's documentation names for an invariant.
+fn cited_test(line: &str) -> Option<&str> {
+    let (_, rest) = line.strip_prefix("//")?.split_once("Tested by `")?;
+    rest.split('`').next()
+}
+
 #[test]
 fn every_named_test_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
@@ -38,7 +44,9 @@ fn every_named_test_exists() {
     let names: Vec<&str> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
     assert_eq!(names.len() + 1, text.matches("\n| ").count(), "one test for each rule");
     assert!(names.len() >= 16, "{names:?}");
+    let cited: Vec<&str> = source_code.lines().filter_map(cited_test).collect();
+    assert!(cited.len() >= 40, "{cited:?}");
     let defined: HashSet<&str> = source_code.lines().flat_map(defined).collect();
-    let missing: Vec<&str> = names.into_iter().filter(|name| !defined.contains(name)).collect();
+    let missing: Vec<&str> = names.into_iter().chain(cited).filter(|name| !defined.contains(name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }

@@ -2,6 +2,9 @@
 //!
 //! Each channel has only one message in flight. lapin attributes a returned message to whichever publish on the
 //! channel is confirmed next, so with several in flight an unroutable message could look delivered.
+//!
+//! Invariant: A publish counts only when the broker has confirmed and routed it.
+//! Tested by `each_unroutable_dead_letter_fails_among_concurrent_publishes`.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,4 +1,7 @@
 //! Runs the parts of a service, and shuts them down in order within one deadline.
+//!
+//! Invariant: A service drains its handlers, then its relay, and then closes its store.
+//! Tested by `shutdown_drains_the_handler_then_relays_its_message_then_closes_the_store`.
 
 use std::collections::HashMap;
 use std::time::Duration;

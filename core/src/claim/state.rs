@@ -4,6 +4,13 @@
 //! one critical section. The functions use no clock and no I/O, so tests can compare them with a small model for any
 //! sequence of calls.
 
+// Invariants:
+//
+// - The same key with a different fingerprint is a conflict.
+//   Tested by `conflict_in_every_state`.
+// - An expired record reads as absent immediately. Purging needs no scan.
+//   Tested by `expired_record_is_absent_before_purge`.
+
 use std::time::Duration;
 
 use super::{

@@ -3,6 +3,9 @@
 //! Once a handler has finished, the process is responsible for its outcome. The write is retried here until the store
 //! accepts or refuses it. The key stays locked in this process meanwhile, so a redelivery waits for the outcome
 //! instead of running the handler again.
+//!
+//! Invariant: A finished outcome is retried until the store accepts or refuses it.
+//! Tested by `rebalance_during_a_store_outage_runs_no_finished_handler_again`.
 
 use std::sync::Arc;
 

@@ -6,6 +6,9 @@
 //!
 //! If a batch fails as a whole, no attempt is counted. It is bisected until a single message fails, and only that
 //! failure counts. A batch that snoozes, or whose dependency is unavailable, is delayed as a whole instead.
+//!
+//! Invariant: The writes of a failed message are not committed with its batch.
+//! Tested by `writes_of_a_failed_message_are_not_committed_with_its_batch`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Commits the transaction of a message or a batch: the one place that chooses the store call and reads its response.
+//!
+//! A commit begins the next transaction only for a single message without middleware. A batch would wait for that
+//! transaction's lock, and middleware could wait for its connection.
 
 use std::borrow::Cow;
 

@@ -2,6 +2,9 @@
 //!
 //! If the handler has a transaction, the result is known only after the commit, because the database can still refuse
 //! the handler's writes. A run that is repeated after a conflict, or in a smaller batch, has no result.
+//!
+//! Invariant: An attempt succeeds only once its transaction is committed.
+//! Tested by `refused_commits_open_the_breaker_and_lose_no_message`.
 
 use std::sync::atomic::Ordering;
 

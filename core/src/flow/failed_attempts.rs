@@ -2,6 +2,9 @@
 //!
 //! A success does not remove its message's errors, because that would cost every message a lock. Old entries are
 //! dropped by size instead.
+//!
+//! The errors are not stored, because a key's record has no field for them, and another location would add a write to
+//! every retry.
 
 use std::collections::HashMap;
 

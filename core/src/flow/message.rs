@@ -1,4 +1,7 @@
 //! A delivery on its way through the flow, together with its identity and the queue entry that it came from, if any.
+//!
+//! Invariant: A delivery is identified once, before its claim.
+//! Tested by `every_message_runs_when_the_id_source_works_only_once_per_delivery`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -2,6 +2,17 @@
 //!
 //! These modes take the same path as `Enforce`, but every message may run, every completion counts as stored, and no
 //! failure counts as an attempt. `Observe` also counts the store's actual responses.
+//!
+//! The modes are not a wrapper around the store. A wrapper could not know in which mode an attempt began, and would
+//! never see a message without an ID.
+//!
+//! Invariants:
+//!
+//! - `Observe` runs every message that can be decoded. It suspends conflict detection, lane order, and the invariants
+//!   "Store before settle", "One live claim", "Poison isolation" and "No lost dead letters" of ARCHITECTURE.md.
+//!   Tested by `observe_runs_the_handler_for_every_claim_response`.
+//! - An attempt ends in the mode in which it began.
+//!   Tested by `attempt_claimed_in_enforce_mode_finishes_in_enforce_mode`.
 
 use std::time::Duration;
 

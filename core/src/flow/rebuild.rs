@@ -3,6 +3,9 @@
 //! The recorded position decides, except where the previous scope's record knows better. A message that still waits
 //! for a durable retry was settled without sending anything. A message after the position may have completed, because
 //! its offset was not committed or it is a duplicate.
+//!
+//! Invariant: A rebuild sends only for messages that the previous consumer has not handled.
+//! Tested by `rebuild_runs_every_message_and_sends_only_what_the_old_consumer_did_not`.
 
 mod settings;
 

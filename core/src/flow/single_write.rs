@@ -3,6 +3,15 @@
 //!
 //! A message needs an ordinary claim if it has a record, was tried before, or is a suspect. A suspect may have been
 //! running when another worker crashed. With an ordinary claim, its next crash is counted.
+//!
+//! Invariants:
+//!
+//! - A deferred commit is settled only once it is confirmed as durable.
+//!   Tested by `deferred_commits_and_their_duplicates_are_settled_only_after_one_confirmation`.
+//! - A lane commits nothing ahead of a deferred commit that was lost.
+//!   Tested by `deferred_commits_that_a_crash_loses_run_again_in_order`.
+//! - In a single-write inbox, only a message's first crash leaves no record, also if the message is republished.
+//!   Tested by `crash_loop_ends_when_republishing_clears_the_redelivered_flag`.
 
 mod markers;
 pub(super) mod promote;

@@ -5,6 +5,12 @@
 //! here, after all of those waits. A message that is held back releases its claim and queues for a new admission.
 //!
 //! Middleware and a `prepare` step run without a slot, so such a run returns here when it begins its transaction.
+//!
+//! A message waits for its connection after its claim, so that claims overlap with running transactions and a duplicate
+//! needs no connection. Middleware and `prepare` run before that wait, because they can hold locks of their own.
+//!
+//! Invariant: Flow control applies after every wait, and waiting for a connection is no outage.
+//! Tested by `message_that_waits_for_a_connection_stays_ready_and_does_not_start_in_a_pause`.
 
 use std::time::Duration;
 

@@ -1,5 +1,8 @@
 //! Reports a consumer that skips or dead-letters nearly everything, as it does after a producer has renamed a field.
 //! Such a consumer has no lag and no retries, so nothing else would show the fault.
+//!
+//! Invariant: A consumer that can use almost no message says so in its health.
+//! Tested by `worker_that_can_use_almost_no_message_names_the_cause_in_its_health`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

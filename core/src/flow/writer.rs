@@ -2,6 +2,9 @@
 //!
 //! The writer sends all waiting outcomes in one call, and retries until the store responds. Only one call is in
 //! flight at a time, so in strict order the durable outcomes are always a prefix.
+//!
+//! A completion is retried even after its lease has expired. The store accepts it unless another process has claimed
+//! the key, so a long outage does not repeat finished effects.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

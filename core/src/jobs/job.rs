@@ -1,4 +1,7 @@
 //! [`Job`], a unit of work for the job queue, and its conversion into a queue entry.
+//!
+//! Invariant: A job's retention starts at its outcome.
+//! Tested by `job_does_not_expire_before_its_outcome_and_its_retention_starts_then`.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};

@@ -1,6 +1,9 @@
 //! The identifiers used for deduplication: [`Scope`], [`MessageId`], and [`DedupKey`], which combines the two.
 //!
 //! IDs are untrusted input. They are validated here, once, and are always escaped when printed.
+//!
+//! Invariant: IDs are validated and escaped, and scopes never mix.
+//! Tested by `distinct_keys_never_collide`.
 
 mod map;
 mod serialize;

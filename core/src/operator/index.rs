@@ -11,6 +11,12 @@
 //! - `rows` reads rows by number.
 //! - `walk` goes through a queue without loading its whole index.
 //! - `upkeep` lets a worker build the index before an operator needs it.
+//!
+//! A count or a cursor could not replace the list of numbers. An entry keeps its number when it is dead-lettered, so a
+//! row can appear anywhere while another is removed.
+//!
+//! Invariant: A stale or missing index of dead letters changes no result.
+//! Tested by `stale_index_gives_the_same_results_as_a_scan`.
 
 mod refresh;
 mod rows;

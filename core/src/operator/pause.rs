@@ -2,6 +2,11 @@
 //!
 //! A scope is paused while its own system table has a row. Workers see that in the queue statistics, which they poll
 //! anyway.
+//!
+//! A pause also holds redrives, which lets an operator stop a mistaken redrive before it has any effect.
+//!
+//! Invariant: No worker of a paused scope starts a handler, including workers that start later.
+//! Tested by `pause_holds_running_and_later_workers_until_it_is_resumed`.
 
 use serde::{Deserialize, Serialize};
 

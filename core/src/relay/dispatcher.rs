@@ -1,6 +1,12 @@
 //! The delivery loop for one destination. It reads entries from the queue, delivers them, and stores the results.
 //!
 //! Deliveries run concurrently, but only one store call is in flight at a time.
+//!
+//! The loop keeps no cursor, which would pass over a transaction that commits late. Each read lists the entries that
+//! are already in flight instead.
+//!
+//! Invariant: Outbox messages are delivered in the order of their key, with stable IDs.
+//! Tested by `random_faults_preserve_key_order_and_message_ids`.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -1,6 +1,9 @@
 //! A destination's delivery slots, and the choice of the head that gets the next one.
 //!
 //! The slots are shared among addresses if the destination has a limit per address, and otherwise among ordering keys.
+//!
+//! Invariant: The backlog of an ordering key or address leaves no slot idle and delays no newcomer.
+//! Tested by `random_backlogs_leave_no_slot_idle_and_delay_no_newcomer`.
 
 use std::collections::VecDeque;
 

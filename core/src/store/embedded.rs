@@ -3,6 +3,12 @@
 //! Its central rule is that a write is not durable until it has been synced. No caller is told about an outcome, and
 //! no reader sees it, before the sync. Until then the key stays in memory, and claims get `InProgress`.
 
+// Claims are held in memory, because their holder dies with the process anyway. The store writes its own log: one
+// thread does a group commit of all waiting writes, with no linger time.
+//
+// Invariant: Corruption is reported, and nothing is deleted.
+// Tested by `verify_reports_damage_and_export_saves_the_rest`.
+
 // The modules, in a good reading order:
 //
 // - `fences`: the allocation of fencing tokens.

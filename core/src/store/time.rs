@@ -6,6 +6,10 @@
 //!
 //! When the store is reopened, it adds its downtime according to the wall clock, provided that the wall clock is
 //! plausible. A store that has never seen a plausible date cannot know its downtime, and adds nothing.
+//!
+//! Invariant: A jump of the wall clock expires or frees nothing in an embedded store. PostgreSQL and Redis use the
+//! server's clock.
+//! Tested by `wall_clock_jump_does_not_expire_a_lease`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,9 @@
 //!
 //! A backup is a dead letter in the store whose message is still with the broker. It is removed when the message is
 //! settled. If the broker drops the message first, the dead letter stays, and an operator can redrive it.
+//!
+//! Invariant: A message that its broker may drop is backed up before its handler starts.
+//! Tested by `random_restarts_kills_pauses_and_outages_lose_no_message_at_the_delivery_limit`.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -3,6 +3,12 @@
 //! A message's failure is stored first, then its entry, and only then is it acknowledged, so a crash in between only
 //! causes a redelivery. Its key is now *held*: the later messages of that key, its *followers*, move into the store
 //! without running. A message that can't be stored waits in place.
+//!
+//! A handover needs no epoch. Whatever a previous owner can still store is unsettled, so the new owner receives it too,
+//! and the message's record decides between them.
+//!
+//! Invariant: A message that a partition's previous owner stores late holds its key at the new owner.
+//! Tested by `redelivery_of_a_message_that_the_old_owner_stored_late_does_not_run`.
 
 mod calls;
 mod capacity;

@@ -1,4 +1,7 @@
 //! The worker's periodic task: it updates gauges and health, and checks for stalls and fatal store errors.
+//!
+//! Invariant: A delivery that stays in flight beyond `stalled_after` fails readiness.
+//! Tested by `stalled_delivery_fails_readiness`.
 
 use std::time::Duration;
 

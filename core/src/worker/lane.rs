@@ -6,6 +6,11 @@
 //! If handlers are slow, the batches shrink, so that few claims are held ahead of their runs.
 //!
 //! With durable retries, a message that must wait [moves into the store](super::handover), and the lane continues.
+//!
+//! A batch does not stop at a duplicate, because that would cost a round trip for each one.
+//!
+//! Invariant: The durable outcomes of a lane are a prefix of it, unless a batch handler continues after a failure.
+//! Tested by `durable_outcomes_are_a_prefix_of_their_lane`.
 
 mod backlog;
 mod batch_size;

@@ -1,5 +1,8 @@
 //! Settles a message with several events when the last of them is durable. If any share of its ack is dropped, the
 //! message is redelivered, and its finished events are then duplicates.
+//!
+//! Invariant: A message is settled only when all of its events are durable.
+//! Tested by `message_is_settled_only_when_all_its_events_are_durable`.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Remembers which lanes have slow handlers, and keeps them from taking every handler slot.
+//!
+//! Invariant: Slow lanes use every handler slot except the reserve.
+//! Tested by `slow_lanes_use_every_slot_except_the_reserve`.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};

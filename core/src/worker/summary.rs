@@ -1,4 +1,7 @@
 //! Counts deliveries by result. Each delivery has exactly one final result, so the counters add up.
+//!
+//! Invariant: Every delivery is in flight or has exactly one final result.
+//! Tested by `counters_add_up_across_mode_switches`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,5 +1,7 @@
 //! Processes unordered deliveries concurrently. One call to the store claims a message for every free handler slot,
 //! and another stores all finished outcomes.
+//!
+//! Handlers share tasks, but are not polled in one loop, which would serialize those that compute or block.
 
 mod batch;
 

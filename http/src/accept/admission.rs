@@ -1,4 +1,7 @@
 //! Handles a request in accept-first mode: stores it as a job, then responds with 202 or the result.
+//!
+//! Invariant: A 202 is sent only after the request is stored.
+//! Tested by `no_202_is_sent_before_the_request_is_stored`.
 
 use std::time::Duration;
 

@@ -2,6 +2,9 @@
 //!
 //! A duplicate of an event in progress gets 503, never 200. The first delivery can still fail, and a sender that got
 //! 200 would not redeliver.
+//!
+//! Invariant: A webhook is claimed only after its signature is verified.
+//! Tested by `forged_webhook_claims_nothing_and_the_real_one_is_handled`.
 
 mod accept;
 mod builder;

@@ -6,6 +6,7 @@
 //!
 //! Under the consumer protocol, librdkafka has no session timeout, and a member without partitions never leaves the
 //! join state `init`. Only the heartbeats in its log show that it is a member.
+//! Einmal enforces the session timeout itself, because librdkafka would keep fetching without a coordinator.
 
 use std::time::Duration;
 

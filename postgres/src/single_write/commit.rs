@@ -3,6 +3,9 @@
 //! The server runs every pipelined statement, even after an earlier one has failed. If that was before the `COMMIT`, the
 //! `COMMIT` rolls back, and the next transaction is rolled back in turn. If the `COMMIT` itself fails, no transaction
 //! follows it, and the next insert refuses to run.
+//!
+//! Invariant: An outcome is never inserted outside its handler's transaction.
+//! Tested by `failures_lose_no_message_and_keep_the_key_count_exact`.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -3,6 +3,9 @@
 //! In a planned failover, the old primary accepts writes for several seconds after its replica was promoted, and then
 //! loses them. Only the Sentinel that leads the failover announces its start, about 100 ms before the promotion. So
 //! every Sentinel is watched, including those that the address does not list.
+//!
+//! Invariant: The Redis store confirms nothing while a Sentinel replaces the primary.
+//! Tested by `planned_failover_repeats_at_most_the_messages_in_flight`.
 
 pub(super) mod session;
 

@@ -4,6 +4,9 @@
 //! closed ─failures in a row─▶ open ─a success─▶ resuming ─5 s─▶ closed
 //!                              └─max_open─▶ open, and failed probes count as attempts
 //! ```
+//!
+//! Invariant: An open circuit breaker counts no attempt, until `max_open` has passed.
+//! Tested by `outage_with_plain_errors_loses_at_most_the_head_of_a_single_partition`.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! Computes the [markers](Marker) that tell a partition's next owner which messages this worker may have started.
+//!
+//! Invariant: A message that a partition's previous owner may have started gets an ordinary claim.
+//! Tested by `only_messages_that_the_previous_owner_may_have_started_are_suspects`.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 

@@ -1,5 +1,8 @@
 //! [`Call`], one use of a step: its checks, and its reads and writes. Nothing here is generic, and the futures are
 //! boxed, so that each step adds little to a handler's size and compile time.
+//!
+//! Invariant: A step's result is durable before the handler receives it.
+//! Tested by `next_step_waits_until_the_result_is_stored`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! [`Journal`], the state that the steps of one claim share, and the calls through which the flow takes part in it.
+//!
+//! Invariant: A handler can't succeed after a store failure or a broken rule in a step.
+//! Tested by `handler_cannot_mistake_a_store_outage_for_a_declined_payment`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

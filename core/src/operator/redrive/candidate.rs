@@ -1,11 +1,15 @@
 //! Decides whether a dead letter may be redriven, and under which key. The preview and the real redrive use the same
 //! rules.
+//!
+//! Invariant: A dead letter can be redriven after any sequence of operator decisions.
+//! Tested by `no_sequence_of_decisions_strands_a_dead_letter`.
 
 use serde::Serialize;
 
 use super::RedriveOptions;
-use super::identify::identify;
+use super::identify::{Found, identify};
 use super::log::LogEntry;
+use super::split::Split;
 use crate::claim::{Fence, Phase, Record};
 use crate::dead_letter::operation_id;
 use crate::error::StoreError;
@@ -91,7 +95,9 @@ enum KeySource {
 pub(super) struct Candidate {
     pub(super) key: DedupKey,
     key_source: KeySource,
-    stored: StoredDeadLetter,
+    pub(super) stored: StoredDeadLetter,
+    /// Set if the message has several events, which run instead of it.
+    pub(super) split: Option<Split>,
     /// The reason and error of the earlier failure.
     cause: String,
 }
@@ -145,27 +151,44 @@ impl Candidate {
     ) -> Result<Option<Self>, StoreError> {
         let Some(own) = stored.key() else { return Ok(None) };
         let reason = row.reason.clone().unwrap_or_default();
-        let (key, key_source) = if as_id.is_none() && stored.metadata.is_operation {
-            (own, KeySource::Own)
+        let (key, key_source, flow) = if as_id.is_none() && stored.metadata.is_operation {
+            (own, KeySource::Own, flow)
         } else {
             let marker = marker(REDRIVEN_WITH_ID, &stored)?;
             let was_redriven = operator.call(operator.store.get(&marker)).await?.is_some();
-            match (as_id.map(|id| DedupKey::new(stored.metadata.scope.clone(), id)), flow) {
-                (Some(key), _) if was_redriven => (key, KeySource::AssignedBefore),
-                (Some(key), _) => (key, KeySource::Assigned(marker)),
-                (None, Some(flow)) if !was_redriven => {
-                    let found = operator
-                        .call(identify(flow, &stored, &reason, row.history.last_error.as_deref()))
-                        .await?;
-                    found.map_or((own, KeySource::Missing), |found| {
-                        (found.key.clone(), KeySource::Found(found))
-                    })
-                }
-                (None, _) => (own, KeySource::Missing),
+            match as_id.map(|id| DedupKey::new(stored.metadata.scope.clone(), id)) {
+                Some(key) if was_redriven => (key, KeySource::AssignedBefore, None),
+                Some(key) => (key, KeySource::Assigned(marker), None),
+                None => (own, KeySource::Missing, flow.filter(|_| !was_redriven)),
             }
         };
-        let cause = row.history.last_error.iter().fold(reason, |reason, error| format!("{reason}: {error}"));
-        Ok(Some(Self { key, key_source, stored, cause }))
+        let error = row.history.last_error.as_deref();
+        let cause = error.map_or_else(|| reason.clone(), |error| format!("{reason}: {error}"));
+        let whole = Self { key, key_source, stored, split: None, cause };
+        let Some(flow) = flow else { return Ok(Some(whole)) };
+        let found = operator.call(identify(flow, &whole.stored, &reason, error)).await?;
+        Ok(Some(match found {
+            Found::Message(found) => whole.with_identity(found),
+            Found::Events(events) => {
+                let event = |(stored, found)| {
+                    let (key, cause) = (whole.key.clone(), whole.cause.clone());
+                    Self { key, key_source: KeySource::Missing, stored, split: None, cause }
+                        .with_identity(found)
+                };
+                let split = Split::new(events.into_iter().map(event).collect(), row);
+                Self { split: Some(split), ..whole }
+            }
+        }))
+    }
+
+    fn with_identity(self, found: Option<Identity>) -> Self {
+        let Some(found) = found else { return self };
+        Self { key: found.key.clone(), key_source: KeySource::Found(found), ..self }
+    }
+
+    /// Returns the message itself, or its events.
+    pub(super) fn parts(&self) -> &[Self] {
+        self.split.as_ref().map_or(std::slice::from_ref(self), |split| &split.events)
     }
 
     pub(super) fn log_entry(&self) -> LogEntry {
@@ -173,7 +196,7 @@ impl Candidate {
     }
 
     pub(super) fn size(&self) -> usize {
-        self.stored.delivery.size()
+        self.parts().iter().map(|part| part.stored.delivery.size()).sum()
     }
 
     /// Returns whether the key is missing, or `record` is that of a different message.
@@ -188,6 +211,8 @@ impl Candidate {
 
     pub(super) fn decide(&self, record: Option<&Record>) -> RedriveDecision {
         let record = match (&self.key_source, record) {
+            // Each event is decided when it is enqueued.
+            (KeySource::Missing, _) if self.split.is_some() => return RedriveDecision::Run(None),
             _ if self.lacks_key(record) => return RedriveDecision::Refused,
             // If an assigned ID has a record, it belongs to another message.
             (KeySource::AssignedBefore, _) | (KeySource::Assigned(_), Some(_)) => {

@@ -4,6 +4,9 @@
 //! No message runs twice, because the store accepts it only if its key is unchanged since it was examined. The
 //! progress is saved before that, so each dead letter is counted once, at whatever point a process dies. A
 //! dead letter is removed only when its run has an outcome, or when a duplicate of it is in the store's queue.
+//!
+//! Invariant: A redriven dead letter runs once, even if the redrive is interrupted.
+//! Tested by `interrupted_redrive_runs_each_dead_letter_once`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,6 +14,7 @@ use std::time::Duration;
 use super::candidate::{Candidate, Candidates, RedriveDecision};
 use super::log::LogWriter;
 use super::progress::{MAX_IN_FLIGHT, Progress};
+use super::split::{Enqueued, Split};
 use super::{Plan, delta_decode, plan_key, short_id};
 use crate::claim::{Fence, Phase, Record, Token};
 use crate::error::StoreError;
@@ -117,7 +121,7 @@ impl Operator {
             in_order,
             marker: None,
             progress,
-            keys: BTreeMap::new(),
+            runs: BTreeMap::new(),
             to_accept: Vec::new(),
             next_at: Duration::ZERO,
         };
@@ -193,12 +197,25 @@ struct Execution<'a> {
     /// The marker of the single dead letter that is assigned an ID.
     marker: Option<DedupKey>,
     progress: Progress,
-    /// The keys of the open dead letters that the store has accepted.
-    keys: BTreeMap<u32, DedupKey>,
+    /// The runs of the open dead letters that the store has accepted.
+    runs: BTreeMap<u32, Runs>,
     /// The open dead letters that the store has yet to accept, each with the generation in which it failed.
     to_accept: Vec<(u32, Candidate, Option<Fence>)>,
     /// The time at which the rate limit allows the next run.
     next_at: Duration,
+}
+
+/// The runs of one dead letter: that of its message, or one for each event.
+struct Runs {
+    /// The keys that have no outcome yet.
+    keys: Vec<DedupKey>,
+    has_failed: bool,
+}
+
+impl Runs {
+    fn new<'a>(parts: impl IntoIterator<Item = &'a Candidate>) -> Self {
+        Self { keys: parts.into_iter().map(|part| part.key.clone()).collect(), has_failed: false }
+    }
 }
 
 impl Execution<'_> {
@@ -234,7 +251,7 @@ impl Execution<'_> {
                 {
                     self.refuse(index)
                 }
-                _ => drop(self.keys.insert(index, dead_letter.key)),
+                _ => drop(self.runs.insert(index, Runs::new(dead_letter.parts()))),
             }
         }
         Ok(())
@@ -242,8 +259,12 @@ impl Execution<'_> {
 
     /// Reads the records of the open dead letters, and counts those that have an outcome.
     async fn count_outcomes(&mut self) -> Result<(), StoreError> {
-        let (operator, open) = (self.operator, self.keys.clone());
-        let records = operator.records(open.values().collect()).await?;
+        let (operator, mut open) = (self.operator, Vec::new());
+        for (&index, runs) in &self.runs {
+            let share = MAX_IN_FLIGHT.div_ceil(self.runs.len());
+            open.extend(runs.keys.iter().take(share).map(|key| (index, key.clone())));
+        }
+        let records = operator.records(open.iter().map(|(_, key)| key).collect()).await?;
         for ((index, key), record) in open.into_iter().zip(records) {
             let has_failed = match record {
                 Some(Record { phase: Phase::Completed(_), .. }) => false,
@@ -260,11 +281,17 @@ impl Execution<'_> {
                 }
                 _ => false,
             };
-            self.progress.record_outcome(has_failed, &self.plan.options);
+            if let Some(runs) = self.runs.get_mut(&index) {
+                runs.keys.retain(|other| *other != key);
+                runs.has_failed |= has_failed;
+            }
+        }
+        for (&index, runs) in self.runs.iter().filter(|(_, runs)| runs.keys.is_empty()) {
+            self.progress.record_outcome(runs.has_failed, &self.plan.options);
             self.progress.open.retain(|open| *open != index);
             self.progress.ended.push(index);
-            self.keys.remove(&index);
         }
+        self.runs.retain(|_, runs| !runs.keys.is_empty());
         Ok(())
     }
 
@@ -315,28 +342,15 @@ impl Execution<'_> {
 
     /// Enqueues the messages in `to_accept`.
     async fn accept(&mut self) -> Result<(), StoreError> {
-        let (open, mut requests) = (std::mem::take(&mut self.to_accept), Vec::new());
-        for (_, dead_letter, failed_in) in &open {
-            requests.push(dead_letter.request(&self.queue, *failed_in, self.in_order)?);
-        }
-        if !requests.is_empty() {
-            let responses = self.operator.call(self.operator.queue()?.accept(requests)).await?;
-            if responses.len() != open.len() {
-                return Err(crate::store::missing_response());
-            }
-            for ((index, dead_letter, _), response) in open.into_iter().zip(responses) {
-                match response {
-                    AcceptAnswer::Accepted(_) => {
-                        self.keys.insert(index, dead_letter.key.clone());
-                        self.log.push(dead_letter.log_entry(), self.operator.store.clock.monotonic());
-                    }
-                    AcceptAnswer::Known(record)
-                        if dead_letter.decide(Some(&record)) == RedriveDecision::AlreadyCompleted =>
-                    {
-                        self.end_without_run(index);
-                    }
-                    _ => self.refuse(index),
+        let open = std::mem::take(&mut self.to_accept);
+        for batch in
+            open.chunk_by(|(_, first, _), (_, next, _)| first.split.is_none() && next.split.is_none())
+        {
+            match batch {
+                [(index, Candidate { split: Some(split), .. }, _)] => {
+                    self.accept_events(*index, split).await?
                 }
+                _ => self.accept_messages(batch).await?,
             }
             self.operator
                 .store
@@ -348,6 +362,51 @@ impl Execution<'_> {
             self.operator.run_with_marker(marker, async { Ok(()) }).await?;
         }
         self.progress.accepted = self.progress.next;
+        Ok(())
+    }
+
+    async fn accept_messages(&mut self, batch: &[(u32, Candidate, Option<Fence>)]) -> Result<(), StoreError> {
+        let mut requests = Vec::new();
+        for (_, dead_letter, failed_in) in batch {
+            requests.push(dead_letter.request(&self.queue, *failed_in, self.in_order)?);
+        }
+        let responses = self.operator.call(self.operator.queue()?.accept(requests)).await?;
+        if responses.len() != batch.len() {
+            return Err(crate::store::missing_response());
+        }
+        for ((index, dead_letter, _), response) in batch.iter().zip(responses) {
+            match response {
+                AcceptAnswer::Accepted(_) => {
+                    self.runs.insert(*index, Runs::new([dead_letter]));
+                    self.log.push(dead_letter.log_entry(), self.operator.store.clock.monotonic());
+                }
+                AcceptAnswer::Known(record)
+                    if dead_letter.decide(Some(&record)) == RedriveDecision::AlreadyCompleted =>
+                {
+                    self.end_without_run(*index);
+                }
+                _ => self.refuse(*index),
+            }
+        }
+        Ok(())
+    }
+
+    async fn accept_events(&mut self, index: u32, split: &Split) -> Result<(), StoreError> {
+        match split.enqueue(self.operator, &self.queue, self.in_order).await? {
+            Some(Enqueued { accepted, refused }) if !accepted.is_empty() || !refused.is_empty() => {
+                for event in &accepted {
+                    self.next_at += Duration::from_secs(1) / self.plan.options.rate.max(1);
+                    self.log.push(event.log_entry(), self.operator.store.clock.monotonic());
+                }
+                self.runs.insert(index, Runs { has_failed: !refused.is_empty(), ..Runs::new(accepted) });
+                return Ok(());
+            }
+            Some(_) => self.end_without_run(index),
+            None => self.refuse(index),
+        }
+        // Nothing runs, so the rate limit is refunded.
+        let (_, rate) = self.progress.allowed(&self.plan.options);
+        self.next_at = self.next_at.saturating_sub(Duration::from_secs(1) / rate.max(1));
         Ok(())
     }
 

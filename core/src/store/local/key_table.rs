@@ -1,4 +1,8 @@
 //! Tracks which keys this process holds or is claiming, and which of its claims got no response.
+//!
+//! A key that this process holds is never claimed again at the store, which after an outage would grant the expired
+//! claim while its outcome is still in flight. A claim that got no response keeps its token, so that its retry does not
+//! wait for its own lease.
 
 use std::collections::hash_map::Entry;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -2,6 +2,9 @@
 //!
 //! Purging starts with small batches and pauses, because a claim may have to wait for a batch. While expired records
 //! remain, the batches grow, then the pauses end, and finally new IDs are admitted more slowly than records are purged.
+//!
+//! Invariant: New IDs wait if the store can't purge as fast as they arrive.
+//! Tested by `new_ids_wait_if_expiry_cannot_keep_up`.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;

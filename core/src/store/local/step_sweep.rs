@@ -1,5 +1,8 @@
 //! Removes the steps that a crash, an older worker or an abandoned message has left behind. Also has the calls on steps
 //! that the sweep shares with the operator's tools.
+//!
+//! Invariant: The sweep spares the steps of an open record or a stored dead letter.
+//! Tested by `sweep_removes_leftovers_but_never_the_steps_of_a_stored_dead_letter`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,14 @@
 //! The messages that a worker holds, with their receipts and deadlines. This decides which calls are due, and does no
 //! I/O. Times are readings of the monotonic clock.
+//!
+//! Invariants:
+//!
+//! - A broker's deadline is extended from receipt until the message is settled.
+//!   Tested by `running_and_queued_messages_outlast_three_deadlines_without_a_redelivery`.
+//! - A message is never extended or requeued after its deadline.
+//!   Tested by `message_is_neither_extended_nor_requeued_after_its_deadline_has_passed`.
+//! - A receipt is never extended or requeued after its message's claim was lost.
+//!   Tested by `receipt_is_neither_extended_nor_requeued_after_its_lease_was_lost`.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;

@@ -1,5 +1,8 @@
 //! Decides how many entries a member of a pool takes: one for each handler that could start now, and a prefetch that
 //! hides the store's latency while jobs are quick.
+//!
+//! Invariant: Any worker with a free slot takes the next due job.
+//! Tested by `no_job_worker_idles_while_a_job_that_it_can_run_is_due`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
