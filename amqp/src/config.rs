@@ -224,6 +224,8 @@ impl AmqpConfigBuilder {
 
     /// Sets the timeout for connecting and for each response of the broker. The default is 10 s, and the range is 1 s
     /// to 5 min.
+    ///
+    /// If it is below 10 s, a consumer that receives nothing is reported after four times this timeout.
     pub const fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.limits.connect = timeout;
         self
@@ -261,6 +263,20 @@ impl AmqpConfigBuilder {
     ///
     /// Delay queues are used by default only if queues are [declared](Self::declare). Without them, such messages
     /// wait in the worker, or are republished to the end of their queue when prefetch slots are scarce.
+    ///
+    /// An unordered message that must wait more than 5 seconds moves to a delay queue, which frees its prefetch slot
+    /// and does not count as an attempt. An ordered message waits in the consumer, because RabbitMQ can neither skip
+    /// a key nor redeliver a chosen message.
+    ///
+    /// Without delay queues, messages wait in the consumer until they fill half the prefetch or reach half the
+    /// consumer timeout. They are then republished to the end of the queue one at a time, so a large or high-priority
+    /// backlog of retries can delay other messages. A delayed or republished message restarts its TTL and loses its
+    /// `user_id`.
+    ///
+    /// If the queue has a length limit that drops its oldest message, retries stay in the consumer, because a message
+    /// that returns from a delay queue could push out another. With `reject-publish`, use quorum delay queues with
+    /// `x-dead-letter-strategy: at-least-once` and `x-overflow: reject-publish`, as Einmal declares them. They retain
+    /// rejected messages and retry every few minutes. **A classic delay queue loses them.**
     pub fn delays(mut self, delays: Delays) -> Self {
         self.delays = Some(delays);
         self

@@ -122,7 +122,7 @@ impl<S: DedupStore + Clone> Service<S> {
     }
 
     /// Like [`builder`](Self::builder), but with the defaults of version 0.1.2, for programs that rely on them.
-    /// `docs/reference/settings.md` lists the differences.
+    /// `docs/reference/upgrading.md` lists the differences.
     pub fn new(store: S) -> Self {
         Self {
             store,

@@ -24,6 +24,9 @@ use crate::token::TokenProvider;
 
 /// The settings of a consumer, created with [`KafkaConfig::builder`].
 ///
+/// With a topic pattern, each metadata refresh lists all topics. Einmal adds `topic` to the property `debug` to learn
+/// topic IDs, but logs those lines only if you set `debug` and the log level yourself.
+///
 /// `Debug` shows the client's settings without passwords, keys and tokens.
 ///
 /// ```
@@ -99,6 +102,28 @@ impl KafkaConfig {
     ///
     /// `group.protocol=consumer` selects the group protocol of Kafka 4 (KIP-848). There, the second member with an ID
     /// waits until the first has left.
+    ///
+    /// # Fenced static members
+    /// After a network fault, a static member can also be fenced by its own delayed request, and the broker reports
+    /// both cases alike. If the member's session or its join was interrupted, and it is fenced before it has been
+    /// back for a minute, it therefore logs a warning and rejoins once. Should another replica have the same ID after
+    /// all, that replica stops instead.
+    ///
+    /// # The consumer group protocol
+    /// These differences apply with `group.protocol=consumer`:
+    ///
+    /// - Leave out `session.timeout.ms`, `heartbeat.interval.ms` and `partition.assignment.strategy`. The first two
+    ///   become the group's `consumer.session.timeout.ms` and `consumer.heartbeat.interval.ms` on the broker, and the
+    ///   third becomes `group.remote.assignor`, which is `uniform` (the default) or `range`.
+    /// - After 45 seconds without a successful heartbeat, the consumer gives up its partitions and rejoins. If your
+    ///   group has another session timeout, pass it to `broker_session_timeout` in `configure_client`.
+    /// - After a broker error in a heartbeat, the consumer reports the error and rejoins with a new client. Only an
+    ///   invalid setting stops it.
+    /// - A static member whose ID is in use waits for it, and is not ready meanwhile. librdkafka logs each refused
+    ///   try as a fatal error. After a crash, that takes one session timeout.
+    /// - The broker evaluates topic patterns, in RE2 syntax. `^orders` still matches every topic that starts with
+    ///   `orders`. Matching dead-letter topics are not read, but the broker counts their partitions when it balances
+    ///   the group.
     pub fn builder(client: ClientConfig) -> KafkaConfigBuilder {
         KafkaConfigBuilder {
             client,
@@ -261,6 +286,9 @@ impl KafkaConfigBuilder {
     /// A [`KafkaWorker`](crate::KafkaWorker) fetches the password at start-up, and again while the broker refuses the
     /// login. When the password has changed, it rejoins its group. A [`KafkaConsumer`](crate::KafkaConsumer) keeps
     /// the password that it was started with.
+    ///
+    /// While its login is refused, a worker fetches the password every second. It drains its handlers before it
+    /// rejoins, which can take `session.timeout.ms`.
     pub fn password(mut self, password: impl Into<Password>) -> Self {
         self.password = Some(password.into());
         self

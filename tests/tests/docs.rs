@@ -5,6 +5,8 @@
 
 #[path = "docs/dashboards.rs"]
 mod dashboards;
+#[path = "docs/settings.rs"]
+mod settings;
 
 use std::path::{Path, PathBuf};
 

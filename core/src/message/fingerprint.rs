@@ -289,7 +289,11 @@ pub enum FingerprintPolicy {
     /// On NATS and SQS, the type that an event states is included: EventBridge's `source` and `detail-type`, or a header
     /// such as `type` or `event_type`. If it states none, and its ID is only in the payload, a worker includes the NATS
     /// subject, or the name of the SNS topic and the notification's `Subject`. On MQTT, it includes the topic if the
-    /// ID is only in the payload.
+    /// ID is only in the payload. If you publish one event to several subjects or topics, repeat its ID in the header
+    /// `message-id` or `Nats-Msg-Id`, or choose `RawPayload`.
+    ///
+    /// The type's header is the first of `ce_type`, `event_type`, `message_type`, `msg_type`, `detail_type`,
+    /// `event_name`, `message_name`, `type` and `event`, also in spellings such as `eventType` and `X-Event-Type`.
     Message,
     /// The bytes that a user-defined function returns. See [`FingerprintPolicy::custom`].
     Custom(CustomFingerprint),

@@ -72,6 +72,8 @@ pub enum MissingIdPolicy {
     #[default]
     DeadLetter,
     /// Use the message's position as its ID. See [`IdSource::Position`] for the limitations.
+    ///
+    /// This applies if the ID is absent or empty. An incomplete, ambiguous or unreadable ID is still dead-lettered.
     Position,
     /// Stop the worker with an error, and leave the message unsettled.
     Fail,
@@ -120,6 +122,10 @@ pub struct Identify {
 /// 5. The headers `NServiceBus.MessageId` and `Nats-Msg-Id`, unless the policy for missing IDs is to use the position.
 /// 6. The [ID that the consumer's format sets](crate::format::Event::with_id), with the same exception. For an event in
 ///    a list, it comes first.
+///
+/// Celery retries and MassTransit redeliveries reuse an ID because they want another run, so they get the ID
+/// `<id>#retry-N`. To deduplicate them instead, read the ID with `IdSource::custom`. A Celery task with a future `eta`
+/// runs immediately, with a warning.
 ///
 /// A record's key is never used, because its purpose is ordering. Its position is not used, because it changes when a
 /// producer resends. The header `idempotency-key` is not used, because services copy a request's key to every message

@@ -139,6 +139,11 @@ impl Usage {
 }
 
 /// The size at which a store levels off if its recent rate of new IDs lasts. All figures are estimates.
+///
+/// The rate is the mean of a period that grows to one day. A burst counts only if it recurs or lasts for most of that
+/// period, so a long backlog at the first start inflates the projection until an hour after it ends. The third busiest
+/// of the last seven days counts if it had more, so a weekend does not lower the projection, and a lasting drop takes
+/// five days to show.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct Projection {
