@@ -190,6 +190,19 @@ pub enum WorkerError {
 ///     Ok(Worker::new(&idempotent, WorkerConfig::default())?.run(source, shutdown).await?)
 /// }
 /// ```
+///
+/// # Running without a `Service`
+///
+/// A worker installs no signal handler. On SIGTERM, cancel the token that you passed to `run`, as `kafka_minimal.rs`
+/// does. When the last worker has returned, call `store.close().await` on an embedded store.
+///
+/// This shutdown can take 44 seconds: 20 for running handlers (the worker's `drain`), 4 to cancel the rest and release
+/// their claims, and 20 to disconnect (the broker configuration's `close`). Shorten those settings, or set
+/// `terminationGracePeriodSeconds: 60`.
+///
+/// Install any exporter for the `metrics` crate. Each worker and relay has a cloneable `health()` handle, whose
+/// `read()` returns `live`, `ready` and `reasons` for your own probes. The examples `kafka_worker` and `amqp_worker` do
+/// both when you pass `--metrics 127.0.0.1:9464`.
 pub struct Worker {
     shared: Arc<Shared>,
     config: WorkerConfig,

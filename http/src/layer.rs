@@ -65,6 +65,11 @@ impl IdempotencyLayer {
     /// A server's own graceful shutdown waits only for connections, so it misses handlers whose clients have
     /// disconnected. Call this method after it, while the runtime is still running. When it returns, stored responses
     /// are as durable as the store can make them. If the store has a `close` method, call that last.
+    ///
+    /// Without a `Service`, a program stops its server, calls `layer.drain(timeout).await`, and then closes the store.
+    /// Stop the worker of long operations as soon as the signal arrives, because the server waits for clients that are
+    /// waiting for that worker. Unfinished operations stay in the store. On Kubernetes, give the container
+    /// `lifecycle: {preStop: {sleep: {seconds: 5}}}`, and add that time to the grace period.
     #[must_use = "handlers that are still running are interrupted when the process exits"]
     pub async fn drain(&self, timeout: Duration) -> usize {
         self.0.config.tasks.drain(&*self.0.config.clock, timeout).await

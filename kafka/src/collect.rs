@@ -51,6 +51,8 @@ pub enum CollectError {
 ///
 /// This does not join the group of `config`, commit offsets or create topics.
 ///
+/// A copied dead letter is remembered for ten years.
+///
 /// # Errors
 /// Fails if a topic is a pattern, does not exist or can't be read, or if the store fails.
 ///

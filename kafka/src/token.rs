@@ -71,6 +71,9 @@ fn since_1970(clock: &dyn Clock) -> Duration {
 /// rdkafka can't send SASL extensions with these tokens, or give them to its admin client. A worker therefore can't
 /// check the retention and size limits of its topics.
 ///
+/// A token without an expiry is refreshed every minute. Clients take a few seconds to pick up a new token, so tokens
+/// should last at least 30 s. Readiness fails once the broker refuses the last token.
+///
 /// ```no_run
 /// use einmal_kafka::rdkafka::ClientConfig;
 /// use einmal_kafka::{KafkaConfig, Token, TokenProvider};

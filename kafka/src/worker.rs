@@ -64,6 +64,34 @@ pub enum KafkaWorkerError {
 /// # Lag
 /// A second client reads the end offsets every 5 s, which needs one more connection to each leader. With
 /// `read_committed`, the lag is measured up to the first open transaction.
+///
+/// Partitions that no running consumer owns are not measured. An idle consumer reports zero, although other tools can
+/// show a lag when the log ends with transaction markers or aborted records.
+///
+/// # Stuck partitions
+/// When a quarter of the worker's capacity is in use, messages that wait for a second or longer are *offloaded*: the
+/// consumer drops their content, and fetches it again when they can run, which can take a second or two. An offloaded
+/// message stays unsettled, keeps its place in the order, and still counts towards the lag and `stalled_after`.
+///
+/// Each offloaded message keeps a small record in memory. With the default limits, once 16,384 are offloaded, a
+/// partition pauses at 256 unsettled messages. If retention or compaction deletes an offloaded message, the consumer
+/// logs a warning and continues with the next one.
+///
+/// # Deleted messages
+/// When retention deletes messages that the group has not read, even in a paused partition, the consumer reports a
+/// health issue for 15 minutes. A single deleted offset is only logged, because it can be a transaction marker. The
+/// consumer cannot notice unread messages that compaction has removed.
+///
+/// # Other versions of librdkafka
+/// If you link a librdkafka whose log lines Einmal does not recognize, the consumer reports a health issue.
+///
+/// # Detecting failures
+///
+/// The health issue `kafka group` appears once the consumer has been outside its group for `session.timeout.ms` plus
+/// five seconds, or 50 seconds at most. After a lost `JoinGroup` response, the consumer rejoins by itself.
+///
+/// A process that freezes for `session.timeout.ms` loses its partitions, and handlers that do not finish within the
+/// rebalance's `drain` run again. A hanging broker can go unreported until `socket.timeout.ms` (60 seconds).
 #[derive(Debug)]
 pub struct KafkaWorker {
     config: KafkaConfig,

@@ -97,6 +97,15 @@ pub fn queue_migrations(config: &PostgresConfig) -> Vec<Migration> {
 /// come last. They are also skipped with a warning if the role doesn't own the tables, or if another session keeps a
 /// table locked.
 ///
+/// The `queue_*` tables hold the outbox, jobs, dead letters and the results of steps. A store can connect without them,
+/// but a worker with an outbox then starts no handler and reports what is missing. Durable retries and ordered jobs
+/// also need the additive step `queue_in_order`. Workers look for it when they start, and log a warning if it is
+/// missing.
+///
+/// Avoid naming your role `einmal`. The default `search_path` starts with `"$user"`, so your own tables would be
+/// created in Einmal's schema. If that has happened, run `ALTER ROLE einmal SET search_path = public` and move them
+/// with `ALTER TABLE … SET SCHEMA public`.
+///
 /// # Errors
 /// Fails if the server is unreachable or refuses the changes, or if records must be counted while a `VACUUM` holds
 /// their table for more than three seconds. No step is ever partly applied.

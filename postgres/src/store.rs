@@ -62,6 +62,70 @@ use crate::{access, begin, list, pooler, schema};
 /// Each process rereads its most recently completed IDs, and reports `postgres_data_loss` if one is missing. Expiry,
 /// `forget` and `force` are not reported. A process that started after the loss cannot detect it, and a loss can go
 /// unnoticed if a newer record is forgotten or purged before the check.
+///
+/// # Disk space and vacuum
+///
+/// The table `records` starts with a fill factor of 50, so that updates are HOT. A single-write inbox raises it to 99
+/// when fewer than 10% of new rows are updated, which saves about 40% of the space. Any worker lowers it again at 30%.
+/// This affects only new rows and blocks no reads or writes. If the role doesn't own the table, the store logs the
+/// `ALTER TABLE` statement instead. To pin the fill factor, set any other value, such as 51 or 100.
+///
+/// Outbox rows are deleted after delivery, and relays must skip over them until the next vacuum. A long transaction
+/// anywhere in the database, or a standby with `hot_standby_feedback`, holds back that cleanup. Delivery then gets
+/// steadily slower until the transaction ends. Expiry continues, but `records` and its indexes grow meanwhile. The
+/// space is reused afterwards, and `REINDEX TABLE CONCURRENTLY einmal.records` shrinks the indexes. Health reports
+/// `postgres_vacuum` once dead rows have piled up for an hour.
+///
+/// Autovacuum never shrinks the queue's tables. After a large backlog, `VACUUM FULL einmal.queue_ready` reclaims the
+/// space, but blocks writers while it runs.
+///
+/// From its handler's start, a single write holds back vacuum and can appear in `pg_stat_activity` as
+/// `idle in transaction`. Until the handler's first statement, `PostgresTx` keeps the transaction open with four empty
+/// queries per lease.
+///
+/// # Durability and switchovers
+///
+/// With `InboxMode::DeferredFsync`, an outcome is visible before it is durable. A worker that finds duplicates of such
+/// outcomes therefore waits for one disk sync per call, whatever its own mode.
+///
+/// Neon runs with `fsync = off` and makes commits durable in its storage layer, so Einmal doesn't report that setting
+/// there. Each restart empties the unlogged tables, which loses no outcome or job.
+///
+/// After a failover, Aurora's writer endpoint can briefly lead to a reader. The store refuses the reader and
+/// reconnects, without counting attempts.
+///
+/// For a planned switchover:
+///
+/// 1. Run `ALTER SYSTEM SET default_transaction_read_only = on` on the old primary, and reload its configuration.
+///    Einmal drops its connections, and handlers can no longer commit there.
+/// 2. Wait for the standby to catch up.
+/// 3. Promote the standby.
+///
+/// # Logical replication
+///
+/// Create the subscriber's schema with `pg_dump --schema-only`. If you let Einmal create it instead, empty `meta` and
+/// `queue_meta` before you subscribe.
+///
+/// Logical replication doesn't copy sequences, so the store advances its own at startup and whenever it reaches a
+/// different server. This needs the `UPDATE` privilege on them. Behind a pooler, noticing the new server takes up to a
+/// second; stop senders during the switch if their message order matters.
+///
+/// # Repairing the counts
+///
+/// The ID count in `einmal stats` can be slightly too high after a server crash or broken connections. After restoring
+/// a dump, it is off by the claims made during the dump. The queue's counts are wrong if you edit its rows manually.
+/// These functions repair the counts, and block writers while they run:
+///
+/// ```sql
+/// SELECT einmal.recount(false);  -- Times out after three seconds behind a VACUUM. If so, retry later.
+/// SELECT einmal.queue_recount();
+/// ```
+///
+/// # Expected errors in the server log
+///
+/// Errors that contain `einmal:`, such as "invalid input syntax", are harmless: they roll back a worker that lost a
+/// race for a key. After a switchover or schema change, you may also see idle-in-transaction timeouts, which Einmal
+/// uses to close stale connections in your pool.
 #[derive(Clone, Debug)]
 pub struct PostgresStore {
     pub(crate) inner: Arc<StoreInner>,

@@ -11,6 +11,10 @@ use crate::client::stream::Connector;
 
 /// How a store's keys are distributed in a Cluster. This cannot be changed after the store is created.
 ///
+/// To use another placement, start with an empty store by choosing another prefix or deleting the old keys. Steps work
+/// with both placements, and wait while their slot migrates. The first start checks for a store with the other
+/// placement, which leaves one harmless denial in `ACL LOG`.
+///
 /// ```
 /// use einmal_redis::{Placement, RedisConfig};
 ///
@@ -207,6 +211,13 @@ impl RedisConfigBuilder {
     ///
     /// A primary that crashes must be replaced by a replica. If it restarts as the primary, it empties its replicas.
     ///
+    /// The replicas must sync every write, and without an append-only file no write is confirmed. The store can't check
+    /// these conditions, so it warns and does not report itself as durable.
+    ///
+    /// Whenever outcomes wait for replicas' disks, `einmal doctor` logs in to each replica that the primary lists, with
+    /// the same credentials, and fails if too few of them sync an append-only file. A replica that it can't reach is
+    /// `unchecked`.
+    ///
     /// ```
     /// let config = einmal_redis::RedisConfig::builder("redis://host").aof_on_replicas(true).wait_for_replicas(1).build()?;
     /// # Ok::<(), einmal::InvalidSetting>(())
@@ -240,6 +251,8 @@ impl RedisConfigBuilder {
     /// The user needs `EVAL_RO`, `TIME` and the read commands. All its writes fail, the server's settings are not
     /// checked, and it can read an outcome that is not yet durable. See
     /// [`read_only_reason`](crate::RedisStore::read_only_reason).
+    ///
+    /// The store first checks whether it may write, which leaves one denial in `ACL LOG`.
     pub const fn allow_read_only(mut self, allow: bool) -> Self {
         self.config.allow_read_only = allow;
         self

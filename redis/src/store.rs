@@ -58,6 +58,40 @@ use crate::{list, record};
 /// # Clock changes
 /// If the server's clock steps back, a duplicate can skip its wait for a recent outcome to become durable. A key's
 /// fencing tokens still increase, unless the key was lost or had expired before the step.
+///
+/// # Server settings
+///
+/// The store checks every primary when it connects, and then once a second. It refuses a server that can evict keys. It
+/// also refuses `appendonly no` and `appendfsync no`, unless you set `wait_for_disk(false)`. If such a setting appears
+/// later, calls fail and workers are not ready until you fix it.
+///
+/// A check that the server does not permit causes a warning. So does any other `ERR` reply to `INFO` or `CONFIG`, after
+/// which the next check asks again. Without `INFO`, `CONFIG` or `WAITAOF`, the store also does not report itself as
+/// durable. A server that can't run the store's scripts is refused with an error that is not retryable.
+///
+/// With `appendfsync everysec`, each outcome waits up to two seconds for the disk, and the store logs a warning and
+/// does not report itself as durable. Valkey 9.1 responds to `WAITAOF` before that sync has finished.
+///
+/// A duplicate that reads a recent outcome also waits for the disk. A step's result is as durable as an outcome.
+///
+/// With `no-appendfsync-on-rewrite yes`, no outcome is confirmed while the server is saving. If `wait_for_disk` is off,
+/// a power failure during the save loses the latest outcomes instead.
+///
+/// # Planned failovers with Sentinel
+///
+/// After `SENTINEL FAILOVER`, the old primary accepts writes for several seconds, and then loses them. The store
+/// therefore subscribes to the events of every Sentinel, including those that the address does not list. From the start
+/// of a failover until the promotion, usually about a second, calls wait and nothing is confirmed. Both moments are
+/// logged. A call that has waited for its `timeout` fails, and workers retry it. If the store loses the Sentinel that
+/// leads the failover, calls keep waiting until it responds again or another Sentinel names the new primary, for about
+/// 30 s at most.
+///
+/// Only the messages in flight can then run again. More can if the replica lags by over 100 ms, or if the store can't
+/// watch the Sentinel that leads the failover, which it logs as a warning. `wait_for_replicas` covers both cases.
+///
+/// If the Sentinels disagree, the highest configuration epoch decides, and a Sentinel in the address wins a tie. The
+/// store moves to a primary with a lower epoch, as after the Sentinels were rebuilt, only once they have named it for
+/// 30 s. While no Sentinel responds, the store keeps using the current primary.
 #[derive(Clone, Debug)]
 pub struct RedisStore {
     pub(crate) client: Arc<Client>,

@@ -20,6 +20,9 @@ impl<S: DedupStore + Clone> Service<S> {
     /// The spans also get the `messaging.*` attributes of OpenTelemetry's semantic conventions. To export them,
     /// install a subscriber with the layer of `tracing-opentelemetry` 0.34. With another version of that crate, pass
     /// your own hook to [`on_span`](einmal::worker::WorkerBuilder::on_span) in [`configure`](crate::Consumer::configure).
+    ///
+    /// A failed run or delivery has the error status, and an `error.type` of `failed`, `rejected`, `parked`,
+    /// `unavailable`, `commit_refused`, `store`, `panic` or `timeout`.
     #[doc(alias("opentelemetry", "tracing"))]
     pub fn continue_traces(mut self) -> Self {
         if self.defaults.conventional_span_names {

@@ -186,6 +186,10 @@ impl Operator {
     /// This stores a request, to which workers respond once a second for 30 seconds. The first call therefore takes
     /// two seconds. If the request can't be stored, as with a read-only user, the list may be incomplete.
     ///
+    /// A busy worker also writes its history about once a minute and at shutdown, and an idle worker writes nothing.
+    /// Unless somebody else is watching, a read-only user therefore sees only the workers that were busy in the last 90
+    /// seconds.
+    ///
     /// # Errors
     /// When the store can't be read.
     pub async fn workers(&self) -> Result<Vec<Report>> {

@@ -109,6 +109,31 @@ impl Step {
 /// and the store works without them.
 ///
 /// An applied step leaves a marker function, `step_<name>()`. The store logs the missing steps at startup.
+///
+/// **Apply them if a publication includes Einmal's tables**, as Debezium's default `FOR ALL TABLES` does. They give
+/// `meta` and `queue_meta` a replica identity. Without it, these tables can't be updated, so expired records can't be
+/// purged and the store eventually fills up.
+///
+/// **Apply them if you use the inbox.** `InboxMode::SingleWrite` and `DeferredFsync` need the unlogged table `markers`,
+/// which gets the privileges of `records`. It holds the Kafka offsets that each partition's last eight workers may have
+/// started, for 30 days. Without it, the inbox logs a warning and writes a claim before each outcome. It does the same
+/// within 500,000 keys of `max_keys`, and once any store has set `max_keys_per_scope` on the schema.
+///
+/// **Apply them if you use jobs.** They let any free worker take the next job, and let you remove or reschedule a
+/// waiting job. Without them, jobs are divided among at most 16 workers by ID, and a cancelled job stays in the queue
+/// until it is due. Running workers switch over by themselves. The new table, `queue_reserved`, gets the privileges of
+/// `queue_holders`. It is unlogged, so no publication includes it, and a crash or failover empties it without losing a
+/// job.
+///
+/// These migrations build two indexes, and writes to the queue wait meanwhile. If millions of messages are waiting,
+/// build the indexes beforehand:
+///
+/// ```sql
+/// CREATE INDEX CONCURRENTLY queue_ready_accepted ON einmal.queue_ready (ordering) WHERE noted;
+/// CREATE INDEX CONCURRENTLY queue_delayed_accepted ON einmal.queue_delayed (ordering) WHERE noted;
+/// ```
+///
+/// Without the steps, each purge also rereads what was deleted since the last vacuum.
 #[must_use]
 pub fn additive_migrations(config: &PostgresConfig) -> Vec<AdditiveMigration> {
     STEPS

@@ -211,6 +211,9 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
 
     /// Sets the maximum number of records in one scope, which must be at least 1. The default is `max_keys` under
     /// `Service::builder`, and otherwise one million.
+    ///
+    /// The parts of one process can share a store through `store.clone()`. They also share its limits, so set this to
+    /// prevent one scope from filling the store.
     pub const fn max_keys_per_scope(mut self, keys: usize) -> Self {
         self.config.base.max_keys_per_scope = Some(keys);
         self
@@ -229,6 +232,10 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
     /// Sets whether the store refuses new work before its disk is full, and reserves up to 64 MiB for the case that
     /// another program fills it. This is enabled by default, and has an effect only on Unix. Disable it if the file
     /// system reports too little free space. A full disk then poisons the store.
+    ///
+    /// Once the store exceeds 64 MiB or the disk has less than 1 GiB free, the file `einmal.reserve` occupies up to 64
+    /// MiB more. If another program fills the disk, the store deletes that file and keeps draining. If that space is
+    /// taken too, the worker stops until you free some. Backups can omit the file.
     pub const fn watch_free_space(mut self, on: bool) -> Self {
         self.config.base.watch_free_space = on;
         self
@@ -238,6 +245,9 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
     /// on a device that can start with a wrong date, because the correction looks like downtime.
     ///
     /// Downtime counts by default, except under `Service::builder`. The store remembers that it was disabled.
+    ///
+    /// Each downtime is ignored for up to 30 days of running time. Give all scopes the same retention, or size the
+    /// store for the longest one, because after a downtime every ID can occupy space for that long.
     pub const fn count_downtime(mut self, on: bool) -> Self {
         self.config.base.count_downtime = Some(on);
         self

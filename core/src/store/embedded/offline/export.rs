@@ -41,6 +41,14 @@ impl<E: Engine> EmbeddedStore<E> {
     /// Unreadable data is skipped and listed in [`Exported::missing`]. Messages whose records are missing would run
     /// again. The store must not be open; for an open store, use [`backup`](Self::backup). This function blocks.
     ///
+    /// | Damage | What the export loses |
+    /// |---|---|
+    /// | A batch in Einmal's log | That batch, including its handlers' writes |
+    /// | Single bytes in sled's file | Nothing; they are repaired in place |
+    /// | Wider damage in sled's file | Everything from the damage onwards, which sled truncates |
+    /// | A block in a fjall table | That block, about 4 KiB |
+    /// | A fjall table's index, or fjall's internal files | Everything |
+    ///
     /// # Errors
     /// Returns an error if the directory has no store of this engine, if the store is open elsewhere or cannot be
     /// opened, or if writing to `to` fails.
