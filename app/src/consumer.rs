@@ -165,6 +165,10 @@ impl<K: Source> Consumer<K> {
 
     /// Sets the maximum number of concurrent handlers, from 1 to 100,000. The default is 64. Each
     /// [lane](Self::lanes) runs one handler at a time.
+    ///
+    /// Lanes whose last handlers took 250 ms or longer together use at most seven eighths of the concurrency, so that
+    /// other messages can start immediately. A concurrency below 32 has no such reserve. Unordered messages start in
+    /// their order of arrival, and a handler that hangs keeps its slot until its time limit.
     pub fn concurrency(self, handlers: usize) -> Self {
         self.configure(move |builder| builder.concurrency(handlers))
     }

@@ -118,6 +118,9 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
     /// A shared store, such as PostgreSQL, need not be empty. Each time you connect, the scope gets a new random
     /// suffix, and [`sent`](Self::sent) omits the messages from before the first delivery. Harnesses on clones of one
     /// store see each other's outcomes and messages.
+    ///
+    /// Reset your own tables yourself. Tests that send to one destination concurrently each need their own schema or
+    /// prefix.
     pub fn with_store(store: S, handler: impl IntoHandler<S, Run = R>) -> Self {
         let run_id = store.local_state().filter(|_| store.capabilities().shared).map(LocalState::id);
         let scope = run_id.map_or_else(|| "test".to_owned(), |id| format!("test-{id:016x}"));

@@ -98,6 +98,15 @@ pub enum Enqueued {
 
 /// A handle to a job queue in a store. Clones refer to the same queue.
 ///
+/// Whichever worker has a free slot takes the next due job.
+///
+/// - A worker prefetches only while its jobs are quick, and hands back a job that has not started within about half a
+///   second.
+/// - A worker that is paused, rate-limited or behind an open circuit breaker takes only what it may start.
+/// - With `Unknown::Retry`, a job that one worker has no route for goes to another.
+/// - On graceful shutdown, a worker hands back its jobs immediately. After a crash, the jobs that it had taken wait
+///   until its 30-second lease expires.
+///
 /// # Examples
 ///
 /// ```
@@ -176,6 +185,8 @@ impl Jobs {
     /// Stores several jobs in one atomic write, and returns one result for each. For a known job that is still open,
     /// the status includes neither its progress nor a cancellation request.
     ///
+    /// One call can store up to 64 MiB.
+    ///
     /// # Errors
     /// The same as for [`enqueue`](Self::enqueue).
     pub async fn enqueue_all(&self, jobs: impl IntoIterator<Item = Job>) -> Result<Vec<Enqueued>, JobError> {
@@ -218,6 +229,8 @@ impl Jobs {
     ///
     /// Such a job is deduplicated when it is due to run, not when it is stored. It has no status until then, never
     /// reports progress, and can be cancelled only by an [operator](crate::operator::Operator::cancel_entry).
+    ///
+    /// If its ID is known with a different payload, the job becomes a dead letter.
     ///
     /// # Errors
     /// When the job's ID is invalid.

@@ -75,6 +75,8 @@ impl Backoff {
 
 /// What to do when a run was interrupted and it is unknown whether its effect has happened.
 ///
+/// `Park` also works without a recovery function, and has the same costs as `Settings::recover`.
+///
 /// # Examples
 ///
 /// ```
@@ -320,6 +322,8 @@ impl PolicyBuilder {
     }
 
     /// Sets the number of failed attempts after which a message is dead-lettered, from 1 to 1,000. The default is 5.
+    ///
+    /// With durable retries, the default is unlimited, and the retry period applies instead.
     #[doc(alias("retries", "max_failures"))]
     pub const fn max_attempts(mut self, attempts: u32) -> Self {
         self.0.rules.max_failures = attempts;
@@ -374,6 +378,16 @@ impl PolicyBuilder {
 
     /// Sets the batch size and linger time of a [batch handler](crate::BatchHandler). A batch has up to `max`
     /// messages (1 to 10,000) that arrived within `wait` (up to 1 min) of the first. The defaults are 100 and 10 ms.
+    ///
+    /// Duplicates are removed first, and an ordered batch comes from one lane, which is a single key with `Lanes::Key`.
+    /// A `Router` forms no batches.
+    ///
+    /// A batch can't exceed the number of messages in flight. For large batches, raise `limits.deliveries`, which all
+    /// Kafka partitions share, and RabbitMQ's `prefetch`. A transaction of an embedded store is limited to 1,024 reads
+    /// and writes, and to 1 MiB.
+    ///
+    /// Keep `time_limit` below a third of the broker's deadline, because a message can time out in its batch, in a
+    /// half, and by itself.
     pub const fn batch(mut self, max: usize, wait: Duration) -> Self {
         self.0.batch = (max, wait);
         self.mark(Field::Batch)
@@ -391,6 +405,9 @@ impl PolicyBuilder {
     ///
     /// With [single writes](crate::InboxMode::SingleWrite), savepoints are set only after a recent failure. Without
     /// them, a failure rolls back the whole transaction, and its handlers run again.
+    ///
+    /// Choose a size that fits in 100 ms, because ending before half of the messages have run suspends single writes.
+    /// Keep messages that update the same rows in one lane, because each deadlock costs a second.
     pub const fn shared_tx(mut self, max: usize) -> Self {
         self.0.shared_tx = max;
         self.mark(Field::SharedTx)

@@ -218,6 +218,21 @@ impl fmt::Debug for RelayBuilder {
 /// `resend` and `discard` of the store's [queue](crate::DedupStore::queue), and decode each with
 /// [`Outgoing::from_listed`].
 ///
+/// The relay delivers a message again if it crashes before recording the confirmation, if the confirmation is lost, or
+/// if one of several bound RabbitMQ queues rejects the message. The duplicate has the same ID, and can arrive after
+/// later messages. Receivers must deduplicate by that ID, as Einmal's consumers and webhook receivers do by default.
+///
+/// If a destination is unavailable, the relay pauses it and probes it at least every 10 seconds, unless the destination
+/// asked for a longer delay. No attempt is counted, and other destinations continue.
+///
+/// If the backlogs of some ordering keys fill the relay's buffer for more than about 200 ms, the relay reads past them
+/// to other keys. It can pass about 1,000 long backlogs at a time.
+///
+/// After a graceful shutdown, another relay takes over immediately. After a crash, a relay on a shared store first
+/// waits for the lease to expire, which takes three times the delivery `time_limit`.
+///
+/// If no relay serves a destination, its messages wait, and the sender logs a warning within about 15 seconds.
+///
 /// # Examples
 ///
 /// ```

@@ -72,6 +72,21 @@ const SETTLE: &str = "SELECT 1 FROM @@settle(
 /// A connection is closed, so that the pool replaces it, if it is read-only, leads to a different server than the
 /// store, or has stale prepared statements that cannot be cleared.
 ///
+/// `Inbox::new` refuses a pool whose default isolation level is higher than the store's. A handler can't set the level
+/// itself, because Einmal may already have run a statement in its transaction.
+///
+/// Under `Service::builder`, handlers leave a fifth of the pool free, rounded up. A free connection goes to the
+/// consumer that holds the fewest, and in a pool of four or more, one is reserved for a consumer that has none. Waiting
+/// for a connection is not an error, and is not part of a message's time limit. An HTTP request fails after waiting for
+/// ten seconds. In a pool of one, or without `Service::builder`, handlers can hold every connection, so they should use
+/// only `tx`.
+///
+/// Invalid SQL or values, constraint violations, raised exceptions, and statement, idle or transaction timeouts count
+/// as attempts. Deadlocks, serialization failures, lock timeouts, a shutdown, a terminated session, a full disk, a
+/// read-only server and too many connections don't. A lost connection counts only if it is from your own pool, and the
+/// same message has lost one before. An internal error, an unsupported feature, a missing file or a stale plan counts
+/// only if it recurs on a new connection.
+///
 /// ```no_run
 /// use einmal_postgres::{Inbox, PostgresConfig, PostgresStore};
 ///

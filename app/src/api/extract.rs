@@ -26,6 +26,16 @@ use crate::{Json, Steps};
 ///
 /// Einmal commits it with a response below 400, and otherwise rolls it back; [`Writes`](super::Writes) overrides that.
 /// It begins before the handler runs. To make a slow call or run [`Steps`] first, take [`LazyTx`].
+///
+/// A panic, `DoNotKeep`, or a response that the policy does not select also rolls back. A success whose body is too
+/// large to store commits, and its duplicates don't run.
+///
+/// PostgreSQL aborts a transaction at its first error. To succeed after an error, use a savepoint or `ON CONFLICT`, or
+/// call `LazyTx::roll_back`.
+///
+/// If the transaction loses its connection or deadlocks, no response is stored, and a retry runs again. With sqlx or
+/// Diesel, Einmal can't tell a deadlock from other SQL errors, so under `ResponsePolicy::Everything`, add `DoNotKeep`
+/// to that response.
 pub struct Tx<T>(Box<dyn DerefMut<Target = T> + Send>);
 
 impl<T> Deref for Tx<T> {

@@ -78,6 +78,10 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
 /// This checks one input with one fault at a time, and is not a proof. A crash drops the handler's future. Unlike a
 /// real crash, that runs destructors, and neither stops spawned tasks nor resets statics.
 ///
+/// Leave random values and times out of the effects, and deduplicate those that may repeat. A key made from the time in
+/// seconds passes, because the redelivery is immediate. For a transactional handler, open or connect the store in
+/// `setup`, and empty your tables there.
+///
 /// ```
 /// use std::sync::Arc;
 /// use std::sync::atomic::{AtomicI64, Ordering::SeqCst};

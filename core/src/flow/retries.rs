@@ -11,6 +11,14 @@ use crate::outbox::Bound;
 
 /// Moves a message that must wait into the store, so that it delays only the later messages of its own key.
 ///
+/// The delays grow from about a second to ten minutes, or to an hour when thousands of keys fail. Each successful retry
+/// starts two more early, and a restart starts them all. A broker's retries use at most half of the concurrency.
+///
+/// If you set `max_attempts` or `backoff`, a success starts no retry early. With fewer than ten attempts, nor does a
+/// restart. Let the retries of a topic or queue finish before you stop consuming it, or they end as dead letters.
+///
+/// Without durable retries, `Failure::retry_after` waits at most five minutes by default.
+///
 /// # Examples
 ///
 /// ```
@@ -43,6 +51,10 @@ impl Default for DurableRetries {
 
 impl DurableRetries {
     /// Sets how long a failing message is retried. The default is 18 hours.
+    ///
+    /// The default ends before the 24 hours after which many providers forget an idempotency key. Under
+    /// `Service::builder` on sled and fjall, the period leaves out downtime, and it ends `unavailable` errors only if
+    /// you change it or set `max_age`.
     pub const fn period(mut self, period: Duration) -> Self {
         self.period = period;
         self

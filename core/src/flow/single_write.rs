@@ -60,12 +60,29 @@ pub enum InboxMode {
     /// A first attempt is invisible until it ends, and leaves nothing behind if its process crashes. So that crash is
     /// not counted, and [`interrupted`](crate::Context::interrupted) is true for the broker's redelivery but not for
     /// a producer's duplicate. Fencing tokens don't order the first attempts of two copies on different workers.
+    ///
+    /// After a crash, `interrupted` can also be true for the message's neighbours. On Kafka, it is false if PostgreSQL
+    /// has crashed or failed over as well. If a first attempt loses its connection, a duplicate can start on another
+    /// worker before the handler notices. Only one of them can commit.
+    ///
+    /// Redeliveries, webhooks and handlers with `prepare` also commit a claim first. Single writes are suspended for
+    /// the next 256 messages after a run that takes a quarter of the lease, or a shared transaction that ends before
+    /// half of its messages have run. The metric `einmal_single_writes_total` shows how many messages took a single
+    /// write.
+    ///
+    /// With a transaction per message, only partition order gains speed. In one round of
+    /// `cargo xtask bench inbox --lanes`, this mode was 18% slower than `ClaimFirst` with `key`, and 6% slower with
+    /// `none`.
     SingleWrite,
     /// Like `SingleWrite`, but a lane commits consecutive messages without waiting for the disk, and waits once before
     /// it settles them. Batches, unordered messages and handlers that send messages still wait at each commit.
     ///
     /// Other readers can briefly see rows that a crash of the server would undo. Workers of version 0.1.1 or earlier
     /// must not share the scope, because they acknowledge any outcome that they see.
+    ///
+    /// This mode helps most where a commit takes a millisecond or more, as on cloud disks. It is refused at startup
+    /// unless the store is PostgreSQL and the handler runs entirely in its transaction, without `recover` or
+    /// `OnUnknown::Park`.
     DeferredFsync,
 }
 

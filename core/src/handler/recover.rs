@@ -9,6 +9,10 @@ use super::{Context, Failure, Reply};
 
 /// The result of a [`recover`](crate::Settings::recover) function.
 ///
+/// The function is not called after an error that the handler returned. The interrupted attempt's transaction and
+/// outgoing messages were never committed. If you need them, return `NotDone` and let the handler check for its own
+/// effect. Return `NotDone` only if the earlier call can't still be in flight.
+///
 /// # Examples
 ///
 /// ```

@@ -34,6 +34,12 @@ type Convert = fn(&mut dyn Any) -> Option<Failure>;
 /// runs on every attempt. Results are removed when the message completes, and stay with its dead letter. In
 /// [`Observe` and `Off`](crate::Mode), steps always run and nothing is stored.
 ///
+/// If the store fails during a step, the message is retried, even if the handler drops the error. An HTTP route retains
+/// its steps until a response is stored. Where a message would be parked, the route responds with 500, and logs the
+/// reason. A request that runs without a claim records no steps.
+///
+/// Without `einmal-app`, use `Context::steps`, `Idempotent::run_with_steps` or axum's `Extension<Steps>`.
+///
 /// # Rules
 ///
 /// A message whose handler breaks one of these rules is [parked](Failure::park):
@@ -108,6 +114,8 @@ impl Steps {
     ///
     /// That also happens after `work` has returned an error, because a call that timed out may have had its effect.
     /// Call [`Step::allow_retry`] if you know that it had none.
+    ///
+    /// If you change such a step to `run`, an unfinished start still parks the message.
     ///
     /// # Errors
     /// See [`run`](Self::run).

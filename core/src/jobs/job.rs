@@ -107,6 +107,10 @@ impl Job {
     ///
     /// An empty key means no order. The handler finds the key in [`Delivery::key`].
     ///
+    /// Jobs from overlapping transactions have no defined order, so lock the entity's row before you enqueue. When a
+    /// job is cancelled or dead-lettered, its key continues. A redrive runs each key's dead letters in order, but
+    /// concurrently with its new jobs.
+    ///
     /// ```
     /// let job = einmal::jobs::Job::new("change-17", "premium").ordering_key("customer-42");
     /// ```

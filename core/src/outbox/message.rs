@@ -71,6 +71,9 @@ impl Message {
 
     /// Names the message within its operation. The message ID is derived from the name, or for an unnamed message
     /// from the number of unnamed messages sent before it.
+    ///
+    /// The name must be unique within the attempt. The ID changes only if the operation runs as new: after its
+    /// retention has expired, or after an operator's `forget` or `force`.
     pub fn named(mut self, name: impl Into<Cow<'static, str>>) -> Self {
         self.name = Some(name.into());
         self

@@ -17,6 +17,10 @@ const SCOPE: &str = "outbox";
 /// Sends messages through the outbox from any code, once for each ID. A [relay](crate::relay) on the same store
 /// delivers them. It is cheap to clone.
 ///
+/// Headers are not compared when an ID is repeated. To store several messages atomically, use
+/// `Idempotent::run_sending`. For a tokio-postgres transaction, close a sender from `Idempotent::unique_sender`, and
+/// pass the result to `PostgresStore::push_in`.
+///
 /// ```
 /// use einmal::outbox::{Message, Produced, Producer};
 ///

@@ -58,6 +58,8 @@ pub enum SendError {
 }
 
 /// Collects the outbox messages of one run. It is cheap to clone.
+///
+/// One attempt can send up to 10,000 messages and 16 MiB, and cannot send after its handler has returned.
 #[derive(Clone)]
 pub struct Sender(Arc<Inner>);
 

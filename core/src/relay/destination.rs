@@ -17,6 +17,12 @@ const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The target of a relay's deliveries, such as a topic, an exchange or a webhook. It confirms each message.
+///
+/// Pass `message.id()` to the receiver, and return `Ok` only when the receiver has durably accepted the message.
+/// Otherwise, return an `Undelivered` error, whose constructor tells the relay to pause, retry or dead-letter.
+///
+/// The relay cancels a delivery that exceeds `time_limit`. Your client must not send the message after that, because
+/// another relay may have taken over.
 #[async_trait]
 pub trait Destination: Send + Sync + 'static {
     /// Returns the delivery policy. It is called when the relay is built.

@@ -63,6 +63,16 @@ type Recover =
 /// Settings for routes that store requests and run them later. See
 /// [`build_accepting`](IdempotencyLayerBuilder::build_accepting).
 ///
+/// Requests run in no particular order. Callers in another scope get 404 when they poll. For browsers, expose
+/// `Retry-After`, `Location` and `Operation-Location` through CORS.
+///
+/// A DELETE of `Operation-Location` returns 202 until the operation has ended. An operation that has not started is
+/// removed from the queue, so the DELETE returns 200 with the status `canceled`. If the process crashes repeatedly
+/// during one operation, it ends as `interrupted`.
+///
+/// During a rolling deployment, a worker that lacks a request's route logs a warning and hands the request to the other
+/// replicas immediately. If no replica has the route, the request is dead-lettered 15 minutes after it was accepted.
+///
 /// ```no_run
 /// use axum::{Router, routing::post};
 /// use einmal_http::{Accept, Accepting, IdempotencyLayer, Respond};
@@ -201,8 +211,7 @@ impl Accept {
     /// attempt.
     ///
     /// If the policy does not select a response and the handler's inbox had lost its connection to the store, the
-    /// handler runs again even without this setting, unless the route has `recover` or `OnUnknown::Park`. With sqlx
-    /// and diesel, this is detected only when the transaction begins.
+    /// handler runs again even without this setting, unless the route has `recover` or `OnUnknown::Park`.
     pub const fn retries(mut self, attempts: u32, backoff: Backoff) -> Self {
         (self.attempts, self.backoff) = (attempts, backoff);
         self

@@ -37,6 +37,13 @@ const GONE_PROBE_INTERVAL: Duration = Duration::from_secs(15 * 60);
 /// A [relay](einmal::relay) destination that sends each message as a POST, signed according to [Standard
 /// Webhooks](https://www.standardwebhooks.com). The `webhook-id` header is the message ID.
 ///
+/// A single URL is not paused while other messages are still getting through. After three errors in a row that don't
+/// pause it, such as 500, the relay's health is degraded until a delivery succeeds.
+///
+/// The message's headers and content type are forwarded, and CloudEvents attributes become `ce-…` headers. A message is
+/// dead-lettered immediately if one of its headers is invalid in HTTP or is reserved, such as `host`, `content-length`
+/// or `webhook-id`.
+///
 /// ```
 /// use einmal::{MemoryStore, relay::Relay};
 /// use einmal_http::webhook::{Endpoint, WebhookDestination};

@@ -56,6 +56,10 @@ impl Webhook<'_> {
     /// `pointer` is a JSON pointer (RFC 6901) to the array, such as `/value`, or `""` for the whole body. `id`
     /// extracts each event's ID from a webhook whose body is only that event.
     ///
+    /// Some senders, such as Xero and Microsoft Graph, put several events into one body and may regroup them when they
+    /// retry. The handler gets one event at a time, and a retry runs only the unfinished events. If the body is not
+    /// JSON, return `Verified::Events` instead.
+    ///
     /// ```
     /// use einmal_http::webhook::{Provider, Refused, Webhook};
     ///

@@ -47,6 +47,13 @@ use crate::tasks::Tasks;
 ///
 /// It is an infallible tower service. With axum, pass it to `Router::route_service`. Clones share the same state.
 ///
+/// Einmal warns if one endpoint name receives webhooks on two paths, but cannot tell two senders on one path apart. The
+/// path is logged and stored for this check. Only segments of 16 bytes or more are hashed, so keep shorter secrets out
+/// of it.
+///
+/// Both modes use the same event IDs, so you can switch to `accept` mode at any time. Before you switch back, let its
+/// queue drain.
+///
 /// ```no_run
 /// use axum::Router;
 /// use einmal::{Context, Failure};

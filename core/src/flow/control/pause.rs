@@ -13,6 +13,10 @@ use tokio::sync::Notify;
 ///
 /// The switch is independent of an [operator's pause](crate::operator::Operator::pause): either one holds the worker.
 ///
+/// When a pause lasts for a quarter of RabbitMQ's consumer timeout, the consumer requeues its messages and unsubscribes
+/// until you resume it. It stays subscribed if the queue could otherwise lose messages through auto-delete,
+/// `x-expires`, or a message TTL without a dead-letter exchange.
+///
 /// # Examples
 ///
 /// ```

@@ -13,6 +13,21 @@ use crate::message::id::Scope;
 /// The consumer that a worker [replaces](crate::worker::WorkerBuilder::rebuilds) to rebuild a projection. A name
 /// converts into it.
 ///
+/// A replaced consumer warns when it starts, and a second rebuild of it is refused unless it has read further since. If
+/// a rollback has started the old consumer anyway, stop all new replicas and deploy again. Every start waits for the
+/// old consumer to stop, and records how far it got.
+///
+/// Sends and jobs are dropped for a message before the recorded position, also when it is retried or redriven, unless
+/// it still waits for a retry in the old scope. After the position, they are dropped only for a message that the old
+/// scope has completed, which costs a read of the store for each new message.
+///
+/// This applies to `Sender` and `after_completion`, and to the calls of `Publisher`, `Producer` and `Jobs` on the
+/// handler's own task, which succeed without storing anything. `on_late` does not apply to such a message, but it can
+/// be dead-lettered again. A `Jobs::entry` that you attach yourself is not suppressed.
+///
+/// With a new store, only the position decides. Let the old service finish its retries and its outbox, and shut it down
+/// gracefully before you start the new one.
+///
 /// # Examples
 ///
 /// ```
@@ -52,6 +67,9 @@ impl Rebuild {
     /// broker. A partition that is left out counts as unread. On NATS, pass the stream, partition 0 and a sequence.
     ///
     /// If an offset is beyond the end of its partition, the worker takes no messages and is not ready.
+    ///
+    /// Use it if the broker no longer has the position, with a custom source, or if you have rewound the previous
+    /// consumer. The rebuild refuses a consumer that is at the start of the log, but it can't detect a partial rewind.
     pub fn up_to(mut self, positions: impl IntoIterator<Item = Position>) -> Self {
         self.positions.get_or_insert_default().extend(positions);
         self

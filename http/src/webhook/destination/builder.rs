@@ -26,6 +26,24 @@ impl WebhookDestination {
     ///
     /// Use this for URLs that customers enter. It connects only to addresses that the [`AddressGuard`] allows, and a
     /// dead or slow endpoint does not delay the others.
+    ///
+    /// A customer's endpoint never pauses the destination, and a message that waits for its endpoint occupies no slot.
+    ///
+    /// - Each endpoint gets the concurrency that it can take. It starts with one request and doubles with each round
+    ///   trip, up to 64 (`per_endpoint`). The limit falls when its responses slow down, and halves after a timeout,
+    ///   429, 502, 503 or 504.
+    /// - An unavailable endpoint is probed with one due message at a time, at most two seconds apart unless it sends
+    ///   `Retry-After`. After the first success, its backlog follows.
+    /// - An eighth of the slots is reserved for endpoints that have no request in flight and are not known to be slow.
+    ///   Slow means more than a second.
+    ///
+    /// Customer endpoints share 256 slots (`WebhookDestination::ENDPOINTS_POLICY`) and 32 MiB of message bodies. If
+    /// large messages fill those, the relay uses up to 16 MiB more, so that messages of up to 32 KiB still start. An
+    /// endpoint is known to be slow only after its first request, so set `at_once` above the number of endpoints that
+    /// may hang simultaneously. Allow two file descriptors per slot, because idle connections are reused.
+    ///
+    /// A large backlog waits in the store. If the relay restarts, that backlog returns at about 200 messages a second.
+    /// If you wrap the destination in your own, forward `policy` and `max_per_address`.
     pub fn to_endpoints(endpoints: impl Endpoints) -> WebhookDestinationBuilder {
         WebhookDestinationBuilder::new(TargetConfig::Many(Arc::new(endpoints))).policy(Self::ENDPOINTS_POLICY)
     }

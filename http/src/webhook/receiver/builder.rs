@@ -179,6 +179,8 @@ impl WebhookReceiverBuilder {
     ///
     /// A warning is logged when the queue is half full, and senders get 503 when it is full. For a sender that does
     /// not [retry](Provider::comes_back), the queue may grow to twice this capacity.
+    ///
+    /// A webhook from such a sender that is still refused, for example by a full store, is logged and counted as lost.
     #[doc(alias = "capacity")]
     pub const fn bound(mut self, bound: Bound) -> Self {
         self.bound = bound;
