@@ -239,6 +239,10 @@ impl DeliveryQueue {
 }
 
 /// The stream of deliveries from an [`AmqpConsumer`](crate::AmqpConsumer).
+///
+/// When `Idempotent::process` returns `Settle(settled)`, call `incoming.ack.settle_as(&settled)`, which also sends
+/// any reply. On `Later`, await `incoming.ack.return_later(retry_after)`, or `return_failed` if the reason is
+/// `Later::Failed`.
 #[derive(Debug)]
 pub struct AmqpSource(pub(crate) Arc<DeliveryQueue>);
 

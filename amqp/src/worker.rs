@@ -81,6 +81,34 @@ pub enum AmqpWorkerError {
 /// timeout, it reconnects with a prefetch that it can process in half that time. An ordered worker warns at startup
 /// if the backoffs of one message can exceed the timeout. If dead-letter queues are turned off, a message that lapin
 /// can't parse is retried every 5 minutes.
+///
+/// A reduced prefetch rises again when processing speeds up. If the connection is lost again before the consumer has
+/// caught up, a quorum queue can deliver messages out of order.
+///
+/// # Checks of the queues
+/// The consumer and `einmal doctor` warn if the queue, the DLQ or a delay queue is transient, auto-delete or has
+/// `x-expires`, because the broker deletes such a queue with its messages. They also warn about a dead-letter
+/// exchange that does not exist, and a delay queue that does not return its messages.
+///
+/// A message that fails and then crashes its process can be redelivered `max_attempts` + `max_crashes` + 2 times, 12
+/// by default, before it is dead-lettered. With durable retries, only the first attempt counts, which makes 8. The
+/// consumer warns if `x-delivery-limit` is below that number. Backups do not cover a policy with a limit below 3.
+///
+/// Unless the DLQ has its own dead-letter exchange, it loses dead letters to a TTL or to a length limit that drops
+/// the oldest message. The consumer reports such arguments as a health issue. It also reports a queue that has
+/// reached its `x-max-length` and deletes messages. AMQP does not show the messages lost to a TTL, a byte limit or a
+/// policy.
+///
+/// A consumer without permission to read queue arguments still runs. It assumes the default delivery limit, and
+/// cannot warn about arguments that lose messages.
+///
+/// RabbitMQ 4.2.6 and 4.3.0 also require `configure` to count a queue's messages. Without it, a consumer warns and
+/// runs, but reports no lag and cannot notice that it receives nothing. `einmal collect` needs that permission on the
+/// DLQ there.
+///
+/// # Lag
+/// A worker's lag counts the ready messages, those in the delay queues, and those that it holds itself. AMQP does not
+/// show what other consumers hold, so with several workers the lag can be too low by their prefetch.
 #[derive(Debug)]
 pub struct AmqpWorker {
     config: AmqpConfig,

@@ -91,6 +91,9 @@ impl fmt::Display for Mode {
 /// switch.set(Mode::Enforce);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+/// After a switch during a store outage, blocked deliveries continue at their next retry. An attempt that started
+/// under `Enforce` still needs to store its outcome before its lease expires, or it runs again in the new mode.
 #[derive(Clone, Debug)]
 pub struct ModeSwitch(Arc<AtomicU8>);
 

@@ -43,6 +43,14 @@ const GRACE: Duration = Duration::from_secs(5);
 /// let builder = KafkaWorker::builder(config).dead_letters(Some(DeadLetterTopic::Suffix(".dlq".into())));
 /// # }
 /// ```
+///
+/// Dead letters are never truncated. A compacted topic retains only the newest dead letter for each record key, and
+/// rejects those without a key.
+///
+/// The consumer warns at startup if the topic is missing or misconfigured. While a dead letter cannot be published,
+/// its partition's offset does not advance, and consumption pauses once 768 messages are waiting in memory. The
+/// exception is a dead letter above the client's `message.max.bytes`, if you set that: it goes to the store instead,
+/// if the store has a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeadLetterTopic {

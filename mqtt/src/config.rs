@@ -71,6 +71,9 @@ impl MqttConfigBuilder {
     }
 
     /// Sets the ID of the session. It must stay the same across restarts, and no other client of the broker may use it.
+    ///
+    /// Two processes with one ID disconnect each other, back off, and report `mqtt client id`. With Mosquitto's
+    /// `use_username_as_clientid`, each consumer, each destination and the doctor need separate users.
     pub fn client_id(mut self, id: impl Into<String>) -> Self {
         self.0.session.client_id = id.into();
         self
@@ -120,6 +123,8 @@ impl MqttConfigBuilder {
 
     /// With `true`, a new subscription also receives the messages that were retained before it. They arrive again if
     /// the session is lost, and run again if their IDs have expired. The default is `false`.
+    ///
+    /// A retained message without a payload, which clears its topic, is skipped.
     pub const fn retained(mut self, receives_retained: bool) -> Self {
         self.0.receives_retained = receives_retained;
         self

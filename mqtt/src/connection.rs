@@ -69,6 +69,9 @@ impl MqttConnection {
     }
 
     /// Requires TLS with these certificates, whatever the address's scheme.
+    ///
+    /// Certificates are read only at start. The device's date must be within the validity of the broker's
+    /// certificate.
     pub fn tls(self, tls: Tls) -> Self {
         Self { tls: Some(tls), ..self }
     }

@@ -22,6 +22,9 @@ const CONCURRENCY: usize = 64;
 /// let totals = einmal_mqtt::MqttDestination::topic("mqtt://localhost", "plant/totals").build()?;
 /// # Ok::<(), einmal::InvalidSetting>(())
 /// ```
+///
+/// On a slow link, raise the policy's `time_limit` of 10 s, and keep messages small enough to upload within 30 s. An
+/// oversized message, an invalid topic, or a header with invalid UTF-8 or a control character ends as a dead letter.
 #[derive(Debug)]
 pub struct MqttDestination {
     settings: MqttDestinationBuilder,

@@ -29,6 +29,31 @@ const PERMISSIONS: &str = "permissions";
 /// assert!(!findings.iter().any(|finding| finding.is_failure()));
 /// # }
 /// ```
+///
+/// # Refused settings
+/// A worker repeats these checks when its consumer changes. It takes no message and is not ready while it lacks the
+/// permission to fetch or acknowledge, or while its filter matches neither a subject of the stream nor a stored
+/// message. It stops in these cases:
+///
+/// - The consumer is a push consumer, delivers only headers, or has priority groups or a filter other than the
+///   worker's.
+/// - The ack policy is not `explicit`, `MaxDeliver` is 1, or `AckWait` or a step of `BackOff` is under 100 ms.
+/// - The dead letters' stream is read by this consumer, or has interest retention without a consumer.
+///
+/// # Warnings
+/// - The consumer is ephemeral or paused, or has an `InactiveThreshold`, the replay policy `original`, or a
+///   `MaxWaiting` under 8.
+/// - One of several filters matches nothing, or only old messages match.
+/// - The worker lacks the permission to read malformed messages.
+/// - `AckWait` is under 5 s, differs from the worker's `ack_wait`, or is replaced by `BackOff`.
+/// - `MaxAckPending` is 2 to 255. All workers and delayed retries share it.
+/// - `MaxDeliver` is limited.
+/// - The `max_bytes` of a pull request is limited, so a larger message stalls the consumer.
+/// - A stream or the consumer has memory storage or `persist_mode: async`.
+/// - A cluster has fewer than three replicas or an offline replica, or runs NATS 2.10.
+/// - The stream's `MaxAge` is above the policy's retention, or under an hour.
+/// - The stream is sealed, allows schedules, or has a limit, rollup or TTL that discards unread messages.
+/// - The dead letters' stream is missing, full or sealed, or has `NoAck` or a limit that removes dead letters.
 pub async fn check(
     config: &NatsConfig,
     policy: &Policy,

@@ -62,6 +62,9 @@ pub struct NatsConfigBuilder(NatsConfig);
 
 impl NatsConfigBuilder {
     /// Creates the consumer and a stream for its dead letters if they are missing. Existing ones are never changed.
+    ///
+    /// They get as many replicas as the consumed stream. If the account requires `MaxBytes`, create all streams
+    /// yourself.
     pub fn declare(self) -> Self {
         Self(NatsConfig { declares: true, ..self.0 })
     }

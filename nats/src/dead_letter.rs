@@ -21,6 +21,13 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'=');
 /// ```
 /// let subject = einmal_nats::DeadLetterSubject::Fixed("billing.failed".into());
 /// ```
+///
+/// A message stays unacknowledged until a stream has stored its dead letter. A dead letter that exceeds `max_payload`
+/// or the stream's `MaxMsgSize` goes to the store instead.
+///
+/// A dead letter has the message's payload and headers, the dead-letter headers, and the original subject in
+/// `einmal-subject`. A header that contains `Nats-`, a line break or invalid UTF-8 is percent-encoded as
+/// `einmal-header: name=value`, so that the stream does not act on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeadLetterSubject {

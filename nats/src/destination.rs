@@ -20,6 +20,14 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 /// let invoices = einmal_nats::NatsDestination::subject("nats://localhost", "invoices.made").build()?;
 /// # Ok::<(), einmal::InvalidSetting>(())
 /// ```
+///
+/// A missing or full stream delays messages without counting an attempt. A cluster on NATS 2.10 or 2.11 can keep
+/// refusing such a message until the stream's duplicate window has passed.
+///
+/// An oversized message, an invalid header or a `Nats-` header that the stream refuses ends as a dead letter. A
+/// header is also invalid if it has `Nats-` anywhere but at the start of its name, as in `Original-Nats-Msg-Id`, or
+/// if its name extends `Nats-Msg-Id`. NATS 2.9 could then miss the real ID, and store a retried message twice. In the
+/// attributes of a CloudEvent, `Nats-` is percent-encoded instead.
 #[derive(Debug)]
 pub struct NatsDestination {
     connector: Connector,

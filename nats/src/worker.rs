@@ -14,6 +14,55 @@ use crate::source::Source;
 use crate::{DeadLetterSubject, NatsConfig, NatsConnection, subject};
 
 /// Reads a durable pull consumer, and runs a handler once for each message ID. See the [example](crate).
+///
+/// # Deadlines and retries
+/// The messages of a crashed worker wait for `AckWait`, and those that it had claimed also wait for the policy's
+/// `lease`. If the worker loses a message's lease in the store, it neither extends nor returns that delivery, so the
+/// message is redelivered after `AckWait`. While the stream has no leader, the worker can't extend deadlines, so its
+/// messages may return as duplicates.
+///
+/// Without durable retries, retries within the policy's `max_wait`, and all retries of ordered messages, wait in the
+/// worker. A longer wait is a delayed `Nak`, which uses one delivery. A starting worker that keeps order first sorts
+/// the waiting redeliveries, as many as its `limits` allow.
+///
+/// # `MaxDeliver`
+/// With a limit, the worker backs up a redelivered message among the store's dead letters on each of its last two
+/// deliveries, and removes the backup when it acknowledges the message. If the server gives up first, the backup
+/// stays, and workers report the health issue `dropped messages`. Redrive the dead letters with the reason `foreign`.
+/// Each runs once, but not in order. A message has no backup only if each of those deliveries was lost on its way, or
+/// ended before the store could save it. A starting worker therefore fetches nothing until its store is available.
+///
+/// # Discarded messages
+/// A stream's limits, its `MaxAge` and a purge also remove unread messages. The worker looks for that when it starts
+/// and every five seconds, even while it is paused. It logs an error, adds to `einmal_pull_discarded_total`, and
+/// reports the health issue `discarded` for 15 minutes. It saves the consumer's counters in the store, so it also
+/// notices a purge while no worker was running.
+///
+/// The count is a lower bound, because NATS does not record what it has removed:
+///
+/// - A message that was delivered, and is removed while it waits for a redelivery, looks acknowledged.
+/// - A message that was removed from the middle of the stream before the first worker started may be older than the
+///   consumer, and does not count.
+/// - With a filter that excludes some of the stream's subjects, a message counts only if a worker has seen it in the
+///   backlog. Other removals ahead of the backlog are only logged, at the info level. If the stream is full of this
+///   consumer's unread messages, the health issue reports them as probable.
+///
+/// A crashed server can forget its last acknowledgements, so with work-queue or interest retention, a report after a
+/// crash can be false.
+///
+/// # Replaced consumers
+/// If the consumer was replaced, the worker does not acknowledge its earlier deliveries, because their sequence
+/// numbers could now belong to other messages. It can take a second to notice, so wait that long between deleting a
+/// stream and recreating it. NATS 2.9 makes a consumer look replaced at its first restart, so the messages in flight
+/// return as duplicates after `AckWait`.
+///
+/// # Delete markers, schedules and malformed messages
+/// The worker acknowledges the server's delete markers without running the handler, unless an ID source such as
+/// `stream-position` gives them an ID. If the stream allows schedules, filter on their target subjects, or else each
+/// schedule runs immediately. The server removes `Nats-Msg-Id` from a scheduled message, so it needs another ID.
+///
+/// The client library disconnects when it receives a malformed header or subject. The worker then reads that message
+/// directly from the stream, logs a warning and processes it. The rest of its batch arrives after `AckWait`.
 pub type NatsWorker = PullWorker<NatsConfig>;
 
 /// Builds a [`NatsWorker`]. The default scope is `<stream>.<consumer>`, and messages run in no particular order. A
@@ -59,6 +108,9 @@ impl Adapter for NatsConfig {
 /// collector.collect(&operator, None, |error| eprintln!("{error}")).await?;
 /// # Ok(()) }
 /// ```
+///
+/// The original subjects and headers are restored. If an import was interrupted, run it again after 30 seconds.
+/// Imported dead letters stay in the stream until its limits remove them, and a declared stream has no limits.
 ///
 /// # Errors
 /// Fails if a setting is invalid, the server is unavailable or denies access, or no stream stores the subject.

@@ -80,6 +80,8 @@ impl SqsConfigBuilder {
 
     /// Sets whether the handler gets the content of SNS and EventBridge envelopes, as described for
     /// [`delivery_from`](crate::delivery_from). The default is `true`.
+    ///
+    /// Decide this before the first deployment, because it changes IDs and fingerprints.
     pub fn unwrap_envelopes(self, unwrap_envelopes: bool) -> Self {
         Self(SqsConfig { unwrap_envelopes, ..self.0 })
     }

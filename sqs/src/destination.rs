@@ -32,6 +32,14 @@ const MAX_CONCURRENCY: usize = 128;
 /// ID. A key that is not a valid group ID is replaced by its hash.
 ///
 /// A message's own [address](Outgoing::address) is the name of another queue in the same account and region.
+///
+/// # Encoding
+/// - A payload that is not text without control characters is sent as Base64, with the attribute `einmal-encoding:
+///   base64`.
+/// - An empty payload is sent as `-`, with `einmal-encoding: empty`, or `none` for a tombstone.
+/// - SQS allows ten attributes, with unique, restricted names and non-empty values. The other headers are a JSON list
+///   of pairs in the attribute `einmal-headers`.
+/// - A group ID has at most 128 ASCII characters and no spaces. Any other key is sent as its SHA-256 hash.
 #[derive(Clone, Debug)]
 pub struct SqsDestination {
     queue: Queue,

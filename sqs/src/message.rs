@@ -38,6 +38,8 @@ pub fn sqs_message_id() -> IdSource {
 /// ```
 /// let identify = einmal::Identify::new([einmal_sqs::sqs_deduplication_id()]);
 /// ```
+///
+/// SQS replaces the deduplication ID when it moves a message to a dead-letter queue.
 #[must_use]
 pub fn sqs_deduplication_id() -> IdSource {
     IdSource::custom(|delivery| {

@@ -14,6 +14,28 @@ use crate::message::encoding::DataTypes;
 /// Consumes a queue, and runs a handler once for each message ID. The [crate's documentation](crate) has an example.
 ///
 /// While SQS is unreachable, or the queue or a permission is missing, the worker retries and is not ready.
+///
+/// Without `sqs:GetQueueAttributes` it still consumes, with a visibility timeout of 30 seconds, but knows neither the
+/// redrive policy nor the queue's length.
+///
+/// # Retries
+/// The messages of a crashed worker wait for the visibility timeout, and those that it had claimed also wait for the
+/// policy's `lease`. If the worker loses a message's lease in the store, it neither extends nor returns that
+/// delivery, so the message is redelivered after the timeout. The order of a FIFO group holds across replicas as long
+/// as a worker can extend the timeout and keeps its leases.
+///
+/// Without durable retries, a short wait for a retry stays in the worker. For a longer wait, a message of a standard
+/// queue is returned to SQS, which uses up one receive. The worker stops returning a message at half of
+/// `maxReceiveCount`.
+///
+/// At shutdown, it saves unfinished messages that are on their last receive among the store's dead letters, and
+/// workers report the health issue `dropped messages` until you redrive or delete them. SQS also moves them to its
+/// dead-letter queue, which has the only copy after a crash.
+///
+/// # Polling
+/// A worker that holds messages polls at least once a second while it has capacity. A long poll can't be withdrawn,
+/// so a worker that was just paused can still take one batch. A FIFO receive whose response was lost is repeated with
+/// the same `ReceiveRequestAttemptId`.
 pub type SqsWorker = PullWorker<SqsConfig>;
 
 /// Builds an [`SqsWorker`].
@@ -67,6 +89,9 @@ impl Adapter for SqsConfig {
 ///     Ok(collector.collect(operator, None, |error| eprintln!("{error}")).await?.stored)
 /// }
 /// ```
+///
+/// Collecting ends at the queue's approximate count, or after five empty polls in a row. An interrupted run leaves a
+/// batch hidden and uncounted for one visibility timeout. Collect again after that time, until nothing is found.
 ///
 /// # Errors
 /// Fails if the queue does not exist, or its messages can't be counted.

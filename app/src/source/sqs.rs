@@ -54,6 +54,9 @@ impl Sqs {
     /// | `AWS_PROFILE` | a profile in `~/.aws` |
     /// | `AWS_ENDPOINT_URL` | another endpoint, such as a local ElasticMQ |
     ///
+    /// Single sign-on is supported. The client respects `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`, but fetches the
+    /// credentials of an instance or a container directly. A queue's URL in another region is refused.
+    ///
     /// # Errors
     /// Fails if no region is found. Missing credentials are retried, and fail readiness.
     pub async fn from_env() -> Result<Self, InvalidSetting> {

@@ -6,6 +6,9 @@
 //! einmal-edge totals --data ./edge
 //! ```
 //!
+//! After a TCP reconnect, the device must resend at least its unacknowledged lines, byte for byte. The receiver must
+//! deduplicate forwarded events by their `key`.
+//!
 //! Start reading at `event` (the input format), `gateway` (the handler) and `run` (the worker). `device`, `lines` and
 //! `acks` read and acknowledge the input. `forward` and `dead_letters` write the output.
 

@@ -30,6 +30,15 @@ const ALLOW_ATTRIBUTES: &str = "allow sqs:GetQueueAttributes on it";
 ///     }
 /// }
 /// ```
+///
+/// A missing queue, wrong credentials, or an endpoint that is not SQS is a failure. These are warnings:
+///
+/// - The queue's retention is under one hour, or longer than that of outcomes.
+/// - `maxReceiveCount` is below `max_attempts` + `max_crashes` + 3, which is 13 by default. A worker whose failing
+///   messages move into the store counts only one attempt.
+/// - The visibility timeout is under 5 seconds, or a handler may run for 12 hours.
+/// - The worker's or the redrive policy's dead-letter queue is missing, or its retention is under 14 days and no
+///   longer than the queue's. A message that SQS moves from a standard queue keeps its age.
 pub async fn check(
     config: &SqsConfig,
     policy: &Policy,
