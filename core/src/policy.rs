@@ -311,7 +311,8 @@ impl PolicyBuilder {
         self.mark(Field::Lease)
     }
 
-    /// Sets how long an outcome is replayed to duplicates, from the lease up to 10 years. The default is 24 h.
+    /// Sets how long an outcome is replayed to duplicates, from the lease up to 10 years. The default is 8 days
+    /// under `Service::builder`. Elsewhere it is 24 h, unless the source has a longer default.
     ///
     /// Choose more than the longest time after which your broker or its operators can redeliver a message. A later
     /// duplicate is handled as a new message.
@@ -323,7 +324,8 @@ impl PolicyBuilder {
 
     /// Sets the number of failed attempts after which a message is dead-lettered, from 1 to 1,000. The default is 5.
     ///
-    /// With durable retries, the default is unlimited, and the retry period applies instead.
+    /// With durable retries, which `Service::builder` enables if the store is safe, the default is unlimited, and the
+    /// retry period of 18 h applies instead.
     #[doc(alias("retries", "max_failures"))]
     pub const fn max_attempts(mut self, attempts: u32) -> Self {
         self.0.rules.max_failures = attempts;
@@ -344,7 +346,9 @@ impl PolicyBuilder {
         self.mark(Field::TimeLimit)
     }
 
-    /// Sets the [`Backoff`] between attempts. Its delays can be up to 24 h.
+    /// Sets the [`Backoff`] between attempts. Its delays can be up to 24 h. The default grows from 1 s to 5 min.
+    ///
+    /// With the durable retries of `Service::builder`, it grows to 10 min, or further while many keys wait.
     pub const fn backoff(mut self, backoff: Backoff) -> Self {
         self.0.backoff = backoff;
         self.mark(Field::Backoff)
@@ -364,6 +368,9 @@ impl PolicyBuilder {
     ///
     /// The age counts from the message's first claim in the store, so it survives restarts. A job's age counts from
     /// the time at which it became due. In [`Observe` and `Off`](crate::Mode), nothing is dead-lettered.
+    ///
+    /// With the durable retries of `Service::builder`, the default for an unavailable dependency is the
+    /// [retry period](crate::worker::DurableRetries::period) instead, and unlimited on sled and fjall.
     pub const fn max_age(mut self, max_age: Duration) -> Self {
         self.0.max_age = max_age;
         self.mark(Field::MaxAge)
