@@ -5,7 +5,7 @@ mod retries;
 use std::num::NonZeroUsize;
 
 use anyhow::Result;
-use einmal::operator::{EntryChange, EntryState, QueueEntry, RetryAction};
+use einmal::operator::{EntryChange, EntryState, QueueEntry, RetryAction, error_heading};
 use serde_json::json;
 
 use crate::args::GlobalArgs;
@@ -209,7 +209,7 @@ fn table(entries: &[QueueEntry]) -> Table<6> {
             entry.due_at.or(entry.since).map(local_time).unwrap_or_default(),
             entry.bytes.to_string(),
             text::blank_if_zero(entry.failed_attempts),
-            entry.last_error.clone().unwrap_or_default(),
+            error_heading(entry.last_error.as_deref().unwrap_or_default()).into_owned(),
         ]
     };
     Table::new(["ID", "STATE", "DUE", "BYTES", "FAILED ATTEMPTS", "LAST ERROR"], entries.iter().map(cells))

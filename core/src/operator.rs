@@ -98,7 +98,7 @@ pub use redrive::{
 };
 pub use selection::{Filter, MAX_SELECTION, Selection};
 pub use steps::StepInfo;
-pub use text::is_unseen;
+pub use text::{error_heading, is_unseen};
 pub use workers::{OpenBreaker, Report, WorkerStatus};
 
 // The names under which these types were first released.
@@ -141,6 +141,46 @@ type Result<T, E = OperatorError> = std::result::Result<T, E>;
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Searching dead letters
+///
+/// Searches use an index in the store, which the first search may have to build. Error texts, headers, record keys,
+/// payloads and eight-digit group IDs are not indexed, so these filters read each dead letter that the other filters
+/// leave. On the admin page, searching for a record key or payload needs access to payloads. The audit log never
+/// records the record key, payload or error text of a search.
+///
+/// These are seconds with a million dead letters, in a release build on two shared cores, with sled and fjall reached
+/// through their socket. `cargo xtask bench dead-letters` fills each store, and its `--then PROGRAM` runs your own
+/// commands against it. Times under a second are medians of three; the others were taken once.
+///
+/// | | sled | fjall | PostgreSQL | Redis |
+/// |---|---|---|---|---|
+/// | `einmal get ID` | 0.33 | 0.23 | 0.53 | 0.61 |
+/// | `einmal dead-letters` (groups) | 0.35 | 0.24 | 0.60 | 0.56 |
+/// | overview page | 0.12 | 0.12 | 0.40 | 0.49 |
+/// | last page of the list | 0.13 | 0.13 | 0.34 | 0.43 |
+/// | redrive prompt | 0.23 | 0.20 | 0.44 | 0.47 |
+/// | search in the error text | 8.5 | 6.3 | 8.7 | 13.1 |
+/// | export | 9.3 | 8.9 | 10.8 | 14.2 |
+/// | first use, which builds the index | 16.4 | 11.2 | 12.3 | 18.0 |
+///
+/// An export (`dead-letters --all`) runs in constant memory, at most 40 MiB in these runs. The page shows the progress
+/// of long searches and actions, which continue if you leave it.
+///
+/// # Queues
+///
+/// Retrying messages are grouped by error. Beyond 10,000 blocked keys, the groups are estimated from a sample. On
+/// PostgreSQL and Redis, a group's held count can be too low if a key holds over 100 messages. An action still applies
+/// to every message of its group.
+///
+/// Retrying or dead-lettering a waiting message is audited, and never interrupts a handler. A held message becomes a
+/// dead letter only when its turn comes.
+///
+/// After `einmal queue run-now`, a delayed message goes behind the messages of its ordering key that are already due. A
+/// retry keeps its position.
+///
+/// An outbox message is `running` while a relay delivers it. Relays report this once a second, and only for 30 seconds
+/// after an operator with write access has looked at the queue or the workers.
 #[derive(Clone)]
 pub struct Operator {
     pub(crate) store: TimedStore,

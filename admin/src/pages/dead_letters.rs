@@ -3,7 +3,7 @@
 pub(crate) mod groups;
 
 use einmal::Timestamp;
-use einmal::operator::DeadLetterInfo;
+use einmal::operator::{DeadLetterInfo, error_heading};
 use maud::{Markup, html};
 
 pub(crate) use self::groups::{group_link, group_title};
@@ -131,7 +131,7 @@ fn list(dead_letters: &[DeadLetterInfo], now: Timestamp, has_check_boxes: bool) 
                     (link_to(dead_letter)) @if dead_letter.is_archived { " " (badge("", "archived")) }
                 }
             },
-            short_text(dead_letter.error.as_deref().unwrap_or(reason_label(&dead_letter.reason))),
+            short_text(&*error_heading(dead_letter.error.as_deref().unwrap_or(reason_label(&dead_letter.reason)))),
             short_text(&dead_letter.scope),
             cell(number(dead_letter.attempts)),
             html! { (relative_time(dead_letter.at, now)) small { time { (date(dead_letter.at)) } } },

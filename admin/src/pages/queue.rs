@@ -3,7 +3,7 @@
 mod retries;
 
 use einmal::Timestamp;
-use einmal::operator::{EntryState, QueueEntry};
+use einmal::operator::{EntryState, QueueEntry, error_heading};
 use maud::{Markup, html};
 
 use crate::components::{badge, cell, message_link, table};
@@ -42,7 +42,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
             id(entry),
             state(entry, now),
             cell(number(entry.failed_attempts)),
-            entry.last_error.as_ref().map(short_text).unwrap_or_default(),
+            entry.last_error.as_ref().map(|error| short_text(&*error_heading(error))).unwrap_or_default(),
             html! { @if context.can_operate() { (buttons(query, entry)) } },
         ]
     });

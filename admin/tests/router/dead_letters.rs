@@ -48,6 +48,25 @@ async fn group_buttons_act_on_one_error_which_the_prompt_and_audit_log_name() {
 }
 
 #[tokio::test]
+async fn cause_that_names_tenants_and_hosts_is_one_group_headed_by_the_error() {
+    let fixture = Fixture::new().await;
+    let prefix = "the handler failed with a permanent error";
+    add(&fixture, 1..3, &format!("{prefix}: tenant acme: acme.example.com: certificate expired")).await;
+    add(&fixture, 3..5, &format!("{prefix}: tenant globex: eu{{}}.globex.de:443: certificate expired")).await;
+    add(&fixture, 5..6, &format!("{prefix}: tenant acme: acme.example.com: certificate revoked")).await;
+    let router = fixture.router();
+    let list = open(&router, "/letters").await;
+    list.assert_shows(&["4tenant <name>: <host>: certificate expired", "2tenant acme", "1tenant acme"]);
+    assert!(!list.visible().contains(prefix));
+    // Version 0.1.2 showed this ID for the first tenant.
+    let released = open(&router, "/letters?group=25943832cd").await.link_after("redrive-group");
+    open(&router, &released).await.assert_shows(&["Redrive 2 dead letters?"]);
+    open(&router, &list.link_after("redrive-group")).await.assert_shows(&["Redrive 4 dead letters?"]);
+    confirm(&router, &list.link_after("archive-group"), "").await;
+    assert_eq!(fixture.dead_letter_ids(false).await, ["a", "b", "m5"]);
+}
+
+#[tokio::test]
 async fn group_buttons_never_select_more_than_their_row_shows() {
     let fixture = Fixture::new().await;
     add(&fixture, 1..4, "cannot reach 10.0.0.7").await;

@@ -1,7 +1,9 @@
 //! Shows groups of dead letters with their variants, as a table and in confirmation prompts.
 
+use std::borrow::Cow;
+
 use anyhow::Result;
-use einmal::operator::{Group, Selection, Variant};
+use einmal::operator::{Group, Selection, Variant, error_heading};
 
 use crate::output::errln;
 use crate::table::Table;
@@ -11,11 +13,11 @@ const MAX_GROUPS_IN_PROMPT: usize = 10;
 const OTHER_VARIANTS: &str = "(other variants)";
 
 /// Returns the most specific error that is true of the whole group, and the variants to list below it.
-fn error_and_variants(group: &Group) -> (&str, &[Variant]) {
+fn error_and_variants(group: &Group) -> (Cow<'_, str>, &[Variant]) {
     match (&group.variants[..], group.error.as_deref()) {
-        _ if group.count == 1 => (group.example.error.as_deref().unwrap_or_default(), &[]),
-        ([only], _) if group.other_variants == 0 => (&only.error, &[]),
-        (variants, error) => (error.unwrap_or("(various other errors)"), variants),
+        _ if group.count == 1 => (error_heading(group.example.error.as_deref().unwrap_or_default()), &[]),
+        ([only], _) if group.other_variants == 0 => (only.error.as_str().into(), &[]),
+        (variants, error) => (error.unwrap_or("(various other errors)").into(), variants),
     }
 }
 
@@ -25,7 +27,7 @@ pub(super) fn print(groups: &[Group], is_archive: bool) -> Result<()> {
         let (error, variants) = error_and_variants(group);
         let (id, count) = (group.id.as_deref().unwrap_or("(others)"), group.count.to_string());
         let (first, last) = (local_time(group.first_at), local_time(group.last_at));
-        rows.push([id, &count, &group.scope, &group.reason, &first, &last, error].map(str::to_owned));
+        rows.push([id, &count, &group.scope, &group.reason, &first, &last, &error].map(str::to_owned));
         for variant in variants {
             let (id, count) = (format!("  {}", variant.id), format!("  {}", variant.count));
             let (first, last) = (local_time(variant.first_at), local_time(variant.last_at));
@@ -55,7 +57,7 @@ pub(crate) fn describe_errors(selection: &Selection) -> String {
     let (mut lines, mut remaining) = (Vec::new(), selection.len() as u64);
     for group in selection.groups().iter().take(MAX_GROUPS_IN_PROMPT) {
         let (error, variants) = error_and_variants(group);
-        let error = if error.is_empty() { "(no error message)" } else { error };
+        let error = if error.is_empty() { "(no error message)" } else { &error };
         let [error, scope, reason] = [error, &group.scope, &group.reason].map(sanitize);
         lines.push(format!("{:>7} × {error}  ({scope}, {reason})", group.count));
         lines.extend(

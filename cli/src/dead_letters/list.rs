@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 
 use anyhow::Result;
 use einmal::Delivery;
-use einmal::operator::{DeadLetterInfo, Filter, Task};
+use einmal::operator::{DeadLetterInfo, Filter, Task, error_heading};
 use serde::Serialize;
 
 use super::DeadLettersArgs;
@@ -32,7 +32,7 @@ fn cells(dead_letter: &DeadLetterInfo) -> [String; 8] {
         &local_time(dead_letter.at),
         &text::blank_if_zero(dead_letter.redrives),
         if dead_letter.is_archived { "yes" } else { "" },
-        dead_letter.error.as_deref().unwrap_or_default(),
+        &error_heading(dead_letter.error.as_deref().unwrap_or_default()),
     ]
     .map(str::to_owned)
 }

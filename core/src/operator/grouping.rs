@@ -5,7 +5,9 @@
 //!
 //! - `scan` splits a text into tokens.
 //! - `words` classifies a word.
+//! - `names` then masks hosts and tenants.
 
+mod names;
 mod scan;
 #[cfg(test)]
 mod tests;
@@ -17,11 +19,12 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::error_heading;
 use crate::clock::Timestamp;
 use crate::error::{ELLIPSIS, MAX_REASON_LEN, without_middle};
 
 /// The version of the rules. The index stores patterns, so increase it whenever any text gets a different pattern.
-pub(super) const VERSION: u32 = 1;
+pub(super) const VERSION: u32 = 2;
 
 /// An error with its varying parts masked.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -32,12 +35,26 @@ pub(super) struct Pattern {
 
 impl Pattern {
     pub(super) fn new(error: &str) -> Self {
-        let mut pattern = scan::mask(error);
+        let Self { group, variant } = scan::mask(&error_heading(error));
+        Self { group: names::mask(&group), variant }.stabilized(error)
+    }
+
+    /// Returns the pattern of version 0.1.2, which retained prefixes and names. Scripts and links still use its IDs.
+    pub(super) fn released(error: &str) -> Self {
+        scan::mask(error).stabilized(error)
+    }
+
+    /// Returns the text of the group with its hosts and tenants, for a group whose members agree in them.
+    pub(super) fn with_names(error: &str) -> String {
+        scan::mask(&error_heading(error)).stabilized(error).group
+    }
+
+    fn stabilized(mut self, error: &str) -> Self {
         // Truncation stops at character boundaries, so it can leave a few bytes less than the limit.
         if error.len() + 8 >= MAX_REASON_LEN {
-            pattern.group = stable_ends(&pattern.group);
+            self.group = stable_ends(&self.group);
         }
-        pattern
+        self
     }
 
     /// Returns ten hexadecimal digits, which can't be mistaken for a [`released_group_id`].
@@ -78,15 +95,16 @@ fn released_group_id(scope: &str, reason: &str, error: &str) -> String {
 
 /// Returns whether `id` names the group, the variant or the released group of a dead letter.
 pub(super) fn matches(id: &str, scope: &str, reason: &str, error: &str) -> bool {
-    id == match id.len() {
-        8 => released_group_id(scope, reason, error),
-        10 => Pattern::new(error).group_id(scope, reason),
-        _ => Pattern::new(error).variant_id(scope, reason),
+    let mut patterns = [Pattern::new, Pattern::released].into_iter().map(|pattern| pattern(error));
+    match id.len() {
+        8 => id == released_group_id(scope, reason, error),
+        10 => patterns.any(|pattern| id == pattern.group_id(scope, reason)),
+        _ => patterns.any(|pattern| id == pattern.variant_id(scope, reason)),
     }
 }
 
 /// The dead letters of a [`Group`](super::Group) that also agree in the values that may distinguish causes, such as
-/// small numbers and IP addresses.
+/// small numbers, hosts and tenants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Variant {

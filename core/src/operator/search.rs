@@ -36,9 +36,10 @@ impl<'a> Query<'a> {
         Self { ids: Some((ids, ids.iter().map(|id| hash(id)).collect())), ..self }
     }
 
-    pub(super) fn may_match(&self, Summary { row, label, group, variant }: Summary<'_>) -> bool {
-        self.group.is_none_or(|wanted| wanted == group || wanted == variant)
-            && self.id_start.is_none_or(|start| start == row.id_start)
+    pub(super) fn may_match(&self, Summary { row, label, group, variant, released }: Summary<'_>) -> bool {
+        self.group.is_none_or(|wanted| {
+            wanted == group || wanted == variant || released.is_some_and(|ids| ids.contains(&wanted))
+        }) && self.id_start.is_none_or(|start| start == row.id_start)
             && (self.messages.is_empty() || self.messages.contains(&row.message))
             && self.ids.as_ref().is_none_or(|(_, hashes)| hashes.contains(&row.id()))
             && self.filter.since.is_none_or(|since| since <= row.at())

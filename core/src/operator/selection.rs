@@ -75,7 +75,11 @@ impl Filter {
             dead_letter.error.as_ref().is_some_and(|error| {
                 let contains = |error: &str| error.to_lowercase().contains(&text.to_lowercase());
                 // The text may have been copied from a group's title, with its placeholders.
-                contains(error) || text.contains(['#', '<']) && contains(&grouping::Pattern::new(error).group)
+                contains(error)
+                    || contains(&super::error_heading(error))
+                    || text.contains(['#', '<'])
+                        && (contains(&grouping::Pattern::new(error).group)
+                            || contains(&grouping::Pattern::released(error).group))
             })
         };
         let (id, error) = (dead_letter.message_id(), dead_letter.error.as_deref().unwrap_or_default());

@@ -1,6 +1,6 @@
 //! Renders why a dead letter failed: the chain of causes, and the errors of earlier attempts.
 
-use einmal::operator::DeadLetterInfo;
+use einmal::operator::{DeadLetterInfo, error_heading};
 use maud::{Markup, html};
 
 use crate::components::{cell, table};
@@ -38,10 +38,19 @@ pub(crate) fn card(dead_letter: &DeadLetterInfo) -> Markup {
 }
 
 fn chain(errors: &[String]) -> Markup {
+    // Einmal's own prefix can be a link of the chain.
+    let errors = match errors {
+        [first, causes @ ..]
+            if causes.first().is_some_and(|cause| error_heading(&format!("{first}: {cause}")) == *cause) =>
+        {
+            causes
+        }
+        all => all,
+    };
     html! {
         ol.chain {
             @for (depth, error) in errors.iter().enumerate() {
-                li { @if depth > 0 { span.quiet { "Caused by: " } } (long_text(error)) }
+                li { @if depth > 0 { span.quiet { "Caused by: " } } (long_text(&*error_heading(error))) }
             }
         }
     }

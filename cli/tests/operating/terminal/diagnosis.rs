@@ -27,7 +27,7 @@ fn groups_prompts_and_audit_log_name_each_error() {
         "cus_Hs46jYe1: HTTP 402",
     ]);
     let table = worker.expect_exit(0, "dead-letters");
-    let rows = ["<address>", "10.0.0.7", "10.0.0.8", "HTTP 402"].map(|error| row(&table, error));
+    let rows = ["<host>", "10.0.0.7", "10.0.0.8", "HTTP 402"].map(|error| row(&table, error));
     assert_eq!(rows.each_ref().map(|row| row[1]), ["3", "2", "1", "1"], "{table}");
     for action in ["redrive", "archive"] {
         assert_contains(

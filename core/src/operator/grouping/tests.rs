@@ -57,7 +57,7 @@ fn changed_rules_have_a_new_version() {
     let texts: String = patterns.into_iter().flat_map(|pattern| [pattern.group, pattern.variant]).collect();
     assert_eq!(
         (VERSION, xxh3_64(texts.as_bytes())),
-        (1, 0x127d_4f22_5943_ca4d),
+        (2, 0xf6ae_4101_762b_00e0),
         "increase VERSION if a rule has changed"
     );
 }
@@ -92,6 +92,85 @@ fn doubtful_values_are_variants_of_one_group() {
         assert_eq!([&first.variant, &second.variant], errors);
         assert_eq!(first.group_id("s", "r"), second.group_id("s", "r"), "{errors:?}");
         assert_ne!(first.variant_id("s", "r"), second.variant_id("s", "r"));
+    }
+}
+
+#[test]
+fn hosts_and_tenants_do_not_split_a_cause() {
+    let hosts = [
+        "acme.com",
+        "eu-1.api.globex.co.uk:8443",
+        "DB.INTERNAL",
+        "10.0.0.1:443",
+        "localhost",
+        "t42.müller.de",
+    ];
+    let tenants = ["acme", "blue-sky", "big_corp", "t42", "17", "globex.com"];
+    let cases: [(&[&str], &[&str]); 4] = [
+        (&hosts, &["{}: expired", "expired for {}.", "POST https://{}/hook: expired", "peer '{}' is down"]),
+        (
+            &tenants,
+            &[
+                "tenant {}: expired",
+                "expired (tenant: {})",
+                "tenant_id={} expired",
+                r#"{"tenantId":"{}"}"#,
+                "tenant {}'s key expired",
+                "GET /tenants/{}/keys",
+                "host {} is down",
+                "certificate for {} has expired",
+            ],
+        ),
+        (
+            &["acme", "Acme Trading Ltd", "Boeing"],
+            &["expired for tenant {}", "org '{}' is gone", "Tenant {} not found"],
+        ),
+        (&["acme", "blue-sky"], &["expired for customer {}", "tenant-{}: expired", "connecting to {}:5432"]),
+    ];
+    for (names, templates) in cases {
+        for template in templates {
+            let groups: BTreeSet<_> =
+                names.iter().map(|name| Pattern::new(&template.replace("{}", name)).group).collect();
+            assert_eq!(groups.len(), 1, "{groups:?}");
+        }
+    }
+}
+
+#[test]
+fn causes_are_not_mistaken_for_names() {
+    for error in [
+        "tenant suspended",
+        "tenant not found",
+        "tenant quota exceeded",
+        "tenant migration failed",
+        "tenant_not_found",
+        "loading the tenant: permission denied",
+        "loading the tenant: NotFound",
+        "host unreachable",
+        "host key verification failed",
+        "server hung up",
+        "customer phone is missing",
+        "missing field `order.shop`",
+        "user.id is null",
+        "can't read config.toml",
+        "no route for invoice.paid",
+        "java.net.SocketException",
+    ] {
+        assert_eq!(Pattern::new(error).group, error);
+    }
+}
+
+#[test]
+fn patterns_start_with_the_error_and_released_ids_select_what_they_did() {
+    assert_eq!(Pattern::new("a dependency is unavailable: refused").group, "refused");
+    assert_eq!(Pattern::new("the handler panicked: no amount").group, "no amount (the handler panicked)");
+    let error = "the handler failed with a permanent error: acme.com is down";
+    assert_eq!(Pattern::new(error).group, "<host> is down");
+    let numbered = Pattern::released("expired for customer 17").group_id("s", "r");
+    assert!(!matches(&numbered, "s", "r", "expired for customer acme"));
+    let released = Pattern { group: error.into(), variant: error.into() };
+    for id in [released.group_id("s", "r"), released.variant_id("s", "r")] {
+        assert!(matches(&id, "s", "r", error) && !matches(&id, "s", "r", &error.replace("acme", "globex")));
     }
 }
 

@@ -137,7 +137,7 @@ impl Context<'_> {
     }
 }
 
-fn is_any(word: &str, list: &[&str]) -> bool {
+pub(super) fn is_any(word: &str, list: &[&str]) -> bool {
     list.iter().any(|known| known.eq_ignore_ascii_case(word))
 }
 

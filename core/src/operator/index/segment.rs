@@ -18,7 +18,7 @@ use crate::operator::{DeadLetterInfo, DeadLetterKind};
 pub(super) const SEGMENT_LEN: usize = 1024;
 
 /// The versions of this format and of the grouping rules. A segment of any other version is not used.
-const VERSION: (u32, u32) = (1, grouping::VERSION);
+const VERSION: (u32, u32) = (2, grouping::VERSION);
 
 pub(in crate::operator) fn hash(text: &str) -> u64 {
     xxh3_64(text.as_bytes())
@@ -59,6 +59,8 @@ struct Class {
     label: u16,
     group: u64,
     variant: u64,
+    /// The same hashes for [`Pattern::released`], if they differ.
+    released: Option<[u64; 2]>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -90,13 +92,14 @@ pub(in crate::operator) struct Summary<'a> {
     pub(in crate::operator) label: &'a Label,
     pub(in crate::operator) group: u64,
     pub(in crate::operator) variant: u64,
+    pub(in crate::operator) released: Option<[u64; 2]>,
 }
 
 impl Segment {
     pub(super) fn get(&self, row: usize) -> Option<Summary<'_>> {
         let row = self.rows.get(row)?;
-        let &Class { label, group, variant } = self.classes.get(usize::from(row.class))?;
-        Some(Summary { row, label: self.labels.get(usize::from(label))?, group, variant })
+        let &Class { label, group, variant, released } = self.classes.get(usize::from(row.class))?;
+        Some(Summary { row, label: self.labels.get(usize::from(label))?, group, variant, released })
     }
 
     pub(super) fn encode(&self) -> Option<Bytes> {
@@ -145,17 +148,21 @@ impl SegmentBuilder {
             message: message_hash(dead_letter.message_id()),
         };
         let DeadLetterInfo { queue, scope, reason, kind, error, .. } = dead_letter;
-        let pattern = Pattern::new(error.as_deref().unwrap_or_default());
-        let (group, variant) =
-            (hash(&pattern.group_id(&scope, &reason)), hash(&pattern.variant_id(&scope, &reason)));
+        let error = error.as_deref().unwrap_or_default();
+        let hashes = |pattern: Pattern| {
+            [hash(&pattern.group_id(&scope, &reason)), hash(&pattern.variant_id(&scope, &reason))]
+        };
+        let [group, variant] = hashes(Pattern::new(error));
+        let released = Some(hashes(Pattern::released(error))).filter(|ids| *ids != [group, variant]);
         let label = Label { queue, scope, reason, kind, has_unique_id };
-        self.push(Summary { row: &row, label: &label, group, variant });
+        self.push(Summary { row: &row, label: &label, group, variant, released });
     }
 
-    pub(super) fn push(&mut self, Summary { row, label, group, variant }: Summary<'_>) {
+    pub(super) fn push(&mut self, Summary { row, label, group, variant, released }: Summary<'_>) {
         let Segment { labels, classes, rows } = &mut self.segment;
         let known = labels.iter().zip(0..).find_map(|(known, index)| (known == label).then_some(index));
-        let class = Class { label: known.unwrap_or_else(|| append(labels, label.clone())), group, variant };
+        let class =
+            Class { label: known.unwrap_or_else(|| append(labels, label.clone())), group, variant, released };
         let class = *self.classes.entry(class).or_insert_with(|| append(classes, class));
         rows.push(Row { class, ..*row });
     }

@@ -1,0 +1,200 @@
+//! Masks the names of hosts and tenants in a pattern whose other values are already masked.
+
+use super::words::{ADDRESS, NUMBER, PREFIXED_ID, VALUE, is_any};
+
+const HOST: &str = "<host>";
+const NAME: &str = "<name>";
+const QUOTES: [char; 8] = ['"', '\'', '`', '\\', '“', '”', '‘', '’'];
+
+const HOST_LABELS: &[&str] = &["host", "hostname", "domain", "dnsname", "sni", "cn"];
+const TENANT_LABELS: &[&str] = &["tenant", "org", "organization", "organisation", "workspace", "merchant"];
+/// Labels that usually begin a phrase, as in "server busy". They need more evidence of a name.
+const WEAK_HOST_LABELS: &[&str] = &["server", "node", "peer", "broker"];
+const WEAK_TENANT_LABELS: &[&str] = &["customer", "account", "client", "shop", "team", "company"];
+const PREPOSITIONS: &[&str] = &["for", "of", "to", "from", "on", "at", "in", "by", "with"];
+#[rustfmt::skip]
+const VERBS: &[&str] = &[
+    "is", "was", "has", "had", "does", "did", "not", "can", "cannot", "could", "must", "may", "will", "isn",
+    "doesn", "hasn", "didn", "wasn",
+];
+/// Words that describe a host or a tenant, in the place where its name could be.
+#[rustfmt::skip]
+const PROSE: &[&str] = &[
+    "a", "an", "the", "no", "and", "or", "but", "after", "because", "while", "when", "already", "still", "too",
+    "over", "down", "up", "gone", "busy", "full", "empty", "none", "null", "unknown", "invalid", "inactive",
+    "offline", "frozen", "forbidden", "overdue", "unpaid", "unhealthy", "lost", "reset", "sent", "failed",
+    "expired", "refused", "denied", "suspended", "disabled", "deleted", "blocked", "locked", "closed",
+    "missing", "unreachable", "unavailable", "exists", "error", "failure", "timeout", "deadlock", "conflict",
+    "mismatch", "id", "name", "slug", "key", "token", "secret", "credentials", "certificate", "quota", "limit",
+    "plan", "license", "subscription", "balance", "config", "settings", "database", "schema", "data", "lookup",
+    "header", "address", "email", "status", "state", "policy", "profile", "owner", "admin", "user", "account",
+    "connection", "request", "response", "import", "export", "sync", "setup", "event", "some",
+];
+/// The common top-level domains with more than two letters, and the usual private ones.
+#[rustfmt::skip]
+const DOMAINS: &[&str] = &[
+    "com", "net", "org", "edu", "gov", "biz", "info", "app", "dev", "cloud", "tech", "shop", "store", "online",
+    "site", "xyz", "example", "test", "local", "localhost", "localdomain", "internal", "intranet", "lan",
+    "corp", "svc", "consul",
+];
+/// Endings of files and fields that look like a country's domain.
+const NOT_COUNTRIES: &[&str] =
+    &["id", "rs", "py", "js", "ts", "go", "rb", "cs", "sh", "md", "gz", "db", "so", "to", "ip", "ok"];
+/// Words after which a name with dots comes from a schema.
+const SCHEMA_LABELS: &[&str] = &["field", "column", "relation", "table", "type", "property", "file", "topic"];
+
+/// A word with its dots and masks, and the punctuation before it.
+#[derive(Clone, Copy, Default)]
+struct Word<'a> {
+    gap: &'a str,
+    text: &'a str,
+    has_port: bool,
+}
+
+pub(super) fn mask(pattern: &str) -> String {
+    let (mut masked, mut rest) = (String::with_capacity(pattern.len()), pattern);
+    let (mut earlier, mut label) = ("", "");
+    while !rest.is_empty() {
+        let (word, mut after) = split_word(rest);
+        masked.push_str(word.gap);
+        let labelled = labelled_name(earlier, label, word, split_word(after).0);
+        let mask = labelled.or_else(|| is_host(earlier, label, word).then_some(HOST));
+        let mask = mask.or_else(|| is_prefixed_tenant(word.text).then_some(NAME));
+        masked.push_str(mask.unwrap_or(word.text));
+        if labelled == Some(NAME) {
+            after = skip_rest_of_name(word, after);
+        } else if mask.is_none() && word.has_port {
+            masked.push_str(":#");
+        }
+        if !(is_any(word.text, &["id", "name", "slug", "some"]) && label_kind(label).is_some()) {
+            (earlier, label) = (label, mask.unwrap_or(word.text));
+        }
+        rest = after;
+    }
+    masked
+}
+
+/// Returns `text` without its first letter, digit or mask, if it starts with one.
+fn skip_letter(text: &str) -> Option<&str> {
+    text.strip_prefix(|c: char| c.is_alphanumeric() && c < '\u{2e80}').or_else(|| {
+        [NUMBER, ADDRESS, VALUE, PREFIXED_ID, "*."].iter().find_map(|mask| text.strip_prefix(mask))
+    })
+}
+
+fn split_word(text: &str) -> (Word<'_>, &str) {
+    let mut splits = text.char_indices().filter_map(|(at, _)| text.split_at_checked(at));
+    let (gap, start) = splits.find(|(_, rest)| skip_letter(rest).is_some()).unwrap_or((text, ""));
+    let mut after = start;
+    while let Some(rest) =
+        skip_letter(after.strip_prefix('.').unwrap_or(after.trim_start_matches(['-', '_'])))
+    {
+        after = rest;
+    }
+    let (text, after_port) = (start.strip_suffix(after).unwrap_or(start), after.strip_prefix(":#"));
+    (Word { gap, text, has_port: after_port.is_some() }, after_port.unwrap_or(after))
+}
+
+/// Skips the further words of a name such as `Acme Trading Ltd`.
+fn skip_rest_of_name<'a>(first: Word<'_>, mut rest: &'a str) -> &'a str {
+    let is_capitalized =
+        |text: &str| text.starts_with(char::is_uppercase) && !is_prose(text) && text != "HTTP";
+    while let (next, after) = split_word(rest)
+        && matches!(next.gap, " " | " & ")
+        && (first.gap.ends_with(QUOTES) || is_capitalized(first.text) && is_capitalized(next.text))
+    {
+        rest = after;
+    }
+    rest
+}
+
+/// Returns the mask for the name after a label such as `host` or `X-Tenant-Id`, and whether the label is a weak one.
+fn label_kind(label: &str) -> Option<(&'static str, bool)> {
+    let suffixes = ["id", "Id", "ID", "name", "Name", "slug", "Slug"];
+    let stem = suffixes.iter().find_map(|suffix| label.strip_suffix(suffix)).unwrap_or(label);
+    let stem = stem.rsplit(['_', '-', '.']).find(|part| !part.is_empty())?;
+    [
+        (HOST_LABELS, HOST, false),
+        (TENANT_LABELS, NAME, false),
+        (WEAK_HOST_LABELS, HOST, true),
+        (WEAK_TENANT_LABELS, NAME, true),
+    ]
+    .into_iter()
+    .find_map(|(labels, mask, is_weak)| {
+        (is_any(stem, labels) || is_any(label, labels)).then_some((mask, is_weak))
+    })
+}
+
+fn is_prose(word: &str) -> bool {
+    [PROSE, VERBS, PREPOSITIONS].iter().any(|list| is_any(word, list))
+}
+
+fn has_english_ending(word: &str) -> bool {
+    ["ed", "ing", "able", "tion", "ment", "ly"].iter().any(|ending| word.ends_with(ending))
+}
+
+/// Tells "tenant acme" from "tenant suspended" and "tenant quota exceeded".
+fn labelled_name(earlier: &str, label: &str, word: Word<'_>, next: Word<'_>) -> Option<&'static str> {
+    if word.text.is_empty() {
+        return None;
+    }
+    if word.gap == "/" {
+        return is_any(label.trim_end_matches('s'), TENANT_LABELS).then_some(NAME);
+    }
+    let is_target = is_any(earlier, &["certificate", "cert"]) && is_any(label, &["for", "of"])
+        || is_any(earlier, &["connect", "connecting", "connection"]) && label == "to";
+    let (mask, is_weak) =
+        label_kind(label).or((is_target && label_kind(word.text).is_none()).then_some((HOST, false)))?;
+    // A customer's number keeps its own mask. If names shared it, the ID of an existing group would select more.
+    if is_weak && mask == NAME && word.text.contains(['<', '#']) || is_prose(word.text) {
+        return None;
+    }
+    let ends_clause = next.gap != " ";
+    let is_object = is_any(earlier, PREPOSITIONS);
+    let is_subject = next.gap.starts_with(':') || is_any(next.text, VERBS);
+    let is_plain = !has_english_ending(word.text);
+    let is_name = match word.gap.trim_matches(|c| c == ' ' || QUOTES.contains(&c)) {
+        "=" => true,
+        "" | ":" | "(" if word.gap.ends_with(QUOTES) => {
+            ends_clause || !is_weak && !word.gap.starts_with([':', '('])
+        }
+        ":" | "(" | "[" => !is_weak && ends_clause && is_plain && !word.text.contains(char::is_uppercase),
+        "" if is_weak => {
+            is_plain && (is_object || next.gap.starts_with(':') || word.text.contains(['-', '.', '#']))
+        }
+        "" => {
+            let is_complete = ends_clause
+                || is_prose(next.text)
+                || has_english_ending(next.text)
+                || next.text.ends_with('s');
+            let is_distinct = word.text.contains(|c: char| !c.is_lowercase());
+            is_object
+                || is_subject && !word.text.ends_with("tion")
+                || is_plain && (is_complete || is_distinct)
+        }
+        _ => false,
+    };
+    is_name.then_some(mask)
+}
+
+/// Recognizes `tenant-acme`, as opposed to the error code `tenant_not_found`.
+fn is_prefixed_tenant(word: &str) -> bool {
+    word.split_once(['-', '_']).is_some_and(|(prefix, name)| {
+        prefix == "tenant" && !name.split(['-', '_']).any(|part| is_prose(part) || has_english_ending(part))
+    })
+}
+
+fn is_host(earlier: &str, label: &str, word: Word<'_>) -> bool {
+    if word.gap.ends_with("://") || is_any(word.text, &[ADDRESS, "localhost"]) {
+        return true;
+    }
+    let is_target = is_any(label, &["reach", "resolve", "lookup", "dial", "tcp"])
+        || (earlier, label) == ("expired", "for");
+    let Some((_, ending)) = word.text.rsplit_once('.') else {
+        return word.has_port && (is_target || is_any(label, &["to", "from"]))
+            || is_target && word.text.contains(['-', '#']);
+    };
+    let is_country = ending.len() == 2 && ending.bytes().all(|byte| byte.is_ascii_alphabetic());
+    (is_target || word.has_port || is_country || is_any(ending, DOMAINS))
+        && !is_any(ending, NOT_COUNTRIES)
+        && !is_any(label, SCHEMA_LABELS)
+}
