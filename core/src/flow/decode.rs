@@ -3,12 +3,15 @@
 use super::{AttemptError, Flow, recover};
 use crate::clock::timeout;
 use crate::message::delivery::Delivery;
-use crate::message::format::View;
+use crate::message::format::{View, is_unsplit_event};
 use crate::message::identify::NotNow;
 use crate::outcome::{FailReason, truncate_reason};
 
-const SEVERAL_EVENTS: &str = "it has several events, but is in the store as one message: publish it again, or \
-    enqueue one job per event";
+const SEVERAL_EVENTS: &str = "it has several events, but is in the store as one message: redrive it to split it, or \
+    if it is a job, enqueue one job per event";
+/// The handler would otherwise get the whole message once for each of its events.
+const FORMAT_REMOVED: &str = "its header `einmal-event` selects one of several events, but the consumer has no format \
+    that splits it: restore the format, and redrive it";
 
 /// Returns at least one event. Without a format, that is `delivery` itself.
 pub(crate) async fn events(flow: &Flow, delivery: &Delivery) -> Result<Vec<Delivery>, NotNow> {
@@ -19,7 +22,7 @@ pub(crate) async fn events(flow: &Flow, delivery: &Delivery) -> Result<Vec<Deliv
 }
 
 /// Decodes a stored or refetched delivery, which can't be split any more.
-pub(crate) async fn one_event(flow: &Flow, delivery: &Delivery) -> Result<Delivery, NotNow> {
+pub(super) async fn one_event(flow: &Flow, delivery: &Delivery) -> Result<Delivery, NotNow> {
     Ok(match <[Delivery; 1]>::try_from(events(flow, delivery).await?) {
         Ok([event]) => event,
         Err(_) => delivery.clone().with_view(View::Unreadable(SEVERAL_EVENTS.to_owned())),
@@ -32,6 +35,7 @@ pub(super) fn refusal(delivery: &Delivery) -> Option<AttemptError> {
     if delivery.is_skipped() {
         return Some(AttemptError::Ignored);
     }
-    let reason = format!("the payload can't be read: {}", delivery.decode_error()?);
+    let cause = delivery.decode_error().or_else(|| is_unsplit_event(delivery).then_some(FORMAT_REMOVED))?;
+    let reason = format!("the payload can't be read: {cause}");
     Some(recover::permanent_failure(FailReason::Rejected(truncate_reason(reason))))
 }

@@ -3,6 +3,7 @@
 //!
 //! - `candidate` decides what happens to each dead letter.
 //! - `identify` finds the ID of a dead letter that has none.
+//! - `split` enqueues the events of a message that has several.
 //! - `redrivability` explains that decision to an operator.
 //! - `order` restores the order of each key.
 //! - `progress` tracks the counts and the rate limit.
@@ -23,6 +24,7 @@ mod progress;
 mod redact;
 mod redrivability;
 mod single;
+mod split;
 
 use std::cmp::Reverse;
 
@@ -232,6 +234,33 @@ impl Operator {
     ///
     /// Redrives of one scope run one after another, and dead letters that an earlier redrive has taken count as
     /// `gone`. [`RedriveOptions`] describes the ramp-up and when a redrive halts.
+    ///
+    /// Any worker of the scope can run a message, so those workers must be able to handle each other's messages. It
+    /// gets the headers `einmal-redrives` and `einmal-failed-before`. If it fails again, its new dead letter goes only
+    /// to the store. Outbox messages are resent under their original IDs.
+    ///
+    /// What happens to each dead letter depends on its message ID:
+    ///
+    /// | The ID | The dead letter |
+    /// |---|---|
+    /// | is still marked as failed, or was forced or forgotten | runs |
+    /// | has been completed since | is removed without running |
+    /// | is being processed again | is skipped |
+    /// | has failed again since | is skipped; redrive the newer dead letter instead |
+    /// | is past its retention | **runs, even if it was completed since** |
+    /// | is missing or taken (`bad_id`, `conflict`) | runs if the worker now finds a new ID, and is skipped otherwise |
+    ///
+    /// If a dead letter is skipped and no other delivery will come, force its ID and redrive it again. Workers of jobs
+    /// and webhooks skip dead letters without an ID of their own. You can assign an ID to a single such dead letter
+    /// once (`einmal redrive --as`), provided that the store doesn't know that ID.
+    ///
+    /// Messages that the broker or another program dead-lettered have the reason `foreign`. The worker determines their
+    /// IDs during the redrive, which is refused with `per_topic` or position-based IDs.
+    ///
+    /// Steps remain as long as the store or its archive has their dead letter, and are deleted with it. If the store
+    /// has neither a dead letter nor a record of the ID, they are removed a year after the last step, or after 30 days
+    /// for jobs and HTTP requests. **Import a broker's dead letters within that year**, or their redrive repeats the
+    /// steps.
     ///
     /// # Errors
     /// When the store fails, or the options are invalid for this selection.

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::format::{Decoded, Event, Format, JsonArray};
 use einmal::jobs::{Job, JobIntake, JobLetters, Jobs};
-use einmal::operator::{Actor, Filter, Operator, Reading, RedriveOptions};
+use einmal::operator::{Actor, Filter, Operator, Reading, RedriveCounts, RedriveOptions};
 use einmal::outbox::Bound;
 use einmal::worker::{Adapter, Chosen, DurableRetries, Lanes, Worker, WorkerBuilder};
 use einmal::{
@@ -121,21 +121,37 @@ impl Scene {
     }
 
     /// Imports the broker's dead letters in reverse, and redrives them.
-    async fn redrive(&self) {
+    async fn redrive(&self) -> (RedriveCounts, usize) {
         let as_published = |dead: DeadLetter| {
             let headers = dead.headers().into_iter().map(|(name, value)| header(name, &value));
+            let headers = dead
+                .delivery
+                .headers()
+                .iter()
+                .filter(|(name, _)| name.eq_ignore_ascii_case("id"))
+                .cloned()
+                .chain(headers);
             Delivery::new(Position::in_queue("dlq"), dead.delivery.payload().cloned())
                 .with_headers(headers.collect())
         };
         let published: Vec<_> =
             self.rig.dead_letters.published().into_iter().rev().map(as_published).collect();
+        self.redrive_with(&published).await
+    }
+
+    /// Imports `published` and redrives everything. Returns the counts, and the number of remaining dead letters.
+    async fn redrive_with(&self, published: &[Delivery]) -> (RedriveCounts, usize) {
         let operator = Operator::new(self.store.clone()).with_clock(self.rig.clock.shared());
-        operator.collect(&published, Some(key("a").scope()), Reading::Moves).await.unwrap();
+        operator.collect(published, Some(key("a").scope()), Reading::Moves).await.unwrap();
         let all = operator.select(&Filter::default()).await.unwrap();
         operator.redrive(&all, &RedriveOptions::default(), &Actor::new("ada", "")).await.unwrap();
         let has_ended =
             async || operator.redrives().await.unwrap().iter().all(|redrive| redrive.state.has_ended());
         run_until(&self.rig.clock, has_ended).await;
+        (
+            operator.redrives().await.unwrap()[0].counts,
+            operator.select(&Filter::default()).await.unwrap().len(),
+        )
     }
 }
 
@@ -241,6 +257,52 @@ async fn events_without_an_id_are_redriven_once_their_id_source_is_set() {
 }
 
 #[tokio::test]
+async fn dead_letters_from_before_the_format_are_split_by_a_redrive() {
+    let scene = Scene::new(Faults::default());
+    let mut running = scene.start(scene.rig.builder(Lanes::Key));
+    running.source.push(record(0, "a1 a2 a1 a3 a4"));
+    running.source.push(record(1, "a2 a2"));
+    assert_eq!(scene.done_after(1).await, "");
+    running.kill().await;
+    let mut running = scene.start(scene.words());
+    running.source.push(record(2, "a2"));
+    assert_eq!(scene.done_after(1).await, "a2");
+    let (counts, remaining) = scene.redrive().await;
+    assert_eq!(scene.done_after(0).await, "a2 a1 a3 a4");
+    assert_eq!((counts.done, counts.answered, remaining), (1, 1, 0), "{counts:?}");
+}
+
+#[tokio::test]
+async fn message_that_was_rejected_whole_is_split_by_a_redrive() {
+    let scene = Scene::new(Faults::default());
+    let by_header = || Identify::new([IdSource::header("id")]);
+    let mut running = scene.start(scene.rig.builder(Lanes::Key).identify(by_header()));
+    running.source.push(record(0, "a1 a2").with_headers(vec![header("id", "m")]));
+    assert_eq!(scene.done_after(1).await, "");
+    running.kill().await;
+    let _running = scene.start(scene.words().identify(by_header()));
+    let (counts, remaining) = scene.redrive().await;
+    assert_eq!(scene.rig.calls.lines(), ["m", "m#0", "m#1"]);
+    assert_eq!((counts.done, remaining), (1, 0), "{counts:?}");
+}
+
+#[tokio::test]
+async fn split_keeps_each_event_that_cannot_run_as_a_dead_letter() {
+    let scene = Scene::new(Faults::default());
+    let by_number = || Identify::new([IdSource::json_pointer("/n")]);
+    let running = scene.start(scene.arrays(Lanes::None).identify(by_number()));
+    let foreign = record(0, r#"[{"id":"a"},{"id":"b","n":"1"},{"id":"c","n":"1"}]"#);
+    let (counts, remaining) = scene.redrive_with(&[foreign]).await;
+    assert_eq!(scene.done_after(1).await, "b");
+    assert_eq!((counts.failed, remaining), (1, 2), "{counts:?}");
+    running.kill().await;
+    let _running = scene.start(scene.arrays(Lanes::None));
+    let (counts, remaining) = scene.redrive_with(&[]).await;
+    assert_eq!(scene.done_after(0).await, "b a c");
+    assert_eq!((counts.done, remaining), (2, 0), "{counts:?}");
+}
+
+#[tokio::test]
 async fn refused_array_is_one_dead_letter_in_every_mode() {
     for (mode, payload, reason) in [
         (Mode::Enforce, array(1001, 0), "1001 events, and the limit is 1000"),
@@ -338,4 +400,16 @@ async fn accepted_webhook_needs_its_decoder_and_is_compared_as_decoded() {
         assert_eq!(receiver.clone().oneshot(request).await.unwrap().status() == 503, body == "a c");
         assert_eq!(worker.jobs().dead_letters(9).await.unwrap().len(), conflicts, "{body}");
     }
+}
+
+#[tokio::test]
+async fn event_does_not_run_as_the_whole_message_after_its_format_is_removed() {
+    let scene = Scene::new(Faults::default());
+    let mut running =
+        scene.start(scene.rig.builder(Lanes::Key).identify(Identify::new([IdSource::header("id")])));
+    let headers = vec![header("id", "a"), header("einmal-event", "0:e0c44d4eca74e0d2")];
+    let handle = running.source.push(record(0, A_AND_B).with_headers(headers));
+    assert_eq!(drive(&scene.rig.clock, handle.wait()).await, Settlement::Settled);
+    assert_eq!(scene.rig.call_count(), 0);
+    assert_eq!(scene.rig.dead_ids(), ["a"]);
 }
