@@ -149,15 +149,16 @@ async fn request_claims(
         .as_ref()
         .filter(|_| mode.is_enforced() && subjects.iter().any(|subject| traceable(subject).is_some()));
     let mut kinds = Vec::new();
+    let is_paused = || flow.pause.is_paused();
     let responses = match (modes::store_timeout(flow, mode), single_write) {
         (Some(limit), Some(single_write)) => {
             let count = requests.len();
-            let look_up = flow.client.store.claim_through(requests, |requests| {
+            let look_up = flow.client.store.claim_through(requests, is_paused, |requests| {
                 single_write.claim(flow, subjects, order, requests, &mut kinds)
             });
             Box::pin(flow.client.call_many(look_up, count, limit)).await
         }
-        (Some(limit), None) => flow.client.claim(requests, limit).await,
+        (Some(limit), None) => flow.client.claim(requests, is_paused, limit).await,
         (None, _) => Vec::new(),
     };
 

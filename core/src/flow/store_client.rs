@@ -35,10 +35,15 @@ impl StoreClient {
         self.lease / 3
     }
 
-    pub(super) async fn claim(&self, requests: Vec<ClaimRequest>, limit: Duration) -> Responses<ClaimAnswer> {
+    pub(super) async fn claim(
+        &self,
+        requests: Vec<ClaimRequest>,
+        is_paused: impl Fn() -> bool,
+        limit: Duration,
+    ) -> Responses<ClaimAnswer> {
         let count = requests.len();
         self.call_many(
-            self.store.claim_through(requests, |requests| self.store.claim_many(requests)),
+            self.store.claim_through(requests, is_paused, |requests| self.store.claim_many(requests)),
             count,
             limit,
         )

@@ -331,7 +331,7 @@ impl Unordered {
 
     async fn handle(&self, item: &mut InFlight, mut claimed: Claimed, mut slot: Option<Slot<'_>>) -> Handled {
         let Shared { flow, handler, .. } = &*self.shared;
-        if let (Err(Unclaimed::Behind), Some(_)) = (&claimed, &slot) {
+        if matches!(claimed, Err(Unclaimed::Behind)) && slot.is_some() && !flow.pause.is_paused() {
             // A duplicate of this message was being claimed, in this batch or another.
             claimed =
                 Box::pin(claim::one(flow, flow.mode.get(), Subject::Message(&item.message), None)).await;

@@ -99,7 +99,7 @@ impl TrackedStore {
     /// of its group. There are two exceptions:
     ///
     /// - The first key of a group, or the only key of a call, waits until the other task's claim is decided. It then
-    ///   gets the response that the store would give.
+    ///   gets the response that the store would give, or `Behind` if its worker `is_paused` by then.
     /// - A key that duplicates an earlier key of its group gets a response derived from that earlier key's response,
     ///   and does not stop the group.
     ///
@@ -107,6 +107,7 @@ impl TrackedStore {
     pub(crate) async fn claim_through<F: Future<Output = Vec<Result<ClaimAnswer, StoreError>>>>(
         &self,
         mut requests: Vec<ClaimRequest>,
+        is_paused: impl Fn() -> bool,
         call: impl FnOnce(Vec<ClaimRequest>) -> F,
     ) -> Vec<Result<ClaimAnswer, StoreError>> {
         self.start_maintenance();
@@ -117,6 +118,9 @@ impl TrackedStore {
                 Ok(reserved) => break reserved.resolve(call(requests).await),
                 Err(Contended::Held(response)) => break vec![Ok(*response)],
                 Err(Contended::Reserved(change_signal)) => change_signal.cancelled().await,
+            }
+            if is_paused() {
+                break Vec::new();
             }
         };
         responses.resize(count, Ok(ClaimAnswer::Behind));
