@@ -3,15 +3,15 @@
 //!
 //! Dead letters and waiting messages keep the original bytes, and are decoded again when they run.
 
-mod connect;
-mod debezium;
+mod array;
 pub(crate) mod celery;
 mod cloud_events;
-mod array;
+mod connect;
+mod debezium;
 mod decoder;
-mod s3;
 mod event;
 pub(crate) mod hint;
+mod s3;
 
 use std::error::Error;
 use std::io::{self, Read};
@@ -21,11 +21,11 @@ use std::sync::Arc;
 pub use async_trait::async_trait;
 use bytes::Bytes;
 
-pub(crate) use self::decoder::{Decoder, EVENT_HEADER, ORDERING_KEY_HEADER, View};
+pub use self::array::{JsonArray, split_array, value_at};
+pub use self::cloud_events::CloudEvents;
 pub use self::connect::KafkaConnect;
 pub use self::debezium::Debezium;
-pub use self::cloud_events::CloudEvents;
-pub use self::array::{JsonArray, split_array, value_at};
+pub(crate) use self::decoder::{Decoder, EVENT_HEADER, ORDERING_KEY_HEADER, View, is_unsplit_event};
 pub use self::event::Event;
 pub use self::s3::S3Events;
 use crate::error::{ErrorChain, InvalidSetting};

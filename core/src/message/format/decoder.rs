@@ -120,6 +120,13 @@ fn split(original: &Delivery, events: Vec<Event>) -> Result<Vec<Delivery>, Strin
     Ok(events.map(|(index, event)| attach(original, event, Some(index), hash, count)).collect())
 }
 
+/// Returns whether `delivery` stands for one event of its payload, although no format has extracted that event.
+pub(crate) fn is_unsplit_event(delivery: &Delivery) -> bool {
+    delivery.header(EVENT_HEADER).next().is_some()
+        && delivery.event_index().is_none()
+        && delivery.payload().is_some_and(|payload| selected_index(delivery, &short_hash(payload)).is_some())
+}
+
 fn short_hash(bytes: &[u8]) -> String {
     hex(Sha256::digest(bytes).get(..8).unwrap_or_default())
 }

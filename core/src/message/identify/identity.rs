@@ -7,8 +7,8 @@ use crate::clock::Clock;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::{Fingerprint, FingerprintPolicy};
 use crate::message::format::Decoder;
-use crate::message::format::hint::hint;
 use crate::message::format::celery;
+use crate::message::format::hint::hint;
 use crate::message::id::{DedupKey, Scope};
 use crate::message::identify::{IdSource, Identify, MissingIdPolicy, NoId, NotNow, Tombstones};
 use crate::message::payload;
@@ -105,9 +105,9 @@ impl Identifier {
             None if *uses_format_id && delivery.header("sqs-deduplication-id").next().is_some() => Some(
                 "add `.id_from_deduplication_id()` to the consumer, or use the ID source `sqs_deduplication_id()`",
             ),
-            None if *uses_format_id && delivery.is_decoded() => {
-                Some("the format sets no ID, so name its field, as in `.id_at(\"/id\")`")
-            }
+            None if *uses_format_id && delivery.is_decoded() => Some(
+                "the format found no ID: check that the message is in that format, or name its field, as in `.id_at(\"/id\")`",
+            ),
             hint => hint,
         }
     }
