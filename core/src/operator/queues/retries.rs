@@ -157,15 +157,20 @@ impl Operator {
                 let (Some((id, error)), Some(block)) = (entry.group(queue), entry.block) else { continue };
                 oldest_blocked = oldest_blocked.max(entry.listed.age);
                 let (since, due_at) = (self.now_minus(entry.listed.age), self.now().after(block.delay));
-                let group = groups.entry(id.clone()).or_insert(RetryGroup {
+                // If only one host or tenant fails, the group names it.
+                let named = entry.listed.history.last_error.as_deref().map(Pattern::with_names);
+                let group = groups.entry(id.clone()).or_insert_with(|| RetryGroup {
                     id,
-                    error,
+                    error: named.clone().or_else(|| error.clone()),
                     count: 0,
                     held: 0,
                     since,
                     due_at,
                 });
                 (group.since, group.due_at) = (group.since.min(since), group.due_at.min(due_at));
+                if group.error != named {
+                    group.error = error;
+                }
                 group.count += 1;
                 group.held += block.followers;
             }

@@ -122,3 +122,12 @@ async fn retried_job_keeps_its_position_and_is_not_dead_lettered_while_it_runs()
     rig.wait(3 * SECOND).await;
     assert_eq!(rig.calls.lines(), ["a", "a", "b"]);
 }
+
+#[tokio::test]
+async fn group_names_its_host_if_only_one_host_fails() {
+    let (rig, mut running, operator) =
+        outage(Lanes::Key, || std::io::Error::other("acme.com is down").into());
+    rig.process(&mut running, "m", 2, 1).await;
+    rig.wait(40 * SECOND).await;
+    assert_eq!(operator.retries(&queue()).await.unwrap().groups[0].cause(), "acme.com is down");
+}
