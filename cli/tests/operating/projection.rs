@@ -29,10 +29,11 @@ async fn stats_and_doctor_warn_of_a_store_that_will_not_hold_its_retention() {
     store.queue().unwrap().bury(entry, "row".to_owned(), History::default()).await.unwrap();
     store.close().await.unwrap();
 
+    // The row has 300 bytes per ID, but sled takes about 750 once IDs expire.
     let stats = Command::new(env!("CARGO_BIN_EXE_einmal")).args(["stats", "--store", path]).output().unwrap();
     for output in [String::from_utf8(stats.stdout).unwrap(), doctor(&["--store", path, "--strict"], &[], 1)] {
         let output = output.split_whitespace().collect::<Vec<_>>().join(" ");
-        for part in ["138.2 million message IDs (38.6 GiB)", "full in 5 days", "at most 4 days"] {
+        for part in ["138.2 million message IDs (96.3 GiB)", "full in 5 days", "at most 4 days"] {
             assert!(output.contains(part), "{output}");
         }
     }
