@@ -5,7 +5,7 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-use einmal::adapt::{AnyError, take_error, without_error};
+use einmal::adapt::{AnyError, PERMANENT, UNAVAILABLE, take_error, without_error};
 use einmal::{Failure, StepError};
 
 pub(crate) type BoxError = Box<dyn Error + Send + Sync>;
@@ -33,13 +33,13 @@ pub trait ResultExt<T>: Sized {
     /// Dead-letters the message without a retry.
     fn permanent(self) -> Result<T, HandlerError> {
         // The error's text is not part of the reason, because the store first removes SQL values from that text.
-        self.or_fail(|| Failure::reject("the handler failed with a permanent error"))
+        self.or_fail(|| Failure::reject(PERMANENT))
     }
 
     /// Retries the message without counting an attempt, because a dependency is
     /// [unavailable](Failure::unavailable).
     fn unavailable(self) -> Result<T, HandlerError> {
-        self.or_fail(|| Failure::unavailable("a dependency is unavailable"))
+        self.or_fail(|| Failure::unavailable(UNAVAILABLE))
     }
 
     /// Ends the attempt with any other [`Failure`], and makes the error its cause.

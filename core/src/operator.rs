@@ -98,7 +98,7 @@ pub use redrive::{
 };
 pub use selection::{Filter, MAX_SELECTION, Selection};
 pub use steps::StepInfo;
-pub use text::{error_heading, is_unseen};
+pub use text::{error_chain, error_heading, is_unseen};
 pub use workers::{OpenBreaker, Report, WorkerStatus};
 
 // The names under which these types were first released.

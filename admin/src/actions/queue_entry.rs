@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use einmal::operator::{EntryChange, QueueEntry, RetryAction};
+use einmal::operator::{EntryChange, QueueEntry, RetryAction, error_heading};
 use maud::html;
 
 use super::{Confirmation, redirect_with_notice};
@@ -100,7 +100,7 @@ fn confirmation(
         ("Queue", list.get("queue").map(short_text)),
         ("ID", Some(queue::id(entry))),
         ("State", Some(queue::state(entry, context.operator().now()))),
-        ("Last error", entry.last_error.as_ref().map(short_text)),
+        ("Last error", entry.last_error.as_ref().map(|error| short_text(&*error_heading(error)))),
     ]);
     let confirmation = Confirmation {
         title: title.to_owned(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use einmal::Timestamp;
-use einmal::operator::Key;
+use einmal::operator::{Key, error_heading};
 use einmal::store::{RecordQuery, State};
 use maud::{Markup, html};
 
@@ -126,7 +126,7 @@ pub(crate) fn list(keys: &[Key], if_empty: &str) -> Markup {
                 "may run again " @if from > key.now { (relative_time(from, key.now)) } @else { "now" }
             }
             @if let Some(reason) = key.reason { " " (reason_label(reason)) }
-            @if let Some(detail) = &key.detail { ": " (short_text(detail)) }
+            @if let Some(detail) = &key.detail { ": " (short_text(&*error_heading(detail))) }
             @if let (State::Completed, Some(at)) = (key.state, key.ended_at) { "done " (relative_time(at, key.now)) }
         };
         let (scope, attempts) = (short_text(key.key.scope().as_str()), cell(number(key.counters.attempts())));

@@ -1,6 +1,6 @@
 //! The page for a single message: its state, its steps, its error, its dead letters and its audit entries.
 
-use einmal::operator::{Key, StepInfo};
+use einmal::operator::{Key, StepInfo, error_heading};
 use einmal::store::State;
 use einmal::{StepState, Timestamp};
 use maud::{Markup, html};
@@ -57,7 +57,7 @@ async fn render(context: RequestContext) -> PageResult {
                 h2 { "Waiting in the store" }
                 (facts([
                     ("Queue", Some(html! { a href=(list.link("queue")) { (short_text(&stored.queue)) } })),
-                    ("Last error", entry.and_then(|entry| entry.last_error.as_ref()).map(long_text)),
+                    ("Last error", entry.and_then(|entry| entry.last_error.as_ref()).map(|error| long_text(&*error_heading(error)))),
                 ]))
                 @if let (Some(entry), true) = (entry, context.can_operate()) { p.buttons { (queue::buttons(&list, entry)) } }
             }
@@ -113,7 +113,7 @@ pub(crate) fn key_details(key: &Key) -> Markup {
             Some(html! { (keys::state(key.state)) " " span.quiet { (keys::explain_state(key.state)) } }),
         ),
         ("Reason", key.reason.map(reason_label).map(cell)),
-        ("Error", key.detail.as_ref().map(long_text)),
+        ("Error", key.detail.as_ref().map(|error| long_text(&*error_heading(error)))),
         ("Worker", key.owner.as_ref().map(short_text)),
         ("Locked until", time(key.lease_until)),
         ("May run again", time(key.not_before)),

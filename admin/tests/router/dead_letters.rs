@@ -67,6 +67,20 @@ async fn cause_that_names_tenants_and_hosts_is_one_group_headed_by_the_error() {
 }
 
 #[tokio::test]
+async fn name_that_the_message_carries_does_not_split_a_cause() {
+    let fixture = Fixture::new().await;
+    for (name, header) in [("acme", "X-Tenant-Id"), ("boeing", "einmal-ordering-key"), ("redis", "cache")] {
+        let error = format!("the handler failed with a permanent error: syncing {name}: timed out");
+        fixture.add_dead_letter(name, "rejected", &[("einmal-detail", &error), (header, name)]).await;
+    }
+    let router = fixture.router();
+    let list = open(&router, "/letters?error=syncing").await;
+    list.assert_shows(&["2syncing <name>: timed out", "1syncing redis: timed out"]);
+    confirm(&router, &list.link_after("archive-group"), "").await;
+    assert_eq!(fixture.dead_letter_ids(false).await, ["a", "b", "redis"]);
+}
+
+#[tokio::test]
 async fn group_buttons_never_select_more_than_their_row_shows() {
     let fixture = Fixture::new().await;
     add(&fixture, 1..4, "cannot reach 10.0.0.7").await;

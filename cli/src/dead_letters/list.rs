@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 
 use anyhow::Result;
 use einmal::Delivery;
-use einmal::operator::{DeadLetterInfo, Filter, Task, error_heading};
+use einmal::operator::{DeadLetterInfo, Filter, Task, error_chain, error_heading};
 use serde::Serialize;
 
 use super::DeadLettersArgs;
@@ -110,15 +110,15 @@ pub(crate) fn print_details(dead_letter: &DeadLetterInfo) -> Result<()> {
     field("redrives", text::blank_if_zero(dead_letter.redrives))?;
     field("from", dead_letter.position.as_deref().unwrap_or_default())?;
     if dead_letter.error != dead_letter.failed_attempts.last().map(ToString::to_string) {
-        field("error", dead_letter.error.as_deref().unwrap_or_default())?;
+        field("error", &*error_heading(dead_letter.error.as_deref().unwrap_or_default()))?;
     }
     for attempt in dead_letter.failed_attempts.iter().rev() {
         field(&format!("attempt {}", attempt.attempt), local_time(attempt.at))?;
-        for (index, error) in attempt.chain.iter().enumerate() {
-            field(if index == 0 { "  error" } else { "  caused by" }, error)?;
+        for (index, error) in error_chain(&attempt.chain).enumerate() {
+            field(if index == 0 { "  error" } else { "  caused by" }, &*error)?;
         }
     }
-    field("before redrive", dead_letter.failed_before.as_deref().unwrap_or_default())
+    field("before redrive", &*error_heading(dead_letter.failed_before.as_deref().unwrap_or_default()))
 }
 
 /// Prints a labelled value unless it is empty.

@@ -14,6 +14,10 @@ pub const UNREADABLE: &str = "the payload can't be read";
 pub const NO_TYPE: &str = "no message type was found in";
 /// The start of the reason for a message whose type has no route.
 pub const NO_ROUTE: &str = "no route matches";
+/// The start of the reason for an error that is marked as permanent. Headings omit it, also from stored errors.
+pub const PERMANENT: &str = "the handler failed with a permanent error";
+/// Like [`PERMANENT`], for an error that is marked as that of an unavailable dependency.
+pub const UNAVAILABLE: &str = "a dependency is unavailable";
 
 /// An error that a handler function can return. This trait lives here because only the crate that defines
 /// [`Failure`] can rely on it not being an `Error`.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::grouping::Pattern;
+use super::grouping::{Pattern, carried_names};
 use super::{Operator, archive};
 use crate::clock::Timestamp;
 use crate::dead_letter::{DeadLetter, FailedAttempt};
@@ -69,6 +69,9 @@ pub struct DeadLetterInfo {
     /// The payload, key and headers. They are not serialized, and are omitted from a [`Group`](super::Group)'s example.
     #[serde(skip)]
     pub delivery: Option<Delivery>,
+    /// Retained so that its group is known without the delivery.
+    #[serde(skip)]
+    pub(super) carried_names: Vec<String>,
 }
 
 impl DeadLetterInfo {
@@ -111,6 +114,7 @@ impl DeadLetterInfo {
             first_at: metadata.and_then(|metadata| metadata.first_at),
             at: metadata.and_then(|metadata| metadata.last_at).unwrap_or(at),
             is_archived: false,
+            carried_names: carried_names(listed.history.last_error.as_deref(), delivery.as_ref()),
             delivery,
         };
         (dead_letter, stored)
@@ -124,7 +128,11 @@ impl DeadLetterInfo {
     /// Returns the ID of its [`Group`](super::Group).
     #[must_use]
     pub fn group(&self) -> String {
-        Pattern::new(self.error.as_deref().unwrap_or_default()).group_id(&self.scope, &self.reason)
+        self.pattern().group_id(&self.scope, &self.reason)
+    }
+
+    pub(super) fn pattern(&self) -> Pattern {
+        Pattern::without_names(self.error.as_deref().unwrap_or_default(), &self.carried_names)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Groups errors by their cause, as a pure function of one error text.
+//! Groups errors by their cause, as a pure function of one error text and the names that its message carries.
 //!
 //! A group's pattern masks every value and retains error codes. One text can't always show which of the two a word
 //! is, so doubtful words are masked in the group and retained in its [`Variant`]s, where the operator sees them.
@@ -15,6 +15,7 @@ mod words;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::iter::once_with;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -22,9 +23,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::error_heading;
 use crate::clock::Timestamp;
 use crate::error::{ELLIPSIS, MAX_REASON_LEN, without_middle};
+use crate::message::delivery::Delivery;
+use crate::message::format::ORDERING_KEY_HEADER;
 
 /// The version of the rules. The index stores patterns, so increase it whenever any text gets a different pattern.
-pub(super) const VERSION: u32 = 2;
+pub(super) const VERSION: u32 = 3;
 
 /// An error with its varying parts masked.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -35,8 +38,13 @@ pub(super) struct Pattern {
 
 impl Pattern {
     pub(super) fn new(error: &str) -> Self {
+        Self::without_names(error, &[])
+    }
+
+    /// Also masks the [`carried_names`] of the error's message.
+    pub(super) fn without_names(error: &str, carried: &[String]) -> Self {
         let Self { group, variant } = scan::mask(&error_heading(error));
-        Self { group: names::mask(&group), variant }.stabilized(error)
+        Self { group: names::mask(&group, carried), variant }.stabilized(error)
     }
 
     /// Returns the pattern of version 0.1.2, which retained prefixes and names. Scripts and links still use its IDs.
@@ -67,6 +75,14 @@ impl Pattern {
     }
 }
 
+/// Returns the words of `error` that are the key, the ordering key or the tenant of its message.
+pub(super) fn carried_names(error: Option<&str>, delivery: Option<&Delivery>) -> Vec<String> {
+    let Some((error, delivery)) = error.zip(delivery) else { return Vec::new() };
+    let keys = delivery.header(ORDERING_KEY_HEADER).flatten().chain(delivery.key());
+    let headers = delivery.headers().iter().filter_map(|(name, value)| Some((&**name, value.as_deref()?)));
+    names::carried(error, keys.map(|key| &**key), headers)
+}
+
 /// Drops the text near the point where an error was truncated, which moves with the length of the error's values.
 fn stable_ends(pattern: &str) -> String {
     const END_LEN: usize = 120;
@@ -94,8 +110,9 @@ fn released_group_id(scope: &str, reason: &str, error: &str) -> String {
 }
 
 /// Returns whether `id` names the group, the variant or the released group of a dead letter.
-pub(super) fn matches(id: &str, scope: &str, reason: &str, error: &str) -> bool {
-    let mut patterns = [Pattern::new, Pattern::released].into_iter().map(|pattern| pattern(error));
+pub(super) fn matches(id: &str, scope: &str, reason: &str, error: &str, carried: &[String]) -> bool {
+    let mut patterns =
+        once_with(|| Pattern::without_names(error, carried)).chain(once_with(|| Pattern::released(error)));
     match id.len() {
         8 => id == released_group_id(scope, reason, error),
         10 => patterns.any(|pattern| id == pattern.group_id(scope, reason)),

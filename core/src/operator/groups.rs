@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::grouping::{Pattern, Variant};
+use super::grouping::Variant;
 use super::index::hash;
 use super::search::{Matches, Query, Reader};
 use super::{DeadLetterInfo, Filter, Operator, Result};
@@ -105,18 +105,17 @@ impl Outline {
 
     /// Returns `None` if all of its examples have been removed.
     fn to_group(&self, examples: &BTreeMap<Location, DeadLetterInfo>) -> Option<Group> {
-        let pattern = |example: &DeadLetterInfo| Pattern::new(example.error.as_deref().unwrap_or_default());
         let example = self.examples().find_map(|location| examples.get(&location))?.clone();
         let (scope, reason) = (example.scope.clone(), example.reason.clone());
         let variant = |&Tally { count, first_at, last_at, first, last }: &Tally| {
-            let pattern = pattern(examples.get(&first).or(examples.get(&last))?);
+            let pattern = examples.get(&first).or(examples.get(&last))?.pattern();
             let id = pattern.variant_id(&scope, &reason);
             Some(Variant { id, error: pattern.variant, count, first_at, last_at })
         };
         let variants: Vec<_> = self.variants.iter().filter_map(variant).collect();
         let Tally { count, first_at, last_at, .. } = self.total;
         let other_variants = count - variants.iter().map(|variant| variant.count).sum::<u64>();
-        let (id, error) = (!self.is_catch_all).then(|| (example.group(), pattern(&example).group)).unzip();
+        let (id, error) = (!self.is_catch_all).then(|| (example.group(), example.pattern().group)).unzip();
         Some(Group { id, scope, reason, error, count, first_at, last_at, example, variants, other_variants })
     }
 }

@@ -137,6 +137,7 @@ struct StoredEntry {
     is_message: bool,
     /// Present if it is known to be the first entry of a blocked key.
     block: Option<Block>,
+    carried_names: Vec<String>,
 }
 
 impl StoredEntry {
@@ -148,6 +149,10 @@ impl StoredEntry {
             handle: format!("{}.{hint}", listed.id),
             is_redriven: decoded.as_ref().is_some_and(is_redriven),
             is_message: is_consumer_queue(queue),
+            carried_names: super::grouping::carried_names(
+                listed.history.last_error.as_deref(),
+                decoded.as_ref().map(|decoded| &decoded.delivery),
+            ),
             key: decoded.and_then(|decoded| decoded.key_and_fingerprint).map(|(key, _)| key),
             block: None,
             listed,

@@ -78,13 +78,20 @@ impl Filter {
                 contains(error)
                     || contains(&super::error_heading(error))
                     || text.contains(['#', '<'])
-                        && (contains(&grouping::Pattern::new(error).group)
+                        && (contains(&dead_letter.pattern().group)
                             || contains(&grouping::Pattern::released(error).group))
             })
         };
         let (id, error) = (dead_letter.message_id(), dead_letter.error.as_deref().unwrap_or_default());
-        let is_in_group =
-            |group: &String| grouping::matches(group, &dead_letter.scope, &dead_letter.reason, error);
+        let is_in_group = |group: &String| {
+            grouping::matches(
+                group,
+                &dead_letter.scope,
+                &dead_letter.reason,
+                error,
+                &dead_letter.carried_names,
+            )
+        };
         self.scope.as_ref().is_none_or(|scope| *scope == dead_letter.scope)
             && self.reason.as_ref().is_none_or(|reason| *reason == dead_letter.reason)
             && self.error.as_ref().is_none_or(has_text)

@@ -1,6 +1,6 @@
 //! Renders why a dead letter failed: the chain of causes, and the errors of earlier attempts.
 
-use einmal::operator::{DeadLetterInfo, error_heading};
+use einmal::operator::{DeadLetterInfo, error_chain, error_heading};
 use maud::{Markup, html};
 
 use crate::components::{cell, table};
@@ -32,25 +32,16 @@ pub(crate) fn card(dead_letter: &DeadLetterInfo) -> Markup {
                 h3 #attempts { "Earlier attempts" }
                 (table(["Attempt", "Error", "When"], rows, "The errors of earlier attempts were not recorded."))
             }
-            @if let Some(error) = &dead_letter.failed_before { h3 { "Before its last redrive" } p { (long_text(error)) } }
+            @if let Some(error) = &dead_letter.failed_before { h3 { "Before its last redrive" } p { (long_text(&*error_heading(error))) } }
         }
     }
 }
 
 fn chain(errors: &[String]) -> Markup {
-    // Einmal's own prefix can be a link of the chain.
-    let errors = match errors {
-        [first, causes @ ..]
-            if causes.first().is_some_and(|cause| error_heading(&format!("{first}: {cause}")) == *cause) =>
-        {
-            causes
-        }
-        all => all,
-    };
     html! {
         ol.chain {
-            @for (depth, error) in errors.iter().enumerate() {
-                li { @if depth > 0 { span.quiet { "Caused by: " } } (long_text(&*error_heading(error))) }
+            @for (depth, error) in error_chain(errors).enumerate() {
+                li { @if depth > 0 { span.quiet { "Caused by: " } } (long_text(&*error)) }
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use einmal::Timestamp;
-use einmal::operator::{Pause, Queue, Redrive, RedriveState, WorkerStatus};
+use einmal::operator::{Pause, Queue, Redrive, RedriveState, WorkerStatus, error_heading};
 use maud::{Markup, html};
 
 use super::workers::by_scope;
@@ -50,7 +50,7 @@ pub(super) fn workers(status: &WorkerStatus, now: Timestamp) -> Markup {
                     p {
                         strong { "The circuit breaker of " (short_text(scope.as_str())) " is open." }
                         " It opened " (relative_time(breaker.since, now))
-                        ", and messages wait until a trial attempt succeeds. Error: " (short_text(&breaker.error))
+                        ", and messages wait until a trial attempt succeeds. Error: " (short_text(&*error_heading(&breaker.error)))
                     }
                 }
             }

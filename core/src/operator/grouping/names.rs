@@ -1,4 +1,7 @@
 //! Masks the names of hosts and tenants in a pattern whose other values are already masked.
+//!
+//! A plain word needs evidence, because "acme: timed out" reads like "redis: timed out". It is a name if it has a label,
+//! if it holds a certificate, or if the message itself carries it.
 
 use super::words::{ADDRESS, NUMBER, PREFIXED_ID, VALUE, is_any};
 
@@ -37,9 +40,18 @@ const DOMAINS: &[&str] = &[
     "site", "xyz", "example", "test", "local", "localhost", "localdomain", "internal", "intranet", "lan",
     "corp", "svc", "consul",
 ];
-/// Endings of files and fields that look like a country's domain.
-const NOT_COUNTRIES: &[&str] =
-    &["id", "rs", "py", "js", "ts", "go", "rb", "cs", "sh", "md", "gz", "db", "so", "to", "ip", "ok"];
+/// Endings of files and fields that could be mistaken for a top-level domain.
+#[rustfmt::skip]
+const NOT_DOMAINS: &[&str] = &[
+    "id", "rs", "py", "js", "ts", "go", "rb", "cs", "sh", "md", "gz", "db", "so", "to", "ip", "ok", "pem",
+    "crt", "key", "json", "toml", "yaml", "sock",
+];
+/// Parts of words that show an error to be about the network. A host can have any top-level domain there.
+#[rustfmt::skip]
+const NETWORK: &[&str] = &[
+    "cert", "tls", "ssl", "handshake", "connect", "dns", "resolve", "reach", "lookup", "tcp", "http",
+    "timed out", "timeout", "respond", "is down", "unavailable",
+];
 /// Words after which a name with dots comes from a schema.
 const SCHEMA_LABELS: &[&str] = &["field", "column", "relation", "table", "type", "property", "file", "topic"];
 
@@ -51,17 +63,62 @@ struct Word<'a> {
     has_port: bool,
 }
 
-pub(super) fn mask(pattern: &str) -> String {
+/// Returns the names that a message carries in its `keys` and in `headers` such as `tenant-id`, if `error` has them.
+pub(super) fn carried<'a>(
+    error: &str,
+    keys: impl Iterator<Item = &'a [u8]>,
+    headers: impl Iterator<Item = (&'a str, &'a [u8])>,
+) -> Vec<String> {
+    let tenants = headers.filter(|(header, _)| matches!(label_kind(header), Some((NAME, _))));
+    let error = error.to_ascii_lowercase();
+    keys.chain(tenants.map(|(_, value)| value))
+        .filter_map(|name| Some(str::from_utf8(name).ok()?.trim_matches(QUOTES).to_ascii_lowercase()))
+        // A number or a common word could be in the error by chance.
+        .filter(|name| name.len() > 1 && name.contains(char::is_alphabetic) && !is_prose(name))
+        .filter(|name| error.contains(name))
+        .collect()
+}
+
+pub(super) fn mask(pattern: &str, carried: &[String]) -> String {
+    carried.iter().fold(mask_by_context(pattern), |pattern, name| mask_name(&pattern, name))
+}
+
+/// Masks `name` wherever it is not part of a longer word or of a mask.
+fn mask_name(pattern: &str, name: &str) -> String {
+    let (mut masked, joins) = (pattern.to_owned(), |c: char| c.is_ascii_alphanumeric() || c == '<');
+    let lowercase = pattern.to_ascii_lowercase();
+    for (start, _) in lowercase.rmatch_indices(name) {
+        let end = start + name.len();
+        if pattern.get(..start).is_some_and(|before| !before.ends_with(joins))
+            && pattern.get(end..).is_some_and(|after| !after.starts_with(joins))
+        {
+            masked.replace_range(start..end, NAME);
+        }
+    }
+    masked
+}
+
+fn mask_by_context(pattern: &str) -> String {
+    let lowercase = pattern.to_ascii_lowercase();
+    let is_network = NETWORK.iter().any(|part| lowercase.contains(part));
+    let has_certificate = lowercase.contains("certificate") || lowercase.contains("cert ");
     let (mut masked, mut rest) = (String::with_capacity(pattern.len()), pattern);
     let (mut earlier, mut label) = ("", "");
     while !rest.is_empty() {
         let (word, mut after) = split_word(rest);
         masked.push_str(word.gap);
-        let labelled = labelled_name(earlier, label, word, split_word(after).0);
-        let mask = labelled.or_else(|| is_host(earlier, label, word).then_some(HOST));
-        let mask = mask.or_else(|| is_prefixed_tenant(word.text).then_some(NAME));
-        masked.push_str(mask.unwrap_or(word.text));
-        if labelled == Some(NAME) {
+        let next = split_word(after).0;
+        let labelled = labelled_name(earlier, label, word, next);
+        let is_holder = has_certificate && is_holder(earlier, label, word, next);
+        let mask = labelled.or_else(|| (is_holder || is_host(label, word, is_network)).then_some(HOST));
+        match mask {
+            Some(mask) => masked.push_str(mask),
+            None if is_prefixed_tenant(word.text) => {
+                masked.extend(word.text.split_inclusive(['-', '_']).take(1).chain([NAME]))
+            }
+            None => masked.push_str(word.text),
+        }
+        if labelled == Some(NAME) || is_holder {
             after = skip_rest_of_name(word, after);
         } else if mask.is_none() && word.has_port {
             masked.push_str(":#");
@@ -140,10 +197,7 @@ fn labelled_name(earlier: &str, label: &str, word: Word<'_>, next: Word<'_>) -> 
     if word.gap == "/" {
         return is_any(label.trim_end_matches('s'), TENANT_LABELS).then_some(NAME);
     }
-    let is_target = is_any(earlier, &["certificate", "cert"]) && is_any(label, &["for", "of"])
-        || is_any(earlier, &["connect", "connecting", "connection"]) && label == "to";
-    let (mask, is_weak) =
-        label_kind(label).or((is_target && label_kind(word.text).is_none()).then_some((HOST, false)))?;
+    let (mask, is_weak) = label_kind(label)?;
     // A customer's number keeps its own mask. If names shared it, the ID of an existing group would select more.
     if is_weak && mask == NAME && word.text.contains(['<', '#']) || is_prose(word.text) {
         return None;
@@ -167,8 +221,13 @@ fn labelled_name(earlier: &str, label: &str, word: Word<'_>, next: Word<'_>) -> 
                 || has_english_ending(next.text)
                 || next.text.ends_with('s');
             let is_distinct = word.text.contains(|c: char| !c.is_lowercase());
+            // A state follows a name, as in "tenant boeing suspended", whereas it is an activity that fails.
+            let has_state = !ends_clause
+                && (has_english_ending(next.text) && !next.text.ends_with("tion")
+                    || is_prose(next.text) && !word.text.ends_with("ed"))
+                && !is_any(next.text, &["failed", "failure", "error", "timed", "timeout"]);
             is_object
-                || is_subject && !word.text.ends_with("tion")
+                || (has_state || is_subject) && !word.text.ends_with("tion")
                 || is_plain && (is_complete || is_distinct)
         }
         _ => false,
@@ -183,18 +242,27 @@ fn is_prefixed_tenant(word: &str) -> bool {
     })
 }
 
-fn is_host(earlier: &str, label: &str, word: Word<'_>) -> bool {
-    if word.gap.ends_with("://") || is_any(word.text, &[ADDRESS, "localhost"]) {
-        return true;
-    }
-    let is_target = is_any(label, &["reach", "resolve", "lookup", "dial", "tcp"])
-        || (earlier, label) == ("expired", "for");
+/// Recognizes whose certificate an error is about: "acme: …", "acme's …", "certificate of acme" or "… for acme".
+fn is_holder(earlier: &str, label: &str, word: Word<'_>, next: Word<'_>) -> bool {
+    let is_placed = label.is_empty() && next.gap.starts_with([':', ']'])
+        || matches!((next.gap, next.text), ("'" | "’", "s"))
+        || is_any(label, &["for", "of"]) && is_any(earlier, &["certificate", "cert"])
+        || label == "for" && next.gap != " ";
+    is_placed && !word.text.is_empty() && !is_prose(word.text) && label_kind(word.text).is_none()
+}
+
+fn is_host(label: &str, word: Word<'_>, is_network: bool) -> bool {
+    let is_in_url = word.gap.ends_with("://");
     let Some((_, ending)) = word.text.rsplit_once('.') else {
-        return word.has_port && (is_target || is_any(label, &["to", "from"]))
-            || is_target && word.text.contains(['-', '#']);
+        // A host without a domain or a number, such as `redis`, is a service, and so a part of the cause.
+        let is_target = is_in_url || is_network && is_any(label, &["to", "reach", "resolve"]);
+        return is_any(word.text, &[ADDRESS, "localhost"]) || is_target && word.text.contains('#');
     };
     let is_country = ending.len() == 2 && ending.bytes().all(|byte| byte.is_ascii_alphabetic());
-    (is_target || word.has_port || is_country || is_any(ending, DOMAINS))
-        && !is_any(ending, NOT_COUNTRIES)
-        && !is_any(label, SCHEMA_LABELS)
+    // Event types, such as `order.created`, also have dots.
+    let could_be_domain = ending.bytes().all(|byte| byte.is_ascii_lowercase()) && !ending.ends_with("ed");
+    is_in_url
+        || (word.has_port || is_country || is_any(ending, DOMAINS) || is_network && could_be_domain)
+            && !is_any(ending, NOT_DOMAINS)
+            && !is_any(label, SCHEMA_LABELS)
 }

@@ -24,6 +24,8 @@ fn values(seed: usize) -> Vec<(&'static str, String)> {
         ("{base62}", text(62)),
         ("{hex}", format!("{hex:08x}")),
         ("{uuid}", format!("{hex:08x}-aaaa-4bbb-8ccc-{:012x}", random(2))),
+        ("{tenant}", ["acme", "boeing", "united", "blue-sky", "Calendly", "t42"][seed % 6].to_owned()),
+        ("{host}", ["acme.solutions", "eu-1.globex.co.uk", "hooks.initech.travel"][seed % 3].to_owned()),
         ("{name}", name.to_owned()),
         ("{email}", format!("{}@{month}.example", name.replace(' ', "."))),
         ("{amount}", format!("{}{day}{}", ["", "-", "1,0"][seed % 3], ["", ".50"][seed % 2])),
@@ -57,7 +59,7 @@ fn changed_rules_have_a_new_version() {
     let texts: String = patterns.into_iter().flat_map(|pattern| [pattern.group, pattern.variant]).collect();
     assert_eq!(
         (VERSION, xxh3_64(texts.as_bytes())),
-        (2, 0xf6ae_4101_762b_00e0),
+        (3, 0x7cf9_8fa7_64c5_5076),
         "increase VERSION if a rule has changed"
     );
 }
@@ -125,7 +127,7 @@ fn hosts_and_tenants_do_not_split_a_cause() {
             &["acme", "Acme Trading Ltd", "Boeing"],
             &["expired for tenant {}", "org '{}' is gone", "Tenant {} not found"],
         ),
-        (&["acme", "blue-sky"], &["expired for customer {}", "tenant-{}: expired", "connecting to {}:5432"]),
+        (&["acme", "blue-sky"], &["expired for customer {}", "tenant-{}: expired"]),
     ];
     for (names, templates) in cases {
         for template in templates {
@@ -133,6 +135,21 @@ fn hosts_and_tenants_do_not_split_a_cause() {
                 names.iter().map(|name| Pattern::new(&template.replace("{}", name)).group).collect();
             assert_eq!(groups.len(), 1, "{groups:?}");
         }
+    }
+}
+
+#[test]
+fn carried_names_are_masked_only_as_whole_words() {
+    for (key, error, expected) in [
+        ("acme", "ACME: no table acme.invoices", "<name>: no table <name>.invoices"),
+        ("\"Müller AG\"", "syncing Müller AG failed", "syncing <name> failed"),
+        ("red", "redis: expired", "redis: expired"),
+        ("503", "HTTP 503", "HTTP 503"),
+        ("timeout", "read timeout", "read timeout"),
+        ("host", "ghost.com is down", "<host> is down"),
+    ] {
+        let carried = names::carried(error, [key.as_bytes()].into_iter(), std::iter::empty());
+        assert_eq!(Pattern::without_names(error, &carried).group, expected);
     }
 }
 
@@ -146,9 +163,13 @@ fn causes_are_not_mistaken_for_names() {
         "tenant_not_found",
         "loading the tenant: permission denied",
         "loading the tenant: NotFound",
+        "tenant provisioning failed",
+        "tenant exceeded quota",
+        "host rejected connection",
         "host unreachable",
         "host key verification failed",
         "server hung up",
+        "connection to server dropped",
         "customer phone is missing",
         "missing field `order.shop`",
         "user.id is null",
@@ -166,11 +187,15 @@ fn patterns_start_with_the_error_and_released_ids_select_what_they_did() {
     assert_eq!(Pattern::new("the handler panicked: no amount").group, "no amount (the handler panicked)");
     let error = "the handler failed with a permanent error: acme.com is down";
     assert_eq!(Pattern::new(error).group, "<host> is down");
+    assert_eq!(error_heading(&format!("rejected: {error}")), "rejected: acme.com is down");
     let numbered = Pattern::released("expired for customer 17").group_id("s", "r");
-    assert!(!matches(&numbered, "s", "r", "expired for customer acme"));
+    assert!(!matches(&numbered, "s", "r", "expired for customer acme", &[]));
     let released = Pattern { group: error.into(), variant: error.into() };
     for id in [released.group_id("s", "r"), released.variant_id("s", "r")] {
-        assert!(matches(&id, "s", "r", error) && !matches(&id, "s", "r", &error.replace("acme", "globex")));
+        assert!(
+            matches(&id, "s", "r", error, &[])
+                && !matches(&id, "s", "r", &error.replace("acme", "globex"), &[])
+        );
     }
 }
 

@@ -147,12 +147,13 @@ impl SegmentBuilder {
             id_start: id_start_hash(&dead_letter.id).unwrap_or_default(),
             message: message_hash(dead_letter.message_id()),
         };
+        let pattern = dead_letter.pattern();
         let DeadLetterInfo { queue, scope, reason, kind, error, .. } = dead_letter;
         let error = error.as_deref().unwrap_or_default();
         let hashes = |pattern: Pattern| {
             [hash(&pattern.group_id(&scope, &reason)), hash(&pattern.variant_id(&scope, &reason))]
         };
-        let [group, variant] = hashes(Pattern::new(error));
+        let [group, variant] = hashes(pattern);
         let released = Some(hashes(Pattern::released(error))).filter(|ids| *ids != [group, variant]);
         let label = Label { queue, scope, reason, kind, has_unique_id };
         self.push(Summary { row: &row, label: &label, group, variant, released });

@@ -102,7 +102,7 @@ impl StoredEntry {
     pub(super) fn group(&self, queue: &QueueName) -> Option<(String, Option<String>)> {
         let history = self.awaits_retry().then_some(&self.listed.history)?;
         let error = history.last_error.as_deref().or((history.postponed == 0).then_some("unknown error"));
-        let pattern = Pattern::new(error.unwrap_or_default());
+        let pattern = Pattern::without_names(error.unwrap_or_default(), &self.carried_names);
         let id = pattern.group_id(queue.as_str(), if error.is_some() { "retrying" } else { "postponed" });
         Some((id, error.map(|_| pattern.group)))
     }
