@@ -154,10 +154,11 @@ impl AmqpConfig {
 
 impl fmt::Debug for AmqpConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { address, queue, limits, .. } = self;
+        let Self { address, queue, limits, queues, delays, order_key, replies, .. } = self;
         let mut debug = f.debug_struct("AmqpConfig");
         debug.field("broker", &format_args!("{}", address.shown(address.nodes())));
-        debug.field("queue", queue).field("limits", limits).finish_non_exhaustive()
+        debug.field("queue", queue).field("limits", limits).field("queues", queues).field("delays", delays);
+        debug.field("order_key", order_key).field("replies", replies).finish_non_exhaustive()
     }
 }
 

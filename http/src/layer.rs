@@ -78,10 +78,23 @@ impl IdempotencyLayer {
 
 impl fmt::Debug for IdempotencyLayer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut debug = f.debug_struct("IdempotencyLayer");
-        debug
-            .field("store", &self.0.config.store)
-            .field("prefix", &self.0.config.prefix)
+        let Route { config, max_response, .. } = &*self.0;
+        f.debug_struct("IdempotencyLayer")
+            .field("store", &config.store)
+            .field("prefix", &config.prefix)
+            .field("retention", &config.retention)
+            .field("methods", &config.methods)
+            .field("missing_header", &config.missing)
+            .field("fingerprint", &config.fingerprint)
+            .field("in_flight", &config.in_flight)
+            .field("responses", &config.responses)
+            .field("on_error_response", &config.on_error_response)
+            .field("on_store_error", &config.on_store_error)
+            .field("max_running", &config.max_running)
+            .field("max_waiting", &config.max_waiting)
+            .field("max_request_body", &config.max_request)
+            .field("max_response_time", &config.response_time)
+            .field("max_response_body", max_response)
             .finish_non_exhaustive()
     }
 }

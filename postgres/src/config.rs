@@ -148,6 +148,10 @@ impl fmt::Debug for PostgresConfig {
             .field("limits", &self.limits)
             .field("store_connections", &self.store_connections)
             .field("tx_connections", &self.tx_connections)
+            .field("timeout", &self.timeout)
+            .field("isolation", &self.isolation)
+            .field("durable_claims", &self.durable_claims)
+            .field("pooler", &self.pooler)
             .finish_non_exhaustive()
     }
 }

@@ -115,6 +115,10 @@ impl fmt::Debug for Accept {
         f.debug_struct("Accept")
             .field("name", &self.name)
             .field("respond", &self.respond)
+            .field("retry_after", &self.retry_after)
+            .field("time_limit", &self.time_limit)
+            .field("bound", &self.bound)
+            .field("limits", &self.worker.limits)
             .finish_non_exhaustive()
     }
 }

@@ -1,119 +1,279 @@
-//! Checks the defaults on the settings page against the table in `einmal::defaults` and the core's `Default` values.
+//! Checks every default in the tables of the settings page against the code. A row that is neither checked here nor
+//! listed in [`UNCHECKED`] fails the test.
 
-use std::time::Duration;
+#[path = "settings/page.rs"]
+mod page;
+#[path = "settings/values.rs"]
+mod values;
 
-use einmal::defaults::{self, Defaults};
-use einmal::relay::DeliveryPolicy;
-use einmal::worker::Limits;
-use einmal::{Backoff, Policy};
+use einmal::defaults::Defaults;
+use einmal::outbox::Outbox;
+use einmal::relay::{DeliveryPolicy, Destination};
+use einmal::store::embedded::StoreFormat;
+use einmal::worker::DurableRetries;
+use einmal::{FjallConfig, MemoryStore, Mode, Policy, SledConfig};
+use einmal_amqp::AmqpConfig;
+use einmal_app::{Bytes, Consumer, Jobs, Service, handler};
+use einmal_http::webhook::WebhookDestination;
+use einmal_http::{Accept, IdempotencyLayer};
+use einmal_kafka::KafkaConfig;
+use einmal_mqtt::MqttDestination;
+use einmal_nats::NatsConfig;
+use einmal_postgres::PostgresConfig;
+use einmal_redis::RedisConfig;
+use einmal_sqs::{SqsConfig, SqsDestination};
 
-use super::{read, root};
+use self::page::Page;
+use self::values::{Fields, count, delays, either, size, time};
 
-/// Asserts that the tables under `heading` have a row for each setting, with its value in `column`.
-fn assert_rows(heading: &str, column: usize, expected: &[(&str, String)]) {
-    let page = read(&root().join("docs/reference/settings.md"));
-    let (_, rest) = page.split_once(&format!("# {heading}\n")).unwrap_or_else(|| panic!("no {heading:?}"));
-    let section = rest.split("\n#").next().unwrap();
-    for (setting, value) in expected {
-        let row = section.lines().find(|line| line.starts_with(&format!("| `{setting}` |")));
-        let documented = row.and_then(|row| row.split('|').nth(column + 1)).map(str::trim);
-        assert_eq!(documented, Some(value.as_str()), "`{setting}` under {heading:?} in settings.md");
+/// The tables and rows whose defaults no configuration shows.
+const UNCHECKED: &[(&str, &str)] = &[
+    // Each kind of source chooses these.
+    ("Services and consumers", "scope"),
+    ("Services and consumers", "lanes"),
+    // These are derived at startup from the platform, the store or the server.
+    ("Services and consumers", "Service::shutdown_delay"),
+    ("Method of DurableRetries", "limit"),
+    ("RedisConfig", "placement"),
+    ("NATS", "ack_wait"),
+    ("SQS", "visibility_timeout"),
+];
+
+const DEFAULTS: Defaults = Defaults::RECOMMENDED;
+
+/// Configurations need an address, but nothing here connects.
+const ADDRESS: &str = "127.0.0.1:1";
+
+#[tokio::test]
+async fn every_default_matches_the_code() {
+    let mut page = Page::parse(&super::read(&super::root().join("docs/reference/settings.md")));
+    consumers(&mut page).await;
+    retries(&mut page);
+    kafka(&mut page);
+    other_brokers(&mut page);
+    embedded_stores(&mut page);
+    shared_stores(&mut page);
+    deliveries(&mut page);
+    queues(&mut page);
+    routes(&mut page);
+    long_operations(&mut page);
+    let problems = page.problems(UNCHECKED);
+    assert!(problems.is_empty(), "docs/reference/settings.md:\n{}", problems.join("\n"));
+}
+
+/// Returns the settings that a starting service gives to a consumer's worker.
+async fn worker_in_service() -> Fields {
+    async fn ignore(_: Bytes) {}
+    let store = MemoryStore::default();
+    let jobs = Jobs::builder(store.clone(), "jobs").build().unwrap();
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    let consumer = Consumer::jobs(&jobs).configure(|builder| {
+        sender.send(Fields::of(&builder)).unwrap();
+        builder
+    });
+    tokio::select! {
+        result = Service::builder(store).consume(consumer, handler(ignore)).run() => panic!("{result:?}"),
+        fields = receiver => fields.unwrap(),
     }
 }
 
-/// Formats `duration` in the largest unit that divides it. A single day is "24 h".
-fn time(duration: Duration) -> String {
-    let millis = duration.as_millis();
-    let units = [(86_400_000, "days"), (3_600_000, "h"), (60_000, "min"), (1000, "s"), (1, "ms")];
-    let mut units = units.into_iter().skip(usize::from(millis == 86_400_000));
-    let (size, unit) = units.find(|(size, _)| millis.is_multiple_of(*size)).unwrap();
-    format!("{} {unit}", millis / size)
+async fn consumers(page: &mut Page) {
+    let service = Fields::of(&Service::builder(MemoryStore::default()));
+    let worker = worker_in_service().await.get("chosen");
+    let config = worker.get("worker");
+    page.table("Services and consumers")
+        .row("format", worker.text("decoder"))
+        .row("concurrency", config.count("handlers"))
+        .row("limits.deliveries", config.count("deliveries"))
+        .row("limits.bytes", config.size("bytes"))
+        .row("limits.waiting", config.count("waiting"))
+        .row("rate_limit", worker.text("rate"))
+        .row("mode", format!("{:?}", Mode::default()))
+        .row("inbox_mode", format!("{:?}", DEFAULTS.inbox_mode))
+        .row("drain", config.time("drain"))
+        .row("Service::shutdown_timeout", service.time("shutdown_timeout"))
+        .row_start("WorkerBuilder::stalled_after", config.time("stalled_after") + ", or")
+        .row("durable_retries", either(DEFAULTS.durable_retries, "On if the store is safe", "Off"))
+        .row("circuit_breaker", either(DEFAULTS.circuit_breaker, "On without durable retries", "Off"));
 }
 
-fn count(number: usize) -> String {
-    if number < 1000 { number.to_string() } else { format!("{},{:03}", count(number / 1000), number % 1000) }
-}
-
-fn delays(backoff: Backoff) -> String {
-    format!("{} to {}", time(backoff.initial), time(backoff.max))
-}
-
-fn either(is_on: bool, on: &str, off: &str) -> String {
-    String::from(if is_on { on } else { off })
-}
-
-#[test]
-fn consumer_defaults_match() {
-    let (table, limits) = (Defaults::RECOMMENDED, Limits::default());
-    let rows = [
-        ("concurrency", count(limits.handlers)),
-        ("limits.deliveries", count(limits.deliveries)),
-        ("limits.bytes", format!("{} MiB", limits.bytes >> 20)),
-        ("limits.waiting", count(limits.waiting)),
-        ("inbox_mode", format!("`{:?}`", table.inbox_mode)),
-        ("durable_retries", either(table.durable_retries, "On if the store is safe", "Off")),
-        ("circuit_breaker", either(table.circuit_breaker, "On without durable retries", "Off")),
-    ];
-    assert_rows("Services and consumers", 1, &rows);
-}
-
-#[test]
-fn policy_defaults_match() {
-    let policy = Defaults::RECOMMENDED.resolve(Policy::default());
+fn retries(page: &mut Page) {
+    let policy = DEFAULTS.resolve(Policy::default());
     let rules = policy.rules();
-    let rows = [
-        ("retention", time(rules.retention)),
-        ("time_limit", time(policy.time_limit())),
-        ("max_attempts", rules.max_failures.to_string()),
-        ("max_crashes", rules.max_crashes.to_string()),
-        ("backoff", delays(policy.backoff())),
-        ("max_age", time(policy.max_age())),
-        ("lease", time(rules.lease)),
-        ("max_wait", time(policy.max_wait())),
-        ("batch", format!("{}, {}", count(policy.batch().0), time(policy.batch().1))),
-        ("shared_tx", count(policy.shared_tx())),
-        ("pipeline", count(policy.pipeline())),
-        ("max_result", format!("{} KiB", policy.max_result() >> 10)),
-        ("on_unknown", format!("`{:?}`", policy.on_unknown())),
-        ("on_late", format!("`{:?}`", policy.on_late())),
-    ];
-    assert_rows("Retries and retention", 1, &rows);
-    assert_rows("Durable retries", 1, &[("period", time(defaults::RETRY_PERIOD))]);
+    page.table("Retries and retention")
+        .row("retention", time(rules.retention))
+        .row("time_limit", time(policy.time_limit()))
+        .row("max_attempts", rules.max_failures)
+        .row("max_crashes", rules.max_crashes)
+        .row("backoff", delays(policy.backoff()))
+        .row("max_age", time(policy.max_age()))
+        .row("lease", time(rules.lease))
+        .row("max_wait", time(policy.max_wait()))
+        .row("batch", format!("{}, {}", count(policy.batch().0), time(policy.batch().1)))
+        .row("shared_tx", count(policy.shared_tx()))
+        .row("pipeline", count(policy.pipeline()))
+        .row("max_result", size(policy.max_result()))
+        .row("on_unknown", format!("{:?}", policy.on_unknown()))
+        .row("on_late", format!("{:?}", policy.on_late()));
+
+    let durable = Fields::of(&DurableRetries::default());
+    page.table("Method of DurableRetries")
+        .row("period", durable.time("period"))
+        .row("overtake", durable.switch("overtake"))
+        .row("dead_letter_holds_key", durable.switch("dead_letter_holds_key"));
 }
 
-#[test]
-fn store_defaults_match() {
-    let table = Defaults::RECOMMENDED;
-    let rows = [
-        ("max_keys", either(table.derives_store_limits, "No limit", "1 million")),
-        ("count_downtime", either(table.ignores_downtime, "Off", "On")),
-    ];
-    assert_rows("Stores", 1, &rows);
+fn kafka(page: &mut Page) {
+    let mut client = rdkafka::ClientConfig::new();
+    client.set("bootstrap.servers", ADDRESS).set("group.id", "ledger");
+    let config = Fields::of(&KafkaConfig::builder(client).topics(["payments"]).build().unwrap());
+    page.table("Kafka")
+        .row("drain", config.time("drain"))
+        .row("commit_every", config.time("commit_every"))
+        .row("max_span", config.count("max_span"));
+    for property in page.settings("Property") {
+        page.table("Property").row(&property, config.text(&property));
+    }
 }
 
-#[test]
-fn delivery_defaults_match() {
-    let policy = DeliveryPolicy::default();
-    let rows = [
-        ("time_limit", time(policy.time_limit)),
-        ("at_once", count(policy.at_once)),
-        ("max_attempts", policy.max_attempts.to_string()),
-        ("max_age", time(policy.max_age)),
-        ("backoff", delays(policy.backoff)),
-        ("stalled_after", time(policy.stalled_after.unwrap())),
-    ];
-    assert_rows("Outbox and jobs", 1, &rows);
-    assert_rows("Outbox and jobs", 2, &[("max_age", time(defaults::WEBHOOK_MAX_AGE))]);
+fn sqs_client() -> einmal_sqs::aws_sdk_sqs::Client {
+    einmal_services::sqs::client(&format!("http://{ADDRESS}"))
 }
 
-#[test]
-fn http_defaults_match() {
-    let table = Defaults::RECOMMENDED;
-    let rows = [
-        ("retention", time(defaults::HTTP_RETENTION)),
-        ("on_error_response", either(table.error_response_rolls_back, "`RollBack`", "`Commit`")),
-        ("respond", either(table.operations_respond_immediately, "`AtOnce`", "`WhenDone`")),
-        ("time_limit", time(defaults::OPERATION_TIME_LIMIT)),
-    ];
-    assert_rows("HTTP", 1, &rows);
+fn other_brokers(page: &mut Page) {
+    let amqp = Fields::of(&AmqpConfig::builder(format!("amqp://{ADDRESS}"), "payments").build().unwrap());
+    page.table("RabbitMQ")
+        .row("prefetch", amqp.count("prefetch"))
+        .row("consumer_timeout", amqp.time("consumer_timeout"))
+        .row("declare", amqp.switch("queues"))
+        .row("delays", amqp.switch("delays"))
+        .row("order_key", amqp.text("order_key"))
+        .row("replies", amqp.switch("replies"));
+
+    let nats = Fields::of(&NatsConfig::builder(ADDRESS, "payments", "ledger"));
+    page.table("NATS")
+        .row("declare, declare_stream", nats.switch("declares"))
+        .row("declare, declare_stream", nats.switch("stream_subjects"))
+        .row("filter", nats.text("filter"));
+
+    let sqs = Fields::of(&SqsConfig::builder(sqs_client(), "payments"));
+    page.table("SQS")
+        .row("wait_time", sqs.time("wait_time"))
+        .row("unwrap_envelopes", sqs.switch("unwrap_envelopes"));
+}
+
+fn embedded_stores(page: &mut Page) {
+    for config in [Fields::of(&SledConfig::builder("store")), Fields::of(&FjallConfig::builder("store"))] {
+        let is_unset = |name| config.text(name) == "None";
+        let is_unlimited = is_unset("max_keys") && DEFAULTS.derives_store_limits;
+        page.table("SledConfig, FjallConfig")
+            .row("max_keys", either(is_unlimited, "No limit", "A limit"))
+            .row_start("max_bytes", config.size("max_bytes") + ";")
+            .row("max_value", config.size("max_value"))
+            .row(
+                "count_downtime",
+                either(is_unset("count_downtime") && DEFAULTS.ignores_downtime, "Off", "On"),
+            )
+            .row("watch_free_space", config.switch("watch_free_space"))
+            .row("format", format!("{:?}", StoreFormat::default()))
+            .row("cache_bytes", config.size("cache_bytes"))
+            .row("commit_interval", config.time("commit_interval"))
+            .row("durability", config.text("durability"));
+    }
+}
+
+fn shared_stores(page: &mut Page) {
+    let postgres = Fields::of(&PostgresConfig::new(format!("postgres://app@{ADDRESS}/shop")).unwrap());
+    let prefix = postgres.text("prefix");
+    page.table("PostgresConfig")
+        .row("max_keys", postgres.count("keys"))
+        .row("max_value", postgres.size("result_bytes"))
+        .row("store_connections", postgres.count("store_connections"))
+        .row("tx_connections", postgres.count("tx_connections"))
+        .row("timeout", postgres.time("timeout"))
+        .row("isolation", postgres.text("isolation"))
+        .row("durable_claims", postgres.switch("durable_claims"))
+        .row(
+            "schema, prefix",
+            format!("{}, {}", postgres.text("schema"), either(prefix.is_empty(), "none", &prefix)),
+        )
+        .row("pooler", either(postgres.is_on("pooler"), "On", "Detected"));
+
+    let redis = Fields::of(&RedisConfig::new(format!("redis://{ADDRESS}")).unwrap());
+    page.table("RedisConfig")
+        .row("prefix", redis.text("prefix"))
+        .row("max_value", redis.size("max_value"))
+        .row("wait_for_disk", redis.switch("wait_for_disk"))
+        .row("wait_for_replicas", redis.count("wait_for_replicas"))
+        .row("must_exist", redis.switch("must_exist"))
+        .row("timeout", redis.time("timeout"));
+}
+
+fn deliveries(page: &mut Page) {
+    let sqs = SqsDestination::queue(sqs_client(), "receipts").build().unwrap().policy();
+    let mqtt = MqttDestination::topic(format!("mqtt://{ADDRESS}"), "receipts").build().unwrap().policy();
+    let (broker, webhook) = (DeliveryPolicy::default(), WebhookDestination::POLICY);
+    let endpoints = WebhookDestination::ENDPOINTS_POLICY;
+    page.table("Brokers")
+        .row("at_once", format!("{}; SQS: {}; MQTT: {}", count(broker.at_once), sqs.at_once, mqtt.at_once));
+    page.table("Webhooks")
+        .row("at_once", format!("{}; customer endpoints: {}", webhook.at_once, endpoints.at_once));
+
+    for (column, policy) in [
+        ("Brokers", broker),
+        ("Brokers", sqs),
+        ("Brokers", mqtt),
+        ("Webhooks", webhook),
+        ("Webhooks", endpoints),
+    ] {
+        let attempts = policy.max_attempts;
+        page.table(column)
+            .row("time_limit", time(policy.time_limit))
+            .row("max_attempts", either(attempts == u32::MAX, "Unlimited", &attempts.to_string()))
+            .row("max_age", time(policy.max_age))
+            .row("backoff", delays(policy.backoff))
+            .row("stalled_after", policy.stalled_after.map_or_else(|| "None".to_owned(), time));
+    }
+}
+
+fn queues(page: &mut Page) {
+    let outbox = Fields::of(&Outbox::new(["receipts"]));
+    page.table("Outbox and jobs")
+        .row("Outbox::destination", outbox.bound("destinations"))
+        .row("JobsBuilder::bound", Fields::of(&Jobs::builder(MemoryStore::default(), "jobs")).bound("bound"))
+        .row("Outbox::total", outbox.bound("total"));
+}
+
+fn routes(page: &mut Page) {
+    let outbox = Outbox::new(["receipts"]);
+    let builder = IdempotencyLayer::builder(MemoryStore::default()).in_service(&DEFAULTS, Some(&outbox));
+    let layer = Fields::of(&builder.clone().unscoped().build().unwrap());
+    let fingerprint = layer.get("fingerprint");
+    let is_complete = ["method", "path", "query"].iter().all(|part| fingerprint.is_on(part))
+        && fingerprint.text("body") == "Bytes";
+    page.table("Api::configure")
+        .row("scope", either(builder.build().is_err(), "Required", "Optional"))
+        .row("responses", layer.text("responses"))
+        .row("on_error_response", layer.text("on_error_response"))
+        .row("retention", layer.time("retention"))
+        .row("methods", layer.text("methods"))
+        .row_start("missing_header", layer.text("missing_header") + " (")
+        .row_start("in_flight", layer.text("in_flight") + " (")
+        .row("fingerprint", either(is_complete, "Method, path, query, body", &layer.text("fingerprint")))
+        .row_start("on_store_error", layer.text("on_store_error") + " (")
+        .row("max_request_body", layer.size("max_request_body"))
+        .row("max_response_body", layer.size("max_response_body"))
+        .row("max_response_time", layer.time("max_response_time"))
+        .row("max_running, max_waiting", layer.count("max_running"))
+        .row("max_running, max_waiting", layer.count("max_waiting"));
+}
+
+fn long_operations(page: &mut Page) {
+    let accept = Fields::of(&Accept::new("exports", "/operations"));
+    page.table("Accept")
+        .row("respond", either(DEFAULTS.operations_respond_immediately, "AtOnce", "WhenDone"))
+        .row("retry_after", accept.time("retry_after"))
+        .row("time_limit", accept.time("time_limit"))
+        .row("limits", accept.count("handlers") + " handlers")
+        .row("bound", accept.bound("bound"));
 }
