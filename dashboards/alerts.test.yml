@@ -57,6 +57,43 @@ tests:
           - {labels: '{alertname="EinmalWebhooksLost", severity="critical", scope="github"}', value: 1}
       - {expr: *firing, eval_time: 80m, exp_samples: []}
 
+  - name: a wrong webhook secret fires, and unsigned requests or forgeries among real webhooks do not
+    interval: 1m
+    input_series:
+      - {series: 'einmal_http_webhooks_refused_total{scope="busy", reason="signature"}', values: 1+5x29 146x10}
+      - {series: 'einmal_http_webhooks_verified_total{scope="busy"}', values: _x30 1+5x10}
+      - {series: 'einmal_http_webhooks_refused_total{scope="quiet", reason="signature"}', values: 1x40}
+      - {series: 'einmal_http_webhooks_refused_total{scope="scanned", reason="header"}', values: 1+100x40}
+      - {series: 'einmal_http_webhooks_refused_total{scope="forged", reason="signature"}', values: 1+100x40}
+      - {series: 'einmal_http_webhooks_verified_total{scope="forged"}', values: 1+1x40}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="EinmalWebhooksRefused", severity="warning", scope="busy", reason="signature"}', value: 1}
+          - {labels: '{alertname="EinmalWebhooksRefused", severity="warning", scope="quiet", reason="signature"}', value: 1}
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="EinmalWebhooksRefused", severity="warning", scope="busy", reason="signature"}', value: 1}
+      - {expr: *firing, eval_time: 32m, exp_samples: []}
+
+  - name: the first and each later deletion of a RabbitMQ queue fires
+    interval: 1m
+    input_series:
+      - {series: 'einmal_amqp_queue_deletions_total{queue="q"}', values: _x5 1x19 2x9}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="EinmalRabbitMqQueueDeleted", severity="critical", queue="q"}', value: 1}
+      - {expr: *firing, eval_time: 22m, exp_samples: []}
+      - expr: *firing
+        eval_time: 26m
+        exp_samples:
+          - {labels: '{alertname="EinmalRabbitMqQueueDeleted", severity="critical", queue="q"}', value: 1}
+
   - name: the first and each later offset reset fires, and a gap in the scrapes does not
     interval: 1m
     input_series:

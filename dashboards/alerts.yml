@@ -130,6 +130,18 @@ groups:
         annotations:
           summary: "{{ $labels.scope }} refused webhooks ({{ $labels.answer }}) whose sender does not retry. Fix the cause, then redeliver them at the sender."
 
+      # Only a warning, because anyone can send a wrong signature to an idle endpoint.
+      - alert: EinmalWebhooksRefused
+        expr: >-
+          (increase(einmal_http_webhooks_refused_total{reason=~"signature|unexpected|timestamp|certificate|unavailable"}[15m]) > 0
+          or (einmal_http_webhooks_refused_total{reason=~"signature|unexpected|timestamp|certificate|unavailable"}
+          unless last_over_time(einmal_http_webhooks_refused_total[1d] offset 15m)))
+          unless on (instance, scope) rate(einmal_http_webhooks_verified_total[5m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.scope }} on {{ $labels.instance }} refuses webhooks and verifies none. Check the reason label and the secret, then redeliver them at the sender."
+
       - alert: EinmalKafkaOffsetReset
         expr: >-
           increase(einmal_kafka_offset_resets_total[15m]) > 0
@@ -144,6 +156,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No worker is consuming {{ $labels.queue }}. Check a worker's health endpoint, the broker, the queue and the user's permissions."
+
+      - alert: EinmalRabbitMqQueueDeleted
+        expr: >-
+          increase(einmal_amqp_queue_deletions_total[15m]) > 0
+          or (einmal_amqp_queue_deletions_total unless last_over_time(einmal_amqp_queue_deletions_total[1d] offset 15m))
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.queue }} was deleted, and is declared again without its messages and bindings. Bind it to its exchanges, and have the producers resend what was lost."
 
       - alert: EinmalNotConsuming
         expr: max by (broker, queue) (einmal_pull_consuming) == 0

@@ -9,7 +9,7 @@
 //! | `subscription` | subscribes to the queue only while the store is available |
 //! | `monitor`, `lag`, `starvation` | poll the queue, count its waiting messages, and detect a consumer that receives nothing |
 //! | `prefetch` | adapts the prefetch count to the consumer timeout |
-//! | `queues` | declares queues |
+//! | `queues`, `deletion` | declare queues, and report one that was deleted |
 //! | `inspect`, `arguments` | read the arguments of queues that Einmal did not declare |
 //! | `loss_checks` | finds the ways in which those queues lose messages |
 //! | `check` | reports what a worker would find, without changing anything |
@@ -30,6 +30,7 @@ mod close;
 pub(crate) mod connection;
 pub(crate) mod consumer;
 pub(crate) mod dead_letter_reader;
+mod deletion;
 pub(crate) mod delivery_limit;
 pub(crate) mod inspect;
 mod lag;

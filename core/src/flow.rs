@@ -22,6 +22,7 @@
 //! | `rebuild`, `rewind` | Suppress the sends of a rebuild, and report a rewind that runs nothing. |
 //! | `single_write` | Lets an inbox skip the claim's write for a new message. |
 //! | `store_client` | Calls the store, with timeouts. |
+//! | `takeovers` | Counts the takeover of an expired lease once. |
 //! | `unusable` | Reports a consumer that skips or rejects nearly everything. |
 //!
 //! In this module, "settle" means an ack or offset commit to the broker, and "write" means a call to the store.
@@ -56,6 +57,7 @@ pub(crate) mod single_write;
 mod span;
 mod start;
 mod store_client;
+mod takeovers;
 mod unclaimed;
 mod unusable;
 pub(crate) mod writer;
@@ -91,6 +93,7 @@ pub(crate) use renewal::Leases;
 pub(crate) use span::Spans;
 pub(crate) use start::Starter;
 pub(crate) use store_client::StoreClient;
+pub(crate) use takeovers::Takeovers;
 pub(crate) use unclaimed::{dispose, reject, settle_duplicate};
 pub use unusable::UnusableMessages;
 
@@ -116,6 +119,7 @@ pub(crate) struct Flow {
     pub(crate) recover: Option<Recover>,
     pub(crate) client: StoreClient,
     pub(crate) leases: Arc<Leases>,
+    pub(crate) takeovers: Takeovers,
     pub(crate) observer: Observer,
     pub(crate) dead_letters: Publisher,
     pub(crate) outbox: Option<Arc<OutboxMonitor>>,

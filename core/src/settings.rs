@@ -13,7 +13,8 @@ use crate::flow::retries::DurableRetries;
 use crate::flow::rewind::RewindWatch;
 use crate::flow::single_write::InboxMode;
 use crate::flow::{
-    Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Spans, StoreClient, UnusableMessages,
+    Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Spans, StoreClient, Takeovers,
+    UnusableMessages,
 };
 use crate::handler::{Context, Failure, Recover, Recovered};
 use crate::message::delivery::Delivery;
@@ -423,6 +424,7 @@ impl Settings {
             outage: Outage::default(),
             single_write: None,
             runs: Metric::new(names::RUNS, &scope_label),
+            takeovers: Takeovers::default(),
             unreported_failures: 0.into(),
             handler_seconds: Metric::new(names::HANDLER_SECONDS, &scope_label),
         })

@@ -15,3 +15,10 @@ pub const REQUESTS: &str = "einmal_http_requests_total";
 /// Counter: correctly signed webhooks that a receiver in `accept` mode had to refuse, and that the sender does not
 /// redeliver automatically, by label `answer`.
 pub const WEBHOOKS_LOST: &str = "einmal_http_webhooks_lost_total";
+
+/// Counter: webhooks that passed verification, except handshakes.
+pub const WEBHOOKS_VERIFIED: &str = "einmal_http_webhooks_verified_total";
+
+/// Counter: requests that a webhook receiver could not verify or read, by label `reason`: `signature`, `unexpected`,
+/// `timestamp`, `certificate`, `unavailable`, `header`, `handshake`, `too_large` or `events`.
+pub const WEBHOOKS_REFUSED: &str = "einmal_http_webhooks_refused_total";

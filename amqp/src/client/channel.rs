@@ -22,6 +22,7 @@ use crate::client::arguments::Expectations;
 use crate::client::channel_error::ChannelError;
 use crate::client::connection::{Broker, BrokerError};
 use crate::client::consumer::StopTokens;
+use crate::client::deletion::DeletionWatch;
 use crate::client::delivery_limit::{DeliveryLimit, Risk};
 use crate::client::inspect::Inspection;
 use crate::client::queues::DeclareError;
@@ -51,6 +52,7 @@ pub(crate) struct ConsumerState {
     /// Whether messages must be processed in order, either that of the whole queue or that of each ordering key.
     pub(crate) in_order: bool,
     pub(crate) inspection: Mutex<Inspection>,
+    pub(crate) deletion: DeletionWatch,
     pub(crate) origin: OnceLock<einmal::Origin>,
     /// The worker, whose store must be available for subscribing; `None` for a custom consumer loop.
     pub(crate) worker: Option<Arc<Worker>>,
@@ -114,8 +116,9 @@ impl ConsumerState {
             let _ = self.origin.set(super::origin::origin(&self.broker, &self.config).await);
         }
         if let Some(queues) = &self.config.queues {
+            Box::pin(self.check_for_deletion(&connection)).await;
             match queues.declare(&self.broker, &connection, &self.config, self.dead_letters.as_ref()).await {
-                Ok(()) => {}
+                Ok(()) => self.record_declaration(),
                 Err(DeclareError::Mismatch(error)) => return ChannelEnd::Fatal(error),
                 Err(DeclareError::Broker(error)) => return ChannelEnd::Lost(error.into()),
             }
@@ -275,6 +278,7 @@ impl ConsumerState {
         if tag != deliveries.acks.next_tag() {
             return Err(ChannelError::UnexpectedTag);
         }
+        self.record_route(lapin_delivery.exchange.as_str());
         let delivery =
             message::take(Arc::clone(&self.config.queue), &self.config.order_key, &mut lapin_delivery);
         let delivery = self.origin.get().cloned().into_iter().fold(delivery, Delivery::with_origin);

@@ -19,6 +19,7 @@ use crate::client::arguments::Expectations;
 use crate::client::channel::{ChannelEnd, ConsumerState};
 use crate::client::channel_error::ChannelError;
 use crate::client::connection::Broker;
+use crate::client::deletion::DeletionWatch;
 use crate::client::prefetch::PrefetchWindow;
 use crate::client::publisher::{PublishError, Publisher};
 use crate::client::replies::Replies;
@@ -174,6 +175,7 @@ impl AmqpConsumer {
             expectations,
             in_order,
             inspection: Mutex::default(),
+            deletion: DeletionWatch::default(),
             origin: OnceLock::new(),
             intake: Arc::clone(&intake),
             ack_context: Arc::new(ack_context),

@@ -61,7 +61,7 @@ impl ConsumerState {
     }
 
     /// Returns whether Einmal declares the consumed queue itself.
-    fn declares_queue(&self) -> bool {
+    pub(crate) fn declares_queue(&self) -> bool {
         self.config.queues.as_ref().is_some_and(|queues| queues.declares_main_queue())
     }
 

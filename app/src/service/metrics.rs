@@ -51,6 +51,8 @@ fn describe_all() {
     #[cfg(feature = "webhook")]
     describe(&[
         (einmal_http::names::REQUESTS, "Requests whose method requires an idempotency key, by result"),
+        (einmal_http::names::WEBHOOKS_VERIFIED, "Webhooks that passed verification"),
+        (einmal_http::names::WEBHOOKS_REFUSED, "Webhooks that could not be verified or read, by reason"),
         (einmal_http::names::WEBHOOKS_LOST, "Refused webhooks that their sender does not redeliver"),
     ]);
 }
@@ -136,6 +138,7 @@ const AMQP: &[(&str, &str)] = {
     &[
         (names::CONSUMING, "1 while the consumer is subscribed to its queue"),
         (names::RECONNECTS, "Reconnects after the consumer lost its channel or connection"),
+        (names::QUEUE_DELETIONS, "Times that the declared queue was found deleted"),
         (names::ACKS, "Acks written, by result"),
         (names::STALE_SETTLES, "Messages settled after their channel had ended"),
         (names::READY, "Messages in the queue that have not been delivered to any consumer"),

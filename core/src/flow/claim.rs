@@ -258,7 +258,7 @@ fn new_lease(
 pub(super) fn granted(flow: &Flow, response: Result<ClaimAnswer, StoreError>) -> Result<Claim, Unclaimed> {
     Err(match response {
         Ok(ClaimAnswer::Acquired(claim)) => {
-            if claim.interrupted {
+            if flow.takeovers.record(&claim) {
                 metrics::counter!(names::TAKEN_OVER, "scope" => flow.client.scope_label.clone()).increment(1);
             }
             return Ok(claim);

@@ -88,6 +88,7 @@ kinds! {
         AmqpReplies = "replies and returned letters",
         AmqpDeadLetterQueue = "dead-letter queue",
         AmqpQueueFull = "queue full",
+        AmqpQueueDeleted = "queue deleted",
 
         // NATS and SQS
         Broker = "broker",

@@ -127,7 +127,12 @@ impl<T: Send + Sync> KeyCache<T> {
             }
             Err(problem) => {
                 let problem = einmal::ErrorChain::new(&*problem);
-                tracing::warn!(url, %problem, "cannot fetch the key that verifies a webhook");
+                // An unverified request can choose the URL, so only the first of a series of failures is a warning.
+                if failed.is_empty() {
+                    tracing::warn!(url, %problem, "cannot fetch the key that verifies a webhook");
+                } else {
+                    tracing::debug!(url, %problem, "cannot fetch the key that verifies a webhook");
+                }
                 push(&mut failed, (url.to_owned(), clock.monotonic()));
                 or_stale
             }

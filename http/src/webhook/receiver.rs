@@ -10,11 +10,13 @@ mod accept;
 mod builder;
 mod ordering;
 mod origin;
+mod refusals;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt;
 use std::future::pending;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -39,6 +41,7 @@ use super::providers::Provider;
 use super::response::Answer;
 use super::verify::{Refused, Verified, Webhook};
 use crate::body::{self, Body, ReadResult};
+use crate::names;
 use crate::problem::{self, Problem};
 use crate::tasks::Tasks;
 
@@ -105,6 +108,8 @@ struct ReceiverState {
     unusable: Arc<UnusableMessages>,
     dead_letters: Option<Arc<dyn DeadLetters>>,
     mode: ModeSwitch,
+    /// The monotonic time of the last warning for each reason of refusal.
+    warned_at: Mutex<BTreeMap<&'static str, Duration>>,
 }
 
 /// Whether the handler runs while the sender waits, or later in a worker.
@@ -173,13 +178,21 @@ where
     // 1. Buffer the body exactly as it was signed.
     let body = match body::read(body, endpoint.max_body, pending()).await {
         ReadResult::Whole { bytes, .. } => bytes,
-        ReadResult::TooLong(_) => return Err(problem::body_too_long(endpoint.max_body)),
+        ReadResult::TooLong(_) => {
+            refusals::report(&endpoint, "too_large", "the body is larger than `max_body`");
+            return Err(problem::body_too_long(endpoint.max_body));
+        }
         ReadResult::Broken => return Err(problem::body_broken()),
     };
     // 2. Verify the sender.
     let webhook =
         Webhook { uri: &parts.uri, headers: &parts.headers, body: &body, at: endpoint.clock.wall() };
-    let events = match provider.verify(&webhook, &*endpoint.clock).await {
+    let verified = provider.verify(&webhook, &*endpoint.clock).await;
+    if matches!(verified, Ok(Verified::Event(_) | Verified::Events(_))) {
+        metrics::counter!(names::WEBHOOKS_VERIFIED, "scope" => Arc::clone(endpoint.position.source()))
+            .increment(1);
+    }
+    let events = match verified {
         Ok(Verified::Event(id)) => vec![Event::new(id, body)],
         Ok(Verified::Events(events)) => events,
         Ok(Verified::Challenge(text)) => return Ok(Answer::text(text).response()),
@@ -265,7 +278,10 @@ fn handle_other_method<B>(endpoint: &ReceiverState, parts: &Parts) -> Result<Res
     if let Some((_, handshake)) = provider.handshakes.iter().find(|(method, _)| *method == parts.method) {
         let (body, at) = (&Bytes::new(), endpoint.clock.wall());
         let result = handshake(&Webhook { uri: &parts.uri, headers: &parts.headers, body, at });
-        return result.map(|reply| reply.response()).map_err(|refused| refuse(endpoint, refused));
+        return result.map(|reply| reply.response()).map_err(|refused| {
+            refusals::report(endpoint, "handshake", refused);
+            refusal_problem(refused)
+        });
     }
     let is_handshake = provider.cloud_events && parts.method == Method::OPTIONS;
     let grant = cloud_events::handshake(&parts.headers, StatusCode::NO_CONTENT).filter(|_| is_handshake);
@@ -337,7 +353,11 @@ async fn publish(
 }
 
 fn refuse(endpoint: &ReceiverState, refused: Refused) -> Problem {
-    tracing::warn!(endpoint = %endpoint.position, problem = %refused, "webhook refused");
+    refusals::report(endpoint, refusals::reason(refused), refused);
+    refusal_problem(refused)
+}
+
+fn refusal_problem(refused: Refused) -> Problem {
     if refused == Refused::Unavailable {
         return problem::unavailable("not-checked", "the webhook cannot be verified now; send it again")
             .with_retry_after(Duration::from_secs(5));

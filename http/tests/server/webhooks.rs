@@ -30,6 +30,7 @@ use einmal_testkit::{ManualClock, MemoryDeadLetters, Method};
 use hmac::{Hmac, KeyInit, Mac};
 use http::{Request, StatusCode};
 use http_body_util::Full;
+use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
 const SECRET: &str = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD";
 
@@ -108,6 +109,44 @@ async fn redelivered_event_is_handled_once() {
     assert_eq!(fixture.work.effects(), 1);
     assert_eq!(fetch(fixture.server, fixture.signed("msg_2", "paid")).await.status, StatusCode::OK);
     assert_eq!(fixture.work.effects(), 2);
+}
+
+#[tokio::test]
+async fn refusals_are_counted_by_reason_and_logged_once_a_minute() {
+    let recorder = DebuggingRecorder::new();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let warnings =
+        || ["signature is invalid", "is missing", "max_body"].map(|text| logs::count(&["/refusing", text]));
+    assert_eq!(warnings(), [0, 0, 0]);
+    let mut fixture = Fixture::new(standard()).await;
+    let builder =
+        WebhookReceiver::builder(standard(), "refusing").clock(fixture.clock.shared()).max_body(1024);
+    let receiver = builder.build(fixture.store.clone(), |_: Context| async { Ok::<_, Failure>(()) }).unwrap();
+    fixture.server = serve(Router::new().route_service("/hook", receiver.clone())).await;
+    let with_body = |body: String| fixture.signed("msg_1", "paid").map(|_| Full::new(Bytes::from(body)));
+    for minute in 1..=2 {
+        for _ in 0..20 {
+            assert_eq!(fetch(fixture.server, post("/hook", "none", "unsigned")).await.status, 401);
+            assert_eq!(fetch(fixture.server, with_body("other".into())).await.status, 401);
+        }
+        assert_eq!(fetch(fixture.server, with_body("x".repeat(1025))).await.status, 413);
+        assert_eq!(warnings(), [minute; 3]);
+        fixture.clock.advance(Duration::from_secs(60));
+    }
+    assert_eq!(receiver.health().read().reasons, [""; 0]);
+    assert_eq!(fetch(fixture.server, with_body("paid".into())).await.status, 200);
+
+    let seen = recorder.snapshotter().snapshot().into_vec();
+    for (name, label, count) in [
+        ("einmal_http_webhooks_refused_total", "header", 40),
+        ("einmal_http_webhooks_refused_total", "signature", 40),
+        ("einmal_http_webhooks_refused_total", "too_large", 2),
+        ("einmal_http_webhooks_verified_total", "/refusing", 1),
+    ] {
+        let mut series = seen.iter().filter(|(key, ..)| key.key().name() == name);
+        let found = series.find(|(key, ..)| key.key().labels().any(|it| it.value().ends_with(label)));
+        assert_eq!(found.map(|found| &found.3), Some(&DebugValue::Counter(count)), "{name} {label}");
+    }
 }
 
 /// A handler that writes each event in the outcome's transaction, and fails on its first attempt.

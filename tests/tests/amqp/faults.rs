@@ -15,6 +15,8 @@ use einmal_tests::amqp_broker::DedicatedBroker;
 use einmal_tests::kafka_worker::ids_of;
 use einmal_tests::log_broker::id_of;
 use einmal_tests::running::{Running, Runs, until};
+use lapin::options::{BasicPublishOptions, QueueBindOptions};
+use lapin::types::FieldTable;
 use rustix::process::Signal;
 use tokio::sync::watch;
 
@@ -273,12 +275,56 @@ async fn deleted_queue_is_declared_again_and_consumed() {
         running.until_processed(100).await.unwrap();
         queue.delete().await.unwrap();
         queue.until_has_consumer().await.unwrap();
+        running.until_degraded_by("was deleted").await.unwrap();
         queue.publish(100..200).await.unwrap();
         running.until_processed(200).await.unwrap();
+        running.until_no_issue().await.unwrap();
         running.stop().await.unwrap();
         assert_eq!(runs.once().unwrap(), ids_of(0..200));
         queue.until_empty().await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_queue_is_reported_until_it_is_bound_again() {
+    let test = "deleted_queue_is_reported_until_it_is_bound_again";
+    let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
+    let connection = queue.config().build().unwrap().connect().await.unwrap();
+    let channel = connection.create_channel().await.unwrap();
+    let bind_and_publish = async |id: &str| {
+        let (name, options) = (|| queue.name.as_str().into(), QueueBindOptions::default());
+        channel
+            .queue_bind(name(), "amq.direct".into(), name(), options, FieldTable::default())
+            .await
+            .unwrap();
+        let sent = channel.basic_publish(
+            "amq.direct".into(),
+            name(),
+            BasicPublishOptions::default(),
+            b"paid",
+            properties(id),
+        );
+        sent.await.unwrap().await.unwrap();
+    };
+    // Creating the queue at startup is not reported.
+    queue.delete().await.unwrap();
+    let worker =
+        queue.worker(queue.config()).unwrap().build(MemoryStore::default(), Runs::default().counter());
+    let running = Running::start(worker.unwrap());
+    let is_reported = || running.worker().health().has_issue("queue deleted");
+    queue.until_has_consumer().await.unwrap();
+    assert!(!is_reported());
+    bind_and_publish("before").await;
+    running.until_processed(1).await.unwrap();
+
+    queue.delete().await.unwrap();
+    queue.until_has_consumer().await.unwrap();
+    queue.publish(0..1).await.unwrap();
+    running.until_processed(2).await.unwrap();
+    assert!(is_reported(), "a message from the default exchange says nothing about bindings");
+    bind_and_publish("after").await;
+    running.until_no_issue().await.unwrap();
+    running.stop().await.unwrap();
 }
 
 /// The worker does not declare this queue, so it must wait for it.

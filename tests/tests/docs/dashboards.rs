@@ -17,9 +17,16 @@ type ExportedSeries = BTreeMap<String, BTreeSet<String>>;
 
 /// The places where the source code lists the values of a label. The columns are the metric, the label, the file, the
 /// text before the list, and the text after the list.
-const VALUES: [[&str; 5]; 3] = [
+const VALUES: [[&str; 5]; 4] = [
     ["einmal_health_issue", "severity", "core/src/health.rs", "const fn label", "\n    }"],
     ["einmal_answered_total", "answer", "core/src/worker/summary.rs", "const ALL", "];"],
+    [
+        "einmal_http_webhooks_refused_total",
+        "reason",
+        "http/src/webhook/receiver/refusals.rs",
+        "const fn reason",
+        "\n    }",
+    ],
     ["einmal_amqp_acks_total", "result", "amqp/src/client/channel.rs", "names::ACKS", "\n    }"],
 ];
 

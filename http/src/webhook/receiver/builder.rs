@@ -1,7 +1,7 @@
 //! The builder of `WebhookReceiver`: its settings and their validation.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use einmal::defaults::{self, Defaults};
 use einmal::format::Format;
@@ -527,6 +527,7 @@ impl WebhookReceiverBuilder {
             unusable,
             dead_letters,
             mode,
+            warned_at: Mutex::default(),
         }))
     }
 }

@@ -103,6 +103,34 @@ async fn check_stale_claim_holder(lanes: Lanes) {
     assert_eq!((summary.ran_ok, summary.duplicate), (0, 1));
 }
 
+#[tokio::test]
+async fn retries_after_a_takeover_are_not_counted_as_takeovers() {
+    let recorder = DebuggingRecorder::new();
+    let _metrics = metrics::set_default_local_recorder(&recorder);
+    let (frozen_clock, clock) = (ManualClock::new(), ManualClock::new());
+    let (store, dead_letters) = (store(&clock), MemoryDeadLetters::default());
+    let (journal, gates) = (Journal::default(), Gates::default());
+    let handler = gated_handler(&journal, &gates);
+    let mut frozen =
+        start(store.clone(), handler, settings(&frozen_clock, &dead_letters), config(Lanes::None));
+    for (offset, id) in [(0, "a"), (1, "b")] {
+        gates.close(id);
+        frozen.source.push(delivery(offset, id));
+    }
+    journal.wait_len(2).await;
+    clock.advance(LEASE + SECOND);
+
+    let failing = |context: Context| async move {
+        if context.attempt() < 3 { Err(Failure::retry_after(SECOND)) } else { Ok(()) }
+    };
+    let mut second = start(store, failing, settings(&clock, &dead_letters), config(Lanes::None));
+    for (offset, id) in [(0, "a"), (1, "b"), (2, "never interrupted")] {
+        let handle = second.source.push(delivery(offset, id));
+        assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
+    }
+    assert_eq!(counter(&recorder.snapshotter(), "einmal_lease_taken_over_total"), 2);
+}
+
 fn counter(snapshotter: &metrics_util::debugging::Snapshotter, name: &str) -> u64 {
     let all = snapshotter.snapshot().into_vec();
     let matching = all.into_iter().filter(|(key, ..)| key.key().name() == name);

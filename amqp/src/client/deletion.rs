@@ -1,0 +1,65 @@
+//! Reports that a queue which Einmal declares was deleted.
+//!
+//! Declaring it again does not restore its bindings, so its exchanges drop messages while the consumer looks idle. AMQP
+//! can't list bindings, so only a delivery shows that they are back.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use einmal::worker::IssueKind;
+use lapin::Connection;
+
+use crate::client::arguments::declare_passively;
+use crate::client::channel::ConsumerState;
+use crate::client::connection::NOT_FOUND;
+use crate::names;
+
+#[derive(Debug, Default)]
+pub(crate) struct DeletionWatch {
+    /// Whether the queue was declared, and has not been found missing since.
+    is_declared: AtomicBool,
+    /// Whether a message has ever arrived through an exchange other than the default one.
+    needs_binding: AtomicBool,
+    is_reported: AtomicBool,
+}
+
+impl ConsumerState {
+    pub(crate) fn record_declaration(&self) {
+        self.deletion.is_declared.store(self.declares_queue(), Relaxed);
+    }
+
+    /// Call this before declaring the queue, so that the first replica to declare it again reports the deletion.
+    pub(crate) async fn check_for_deletion(&self, connection: &Connection) {
+        if !self.deletion.is_declared.load(Relaxed) {
+            return;
+        }
+        let queue = &self.config.queue;
+        let Err(error) = declare_passively(&self.broker, connection, queue).await else { return };
+        // A queue whose node is down has the same code with another text, and keeps its bindings.
+        if !error.reply().is_some_and(|(code, text)| code == NOT_FOUND && text.contains("no queue '")) {
+            return;
+        }
+        self.deletion.is_declared.store(false, Relaxed);
+        self.deletion.is_reported.store(true, Relaxed);
+        metrics::counter!(names::QUEUE_DELETIONS, "queue" => Arc::clone(queue)).increment(1);
+        self.health.issue(IssueKind::AmqpQueueDeleted).degrade(format!(
+            "the queue {queue:?} was deleted with its messages, and is declared again without bindings: bind it to \
+             its exchanges, and have the producers resend what was lost"
+        ));
+    }
+
+    /// Clears the issue if a delivery from `exchange` shows that producers reach the queue again.
+    pub(crate) fn record_route(&self, exchange: &str) {
+        let DeletionWatch { needs_binding, is_reported, .. } = &self.deletion;
+        if !exchange.is_empty() {
+            needs_binding.store(true, Relaxed);
+        } else if needs_binding.load(Relaxed) {
+            // The default exchange needs no binding, and delayed messages return through it.
+            return;
+        }
+        if is_reported.swap(false, Relaxed) {
+            self.health.issue(IssueKind::AmqpQueueDeleted).clear();
+        }
+    }
+}
