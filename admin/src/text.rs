@@ -126,7 +126,9 @@ pub(crate) fn date(at: Timestamp) -> String {
 /// Renders a relative time, with the date as a tooltip.
 pub(crate) fn relative_time(at: Timestamp, now: Timestamp) -> Markup {
     let text = if at > now {
-        format!("in {}", format_duration(at.since(now)))
+        // Add 1%, up to an hour, so that a period of eight days that has just begun is not rounded down to seven.
+        let remaining = at.since(now);
+        format!("in {}", format_duration(remaining + (remaining / 100).min(Duration::from_secs(3_600))))
     } else {
         format!("{} ago", format_duration(now.since(at)))
     };

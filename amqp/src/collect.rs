@@ -24,6 +24,8 @@ const STORE_CONCURRENCY: usize = 32;
 pub struct Moved {
     /// Dead letters that were stored and removed from the queue.
     pub stored: u64,
+    /// Dead letters that were only acknowledged, because their messages have been completed since.
+    pub known: u64,
     /// Dead letters that were counted but never arrived, because they expired or another consumer took them.
     pub missed: u64,
 }
@@ -132,7 +134,7 @@ impl AmqpCollector {
         operator.overview().await?;
 
         // Every counted dead letter is "missed" until it has been stored.
-        let (config, mut moved) = (&self.config, Moved { stored: 0, missed: self.count.into() });
+        let (config, mut moved) = (&self.config, Moved { stored: 0, known: 0, missed: self.count.into() });
         let mut reader = DeadLetterReader::open(&Broker::new(config)).await.map_err(read_error)?;
         while moved.missed > 0 {
             let count = u16::try_from(moved.missed).unwrap_or(u16::MAX).min(config.limits.prefetch);
@@ -147,13 +149,15 @@ impl AmqpCollector {
                 (tag, store(operator, &[dead_letter], scope.or(source_scope.as_ref()), on_error).await)
             });
             let mut results = calls.buffer_unordered(STORE_CONCURRENCY);
-            while let Some((tag, is_stored)) = results.next().await {
-                if !is_stored {
+            while let Some((tag, result)) = results.next().await {
+                if result == Collected::NoScope {
                     let problem = "a dead letter names no scope, and the queue's name is not a valid scope";
                     return Err(read_error(BrokerError::Other(problem.to_owned())));
                 }
                 reader.acknowledge(tag).await.map_err(read_error)?;
-                moved = Moved { stored: moved.stored + 1, missed: moved.missed.saturating_sub(1) };
+                moved.stored += u64::from(result == Collected::Stored);
+                moved.known += u64::from(result == Collected::Known);
+                moved.missed = moved.missed.saturating_sub(1);
             }
         }
         reader.close(config.queue()).await.map_err(read_error)?;
@@ -161,17 +165,17 @@ impl AmqpCollector {
     }
 }
 
-/// Stores a dead letter, retrying until the store responds. Returns false if the dead letter has no scope.
+/// Stores a dead letter, retrying until the store responds.
 async fn store(
     operator: &Operator,
     dead_letter: &[Delivery],
     scope: Option<&Scope>,
     on_error: &impl Fn(&OperatorError),
-) -> bool {
+) -> Collected {
     let mut failures = 0_u32;
     loop {
         match operator.collect(dead_letter, scope, Reading::Moves).await {
-            Ok(results) => return results == [Collected::Stored],
+            Ok(results) => return results.first().copied().unwrap_or(Collected::NoScope),
             Err(error) => on_error(&error),
         }
         failures = failures.saturating_add(1);

@@ -67,7 +67,7 @@ impl KeyOrDirectoryArgs {
 /// Runs `forget`, `force`, `fail` or `release`.
 pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decision: Decision) -> Result<Exit> {
     let mut key = DedupKey::new(filter::scope(&args.scope)?, filter::id(&args.id)?);
-    let action = decision.name();
+    let (action, mut hint) = (decision.name(), None);
     let work = async |store: &mut Store| {
         key = scope::resolve_key(&store.operator, key.clone()).await?;
         let key_name = text::describe_key(&key);
@@ -93,6 +93,7 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
                     return Ok((Some(decided), store.name.clone()));
                 }
             }
+            hint = crate::get::suggest_full_id(&store.operator, Some(key.scope()), key.id()).await?;
             return Ok((Some(Decided::Absent), store.name.clone()));
         }
         errln!(
@@ -129,6 +130,9 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
         Decided::Done => outln!("Done: {action} {key_name}."),
         Decided::Absent => errln!("There is no record of {key_name} in {name}."),
         Decided::Refused(reason) => errln!("Nothing was changed: {reason}."),
+    }
+    if let Some(hint) = hint {
+        errln!("{hint}");
     }
     Ok(if decided == Decided::Done { Exit::Success } else { Exit::NotDone })
 }

@@ -35,7 +35,6 @@ use crate::args::GlobalArgs;
 use crate::confirm::ConfirmArgs;
 use crate::credentials::Credentials;
 use crate::exit::Exit;
-use crate::output::errln;
 use crate::store::{Store, may_contain_password};
 use crate::text::count_dead_letters;
 
@@ -195,13 +194,21 @@ pub(crate) async fn run(global: &GlobalArgs, broker: Broker) -> Result<Exit> {
     }
 }
 
-/// Removes imported dead letters that duplicate those that a worker has stored itself.
-async fn remove_copies(store: &Store) -> Result<()> {
-    let copies = store.operator.remove_copies().await?;
-    if copies > 0 {
-        errln!("The store already had {}, so the duplicates were removed.", count_dead_letters(copies));
+/// Removes imported dead letters that the store already had, and returns the corrected counts `stored` and `known`.
+async fn remove_copies(store: &Store, stored: u64, known: u64) -> Result<(u64, u64)> {
+    // An interrupted run may have left further copies.
+    let copies = store.operator.remove_copies().await?.min(stored);
+    Ok((stored - copies, known + copies))
+}
+
+fn describe_result(stored: u64, known: u64) -> String {
+    let stored = count_dead_letters(stored);
+    match known {
+        0 => format!("Stored {stored}."),
+        _ => {
+            format!("Stored {stored}; {known} had already been collected, stored by a worker, or completed.")
+        }
     }
-    Ok(())
 }
 
 fn scope(given: Option<&str>) -> Result<Option<Scope>> {

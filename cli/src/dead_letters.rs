@@ -54,9 +54,11 @@ pub(crate) fn check_queue(store: &Store) -> Result<()> {
 pub(crate) async fn explain_no_match(store: &Store, filter: &Filter) -> Result<()> {
     let (overview, name) = (store.operator.overview().await?, &store.name);
     let total: u64 = overview.queues.iter().flat_map(|queue| queue.dead_letters.values()).sum();
+    let may_have_broker = scope::may_have_broker(&store.operator).await?;
     match (filter.archived, overview.archived, total) {
         (true, 0, _) => errln!("The archive of {name} is empty."),
         (true, all, _) => errln!("No dead letter matches. The archive of {name} has {all}."),
+        (false, 0, 0) if !may_have_broker => errln!("There are no dead letters in {name}."),
         (false, 0, 0) => errln!(
             "There are no dead letters in {name}.\nA broker's worker stores them only in a `Service`, or if its settings \
              include `.store_dead_letters()`. \
@@ -74,7 +76,9 @@ pub(crate) async fn explain_no_match(store: &Store, filter: &Filter) -> Result<(
             if archived > 0 {
                 errln!("Its archive has {archived} more: see `dead-letters --archived`.");
             }
-            errln!("Run `einmal collect` to import dead letters from a topic or queue.");
+            if may_have_broker {
+                errln!("Run `einmal collect` to import dead letters from a topic or queue.");
+            }
         }
     }
     Ok(())

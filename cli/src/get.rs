@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use anyhow::Result;
-use einmal::operator::{Filter, Key, KeyHistory, Operator, PastRedrive};
-use einmal::store::RecordQuery;
-use einmal::{DedupKey, MessageId, StepState, Timestamp};
+use einmal::operator::{Filter, Key, KeyHistory, Operator, PastRedrive, error_heading};
+use einmal::store::{RecordQuery, State};
+use einmal::{DedupKey, MessageId, Scope, StepState, Timestamp};
 use serde::Serialize;
 
 use crate::args::GlobalArgs;
@@ -19,6 +19,8 @@ use crate::{dead_letters, filter, progress, redrive, scope};
 
 /// The number of pages of records that are scanned before the search is limited to the known scopes.
 const MIN_SCANNED_PAGES: usize = 4;
+/// The longest queue that is read to find out which message another is held behind.
+const MAX_SCANNED_ENTRIES: u64 = 10_000;
 
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "einmal get [OPTIONS] [SCOPE] <ID>")]
@@ -81,9 +83,17 @@ pub(crate) async fn run(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
                 print(&store.operator, message).await?;
             }
         }
-        Ok((found.iter().any(MessageHistory::exists), is_complete, store.name.clone()))
+        let exists = found.iter().any(MessageHistory::exists);
+        let hint = if exists { None } else { suggest_full_id(&operator, scope.as_ref(), &id).await? };
+        Ok((exists, is_complete, store.name.clone(), hint))
     };
-    let (false, is_complete, name) = store::with_store(global, work).await? else { return Ok(Exit::Success) };
+    let (false, is_complete, name, hint) = store::with_store(global, work).await? else {
+        return Ok(Exit::Success);
+    };
+    if let Some(hint) = hint {
+        errln!("Found no record with the exact ID \"{}\" in {name}.\n{hint}", sanitize(id.as_str()));
+        return Ok(Exit::NotDone);
+    }
     if !is_complete {
         errln!("Those scopes have no record of \"{}\" in {name}.", sanitize(id.as_str()));
         return Ok(Exit::NotDone);
@@ -98,6 +108,58 @@ pub(crate) async fn run(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
         errln!("If the scope may be wrong, leave it out to search all scopes.");
     }
     Ok(Exit::NotDone)
+}
+
+/// Returns a hint if `id` may be one part of a webhook's ID. Only the first records of each webhook are searched.
+pub(crate) async fn suggest_full_id(
+    operator: &Operator,
+    scope: Option<&Scope>,
+    id: &MessageId,
+) -> Result<Option<String>> {
+    let scopes = match scope {
+        Some(scope) => [scope.clone()].into(),
+        None => scope::with_records(operator).await?,
+    };
+    let mut hint = None;
+    for scope in scopes.into_iter().filter(|scope| scope.as_str().starts_with("webhook:")) {
+        let mut query = RecordQuery { scope: Some(scope), limit: 1_000, ..RecordQuery::default() };
+        let mut example = None;
+        for _ in 0..MIN_SCANNED_PAGES {
+            let page = operator.keys(query.clone()).await?;
+            for Key { key, .. } in page.keys {
+                let Some((first, last)) = key.id().as_str().rsplit_once('/') else { continue };
+                if [first, last].contains(&id.as_str()) {
+                    let [scope, id] = [key.scope().as_str(), key.id().as_str()].map(shell_word);
+                    return Ok(Some(format!("It is part of a webhook's ID:\n  einmal get {scope} {id}")));
+                }
+                example = Some(key);
+            }
+            query.after = page.next;
+            if query.after.is_none() {
+                break;
+            }
+        }
+        if let Some(key) = example.filter(|_| query.after.is_some()) {
+            let example = text::describe_key(&key);
+            hint = Some(format!("Some webhooks' IDs have two parts, such as {example}. Pass both."));
+        }
+    }
+    Ok(hint)
+}
+
+/// Describes the state of a message that is, or may be, held behind an earlier message of its ordering key.
+async fn held_state(operator: &Operator, history: &KeyHistory) -> Result<Option<String>> {
+    let (Some(key), Some(stored)) = (&history.key, &history.stored) else { return Ok(None) };
+    if key.state != State::Released || stored.entry.is_some() {
+        return Ok(None);
+    }
+    let queues = operator.overview().await?.queues;
+    if queues.iter().any(|queue| queue.name == stored.queue && queue.waiting > MAX_SCANNED_ENTRIES) {
+        return Ok(Some("waiting to run, or held behind an earlier message of its key".to_owned()));
+    }
+    // The lookup fails if jobs of several scopes have this ID, and the record's own state will do then.
+    let entry = operator.entry(&stored.queue, key.key.id().as_str()).await.ok().flatten();
+    Ok(entry.and_then(|entry| entry.held_by).map(|first| format!("held by {first}")))
 }
 
 /// Returns the keys with `id` in any scope. Dead letters and the audit log are searched too, because they can outlive
@@ -142,13 +204,16 @@ async fn print(
     operator: &Operator,
     MessageHistory { dedup_key, history, past_redrives }: &MessageHistory,
 ) -> Result<()> {
-    for (name, value) in history.key.as_ref().map_or(vec![("state", "no record".to_owned())], fields) {
+    let held = held_state(operator, history).await?;
+    for (name, value) in
+        history.key.as_ref().map_or(vec![("state", "no record".to_owned())], |key| fields(key, held))
+    {
         outln!("  {name:<17}{}", sanitize(value));
     }
     if let Some(stored) = &history.stored {
         outln!("  waits in         the queue {}", sanitize(&stored.queue));
         if let Some(error) = stored.entry.as_ref().and_then(|entry| entry.last_error.as_ref()) {
-            outln!("  last error       {}", sanitize(error));
+            outln!("  last error       {}", sanitize(&*error_heading(error)));
         }
     }
     for step in &history.steps {
@@ -157,7 +222,7 @@ async fn print(
     for PastRedrive { id, at, actor, failed_at, cause, .. } in past_redrives {
         let failed_at = failed_at.map(|at| format!("{}, ", local_time(at))).unwrap_or_default();
         let why = if actor.why.is_empty() { String::new() } else { format!(": {}", sanitize(&actor.why)) };
-        outln!("  failed earlier   {failed_at}{}", sanitize(cause));
+        outln!("  failed earlier   {failed_at}{}", sanitize(&*error_heading(cause)));
         outln!(
             "  redriven         {} (redrive {}) by {}{why}",
             local_time(*at),
@@ -189,17 +254,17 @@ async fn print(
 }
 
 /// Returns the labelled values of a key.
-fn fields(key: &Key) -> Vec<(&'static str, String)> {
+fn fields(key: &Key, held: Option<String>) -> Vec<(&'static str, String)> {
     let at =
         |at: Option<Timestamp>| at.map(|at| format!("{} ({})", local_time(at), relative_time(at, key.now)));
     let count = |count: u32| (count > 0).then(|| count.to_string());
     let fields = [
-        ("state", Some(state_label(key.state).to_owned())),
+        ("state", held.or_else(|| Some(state_label(key.state).to_owned()))),
         ("reason", reason(key)),
         ("worker", key.owner.clone()),
         ("lease expires", at(key.lease_until)),
         ("next attempt", format_next_run(key)),
-        ("result", key.result_bytes.map(|bytes| format!("{bytes} bytes"))),
+        ("result", key.result_bytes.map(|bytes| text::count(bytes, "byte", "bytes"))),
         ("failed attempts", count(key.counters.failures)),
         ("interruptions", count(key.counters.interruptions)),
         ("crashes", count(key.counters.crashes)),

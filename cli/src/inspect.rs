@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::num::NonZeroUsize;
 
 use anyhow::Result;
-use einmal::operator::{AuditEntry, Key, Operator, Report};
+use einmal::operator::{AuditEntry, Key, Operator, Report, error_heading};
 use einmal::store::{RecordQuery, State};
 use serde::Serialize;
 
@@ -85,7 +85,8 @@ async fn keys(operator: &Operator, mut query: RecordQuery, limit: usize) -> Resu
 }
 
 pub(crate) fn reason(key: &Key) -> Option<String> {
-    key.reason.map(|code| key.detail.as_ref().map_or(code.to_owned(), |detail| format!("{code}: {detail}")))
+    let detail = key.detail.as_deref().map(error_heading);
+    key.reason.map(|code| detail.map_or(code.to_owned(), |detail| format!("{code}: {detail}")))
 }
 
 /// Formats the time from which the key may run again, if it has such a time.
@@ -165,7 +166,7 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
         Table::new(headings, rows.map(cells)).print()?;
     }
     if has_more {
-        errln!("Showing only {limit} IDs. Raise --limit to see more.");
+        errln!("Showing the first {limit}. Raise --limit to see more.");
     } else if is_empty && !global.json {
         errln!("No message in {name} has the state \"{}\".", state_label(state));
     }

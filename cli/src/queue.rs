@@ -156,6 +156,12 @@ async fn list_queues(global: &GlobalArgs, store: &Store) -> Result<Exit> {
         errln!("All queues of {} are empty.", store.name);
     } else {
         stats::queue_table(&queues).print()?;
+        for queue in queues.iter().filter(|queue| queue.is_held && queue.waiting > 0) {
+            store.operator.watch_deliveries(&queue.name).await?;
+        }
+        for (name, error) in store.operator.destination_outages().await? {
+            errln!("{}", stats::describe_outage(&name, &error));
+        }
         errln!("\nList a queue's entries:  einmal queue list QUEUE");
         errln!("Group retries by error:  einmal queue retries");
     }
@@ -184,6 +190,9 @@ async fn list_entries(global: &GlobalArgs, store: &Store, queue: &str, args: &Li
         progress::update(format!("Reading the queue: {} found", entries.len()));
     }
     if global.json { json(&entries) } else { table(&entries).print() }?;
+    if let Some(error) = store.operator.destination_outages().await?.get(queue) {
+        errln!("{}", stats::describe_outage(queue, error));
+    }
     if after.is_some() {
         errln!("Showing the first {limit}. Raise --limit to see more.");
     } else if entries.is_empty() {
@@ -244,7 +253,9 @@ async fn change(
     let entry = store.operator.entry(queue, id).await?;
     if let Some(entry) = &entry {
         errln!("Store: {}\nAbout to {verb} {name} (state: {}).", store.name, sanitize(state_label(entry)));
-        entry.last_error.iter().for_each(|error| errln!("Its last error: {}", sanitize(error)));
+        if let Some(error) = &entry.last_error {
+            errln!("Its last error: {}", sanitize(&*error_heading(error)));
+        }
         if action != Action::Cancel || entry.can_cancel {
             errln!("{}", effect(entry, action));
             if action == Action::Cancel

@@ -283,25 +283,25 @@ fn describe_preview(preview: &Preview) -> String {
         (run, "will run"),
         (
             run_as_new,
-            "will run as new: their IDs are no longer remembered, so it is unknown whether they were completed in the meantime",
+            "will run as new: the ID is no longer remembered, so the message may have been completed in the meantime",
         ),
-        (answered, "were already completed, and will be removed without running"),
+        (answered, "will be removed without running: the message is already completed"),
         (
             refused,
-            "will be skipped: they are already being processed, have a newer dead letter, or their ID is in use (see `einmal get`)",
+            "will be skipped: the message is already being processed or has a newer dead letter, or its ID is in use (see `einmal get`)",
         ),
         (
             foreign,
-            "were dead-lettered by the broker or another program: a worker will extract their IDs, and run \
-             those that are not completed",
+            "came from the broker or another program: a worker will extract the ID, and run \
+             the message unless it is completed",
         ),
         (
             needs_id,
-            "have an ID that is missing or used by a different message: they run only if a worker now finds a new ID",
+            "will run only if a worker now finds a new ID: the ID is missing or used by a different message",
         ),
-        (unreadable, "will be skipped: they can't be read"),
+        (unreadable, "will be skipped: the dead letter can't be read"),
         (resent, "will be resent through the outbox, without a rate limit"),
-        (gone, "were just redriven or archived by someone else"),
+        (gone, "will be skipped: someone else has just redriven or archived the dead letter"),
     ];
     let shown = meanings
         .iter()

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::Result;
 use einmal::operator::{Filter, Operator, Period};
+use einmal::store::RecordQuery;
 use einmal::{DedupKey, Scope};
 
 use crate::text::queue_scope;
@@ -20,6 +21,22 @@ pub(crate) async fn known(operator: &Operator) -> Result<BTreeSet<Scope>> {
     let mut known = active(operator).await?;
     known.extend(operator.recent_scopes().await?);
     Ok(known)
+}
+
+/// Returns the scopes that workers have registered, and those of a sample of the records.
+pub(crate) async fn with_records(operator: &Operator) -> Result<BTreeSet<Scope>> {
+    let sample = operator.keys(RecordQuery { limit: 1_000, ..RecordQuery::default() }).await?;
+    let mut scopes = if operator.has_queue() { operator.recent_scopes().await? } else { BTreeSet::new() };
+    scopes.extend(sample.keys.iter().map(|key| key.key.scope().clone()));
+    Ok(scopes)
+}
+
+/// Returns false if the store is known to serve only jobs, webhooks, HTTP routes and the outbox.
+pub(crate) async fn may_have_broker(operator: &Operator) -> Result<bool> {
+    const BROKERLESS: [&str; 4] = ["jobs:", "webhook:", "http:", "outbox:"];
+    let scopes = with_records(operator).await?;
+    let is_brokerless = |scope: &Scope| BROKERLESS.iter().any(|prefix| scope.as_str().starts_with(prefix));
+    Ok(scopes.is_empty() || !scopes.iter().all(is_brokerless))
 }
 
 /// Returns the scope that `given` refers to. A scope's own name can start with `consumer:` too, and takes precedence.

@@ -1,6 +1,7 @@
 //! `einmal stats` and `einmal watch`: show the store's size, queues and workers, and the redrives that have not
 //! ended.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Write};
 use std::time::Duration;
 
@@ -28,6 +29,7 @@ struct Stats {
     workers: Workers,
     projection: Option<Projection>,
     pauses: Vec<Pause>,
+    destination_outages: BTreeMap<String, String>,
     /// The redrives that have not ended.
     redrives: Vec<Redrive>,
 }
@@ -76,7 +78,8 @@ impl Stats {
         let (address, at, pauses) =
             (store.name.clone(), store.operator.now(), store.operator.pauses().await?);
         let projection = store.operator.projection().await?;
-        Ok(Self { address, at, overview, workers, projection, pauses, redrives })
+        let destination_outages = store.operator.destination_outages().await?;
+        Ok(Self { address, at, overview, workers, projection, pauses, destination_outages, redrives })
     }
 
     fn lines(&self) -> Vec<String> {
@@ -106,6 +109,7 @@ impl Stats {
             warning,
             pauses,
             queue_table(queues).lines(),
+            self.destination_outages.iter().map(|(name, error)| describe_outage(name, error)).collect(),
             workers,
             redrive::table(&self.redrives, self.at).lines(),
         ] {
@@ -114,6 +118,11 @@ impl Stats {
         }
         lines
     }
+}
+
+pub(crate) fn describe_outage(destination: &str, error: &str) -> String {
+    let [destination, error] = [destination, error].map(text::sanitize);
+    format!("The destination \"{destination}\" is down, so its messages wait: {error}")
 }
 
 fn age(seconds: Option<f64>) -> String {

@@ -83,16 +83,23 @@ pub(crate) fn shell_word(text: &str) -> String {
 /// Formats `at` relative to `now`: `5m ago` or `in 5m`.
 pub(crate) fn relative_time(at: einmal::Timestamp, now: einmal::Timestamp) -> String {
     if at > now {
-        format!("in {}", short_duration(at.since(now)))
+        // Add 1%, up to an hour, so that a period of eight days that has just begun is not rounded down to seven.
+        let remaining = at.since(now);
+        format!("in {}", short_duration(remaining + (remaining / 100).min(Duration::from_secs(3_600))))
     } else {
         format!("{} ago", short_duration(now.since(at)))
     }
 }
 
 /// Returns `1 dead letter`, `2 dead letters` and so on.
-pub(crate) fn count_dead_letters(count: impl std::fmt::Display) -> String {
-    let count = count.to_string();
-    if count == "1" { "1 dead letter".to_owned() } else { format!("{count} dead letters") }
+pub(crate) fn count_dead_letters(number: impl std::fmt::Display) -> String {
+    count(number, "dead letter", "dead letters")
+}
+
+/// Returns `number` followed by the singular or the plural.
+pub(crate) fn count(number: impl std::fmt::Display, one: &str, many: &str) -> String {
+    let number = number.to_string();
+    format!("{number} {}", if number == "1" { one } else { many })
 }
 
 #[cfg(test)]

@@ -130,6 +130,15 @@ impl FailReason {
         Self::Parked(INTERRUPTED.to_owned())
     }
 
+    pub(crate) fn by_operator(who: &str, why: &str) -> Self {
+        Self::Parked(format!("by {who}: {why}").trim_end_matches([':', ' ']).replace('\0', " "))
+    }
+
+    /// Stores keep only the text of [`by_operator`](Self::by_operator), so this is fit only for reporting.
+    pub(crate) fn is_by_operator(&self) -> bool {
+        matches!(self, Self::Parked(text) if text.starts_with("by "))
+    }
+
     pub(crate) fn late() -> Self {
         Self::Parked(LATE.to_owned())
     }

@@ -73,7 +73,7 @@ use crate::error::{InvalidSetting, StoreError, timeout_error};
 use crate::health::{HealthCell, HealthGauges, QueueIssueKind};
 use crate::mode::ModeSwitch;
 use crate::operator::Operator;
-use crate::operator::queues::deliveries::Attempt;
+use crate::operator::queues::deliveries::DeliveryStatus;
 use crate::policy::Policy;
 use crate::store::DedupStore;
 use crate::store::local::TrackedStore;
@@ -191,7 +191,7 @@ impl RelayBuilder {
             targets.push(Arc::new(Target {
                 age_limit: AgeLimit::new(&*destination, policy.max_age, max_per_address.is_some(), defaults),
                 counters: Counters::new(&queue),
-                attempts: watch::Sender::default(),
+                status: watch::Sender::default(),
                 queue,
                 destination,
                 policy,
@@ -285,8 +285,8 @@ struct Target {
     age_limit: AgeLimit,
     max_per_address: Option<usize>,
     counters: Counters,
-    /// The deliveries that were in flight at the last lease renewal.
-    attempts: watch::Sender<Vec<Attempt>>,
+    /// The deliveries in flight and any outage, as of the last lease renewal.
+    status: watch::Sender<DeliveryStatus>,
 }
 
 /// The latest response to [`QueueStore::hold`], with the monotonic time at which the request was sent.
@@ -410,7 +410,7 @@ impl Relay {
         let reports = self
             .targets
             .iter()
-            .map(|target| operator.report_deliveries(&target.queue, target.attempts.subscribe()));
+            .map(|target| operator.report_deliveries(&target.queue, target.status.subscribe()));
         join_all(reports).await;
         std::future::pending().await
     }

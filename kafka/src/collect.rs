@@ -14,7 +14,7 @@ use crate::error::{KafkaError, KafkaErrorKind};
 pub struct Copied {
     /// Dead letters that this call stored.
     pub stored: u64,
-    /// Dead letters that an earlier call had already stored.
+    /// Dead letters that an earlier call had already stored, or whose messages have been completed since.
     pub known: u64,
     /// Dead letters that were skipped, because they name no scope and no default scope was given.
     pub without_scope: u64,

@@ -226,27 +226,35 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
         (
             "new",
             preview.run_as_new,
-            "will run as new messages: the store has no record of their IDs, so they may already have been processed.",
+            "will run as new: the store has no record of the ID, so the message may already have been processed.",
         ),
-        ("answered", preview.answered, "have already been processed. They will be removed without running."),
+        (
+            "answered",
+            preview.answered,
+            "will be removed without running: the message has already been processed.",
+        ),
         (
             "foreign",
             preview.foreign,
-            "were dead-lettered by the broker. A worker will extract their IDs and run those that are not yet processed.",
+            "came from the broker. A worker will extract the ID, and run the message unless it has been processed.",
         ),
-        ("resent", preview.resent, "will be sent to their destination again, without a rate limit."),
+        ("resent", preview.resent, "will be sent to the destination again, without a rate limit."),
         (
             "refused",
             preview.refused,
-            "will be skipped: their message is already running again, or has a newer dead letter.",
+            "will be skipped: the message is already running again, or has a newer dead letter.",
         ),
         (
             "needs-id",
             preview.needs_id,
-            "have an ID that is missing or used by a different message. A worker of version 0.1.3 or later will identify them again, and run each new ID once.",
+            "will be identified again: the ID is missing or used by a different message. A worker of version 0.1.3 or later will run each new ID once.",
         ),
-        ("unreadable", preview.unreadable, "will be skipped: they cannot be read."),
-        ("gone", preview.gone, "were redriven or archived by someone else just now."),
+        ("unreadable", preview.unreadable, "will be skipped: the dead letter cannot be read."),
+        (
+            "gone",
+            preview.gone,
+            "will be skipped: someone else has just redriven or archived the dead letter.",
+        ),
     ];
     html! {
         @if let Some(id) = &options.as_id { p { "With the ID " strong.id { (short_text(id.as_str())) } ", under which all steps run" } }

@@ -34,11 +34,11 @@ pub(super) async fn run(global: &GlobalArgs, args: &KafkaArgs) -> Result<Exit> {
                 Err(CollectError::Store(error)) => return Err(error.into()),
                 copied => copied.map_err(|error| args.connection.explain(error))?,
             };
-        super::remove_copies(store).await?;
+        let (stored, known) = super::remove_copies(store, stored, known).await?;
         if global.json {
             output::json(&json!({ "stored": stored, "known": known, "without_scope": without_scope }))?;
         } else {
-            outln!("Stored {}; {known} had already been collected.", count_dead_letters(stored));
+            outln!("{}", super::describe_result(stored, known));
         }
         if without_scope == 0 {
             return Ok(Exit::Success);

@@ -32,7 +32,7 @@ pub(super) async fn run(global: &GlobalArgs, args: &RabbitmqArgs) -> Result<Exit
         transfer
             .run(store, collector.count().into(), async |operator, on_error| {
                 match collector.collect(operator, transfer.scope.as_ref(), on_error).await {
-                    Ok(moved) => Ok((moved.stored, moved.missed)),
+                    Ok(moved) => Ok((moved.stored, moved.known, moved.missed)),
                     // Unwrap the store's error, because its type determines the exit code.
                     Err(CollectError::Store(error)) => Err(error.into()),
                     Err(error) => Err(broker_error(args, error)),

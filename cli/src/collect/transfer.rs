@@ -9,7 +9,7 @@ use einmal::operator::{Operator, OperatorError};
 use einmal::worker::pull::{CollectError, PullCollector, PullError};
 use serde_json::json;
 
-use super::remove_copies;
+use super::{describe_result, remove_copies};
 use crate::args::GlobalArgs;
 use crate::confirm::ConfirmArgs;
 use crate::exit::Exit;
@@ -57,7 +57,7 @@ impl Transfer<'_> {
             let collector = Box::pin(open()).await?;
             self.run(store, collector.count(), async |operator, on_error| {
                 match collector.collect(operator, self.scope.as_ref(), on_error).await {
-                    Ok(moved) => Ok((moved.stored, moved.missed)),
+                    Ok(moved) => Ok((moved.stored, moved.known, moved.missed)),
                     // Unwrap the store's error, because its type determines the exit code.
                     Err(CollectError::Store(error)) => Err(error.into()),
                     Err(CollectError::NoScope) => {
@@ -72,16 +72,16 @@ impl Transfer<'_> {
         .await
     }
 
-    /// Asks whether to move `count` dead letters. `collect` moves them, and returns how many it stored and missed.
+    /// Asks whether to move `count` dead letters. `collect` moves them, and returns how many it stored, skipped and missed.
     pub(super) async fn run(
         &self,
         store: &mut Store,
         count: u64,
-        collect: impl AsyncFnOnce(&Operator, OnError<'_>) -> Result<(u64, u64)>,
+        collect: impl AsyncFnOnce(&Operator, OnError<'_>) -> Result<(u64, u64, u64)>,
     ) -> Result<Exit> {
         let Self { global, confirmation, kind, name, broker, .. } = self;
         if count == 0 {
-            return print_result(global, 0, 0);
+            return print_result(global, 0, 0, 0);
         }
         if !self.has_worker(store).await? {
             errln!(
@@ -100,10 +100,10 @@ impl Transfer<'_> {
             .record(&confirmation.audit.actor(), "collect", format!("move {description}"), None)
             .await?;
         let last_message = Mutex::default();
-        let (stored, missed) =
+        let (stored, known, missed) =
             Box::pin(collect(&store.operator, &|error| report_if_changed(&last_message, error))).await?;
-        remove_copies(store).await?;
-        print_result(global, stored, missed)
+        let (stored, known) = remove_copies(store, stored, known).await?;
+        print_result(global, stored, known, missed)
     }
 
     async fn has_worker(&self, store: &Store) -> Result<bool> {
@@ -130,11 +130,11 @@ fn report_if_changed(last_message: &Mutex<String>, error: &OperatorError) {
     }
 }
 
-fn print_result(global: &GlobalArgs, stored: u64, missed: u64) -> Result<Exit> {
+fn print_result(global: &GlobalArgs, stored: u64, known: u64, missed: u64) -> Result<Exit> {
     if global.json {
-        output::json(&json!({ "stored": stored, "missed": missed }))?;
+        output::json(&json!({ "stored": stored, "known": known, "missed": missed }))?;
     } else {
-        outln!("Stored {}.", count_dead_letters(stored));
+        outln!("{}", describe_result(stored, known));
     }
     if missed == 0 {
         return Ok(Exit::Success);

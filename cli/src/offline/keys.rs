@@ -13,7 +13,7 @@ use einmal::{DedupKey, DedupStore, FailReason, Failed, StoredResult, Timestamp};
 
 use crate::args::KeyArgs;
 use crate::output::{errln, outln};
-use crate::text::{sanitize, shell_word};
+use crate::text::{count, sanitize, shell_word};
 
 pub(super) fn stats<E: Engine>(directory: &Path) -> Result<ExitCode> {
     with_existing_store::<E, _>(directory, async |store| {
@@ -50,7 +50,7 @@ fn print_record(record: &Record) -> Result<()> {
         Phase::Completed(outcome) => {
             let result = match &outcome.result {
                 StoredResult::None => "no result".to_owned(),
-                StoredResult::Kept(bytes) => format!("a result of {} bytes", bytes.len()),
+                StoredResult::Kept(bytes) => format!("a result of {}", count(bytes.len(), "byte", "bytes")),
                 StoredResult::NotKept { len } => format!("a result of {len} bytes, too large to store"),
             };
             format!("completed by attempt {} at {}, with {result}", outcome.attempt, format_time(outcome.at))

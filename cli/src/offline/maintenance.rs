@@ -12,6 +12,7 @@ use einmal::{Incomplete, StoreFormat};
 use super::atomic_file::AtomicFile;
 use crate::args::FormatArg;
 use crate::output::{errln, outln};
+use crate::text::count;
 
 /// The file name that means standard input or standard output.
 const STANDARD_STREAM: &str = "-";
@@ -55,9 +56,9 @@ pub(super) fn export<E: Engine>(directory: &Path, to: &Path) -> Result<ExitCode>
         exported
     };
     errln!(
-        "exported {} records and {} user entries, plus any queued messages and dead letters",
-        exported.records,
-        exported.user_entries
+        "exported {} and {}, plus any queued messages and dead letters",
+        count(exported.records, "record", "records"),
+        count(exported.user_entries, "user entry", "user entries")
     );
     if exported.mended > 0 {
         errln!("damaged bytes that were repaired in the store: {}; check the disk", exported.mended);
@@ -97,9 +98,9 @@ pub(super) fn import<E: Engine>(directory: &Path, from: &Path, accept_incomplete
     };
     let imported = EmbeddedStore::import(&config, BufReader::new(source), incomplete)?;
     errln!(
-        "imported {} records and {} user entries, plus any queued messages and dead letters",
-        imported.records,
-        imported.user_entries
+        "imported {} and {}, plus any queued messages and dead letters",
+        count(imported.records, "record", "records"),
+        count(imported.user_entries, "user entry", "user entries")
     );
     Ok(report_missing(&imported.missing))
 }
@@ -118,7 +119,9 @@ pub(super) fn convert<E: Engine>(directory: &Path, to: FormatArg) -> Result<Exit
         FormatArg::Original => StoreFormat::Original,
     };
     match EmbeddedStore::<E>::convert(&EmbeddedConfig::new(directory)?, format)? {
-        Some(copied) => outln!("converted {} records to the {format} format", copied.records),
+        Some(copied) => {
+            outln!("converted {} to the {format} format", count(copied.records, "record", "records"))
+        }
         None => outln!("the store already has the {format} format"),
     }
     Ok(ExitCode::SUCCESS)

@@ -164,7 +164,8 @@ pub(super) async fn publish_failed_operation(
     dead_letter.last_error = flow.dead_letters.last_errors().get(&operation).cloned();
     dead_letter.failed_attempts = flow.dead_letters.failed_attempts().get(&operation);
     // The claim's counters include neither the current run nor a run that rejected or parked the message.
-    let uncounted = ran || matches!(reason, FailReason::Rejected(_) | FailReason::Parked(_));
+    let uncounted =
+        ran || matches!(reason, FailReason::Rejected(_) | FailReason::Parked(_)) && !reason.is_by_operator();
     let attempts = counters.attempts().saturating_add(u32::from(uncounted));
     // A cancelled job needs no operator's attention.
     let is_cancelled_job = lease.is_queued() && reason == FailReason::cancelled();

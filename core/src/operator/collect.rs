@@ -6,6 +6,7 @@ use std::str::FromStr;
 use super::markers::{COLLECTED, marker};
 use super::search::Query;
 use super::{Filter, Operator, Result, join_calls};
+use crate::claim::Phase;
 use crate::clock::Timestamp;
 use crate::dead_letter::{DeadLetter, hex};
 use crate::error::StoreError;
@@ -30,7 +31,7 @@ pub enum Reading {
 pub enum Collected {
     /// The dead letter is stored durably.
     Stored,
-    /// The dead letter was imported earlier.
+    /// The dead letter was imported earlier, or its message has been completed since. It can be acknowledged.
     Known,
     /// The dead letter was not stored, because it names no scope and none was given.
     NoScope,
@@ -67,13 +68,22 @@ impl Operator {
         let description =
             header_text(dead_letter, "einmal-detail").or(header_text(dead_letter, "einmal-last-error"));
         let history = history(header_number(dead_letter, "einmal-attempts").unwrap_or_default(), description);
-        let store = self.call(self.queue()?.bury(entry, reason, history));
+        // A redrive leaves the broker's copy behind. Other kinds of dead letters may have another message's ID.
+        let record = match stored.key().filter(|_| stored.metadata.is_operation) {
+            Some(key) => self.call(self.store.get(&key)).await?,
+            None => None,
+        };
+        let is_completed = record.is_some_and(|record| matches!(record.phase, Phase::Completed(_)));
+        let result = if is_completed { Collected::Known } else { Collected::Stored };
+        let store = async {
+            if is_completed { Ok(()) } else { self.call(self.queue()?.bury(entry, reason, history)).await }
+        };
         if reading == Reading::Moves {
-            return store.await.map(|()| Collected::Stored);
+            return store.await.map(|()| result);
         }
 
         let is_new = self.run_with_marker(marker(COLLECTED, &stored)?, store).await?;
-        Ok(if is_new { Collected::Stored } else { Collected::Known })
+        Ok(if is_new { result } else { Collected::Known })
     }
 
     /// Removes duplicate dead letters, and returns how many it removed. Duplicates arise when a worker has stored a

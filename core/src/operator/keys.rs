@@ -341,8 +341,7 @@ impl Operator {
             Decision::Release if record.is_forced() => Decided::Done,
             Decision::Fail if record.is_forced() && self.has_own_dead_letter(key).await? => REFUSED_FAILED,
             Decision::Fail => {
-                let description = format!("by {}: {}", actor.who, actor.why);
-                let reason = FailReason::Parked(description.trim_end_matches([':', ' ']).replace('\0', " "));
+                let reason = FailReason::by_operator(&actor.who, &actor.why);
                 self.claim_and_release(key, &record, Some(reason)).await?
             }
             Decision::Release => self.claim_and_release(key, &record, None).await?,

@@ -251,7 +251,7 @@ impl Operator {
         let numbers: Vec<_> = rows.iter().map(|row| row.number).collect();
         REPORTS.remove(&self.store, &numbers).await?;
         if redaction.is_preview {
-            return Ok(());
+            return self.redact_outages(redaction).await;
         }
         if !numbers.is_empty() {
             // Wait for the reports that replace the removed ones.
@@ -263,7 +263,7 @@ impl Operator {
                 redaction.leave(format!("worker {}:{}", report.host, report.pid), Obstacle::Worker);
             }
         }
-        Ok(())
+        self.redact_outages(redaction).await
     }
 
     /// Removes the reports of a worker that has stopped, so that it no longer counts as running.

@@ -31,7 +31,7 @@ use crate::clock::timeout;
 use crate::error::StoreError;
 use crate::health::{HealthIssue, QueueIssueKind};
 use crate::operator::queues::CANCELLED;
-use crate::operator::queues::deliveries::Attempt;
+use crate::operator::queues::deliveries::{Attempt, DeliveryStatus};
 use crate::policy::Backoff;
 use crate::scheduler::Standing;
 use crate::store::queue::{
@@ -171,7 +171,10 @@ impl<'a> Dispatcher<'a> {
             );
         }
         self.is_standby = is_standby;
-        self.target.attempts.send_replace(self.attempts.iter().copied().collect());
+        self.target.status.send_replace(DeliveryStatus {
+            attempts: self.attempts.iter().copied().collect(),
+            outage: self.pause.until().and_then(|_| self.last_outage_error.clone()),
+        });
         self.leases = (*requested_at, assignment.leases.clone());
         if assignment.due || assignment.leases.iter().any(|lease| lease.surplus) {
             self.poll_at = Some(now);

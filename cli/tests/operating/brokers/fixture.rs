@@ -189,15 +189,15 @@ impl Fixture {
         command.wait().unwrap();
     }
 
-    /// Runs `einmal redrive` on `count` stored dead letters, half of which are already completed. Asserts that every
+    /// Runs `einmal redrive` after collecting `count` dead letters, half of which were completed. Asserts that every
     /// message has exactly one effect.
     pub(super) async fn redrive_and_assert_each_once(&self, count: usize, started_at: Instant) {
-        assert_eq!(self.stored_dead_letters().await.len(), count, "dead letters were lost");
+        assert_eq!(self.stored_dead_letters().await.len(), count / 2, "only the failed half must be stored");
         eprintln!("collected {count} dead letters after {:?}", started_at.elapsed());
         let output = self.einmal(&["redrive", "--yes", "--rate", "5000"]).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         let counts = self.operator.redrives().await.unwrap()[0].counts;
-        assert_eq!([counts.done, counts.answered].map(|count| count as usize), [count / 2; 2], "{counts:?}");
+        assert_eq!([counts.done, counts.answered].map(|count| count as usize), [count / 2, 0], "{counts:?}");
         (0..count).for_each(|number| drop(self.handler.only_delivery(number)));
         assert!(self.stored_dead_letters().await.is_empty());
         let audit = self.operator.audit(10).await.unwrap();

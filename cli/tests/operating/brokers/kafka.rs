@@ -170,7 +170,7 @@ async fn worker_stores_dead_letters_with_or_without_a_topic() {
         until("the message to fail", || worker.summary().ran_failed == 1);
         assert_eq!(fixture.stored_dead_letters().await.len(), 1);
         if has_topic {
-            assert_eq!(kafka.collect(&[], 0), [1, 0, 0]);
+            assert_eq!(kafka.collect(&[], 0), [0, 1, 0]);
         }
         fixture.handler.fix();
         fixture.redrive().await;

@@ -61,7 +61,7 @@ async fn dead_letters_of_a_worker_and_a_service_are_collected_and_redriven_once(
     assert_fails(&collect(&[SUBJECT]), 2, "pass --yes");
     let dead_letters = streams.get_stream("orders-billing-dead-letter").await.unwrap();
     assert_eq!(dead_letters.cached_info().state.consumer_count, 0, "created without a confirmation");
-    for stored in [2, 0] {
+    for stored in [1, 0] {
         assert_eq!(fixture.run_json(&["collect", "nats", url, SUBJECT, "--yes"], 0)["stored"], stored);
     }
     fixture.fix_and_redrive(2).await;

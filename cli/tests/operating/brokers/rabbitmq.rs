@@ -179,6 +179,11 @@ async fn redrive_restores_original_message_and_second_failure_stays_in_store() {
         }
         fixture.handler.fix();
         fixture.redrive().await;
+        if has_queue {
+            assert_eq!(rabbit.collect(), 0, "the broker's copy of a completed message must not come back");
+            assert!(fixture.stored_dead_letters().await.is_empty());
+            rabbit.until_dead_letter_queue_is_idle(Some(0)).await;
+        }
         rabbit.send("amq.direct", &key, sent.clone().with_message_id(id(1).into())).await;
         until("the reference message to run", || fixture.handler.effects() == 2);
         let (redriven, reference) = (fixture.handler.only_delivery(0), fixture.handler.only_delivery(1));

@@ -22,7 +22,7 @@ fn dry_run_writes_nothing_and_predicts_the_redrive() {
     let before = log();
     assert_contains(
         &worker.expect_exit(0, "redrive --dry-run"),
-        &[&worker.address, "2 will run", "1 were already completed", "runs after"],
+        &[&worker.address, "2 will run", "1 will be removed without running", "runs after"],
     );
     let preview = worker.json(0, "redrive --dry-run");
     assert_contains(&worker.expect_exit(2, "redrive"), &["pass --yes"]);

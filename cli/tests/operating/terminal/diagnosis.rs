@@ -2,11 +2,20 @@
 
 use std::io::Read;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use einmal::jobs::{Job, Jobs};
-use einmal::{Backoff, Context, Failure, Policy};
+use einmal::outbox::{Message, Producer};
+use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
+use einmal::worker::{Worker, WorkerConfig};
+use einmal::{
+    Backoff, Context, Delivery, Failure, Idempotent, Policy, Position, Scope, Settings, SledConfig, SledStore,
+};
+use einmal_testkit::manual_source;
 use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
 
 use super::output::{has_terminal, on_terminal};
 use super::{PROGRAM, TestWorker, assert_contains, expect_exit, printed};
@@ -181,4 +190,69 @@ fn completions_need_no_store_and_complete_flags_in_bash() {
     let script = r#"eval "$("$0" completions bash)"; COMP_WORDS=(einmal redrive --gr); COMP_CWORD=2
         _einmal einmal --gr redrive; echo "${COMPREPLY[@]}""#;
     assert_eq!(printed(&Command::new("bash").args(["-c", script, PROGRAM]).output().unwrap()), "--group\n");
+}
+
+struct DownUntil(Arc<AtomicBool>);
+
+#[async_trait::async_trait]
+impl Destination for DownUntil {
+    async fn deliver(&self, _: &Outgoing) -> Result<(), Undelivered> {
+        if self.0.load(Ordering::SeqCst) {
+            Ok(())
+        } else {
+            Err(Undelivered::down("no route to ada@example.com"))
+        }
+    }
+}
+
+#[test]
+fn destination_that_is_down_is_shown_until_it_recovers() {
+    let test = TestWorker::with_dead_letters(&[]);
+    test.runtime.block_on(async {
+        let store = test.sled.clone().unwrap();
+        Producer::new(store.clone(), ["uplink"]).unwrap().send("r-1", Message::to("uplink")).await.unwrap();
+        let relay = Relay::builder(store)
+            .destination("uplink", DownUntil(Arc::clone(&test.is_fixed)))
+            .build()
+            .unwrap();
+        tokio::spawn(async move { relay.run(CancellationToken::new()).await });
+    });
+    for line in ["queue list", "queue list uplink", "stats"] {
+        until(line, || {
+            test.expect_exit(0, line).contains("\"uplink\" is down, so its messages wait: no route")
+        });
+    }
+    assert_contains(&test.expect_exit(3, "erase ada@example.com --yes"), &["relay of \"uplink\""]);
+    until("the next report", || test.json(0, "stats")["destination_outages"]["uplink"].is_string());
+    test.fix();
+    until("the outage to end", || !test.expect_exit(0, "stats").contains("is down"));
+}
+
+#[test]
+fn store_of_a_webhook_suggests_the_full_id_and_no_broker() {
+    let test = TestWorker::empty();
+    test.runtime.block_on(async {
+        let store = SledStore::open(SledConfig::new(&test.address).unwrap()).await.unwrap();
+        let policy = Policy::builder().retention(Duration::from_secs(8 * 86_400)).build().unwrap();
+        let settings =
+            Settings::new(Scope::new("webhook:github/pushes").unwrap()).policy(policy).store_dead_letters();
+        let handler =
+            Idempotent::new(store.clone(), |_: Context| async { Ok::<_, Failure>(()) }, settings).unwrap();
+        let (mut controller, source) = manual_source();
+        let delivery = Delivery::new(Position::in_log("pushes", 0, 0), Some("{}".into()));
+        drop(controller.push(delivery.with_headers(vec![("message-id".into(), Some("77/d2".into()))])));
+        controller.end();
+        let worker = Worker::new(&handler, WorkerConfig::default()).unwrap();
+        worker.run(source, CancellationToken::new()).await.unwrap();
+        store.close().await.unwrap();
+    });
+    let suggestion = "get webhook:github/pushes 77/d2";
+    for line in ["get d2", "get webhook:github/pushes d2", "force webhook:github/pushes d2 --yes"] {
+        assert_contains(&test.expect_exit(1, line), &[suggestion]);
+    }
+    assert_contains(&test.expect_exit(1, "get d3"), &["never delivered"]);
+    assert_contains(&test.expect_exit(0, suggestion), &["(in 8d)"]);
+    assert!(!test.expect_exit(0, "dead-letters").contains("collect"));
+    let export = format!("export {0} --to {0}.export", test.address);
+    assert_contains(&test.expect_exit(0, &export), &["exported 1 record and"]);
 }

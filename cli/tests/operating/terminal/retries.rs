@@ -85,6 +85,7 @@ fn retrying_messages_are_listed_dead_lettered_erased_and_retried() {
         let shows = |line: &str, parts: &[&str]| assert_contains(&test.expect_exit(0, line), parts);
         shows("queue retries", &["consumer:orders: 3 retrying", "2 held", "no rate for", "refused"]);
         shows("queue list orders", &["held by tax-1001", "scheduled"]);
+        shows("get good-a", &["held by tax-1001"]);
         shows("get mail", &["the queue consumer:orders", "<b>refused"]);
         shows("doctor", &[if kind == StoreKind::Sled { "only copy" } else { "DurableRetries::default()" }]);
         let group = test.json(0, "queue retries orders")[0]["groups"][0].clone();
@@ -103,6 +104,7 @@ fn retrying_messages_are_listed_dead_lettered_erased_and_retried() {
         assert_eq!(test.json(0, &format!("queue dead-letter {group} --yes"))["changed"], 2);
         until("the dead letters", || test.json(0, "queue")[0]["dead_letters"] == json!({ "parked": 2 }));
         until("the held message to run", || test.effects() == ["good-a"]);
+        assert_eq!(test.json(0, "dead-letters --list")[0]["attempts"], 1);
         shows("audit", &["dead-letter", "no rate for"]);
         if kind == StoreKind::Sled {
             assert_contains(&test.expect_exit(3, "erase payload-of-mail --yes"), &["--cancel-pending"]);

@@ -1,15 +1,16 @@
-//! The relays' reports of their deliveries in flight. Like the workers' reports, they are written only while an
-//! operator is watching.
+//! The relays' reports of their deliveries in flight and of outages. Like the workers' reports, they are written only
+//! while an operator is watching.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::user_queue;
 use crate::error::StoreError;
+use crate::operator::erase::Redaction;
 use crate::operator::workers::{MAX_REPORT_AGE, POLL_INTERVAL};
-use crate::operator::{Operator, Result};
+use crate::operator::{Obstacle, Operator, Result};
 use crate::store::queue::{History, QueueName};
 use crate::store::system_tables::{Table, find};
 
@@ -30,7 +31,22 @@ struct Report {
     /// A random number by which a relay finds its earlier reports.
     reporter: u32,
     queue: QueueName,
-    attempts: Vec<Attempt>,
+    #[serde(flatten)]
+    status: DeliveryStatus,
+}
+
+/// What a relay knows about one destination.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct DeliveryStatus {
+    pub(crate) attempts: Vec<Attempt>,
+    /// The last error, while the destination is down.
+    pub(crate) outage: Option<String>,
+}
+
+impl DeliveryStatus {
+    const fn is_idle(&self) -> bool {
+        self.attempts.is_empty() && self.outage.is_none()
+    }
 }
 
 impl Operator {
@@ -64,29 +80,65 @@ impl Operator {
         Ok(())
     }
 
+    /// Returns the names of the destinations that are down, each with its last error.
+    ///
+    /// Relays report this only on request, so call [`watch_deliveries`](Self::watch_deliveries) or
+    /// [`workers`](Self::workers) first. Relays before version 0.1.3 report no outages.
+    ///
+    /// # Errors
+    /// When the store can't be read.
+    pub async fn destination_outages(&self) -> Result<BTreeMap<String, String>> {
+        if !self.has_queue() {
+            return Ok(BTreeMap::new());
+        }
+        let outage = |report: Report| Some((report.queue.to_string(), report.status.outage?));
+        Ok(self.relay_reports().await?.into_iter().filter_map(outage).collect())
+    }
+
+    async fn relay_reports(&self) -> Result<Vec<Report>> {
+        let rows = REPORTS.read(&self.store).await?;
+        Ok(rows.into_iter().filter(|row| row.age < MAX_REPORT_AGE).filter_map(|row| row.value).collect())
+    }
+
+    /// Removes the reports that mention erased data. A relay that is still running would store its error again.
+    pub(in crate::operator) async fn redact_outages(&self, redaction: &mut Redaction<'_>) -> Result<()> {
+        for row in REPORTS.read(&self.store).await? {
+            let Some(Report { queue, status, .. }) = row.value else { continue };
+            if status.outage.is_some_and(|error| redaction.is_in_text(&error)) && redaction.count_log_entry()
+            {
+                REPORTS.remove(&self.store, &[row.number]).await?;
+                if row.age < MAX_REPORT_AGE {
+                    redaction
+                        .leave(format!("relay of {}", redaction.quote(queue.as_str())), Obstacle::Worker);
+                }
+            }
+        }
+        Ok(())
+    }
+
     pub(super) async fn is_queue_held(&self, queue: &QueueName) -> Result<bool> {
         Ok(find(&self.store.all_counts().await?, queue).is_some_and(|counts| counts.is_held))
     }
 
     pub(super) async fn deliveries_in_flight(&self, queue: &QueueName) -> Result<HashSet<Attempt>> {
-        let rows = REPORTS.read(&self.store).await?;
-        let reports = rows.into_iter().filter(|row| row.age < MAX_REPORT_AGE).filter_map(|row| row.value);
-        Ok(reports.filter(|report| report.queue == *queue).flat_map(|report| report.attempts).collect())
+        let reports = self.relay_reports().await?.into_iter();
+        Ok(reports
+            .filter(|report| report.queue == *queue)
+            .flat_map(|report| report.status.attempts)
+            .collect())
     }
 
     /// Reports each update of a relay's deliveries. An idle relay neither reads nor writes.
     pub(crate) async fn report_deliveries(
         &self,
         queue: &QueueName,
-        mut updates: watch::Receiver<Vec<Attempt>>,
+        mut updates: watch::Receiver<DeliveryStatus>,
     ) {
         let (reporter, mut is_stored) = (rand::random(), false);
         while updates.changed().await.is_ok() {
-            let attempts = updates.borrow_and_update().clone();
-            if is_stored || !attempts.is_empty() {
-                match self
-                    .replace_report(&Report { reporter, queue: queue.clone(), attempts }, is_stored)
-                    .await
+            let status = updates.borrow_and_update().clone();
+            if is_stored || !status.is_idle() {
+                match self.replace_report(&Report { reporter, queue: queue.clone(), status }, is_stored).await
                 {
                     Ok(is_stored_now) => is_stored = is_stored_now,
                     Err(error) => tracing::debug!(%error, "the relay's deliveries can't be reported"),
@@ -99,7 +151,7 @@ impl Operator {
 
     /// Removes outdated reports, and returns whether it has stored `report`.
     async fn replace_report(&self, report: &Report, has_previous: bool) -> Result<bool, StoreError> {
-        let is_wanted = !report.attempts.is_empty() && self.is_watched().await?;
+        let is_wanted = !report.status.is_idle() && self.is_watched().await?;
         if is_wanted || has_previous {
             let rows = REPORTS.read(&self.store).await?;
             if is_wanted {

@@ -153,11 +153,8 @@ impl Operator {
         if matches!(record.phase, Phase::Owed(_)) {
             return Ok(Decided::Done);
         }
-        let fail = (action == RetryAction::DeadLetter).then(|| {
-            let description =
-                format!("by {}: {}", actor.who, history.last_error.as_ref().unwrap_or(&actor.why));
-            FailReason::Parked(description.trim_end_matches([':', ' ']).replace('\0', " "))
-        });
+        let fail = (action == RetryAction::DeadLetter)
+            .then(|| FailReason::by_operator(&actor.who, history.last_error.as_ref().unwrap_or(&actor.why)));
         self.claim_and_release(key, &record, fail).await
     }
 }

@@ -28,6 +28,8 @@ const MAX_EMPTY_FETCHES: u32 = 5;
 pub struct Moved {
     /// Dead letters that were stored and acknowledged.
     pub stored: u64,
+    /// Dead letters that were only acknowledged, because their messages have been completed since.
+    pub known: u64,
     /// Dead letters that were counted but never arrived. An interrupted collector hides some until their deadline, so
     /// collect again after that. They may also have expired or gone to another consumer, or the count was approximate.
     pub missed: u64,
@@ -139,10 +141,10 @@ impl PullCollector {
         operator.overview().await?;
 
         let subscription = subscribe(&*self.client).await?;
-        let (mut stored, mut empty_fetches, stop) = (0, 0, CancellationToken::new());
+        let (mut acked, mut known, mut empty_fetches, stop) = (0, 0, 0, CancellationToken::new());
         let max_batch = subscription.max_batch.min(STORE_CONCURRENCY);
-        while stored < self.count && empty_fetches < MAX_EMPTY_FETCHES {
-            let max = usize::try_from(self.count - stored).unwrap_or(usize::MAX).min(max_batch);
+        while acked < self.count && empty_fetches < MAX_EMPTY_FETCHES {
+            let max = usize::try_from(self.count - acked).unwrap_or(usize::MAX).min(max_batch);
             let batch =
                 with_timeout(&SystemClock, CALL_TIMEOUT, self.client.fetch(max, SHORT_WAIT, &stop)).await?;
             if batch.is_empty() {
@@ -159,20 +161,25 @@ impl PullCollector {
                 never = self.keep_extending(&receipts, subscription.deadline) => match never {},
             };
             let (mut acks, mut requeues) = (Vec::new(), Vec::new());
-            for (receipt, is_stored) in receipts.into_iter().zip(results) {
-                if is_stored { acks.push(receipt) } else { requeues.push((receipt, Duration::ZERO)) }
+            for (receipt, result) in receipts.into_iter().zip(results) {
+                known += u64::from(result == Collected::Known);
+                if result == Collected::NoScope {
+                    requeues.push((receipt, Duration::ZERO));
+                } else {
+                    acks.push(receipt);
+                }
             }
             if !acks.is_empty() {
                 let results = with_timeout(&SystemClock, CALL_TIMEOUT, self.client.ack(&acks)).await;
                 per_entry(results, acks.len()).into_iter().collect::<Result<(), _>>()?;
-                stored += acks.len() as u64;
+                acked += acks.len() as u64;
             }
             if !requeues.is_empty() {
                 timeout(&SystemClock, CALL_TIMEOUT, self.client.requeue(&requeues)).await;
                 return Err(CollectError::NoScope);
             }
         }
-        Ok(Moved { stored, missed: self.count.saturating_sub(stored) })
+        Ok(Moved { stored: acked - known, known, missed: self.count.saturating_sub(acked) })
     }
 
     /// Extends the deadlines until an extension fails, after which the receipts may have expired.
@@ -192,21 +199,21 @@ async fn subscribe(client: &dyn PullClient) -> Result<Subscription, PullError> {
     with_timeout(&SystemClock, SUBSCRIBE_TIMEOUT, client.subscribe()).await?.checked()
 }
 
-/// Stores a dead letter, retrying until the store responds. Returns false if the dead letter has no scope.
+/// Stores a dead letter, retrying until the store responds.
 async fn store(
     operator: &Operator,
     dead_letter: &Delivery,
     scope: Option<&Scope>,
     on_error: &(dyn Fn(&OperatorError) + Sync),
-) -> bool {
+) -> Collected {
     // The operator would fall back to the source queue's name, but no worker may have that scope.
     if scope.is_none() && dead_letter.header("einmal-scope").next().is_none() {
-        return false;
+        return Collected::NoScope;
     }
     let mut failures = 0_u32;
     loop {
         match operator.collect(std::slice::from_ref(dead_letter), scope, Reading::Moves).await {
-            Ok(results) => return results == [Collected::Stored],
+            Ok(results) => return results.first().copied().unwrap_or(Collected::NoScope),
             Err(error) => on_error(&error),
         }
         failures = failures.saturating_add(1);
