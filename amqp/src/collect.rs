@@ -174,7 +174,7 @@ async fn store(
 ) -> Collected {
     let mut failures = 0_u32;
     loop {
-        match operator.collect(dead_letter, scope, Reading::Moves).await {
+        match operator.collect_unless_completed(dead_letter, scope, Reading::Moves).await {
             Ok(results) => return results.first().copied().unwrap_or(Collected::NoScope),
             Err(error) => on_error(&error),
         }

@@ -134,7 +134,7 @@ impl FailReason {
         Self::Parked(format!("by {who}: {why}").trim_end_matches([':', ' ']).replace('\0', " "))
     }
 
-    /// Stores keep only the text of [`by_operator`](Self::by_operator), so this is fit only for reporting.
+    /// Recognizes the text of [`by_operator`](Self::by_operator). A handler could write the same, so use this only in reports.
     pub(crate) fn is_by_operator(&self) -> bool {
         matches!(self, Self::Parked(text) if text.starts_with("by "))
     }

@@ -77,7 +77,7 @@ pub async fn collect_dead_letters(
             (config.clone(), topic.as_str().into(), mpsc::channel(1));
         let reading = tokio::task::spawn_blocking(move || scan::run(config, topic, &sender));
         while let Some(batch) = batches.recv().await {
-            for result in operator.collect(&batch, scope, Reading::Copies).await? {
+            for result in operator.collect_unless_completed(&batch, scope, Reading::Copies).await? {
                 match result {
                     Collected::Stored => copied.stored += 1,
                     Collected::Known => copied.known += 1,

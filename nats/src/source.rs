@@ -236,13 +236,14 @@ impl PullClient for Source {
     async fn subscribe(&self) -> Result<Subscription, PullError> {
         self.state().checked_on = Weak::new();
         let (config, dead_letters) = (&self.config, self.dead_letters.as_deref());
-        let refusal_is_fatal = config.fails_on_refusal && self.state().generation == 0;
+        let has_subscribed = self.state().generation > 0;
+        let refusal_is_fatal = config.fails_on_refusal && !has_subscribed;
         let session = self.connector.session().await.map_err(|error| match error {
             Error::Refused(_) if refusal_is_fatal => PullError::fatal(error.to_string()),
             error => error.into(),
         })?;
         if config.declares {
-            session.declare(config, dead_letters).await?;
+            session.declare(config, dead_letters, has_subscribed).await?;
         }
         let consumer = self.read_consumer(&session).await?;
         let settings = &consumer.config;

@@ -202,6 +202,16 @@ impl Fingerprint {
         self.rounded_version() == other.rounded_version()
             && self.digest.get(..HALF_DIGEST_LEN) != other.digest.get(..HALF_DIGEST_LEN)
     }
+
+    /// Returns whether a built-in policy gives `delivery` this fingerprint, for callers that lack the worker's settings.
+    pub(crate) fn is_known_to_match(self, delivery: &Delivery, id: &str) -> bool {
+        use FingerprintPolicy::{CanonicalJson, CloudEvent, Message, RawPayload};
+        [Message, RawPayload, CloudEvent, CanonicalJson { leave_out: Vec::new() }].iter().any(|policy| {
+            let content = policy.of(delivery);
+            [content, policy.for_payload_id(delivery, id), policy.for_record(content, delivery)]
+                .contains(&Some(self))
+        })
+    }
 }
 
 /// Half the length of a digest, in bytes.

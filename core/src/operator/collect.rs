@@ -31,7 +31,7 @@ pub enum Reading {
 pub enum Collected {
     /// The dead letter is stored durably.
     Stored,
-    /// The dead letter was imported earlier, or its message has been completed since. It can be acknowledged.
+    /// The dead letter was imported earlier, or [`Operator::collect_unless_completed`] has skipped it.
     Known,
     /// The dead letter was not stored, because it names no scope and none was given.
     NoScope,
@@ -49,9 +49,38 @@ impl Operator {
         scope: Option<&Scope>,
         reading: Reading,
     ) -> Result<Vec<Collected>> {
+        self.collect_all(dead_letters, scope, reading, false).await
+    }
+
+    /// Works like [`collect`](Self::collect), but skips the copies that a redrive leaves at the broker. If a message has
+    /// been completed, its dead letter is [`Known`](Collected::Known), and can be acknowledged.
+    ///
+    /// The dead letter is still stored if only a worker can compare its content with the completed message's, as with
+    /// a format or a custom fingerprint.
+    ///
+    /// # Errors
+    /// When the store fails. Some may have been stored, and it is safe to pass all of them again.
+    pub async fn collect_unless_completed(
+        &self,
+        dead_letters: &[Delivery],
+        scope: Option<&Scope>,
+        reading: Reading,
+    ) -> Result<Vec<Collected>> {
+        self.collect_all(dead_letters, scope, reading, true).await
+    }
+
+    async fn collect_all(
+        &self,
+        dead_letters: &[Delivery],
+        scope: Option<&Scope>,
+        reading: Reading,
+        skips_completed: bool,
+    ) -> Result<Vec<Collected>> {
         self.queue()?;
-        let calls: Vec<_> =
-            dead_letters.iter().map(|dead_letter| self.collect_one(dead_letter, scope, reading)).collect();
+        let calls: Vec<_> = dead_letters
+            .iter()
+            .map(|dead_letter| self.collect_one(dead_letter, scope, reading, skips_completed))
+            .collect();
         Ok(join_calls(calls).await?)
     }
 
@@ -60,6 +89,7 @@ impl Operator {
         dead_letter: &Delivery,
         scope: Option<&Scope>,
         reading: Reading,
+        skips_completed: bool,
     ) -> Result<Collected, StoreError> {
         let Some((stored, reason)) = parse_dead_letter(dead_letter, scope) else {
             return Ok(Collected::NoScope);
@@ -68,12 +98,7 @@ impl Operator {
         let description =
             header_text(dead_letter, "einmal-detail").or(header_text(dead_letter, "einmal-last-error"));
         let history = history(header_number(dead_letter, "einmal-attempts").unwrap_or_default(), description);
-        // A redrive leaves the broker's copy behind. Other kinds of dead letters may have another message's ID.
-        let record = match stored.key().filter(|_| stored.metadata.is_operation) {
-            Some(key) => self.call(self.store.get(&key)).await?,
-            None => None,
-        };
-        let is_completed = record.is_some_and(|record| matches!(record.phase, Phase::Completed(_)));
+        let is_completed = skips_completed && self.is_message_completed(&stored).await?;
         let result = if is_completed { Collected::Known } else { Collected::Stored };
         let store = async {
             if is_completed { Ok(()) } else { self.call(self.queue()?.bury(entry, reason, history)).await }
@@ -84,6 +109,16 @@ impl Operator {
 
         let is_new = self.run_with_marker(marker(COLLECTED, &stored)?, store).await?;
         Ok(if is_new { result } else { Collected::Known })
+    }
+
+    async fn is_message_completed(&self, stored: &StoredDeadLetter) -> Result<bool, StoreError> {
+        // Other kinds of dead letters, such as conflicts, may have another message's ID.
+        let Some(key) = stored.key().filter(|_| stored.metadata.is_operation) else { return Ok(false) };
+        let Some(record) = self.call(self.store.get(&key)).await? else { return Ok(false) };
+        // A different message may have used the ID after the record of the failure expired.
+        let is_same =
+            record.fingerprint.is_none_or(|it| it.is_known_to_match(&stored.delivery, key.id().as_str()));
+        Ok(is_same && matches!(record.phase, Phase::Completed(_)))
     }
 
     /// Removes duplicate dead letters, and returns how many it removed. Duplicates arise when a worker has stored a

@@ -31,9 +31,27 @@ pub(crate) fn unmatched(filter: &str, Stream { config, .. }: &Stream) -> String 
 }
 
 impl Session {
-    pub(crate) async fn declare(&self, config: &NatsConfig, dead_letters: Option<&str>) -> Result<()> {
+    /// If the worker `has_subscribed` before, a missing stream has been deleted, which is logged as an error.
+    pub(crate) async fn declare(
+        &self,
+        config: &NatsConfig,
+        dead_letters: Option<&str>,
+        has_subscribed: bool,
+    ) -> Result<()> {
+        let report_loss = |stream: &Stream| {
+            if has_subscribed {
+                tracing::error!(
+                    queue = config.queue,
+                    "the stream {:?} was deleted with its messages, and is declared again with default settings: \
+                     restore its settings, and have the producers resend what was lost",
+                    stream.config.name
+                );
+            }
+        };
         let stream = match (self.stream(&config.stream).await?, &config.stream_subjects) {
-            (None, Some(subjects)) => self.create_stream(&config.stream, subjects, 1).await?,
+            (None, Some(subjects)) => {
+                self.create_stream(&config.stream, subjects, 1).await?.inspect(report_loss)
+            }
             (stream, _) => stream,
         };
         let Some(stream) = stream else { return Ok(()) };
@@ -41,7 +59,8 @@ impl Session {
             && self.stream_for(subject).await?.is_none()
         {
             self.create_stream(&dead_letter_stream(config), &[subject.into()], stream.config.num_replicas)
-                .await?;
+                .await?
+                .inspect(report_loss);
         }
         if self.consumer(config).await?.is_none() {
             self.create_consumer(config, &stream).await?;

@@ -81,6 +81,24 @@ async fn receipt_from_a_replaced_stream_does_not_acknowledge_another_message() {
 }
 
 #[tokio::test]
+async fn deleted_stream_is_logged_once_when_it_is_declared_again() {
+    let Some(nats) = Nats::start("").await else { return };
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let _logging = tracing::subscriber::set_default(
+        tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish(),
+    );
+    let errors = || std::fs::read_to_string(&log).unwrap().matches("was deleted with its messages").count();
+    nats.change("STREAM.DELETE.orders", Value::Null).await;
+    let client = subscribe(nats.config().declare_stream(["orders.>"])).await;
+    assert_eq!(errors(), 0, "creating the stream at startup is no loss");
+    nats.change("STREAM.DELETE.orders", Value::Null).await;
+    for _ in 0..2 {
+        client.subscribe().await.unwrap();
+        assert_eq!(errors(), 1);
+    }
+}
+
+#[tokio::test]
 async fn stream_that_is_replaced_between_two_replies_keeps_its_new_message() {
     let case = async |meanwhile| {
         let nats = Nats::start("").await?;

@@ -212,7 +212,10 @@ async fn store(
     }
     let mut failures = 0_u32;
     loop {
-        match operator.collect(std::slice::from_ref(dead_letter), scope, Reading::Moves).await {
+        match operator
+            .collect_unless_completed(std::slice::from_ref(dead_letter), scope, Reading::Moves)
+            .await
+        {
             Ok(results) => return results.first().copied().unwrap_or(Collected::NoScope),
             Err(error) => on_error(&error),
         }

@@ -34,6 +34,40 @@ async fn collected_dead_letter_is_not_imported_again_after_its_key_is_forgotten(
 }
 
 #[tokio::test]
+async fn copy_of_a_completed_message_is_skipped_only_on_request() {
+    let mut fixture = Fixture::new();
+    fixture.deliver(["a"]).await;
+    fixture.set_fixed(true);
+    fixture.redrive_all().await;
+    let (copy, operator) = ([read_from_broker(&fixture, 0)], &fixture.operator);
+    for reading in [Reading::Moves, Reading::Copies] {
+        assert_eq!(
+            operator.collect_unless_completed(&copy, None, reading).await.unwrap(),
+            [Collected::Known]
+        );
+    }
+    assert!(fixture.dead_letters().await.is_empty());
+    // Collectors that were written for 0.1.2 acknowledge no other result.
+    assert_eq!(operator.collect(&copy, None, Reading::Moves).await.unwrap(), [Collected::Stored]);
+}
+
+#[tokio::test]
+async fn dead_letter_is_stored_if_a_different_message_has_completed_its_id() {
+    let mut fixture = Fixture::new();
+    fixture.deliver(["a"]).await;
+    fixture.store.forget(&key("a")).await.unwrap();
+    fixture.set_fixed(true);
+    for payload in ["reuses the ID", "conflicts"] {
+        let other = Delivery::new(Position::in_queue("queue"), Some(payload.into()));
+        fixture.push(other.with_headers(vec![header("message-id", "a")])).await;
+    }
+    fixture.assert_effects(&["a".to_owned()]);
+    let dead_letters = [0, 1].map(|index| read_from_broker(&fixture, index));
+    let results = fixture.operator.collect_unless_completed(&dead_letters, None, Reading::Moves).await;
+    assert_eq!(results.unwrap(), [Collected::Stored; 2]);
+}
+
+#[tokio::test]
 async fn dead_letter_redriven_under_one_id_is_refused_under_another() {
     let mut fixture = Fixture::new();
     fixture.set_fixed(true);
