@@ -29,6 +29,9 @@ pub(crate) struct DeadLettersArgs {
     /// List every match, without the default limit. With --json, this exports the dead letters.
     #[arg(long, conflicts_with = "limit")]
     all: bool,
+    /// Show this many groups for each scope and reason. The row (others) combines the rest.
+    #[arg(long, value_name = "N", default_value_t = 10, conflicts_with_all = ["list", "payload", "all"])]
+    max_groups: usize,
     /// Show archived dead letters instead.
     #[arg(long)]
     archived: bool,
@@ -93,11 +96,11 @@ pub(crate) async fn run(global: &GlobalArgs, args: &DeadLettersArgs) -> Result<E
         let is_empty = if args.list || args.payload || args.all {
             list::print(global, args, &filter, store).await? == 0
         } else {
-            let groups = store.operator.groups(&filter).await?;
+            let groups = store.operator.groups_up_to(&filter, args.max_groups).await?;
             if global.json {
                 json(&groups)?
             } else {
-                groups::print(&groups, args.archived)?
+                groups::print(&groups, args.max_groups, args.archived)?
             }
             groups.is_empty()
         };

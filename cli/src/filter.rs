@@ -24,7 +24,7 @@ pub(crate) struct FilterArgs {
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = not_empty)]
     error: Option<String>,
     /// Match this group or variant, as shown by dead-letters.
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", value_parser = group_id)]
     group: Option<String>,
     /// Match this message ID. Repeat the flag to match any of several.
     #[arg(long, allow_hyphen_values = true)]
@@ -57,6 +57,14 @@ pub(crate) struct FilterArgs {
 fn not_empty(text: &str) -> Result<String, &'static str> {
     if text.is_empty() {
         Err("must not be empty, because that would match everything")
+    } else {
+        Ok(text.to_owned())
+    }
+}
+
+fn group_id(text: &str) -> Result<String, &'static str> {
+    if matches!(text, "(others)" | "others") {
+        Err("that row combines several groups: list their IDs with `einmal dead-letters --max-groups 100`")
     } else {
         Ok(text.to_owned())
     }

@@ -21,9 +21,10 @@ fn error_and_variants(group: &Group) -> (Cow<'_, str>, &[Variant]) {
     }
 }
 
-pub(super) fn print(groups: &[Group], is_archive: bool) -> Result<()> {
+pub(super) fn print(groups: &[Group], max_groups: usize, is_archive: bool) -> Result<()> {
     let mut rows = Vec::new();
-    for group in groups {
+    let (named, catch_alls): (Vec<_>, Vec<_>) = groups.iter().partition(|group| group.id.is_some());
+    for group in named.iter().chain(&catch_alls) {
         let (error, variants) = error_and_variants(group);
         let (id, count) = (group.id.as_deref().unwrap_or("(others)"), group.count.to_string());
         let (first, last) = (local_time(group.first_at), local_time(group.last_at));
@@ -42,6 +43,13 @@ pub(super) fn print(groups: &[Group], is_archive: bool) -> Result<()> {
     Table::new(["GROUP", "COUNT", "SCOPE", "REASON", "FIRST SEEN", "LAST SEEN", "ERROR"], rows).print()?;
     if has_variants {
         errln!("\nAn indented row is a variant of the group above it. --group accepts its ID too.");
+    }
+    if !catch_alls.is_empty() {
+        errln!(
+            "\n(others) combines the groups after the largest {max_groups} of a scope and reason. \
+             To see more of them, pass --max-groups {}.",
+            max_groups.saturating_mul(10).max(100)
+        );
     }
     if !groups.is_empty() && !is_archive {
         errln!(

@@ -16,6 +16,7 @@ use crate::claim::{
 };
 use crate::clock::Timestamp;
 use crate::error::StoreError;
+use crate::handler::adapt::PERMANENT;
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::outcome::{FailReason, Failed, StoredResult};
 use crate::policy::Policy;
@@ -280,6 +281,16 @@ impl Operator {
                 Some(entry) => Some(entry.due_at.map_or(now, |at| now.after(at.since(self.now())))),
                 None => state.not_before.filter(|at| *at > now),
             };
+        }
+        // After `permanent()`, the record has only that mark, and the dead letter has the error.
+        if let Some(Key { detail: Some(detail), .. }) = &mut state
+            && detail == PERMANENT
+            && let Some(DeadLetterInfo { error: Some(error), .. }) = letters
+                .iter()
+                .filter(|found| found.kind == DeadLetterKind::Operation)
+                .max_by_key(|found| found.at)
+        {
+            detail.clone_from(error);
         }
         let ready = letters
             .iter()

@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context, Result};
 use einmal_app::axum::{Router, http::StatusCode, routing::get, routing::post};
-use einmal_app::jobs::Enqueued;
+use einmal_app::jobs::{Enqueued, JobError};
 use einmal_app::{Consumer, Job, Jobs, Json, ResultExt, Service, SledStore, SledTx, handler, store};
 
 #[derive(serde::Deserialize)]
@@ -39,6 +39,7 @@ async fn submit(jobs: &Jobs, body: String) -> (StatusCode, &'static str) {
         Ok(Enqueued::New) => (StatusCode::ACCEPTED, "queued\n"),
         Ok(Enqueued::Known(_)) => (StatusCode::ACCEPTED, "duplicate\n"),
         Ok(Enqueued::Conflict) => (StatusCode::CONFLICT, "conflict\n"),
+        Err(JobError::Id(_) | JobError::Invalid(_)) => (StatusCode::BAD_REQUEST, "invalid payment\n"),
         _ => (StatusCode::SERVICE_UNAVAILABLE, "not queued\n"),
     }
 }

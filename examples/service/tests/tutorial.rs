@@ -136,6 +136,22 @@ fn setup_names_existing_packages_and_features() {
 }
 
 #[test]
+fn bad_payments_are_refused_or_explained() {
+    let mut project = Project { service: None, directory: TempDir::new().unwrap(), exits: Vec::new() };
+    project.shell("touch accounts.txt");
+    project.start_service();
+    for (id, status) in [(r#""""#, "400"), (r#""p1""#, "202"), (r#" "p1""#, "409")] {
+        let body = format!(r#"{{"id":{id},"account":"bob","cents":1}}"#);
+        let response =
+            project.shell(&format!("curl -w '%{{http_code}}' {ADDRESS_ON_PAGE}/payments -d '{body}'"));
+        assert!(response.ends_with(status), "{body}: {response}");
+    }
+    let get = || project.shell("einmal --store ledger-store get p1");
+    until("the dead letter", || get().contains("Dead letter "));
+    assert!(get().lines().any(|line| line_matches("reason rejected: unknown account", line)));
+}
+
+#[test]
 fn commands_print_what_the_page_shows() {
     // Cargo can't depend on another package's binary, but a test run of the workspace builds it next to ours.
     assert!(

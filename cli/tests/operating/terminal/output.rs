@@ -141,3 +141,15 @@ fn dead_letter_flag_and_its_released_alias_select_the_same_dead_letter() {
         assert_eq!((selected.as_array().unwrap().len(), &selected[0]["id"]), (1, &id), "{flag}");
     }
 }
+
+#[test]
+fn catch_all_row_comes_last_and_leads_to_its_groups() {
+    let mut worker = TestWorker::with_dead_letters(&[]);
+    ('a'..='r').for_each(|letter| worker.deliver(letter.to_string()));
+    let printed = worker.expect_exit(0, "dead-letters");
+    assert_eq!(printed.lines().position(|line| line.starts_with("(others)")), Some(11), "{printed}");
+    assert_contains(&printed, &["--max-groups 100"]);
+    assert_contains(&worker.expect_exit(2, "dead-letters --group (others)"), &["--max-groups 100"]);
+    let printed = worker.expect_exit(0, "dead-letters --max-groups 100");
+    assert!(printed.matches("no rate for").count() == 18 && !printed.contains("(others)"), "{printed}");
+}

@@ -14,6 +14,14 @@ const TENANT_LABELS: &[&str] = &["tenant", "org", "organization", "organisation"
 /// Labels that usually begin a phrase, as in "server busy". They need more evidence of a name.
 const WEAK_HOST_LABELS: &[&str] = &["server", "node", "peer", "broker"];
 const WEAK_TENANT_LABELS: &[&str] = &["customer", "account", "client", "shop", "team", "company"];
+/// Things that are often named after their tenant.
+const RESOURCE_LABELS: &[&str] = &["database", "schema", "bucket", "vhost", "realm"];
+/// Words that continue a label, as in "unknown account type".
+#[rustfmt::skip]
+const ATTRIBUTES: &[&str] = &[
+    "type", "kind", "version", "format", "number", "code", "region", "role", "currency", "phone", "file", "url",
+    "driver", "table", "column", "field", "row", "record", "registry", "exception",
+];
 const PREPOSITIONS: &[&str] = &["for", "of", "to", "from", "on", "at", "in", "by", "with"];
 #[rustfmt::skip]
 const VERBS: &[&str] = &[
@@ -108,7 +116,9 @@ fn mask_by_context(pattern: &str) -> String {
         let (word, mut after) = split_word(rest);
         masked.push_str(word.gap);
         let next = split_word(after).0;
-        let labelled = labelled_name(earlier, label, word, next);
+        let labelled = labelled_name(earlier, label, word, next).or_else(|| {
+            (is_quoted_resource(label, word) || is_unknown_name(earlier, label, word, after)).then_some(NAME)
+        });
         let is_holder = has_certificate && is_holder(earlier, label, word, next);
         let mask = labelled.or_else(|| (is_holder || is_host(label, word, is_network)).then_some(HOST));
         match mask {
@@ -233,6 +243,24 @@ fn labelled_name(earlier: &str, label: &str, word: Word<'_>, next: Word<'_>) -> 
         _ => false,
     };
     is_name.then_some(mask)
+}
+
+/// Recognizes `database "acme"` and `vhost '/acme'`, as opposed to the nested error in `database: "timeout"`.
+fn is_quoted_resource(label: &str, word: Word<'_>) -> bool {
+    let is_quoted = word.gap.strip_prefix([' ', '=']).is_some_and(|gap| gap.starts_with(QUOTES));
+    is_quoted && !word.text.is_empty() && is_any(label, RESOURCE_LABELS)
+}
+
+/// Recognizes the name in "unknown account acme", "no such bucket: acme" and "realm acme does not exist".
+fn is_unknown_name(earlier: &str, label: &str, word: Word<'_>, after: &str) -> bool {
+    let is_labelled = is_any(label, RESOURCE_LABELS)
+        || matches!(label_kind(label), Some((NAME, _))) && !word.text.contains(['<', '#']);
+    if !is_labelled || word.text.is_empty() || is_prose(word.text) || is_any(word.text, ATTRIBUTES) {
+        return false;
+    }
+    let endings = [" not found", " was not found", " does not exist", " doesn't exist"];
+    is_any(earlier, &["unknown", "such"]) && matches!(word.gap.trim_end_matches(QUOTES), " " | ": " | " /")
+        || matches!(word.gap, " " | " /") && endings.iter().any(|ending| after.starts_with(ending))
 }
 
 /// Recognizes `tenant-acme`, as opposed to the error code `tenant_not_found`.
