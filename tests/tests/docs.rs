@@ -1,7 +1,12 @@
 //! Checks the Markdown documentation: links resolve, the README lists every page, the examples on every page are
 //! compiled, and every metric is described. The `dashboards` module checks the Grafana dashboard and the alerts.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports a fault by failing")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "a test reports a fault by failing"
+)]
 
 #[path = "docs/dashboards.rs"]
 mod dashboards;
