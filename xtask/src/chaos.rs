@@ -149,8 +149,15 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
     }
 }
 
-fn run_power(root: &Path, power: &PowerArgs) -> Result<()> {
+/// Optimising core nearly halves a worker's CPU time.
+fn optimising_cargo(root: &Path) -> Command {
     let mut command = cargo(root);
+    command.arg("--config=profile.dev.package.einmal.opt-level=2");
+    command
+}
+
+fn run_power(root: &Path, power: &PowerArgs) -> Result<()> {
+    let mut command = optimising_cargo(root);
     command.args(["run", "-q", "-p", "einmal-tests", "--bin", "power", "--", "run"]);
     command.args(["--store", &power.store, "--cycles", &power.cycles.to_string()]);
     if let Some(seed) = power.seed {
@@ -180,8 +187,8 @@ fn chaos(root: &Path, scenario: &str, run: &RunArgs) -> Result<Command> {
 
 fn program(root: &Path, scenario: &str, seed: Option<u64>) -> Result<Command> {
     // Build all binaries, because the `chaos` program starts the worker programs.
-    run_command(cargo(root).args(["build", "-p", "einmal-tests", "--bins"]))?;
-    let mut command = cargo(root);
+    run_command(optimising_cargo(root).args(["build", "-p", "einmal-tests", "--bins"]))?;
+    let mut command = optimising_cargo(root);
     command.args(["run", "-q", "-p", "einmal-tests", "--bin", "chaos", "--", scenario]);
     if let Some(seed) = seed {
         command.args(["--seed", &seed.to_string()]);
