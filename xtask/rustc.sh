@@ -6,7 +6,7 @@ shopt -s extglob
 case " $* " in
 *" --test "*) ;;
 *" --crate-name einmal "*" --crate-type lib "* | \
-    *" --crate-name "@(einmal_kafka|einmal_postgres|rdkafka|kill_worker|shared_worker)" "*)
+    *" --crate-name "@(einmal_kafka|rdkafka|kill_worker|shared_worker)" "*)
     exec "$@" -C opt-level=2 -C debug-assertions=on
     ;;
 *" --crate-type bin "*) ;;

@@ -23,8 +23,14 @@ pub(crate) const DOCKER_FEATURE: &str = "einmal-services/docker";
 
 type Step = (&'static str, fn(&Path) -> Result<()>);
 
-/// The steps, with the fastest first. All of them run, so that one failure does not hide the next.
-const STEPS: &[Step] = &[
+#[derive(clap::Args, Default)]
+pub(crate) struct Args {
+    /// Run only the checks that compile nothing.
+    #[arg(long)]
+    quick: bool,
+}
+
+const QUICK_STEPS: &[Step] = &[
     ("format", format),
     ("format of the benchmarks", bench::format),
     ("file length", length::run),
@@ -34,6 +40,9 @@ const STEPS: &[Step] = &[
     ("build profiles", profiles::run),
     ("rust-version", rust_version::run),
     ("licences, sources, advisories", deny::run),
+];
+
+const COMPILING_STEPS: &[Step] = &[
     ("core, app, PostgreSQL and Redis without features", lints_without_features),
     ("core with only fjall", lints_with_only_fjall),
     ("the command with its default features", lints_of_default_command),
@@ -44,9 +53,11 @@ const STEPS: &[Step] = &[
     ("docs", docs),
 ];
 
-pub(crate) fn run(root: &Path) -> Result<()> {
+/// Continues after a failed step, so that one failure does not hide the next.
+pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
+    let compiling = if args.quick { &[] } else { COMPILING_STEPS };
     let mut failed = Vec::new();
-    for (name, step) in STEPS {
+    for (name, step) in QUICK_STEPS.iter().chain(compiling) {
         if let Err(error) = timed(name, || step(root)) {
             eprintln!("error: {name}: {error:#}");
             failed.push(*name);

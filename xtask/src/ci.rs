@@ -7,6 +7,6 @@ use anyhow::Result;
 use crate::{check, test};
 
 pub(crate) fn run(root: &Path) -> Result<()> {
-    check::run(root)?;
+    check::run(root, &check::Args::default())?;
     test::run(root, &test::Args::default())
 }

@@ -37,7 +37,7 @@ enum Task {
     Setup,
     /// Run the static checks: format, lints, docs, dependencies, layers, file length, build profiles and the public
     /// API.
-    Check,
+    Check(check::Args),
     /// Run `check`, then `test`.
     Ci,
     /// Check that the public API still has everything that the releases had.
@@ -78,7 +78,7 @@ fn run(task: &Task) -> Result<()> {
         Task::Setup => setup::run(root, None),
         Task::Api(args) => api::run(root, args),
         Task::Simulate(args) => simulate::run(root, args),
-        Task::Check => check::run(root),
+        Task::Check(args) => check::run(root, args),
         Task::Ci => ci::run(root),
         Task::Chaos(task) => chaos::run(root, task),
         Task::Bench(task) => bench::run(root, task),

@@ -32,6 +32,9 @@ pub(crate) struct Args {
     /// Leave out what plain `cargo test` runs.
     #[arg(long)]
     servers_only: bool,
+    /// Only build the tests. Nothing is installed or started.
+    #[arg(long)]
+    no_run: bool,
     /// Also repeat the PostgreSQL store's tests on PostgreSQL 18. Use it when you change that store.
     #[arg(long)]
     all_versions: bool,
@@ -69,6 +72,10 @@ const FEATURES_WITHOUT_C_LIBRARIES: &str = "einmal-tests/amqp-tls,einmal-tests/c
 const WRAPPER_VARIABLE: &str = "RUSTC_WRAPPER";
 
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
+    let build = || timed("build", || run_command(cargo_test(root, args).arg("--no-run")));
+    if args.no_run {
+        return build();
+    }
     // This is not under `target`, because PostgreSQL runs as its own user, who must be able to reach its programs.
     let scratch = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir()?;
     let named_postgres = std::env::var_os("EINMAL_POSTGRES_18").map(PathBuf::from);
@@ -102,7 +109,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
         command.args(args.packages()).args(arguments);
         configure(command)
     };
-    timed("build", || run_command(cargo_test(root, args).arg("--no-run")))?;
+    build()?;
     let mut tests = Ok(());
     if args.benches {
         tests = timed("tests of the benchmarks", || run_command(&mut configure(bench::tests(root))));

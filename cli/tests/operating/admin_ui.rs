@@ -1,4 +1,4 @@
-//! Tests `einmal serve` in a real browser. Screenshots of the pages are saved in `target/tmp/screenshots`.
+//! Tests `einmal serve` in a real browser.
 
 pub(crate) mod browser;
 mod escaping;
@@ -63,7 +63,7 @@ async fn redrive_started_in_browser_survives_killed_workers() {
     deployment.kill_workers();
     browser.click("nav [href=letters]").await;
     browser.wait_for_text("h1", "The store is unavailable").await;
-    browser.take_screenshots("store-unavailable").await;
+    browser.check_layout("store-unavailable").await;
     deployment.assert_each_once(dead_letter_count());
 }
 
@@ -76,7 +76,7 @@ async fn ui_works_by_keyboard_and_keeps_focus_on_refresh() {
     let server = Server::start(&deployment, &[], None);
     let (tab, enter) = (Key::Tab, Key::Enter);
     browser.open(&server.url).await;
-    browser.take_screenshots("log-in").await;
+    browser.check_layout("log-in").await;
     browser.tab_to("[name=token]").await;
     browser.press(&format!("{}{tab}ada{enter}", server.generated_token.as_ref().unwrap())).await;
     browser.wait_for_text("#dead", "4").await;
@@ -102,7 +102,7 @@ async fn ui_works_by_keyboard_and_keeps_focus_on_refresh() {
     browser.tab_to("[type=search]").await;
     browser.press(&format!("order-1{enter}")).await;
     browser.wait_for_text("#key .badge", "failed").await;
-    browser.take_screenshots("message").await;
+    browser.check_layout("message").await;
     browser.tab_to("nav [href=audit]").await;
     browser.press(&enter.to_string()).await;
     browser.wait_for_text("[data-label=Why]", "not ours").await;

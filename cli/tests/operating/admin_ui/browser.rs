@@ -162,10 +162,11 @@ impl Browser {
         self.emulate("setScriptExecutionDisabled", json!({ "value": true })).await;
     }
 
-    /// Saves screenshots at phone and desktop width in light and dark mode, and asserts that the page fits each
-    /// width.
-    pub(crate) async fn take_screenshots(&self, name: &str) {
+    /// Asserts that the page fits a phone and a desktop. If `EINMAL_TEST_SCREENSHOTS` is set, this also saves
+    /// screenshots of both in light and dark mode, which is slow.
+    pub(crate) async fn check_layout(&self, name: &str) {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("screenshots");
+        let saves = std::env::var_os("EINMAL_TEST_SCREENSHOTS").is_some();
         std::fs::create_dir_all(&folder).unwrap();
         for (screen, width) in [("phone", 390), ("desktop", 1280)] {
             self.screen(width, 600).await;
@@ -173,7 +174,7 @@ impl Browser {
                 .evaluate("[document.documentElement.scrollWidth, document.documentElement.scrollHeight]")
                 .await;
             self.screen(width, size[1].as_u64().unwrap().min(1800)).await;
-            for scheme in ["dark", "light"] {
+            for scheme in ["dark", "light"].into_iter().filter(|_| saves) {
                 let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
                 self.emulate("setEmulatedMedia", features).await;
                 let screenshot = self.client.screenshot().await.unwrap();

@@ -85,7 +85,7 @@ async fn untrusted_text_is_escaped_on_every_page() {
             .unwrap()
             .starts_with(&format!("{DISPLAYED_MARKUP}\\u{{1b}}[31m\\r\n\\xff\\u{{0}}xxx"))
     );
-    browser.take_screenshots("dead-letter").await;
+    browser.check_layout("dead-letter").await;
 
     browser.click("#redrive").await;
     assert_escaped(&browser, "#confirm").await;
@@ -117,5 +117,5 @@ async fn untrusted_text_is_escaped_on_every_page() {
     let query = [("state", "completed"), ("scope", MARKUP)];
     browser.open(url::Url::parse_with_params(&format!("{}keys", server.url), query).unwrap().as_str()).await;
     assert_escaped(&browser, "tbody").await;
-    browser.take_screenshots("keys").await;
+    browser.check_layout("keys").await;
 }

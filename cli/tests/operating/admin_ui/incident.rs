@@ -51,13 +51,13 @@ async fn incident_is_resolved_by_redriving_only_the_fixed_cause() {
     browser.wait_for_element("#activity .chart.bad rect").await;
     browser.wait_for_element("[href='pause?scope=payments']").await;
     assert_workers_are_on_the_first_screen(&browser).await;
-    browser.take_screenshots("overview").await;
+    browser.check_layout("overview").await;
 
     // Find the cause.
     browser.click("[data-alert=dead] a").await;
     browser.wait_for_text("#groups h3", OUTAGE_ERROR).await;
     assert_eq!(browser.evaluate("document.querySelectorAll('.group').length").await, 4);
-    browser.take_screenshots("dead-letters").await;
+    browser.check_layout("dead-letters").await;
     browser.click("#groups h3 a").await;
     browser.wait_for_text("#total", &affected.len().to_string()).await;
     browser.click("#pick-all").await;
@@ -65,7 +65,7 @@ async fn incident_is_resolved_by_redriving_only_the_fixed_cause() {
     browser.click("#letters tbody a").await;
     browser.click("#look").await;
     browser.wait_for_element("pre").await;
-    browser.take_screenshots("payload").await;
+    browser.check_layout("payload").await;
 
     // Pause. The refreshes keep the chosen period, and leave the list of workers open.
     browser.click("nav [href=overview]").await;
@@ -86,10 +86,10 @@ async fn incident_is_resolved_by_redriving_only_the_fixed_cause() {
     browser.click("nav [href=letters]").await;
     browser.click(".redrive-group").await;
     browser.wait_for_text("form #errors strong", OUTAGE_ERROR).await;
-    browser.take_screenshots("confirmation").await;
+    browser.check_layout("confirmation").await;
     confirm(&browser, &format!("Redrive {} dead letters?", affected.len()), "the gateway is back").await;
     browser.wait_for_text("#redrives .badge", "paused").await;
-    browser.take_screenshots("paused").await;
+    browser.check_layout("paused").await;
     assert_eq!(live_runs(), runs_before, "nothing may run during the pause");
 
     // Resume.
@@ -101,7 +101,7 @@ async fn incident_is_resolved_by_redriving_only_the_fixed_cause() {
         .wait_for_script("three errors to remain", "document.querySelectorAll('.trend').length == 3")
         .await;
     assert_workers_are_on_the_first_screen(&browser).await;
-    browser.take_screenshots("resolved").await;
+    browser.check_layout("resolved").await;
     let mut redriven: Vec<_> =
         live_runs().into_iter().filter(|order| *order < service.first_live_order).collect();
     redriven.sort_unstable();
@@ -111,10 +111,10 @@ async fn incident_is_resolved_by_redriving_only_the_fixed_cause() {
     browser.wait_for_element("[data-label=Why]").await;
     let audit = browser.evaluate("document.querySelector('tbody').innerText.toLowerCase()").await.to_string();
     assert!(["pause", "http 503", "resume"].iter().all(|text| audit.contains(text)), "{audit}");
-    browser.take_screenshots("audit").await;
+    browser.check_layout("audit").await;
 
     browser.click("nav [href=queues]").await;
     browser.click("#queues [href*=reminders]").await;
     browser.wait_for_text("#entries .badge", "scheduled").await;
-    browser.take_screenshots("queue").await;
+    browser.check_layout("queue").await;
 }

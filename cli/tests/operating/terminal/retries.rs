@@ -131,10 +131,10 @@ fn retrying_messages_are_dead_lettered_and_retried_in_the_browser() {
         browser.log_in(&server.url, TOKEN).await;
         browser.wait_for_element("[data-alert=retrying]").await;
         assert_contains(&test.expect_exit(0, "stats"), &["3 (shared)", "2 held"]);
-        browser.take_screenshots("retries-overview").await;
+        browser.check_layout("retries-overview").await;
         browser.click("[data-alert=retrying] a").await;
         browser.wait_for_text("#retries tr:nth-child(2) a", "<b>refused").await;
-        browser.take_screenshots("retries").await;
+        browser.check_layout("retries").await;
         test.fix();
         for (button, effects) in [("[href^=retry-group]", 3), ("#entries [href^=dead-letter]", 4)] {
             browser.click(button).await;
