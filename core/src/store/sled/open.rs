@@ -1,4 +1,4 @@
-//! Opens the sled database of a store, and repairs its file for an export. Nothing is deleted, but unfinished
+//! Opens the sled database of a store, and repairs its file for an export. No data is deleted, but unfinished
 //! snapshots are renamed; see [`quarantine_snapshots`].
 
 use std::fs::{self, File};
@@ -12,6 +12,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::BaseConfig;
 use crate::store::embedded::disk::io_cause;
 use crate::store::embedded::journal::write_at;
+use crate::store::embedded::open::CREATING_MARKER;
 
 /// The prefix for the names of quarantined files. sled ignores files with this prefix.
 const QUARANTINE_PREFIX: &str = "einmal.aside.";
@@ -28,6 +29,15 @@ pub(super) fn open(base: &BaseConfig) -> Result<SledDisk, StoreError> {
         let detail = format!("byte {at} of its file `db` is damaged; `einmal export` can repair it");
         return Err(base.error(StoreErrorKind::Corrupt, &detail));
     }
+    // sled writes its settings in two steps, and can never open the database if it was interrupted between them. It
+    // writes them again if the file is empty.
+    let is_creating = base.path.join(CREATING_MARKER).exists();
+    let settings_error = |error: io::Error| {
+        let detail = format!("sled's file `conf` cannot be written ({error})");
+        base.error(StoreErrorKind::Unavailable, &detail).with_source(error)
+    };
+    let new_settings =
+        is_creating.then(|| File::create(base.path.join("conf"))).transpose().map_err(settings_error)?;
     let db = match open_sled(base) {
         Err(error) if error.kind() == StoreErrorKind::Corrupt => match quarantine_snapshots(&base.path) {
             Ok(true) => open_sled(base)?,
@@ -42,6 +52,10 @@ pub(super) fn open(base: &BaseConfig) -> Result<SledDisk, StoreError> {
         },
         opened => opened?,
     };
+    if let Some(settings) = new_settings {
+        // sled never syncs this file.
+        settings.sync_all().map_err(settings_error)?;
+    }
     let file = File::options().read(true).write(true).open(base.path.join("db")).map_err(|error| {
         let detail = format!("sled's file `db` cannot be opened for syncing ({error})");
         base.error(StoreErrorKind::Unavailable, &detail).with_source(error)

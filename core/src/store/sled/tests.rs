@@ -24,6 +24,21 @@ async fn foreign_database_is_refused() {
     assert_eq!(error(dir.path()).await.kind(), StoreErrorKind::Corrupt);
 }
 
+#[tokio::test]
+async fn creation_that_was_interrupted_in_the_settings_file_is_repeated() {
+    let intact = tempfile::tempdir().unwrap();
+    fill(intact.path(), 0..1).await;
+    let settings = fs::read(intact.path().join("conf")).unwrap();
+    let without_checksum = &settings[..settings.len() - 4];
+    for left in [without_checksum, &vec![0; settings.len()]] {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("einmal.creating"), "").unwrap();
+        fs::write(dir.path().join("conf"), left).unwrap();
+        fill(dir.path(), 0..1).await;
+        assert!(is_completed(&open(dir.path()).await, &key(0)).await);
+    }
+}
+
 /// `/dev/null` accepts every write, but syncing it fails.
 #[cfg(target_os = "linux")]
 #[test]
