@@ -137,6 +137,10 @@ pub mod relay;
 mod released_names;
 pub mod worker;
 
+/// Items for Einmal's own crates. They are not part of the public API, and can change in any release.
+#[doc(hidden)]
+pub mod __private {}
+
 /// For adapters: the functions that Einmal uses to read a payload as JSON.
 #[doc(hidden)]
 pub mod json {
