@@ -8,6 +8,7 @@
 pub mod faketime;
 mod folder;
 pub mod images;
+mod long_suite;
 pub mod mosquitto;
 pub mod nats;
 mod ports;
@@ -28,6 +29,7 @@ use std::fmt;
 use std::str::FromStr;
 
 pub use folder::{server_data_dir, server_folder};
+pub use long_suite::{LONG_SUITE_VARIABLE, is_long_suite, short_or_long};
 pub use ports::free_port;
 pub use programs::which;
 pub use skip::{SkipAllowlist, address_or_skip, skip};

@@ -32,6 +32,9 @@ pub(crate) struct Args {
     /// Leave out what plain `cargo test` runs.
     #[arg(long)]
     servers_only: bool,
+    /// Run the long suite, in which chaos tests run for longer and scenarios are repeated more often.
+    #[arg(long)]
+    long: bool,
     /// Only build the tests. Nothing is installed or started.
     #[arg(long)]
     no_run: bool,
@@ -187,6 +190,7 @@ impl Args {
     }
 
     fn add_to(&self, mut command: Command) -> Command {
+        command.envs(self.long.then_some((einmal_services::LONG_SUITE_VARIABLE, "1")));
         command.args(self.release.then_some("--release")).arg("--").args(&self.filter);
         command
     }

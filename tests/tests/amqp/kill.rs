@@ -37,7 +37,7 @@ async fn random_kills_neither_lose_nor_repeat_an_effect() {
         let Some((queue, kill_test)) = start(test, kind(), MESSAGES, lanes).await else { return };
         let mut random = StdRng::seed_from_u64(21);
         let (mut effective_kills, mut interrupted) = (0, 0);
-        while effective_kills < 10 {
+        while effective_kills < einmal_services::short_or_long(4, 10) {
             let interrupted_now = kill_test.kill_at_random(&mut random).unwrap();
             effective_kills += usize::from(interrupted_now > 0);
             interrupted += interrupted_now;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use einmal_amqp::Queues;
 use einmal_services::redis::Flavour;
-use einmal_services::{Service, address_or_skip, skip};
+use einmal_services::{Service, address_or_skip, short_or_long, skip};
 use einmal_tests::chaos::amqp::RabbitMq;
 use einmal_tests::chaos::broker::Broker;
 use einmal_tests::chaos::kafka::Kafka;
@@ -14,10 +14,14 @@ use einmal_tests::kafka_broker::NO_DEDICATED_BROKER;
 
 const NO_POSTGRES: &str = ": this test starts its own server, so install the PostgreSQL programs";
 
-async fn run_for_two_minutes(broker: impl Broker) {
+async fn run_random_faults(broker: impl Broker) {
     let worker = env!("CARGO_BIN_EXE_kill-worker").into();
-    let report =
-        run(Settings { time: Duration::from_secs(120), seed: 7, rate: 200, worker }, broker).await.unwrap();
+    let report = run(
+        Settings { time: Duration::from_secs(short_or_long(45, 120)), seed: 7, rate: 200, worker },
+        broker,
+    )
+    .await
+    .unwrap();
     println!("{}", serde_json::to_string_pretty(&report).unwrap());
     assert!(report.is_ok(), "the report above shows a violation");
 }
@@ -27,7 +31,7 @@ async fn random_faults_on_kafka_lose_and_duplicate_nothing() {
     let test = "random_faults_on_kafka_lose_and_duplicate_nothing";
     if address_or_skip(Service::Kafka, test).is_some() {
         match Kafka::start().await.unwrap() {
-            Some(kafka) => run_for_two_minutes(kafka).await,
+            Some(kafka) => run_random_faults(kafka).await,
             None => skip(test, Service::Kafka, NO_DEDICATED_BROKER),
         }
     }
@@ -38,7 +42,7 @@ async fn random_faults_on_rabbitmq_lose_and_duplicate_nothing() {
     let test = "random_faults_on_rabbitmq_lose_and_duplicate_nothing";
     if address_or_skip(Service::RabbitMq, test).is_some() {
         match RabbitMq::start(Queues::quorum()).await.unwrap() {
-            Some(rabbitmq) => run_for_two_minutes(rabbitmq).await,
+            Some(rabbitmq) => run_random_faults(rabbitmq).await,
             None => skip(test, Service::RabbitMq, NO_DEDICATED_BROKER),
         }
     }
@@ -66,8 +70,10 @@ async fn chain_of_three_workers_applies_each_effect_once_and_in_order_under_faul
     if [Service::Kafka, Service::RabbitMq].iter().any(|service| address_or_skip(*service, test).is_none()) {
         return;
     }
-    // The chain processes 4,500 messages, with faults from seed 7.
-    match einmal_tests::chaos::chain::run(env!("CARGO_BIN_EXE_outbox-worker").into(), 4500, 7).await.unwrap()
+    let (messages, seed) = (short_or_long(1500, 4500), 7);
+    match einmal_tests::chaos::chain::run(env!("CARGO_BIN_EXE_outbox-worker").into(), messages, seed)
+        .await
+        .unwrap()
     {
         Some(report) => assert!(report.ok, "{report:#?}"),
         None => skip(test, Service::Kafka, NO_DEDICATED_BROKER),

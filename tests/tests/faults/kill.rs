@@ -96,22 +96,22 @@ kill_point_tests! {
     killed_after_the_settle: AfterSettle;
 }
 
-/// Only kills that interrupt at least one handler count toward the twenty.
+/// Only kills that interrupt at least one handler are counted.
 #[test]
-fn twenty_random_kills_rerun_no_settled_message() {
-    twenty_kills("sled");
+fn random_kills_rerun_no_settled_message() {
+    random_kills("sled");
 }
 
 #[test]
-fn twenty_random_kills_rerun_no_settled_message_on_fjall() {
-    twenty_kills("fjall");
+fn random_kills_rerun_no_settled_message_on_fjall() {
+    random_kills("fjall");
 }
 
-fn twenty_kills(store: &'static str) {
+fn random_kills(store: &'static str) {
     let kill_test = kill_test(store, 400_000, "none", "inbox");
     let mut random = StdRng::seed_from_u64(20);
     let (mut kills, mut interrupted) = (0, 0);
-    while kills < 20 {
+    while kills < einmal_services::short_or_long(8, 20) {
         let interrupted_now = kill_test.kill_at_random(&mut random).unwrap();
         kills += usize::from(interrupted_now > 0);
         interrupted += interrupted_now;

@@ -20,8 +20,6 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shared-worker");
 const MESSAGES: usize = 10_000;
-/// The number of kills for each combination of a broker and a kind of effect.
-const KILLS: usize = 10;
 /// The minimum number of waiting messages, so that a kill has work to interrupt.
 const BACKLOG: usize = 100;
 
@@ -45,7 +43,7 @@ async fn check_random_kills(
     let (mut random, mut kills, mut sent, mut interrupted) = (StdRng::seed_from_u64(6), 0, 0, 0);
     let mut published_ids = HashSet::new();
     for turn in 0.. {
-        if kills == KILLS {
+        if kills == einmal_services::short_or_long(4, 10) {
             break;
         }
         let worker = &mut workers[turn % 3];

@@ -71,7 +71,12 @@ async fn kill_at_random_times(test: &str, lanes: &'static str, kills: usize) {
 
 #[tokio::test]
 async fn random_kills_neither_lose_nor_repeat_an_effect() {
-    kill_at_random_times("random_kills_neither_lose_nor_repeat_an_effect", "none", 20).await;
+    kill_at_random_times(
+        "random_kills_neither_lose_nor_repeat_an_effect",
+        "none",
+        einmal_services::short_or_long(5, 20),
+    )
+    .await;
 }
 
 #[tokio::test]
