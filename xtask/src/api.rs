@@ -3,7 +3,8 @@
 //! rustdoc's JSON output is turned into a listing. Each line is one "promise": a fact that a program may rely on,
 //! such as a function's signature. The listings of the releases are in the repository, so no old commit is built. A
 //! change is compatible if every line of those listings is still in the current listing. `#[doc(hidden)]` items are
-//! listed like all others, so hiding an item is compatible, and removing a hidden item is not.
+//! listed like all others, so hiding an item is compatible, and removing a hidden item is not. Only items whose
+//! name starts with `__private` are exempt: they serve Einmal's own crates, which require each other's exact version.
 
 mod listing;
 mod render;

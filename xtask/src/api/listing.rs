@@ -75,6 +75,9 @@ impl<'a> CrateVisitor<'a> {
     }
 
     fn visit(&mut self, path: &str, item: &'a Value) -> Result<()> {
+        if path.contains("::__private") {
+            return Ok(());
+        }
         let (kind, inner) = tagged(&item["inner"]);
         let (parameters, bounds) = self.render.generics(&inner["generics"]);
         match kind {

@@ -18,6 +18,7 @@ const RELEASED: &str = "
     pub fn make() -> Option<Old> { None }
     pub mod module { pub fn function() {} }
     #[doc(hidden)] pub mod internal { pub fn helper() {} }
+    #[doc(hidden)] pub mod __private { pub fn for_siblings() {} }
 ";
 
 fn listing_after(changes: &[(&str, &str)]) -> Listing {
@@ -46,7 +47,8 @@ fn broken_by(changes: &[(&str, &str)]) -> Vec<String> {
 #[test]
 fn compatible_changes_break_no_promise() {
     let changes = [
-        ("private", "renamed"),
+        (" private", " renamed"),
+        ("pub fn for_siblings() {}", ""),
         ("Open { pub a: u8", "Open { pub b: u8, pub a: u8"),
         ("hidden: u8", "hidden: u8, more: String"),
         ("Growing { A", "Growing { A, B"),
