@@ -1,13 +1,15 @@
 //! Converts an AMQP message into Einmal's [`Delivery`], and a delivery back into properties for republishing.
 
 pub(crate) mod dead_letter;
+mod expiry;
 pub(crate) mod properties;
 pub(crate) mod stored;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use einmal::{DeadLetter, Delivery, Header, Position, Timestamp};
+use einmal::__private::expiry_header;
+use einmal::{DeadLetter, Delivery, Header, Position, SystemClock, Timestamp};
 use lapin::BasicProperties;
 use lapin::message::Delivery as LapinDelivery;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
@@ -90,7 +92,7 @@ pub(crate) fn take(queue: Arc<str>, order_key: &OrderKey, lapin_delivery: &mut L
         redelivered: lapin_delivery.redelivered,
         properties,
     };
-    delivery(queue, order_key, message, payload)
+    expiry::apply(delivery(queue, order_key, message, payload), &SystemClock)
 }
 
 fn delivery(queue: Arc<str>, order_key: &OrderKey, message: AmqpMessage, payload: Bytes) -> Delivery {
@@ -202,6 +204,9 @@ pub(crate) fn republish_properties<'a>(
     if let Some(message) = message {
         add(EXCHANGE, message.exchange.clone());
         add(ROUTING_KEY, message.routing_key.clone());
+    }
+    if let Some((name, at)) = expiry_header(delivery) {
+        add(name, at);
     }
     extra_headers.into_iter().for_each(|(name, value)| add(name, value));
     let properties = message.map(|message| message.properties.clone()).unwrap_or_default();

@@ -204,9 +204,9 @@ pub use einmal::{
     Answer, Backoff, Clock, DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters, DedupKey, DedupStore,
     DedupStoreExt, Delivery, Disposition, Fingerprint, FingerprintPolicy, Handler, Header, IdSource,
     Idempotent, Identify, InvalidSetting, Later, MemoryConfig, MemoryStore, MissingIdPolicy, Mode,
-    ModeSwitch, OnLate, OnUnknown, Origin, Password, PolicyBuilder, Position, Recovered, RunError, Scope,
-    Settings, Settled, StoreError, StoreErrorKind, Timestamp, Tls, Tombstones, TransactionalStore, Unsettled,
-    format, jobs, operator, outbox, relay, worker,
+    ModeSwitch, OnExpired, OnLate, OnUnknown, Origin, Password, PolicyBuilder, Position, Recovered, RunError,
+    Scope, Settings, Settled, StoreError, StoreErrorKind, Timestamp, Tls, Tombstones, TransactionalStore,
+    Unsettled, format, jobs, operator, outbox, relay, worker,
 };
 #[cfg(feature = "fjall")]
 pub use einmal::{FjallConfig, FjallStore, FjallTx, FjallView};

@@ -21,6 +21,7 @@ use crate::claim::Fence;
 use crate::clock::Timestamp;
 use crate::error::ErrorChain;
 use crate::message::delivery::Delivery;
+use crate::message::expiry::expiry_header;
 use crate::message::format::{EVENT_HEADER, ORDERING_KEY_HEADER};
 use crate::message::id::DedupKey;
 use crate::outcome::FailReason;
@@ -211,7 +212,7 @@ impl DeadLetter {
     /// - `einmal-reason`, `einmal-detail`, `einmal-last-error` and `einmal-attempts`
     /// - `einmal-scope` and `einmal-id`
     /// - `einmal-topic`, `einmal-partition` and `einmal-offset`, or else `einmal-queue`
-    /// - `einmal-sent-at`, `einmal-first-at` and `einmal-last-at`, in microseconds since the Unix epoch
+    /// - `einmal-sent-at`, `einmal-expires-at`, `einmal-first-at` and `einmal-last-at`, in Unix microseconds
     /// - `einmal-event` and `einmal-ordering-key`, if a [format](crate::format) has set them
     ///
     /// A header whose value is unknown is omitted.
@@ -238,7 +239,10 @@ impl DeadLetter {
             copied(EVENT_HEADER),
             copied(ORDERING_KEY_HEADER),
         ];
-        all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+        all.into_iter()
+            .filter_map(|(name, value)| Some((name, value?)))
+            .chain(expiry_header(&self.delivery))
+            .collect()
     }
 
     /// Returns the reason's explanation, followed by the handler's last error.

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | 1. Claim a batch of keys. A single message is a batch of one. | `claim` |
 //! | 2a. Without a claim, replay the stored outcome or wait. | `unclaimed` |
-//! | 2b. With a claim, run the handler. | `start`, `attempt`, `batch`, `recover`, `late_messages` |
+//! | 2b. With a claim, run the handler. | `start`, `attempt`, `batch`, `recover`, `late_messages`, `expiry` |
 //! | 3. Decide what to store. | `completion`, `end`, `failure`, `dead_letters` |
 //! | 4. Store it, together with other finished outcomes. | `commit`, `writer`, `background` |
 //!
@@ -39,6 +39,7 @@ pub(crate) mod decode;
 mod deferral;
 pub(crate) mod disposition;
 mod end;
+mod expiry;
 mod failed_attempts;
 mod failure;
 mod handle;
@@ -82,6 +83,7 @@ pub(crate) use commit::CommitResult;
 pub(crate) use completion::Completion;
 pub(crate) use dead_letters::{Originals, Publisher, Routes};
 pub(crate) use deferral::Outage;
+pub(crate) use expiry::ExpiredRuns;
 pub(crate) use handle::{Caller, Handled, after_conflict, handle, identify};
 pub(crate) use isolation::RunPermit;
 pub(crate) use lease::{Lease, Write, placeholder_claim};
@@ -131,6 +133,7 @@ pub(crate) struct Flow {
     pub(crate) retries: Option<retries::DurableRetries>,
     pub(crate) schedule: Arc<retries::schedule::Schedule>,
     pub(crate) outage: Outage,
+    pub(crate) expired_runs: ExpiredRuns,
     pub(crate) tx_share: TxShare,
     /// `None` if every message gets an ordinary claim.
     pub(crate) single_write: Option<single_write::SingleWrite>,

@@ -139,7 +139,10 @@ pub mod worker;
 
 /// Items for Einmal's own crates. They are not part of the public API, and can change in any release.
 #[doc(hidden)]
-pub mod __private {}
+pub mod __private {
+    pub use crate::message::format::event::with_union_branches;
+    pub use crate::message::expiry::{expiry_header, with_ttl};
+}
 
 /// For adapters: the functions that Einmal uses to read a payload as JSON.
 #[doc(hidden)]
@@ -175,7 +178,7 @@ pub use message::identify::{
 pub use message::origin::Origin;
 pub use mode::{Mode, ModeSwitch};
 pub use outcome::{FailReason, Failed, Outcome, StoredResult};
-pub use policy::{Backoff, OnLate, OnUnknown, Policy, PolicyBuilder};
+pub use policy::{Backoff, OnExpired, OnLate, OnUnknown, Policy, PolicyBuilder};
 pub use settings::Settings;
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub use store::embedded::{Durability, Exported, Imported, Incomplete, Reset, StoreFormat, Verified};

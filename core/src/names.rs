@@ -41,6 +41,8 @@ pub const LEASE_LOST: &str = "einmal_lease_lost_total";
 pub const WAIT_TIMED_OUT: &str = "einmal_wait_timed_out_total";
 /// Counter: messages that were older than the retention, regardless of the [`OnLate`](crate::OnLate) policy.
 pub const LATE: &str = "einmal_late_total";
+/// Counter: runs of a handler that started after their message had [expired](crate::OnExpired).
+pub const EXPIRED_RUNS: &str = "einmal_expired_runs_total";
 /// Counter: dead letters published, by label `reason`.
 pub const DEAD_LETTERED: &str = "einmal_dead_lettered_total";
 /// Counter: dead letters that were not confirmed.

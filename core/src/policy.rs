@@ -1,5 +1,6 @@
 //! [`Policy`]: the timeouts, retry rules and limits of a handler, validated when it is built.
 
+mod expired;
 mod explicit;
 
 use std::time::Duration;
@@ -8,6 +9,7 @@ use rand::RngExt;
 
 use crate::claim::Rules;
 use crate::error::{InvalidSetting, within};
+pub use expired::OnExpired;
 use explicit::Explicit;
 pub(crate) use explicit::Field;
 
@@ -155,6 +157,7 @@ pub struct Policy {
     fail_fast: Option<(u32, Duration)>,
     on_unknown: OnUnknown,
     on_late: OnLate,
+    on_expired: OnExpired,
 }
 
 impl Default for Policy {
@@ -181,6 +184,7 @@ impl Default for Policy {
             fail_fast: None,
             on_unknown: OnUnknown::default(),
             on_late: OnLate::default(),
+            on_expired: OnExpired::default(),
         }
     }
 }

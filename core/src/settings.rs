@@ -13,7 +13,7 @@ use crate::flow::retries::DurableRetries;
 use crate::flow::rewind::RewindWatch;
 use crate::flow::single_write::InboxMode;
 use crate::flow::{
-    Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Spans, StoreClient, Takeovers,
+    ExpiredRuns, Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Spans, StoreClient, Takeovers,
     UnusableMessages,
 };
 use crate::handler::{Context, Failure, Recover, Recovered};
@@ -422,6 +422,7 @@ impl Settings {
             tx_share: Default::default(),
             retries: self.retries,
             outage: Outage::default(),
+            expired_runs: ExpiredRuns::default(),
             single_write: None,
             runs: Metric::new(names::RUNS, &scope_label),
             takeovers: Takeovers::default(),

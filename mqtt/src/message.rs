@@ -1,8 +1,11 @@
 //! Converts between MQTT's messages and Einmal's.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use einmal::__private::with_ttl;
 use einmal::relay::Outgoing;
-use einmal::{Delivery, Header, Position};
+use einmal::{Clock, Delivery, Header, Position, SystemClock};
 use rumqttc::{Publish, PublishProperties};
 
 use crate::topic::is_valid_text;
@@ -18,8 +21,14 @@ pub(crate) fn clears_retained(publish: &Publish) -> bool {
 }
 
 pub(crate) fn delivery(Publish { topic, payload, properties, .. }: Publish) -> Delivery {
-    let PublishProperties { mut user_properties, content_type, response_topic, correlation_data, .. } =
-        properties.unwrap_or_default();
+    let PublishProperties {
+        mut user_properties,
+        content_type,
+        response_topic,
+        correlation_data,
+        message_expiry_interval,
+        ..
+    } = properties.unwrap_or_default();
     // A handler may trust the topic, to which the broker's permissions apply.
     user_properties.retain(|(name, _)| !name.eq_ignore_ascii_case(TOPIC_HEADER));
     // The CloudEvents binding for MQTT has no prefix, but Einmal finds the attributes by it.
@@ -44,9 +53,12 @@ pub(crate) fn delivery(Publish { topic, payload, properties, .. }: Publish) -> D
         standard.into_iter().filter(|(_, value)| value.is_some()).map(|(name, value)| (name.into(), value)),
     );
     let position = Position::in_queue(String::from_utf8_lossy(&topic));
-    Delivery::new(position, (!payload.is_empty()).then_some(payload))
+    let delivery = Delivery::new(position, (!payload.is_empty()).then_some(payload))
         .with_key(Some(topic))
-        .with_headers(headers)
+        .with_headers(headers);
+    // The broker has subtracted the time for which the message waited there.
+    let ttl = message_expiry_interval.map(|seconds| Duration::from_secs(seconds.into()));
+    with_ttl(delivery, SystemClock.wall(), ttl)
 }
 
 /// Returns `None` if MQTT can't carry one of the headers.

@@ -1,5 +1,7 @@
 //! Converts between NATS messages and Einmal's headers.
 
+use std::time::Duration;
+
 use async_nats::{HeaderName, HeaderValue, Message};
 use bytes::Bytes;
 use einmal::Header;
@@ -52,6 +54,14 @@ impl Received {
             time: time.parse().ok()?,
             count: count.parse().unwrap_or(u32::MAX),
         })
+    }
+
+    /// Returns the publisher's `Nats-TTL`, which is in seconds or has units. Zero and `never` mean no limit.
+    pub(crate) fn ttl(&self) -> Option<Duration> {
+        let (_, value) = self.headers.iter().find(|(name, _)| &**name == "Nats-TTL")?;
+        let text = str::from_utf8(value.as_ref()?).ok()?;
+        let ttl = text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text));
+        ttl.ok().filter(|ttl| !ttl.is_zero())
     }
 
     /// Returns whether the server wrote this message in place of the last one of a subject, which it has removed.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use async_nats::HeaderMap;
 use async_trait::async_trait;
 use bytes::Bytes;
+use einmal::__private::with_ttl;
 use einmal::worker::pull::{
     Backlog, Discards, EntryResults, PullClient, PullError, Pulled, Receipt, Subscription,
 };
@@ -179,11 +180,13 @@ impl Source {
         } else {
             dead_letter::restore(&mut message);
         }
+        let (stored_at, ttl) = (Timestamp::from_micros(message.time / 1000), message.ttl());
         let delivery = Delivery::new(Position::in_queue(self.queue()), Some(message.payload))
             .with_key(Some(message.subject))
             .with_headers(message.headers)
-            .with_sent_at(Some(Timestamp::from_micros(message.time / 1000)))
+            .with_sent_at(Some(stored_at))
             .with_origin(origin.clone());
+        let delivery = with_ttl(delivery, stored_at, ttl);
         let mut pulled =
             Pulled::new(id, format!("{generation} {}", message.reply), delivery, Some(message.count));
         pulled.sequence = Some(message.sequence);

@@ -80,6 +80,7 @@ const CORE: &[(&str, &str)] = &[
     (names::LEASE_LOST, "Leases lost while the handler ran or its outcome was stored"),
     (names::WAIT_TIMED_OUT, "Duplicates that reached the maximum waiting time"),
     (names::LATE, "Messages that were older than the retention"),
+    (names::EXPIRED_RUNS, "Handler runs that started after their message had expired"),
     (names::DEAD_LETTERED, "Dead letters published, by reason"),
     (names::DEAD_LETTER_ERRORS, "Dead letters that were not confirmed"),
     (names::STORE_ERRORS, "Store calls that failed, by kind"),

@@ -8,7 +8,7 @@ use super::batch::BatchRole;
 use super::disposition::Unsettled;
 use super::retries::other_sources;
 use super::start::Gate;
-use super::{Flow, Lease, RunPermit, Starter, decode, deferral, late_messages, recover};
+use super::{Flow, Lease, RunPermit, Starter, decode, deferral, expiry, late_messages, recover};
 use crate::cancellation::Stop;
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Transition};
 use crate::clock::jittered;
@@ -88,6 +88,10 @@ pub(super) async fn attempt(
     if starter.holds_back(flow, lease) {
         return Err(AttemptError::HeldBack);
     }
+    if expiry::must_dead_letter(flow, lease, delivery) {
+        lease.permit = None;
+        return Err(expiry::failure());
+    }
     if late_messages::check_before_run(flow, lease, delivery) == Some(OnLate::DeadLetter) {
         lease.permit = None;
         return Err(recover::permanent_failure(FailReason::late()));
@@ -144,7 +148,7 @@ pub(super) async fn run(
     let mut gate = Gate::new(starter, flow, lease);
     let slot = tokio::select! {
         biased;
-        slot = gate.start(handler, &context, inherited) => slot,
+        slot = gate.start(handler, std::slice::from_ref(&context), inherited) => slot,
         stopped = wait_for_stop(lease, stop) => return Err(stopped),
     };
     let reservation = gate.reservation;

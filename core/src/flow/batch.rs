@@ -27,8 +27,8 @@ use super::single_write::SingleWrite;
 use super::single_write::promote::{self, Purpose};
 use super::start::Gate;
 use super::{
-    AttemptError, CommitResult, Completion, Flow, Lease, Message, Order, RunPermit, Starter, late_messages,
-    recover,
+    AttemptError, CommitResult, Completion, Flow, Lease, Message, Order, RunPermit, Starter, expiry,
+    late_messages, recover,
 };
 use crate::cancellation::Stop;
 use crate::claim::Stage;
@@ -123,7 +123,10 @@ pub(crate) async fn run(
     let leases = members.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
     let mut permit = leases.fold(None, |permit, lease| lease.permit.take().or(permit));
     for member in &mut members {
-        if can_join_batch(member.claimed) && super::decode::refusal(&member.message.delivery).is_some() {
+        let delivery = &member.message.delivery;
+        let is_expired =
+            member.claimed.as_ref().is_ok_and(|lease| expiry::must_dead_letter(flow, lease, delivery));
+        if can_join_batch(member.claimed) && (is_expired || super::decode::refusal(delivery).is_some()) {
             member.set_role(BatchRole::Single);
         }
     }
@@ -314,7 +317,7 @@ async fn run_handler(
             stops.push(wait_for_stop(lease, member.stop));
         }
     }
-    let Some(((lease, starter), context)) = head.zip(contexts.first()) else {
+    let Some((lease, starter)) = head else {
         return BatchEnd::Interrupted(None);
     };
     let (abort_guard, clock, time_limit) = (AbortGuard(&contexts), &*flow.clock, flow.policy.time_limit());
@@ -325,7 +328,7 @@ async fn run_handler(
             None => RunPermit::shared().await,
         };
         let running = flow.client.activity.progressing();
-        gate.start(handler, context, None).await.ok().map(|slot| (slot, permit, running))
+        gate.start(handler, &contexts, None).await.ok().map(|slot| (slot, permit, running))
     };
     let started = tokio::select! {
         biased;

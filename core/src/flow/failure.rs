@@ -9,7 +9,7 @@ use super::retries::plan::{self, NextTry};
 use super::single_write::promote::{self, Purpose};
 use super::unclaimed::dispose;
 use super::writer::write_one;
-use super::{AttemptError, Flow, Lease, Message, Write, commit, dead_letters, modes};
+use super::{AttemptError, Flow, Lease, Message, Write, commit, dead_letters, expiry, modes};
 use crate::claim::{Standing, Transition};
 use crate::error::ErrorChain;
 use crate::message::delivery::Delivery;
@@ -21,6 +21,8 @@ pub(super) async fn store(
     message: &Message,
     mut attempt_error: AttemptError,
 ) -> Disposition {
+    // A message that was postponed before its expiry was checked would otherwise be retried without any delay.
+    let time_left = expiry::time_left(flow, &lease, &message.delivery).filter(|_| lease.has_started());
     let (claimed, delivery) = match attempt_error {
         // These would only release the claim.
         AttemptError::Stopped(unsettled) if lease.is_provisional() => {
@@ -38,7 +40,11 @@ pub(super) async fn store(
     };
     // Publishing a dead letter is an effect too, so the lease counts as started even if the handler did not run.
     lease.start();
-    let next_try = lease.is_enforced().then(|| plan::next_try(flow, &lease, &mut attempt_error)).flatten();
+    let mut next_try =
+        lease.is_enforced().then(|| plan::next_try(flow, &lease, &mut attempt_error)).flatten();
+    if let Some(left) = time_left {
+        expiry::limit_delay(left, &mut attempt_error, next_try.as_mut());
+    }
     let disposition = match lease.is_enforced() {
         false => modes::dispose_failure(flow, &lease, attempt_error),
         true => match write(flow, &mut lease, delivery, attempt_error).await {

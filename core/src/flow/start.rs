@@ -18,7 +18,7 @@ use async_trait::async_trait;
 
 use super::control::Reservation;
 use super::disposition::Unsettled;
-use super::{AttemptError, Flow, Lease, RunPermit, recover};
+use super::{AttemptError, Flow, Lease, RunPermit, expiry, recover};
 use crate::activity::Wait;
 use crate::cancellation::Stop;
 use crate::handler::{Context, Hold, Run, TxGate};
@@ -53,6 +53,7 @@ impl From<Hold> for AttemptError {
         match hold {
             Hold::Readmit => Self::HeldBack,
             Hold::Postpone(delay) => Self::Postponed(delay),
+            Hold::Expired => expiry::failure(),
             Hold::TimedOut(error) => Self::Stopped(Unsettled::Store(error)),
         }
     }
@@ -76,11 +77,11 @@ impl<'a> Gate<'a> {
     pub(super) async fn start(
         &mut self,
         handler: &dyn Run,
-        context: &Context,
+        contexts: &[Context],
         inherited: Option<TxSlot>,
     ) -> Result<Option<TxSlot>, Hold> {
         // If a router's selector panics, it does so again in the run, where that is reported.
-        let capacity = || caught(|| handler.tx_capacity(context))?;
+        let capacity = || caught(|| handler.tx_capacity(contexts.first()?))?;
         // Middleware and steps must not run with an inherited slot either.
         let mut slot = match inherited {
             Some(slot) => (handler.begins_immediately() || capacity().is_some()).then_some(slot),
@@ -91,7 +92,8 @@ impl<'a> Gate<'a> {
         }
         self.check()?;
         self.reservation = self.lease.admission.schedule_start().ok_or(Hold::Readmit)?;
-        self.delay(self.reservation.delay).await.inspect_err(|_| self.cancel())?;
+        let delayed = self.delay(self.reservation.delay).await;
+        delayed.and_then(|()| self.check_expiry(contexts)).inspect_err(|_| self.cancel())?;
         Ok(slot)
     }
 
@@ -159,6 +161,10 @@ impl<'a> Gate<'a> {
 impl TxGate for Gate<'_> {
     fn holds_back(&self) -> bool {
         self.starter.holds_back(self.flow, self.lease)
+    }
+
+    fn check_expiry(&self, contexts: &[Context]) -> Result<(), Hold> {
+        expiry::check_start(self.flow, contexts)
     }
 
     async fn acquire(&self, capacity: &TxCapacity, has_started: bool) -> Result<TxSlot, Hold> {

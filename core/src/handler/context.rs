@@ -1,6 +1,7 @@
 //! [`Context`], the argument of every handler.
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
@@ -53,6 +54,7 @@ struct Inner {
     outbox: Option<Arc<OutboxMonitor>>,
     mode: Mode,
     is_rebuilding: bool,
+    is_expired: AtomicBool,
     defaults: &'static Defaults,
     /// Created when the first message is sent. It holds `None` if the run ended without sending.
     sender: OnceLock<Option<Sender>>,
@@ -84,6 +86,7 @@ impl Context {
             outbox,
             mode,
             is_rebuilding,
+            is_expired: AtomicBool::new(false),
             defaults,
             sender,
         }))
@@ -115,6 +118,15 @@ impl Context {
 
     pub(crate) fn claim(&self) -> &Claim {
         &self.0.held.claim
+    }
+
+    pub(crate) fn is_enforced(&self) -> bool {
+        self.0.mode.is_enforced()
+    }
+
+    /// Returns `true` on the first call only, so that the run of an expired message is reported once.
+    pub(crate) fn mark_expired(&self) -> bool {
+        !self.0.is_expired.swap(true, Ordering::Relaxed)
     }
 
     /// Returns whether `after_completion` tasks are registered, or a clone could still register one.

@@ -24,6 +24,8 @@ pub(crate) enum Hold {
     Postpone(Duration),
     /// A request got no connection in time.
     TimedOut(StoreError),
+    /// A message of the run has expired, and must be dead-lettered.
+    Expired,
 }
 
 /// The flow control of a run that is about to begin its transaction.
@@ -31,6 +33,9 @@ pub(crate) enum Hold {
 pub(crate) trait TxGate: Sync {
     /// Returns whether a pause or an open breaker holds the message back.
     fn holds_back(&self) -> bool;
+
+    /// Applies the policy for expired messages.
+    fn check_expiry(&self, contexts: &[Context]) -> Result<(), Hold>;
 
     /// Waits for a slot. `has_started` says whether a part of the handler has already run.
     async fn acquire(&self, capacity: &TxCapacity, has_started: bool) -> Result<TxSlot, Hold>;
@@ -149,6 +154,9 @@ impl<'a> AttemptTimer<'a> {
         // Even a handler with a slot waits in the pool if the rest of the program holds the connections.
         if self.slot.get().is_some() && !self.has_started() && self.gate.is_some_and(TxGate::holds_back) {
             return Err(deny(Hold::Readmit));
+        }
+        if let (Some(Ok(_)), Some(gate), false) = (&begun, self.gate, self.has_started()) {
+            gate.check_expiry(contexts).map_err(deny)?;
         }
         resume();
         begun.unwrap_or_else(|| Err(timeout_error(deadline)))

@@ -43,6 +43,7 @@ kinds! {
         DeadLetters = "dead letters",
         IdLookup = "look-ups of message ids",
         UnusableMessages = "unusable_messages",
+        ExpiredMessages = "expired messages",
         SharedScope = "shared scope",
         MixedOrigins = "mixed_origins",
         JobOrder = "job order",

@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::JobError;
 use crate::clock::Clock;
 use crate::message::delivery::Delivery;
+use crate::message::expiry::expiry_header;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
 use crate::message::origin::Origin;
@@ -90,6 +91,7 @@ impl Job {
         let headers = delivery.headers().iter();
         let headers =
             headers.map(|(name, value)| (name.as_ref().to_owned(), value.clone().unwrap_or_default()));
+        let headers = headers.chain(expiry_header(delivery).map(|(name, at)| (name.into(), at.into())));
         let origin = delivery.origin().cloned();
         let payload = Payload { bytes: delivery.payload().cloned(), is_json: false };
         Self { payload, headers: headers.collect(), origin, ..Self::new(id, "") }

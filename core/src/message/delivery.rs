@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::clock::Timestamp;
 use crate::message::format::{Event, View};
 use crate::message::origin::Origin;
-use crate::message::trace_context;
+use crate::message::{expiry, trace_context};
 
 /// The position of a delivery in its source: a queue, or a topic with partition and offset.
 ///
@@ -111,6 +111,7 @@ struct Parts {
     attempt_hint: Option<u32>,
     redelivered: Option<bool>,
     sent_at: Option<Timestamp>,
+    expires_at: Option<Timestamp>,
     original: Option<Arc<dyn Any + Send + Sync>>,
 }
 
@@ -146,6 +147,7 @@ impl Delivery {
             redelivered: None,
             attempt_hint,
             sent_at,
+            expires_at: None,
             original,
         }))
     }
@@ -156,10 +158,13 @@ impl Delivery {
         self.change(|parts| parts.key = key)
     }
 
-    /// Sets the headers, in order.
+    /// Sets the headers, in order. The header `einmal-expires-at` becomes the [expiry time](Self::expires_at) instead.
     #[must_use]
-    pub fn with_headers(self, headers: Vec<Header>) -> Self {
-        self.change(|parts| parts.headers = headers)
+    pub fn with_headers(self, mut headers: Vec<Header>) -> Self {
+        self.change(|parts| {
+            parts.expires_at = expiry::take_header(&mut headers).or(parts.expires_at);
+            parts.headers = headers;
+        })
     }
 
     /// Sets the system that the delivery comes from, such as its cluster.
@@ -207,6 +212,12 @@ impl Delivery {
     #[must_use]
     pub fn with_sent_at(self, at: Option<Timestamp>) -> Self {
         self.change(|parts| parts.sent_at = at)
+    }
+
+    /// Sets the [expiry time](Self::expires_at), for your own adapter or for a test.
+    #[must_use]
+    pub fn with_expires_at(self, at: Option<Timestamp>) -> Self {
+        self.change(|parts| parts.expires_at = at)
     }
 
     /// Attaches the broker client's own message, for details that headers can't express.
@@ -383,6 +394,14 @@ impl Delivery {
     #[must_use]
     pub fn sent_at(&self) -> Option<Timestamp> {
         self.0.sent_at
+    }
+
+    /// Returns when the message expires, if its publisher has set MQTT's message expiry interval, RabbitMQ's
+    /// `expiration` or NATS's `Nats-TTL`. [`OnExpired`](crate::OnExpired) decides whether it still runs after that.
+    #[doc(alias("deadline", "ttl", "expiration"))]
+    #[must_use]
+    pub fn expires_at(&self) -> Option<Timestamp> {
+        self.0.expires_at
     }
 
     /// Returns the broker client's own message, if the adapter attached one of type `T`.

@@ -45,6 +45,7 @@ fields! {
     FailFast "fail_fast": fail_fast;
     OnUnknown "on_unknown": on_unknown;
     OnLate "on_late": on_late;
+    OnExpired "on_expired": on_expired;
 }
 
 impl Field {

@@ -10,6 +10,7 @@ use super::entry_id;
 use crate::clock::Timestamp;
 use crate::dead_letter::{DeadLetter, DeadLetterReason, FailedAttempt};
 use crate::message::delivery::{Delivery, KeptOriginal, Position};
+use crate::message::expiry::expiry_header;
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::outbox::Content;
 use crate::outcome::truncate_reason;
@@ -176,6 +177,7 @@ impl StoredDeadLetter {
             key: Some(key.into()),
             headers: headers
                 .map(|(name, value)| (name.to_string().into(), value.clone().unwrap_or_default()))
+                .chain(expiry_header(delivery).map(|(name, at)| (name.into(), at.into())))
                 .collect(),
             payload: delivery.payload().cloned(),
             ..Content::default()

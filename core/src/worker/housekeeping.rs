@@ -35,6 +35,7 @@ pub(super) async fn run_housekeeping(shared: &Shared) {
         watchdog.check();
         shared.flow.origins.update_health(&shared.health);
         shared.flow.unusable.update_health(&shared.health);
+        shared.flow.expired_runs.update_health(&shared.flow, &shared.health);
         let runs = shared.counters.summary(shared.flow.observer.observed()).ran_ok;
         shared.flow.rewind.update_health(&shared.flow, runs, &shared.health);
         gauges.update();

@@ -114,7 +114,8 @@ fn retries(page: &mut Page) {
         .row("pipeline", count(policy.pipeline()))
         .row("max_result", size(policy.max_result()))
         .row("on_unknown", format!("{:?}", policy.on_unknown()))
-        .row("on_late", format!("{:?}", policy.on_late()));
+        .row("on_late", format!("{:?}", policy.on_late()))
+        .row("on_expired", format!("{:?}", policy.on_expired()));
 
     let durable = Fields::of(&DurableRetries::default());
     page.table("Method of DurableRetries")

@@ -1,0 +1,45 @@
+//! [`OnExpired`], the setting for messages that have outlived their publisher's time to live.
+
+use super::{Field, Policy, PolicyBuilder};
+
+/// What to do with a message whose [expiry time](crate::Delivery::expires_at) has passed when its handler is about to
+/// start. A running handler is never cancelled, and a duplicate of a completed message still gets its outcome.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{OnExpired, Policy};
+///
+/// let policy = Policy::builder().on_expired(OnExpired::DeadLetter).build()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnExpired {
+    /// Run the handler, and report that in the log, the metrics and the worker's health. This is the default.
+    #[default]
+    Run,
+    /// Dead-letter the message with the reason `parked` and the detail "expired: its time to live has ended".
+    /// Redriving that dead letter runs the message. Redriving any other dead letter checks its expiry time again.
+    ///
+    /// After an interrupted attempt, [`recover`](crate::Settings::recover) is called first. In
+    /// [`Observe` and `Off`](crate::Mode), this acts like `Run`.
+    DeadLetter,
+}
+
+impl Policy {
+    /// Returns what happens to an expired message.
+    #[must_use]
+    pub const fn on_expired(&self) -> OnExpired {
+        self.on_expired
+    }
+}
+
+impl PolicyBuilder {
+    /// Sets what happens to a message that has [expired](crate::Delivery::expires_at), for example while it waited for
+    /// a retry. By default, the handler runs, and that is reported.
+    pub const fn on_expired(mut self, on_expired: OnExpired) -> Self {
+        self.0.on_expired = on_expired;
+        self.mark(Field::OnExpired)
+    }
+}
