@@ -2,10 +2,11 @@
 //!
 //! It has a version of its own, so outcomes that were stored without the format still match their duplicates.
 
+use bytes::Bytes;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::{Canonicalizer, Fingerprint, FingerprintPolicy, hash_optional_bytes, remove};
+use super::{Canonicalizer, Fingerprint, FingerprintPolicy, HALF_DIGEST_LEN, hash_optional_bytes, remove};
 use crate::message::delivery::Delivery;
 use crate::message::payload;
 
@@ -17,12 +18,37 @@ impl FingerprintPolicy {
     /// is the ID, if it was read from the payload.
     pub(crate) fn for_event(&self, delivery: &Delivery, payload_id: Option<&str>) -> Option<Fingerprint> {
         let event = delivery.event()?;
+        let plain = self.for_content(delivery, payload_id, event.compared())?;
+        let Some(with_branches) = event.compared_with_branches() else { return Some(plain) };
+        Some(plain.refined_by(self.for_content(delivery, payload_id, Some(with_branches))?))
+    }
+
+    /// Returns what release 0.1.3 stored for an event with union branches and wide numbers. Stores compare that with
+    /// `current` only as far as the rounded numbers.
+    pub(crate) fn older_for_event(
+        &self,
+        delivery: &Delivery,
+        payload_id: Option<&str>,
+        current: Fingerprint,
+    ) -> Option<Fingerprint> {
+        let event = delivery.event()?;
+        let has_both = event.compared_with_branches().is_some() && current.version == Fingerprint::DECODED;
+        has_both.then(|| self.for_content(delivery, payload_id, event.compared())).flatten()
+    }
+
+    fn for_content(
+        &self,
+        delivery: &Delivery,
+        payload_id: Option<&str>,
+        content: Option<&Bytes>,
+    ) -> Option<Fingerprint> {
+        let event = delivery.event()?;
         let leave_out = match self {
             Self::Unchecked | Self::Custom(_) => return None,
             Self::CanonicalJson { leave_out } => leave_out.as_slice(),
             Self::RawPayload | Self::CloudEvent | Self::Message => &[],
         };
-        let [namespace, name] = match event.event_type() {
+        let [namespace, name] = match event.type_without_branch() {
             Some(name) => [b"".as_slice(), name.as_bytes()],
             None => self
                 .stated_type(delivery)
@@ -32,12 +58,25 @@ impl FingerprintPolicy {
         let attributes = [namespace, name].into_iter().fold(Sha256::new(), |hash, part| {
             hash.chain_update((part.len() as u64).to_be_bytes()).chain_update(part)
         });
-        let content: Option<&[u8]> = event.compared().map(AsRef::as_ref);
+        let content: Option<&[u8]> = content.map(AsRef::as_ref);
         Some(Fingerprint::from_json(|canonicalizer| {
             let canonical = content.and_then(|json| canonicalize(json, leave_out, canonicalizer));
             let hash = attributes.clone().chain_update(hash_optional_bytes(canonical.as_deref().or(content)));
             Fingerprint { version: Fingerprint::DECODED, digest: hash.finalize().into() }
         }))
+    }
+}
+
+impl Fingerprint {
+    /// Takes the second half of the digest from `finer`. The flag `EXACT` is inverted, so that every store and release
+    /// compares the result with `self`, which release 0.1.3 stored, by the first half alone.
+    fn refined_by(mut self, finer: Self) -> Self {
+        self.digest
+            .iter_mut()
+            .zip(finer.digest)
+            .skip(HALF_DIGEST_LEN)
+            .for_each(|(byte, finer)| *byte = finer);
+        Self { version: self.version ^ Self::EXACT, ..self }
     }
 }
 

@@ -31,6 +31,17 @@ struct Parts {
     ordering_key: Option<Bytes>,
     compared: Option<Bytes>,
     id_data: Option<Bytes>,
+    with_branches: Option<Bytes>,
+    root_branch: Option<String>,
+}
+
+/// Adds the branches of an event's unions, which its data does not show. `compared` is the compared JSON with their
+/// names. `root` becomes the event's type.
+#[must_use]
+pub fn with_union_branches(mut event: Event, compared: Bytes, root: Option<String>) -> Event {
+    event.0.with_branches = Some(compared);
+    event.0.root_branch = root;
+    event
 }
 
 impl Event {
@@ -87,6 +98,7 @@ impl Event {
     #[must_use]
     pub fn compared_by(mut self, content: impl Into<Bytes>) -> Self {
         self.0.compared = Some(content.into());
+        self.0.with_branches = None;
         self
     }
 
@@ -113,7 +125,15 @@ impl Event {
     /// Returns the type, if the format has set one.
     #[must_use]
     pub fn event_type(&self) -> Option<&str> {
+        self.type_without_branch().or(self.0.root_branch.as_deref())
+    }
+
+    pub(crate) fn type_without_branch(&self) -> Option<&str> {
         self.0.event_type.as_deref()
+    }
+
+    pub(crate) fn compared_with_branches(&self) -> Option<&Bytes> {
+        self.0.with_branches.as_ref()
     }
 
     pub(crate) fn ordering_key(&self) -> Option<&Bytes> {
@@ -129,14 +149,14 @@ impl Event {
     }
 
     pub(super) fn size(&self) -> usize {
-        let Parts { data, ordering_key, compared, id_data, .. } = &*self.0;
-        [data, ordering_key, compared, id_data].into_iter().flatten().map(Bytes::len).sum()
+        let Parts { data, ordering_key, compared, id_data, with_branches, .. } = &*self.0;
+        [data, ordering_key, compared, id_data, with_branches].into_iter().flatten().map(Bytes::len).sum()
     }
 
     /// Copies the content, which may be a slice of a buffer that holds all events of the message.
     pub(super) fn detached(mut self) -> Self {
-        let Parts { data, ordering_key, compared, id_data, .. } = &mut *self.0;
-        for bytes in [data, ordering_key, compared, id_data].into_iter().flatten() {
+        let Parts { data, ordering_key, compared, id_data, with_branches, .. } = &mut *self.0;
+        for bytes in [data, ordering_key, compared, id_data, with_branches].into_iter().flatten() {
             *bytes = Bytes::copy_from_slice(bytes);
         }
         self

@@ -78,7 +78,8 @@ impl Identifier {
             if !found.is_position
                 && let Some(fingerprint) = self.fingerprint.for_event(delivery, payload_id)
             {
-                return Identity { key, fingerprint: Some(fingerprint), content: None };
+                let content = self.fingerprint.older_for_event(delivery, payload_id, fingerprint);
+                return Identity { key, fingerprint: Some(fingerprint), content };
             }
             let is_custom_rule = matches!(self.fingerprint, FingerprintPolicy::Custom(_));
             let unwrapped = found.unwrapped.or_else(|| self.strip_bom_if_strict(delivery));
