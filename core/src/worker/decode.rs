@@ -1,57 +1,142 @@
 //! Turns a source of messages into a source of events, for a consumer that has a format.
 //!
-//! Messages are decoded in order of arrival, because their lanes depend on the result. So the intake pauses while one of
-//! them waits for its decoder.
+//! The messages of a partition or queue are decoded in order, because their lanes depend on the result. While one of
+//! them waits for its decoder, the partition has a task, and its later messages wait in that task's [`Backlog`]. All
+//! backlogs together hold at most as much as the worker's limits allow in flight.
+//!
+//! Invariant: A message that waits for its decoder pauses only its own partition.
+//! Tested by `undecodable_message_pauses_only_its_partition`.
 
-use std::collections::VecDeque;
+mod backlog;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use tokio_util::task::AbortOnDropHandle;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 
+use self::backlog::{Backlog, Charge, Waiting};
 use super::budget::BlockCause;
 use super::erased::{AnySource, ErasedIncoming};
-use super::{Shared, shared_ack};
+use super::quota::Amount;
+use super::{Assignment, Shared, shared_ack};
 use crate::flow::{Message, decode};
 use crate::message::delivery::Delivery;
 use crate::policy::Backoff;
 
 const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(5));
 
+type Partition = (Arc<str>, Option<i32>);
+/// The events of one message. There are none if it stays unsettled.
+type Events = VecDeque<ErasedIncoming>;
+
 pub(super) struct DecodingSource<'a> {
     shared: &'a Arc<Shared>,
     source: &'a mut dyn AnySource,
+    has_ended: bool,
+    paused: BTreeMap<Partition, Paused>,
     /// A decoder that has to wait runs in a task. It may hold a lock that stored messages need, and the intake is not
     /// polled while the worker is full.
-    pending: Option<AbortOnDropHandle<VecDeque<ErasedIncoming>>>,
-    ready: VecDeque<ErasedIncoming>,
+    tasks: JoinSet<()>,
+    /// What the tasks hold in memory.
+    buffered: watch::Sender<Amount>,
+    output: mpsc::Sender<(Partition, Events)>,
+    decoded: mpsc::Receiver<(Partition, Events)>,
+    ready: Events,
+}
+
+/// A partition that has a task. Dropping this ends the task.
+struct Paused {
+    backlog: mpsc::UnboundedSender<Waiting>,
+    /// The number of messages whose events the task has not returned yet.
+    outstanding: usize,
 }
 
 impl<'a> DecodingSource<'a> {
     pub(super) fn new(shared: &'a Arc<Shared>, source: &'a mut dyn AnySource) -> Self {
-        Self { shared, source, pending: None, ready: VecDeque::new() }
+        let (output, decoded) = mpsc::channel(1);
+        Self {
+            shared,
+            source,
+            has_ended: false,
+            paused: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            buffered: watch::Sender::new(Amount::default()),
+            output,
+            decoded,
+            ready: Events::new(),
+        }
     }
 
     /// This is cancel safe.
     async fn next_event(&mut self) -> Option<ErasedIncoming> {
         while self.ready.is_empty() {
-            if let Some(task) = &mut self.pending {
-                self.ready = match task.await {
-                    Ok(events) => events,
-                    Err(error) => std::panic::resume_unwind(error.try_into_panic().ok()?),
-                };
-                self.pending = None;
+            if !self.paused.is_empty() {
+                Box::pin(self.advance_while_paused()).await;
+            } else if self.has_ended {
+                return None;
             } else {
-                let mut events = Box::pin(split(Arc::clone(self.shared), self.source.next().await?));
-                match events.as_mut().now_or_never() {
-                    Some(events) => self.ready = events,
-                    None => self.pending = Some(AbortOnDropHandle::new(tokio::spawn(events))),
-                }
+                let next = self.source.next().await;
+                self.receive(next);
             }
         }
         self.ready.pop_front()
+    }
+
+    async fn advance_while_paused(&mut self) {
+        let limits = self.shared.budget.limits();
+        let limit = Amount { messages: limits.deliveries, bytes: limits.bytes };
+        let mut buffered = self.buffered.subscribe();
+        let has_capacity = buffered.borrow().is_below(limit);
+        tokio::select! {
+            biased;
+            Some(ended) = self.tasks.join_next() => {
+                if let Some(panic) = ended.err().and_then(|error| error.try_into_panic().ok()) {
+                    std::panic::resume_unwind(panic);
+                }
+            }
+            Some((partition, events)) = self.decoded.recv() => {
+                self.ready = events;
+                match self.paused.get_mut(&partition) {
+                    Some(paused) if paused.outstanding > 1 => paused.outstanding -= 1,
+                    _ => drop(self.paused.remove(&partition)),
+                }
+            }
+            next = async { self.source.next().await }, if has_capacity && !self.has_ended => self.receive(next),
+            _ = buffered.changed(), if !has_capacity => {}
+        }
+    }
+
+    fn receive(&mut self, next: Option<ErasedIncoming>) {
+        let Some(incoming) = next else {
+            self.has_ended = true;
+            return;
+        };
+        let delivery = &incoming.message.delivery;
+        let partition = (Arc::clone(delivery.position().source()), delivery.position().partition());
+        let size = delivery.size();
+        if let Some(paused) = self.paused.get_mut(&partition) {
+            paused.outstanding += 1;
+            // This fails only after a panic of the task, which stops the worker.
+            let _ = paused.backlog.send(Waiting::new(incoming, Charge::new(&self.buffered, size)));
+            return;
+        }
+        let mut events = split(Arc::clone(self.shared), incoming).boxed();
+        if let Some(events) = events.as_mut().now_or_never() {
+            self.ready = events;
+            return;
+        }
+        let (sender, arrivals) = mpsc::unbounded_channel();
+        self.paused.insert(partition.clone(), Paused { backlog: sender, outstanding: 1 });
+        let backlog = Backlog::new(Arc::clone(self.shared), arrivals);
+        let head = events.map({
+            let charge = Charge::new(&self.buffered, size);
+            move |events| (events, charge)
+        });
+        self.tasks.spawn(decode_partition(partition, head.boxed(), backlog, self.output.clone()));
     }
 }
 
@@ -65,14 +150,47 @@ impl AnySource for DecodingSource<'_> {
     }
 }
 
+/// Decodes the first message of a paused partition, which stays charged until its events are passed on.
+type Head = BoxFuture<'static, (Events, Charge)>;
+
+async fn decode_partition(
+    partition: Partition,
+    mut head: Head,
+    mut backlog: Backlog,
+    output: mpsc::Sender<(Partition, Events)>,
+) {
+    loop {
+        let forward = async {
+            let (events, _charge) = head.await;
+            let _ = output.send((partition.clone(), events)).await;
+        };
+        tokio::select! {
+            biased;
+            () = forward => {}
+            never = backlog.offload_while_blocked() => match never {},
+        }
+        let Some(next) = backlog.next_head().await else { return };
+        head = next;
+    }
+}
+
+/// Completes when a message of `assignment` can no longer run.
+async fn ended(shared: &Shared, assignment: &Assignment) {
+    tokio::select! {
+        biased;
+        () = assignment.closing.cancelled() => {}
+        () = assignment.lost.cancelled() => {}
+        () = shared.closing.raised() => {}
+    }
+}
+
 /// Returns no events if the assignment ends first, which leaves the message unsettled.
-async fn split(shared: Arc<Shared>, incoming: ErasedIncoming) -> VecDeque<ErasedIncoming> {
+async fn split(shared: Arc<Shared>, incoming: ErasedIncoming) -> Events {
     let ErasedIncoming { message, assignment, ack } = incoming;
     let events = tokio::select! {
         biased;
         events = decode_with_retries(&shared, &message.delivery) => events,
-        () = assignment.closing.cancelled() => return VecDeque::new(),
-        () = assignment.lost.cancelled() => return VecDeque::new(),
+        () = ended(&shared, &assignment) => return Events::new(),
     };
     let acks = shared_ack::split(ack, events.len());
     let incoming =
@@ -87,7 +205,7 @@ async fn decode_with_retries(shared: &Shared, delivery: &Delivery) -> Vec<Delive
             Ok(events) => return events,
             Err(not_now) => not_now,
         };
-        let reason = format!("{position} can't be decoded now, and later messages wait for it: {not_now}");
+        let reason = format!("{position} can't be decoded now, and the messages behind it wait: {not_now}");
         if issue.replace(shared.budget.hold(BlockCause::IdLookup).with_reason(reason)).is_none() {
             tracing::warn!(%position, %not_now, "the message can't be decoded now, and waits");
         }

@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use einmal::format::{Decoded, Event, Format, async_trait};
 use einmal::worker::{Ack, Assignment, Incoming, Lanes, Limits, Refetch, Worker, WorkerConfig};
 use einmal::{
-    Context, Delivery, Failure, IdSource, Idempotent, Identify, MemoryConfig, MemoryStore, Position, Scope,
-    Settings,
+    Context, Delivery, Failure, IdSource, Idempotent, Identify, MemoryConfig, MemoryStore, NotNow, Position,
+    Scope, Settings, Undecoded,
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -29,19 +30,22 @@ const STALLED_AFTER: Duration = Duration::from_secs(60);
 enum Behaviour {
     Snoozes(Duration),
     Takes(Duration),
+    /// The format fails for the first message, after this time.
+    Undecoded(Duration),
 }
 
-struct LogAck(Delivery);
+/// Has the delivery if the source can read it again.
+struct LogAck(Option<Delivery>);
 
 impl Ack for LogAck {
     fn settle(self) {}
 
     fn can_offload(&self) -> bool {
-        true
+        self.0.is_some()
     }
 
     fn offload(&mut self) -> Option<Refetch> {
-        let delivery = self.0.clone();
+        let delivery = self.0.clone()?;
         Some(Box::pin(async {
             sleep(HEALTHY_RUN).await;
             Some(delivery)
@@ -53,11 +57,33 @@ impl Ack for LogAck {
 struct State {
     behaviours: Vec<Behaviour>,
     running: usize,
+    /// The messages that ran ahead of an undecoded one in their lane.
+    overtakers: usize,
     sent: BTreeMap<usize, Vec<i64>>,
     succeeded: BTreeMap<usize, Vec<i64>>,
 }
 
+struct Decoder(Arc<Mutex<State>>, CancellationToken);
+
+#[async_trait]
+impl Format for Decoder {
+    async fn decode(&self, delivery: &Delivery) -> Result<Decoded, Undecoded> {
+        let (Self(state, release), position) = (self, delivery.position());
+        let behaviour =
+            state.lock().unwrap().behaviours[usize::try_from(position.partition().unwrap()).unwrap()];
+        match behaviour {
+            Behaviour::Undecoded(time) if position.offset() == Some(0) && !release.is_cancelled() => {
+                sleep(time).await;
+                Err(Undecoded::NotNow(NotNow::new("the schema is forbidden")))
+            }
+            _ => Ok(Decoded::One(Event::new(delivery.payload().unwrap().clone()))),
+        }
+    }
+}
+
 struct Fixture {
+    can_offload: bool,
+    assignment: Assignment,
     worker: Arc<Worker>,
     source: mpsc::Sender<Incoming<LogAck>>,
     state: Arc<Mutex<State>>,
@@ -66,6 +92,10 @@ struct Fixture {
 
 impl Fixture {
     fn start(seed: u64, lanes: Lanes, limits: Limits) -> Self {
+        Self::start_with(seed, lanes, limits, /* has_format */ false)
+    }
+
+    fn start_with(seed: u64, lanes: Lanes, limits: Limits, has_format: bool) -> Self {
         let (state, release) = (Arc::<Mutex<State>>::default(), CancellationToken::new());
         let shared = (Arc::clone(&state), release.clone());
         let handler = move |context: Context| {
@@ -77,6 +107,7 @@ impl Fixture {
                 let behaviour = state.lock().unwrap().behaviours[lane];
                 match behaviour {
                     _ if release.is_cancelled() => {}
+                    Behaviour::Undecoded(_) => state.lock().unwrap().overtakers += 1,
                     Behaviour::Snoozes(delay) => return Err(Failure::snooze(delay)),
                     Behaviour::Takes(time) => {
                         state.lock().unwrap().running += 1;
@@ -92,13 +123,15 @@ impl Fixture {
         let settings = Settings::new(Scope::new("lanes").unwrap())
             .identify(Identify::new([IdSource::Position]))
             .clock(clock.clone());
+        let settings =
+            if has_format { settings.format(Decoder(Arc::clone(&state), release.clone())) } else { settings };
         let idempotent =
             Idempotent::new(MemoryStore::new(MemoryConfig::default(), clock), handler, settings).unwrap();
         let config = WorkerConfig { lanes, limits, stalled_after: STALLED_AFTER, ..WorkerConfig::default() };
         let worker = Arc::new(Worker::new(&idempotent, config).unwrap());
         let ((source, receiver), running) = (mpsc::channel(100_000), Arc::clone(&worker));
         tokio::spawn(async move { running.run(receiver, CancellationToken::new()).await });
-        Self { worker, source, state, release }
+        Self { can_offload: true, assignment: Assignment::default(), worker, source, state, release }
     }
 
     /// Adds a lane with a backlog, and returns its number.
@@ -109,9 +142,9 @@ impl Fixture {
         for offset in 0..count.into() {
             let position = Position::in_log("log", lane.try_into().unwrap(), offset);
             let delivery = Delivery::new(position, Some(payload.clone())).with_key(Some("key".into()));
-            let ack = LogAck(delivery.clone());
+            let ack = LogAck(self.can_offload.then(|| delivery.clone()));
             assert!(
-                self.source.try_send(Incoming { delivery, assignment: Assignment::default(), ack }).is_ok()
+                self.source.try_send(Incoming { delivery, assignment: self.assignment.clone(), ack }).is_ok()
             );
             state.sent.entry(lane).or_default().push(offset);
         }
@@ -134,13 +167,19 @@ impl Fixture {
 
     async fn finish(&self, lanes: Lanes) {
         self.release.cancel();
-        let is_done = |_: &State| self.worker.summary().in_flight == 0 && self.worker.health().read().ready;
+        let count = |lanes: &BTreeMap<usize, Vec<i64>>| lanes.values().map(Vec::len).sum::<usize>();
+        let is_done = |state: &State| {
+            count(&state.succeeded) >= count(&state.sent)
+                && self.worker.summary().in_flight == 0
+                && self.worker.health().read().ready
+        };
         self.within(100 * SECOND, "recovery", is_done).await;
         let (mut state, summary) = (self.state.lock().unwrap(), self.worker.summary());
         if lanes == Lanes::None {
             state.succeeded.values_mut().for_each(|offsets| offsets.sort_unstable());
         }
         assert_eq!(state.succeeded, state.sent);
+        assert_eq!(state.overtakers, 0);
         assert_eq!(summary.received, summary.ran_ok);
     }
 }
@@ -202,5 +241,45 @@ fn slow_lanes_use_every_slot_except_the_reserve() {
             fixture.check_that_a_new_lane_runs_at_full_speed().await;
         }
         fixture.finish(lanes).await;
+    });
+}
+
+#[test]
+fn undecodable_message_pauses_only_its_partition() {
+    for_each_seed(async |seed, mut random| {
+        let lanes = *[Lanes::Partition, Lanes::Key, Lanes::None].choose(&mut random).unwrap();
+        let limits = Limits { handlers: 8, deliveries: 128, bytes: 64_000, waiting: 96 };
+        let fixture = Fixture::start_with(seed, lanes, limits, /* has_format */ true);
+        for lane in 0..random.random_range(1..40) {
+            let time = *[Duration::ZERO, 3600 * SECOND].choose(&mut random).unwrap();
+            let count = random.random_range(1..if lane < 3 { 300 } else { 10 });
+            fixture.add_lane(Behaviour::Undecoded(time), count, *[10, 900].choose(&mut random).unwrap());
+        }
+        let is_all_received = |_: &State| fixture.source.capacity() == fixture.source.max_capacity();
+        fixture.within(100 * SECOND, "no idle capacity", is_all_received).await;
+        sleep(2 * SECOND).await;
+        fixture.check_that_a_new_lane_runs_at_full_speed().await;
+        let is_reported =
+            |_: &State| fixture.worker.health().read().reasons.concat().contains("can't be decoded");
+        fixture.within(STALLED_AFTER, "no silent stall", is_reported).await;
+        fixture.finish(lanes).await;
+    });
+}
+
+#[test]
+fn undecoded_backlog_is_bounded_and_ends_with_its_assignment() {
+    for_each_seed(async |seed, mut random| {
+        let limits = Limits { deliveries: 32, bytes: 64_000, ..Limits::default() };
+        let (size, held) = *[(10, 32), (10_000, 7)].choose(&mut random).unwrap();
+        let mut fixture = Fixture::start_with(seed, Lanes::Key, limits, /* has_format */ true);
+        fixture.can_offload = false;
+        let blocked = fixture.add_lane(Behaviour::Undecoded(SECOND), 100, size);
+        sleep(30 * SECOND).await;
+        assert_eq!(fixture.source.max_capacity() - fixture.source.capacity(), 100 - held);
+
+        std::mem::take(&mut fixture.assignment).closing.cancel();
+        fixture.check_that_a_new_lane_runs_at_full_speed().await;
+        assert!(!fixture.state.lock().unwrap().succeeded.contains_key(&blocked));
+        assert!(fixture.worker.health().read().ready);
     });
 }
