@@ -1,36 +1,35 @@
 //! Decodes payloads in the schema registry wire format, for JSON Schema, Avro and Protobuf.
 
 mod avro;
+mod cache;
+mod client;
+mod protobuf;
 mod record;
 
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use einmal::format::{Decoded, Event, Format};
-use einmal::{Context, Delivery, Failure, IdSource, NotNow, Undecoded};
-use schema_registry_converter::async_impl::avro::AvroDecoder;
-use schema_registry_converter::async_impl::proto_decoder::ProtoDecoder;
-use schema_registry_converter::async_impl::schema_registry::{SrSettings, get_schema_by_id};
-use schema_registry_converter::error::SRCError;
-use schema_registry_converter::schema_registry_common::{
-    BytesResult, SchemaType, VALUE_SCHEMA_ID_HEADER, get_bytes_result,
-};
+use einmal::{Context, Delivery, Failure, IdSource, Undecoded};
+use schema_registry_converter::async_impl::schema_registry::SrSettings;
+use schema_registry_converter::schema_registry_common::VALUE_SCHEMA_ID_HEADER;
 use serde::de::DeserializeOwned;
-use tokio::sync::RwLock;
 
-use self::record::{Record, Unset};
+use self::cache::Cache;
+use self::client::SchemaId;
+use self::record::{Encoded, Record, Unset};
 
 /// The [`Format`] of payloads that Confluent's serializers wrote. Each schema is fetched from the registry on first
 /// use. Clones share the schema cache.
 ///
 /// An event's data is the record as JSON, with the schema's field names. Avro decimals, NaN and infinities are strings,
-/// which numeric fields accept too. The event's type is the full name of the Avro record or Protobuf message. Fields
-/// with their default values are not part of the fingerprint. JSON is not validated against its schema.
+/// which numeric fields accept too. The event's type is the full name of the Avro record or Protobuf message, or of
+/// the branch of a root union. Duplicates must have the same named union branches. Fields with their default values
+/// are not part of the fingerprint. JSON is not validated against its schema.
 ///
-/// While the registry is unavailable or refuses the login, a message with an uncached schema waits. That does not
-/// count as an attempt.
+/// While the registry is unavailable or refuses a schema, a message that needs that schema waits, with the rest of its
+/// partition. That does not count as an attempt. A request times out after 30 seconds at the latest.
 ///
 /// ```no_run
 /// use einmal::{IdSource, Identify, Scope, Settings};
@@ -43,21 +42,13 @@ use self::record::{Record, Unset};
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone)]
-pub struct SchemaRegistry(Arc<RegistryInner>);
-
-struct RegistryInner {
-    settings: SrSettings,
-    types: RwLock<HashMap<u32, SchemaType>>,
-    avro: AvroDecoder,
-    protobuf: ProtoDecoder,
-}
+pub struct SchemaRegistry(Arc<Cache>);
 
 impl SchemaRegistry {
     /// Creates a decoder for the registry that `settings` name, without connecting to it.
     #[must_use]
     pub fn new(settings: SrSettings) -> Self {
-        let (avro, protobuf) = (AvroDecoder::new(settings.clone()), ProtoDecoder::new(settings.clone()));
-        Self(Arc::new(RegistryInner { settings, types: RwLock::default(), avro, protobuf }))
+        Self(Arc::new(Cache::new(settings)))
     }
 
     /// Returns an ID source that reads the message ID from the field at `pointer`, using the schema's field names.
@@ -96,63 +87,46 @@ impl SchemaRegistry {
 
     async fn record(&self, delivery: &Delivery, limit_size: bool) -> Result<Record, Undecoded> {
         let payload = delivery.payload().cloned().unwrap_or_default();
-        let BytesResult::Valid(id, content) = get_bytes_result(Some(&payload)) else {
-            let advice = match delivery.header(VALUE_SCHEMA_ID_HEADER).next() {
-                Some(_) => "; schema IDs in headers are not supported, so have the producer write the prefix",
-                None => "",
-            };
-            return Err(Undecoded::Unreadable(format!("it has no schema registry prefix{advice}")));
-        };
-        match self.type_of(id).await? {
-            SchemaType::Json => Ok(Record::Json(payload.slice_ref(content))),
-            SchemaType::Avro => {
-                let schema = Box::pin(self.0.avro.get_schema(id))
-                    .await
-                    .map_err(|error| self.schema_error(id, &error))?;
-                let checked = if limit_size { avro::check_size(&schema.parsed, content) } else { Ok(()) };
-                let value = checked.and_then(|()| avro::read(&schema.parsed, content)).map_err(|error| {
-                    Undecoded::Unreadable(format!("it does not fit its schema {id}: it {error}"))
-                })?;
-                Ok(Record::Avro(value, schema))
+        let position = delivery.position();
+        let topic = position.partition().map(|_| position.source());
+        let prefix = SchemaId::split(&payload, topic).filter(|(id, _)| matches!(id, SchemaId::Number { .. }));
+        let prefixed = prefix.map(|(id, body)| Encoded { id, body: payload.slice_ref(body), header: None });
+        let header = delivery.header(VALUE_SCHEMA_ID_HEADER).last().flatten();
+        let by_header = header.and_then(|header| SchemaId::split(header, topic));
+        let by_header = by_header.map(|(id, rest)| Encoded { id, body: payload.clone(), header: Some(rest) });
+        match (by_header, prefixed) {
+            (None, None) => Err(Undecoded::Unreadable(format!(
+                "it has no schema registry prefix, and no valid header `{VALUE_SCHEMA_ID_HEADER}`"
+            ))),
+            (Some(only), None) | (None, Some(only)) => self.read_encoded(&only, limit_size).await,
+            // Either an Avro body starts with a zero, or a service has copied the header from another record.
+            (Some(by_header), Some(prefixed)) => {
+                if self.0.has_no_route(&by_header.id)
+                    && let Ok(record) = self.read_encoded(&prefixed, limit_size).await
+                {
+                    return Ok(record);
+                }
+                match self.read_encoded(&by_header, limit_size).await {
+                    Err(error)
+                        if matches!(error, Undecoded::Unreadable(_))
+                            || self.0.has_no_route(&by_header.id) =>
+                    {
+                        match self.read_encoded(&prefixed, limit_size).await {
+                            Err(Undecoded::Unreadable(_)) => Err(error),
+                            read => read,
+                        }
+                    }
+                    read => read,
+                }
             }
-            SchemaType::Protobuf => match Box::pin(self.0.protobuf.decode_with_context(Some(&payload))).await
-            {
-                Ok(Some(read)) => Ok(Record::Protobuf(read.value)),
-                // The decoder caches schema errors but not payload errors, so a cached one is not the message's fault.
-                Err(error) if error.retriable || error.cached => Err(self.schema_error(id, &error)),
-                _ => Err(Undecoded::Unreadable(format!("it does not fit its schema {id}"))),
-            },
-            other => Err(Undecoded::Unreadable(format!("its schema {id} is of the type {other:?}"))),
         }
     }
 
-    /// A registered schema never changes, so waiting for one that can't be parsed would stop the consumer forever.
-    fn schema_error(&self, id: u32, error: &SRCError) -> Undecoded {
-        // The client's errors differ only in their texts.
-        let unparsable =
-            ["failed to parse Avro schema", "Supplied raw value", "Error creating proto context"];
-        if unparsable.iter().any(|start| error.error.starts_with(start)) {
-            let cause = error.cause.as_ref().unwrap_or(&error.error);
-            return Undecoded::Unreadable(format!("its schema {id} can't be parsed: {cause}"));
-        }
-        self.0.avro.remove_errors_from_cache();
-        self.0.protobuf.remove_errors_from_cache();
-        unavailable(id, error)
-    }
-
-    async fn type_of(&self, id: u32) -> Result<SchemaType, Undecoded> {
-        if let Some(known) = self.0.types.read().await.get(&id) {
-            return Ok(known.clone());
-        }
-        match Box::pin(get_schema_by_id(id, &self.0.settings)).await {
-            Ok(schema) => Ok(self.0.types.write().await.entry(id).or_insert(schema.schema_type).clone()),
-            // 40403 is "schema not found". Any other 404 means that the registry's address is wrong, which is not the
-            // message's fault.
-            Err(error) if error.cause.as_ref().is_some_and(|cause| cause.contains("error_code: 40403")) => {
-                Err(Undecoded::Unreadable(format!("the registry does not know its schema {id}")))
-            }
-            Err(error) => Err(unavailable(id, &error)),
-        }
+    async fn read_encoded(&self, encoded: &Encoded<'_>, limit_size: bool) -> Result<Record, Undecoded> {
+        let id = &encoded.id;
+        let schema = self.0.get(id).await.map_err(|error| error.into_undecoded(id))?;
+        let record = Record::read(schema, encoded, limit_size);
+        record.map_err(|error| Undecoded::Unreadable(format!("it does not fit its schema {id}: it {error}")))
     }
 }
 
@@ -164,12 +138,6 @@ impl Format for SchemaRegistry {
         }
         self.record(delivery, /* limit_size */ true).await?.to_event().map(Decoded::One)
     }
-}
-
-/// Returns the error for a schema that can't be fetched. It omits the cause, which can contain the registry's
-/// address.
-fn unavailable(id: u32, error: &SRCError) -> Undecoded {
-    Undecoded::NotNow(NotNow::new(format!("the schema {id} could not be fetched: {}", error.error)))
 }
 
 /// Hides the settings, because they can contain a password.

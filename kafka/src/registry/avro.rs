@@ -1,18 +1,20 @@
 //! Reads an Avro record and converts it to JSON. The conversion in `apache_avro` does not know the schema, so it can't
 //! scale a decimal or recognize a default, and it fails on NaN.
 
+mod schema;
 mod size;
 
 use std::io::{self, Read};
 
 use apache_avro::reader::datum::GenericDatumReader;
-use apache_avro::schema::{NamespaceRef, ResolvedSchema};
+use apache_avro::schema::{RecordField, ResolvedSchema};
 use apache_avro::types::Value as Avro;
 use apache_avro::{BigDecimal, Decimal, Schema};
 use einmal::format::MAX_DECODED_SIZE;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
-pub(super) use self::size::check_size;
+pub(super) use self::schema::AvroSchema;
+use self::size::check_size;
 
 /// The deepest nesting that `serde_json` parses.
 const MAX_DEPTH: usize = 127;
@@ -22,6 +24,13 @@ const MAX_STACK_SIZE: usize = 1 << 20;
 
 /// The limit of a decimal's precision and scale, which is also that of a PostgreSQL column.
 const MAX_DIGITS: u64 = 1_000;
+
+/// The member that holds a type's name under [`Style::WithNames`].
+const TYPE_MEMBER: &str = "\0";
+
+/// The limit for all names under [`Style::WithNames`], each of which counts as at least [`MIN_NAME_SIZE`].
+const MAX_NAMES_SIZE: usize = 4 * MAX_DECODED_SIZE;
+const MIN_NAME_SIZE: usize = 32;
 
 /// Why a record can't be read. The message completes a sentence that starts with "it".
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -44,14 +53,42 @@ pub(super) enum Style {
     Exact,
     /// Like `Exact`, without the fields that have their default value. Adding a field to the schema doesn't change it.
     WithoutDefaults,
+    /// Like `WithoutDefaults`, with the name of each named type. That includes those outside unions, so that moving a
+    /// type into a union doesn't change it.
+    WithNames,
     /// Decimals are arrays of bytes, and the size is not limited. Callers of `SchemaRegistry::read` rely on both.
     Raw,
 }
 
-pub(super) fn read(schema: &Schema, bytes: &[u8]) -> Result<Avro, Invalid> {
+/// Returns the record, and the number of bytes that follow it.
+pub(super) fn read(schema: &AvroSchema, bytes: &[u8], limit_size: bool) -> Result<(Avro, usize), Invalid> {
+    // Confluent's serializers write these bytes without their length.
+    if matches!(schema.root, Schema::Bytes) {
+        let is_too_large = limit_size && bytes.len() > MAX_DECODED_SIZE;
+        return if is_too_large { Err(Invalid::TooLarge) } else { Ok((Avro::Bytes(bytes.to_vec()), 0)) };
+    }
+    if limit_size {
+        check_size(&schema.root, bytes)?;
+    }
+    match (read_value(&schema.root, bytes), &schema.without_uuids) {
+        (Err(Invalid::Malformed), Some(lenient)) => read_value(lenient, bytes),
+        (read, _) => read,
+    }
+}
+
+pub(super) fn root_name(schema: &AvroSchema) -> Option<&str> {
+    schema.name_of(&schema.root)
+}
+
+pub(super) fn root_branch<'a>(value: &Avro, schema: &'a AvroSchema) -> Option<&'a str> {
+    let (Avro::Union(index, _), Schema::Union(union)) = (value, &schema.root) else { return None };
+    schema.name_of(union.variants().get(*index as usize)?)
+}
+
+fn read_value(schema: &Schema, bytes: &[u8]) -> Result<(Avro, usize), Invalid> {
     let mut input = Input { bytes, stack_start: stack_position(), error: None };
     let value = GenericDatumReader::builder(schema).build().and_then(|reader| reader.read_value(&mut input));
-    value.map_err(|_| input.error.unwrap_or(Invalid::Malformed))
+    value.map(|value| (value, input.bytes.len())).map_err(|_| input.error.unwrap_or(Invalid::Malformed))
 }
 
 /// Guards against two behaviours of `apache_avro`. It fills the rest of a truncated record with nulls, and it follows
@@ -81,60 +118,55 @@ fn stack_position() -> usize {
     std::ptr::from_ref(std::hint::black_box(&local)).addr()
 }
 
-pub(super) fn to_json(value: &Avro, schema: &Schema, style: Style) -> Result<Value, Invalid> {
-    let resolved = ResolvedSchema::new(schema).map_err(|_| Invalid::Malformed)?;
-    Converter { resolved, style, size: 0 }.convert(value, schema, None, 0)
+pub(super) fn to_json(value: &Avro, schema: &AvroSchema, style: Style) -> Result<Value, Invalid> {
+    let resolved = ResolvedSchema::new(&schema.root).map_err(|_| Invalid::Malformed)?;
+    Converter { writer: schema, resolved, style, size: 0, names_size: 0 }.convert(value, &schema.root, 0)
 }
 
 struct Converter<'a> {
+    writer: &'a AvroSchema,
     resolved: ResolvedSchema<'a>,
     style: Style,
     /// The size of the strings so far. `check_size` doesn't count the zeros that a decimal's scale adds.
     size: usize,
+    names_size: usize,
 }
 
 impl Converter<'_> {
-    fn convert(
-        &mut self,
-        value: &Avro,
-        schema: &Schema,
-        namespace: NamespaceRef<'_>,
-        depth: usize,
-    ) -> Result<Value, Invalid> {
+    fn convert(&mut self, value: &Avro, schema: &Schema, depth: usize) -> Result<Value, Invalid> {
         if depth > MAX_DEPTH {
             return Err(Invalid::TooDeep);
         }
         let is_exact = self.style != Style::Raw;
         let json = match (value, schema) {
             (_, Schema::Ref { name }) => {
-                let name = name.fully_qualified_name(namespace);
-                let schema = *self.resolved.get_names().get(&*name).ok_or(Invalid::Malformed)?;
-                return self.convert(value, schema, name.namespace(), depth);
+                let schema = *self.resolved.get_names().get(name).ok_or(Invalid::Malformed)?;
+                return self.convert(value, schema, depth);
             }
             (Avro::Union(index, value), Schema::Union(union)) => {
                 let schema = union.variants().get(*index as usize).ok_or(Invalid::Malformed)?;
-                return self.convert(value, schema, namespace, depth);
+                return self.convert(value, schema, depth);
             }
             (Avro::Record(values), Schema::Record(record)) => {
-                let (namespace, mut members) = (record.name.namespace().or(namespace), Map::new());
+                let mut members = Map::new();
                 for ((name, value), field) in values.iter().zip(&record.fields) {
-                    let default = field.default.as_ref().filter(|_| self.style == Style::WithoutDefaults);
-                    if !default.is_some_and(|default| is_default(value, default)) {
-                        members
-                            .insert(name.clone(), self.convert(value, &field.schema, namespace, depth + 1)?);
+                    if !self.omits(value, field) {
+                        members.insert(name.clone(), self.convert(value, &field.schema, depth + 1)?);
                     }
                 }
-                Value::Object(members)
+                match self.writer.name_of(schema) {
+                    Some(_) => Value::Object(members),
+                    // This record only wraps a branch of a union.
+                    None => members.remove("").unwrap_or_default(),
+                }
             }
             (Avro::Array(items), Schema::Array(array)) => items
                 .iter()
-                .map(|item| self.convert(item, &array.items, namespace, depth + 1))
+                .map(|item| self.convert(item, &array.items, depth + 1))
                 .collect::<Result<_, _>>()?,
             (Avro::Map(entries), Schema::Map(map)) => entries
                 .iter()
-                .map(|(key, value)| {
-                    self.convert(value, &map.types, namespace, depth + 1).map(|json| (key, json))
-                })
+                .map(|(key, value)| self.convert(value, &map.types, depth + 1).map(|json| (key, json)))
                 .collect::<Result<_, _>>()?,
             (Avro::Decimal(digits), Schema::Decimal(schema)) if is_exact => {
                 decimal(&BigDecimal::new(digits.clone().into(), schema.scale.try_into().unwrap_or(i64::MAX)))?
@@ -145,7 +177,57 @@ impl Converter<'_> {
             _ => Value::try_from(value.clone()).map_err(|_| Invalid::Malformed)?,
         };
         self.size += json.as_str().map_or(0, str::len);
-        if is_exact && self.size > MAX_DECODED_SIZE { Err(Invalid::TooLarge) } else { Ok(json) }
+        if is_exact && self.size > MAX_DECODED_SIZE {
+            Err(Invalid::TooLarge)
+        } else {
+            self.with_name(json, schema)
+        }
+    }
+
+    fn omits(&self, value: &Avro, field: &RecordField) -> bool {
+        let has_default = || field.default.as_ref().is_some_and(|default| is_default(value, default));
+        match self.style {
+            Style::Exact | Style::Raw => false,
+            Style::WithoutDefaults => has_default(),
+            Style::WithNames => has_default() && self.has_default_branches(value, &field.schema),
+        }
+    }
+
+    /// A default names no branch. Among branches that look alike, it means the first that is not null.
+    fn has_default_branches(&self, value: &Avro, schema: &Schema) -> bool {
+        let check = |value: &Avro, schema: &Schema| self.has_default_branches(value, schema);
+        match (value, schema) {
+            (_, Schema::Ref { name }) => {
+                self.resolved.get_names().get(name).is_some_and(|schema| check(value, schema))
+            }
+            (Avro::Union(index, value), Schema::Union(union)) => {
+                let first = union.variants().iter().position(|branch| !matches!(branch, Schema::Null));
+                union.variants().get(*index as usize).is_some_and(|branch| {
+                    (branch.name().is_none() || first == Some(*index as usize)) && check(value, branch)
+                })
+            }
+            (Avro::Record(values), Schema::Record(record)) => {
+                values.iter().zip(&record.fields).all(|((_, value), field)| check(value, &field.schema))
+            }
+            (Avro::Array(items), Schema::Array(array)) => items.iter().all(|item| check(item, &array.items)),
+            (Avro::Map(entries), Schema::Map(map)) => entries.values().all(|value| check(value, &map.types)),
+            _ => true,
+        }
+    }
+
+    /// A record keeps its shape, so that the pointers of a fingerprint policy still apply.
+    fn with_name(&mut self, json: Value, schema: &Schema) -> Result<Value, Invalid> {
+        let writer = Some(self.writer).filter(|_| self.style == Style::WithNames);
+        let Some(name) = writer.and_then(|writer| writer.name_of(schema)) else { return Ok(json) };
+        self.names_size += name.len().max(MIN_NAME_SIZE);
+        match json {
+            _ if self.names_size > MAX_NAMES_SIZE => Err(Invalid::TooLarge),
+            Value::Object(mut members) => {
+                members.insert(TYPE_MEMBER.to_owned(), name.into());
+                Ok(Value::Object(members))
+            }
+            other => Ok(json!([name, other])),
+        }
     }
 }
 

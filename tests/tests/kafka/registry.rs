@@ -1,6 +1,10 @@
 //! Tests decoding of schema registry payloads, against a stub that responds like Confluent's registry.
 
 mod format;
+mod outages;
+mod round_trips;
+mod stub;
+mod unions;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};

@@ -2,14 +2,14 @@
 //! for millions of nulls, and `apache_avro` limits only single allocations.
 
 use apache_avro::Schema;
-use apache_avro::schema::{InnerDecimalSchema, NamespaceRef, ResolvedSchema, UuidSchema};
+use apache_avro::schema::{InnerDecimalSchema, ResolvedSchema, UuidSchema};
 use einmal::format::MAX_DECODED_SIZE;
 
 use super::{Invalid, MAX_DEPTH};
 
-pub(crate) fn check_size(schema: &Schema, bytes: &[u8]) -> Result<(), Invalid> {
+pub(super) fn check_size(schema: &Schema, bytes: &[u8]) -> Result<(), Invalid> {
     let resolved = ResolvedSchema::new(schema).map_err(|_| Invalid::Malformed)?;
-    Scanner { resolved, bytes, size: 0 }.skip_value(schema, None, 0)
+    Scanner { resolved, bytes, size: 0 }.skip_value(schema, 0)
 }
 
 struct Scanner<'a> {
@@ -20,36 +20,28 @@ struct Scanner<'a> {
 }
 
 impl Scanner<'_> {
-    fn skip_value(
-        &mut self,
-        schema: &Schema,
-        namespace: NamespaceRef<'_>,
-        depth: usize,
-    ) -> Result<(), Invalid> {
+    fn skip_value(&mut self, schema: &Schema, depth: usize) -> Result<(), Invalid> {
         if depth > MAX_DEPTH {
             return Err(Invalid::TooDeep);
         }
         let size = match schema {
             Schema::Ref { name } => {
-                let name = name.fully_qualified_name(namespace);
-                let schema = *self.resolved.get_names().get(&*name).ok_or(Invalid::Malformed)?;
-                return self.skip_value(schema, name.namespace(), depth);
+                let schema = *self.resolved.get_names().get(name).ok_or(Invalid::Malformed)?;
+                return self.skip_value(schema, depth);
             }
             Schema::Union(union) => {
                 let schema = union.variants().get(self.length()?).ok_or(Invalid::Malformed)?;
-                return self.skip_value(schema, namespace, depth);
+                return self.skip_value(schema, depth);
             }
             Schema::Record(record) => {
                 for field in &record.fields {
                     self.size += field.name.len() + r#""":"#.len();
-                    self.skip_value(&field.schema, record.name.namespace().or(namespace), depth + 1)?;
+                    self.skip_value(&field.schema, depth + 1)?;
                 }
                 2
             }
-            Schema::Array(array) => self.skip_blocks(&[&array.items], namespace, depth).map(|()| 2)?,
-            Schema::Map(map) => {
-                self.skip_blocks(&[&Schema::String, &map.types], namespace, depth).map(|()| 2)?
-            }
+            Schema::Array(array) => self.skip_blocks(&[&array.items], depth).map(|()| 2)?,
+            Schema::Map(map) => self.skip_blocks(&[&Schema::String, &map.types], depth).map(|()| 2)?,
             Schema::Enum(schema) => schema.symbols.get(self.length()?).ok_or(Invalid::Malformed)?.len(),
             Schema::Null => "null".len(),
             Schema::Float => self.skip(4).map(|_| 3)?,
@@ -73,12 +65,7 @@ impl Scanner<'_> {
     }
 
     /// Skips an array or a map, whose items each consist of `parts`.
-    fn skip_blocks(
-        &mut self,
-        parts: &[&Schema],
-        namespace: NamespaceRef<'_>,
-        depth: usize,
-    ) -> Result<(), Invalid> {
+    fn skip_blocks(&mut self, parts: &[&Schema], depth: usize) -> Result<(), Invalid> {
         loop {
             let count = self.long()?;
             if count == 0 {
@@ -92,7 +79,7 @@ impl Scanner<'_> {
                 return Err(Invalid::TooLarge);
             }
             for _ in 0..count.unsigned_abs() {
-                parts.iter().try_for_each(|part| self.skip_value(part, namespace, depth + 1))?;
+                parts.iter().try_for_each(|part| self.skip_value(part, depth + 1))?;
             }
         }
     }
