@@ -18,8 +18,8 @@ use rdkafka::message::{Header, OwnedHeaders, OwnedMessage, ToBytes};
 use rdkafka::producer::{BaseRecord, DeliveryResult, Producer, ProducerContext, ThreadedProducer};
 use rdkafka::topic_partition_list::TopicPartitionListElem;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
-use tracing_subscriber::EnvFilter;
 
+use crate::kafka_diagnostics::{capture_log, log_group_events};
 use crate::kill_test::wait_for_all;
 use crate::log_broker::id_of;
 pub use crate::running::{WAIT_TIMEOUT, until};
@@ -83,11 +83,7 @@ impl Topic {
         settings: &[(&str, &str)],
     ) -> Result<Self> {
         let name = format!("{test}-{:016x}", rand::random::<u64>());
-        // This shows the logs when a test is run with `RUST_LOG`.
-        let _ = tracing_subscriber::fmt()
-            .with_test_writer()
-            .with_env_filter(EnvFilter::from_default_env())
-            .try_init();
+        capture_log();
         let observer = client(&brokers).set("group.id", &name).set("enable.auto.commit", "false").create()?;
         let mut topic = Self { brokers, name, partitions, observer, consumer_protocol: false };
         topic.make(settings).await?;
@@ -213,6 +209,7 @@ impl Topic {
         client.set("topic.metadata.refresh.interval.ms", "500");
         if self.consumer_protocol {
             set_consumer_protocol(&mut client);
+            log_group_events(&mut client);
         }
         client
     }

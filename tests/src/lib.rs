@@ -13,6 +13,7 @@ pub mod inbox_worker;
 pub mod kafka;
 pub mod kafka_acls;
 pub mod kafka_broker;
+pub mod kafka_diagnostics;
 pub mod kafka_proxy;
 pub mod kafka_secure;
 pub mod kafka_worker;

@@ -13,6 +13,7 @@ use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{Context, Failure, Policy, Reply, SledConfig, SledStore, SledTx, TxHandler};
 use einmal_kafka::KafkaWorker;
 use einmal_tests::kafka::Topic;
+use einmal_tests::kafka_diagnostics::log_group_events;
 use einmal_tests::kafka_worker::{Running, Runs};
 use einmal_tests::log_broker::id_of;
 use tokio_util::sync::CancellationToken;
@@ -53,6 +54,7 @@ impl TxHandler<SledStore> for RowHandler {
 
 fn join(topic: &Topic, strategy: &str, lease: Duration, store: &SledStore, runs: &Runs) -> Member {
     let mut client = topic.member();
+    log_group_events(&mut client);
     client.set("partition.assignment.strategy", strategy);
     // A crashed member is evicted after this time.
     client.set("session.timeout.ms", "6000");

@@ -36,6 +36,7 @@ use einmal_kafka::{DeadLetterTopic, KafkaConfig, KafkaConsumer, KafkaDeadLetters
 use einmal_nats::{DeadLetterSubject, NatsConfig, NatsWorker};
 use einmal_sqs::{SqsConfig, SqsDeadLetters, SqsWorker};
 use einmal_tests::kafka::{CONSUMER_SESSION_TIMEOUT, consumer_protocol_is_selected, set_consumer_protocol};
+use einmal_tests::kafka_diagnostics::log_group_events;
 use einmal_tests::kill_points::{KillPoint, Killer};
 use einmal_tests::kill_test::SCOPE;
 use einmal_tests::log_broker::{FileDeadLetters, LogBroker, ObservedSource, is_rejected};
@@ -227,6 +228,9 @@ impl WorkerSetup {
         }
         let (mut client, topic) = client(&self.source)?;
         client.set("group.id", topic);
+        if tracing::enabled!(target: "librdkafka", tracing::Level::DEBUG) {
+            log_group_events(&mut client);
+        }
         // The mock cluster evicts a killed member after twice the session timeout, and rejects a timeout below 3 s.
         client.set("session.timeout.ms", "3500").set("heartbeat.interval.ms", "900");
         if self.dir.poison().exists() {

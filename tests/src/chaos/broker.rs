@@ -23,6 +23,11 @@ pub trait Broker: Send {
         None
     }
 
+    /// Describes the broker's view of its consumers, for the report of a stall.
+    fn describe(&self) -> String {
+        String::new()
+    }
+
     /// Starts a producer that keeps sending at this rate, despite faults.
     ///
     /// # Errors

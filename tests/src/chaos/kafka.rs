@@ -95,6 +95,10 @@ impl Broker for Kafka {
         self.topic.consumer_protocol.then_some((GROUP_PROTOCOL_VARIABLE, "consumer"))
     }
 
+    fn describe(&self) -> String {
+        self.topic.describe_group()
+    }
+
     fn produce(&self, per_second: usize, messages: Messages) -> Result<Producer> {
         produce(&self.topic, per_second, messages)
     }

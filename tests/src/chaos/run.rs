@@ -18,6 +18,7 @@ use super::fault::Fault;
 use super::kafka::PARTITIONS;
 use super::ledger::{Exit, Ledger};
 use super::producer::{Messages, Producer};
+use crate::kafka_diagnostics::log_filter;
 use crate::running::WAIT_TIMEOUT;
 use crate::worker_files::WorkerDir;
 
@@ -144,9 +145,10 @@ pub async fn run<B: Broker>(settings: Settings, broker: B) -> Result<Report> {
         chaos.end().await
     };
     ended.await.with_context(|| {
-        let log = fs::read_to_string(directory.path().join(LOG_FILE)).unwrap_or_default();
+        let path = directory.keep().join(LOG_FILE);
+        let log = fs::read_to_string(&path).unwrap_or_default();
         let last: Vec<_> = log.lines().skip(log.lines().count().saturating_sub(40)).collect();
-        format!("the end of the worker's log:\n{}", last.join("\n"))
+        format!("the end of the worker's log, which is kept in {}:\n{}", path.display(), last.join("\n"))
     })
 }
 
@@ -159,7 +161,7 @@ fn spawn(settings: &Settings, broker: &impl Broker, dir: &WorkerDir, random: &mu
         .envs(broker.worker_variable())
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
-        .env("RUST_LOG", std::env::var("RUST_LOG").as_deref().unwrap_or("warn,einmal_kafka=info"))
+        .env("RUST_LOG", log_filter())
         .stderr(fs::File::create(dir.0.join(LOG_FILE))?)
         .spawn()?;
     Ok(Worker { child, lanes })
@@ -186,8 +188,9 @@ impl<B: Broker> Chaos<B> {
                 None if now >= deadline => {
                     let (sent, lanes) = (self.producer.as_ref().map_or(0, Producer::sent), self.worker.lanes);
                     bail!(
-                        "no progress for {WAIT_TIMEOUT:?}: {before} of {sent} settled, faults {:?}, lanes {lanes}",
-                        self.faults
+                        "no progress for {WAIT_TIMEOUT:?}: {before} of {sent} settled, faults {:?}, lanes {lanes}\n{}",
+                        self.faults,
+                        self.broker.describe()
                     )
                 }
                 _ => tokio::time::sleep(Duration::from_millis(50)).await,
@@ -269,7 +272,8 @@ impl<B: Broker> Chaos<B> {
             let stalled_for = self.elapsed() - progress;
             ensure!(
                 stalled_for < WAIT_TIMEOUT,
-                "{last} of {produced} are done, with no progress for {WAIT_TIMEOUT:?}"
+                "{last} of {produced} are done, with no progress for {WAIT_TIMEOUT:?}\n{}",
+                self.broker.describe()
             );
         }
         self.broker.check(&mut self.ledger).await?;
