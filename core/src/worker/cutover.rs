@@ -20,6 +20,8 @@ use crate::store::timed::TimedStore;
 
 const CUTOVERS: Table<Cutover> = Table::new("rebuilds");
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the previous consumer's position must stay the same before it counts as final.
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// How long the search for a successor may delay a worker's start.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -27,6 +29,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(1);
 enum Obstacle {
     #[error("it is still running, and both would send the same messages. Stop it")]
     Running,
+    #[error(
+        "its workers can't be asked whether they are running, because the store refuses the request. Check that this \
+         service may write to the store"
+    )]
+    NoReports,
     #[error("the broker has no position for it. Check its name, or pass the positions to `Rebuild::up_to`")]
     Unknown,
     #[error(
@@ -174,10 +181,15 @@ async fn record(
             (None, Some(_)) => {}
         }
     }
-    if Operator::from_timed(store.clone()).workers().await?.iter().any(|worker| worker.scope == previous) {
+    let quiet_until = flow.clock.monotonic() + QUIET_PERIOD;
+    check_stopped(flow, rebuilding, store).await?;
+    // A worker can miss the request for reports, and the broker can't always tell that it runs.
+    if rebuilding.settings.positions.is_none() && recorded.is_none_or(|row| row.offsets != offsets) {
+        flow.clock.sleep(quiet_until.saturating_sub(flow.clock.monotonic())).await;
+    }
+    if final_offsets(flow, rebuilding, recorded).await? != offsets {
         return Err(Obstacle::Running);
     }
-    let offsets = final_offsets(flow, rebuilding, recorded).await?;
     if let Some(unchanged) = recorded.filter(|row| row.offsets == offsets) {
         return Ok(unchanged.clone());
     }
@@ -187,6 +199,34 @@ async fn record(
     let cutover = Cutover { scope, previous, offsets, at: flow.clock.wall() };
     CUTOVERS.append(store, &cutover).await?;
     Ok(cutover)
+}
+
+/// Asks the workers on this store, and the broker if [`final_offsets`] does not.
+async fn check_stopped(
+    flow: &Flow,
+    Rebuilding { settings, previous, .. }: &Rebuilding,
+    store: &TimedStore,
+) -> Result<(), Obstacle> {
+    let workers = Operator::from_timed(store.clone()).worker_status().await?;
+    if workers.reports.iter().any(|worker| worker.scope == *previous) {
+        return Err(Obstacle::Running);
+    }
+    if !workers.is_live {
+        return Err(Obstacle::NoReports);
+    }
+    // If the name has not changed, the broker would report this consumer itself.
+    let log =
+        flow.log.as_ref().filter(|log| settings.positions.is_some() && log.consumer() != settings.consumer);
+    let Some(log) = log else { return Ok(()) };
+    match log.progress(&settings.consumer).await {
+        Ok(LogProgress { is_running: true, .. }) => return Err(Obstacle::Running),
+        Ok(_) => {}
+        // Stated positions are the way out for a service that may not describe the previous consumer.
+        Err(error) => {
+            tracing::warn!(%previous, error, "only the store confirms that the previous consumer has stopped");
+        }
+    }
+    Ok(())
 }
 
 fn partitions(offsets: &Offsets) -> impl Iterator<Item = ((String, i32), i64)> {

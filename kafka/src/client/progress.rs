@@ -1,16 +1,20 @@
-//! Reads the committed offsets of the group that a rebuild replaces.
+//! Reads the committed offsets of the group that a rebuild replaces, and whether it has members.
 
 use async_trait::async_trait;
 use einmal::Position;
 use einmal::worker::{Log, LogBounds, LogProgress};
-use rdkafka::consumer::Consumer;
-use rdkafka::error::{KafkaError as ClientError, KafkaResult};
+use rdkafka::consumer::{CommitMode, Consumer};
+use rdkafka::error::{KafkaError as ClientError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
 
 use crate::client::auxiliary::{self, AuxiliaryConsumer};
+use crate::client::context::code;
 use crate::client::health::topics::matches;
 use crate::client::topic_checks::REQUEST_TIMEOUT;
 use crate::config::KafkaConfig;
+
+/// The longest string in Kafka's protocol. Brokers accept 4,096 bytes of commit metadata by default.
+const OVERSIZED_METADATA_BYTES: usize = 32_767;
 
 #[derive(Debug)]
 pub(crate) struct KafkaLog(pub(crate) KafkaConfig);
@@ -93,19 +97,60 @@ impl KafkaLog {
         if list.count() == 0 {
             return Ok(LogProgress::default());
         }
-        // This request does not describe a group that uses the consumer protocol, so the worker also asks its store.
-        let is_running = consumer.fetch_group_list(Some(group), REQUEST_TIMEOUT).is_ok_and(|list| {
-            list.groups()
-                .iter()
-                .any(|group| group.state() == "Stable" || group.state().ends_with("Rebalance"))
-        });
+        let committed = consumer.committed_offsets(list, REQUEST_TIMEOUT)?;
         let mut positions = Vec::new();
-        for element in consumer.committed_offsets(list, REQUEST_TIMEOUT)?.elements() {
+        for element in committed.elements() {
             element.error()?;
             if let Offset::Offset(offset) = element.offset() {
                 positions.push(Position::in_log(element.topic(), element.partition(), offset));
             }
         }
+        let mut is_running = false;
+        for described in consumer.fetch_group_list(Some(group), REQUEST_TIMEOUT)?.groups() {
+            is_running |= match described.state() {
+                "Empty" => false,
+                // This request describes every group with the consumer protocol as dead.
+                "Dead" => has_members(consumer, group, &committed)?,
+                _ => true,
+            };
+        }
         Ok(LogProgress { positions, is_running })
+    }
+}
+
+/// Finds out whether a group with the consumer protocol has members, for which rdkafka has no request.
+///
+/// The coordinator refuses an outsider's commit unless the group is empty, and only then checks its metadata. So this
+/// repeats a committed offset with oversized metadata, which changes nothing, and looks at the error.
+fn has_members(
+    consumer: &AuxiliaryConsumer,
+    group: &str,
+    committed: &TopicPartitionList,
+) -> KafkaResult<bool> {
+    let elements = committed.elements();
+    let Some(current) = elements.iter().find(|element| matches!(element.offset(), Offset::Offset(_))) else {
+        return Ok(false);
+    };
+    let mut list = TopicPartitionList::new();
+    let mut repeated = list.add_partition(current.topic(), current.partition());
+    repeated.set_offset(current.offset())?;
+    repeated.set_metadata(" ".repeat(OVERSIZED_METADATA_BYTES));
+    let Err(error) = consumer.commit(&list, CommitMode::Sync) else {
+        // This broker has no limit, so restore the metadata.
+        return consumer.commit(committed, CommitMode::Sync).map(|()| false);
+    };
+    match code(&error) {
+        Code::UnknownMemberId => Ok(true),
+        Code::OffsetMetadataTooLarge => Ok(false),
+        // A rebuild requires only the DESCRIBE ACL.
+        Code::GroupAuthorizationFailed => {
+            tracing::warn!(
+                group,
+                "the broker can't confirm that the previous group has stopped, so the rebuild relies on the store and \
+                 on the group's offsets: grant this service a READ ACL on that group"
+            );
+            Ok(false)
+        }
+        _ => Err(error),
     }
 }

@@ -11,7 +11,7 @@ use einmal::{
     Answers, Clock, Context, Delivery, Failure, InvalidSetting, OnLate, Policy, Position, Reply, Settings,
     Timestamp,
 };
-use einmal_testkit::{ManualClock, START};
+use einmal_testkit::{Fault, FaultyStore, ManualClock, Method, START};
 
 use crate::common::controlled::{MINUTE, assert_degraded, health};
 use crate::common::outbox::{self, Store, message, run_until, waiting_texts};
@@ -198,6 +198,29 @@ async fn replicas_wait_for_a_position_and_until_the_old_consumer_has_stopped() {
         assert!(!health(replica).reasons.concat().contains("rebuild"));
     }
     assert_eq!(new.effects().await, ["abcmn", "cn"]);
+}
+
+#[tokio::test]
+async fn restarted_rebuild_waits_while_the_workers_cannot_be_asked() {
+    let old = Group::new("old", &[1]);
+    old.renamed("new").consume(Some("old"), "", &["a"]).await;
+    advance_time(&old.clock, 2 * MINUTE).await;
+    let new = Group { store: FaultyStore::new(old.store.inner().clone()), ..old.renamed("new") };
+    (1..100).for_each(|call| new.store.faults().at(Method::SettleMany, call, Fault::ErrorBefore));
+    new.assert_refused(Rebuild::new("old"), "can't be asked").await;
+}
+
+#[tokio::test]
+async fn rebuild_waits_while_the_old_position_moves() {
+    let new = Group::new("new", &[1]);
+    let mut running = new.start(Some("old"), "");
+    records(&["abcdefghijk"]).into_iter().for_each(|delivery| _ = running.source.push(delivery));
+    for offset in 2..=10 {
+        advance_time(&new.clock, SECOND).await;
+        *new.committed.lock().unwrap() = vec![offset];
+    }
+    new.deliver(&mut running, []).await;
+    assert_eq!(new.effects().await, ["abcdefghijk", "k"]);
 }
 
 #[tokio::test]
