@@ -8,6 +8,8 @@
 //! | `session` | holds one librdkafka client and its helper threads |
 //! | `poll`, `context`, `state` | are the poll thread's loop, the client's callbacks, and their shared state |
 //! | `commit`, `metadata`, `probe`, `topics` | are the helper threads |
+//! | `threads` | owns all threads, and joins them before the process exits |
+//! | `stalls` | decides when a client that has stopped fetching is replaced |
 //! | `monitor` | derives consumer lag and health issues from the client's statistics |
 //! | `health` | turns the client's errors into health issues |
 //! | `membership` | detects a consumer that can't join its group, or whose session has expired |
@@ -47,9 +49,11 @@ pub(crate) mod resets;
 pub(crate) mod rotation;
 pub(crate) mod scan;
 pub(crate) mod session;
+pub(crate) mod stalls;
 pub(crate) mod start_offset;
 pub(crate) mod state;
 pub(crate) mod subscription;
+pub(crate) mod threads;
 pub(crate) mod topic_checks;
 pub(crate) mod topic_ids;
 pub(crate) mod topics;

@@ -29,6 +29,8 @@ type DeadLetterProducer = FutureProducer<AuxiliaryContext>;
 const QUEUE_FULL_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long to wait beyond `delivery.timeout.ms`, in case the client does not enforce that timeout.
 const GRACE: Duration = Duration::from_secs(5);
+/// How long a dropped publisher keeps sending. The exit of the process waits for it.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The topic that receives the dead letters of a consumed topic.
 ///
@@ -308,13 +310,10 @@ impl Drop for KafkaDeadLetters {
     /// Flushes the records in flight on another thread for a short time, because dropping a producer discards them.
     /// These records belong to calls that were cancelled.
     fn drop(&mut self) {
-        let producers =
-            self.uncompressed.iter().chain([&self.producer]).filter_map(ReplaceableProducer::take_any);
-        for producer in producers.filter(|producer| producer.in_flight_count() > 0) {
-            let flush = move || {
-                let _ = producer.flush(GRACE);
-            };
-            let _ = std::thread::Builder::new().name("einmal-kafka-flush".to_owned()).spawn(flush);
+        for producers in self.uncompressed.iter().chain([&self.producer]) {
+            if let Some(producer) = producers.take_any().filter(|producer| producer.in_flight_count() > 0) {
+                producers.close_in_background(producer, Some(FLUSH_TIMEOUT));
+            }
         }
     }
 }

@@ -12,7 +12,7 @@ use einmal::{InvalidSetting, Password, Tls};
 use rdkafka::ClientConfig;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::message::{Header, OwnedHeaders};
-use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
+use rdkafka::producer::{FutureRecord, Producer};
 use rdkafka::types::RDKafkaType;
 use tokio::time::{Instant, timeout_at};
 
@@ -245,7 +245,7 @@ impl KafkaDestination {
                 let reason = producers.with_token_failure(self.errors.describe(code, topic));
                 if let Some(producer) = producer {
                     self.errors.set_closed_reason(reason.clone());
-                    close_in_background(producer);
+                    producers.close_in_background(producer, None);
                 }
                 Undelivered::down(reason)
             }
@@ -277,11 +277,6 @@ fn headers(message: &Outgoing) -> OwnedHeaders {
     let all = einmal_headers.clone().map(|(name, value)| (name, value.as_bytes()));
     all.chain(sender_headers.map(|(name, value)| (name, value.as_ref())))
         .fold(OwnedHeaders::new(), |all, (key, value)| all.insert(Header { key, value: Some(value) }))
-}
-
-/// Drops a producer and its unsent records on another thread, because dropping it joins librdkafka's threads.
-fn close_in_background(producer: FutureProducer<ProducerErrors>) {
-    let _ = std::thread::Builder::new().name("einmal-kafka-end".to_owned()).spawn(move || drop(producer));
 }
 
 #[async_trait]

@@ -7,7 +7,7 @@ pub const ASSIGNED: &str = "einmal_kafka_assigned_partitions";
 /// the partition is revoked.
 pub const LAG: &str = "einmal_kafka_consumer_lag";
 /// Counter: replacements of the consumer's client, by label `reason`: `topic_recreated`, `join_lost`,
-/// `join_refused`, `session_lost` or `fenced`.
+/// `join_refused`, `session_lost`, `fenced` or `stalled`.
 pub const CLIENT_RESTARTS: &str = "einmal_kafka_client_restarts_total";
 /// Counter: commits of a partition's offset, by label `result`: `ok`, `error`, or `lost` if the member no longer
 /// owned the partition, which is normal in a rebalance.

@@ -28,6 +28,8 @@ struct Rules {
     delay: Vec<i16>,
     /// The error code for the heartbeats of the consumer protocol.
     heartbeat_error: Option<i16>,
+    /// The error code for requests for committed offsets.
+    offset_fetch_error: Option<i16>,
 }
 
 /// The state that all connections of one proxy share.
@@ -104,6 +106,11 @@ impl KafkaProxy {
         self.state.rules.send_replace(Rules { heartbeat_error: Some(code), ..Rules::default() });
     }
 
+    /// Responds to requests for committed offsets with this error code. Replaces the previous rule.
+    pub fn fail_offset_fetches(&self, code: i16) {
+        self.state.rules.send_replace(Rules { offset_fetch_error: Some(code), ..Rules::default() });
+    }
+
     /// Closes all open connections.
     pub fn cut(&self) {
         self.proxy.cut();
@@ -174,7 +181,7 @@ impl KafkaHook {
     }
 
     /// Applies the rules to a response, which starts with its length and correlation ID.
-    async fn on_response(&self, frame: &mut [u8]) -> Option<Action> {
+    async fn on_response(&self, frame: &mut Vec<u8>) -> Option<Action> {
         let api = self.requests().remove(&field::<4>(frame, 4)?)?;
         self.state.rules.subscribe().wait_for(|rules| !rules.delay.contains(&api)).await.ok()?;
         if self.state.rules.borrow().lose.contains(&api) {
@@ -186,6 +193,16 @@ impl KafkaHook {
         {
             // The code follows the header's tagged fields and the throttle time.
             frame.get_mut(13..15)?.copy_from_slice(&code.to_be_bytes());
+        }
+        if let Some(code) =
+            self.state.rules.borrow().offset_fetch_error.filter(|_| api == Api::OffsetFetch as i16)
+        {
+            // The group's name, which must be short, is followed by no topics, the code, and two empty lists of tags.
+            frame.truncate(14 + usize::from(*frame.get(14)?));
+            let [high, low] = code.to_be_bytes();
+            frame.extend([1, high, low, 0, 0]);
+            let len = u32::try_from(frame.len() - 4).ok()?;
+            frame.get_mut(..4)?.copy_from_slice(&len.to_be_bytes());
         }
         if api_keys(&[Api::Metadata, Api::FindCoordinator]).contains(&api) {
             self.advertise_proxy(frame);

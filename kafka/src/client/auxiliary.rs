@@ -10,11 +10,18 @@ use rdkafka::config::RDKafkaLogLevel as Level;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::{ClientConfig, ClientContext};
+use tokio_util::sync::CancellationToken;
 
 use crate::client::context::{LogContext, code};
 use crate::client::health::is_refusal;
+use crate::client::health::topics::is_pattern;
+use crate::client::state::now;
+use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::token::{self, TokenProvider};
+
+/// How often a wait for a connection checks whether the consumer has stopped.
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) type AuxiliaryConsumer = BaseConsumer<AuxiliaryContext>;
 
@@ -79,6 +86,26 @@ pub(crate) fn consumer(
     // The client does not connect before it has a token.
     serve_callbacks(&consumer);
     Ok(consumer)
+}
+
+/// Creates a consumer, and waits until it has a connection or `stopped` is cancelled. A request can't be interrupted,
+/// so without a broker it would delay the shutdown for its whole timeout.
+pub(crate) fn connect(
+    config: &KafkaConfig,
+    timeout: Duration,
+    stopped: &CancellationToken,
+) -> Option<AuxiliaryConsumer> {
+    let consumer = consumer(config.probe_settings(), config.tokens.clone()).ok()?;
+    let topic = config.topics.iter().map(String::as_str).find(|topic| !is_pattern(topic));
+    let deadline = now() + timeout;
+    while !stopped.is_cancelled() && now() < deadline {
+        match consumer.fetch_metadata(topic, STOP_CHECK_INTERVAL) {
+            Err(error) if code(&error) == Code::BrokerTransportFailure => serve_callbacks(&consumer),
+            // Even a timeout means that the request was sent.
+            _ => return Some(consumer),
+        }
+    }
+    None
 }
 
 /// Serves the waiting log lines, errors and requests for a token. It discards any fetched messages.

@@ -13,8 +13,9 @@ use futures_util::FutureExt;
 use tokio::sync::oneshot;
 
 use crate::client::poll::Poller;
-use crate::client::session::{Session, spawn};
+use crate::client::session::Session;
 use crate::client::state::{ConsumerState, lock};
+use crate::client::threads::Threads;
 use crate::client::topics::{self, Expectations};
 use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
@@ -31,7 +32,8 @@ const GRACE: Duration = Duration::from_secs(1);
 
 /// The handle of a running consumer group member, used to stop it.
 ///
-/// The member runs on its own thread. Dropping the handle starts closing the member, without waiting for it.
+/// The member runs on its own thread. Dropping the handle starts closing the member, without waiting for it. The
+/// runtime's shutdown then waits up to five seconds for the member's threads.
 ///
 /// ```no_run
 /// use einmal::worker::Worker;
@@ -55,6 +57,9 @@ pub struct KafkaConsumer {
     /// Completes when the client has been dropped.
     dropped: oneshot::Receiver<()>,
     close_timeout: Duration,
+    threads: Threads,
+    /// Whether `close` was called. Its caller then decides how long to wait.
+    is_closing: bool,
 }
 
 impl KafkaConsumer {
@@ -97,18 +102,28 @@ impl KafkaConsumer {
         let ledger = Ledger::new(AckSender::new(commands.clone()), worker_config, waiting);
         let mut state = ConsumerState::new(ledger, queue.clone(), config, received, health.clone());
         let expectations = worker.map(|(expectations, _)| expectations);
-        state.topics = topics::watch(config.clone(), expectations, health.clone());
+        let threads = Threads::default();
+        state.topics =
+            topics::watch(config.clone(), expectations, health.clone(), &threads, state.stopped.clone());
         // Topics that match a pattern are inspected when they are assigned.
         state.inspect_topics(config.topics.iter().filter(|topic| !topic.starts_with('^')));
         let state = Arc::new(Mutex::new(state));
         // If the start fails, stop the helper threads that are already running, or they would wait forever.
-        let stop_helper_threads = |_: &KafkaError| lock(&state).stop_helper_threads();
-        let session = Session::start(config, &state, &commands).inspect_err(stop_helper_threads)?;
+        let stop_helper_threads = |_: &KafkaError| {
+            lock(&state).stop_helper_threads();
+            threads.join_before_exit();
+        };
+        let session = Session::start(config, &state, &commands, &threads).inspect_err(stop_helper_threads)?;
         let (ended_tx, ended) = oneshot::channel();
         let (dropped_tx, dropped) = oneshot::channel();
-        let thread =
-            PollThread { config: config.clone(), state: state.clone(), commands: commands.clone(), health };
-        let polling = spawn("einmal-kafka", move || {
+        let thread = PollThread {
+            config: config.clone(),
+            state: state.clone(),
+            commands: commands.clone(),
+            health,
+            threads: threads.clone(),
+        };
+        let polling = threads.spawn("einmal-kafka", move || {
             let mut session = Some(session);
             let _ = ended_tx.send(thread.run(&mut session));
             // An unresponsive broker can block this. Everything that waits for it has a timeout.
@@ -119,7 +134,10 @@ impl KafkaConsumer {
         });
         polling.inspect_err(stop_helper_threads)?;
         let source = KafkaSource { queue, commands: commands.clone() };
-        Ok((source, Self { commands, ended, dropped, close_timeout: config.limits.close }))
+        Ok((
+            source,
+            Self { commands, ended, dropped, close_timeout: config.limits.close, threads, is_closing: false },
+        ))
     }
 
     /// Stops delivering messages. Deliveries in flight can still be settled, and the consumer stays in its group.
@@ -128,6 +146,7 @@ impl KafkaConsumer {
     }
 
     /// Commits the settled offsets, leaves the group and ends the source. Call it after the worker has stopped.
+    /// It also joins the consumer's threads, so that no client is running when the process exits.
     ///
     /// # Errors
     /// Returns the error that had already stopped the consumer, if there is one. Also fails if the consumer did not
@@ -137,21 +156,20 @@ impl KafkaConsumer {
     /// Closing continues if the future is dropped. Only its result is lost.
     pub async fn close(mut self) -> Result<(), KafkaError> {
         let _ = self.commands.send(Command::Close(self.close_timeout));
-        let timed_out = || {
-            tracing::error!("the Kafka client did not close in time; its thread is abandoned");
-            let close_timeout = self.close_timeout;
-            KafkaError::new(
-                KafkaErrorKind::NotClosed,
-                format!("the Kafka client did not close in {close_timeout:?}"),
-            )
-        };
-        let closed = async {
-            // The thread catches its panics and always sends a result, so the fallback is never used.
-            (&mut self.ended).await.unwrap_or(Ok(()))?;
-            let _ = (&mut self.dropped).await;
-            Ok(())
-        };
-        tokio::time::timeout(self.close_timeout + GRACE, closed).await.unwrap_or_else(|_| Err(timed_out()))
+        self.is_closing = true;
+        let close_timeout = self.close_timeout;
+        let _ = tokio::time::timeout(close_timeout + GRACE, self.threads.join()).await;
+        self.threads.warn_if_running();
+        self.ended.try_recv().unwrap_or(Ok(()))?;
+        // Only the current client affects the offsets and the group, so another thread that is late is no error.
+        if self.dropped.try_recv() != Err(oneshot::error::TryRecvError::Empty) {
+            return Ok(());
+        }
+        tracing::error!("the Kafka client did not close in time; its thread is abandoned");
+        Err(KafkaError::new(
+            KafkaErrorKind::NotClosed,
+            format!("the Kafka client did not close in {close_timeout:?}"),
+        ))
     }
 }
 
@@ -171,6 +189,9 @@ impl Member for KafkaConsumer {
 impl Drop for KafkaConsumer {
     fn drop(&mut self) {
         let _ = self.commands.send(Command::Close(self.close_timeout));
+        if !self.is_closing && tokio::runtime::Handle::try_current().is_ok() {
+            self.threads.join_before_exit();
+        }
     }
 }
 
@@ -180,6 +201,7 @@ struct PollThread {
     state: Arc<Mutex<ConsumerState>>,
     commands: Sender<Command>,
     health: HealthCell,
+    threads: Threads,
 }
 
 impl PollThread {
@@ -205,9 +227,9 @@ impl PollThread {
             && let Some(restart) = Poller::new(&current.consumer, self.config.is_static()).run()?
         {
             metrics::counter!(names::CLIENT_RESTARTS, "reason" => restart.label()).increment(1);
-            session.take().map_or(Ok(()), |old| old.retire(restart))?;
+            session.take().map_or(Ok(()), |old| old.retire(restart, &self.threads))?;
             if lock(&self.state).close_by.is_none() {
-                *session = Some(Session::start(&self.config, &self.state, &self.commands)?);
+                *session = Some(Session::start(&self.config, &self.state, &self.commands, &self.threads)?);
             }
         }
         Ok(())

@@ -54,6 +54,8 @@ pub(crate) struct ClientHealth {
     /// The client's errors for unreadable batches, each with the time of its last report. The client retries such a
     /// batch every half second, and does not name its partition.
     unreadable: BTreeMap<String, Duration>,
+    /// Whether the current issue of a topic or partition comes from an ACL or from `auto.offset.reset=error`.
+    is_denied: bool,
     topics: TopicHealth,
     partitions: PartitionHealth,
     /// The code and text of the last error callback. The poll that served the callback returns the same error again.
@@ -71,6 +73,7 @@ impl ClientHealth {
             has_connection_issue: false,
             last_connection_error: None,
             unreadable: BTreeMap::new(),
+            is_denied: false,
             last_reported: None,
             logged: Vec::new(),
         }
@@ -90,6 +93,7 @@ impl ClientHealth {
     pub(crate) fn record_error(&mut self, code: Code, reason: &str, now: Duration) {
         self.last_reported = Some((code, reason.to_owned()));
         metrics::counter!(names::CLIENT_ERRORS).increment(1);
+        self.is_denied |= matches!(code, Code::TopicAuthorizationFailed | Code::AutoOffsetReset);
         if let Some(cause) = unreadable_cause(code, reason) {
             return self.unreadable(cause, reason, now);
         }
@@ -187,6 +191,14 @@ impl ClientHealth {
             self.unreadable.values_mut().for_each(|reported_at| *reported_at = now);
         }
         self.partitions.observe_statistics(is_member, stalled, now);
+        self.is_denied &= [IssueKind::KafkaTopics, IssueKind::KafkaReading]
+            .into_iter()
+            .any(|kind| self.health.issue(kind).is_reported());
+    }
+
+    /// Returns whether the client has named a cause for its stall that a new client would meet too.
+    pub(crate) fn needs_operator(&self) -> bool {
+        self.is_denied || !self.unreadable.is_empty()
     }
 
     fn unreadable(&mut self, cause: String, reason: &str, now: Duration) {

@@ -45,6 +45,13 @@ impl ConsumerState {
             );
             self.restart = Some(RestartReason::SessionLost);
         }
+        if self.restart.is_none()
+            && !self.stopping
+            && let Some(stall) = self.stalls.take_overdue(now)
+        {
+            tracing::warn!("the client {stall}; the consumer rejoins its group with a new client");
+            self.restart = Some(RestartReason::Stalled);
+        }
         self.request_metadata(now);
     }
 
@@ -67,7 +74,9 @@ impl ConsumerState {
     /// Evaluates the client's statistics.
     pub(crate) fn observe_statistics(&mut self, statistics: &Statistics) {
         let now = now();
-        self.membership.observe(statistics.cgrp.as_ref().map_or("init", |group| &group.join_state), now);
+        let join_state = statistics.cgrp.as_ref().map_or("init", |group| &group.join_state);
+        self.membership.observe(join_state, now);
+        let mut leaderless = Vec::new();
         let (mut stalled, mut with_leader, mut all_fetched) = (Vec::new(), Vec::new(), true);
         let (mut blocked, mut paused, mut total_lag) = (Vec::new(), Vec::new(), None);
         for partition in self.ledger.iter_mut() {
@@ -87,6 +96,8 @@ impl ConsumerState {
             if partition_stats.is_some_and(|partition_stats| partition_stats.leader >= 0) {
                 with_leader.push((tp.clone(), partition.epoch));
                 paused.extend(partition.is_paused().then(|| (tp.clone(), partition.epoch)));
+            } else {
+                leaderless.push(tp.clone());
             }
             let problem = if partition.start != StartCheck::Checked && !partition.is_new() {
                 Some("its committed offset can't be checked")
@@ -115,12 +126,15 @@ impl ConsumerState {
             0 => self.membership.is_member(now),
             assigned => stalled.len() < assigned,
         };
+        let is_curable = !self.client_health.needs_operator();
+        self.stalls.observe(join_state, stalled.iter().map(|(tp, _)| tp).filter(|_| is_curable), now);
         self.client_health.set_can_work(can_work);
         self.client_health.observe_statistics(self.membership.is_steady(), stalled, all_fetched, now);
         let topics = if self.probing { Vec::new() } else { self.subscription.due(&self.ledger, now) };
         self.probe(Request {
             partitions: with_leader,
             paused,
+            leaderless,
             topics,
             group_state: self.membership.needs_group_state(now),
         });
@@ -143,7 +157,10 @@ impl ConsumerState {
     /// Sends `request` to the probe thread, unless the request is empty or another one is in flight.
     fn probe(&mut self, request: Request) {
         let is_due = !self.probing
-            && (request.group_state || !request.partitions.is_empty() || !request.topics.is_empty());
+            && (request.group_state
+                || !request.partitions.is_empty()
+                || !request.leaderless.is_empty()
+                || !request.topics.is_empty());
         if let Some(prober) = self.prober.as_ref().filter(|_| is_due) {
             self.probing = prober.send(request).is_ok();
         }
@@ -151,6 +168,8 @@ impl ConsumerState {
 
     pub(crate) fn probed(&mut self, response: Response) {
         self.probing = false;
+        let reachable = response.ends.iter().map(|(tp, ..)| tp).chain(&response.with_leader);
+        self.stalls.observe_reachable(&reachable.collect(), now());
         for (tp, epoch, end) in response.ends {
             if let Some(partition) = self.ledger.live(&tp, epoch) {
                 partition.lag.probed_end = Some(end);

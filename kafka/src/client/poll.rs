@@ -326,13 +326,13 @@ impl<'a> Poller<'a> {
 
     /// Gives up all partitions before the client is replaced.
     fn leave(&self, restart: RestartReason) {
-        let lost = restart != RestartReason::TopicRecreated;
+        let lost = !matches!(restart, RestartReason::TopicRecreated | RestartReason::Stalled);
         {
             let mut state = self.consumer.context().state();
             let all = state.ledger.all();
             state.revoke(&all, lost);
         }
-        if lost {
+        if restart != RestartReason::TopicRecreated {
             return;
         }
         // A static member leaves too, because only a rebalance assigns the new topic's additional partitions.

@@ -1,8 +1,9 @@
 //! The probe thread, which reads the end offsets of partitions and the state of the group through a separate client.
 //!
 //! The consumer learns a partition's end offset only by fetching, which it does not do for a paused or stalled
-//! partition. Its connections may also be the ones that hang. Shutdown does not wait for this thread.
+//! partition. Its connections may also be the ones that hang.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use rdkafka::consumer::Consumer;
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
+use tokio_util::sync::CancellationToken;
 
 use crate::client::auxiliary::{self, AuxiliaryConsumer};
 use crate::client::health::topics::is_pattern;
@@ -27,6 +29,8 @@ pub(crate) struct Request {
     pub(crate) partitions: Vec<(Arc<TopicPartition>, Epoch)>,
     /// The paused partitions, whose start offsets to read.
     pub(crate) paused: Vec<(Arc<TopicPartition>, Epoch)>,
+    /// The partitions for which the consumer knows no leader.
+    pub(crate) leaderless: Vec<Arc<TopicPartition>>,
     /// The subscribed names and patterns to check for.
     pub(crate) topics: Vec<String>,
     /// Whether to read the state of the group too.
@@ -40,6 +44,8 @@ pub(crate) struct Response {
     pub(crate) ends: Vec<(Arc<TopicPartition>, Epoch, i64)>,
     /// The start offset of each paused partition.
     pub(crate) starts: Vec<(Arc<TopicPartition>, Epoch, i64)>,
+    /// Those of the leaderless partitions that do have a leader.
+    pub(crate) with_leader: Vec<Arc<TopicPartition>>,
     /// The names and patterns that match no readable topic.
     pub(crate) missing: Vec<(String, Code)>,
     /// Whether the coordinator is preparing a rebalance.
@@ -47,7 +53,12 @@ pub(crate) struct Response {
 }
 
 /// Serves `requests` until their sender is dropped.
-pub(crate) fn run(config: &KafkaConfig, requests: &Receiver<Request>, results: &Sender<Command>) {
+pub(crate) fn run(
+    config: &KafkaConfig,
+    requests: &Receiver<Request>,
+    results: &Sender<Command>,
+    stopped: &CancellationToken,
+) {
     let mut cached: Option<AuxiliaryConsumer> = None;
     loop {
         let received = requests.recv_timeout(CALLBACK_INTERVAL);
@@ -57,9 +68,7 @@ pub(crate) fn run(config: &KafkaConfig, requests: &Receiver<Request>, results: &
             Err(RecvTimeoutError::Timeout) => continue,
             Err(RecvTimeoutError::Disconnected) => return,
         };
-        let client = cached
-            .take()
-            .or_else(|| auxiliary::consumer(config.probe_settings(), config.tokens.clone()).ok());
+        let client = cached.take().or_else(|| auxiliary::connect(config, TIMEOUT, stopped));
         let result = client.as_ref().map(|client| serve(client, config.group(), request));
         let response = match result {
             Some(Ok(response)) => {
@@ -87,6 +96,14 @@ fn serve(client: &AuxiliaryConsumer, group: &str, request: Request) -> KafkaResu
     for topic in request.topics {
         let metadata = client.fetch_metadata((!is_pattern(&topic)).then_some(&topic), TIMEOUT)?;
         response.missing.extend(subscription::error_in(&metadata, &topic).map(|code| (topic, code)));
+    }
+    for topic in request.leaderless.iter().map(|tp| &*tp.topic).collect::<BTreeSet<_>>() {
+        let metadata = client.fetch_metadata(Some(topic), TIMEOUT)?;
+        let partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());
+        let led: BTreeSet<_> =
+            partitions.filter(|found| found.leader() >= 0).map(|found| found.id()).collect();
+        let found = request.leaderless.iter().filter(|tp| &*tp.topic == topic && led.contains(&tp.partition));
+        response.with_leader.extend(found.cloned());
     }
     response.ends = offsets(client, request.partitions, Offset::End)?;
     response.starts = offsets(client, request.paused, Offset::Beginning)?;

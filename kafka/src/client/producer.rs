@@ -2,13 +2,15 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use einmal::{InvalidSetting, Password};
 use rdkafka::error::RDKafkaErrorCode as Code;
-use rdkafka::producer::FutureProducer;
+use rdkafka::producer::{FutureProducer, Producer};
 use rdkafka::{ClientConfig, ClientContext};
 use tokio::time::Instant;
 
+use crate::client::threads::Threads;
 use crate::config::check::without_group;
 use crate::config::credentials::PASSWORD_SETTING;
 use crate::config::features::features;
@@ -92,6 +94,14 @@ pub(crate) struct ReplaceableProducer<C: ClientContext + 'static> {
     slot: Mutex<(Generation, Option<FutureProducer<C>>)>,
     /// Locked while a producer is being created. Holds the time and reason of the last failure.
     creation: AssertUnwindSafe<tokio::sync::Mutex<Option<(Instant, String)>>>,
+    /// The threads that close replaced producers.
+    threads: Threads,
+}
+
+impl<C: ClientContext + 'static> Drop for ReplaceableProducer<C> {
+    fn drop(&mut self) {
+        self.threads.join_before_exit();
+    }
 }
 
 impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
@@ -108,6 +118,7 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
             context,
             slot: Mutex::default(),
             creation: AssertUnwindSafe::default(),
+            threads: Threads::default(),
         }
     }
 
@@ -184,6 +195,16 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
     pub(crate) fn take(&self, used: Generation) -> Option<FutureProducer<C>> {
         let (generation, producer) = &mut *self.slot();
         producer.take_if(|_| *generation == used)
+    }
+
+    /// Drops a producer on another thread, because that joins librdkafka's threads. Records that are still unsent
+    /// after `flush` are discarded.
+    pub(crate) fn close_in_background(&self, producer: FutureProducer<C>, flush: Option<Duration>) {
+        let _ = self.threads.spawn("einmal-kafka-end", move || {
+            if let Some(timeout) = flush {
+                let _ = producer.flush(timeout);
+            }
+        });
     }
 
     pub(crate) fn take_any(&self) -> Option<FutureProducer<C>> {

@@ -3,7 +3,6 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rdkafka::TopicPartitionList;
@@ -11,6 +10,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 
 use crate::client::context::GroupContext;
 use crate::client::state::{ConsumerState, RestartReason, SETTLE_POLL_INTERVAL, now};
+use crate::client::threads::{Completion, Threads};
 use crate::client::{commit, metadata, probe, subscription};
 use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
@@ -24,7 +24,8 @@ const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) struct Session {
     pub(crate) consumer: Arc<BaseConsumer<GroupContext>>,
-    threads: [JoinHandle<()>; 2],
+    /// The threads that share the client.
+    helpers: [Completion; 2],
 }
 
 impl Session {
@@ -34,6 +35,7 @@ impl Session {
         config: &KafkaConfig,
         state: &Arc<Mutex<ConsumerState>>,
         commands: &Sender<Command>,
+        threads: &Threads,
     ) -> Result<Self, KafkaError> {
         let setup =
             |action: &'static str| move |error| KafkaError::from_client(KafkaErrorKind::Setup, action, error);
@@ -63,23 +65,25 @@ impl Session {
                 (Some(committer), Some(metadata_thread), Some(prober));
         }
         let (committing, results) = (consumer.clone(), commands.clone());
-        let committer = spawn("einmal-kafka-commit", move || commit::run(&committing, &jobs, &results))?;
+        let committer =
+            threads.spawn("einmal-kafka-commit", move || commit::run(&committing, &jobs, &results))?;
         let (metadata_client, responses, timeout) =
             (consumer.clone(), commands.clone(), metadata::response_timeout(&config.client));
-        let metadata_thread = spawn("einmal-kafka-ask", move || {
+        let metadata_thread = threads.spawn("einmal-kafka-ask", move || {
             metadata::run(&metadata_client, &metadata_requests, timeout, &responses)
         })?;
         let (config, results) = (config.clone(), commands.clone());
-        spawn("einmal-kafka-probe", move || probe::run(&config, &requests, &results))?;
-        Ok(Self { consumer, threads: [committer, metadata_thread] })
+        let stopped = consumer.context().state().stopped.clone();
+        threads.spawn("einmal-kafka-probe", move || probe::run(&config, &requests, &results, &stopped))?;
+        Ok(Self { consumer, helpers: [committer, metadata_thread] })
     }
 
     /// Closes this session in the background, and waits up to [`CLOSE_TIMEOUT`] for that to finish.
-    pub(crate) fn retire(self, restart: RestartReason) -> Result<(), KafkaError> {
+    pub(crate) fn retire(self, restart: RestartReason, threads: &Threads) -> Result<(), KafkaError> {
         let context = self.consumer.context().clone();
         context.retire();
         context.state().end_session();
-        let closing = spawn("einmal-kafka-close", move || self.close())?;
+        let closing = threads.spawn("einmal-kafka-close", move || self.close())?;
         let deadline = now() + CLOSE_TIMEOUT;
         let retry_at =
             now() + if restart == RestartReason::JoinRefused { REFUSED_RETRY_DELAY } else { Duration::ZERO };
@@ -95,12 +99,10 @@ impl Session {
         Ok(())
     }
 
-    /// Joins the stopped helper threads and drops the client. An unresponsive broker can block this.
+    /// Waits for the stopped helper threads and drops the client. An unresponsive broker can block this.
     pub(crate) fn close(self) {
-        let Self { consumer, threads } = self;
-        for thread in threads {
-            let _ = thread.join();
-        }
+        let Self { consumer, helpers } = self;
+        helpers.into_iter().for_each(Completion::wait);
         // Dropping the client leaves the group and runs callbacks. Offsets are only ever committed explicitly, so the
         // client can't commit the messages that it discards here.
         let _ = catch_unwind(AssertUnwindSafe(move || {
@@ -121,13 +123,4 @@ fn close_if_starved(consumer: &BaseConsumer<GroupContext>) {
             std::thread::sleep(SETTLE_POLL_INTERVAL);
         }
     }
-}
-
-pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, KafkaError> {
-    std::thread::Builder::new().name(name.to_owned()).spawn(run).map_err(|error| {
-        KafkaError::new(
-            KafkaErrorKind::Setup,
-            format!("a thread for the Kafka client could not be spawned: {error}"),
-        )
-    })
 }

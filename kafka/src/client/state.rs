@@ -11,6 +11,7 @@ use std::time::Duration;
 use einmal::worker::HealthCell;
 use einmal::{Clock, SystemClock};
 use rdkafka::error::RDKafkaErrorCode as Code;
+use tokio_util::sync::CancellationToken;
 
 use crate::client::commit::{CommitJob, OffsetCommit};
 use crate::client::health::ClientHealth;
@@ -19,6 +20,7 @@ use crate::client::membership::Membership;
 use crate::client::metadata::{self, MetadataRequest};
 use crate::client::probe;
 use crate::client::resets::Reset;
+use crate::client::stalls::Stalls;
 use crate::client::subscription::SubscriptionCheck;
 use crate::client::topic_ids::TopicIds;
 use crate::client::topics::TopicEvent;
@@ -52,6 +54,7 @@ pub(crate) enum RestartReason {
     JoinRefused,
     SessionLost,
     Fenced,
+    Stalled,
 }
 
 impl RestartReason {
@@ -62,6 +65,7 @@ impl RestartReason {
             Self::JoinRefused => "join_refused",
             Self::SessionLost => "session_lost",
             Self::Fenced => "fenced",
+            Self::Stalled => "stalled",
         }
     }
 }
@@ -89,6 +93,7 @@ pub(crate) struct ConsumerState {
     /// A broker that takes longer to respond to a fetch counts as unresponsive.
     pub(crate) fetch_timeout: Duration,
     pub(crate) membership: Membership,
+    pub(crate) stalls: Stalls,
     pub(crate) subscription: SubscriptionCheck,
     pub(crate) topic_ids: TopicIds,
     pub(crate) log_check: LogCheck,
@@ -96,6 +101,8 @@ pub(crate) struct ConsumerState {
     pub(crate) restart: Option<RestartReason>,
     /// Whether dispatching has stopped for shutdown.
     pub(crate) stopping: bool,
+    /// Cancelled when the poll loop has ended, so that the helper threads stop waiting for a connection.
+    pub(crate) stopped: CancellationToken,
     /// The deadline for closing, once closing was requested.
     pub(crate) close_by: Option<Duration>,
     /// The health issues that come from the client's errors.
@@ -132,12 +139,14 @@ impl ConsumerState {
             group: config.group.as_str().into(),
             fetch_timeout: metadata::response_timeout(&config.client),
             membership: Membership::new(health.clone(), &config.group, config.session_timeout, now()),
+            stalls: Stalls::default(),
             subscription: SubscriptionCheck::new(config),
             topic_ids: TopicIds::new(config.requires_committed_offset()),
             log_check: LogCheck::new(protocol::is_consumer(&config.client)),
             restart: None,
             health,
             stopping: false,
+            stopped: CancellationToken::new(),
             close_by: None,
             client_health,
             topics: None,
@@ -201,6 +210,7 @@ impl ConsumerState {
             self.final_commit(partitions);
         }
         self.end(partitions);
+        self.stalls.reset();
     }
 
     /// Stops dispatching `partitions`, and waits up to the drain timeout for their deliveries in flight.
@@ -353,6 +363,7 @@ impl ConsumerState {
 
     /// Stops all helper threads by dropping their channels.
     pub(crate) fn stop_helper_threads(&mut self) {
+        self.stopped.cancel();
         self.committer = None;
         self.topics = None;
         self.metadata_thread = None;

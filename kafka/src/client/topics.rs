@@ -8,10 +8,12 @@ use std::time::Duration;
 use einmal::check::{Finding, Severity};
 use einmal::worker::{HealthCell, IssueKind};
 use rdkafka::consumer::Consumer;
+use tokio_util::sync::CancellationToken;
 
 use crate::client::auxiliary;
 use crate::client::resets::Reset;
 use crate::client::state::now;
+use crate::client::threads::Threads;
 use crate::client::topic_checks::{REQUEST_TIMEOUT, TopicChecks};
 use crate::config::KafkaConfig;
 use crate::dead_letter::DeadLetterTopic;
@@ -38,15 +40,17 @@ pub(crate) enum TopicEvent {
 }
 
 /// Starts the thread. It checks each topic once, if there are expectations, and ends when the returned sender is
-/// dropped. Shutdown does not wait for the thread.
+/// dropped.
 pub(crate) fn watch(
     config: KafkaConfig,
     expectations: Option<Expectations>,
     health: HealthCell,
+    threads: &Threads,
+    stopped: CancellationToken,
 ) -> Option<Sender<TopicEvent>> {
     let (topics, events) = channel();
-    let watch = move || run(&config, &events, expectations, &health);
-    match std::thread::Builder::new().name("einmal-kafka-topics".to_owned()).spawn(watch) {
+    let watch = move || run(&config, &events, expectations, &health, &stopped);
+    match threads.spawn("einmal-kafka-topics", watch) {
         Ok(_) => Some(topics),
         Err(error) => {
             tracing::info!(%error, "topic settings are not checked, because a thread could not be spawned");
@@ -60,6 +64,7 @@ fn run(
     events: &Receiver<TopicEvent>,
     expectations: Option<Expectations>,
     health: &HealthCell,
+    stopped: &CancellationToken,
 ) {
     let checks = expectations.map(|expectations| TopicChecks::new(config, expectations));
     let (mut checked_topics, mut logged) = (BTreeSet::new(), BTreeSet::new());
@@ -91,7 +96,12 @@ fn run(
                 .degrade(format!("{deletion}. Have the producer resend them, and raise the retention"));
             clear_at = now() + DELETION_SHOWN_FOR;
         }
-        let Some(checks) = &checks else { continue };
+        let Some(checks) = checks.as_ref().filter(|_| !new.is_empty()) else { continue };
+        if auxiliary::connect(config, REQUEST_TIMEOUT, stopped).is_none() {
+            // The consumer reports the missing connection. Try again when the topics are next assigned.
+            checked_topics.retain(|topic| !new.contains(topic));
+            continue;
+        }
         checks.run(&new, &mut |topic, finding| {
             if !logged.insert(finding.found.clone()) {
                 return;

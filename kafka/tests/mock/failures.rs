@@ -103,7 +103,10 @@ async fn partition_lost_while_paused_resumes_when_it_is_reassigned() {
 async fn fatal_error_ends_the_source_and_is_returned_by_close() {
     let cluster = Cluster::new(1);
     cluster.produce(0, 0..3);
-    let mut member = cluster.start(cluster.config("fatal"));
+    let mut client = cluster.client();
+    // Only a static member can be fenced, and librdkafka can't destroy any other client that was.
+    client.set("group.id", "fatal").set("group.instance.id", "same");
+    let mut member = cluster.start(KafkaConfig::builder(client).topics([TOPIC]));
     let taken = member.take(3).await;
     let lost = taken[0].assignment.lost.clone();
     // Simulate another member joining with the same `group.instance.id`.

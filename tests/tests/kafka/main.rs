@@ -15,6 +15,8 @@ mod conformance;
 mod consumer_protocol;
 mod crash_loop;
 mod dead_letters;
+#[cfg(target_os = "linux")]
+mod exit;
 mod fairness;
 mod faults;
 mod flow_control;
@@ -26,10 +28,12 @@ mod lanes;
 mod logging;
 mod observe;
 mod producer_limits;
+mod rebuild;
 mod recreated;
 #[cfg(feature = "secure")]
 mod registry;
 mod relay;
+mod stalls;
 mod static_membership;
 mod stuck;
 #[path = "../broker_support/mod.rs"]

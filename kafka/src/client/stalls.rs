@@ -1,0 +1,112 @@
+//! Decides when a client that has stopped fetching is replaced.
+//!
+//! librdkafka does not always recover by itself. For example, it never repeats a request for committed offsets that
+//! the broker has rejected with `NotCoordinator`. The partitions then don't start, and a later revocation never
+//! completes, so that other members wait too.
+//!
+//! A new client costs the group a rebalance. So a partition's stall counts only while the probe's client can reach it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use einmal::Backoff;
+
+use crate::source::TopicPartition;
+
+/// How long a stall may last. The first timeout lets the health issue appear, and it grows while new clients stall too.
+const TIMEOUT: Backoff = Backoff::doubling(Duration::from_secs(35), Duration::from_secs(600));
+
+#[derive(Debug, Default)]
+pub(crate) struct Stalls {
+    /// The partitions that are not fetched, each with the time since which the probe has reached it.
+    partitions: BTreeMap<Arc<TopicPartition>, Option<Duration>>,
+    /// Since when the client has been releasing partitions that the worker has already drained.
+    unassigning_since: Option<Duration>,
+    /// The number of replacements in a row.
+    replacements: u32,
+    replaced_at: Duration,
+}
+
+impl Stalls {
+    /// Records the client's join state and its stalled partitions.
+    pub(crate) fn observe<'a>(
+        &mut self,
+        join_state: &str,
+        stalled: impl IntoIterator<Item = &'a Arc<TopicPartition>>,
+        now: Duration,
+    ) {
+        self.partitions =
+            stalled.into_iter().map(|tp| (tp.clone(), self.partitions.get(tp).copied().flatten())).collect();
+        self.unassigning_since =
+            join_state.ends_with("unassign-to-complete").then(|| self.unassigning_since.unwrap_or(now));
+    }
+
+    /// Records the partitions that the probe has just reached.
+    pub(crate) fn observe_reachable(&mut self, reachable: &BTreeSet<&Arc<TopicPartition>>, now: Duration) {
+        for (tp, since) in &mut self.partitions {
+            *since = reachable.contains(tp).then(|| since.unwrap_or(now));
+        }
+    }
+
+    /// Forgets the stalls. The client fetches nothing while the worker drains revoked partitions.
+    pub(crate) fn reset(&mut self) {
+        self.partitions.clear();
+        self.unassigning_since = None;
+    }
+
+    /// Describes a stall for which the client must be replaced now, and counts the replacement.
+    pub(crate) fn take_overdue(&mut self, now: Duration) -> Option<String> {
+        if now.saturating_sub(self.replaced_at) > 2 * TIMEOUT.ceiling(self.replacements + 1) {
+            self.replacements = 0;
+        }
+        let timeout = TIMEOUT.ceiling(self.replacements + 1);
+        let is_overdue = |since: Option<Duration>| since.is_some_and(|since| now >= since + timeout);
+        let stall = match self.partitions.iter().find(|(_, since)| is_overdue(**since)) {
+            Some((tp, _)) => {
+                format!("has not fetched {tp} for {timeout:?}, although the partition is available")
+            }
+            None if is_overdue(self.unassigning_since) => {
+                format!("has not completed a revocation for {timeout:?}")
+            }
+            None => return None,
+        };
+        *self = Self { replacements: self.replacements + 1, replaced_at: now, ..Self::default() };
+        Some(stall)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the seconds at which the client is replaced, if one partition is stalled throughout.
+    fn replacements(join_state: &str, is_reachable: impl Fn(u64) -> bool) -> Vec<u64> {
+        let tp = Arc::new(TopicPartition { topic: "orders".into(), partition: 0 });
+        let mut stalls = Stalls::default();
+        let is_replaced = |second: &u64| {
+            let now = Duration::from_secs(*second);
+            stalls.observe(join_state, [&tp], now);
+            stalls.observe_reachable(&is_reachable(*second).then_some(&tp).into_iter().collect(), now);
+            stalls.take_overdue(now).is_some()
+        };
+        (0..400).filter(is_replaced).collect()
+    }
+
+    #[test]
+    fn stall_counts_only_while_the_partition_is_reachable() {
+        assert_eq!(replacements("steady", |second| !(30..300).contains(&second)), [335]);
+    }
+
+    #[test]
+    fn timeout_doubles_only_while_new_clients_stall_too() {
+        assert_eq!(replacements("steady", |_| true), [35, 106, 247]);
+        assert_eq!(replacements("steady", |second| !(40..300).contains(&second)), [35, 335]);
+    }
+
+    #[test]
+    fn incomplete_revocation_is_a_stall_but_waiting_for_other_members_is_not() {
+        assert_eq!(replacements("wait-incr-unassign-to-complete", |_| false), [35, 106, 247]);
+        assert!(replacements("wait-join", |_| false).is_empty());
+    }
+}
