@@ -28,6 +28,8 @@ const ADVICE: &str = "set the policy's `on_expired` to dead-letter such messages
 /// How long the last run stays in the worker's health.
 const NOTICE_PERIOD: Duration = Duration::from_secs(900);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// Clocks drift, and a delay that ended just before the expiry would run the handler ahead of its backoff.
+const DELAY_MARGIN: Duration = Duration::from_millis(100);
 
 /// Reports the runs of expired messages.
 #[derive(Debug, Default)]
@@ -112,6 +114,7 @@ pub(super) fn check_start(flow: &Flow, contexts: &[Context]) -> Result<(), Hold>
 
 /// Ends a delay when the message expires. Otherwise the later messages of its key would expire behind it.
 pub(super) fn limit_delay(left: Duration, attempt_error: &mut AttemptError, next_try: Option<&mut NextTry>) {
+    let left = left.saturating_add(DELAY_MARGIN);
     if let AttemptError::Postponed(delay)
     | AttemptError::Unavailable { delay, .. }
     | AttemptError::Failed { failing: Failing::Retry { delay }, .. } = attempt_error

@@ -171,3 +171,34 @@ async fn delete_marker_runs_if_the_worker_finds_an_id_for_it() {
     nats.until_settled().await;
     assert_eq!(running.stop().await.unwrap().ran_ok, 1);
 }
+
+#[tokio::test]
+async fn ttl_becomes_an_expiry_time_that_survives_collection_and_redrive() {
+    let Some(nats) = Nats::start("").await else { return };
+    nats.update_stream("orders", json!({ "allow_msg_ttl": true })).await;
+    let ttls =
+        [("0", None), ("1.5h", Some(5400)), ("1h0m5s", Some(3605)), ("600", Some(600)), ("never", None)];
+    for (text, _) in ttls {
+        nats.send("orders.a", &[("Nats-Msg-Id", text), ("Nats-TTL", text)], b"{}").await;
+    }
+    let (store, seen) = (MemoryStore::default(), Arc::new(Mutex::new(Vec::new())));
+    let record = Arc::clone(&seen);
+    let handler = move |context: Context| {
+        let delivery = context.delivery();
+        let ttl = delivery.expires_at().map(|at| at.since(delivery.sent_at().unwrap()));
+        record.lock().unwrap().push((context.key().id().as_str().to_owned(), ttl));
+        let is_redriven = delivery.header("einmal-redrives").next().is_some();
+        std::future::ready(if is_redriven { Ok(()) } else { Err(Failure::reject("stuck")) })
+    };
+    let running = Running::start(builder(nats.config().declare()).build(store.clone(), handler).unwrap());
+    nats.until_settled().await;
+    let collector = collector(nats.server.address(), DEAD_LETTER_SUBJECT).await.unwrap();
+    collector.collect(&Operator::new(store.clone()), None, |error| panic!("{error}")).await.unwrap();
+    redrive_all(&store, ttls.len()).await;
+    running.until("the redrive", || Ok(seen.lock().unwrap().len() == 2 * ttls.len())).await.unwrap();
+    let seen = std::collections::BTreeSet::from_iter(seen.lock().unwrap().clone());
+    assert_eq!(
+        Vec::from_iter(seen),
+        ttls.map(|(text, seconds)| (text.to_owned(), seconds.map(|count| count * SECOND)))
+    );
+}

@@ -16,6 +16,7 @@ mod dead_letters;
 mod delivery_limits;
 mod end_to_end;
 mod existing_queues;
+mod expiry;
 mod faults;
 mod flow_control;
 mod imitations;

@@ -52,6 +52,7 @@ impl Message {
 #[derive(Default)]
 pub(crate) struct Broker {
     pub(crate) has_format: bool,
+    pub(crate) has_expiry: bool,
     pub(crate) messages: Vec<Message>,
     pub(crate) partitions: [Partition; PARTITIONS],
 }
@@ -136,11 +137,16 @@ impl Broker {
     fn read(&self, partition: usize, offset: usize) -> Delivery {
         let ids = &self.partitions[partition].log[offset];
         let position = Position::in_log("topic", partition as i32, offset as i64);
+        let expires_at = crate::expiry::expires_at(ids[0]).filter(|_| self.has_expiry);
         if self.has_format {
-            return Delivery::new(position, Some(format!("{ids:?}").into()));
+            // The stored events of a padded record share one original.
+            let padding = " ".repeat(offset % 2 * 1024);
+            return Delivery::new(position, Some(format!("{ids:?}{padding}").into()))
+                .with_expires_at(expires_at);
         }
         let id = ids[0];
         Delivery::new(position, Some(id.to_string().into()))
+            .with_expires_at(expires_at)
             .with_key(Some(Bytes::from(format!("{partition}-{}", self.messages[id].key))))
             .with_headers(vec![("message-id".into(), Some(format!("m{id}").into()))])
     }

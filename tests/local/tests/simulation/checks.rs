@@ -162,11 +162,15 @@ pub(crate) fn on_handler_finish(world: &World, process: &Process, id: usize) {
     history.finished.entry(process.number).or_default().push(run);
 }
 
-pub(crate) fn on_dead_letter(world: &World, id: usize) {
+pub(crate) fn on_dead_letter(world: &World, id: usize, is_expired: bool) {
     world.log(format_args!("m{id} is dead-lettered"));
     let mut history = world.history.lock().unwrap();
     history.dead_letters.insert(id);
-    retries::check_dead_letter(world, id, history.runs.get(&id).copied().unwrap_or(0));
+    if is_expired {
+        crate::expiry::check_dead_letter(world, id);
+    } else {
+        retries::check_dead_letter(world, id, history.runs.get(&id).copied().unwrap_or(0));
+    }
 }
 
 pub(crate) fn on_settle(world: &World, id: usize) {

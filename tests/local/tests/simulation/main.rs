@@ -26,6 +26,7 @@ mod checks;
 mod control;
 #[path = "../worker/common/database.rs"]
 mod database;
+mod expiry;
 mod faults;
 mod format;
 mod inbox;

@@ -27,7 +27,7 @@ use crate::inbox::{self, Style};
 use crate::retries::Ending;
 use crate::store::Connection;
 use crate::world::{SECOND, SimClock, World};
-use crate::{FAULT_PHASE, control, steps};
+use crate::{FAULT_PHASE, control, expiry, steps};
 
 pub(crate) const SCOPE: &str = "simulation";
 
@@ -252,6 +252,7 @@ impl App {
         let scenario = self.world.scenario;
         let policy = Policy::builder()
             .lease(scenario.lease)
+            .on_expired(einmal::OnExpired::DeadLetter)
             .pipeline(scenario.pipeline)
             .shared_tx(if scenario.inbox.is_some_and(|inbox| inbox.style == Style::Shared) { 8 } else { 1 });
         let policy = match scenario.retries {
@@ -298,6 +299,7 @@ impl App {
         let Self { world, process } = &self;
         process.state().running_handlers += 1;
         control::on_handler_start(world, process, &batch[0]);
+        expiry::on_handler_start(world, &batch);
         let (_run, mut results, mut finished) = (HandlerRun(&self), Vec::new(), Vec::new());
         for context in &batch {
             let id = self.message_id(context);
@@ -363,7 +365,8 @@ impl DeadLetters for App {
         if world.outages().dead_letters_fail > 0 {
             return Err(DeadLetterError::new("the dead-letter queue is unavailable"));
         }
-        checks::on_dead_letter(world, parse_id(dead_letter.delivery.data().unwrap()));
+        let is_expired = dead_letter.reason.detail().is_some_and(|detail| detail.starts_with("expired"));
+        checks::on_dead_letter(world, parse_id(dead_letter.delivery.data().unwrap()), is_expired);
         Ok(())
     }
 }

@@ -37,6 +37,7 @@ pub(crate) struct Scenario {
     pub(crate) has_outbox: bool,
     pub(crate) rebuilds: bool,
     pub(crate) has_format: bool,
+    pub(crate) has_expiry: bool,
     pub(crate) inbox: Option<Inbox>,
     /// Set if the workers have durable retries.
     pub(crate) retries: Option<Ending>,
@@ -111,6 +112,7 @@ impl World {
             lease: SECOND * one_of(&[10, 30, 30]) as u32,
             has_batch_handler: inbox.map_or(one_of(&[0, 0, 1]) == 1, |inbox| inbox.style == Style::Batch),
             has_outbox: one_of(&[0, 1]) == 1,
+            has_expiry: seed % 11 >= 8,
             rebuilds: seed % 5 == 2,
             has_format: matches!(seed % 7, 1 | 3 | 6),
             inbox,
@@ -128,7 +130,11 @@ impl World {
             database: Database::new(clock.clone(), store.clone()),
             store,
             outages: Mutex::default(),
-            broker: Mutex::new(Broker { has_format: scenario.has_format, ..Broker::default() }),
+            broker: Mutex::new(Broker {
+                has_format: scenario.has_format,
+                has_expiry: scenario.has_expiry,
+                ..Broker::default()
+            }),
             history: Mutex::default(),
             processes: Mutex::default(),
             clock,

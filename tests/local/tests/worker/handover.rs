@@ -2,6 +2,7 @@
 //!
 //! The first letter of a message's ID is its record key.
 
+mod expiry;
 mod fixture;
 mod offload;
 mod settings;

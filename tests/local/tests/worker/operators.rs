@@ -4,6 +4,7 @@
 
 mod collect;
 mod decisions;
+mod expiry;
 mod history;
 mod index;
 mod pause;

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use einmal::worker::{CircuitBreaker, Lanes, Overrides, PauseSwitch, RateLimit, WorkerBuilder};
-use einmal::{Idempotent, InboxMode, Policy};
+use einmal::{Clock, Idempotent, InboxMode, OnExpired, Policy};
 use tokio_util::sync::CancellationToken;
 
 use super::fixture::{Probe, Server, Style, variants};
@@ -43,7 +43,10 @@ impl Pool {
     }
 
     fn start_variant(&self, (style, lanes): (Style, Lanes)) -> RunningWorker {
-        let policy = Policy::builder().time_limit(2 * SECOND).batch(32, Duration::ZERO);
+        let policy = Policy::builder()
+            .time_limit(2 * SECOND)
+            .batch(32, Duration::ZERO)
+            .on_expired(OnExpired::DeadLetter);
         let policy = policy.shared_tx(if style == Style::Shared { 32 } else { 1 }).build().unwrap();
         let builder = self.builder(lanes).policy(policy).stalled_after(5 * SECOND);
         match style {
@@ -223,4 +226,25 @@ async fn late_transaction_of_a_request_has_a_deadline() {
         drive(&pool.rig.clock, idempotent.process(&delivery_from(0, 0, "m"), &CancellationToken::new()))
             .await;
     assert!(format!("{result:?}").contains("no connection became free"), "{result:?}");
+}
+
+#[tokio::test]
+async fn message_that_expires_while_it_waits_for_its_transaction_does_not_start() {
+    for variant in variants() {
+        // The message waits for a connection, or for its transaction to begin.
+        for (busy, gates) in [(1, &["busy0"][..]), (0, &["insert m0", "insert m0 m1"])] {
+            let pool = Pool::new(1, true);
+            let (_busy, mut running) = (pool.occupy("busy", busy).await, pool.start_variant(variant));
+            if busy == 0 {
+                gates.iter().for_each(|gate| pool.probe.gates.close(gate));
+            }
+            let expiring = delivery(0, "m0").with_expires_at(Some(pool.rig.clock.wall().after(SECOND)));
+            let handles = [expiring, delivery(1, "m1")].map(|message| running.source.push(message));
+            run_until_idle().await;
+            pool.rig.wait(SECOND).await;
+            gates.iter().for_each(|gate| pool.probe.gates.open(gate));
+            pool.rig.settle(&running, &handles).await;
+            assert_eq!([pool.rig.dead_ids(), pool.runs("m")], [["m0"], ["m1"]], "{variant:?} {gates:?}");
+        }
+    }
 }
