@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::ErrorKind;
 use std::time::Duration;
 
-use einmal::check::{Finding, with_skipped};
+use einmal::check::{Finding, Severity, with_skipped};
 use rumqttc::{
     ConnAck, ConnectReturnCode as Code, Packet, PubAckReason, Publish, QoS, RetainForwardRule, Subscribe,
     SubscribeFilter, SubscribeReasonCode,
@@ -15,6 +15,7 @@ use crate::{MqttConfig, MqttConnection, topic};
 
 const CONNECTION: &str = "connection";
 const SUBSCRIPTION: &str = "subscription";
+const SHARED: &str = "shared subscription";
 const SESSION: &str = "session";
 const OFFLINE: &str = "offline messages";
 
@@ -45,6 +46,11 @@ pub async fn check(config: &MqttConfig, probe_topic: Option<&str>) -> Vec<Findin
             "persistence",
             "a client can't read whether sessions survive a restart of the broker",
             "for Mosquitto, set `persistence true` and a short `autosave_interval`",
+        ),
+        Finding::unchecked(
+            "session limit",
+            "a broker can expire an offline client's session without announcing that limit",
+            "make it cover your longest outage; Mosquitto's setting is `persistent_client_expiration`",
         ),
         Finding::unchecked(
             "permissions",
@@ -99,6 +105,14 @@ async fn check_broker(
     let (link, first) = Link::open(connection, &session).await?;
     link.close().await;
     findings.push(Finding::passed(CONNECTION, "the broker accepts the login, and speaks MQTT 5"));
+    for filter in config.filters.iter().filter(|filter| topic::is_shared(filter)) {
+        findings.push(match topic::unsupported(filter, &first) {
+            Some(problem) => Finding::failed(SHARED, problem, topic::SHARING_FIX),
+            None => {
+                Finding::warning(SHARED, format!("{filter:?}: {}", topic::SHARING_RISK), topic::SHARING_FIX)
+            }
+        });
+    }
     if first.session_present {
         findings.push(Finding::unchecked(
             SESSION,
@@ -120,6 +134,11 @@ async fn check_broker(
     let (mut link, _) = Link::open(connection, &temporary).await?;
     for filter in &config.filters {
         findings.push(check_filter(&mut link, filter).await?);
+        // RabbitMQ closes the connection after a refusal.
+        if findings.last().is_some_and(|finding| finding.severity == Severity::Failed) {
+            link.close().await;
+            (link, _) = Link::open(connection, &temporary).await?;
+        }
     }
     link.close().await;
     Ok(())

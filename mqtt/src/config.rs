@@ -80,7 +80,7 @@ impl MqttConfigBuilder {
     }
 
     /// Sets how long the broker keeps the session and its messages without a connection, from 1 s. By default, the
-    /// session never expires.
+    /// worker asks for a session that never expires, but the broker's own limit applies.
     pub fn session_expiry(mut self, expiry: Duration) -> Self {
         self.0.session.expiry = expiry.as_secs().try_into().unwrap_or(u32::MAX);
         self

@@ -83,8 +83,11 @@ impl MqttDestinationBuilder {
         Self { retain, ..self }
     }
 
-    /// With `false`, a message without a subscriber counts as delivered, although the broker discards it. By default,
-    /// it waits in the outbox unless it is retained. Not every broker reports that it has no subscriber.
+    /// With `false`, a message without a subscriber counts as delivered. By default, it waits in the outbox, unless it
+    /// is retained or its topic starts with `$`. Not every broker reports that it has no subscriber.
+    ///
+    /// Pass `false` if only a rule of the broker reads the topic, as on EMQX, because each retry would trigger the rule
+    /// again. Without a rule or a subscriber, the broker discards the message.
     pub fn require_subscriber(self, requires_subscriber: bool) -> Self {
         Self { requires_subscriber, ..self }
     }
@@ -137,11 +140,14 @@ impl Destination for MqttDestination {
             true => Undelivered::down(problem),
             false => Undelivered::postponed(problem),
         };
+        // The broker itself consumes topics such as EMQX's `$delayed/`.
+        let needs_subscriber = self.settings.requires_subscriber && !retain && !topic.starts_with('$');
         match reason {
             PubAckReason::Success => Ok(()),
-            PubAckReason::NoMatchingSubscribers if retain || !self.settings.requires_subscriber => Ok(()),
+            PubAckReason::NoMatchingSubscribers if !needs_subscriber => Ok(()),
             PubAckReason::NoMatchingSubscribers => Err(unavailable(format!(
-                "the MQTT broker has no subscriber for {topic:?}: start one, or set `require_subscriber(false)`"
+                "the MQTT broker has no subscriber for {topic:?}: start one, or set `require_subscriber(false)` if \
+                 a rule of the broker reads the topic, because each retry triggers that rule again"
             ))),
             PubAckReason::NotAuthorized => Err(unavailable(refusal())),
             PubAckReason::QuotaExceeded => Err(Undelivered::down(refusal())),

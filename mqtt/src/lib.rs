@@ -33,6 +33,7 @@ mod link;
 mod message;
 mod publisher;
 mod subscriber;
+mod subscriptions;
 mod topic;
 mod worker;
 

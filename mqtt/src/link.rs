@@ -33,7 +33,7 @@ pub(crate) enum Error {
     #[error("the broker has not responded for {0:?}")]
     Timeout(Duration),
     #[error(
-        "the server did not respond as an MQTT 5 broker ({0}): check the port, the broker's version, and whether it needs TLS or a client certificate"
+        "the server did not respond as an MQTT 5 broker ({0}): check the port, and whether it needs TLS or a client certificate; a broker with only MQTT 3.1.1 needs the bridge from the MQTT guide"
     )]
     Handshake(String),
     #[error("the broker refused the connection ({:?}){}", .0, advice(*.0))]
@@ -53,7 +53,7 @@ const fn advice(code: ConnectReturnCode) -> &'static str {
         }
         ConnectReturnCode::ClientIdentifierNotValid => ": set a `client_id` that it allows",
         ConnectReturnCode::UnsupportedProtocolVersion | ConnectReturnCode::RefusedProtocolVersion => {
-            ": it must support MQTT 5"
+            ": it must support MQTT 5, or else needs the bridge from the MQTT guide"
         }
         _ => "",
     }

@@ -9,10 +9,7 @@ use std::time::Duration;
 
 use einmal::worker::{HealthCell, IssueKind};
 use einmal::{Backoff, Origin};
-use rumqttc::{
-    ConnAck, DisconnectReasonCode, Packet, PubAck, PubComp, PubRec, Publish, QoS, RetainForwardRule, SubAck,
-    Subscribe, SubscribeFilter, SubscribeReasonCode, Unsubscribe,
-};
+use rumqttc::{ConnAck, DisconnectReasonCode, Packet, PubAck, PubComp, PubRec, Publish, QoS, SubAck};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -21,11 +18,11 @@ use tokio_util::sync::CancellationToken;
 use crate::backlog::{self, Action, Entry, Receipt, Received};
 use crate::decoder::Frame;
 use crate::link::{Error, Link};
+use crate::subscriptions::Subscriptions;
 use crate::{MqttConfig, message, topic};
 
 const RECONNECT_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(5));
 const TAKEOVER_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(30));
-const RESUBSCRIBE_AFTER: Duration = Duration::from_secs(2);
 /// A connection that lasts this long has no rival for its client ID.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Some brokers give no reason for a takeover. It is assumed when a running broker ends this many connections in a row.
@@ -39,6 +36,7 @@ pub(crate) struct Subscriber<'a> {
     config: &'a MqttConfig,
     health: &'a HealthCell,
     origin: Origin,
+    subscriptions: Subscriptions<'a>,
     backlog: UnboundedSender<Entry>,
     memory: Arc<Semaphore>,
     expects_session: bool,
@@ -54,8 +52,19 @@ impl<'a> Subscriber<'a> {
         expects_session: bool,
     ) -> Self {
         let origin = Origin::new("MQTT broker", None::<String>);
+        let origin = einmal::__private::with_topic_filters(origin, &config.filters);
         let memory = Arc::new(Semaphore::new(backlog::MAX_BYTES as usize));
-        Self { config, health, origin, backlog, memory, expects_session, notices: BTreeMap::new() }
+        let subscriptions = Subscriptions::new(config);
+        Self {
+            config,
+            health,
+            origin,
+            subscriptions,
+            backlog,
+            memory,
+            expects_session,
+            notices: BTreeMap::new(),
+        }
     }
 
     pub(crate) async fn run(mut self, stop: &CancellationToken) {
@@ -66,11 +75,18 @@ impl<'a> Subscriber<'a> {
             let ended = match opened {
                 Ok((link, response)) => {
                     self.check_session(&response);
+                    self.subscriptions.connected(&response);
                     self.serve(link, stop).await
                 }
                 Err(error) => Err(error),
             };
             let Err(error) = ended else { return };
+            let is_takeover = matches!(error, Error::Disconnected(DisconnectReasonCode::SessionTakenOver));
+            if self.subscriptions.disconnected() && !is_takeover {
+                // The health issue already names the refusal, and the next connection leaves its filter out.
+                stop.run_until_cancelled(sleep(RECONNECT_BACKOFF.initial)).await;
+                continue;
+            }
             let issue = self.health.issue(IssueKind::MqttBroker);
             let problem = format!("no subscription at the MQTT broker {}: {error}", connection.address());
             if !issue.is_reported() || problem != last_problem {
@@ -82,7 +98,6 @@ impl<'a> Subscriber<'a> {
             if began.elapsed() >= STABLE_AFTER {
                 (failures, closes) = (0, 0);
             }
-            let is_takeover = matches!(error, Error::Disconnected(DisconnectReasonCode::SessionTakenOver));
             let delay = if is_takeover || (was_open && matches!(error, Error::Closed | Error::Io(_))) {
                 (failures, closes) = (0, closes.saturating_add(1));
                 TAKEOVER_BACKOFF.ceiling(closes)
@@ -130,11 +145,10 @@ impl<'a> Subscriber<'a> {
 
     /// Returns `Ok` after `stop` is cancelled.
     async fn serve(&mut self, mut link: Link, stop: &CancellationToken) -> Result<(), Error> {
-        self.subscribe(&mut link)?;
+        let mut resubscribe_at = self.subscribe(&mut link)?;
         let (acks, mut stored) = unbounded_channel();
         // Nothing more is read while this message waits for memory.
         let mut held = None::<Received>;
-        let mut resubscribe_at = None::<Instant>;
         loop {
             let (cost, expiry) = (held.as_ref().map(Received::cost), self.notices.values().min().copied());
             let memory = Arc::clone(&self.memory);
@@ -151,16 +165,15 @@ impl<'a> Subscriber<'a> {
                     Frame::Packet(Packet::Publish(publish)) => held = Some(self.receive(publish, None, &acks)),
                     Frame::Unusable(publish, problem) => held = Some(self.receive(publish, Some(problem), &acks)),
                     Frame::Packet(Packet::SubAck(response)) => {
-                        // The connection stays, so that the other filters keep working.
-                        let is_granted = self.check_subscription(&response);
-                        resubscribe_at = (!is_granted).then(|| Instant::now() + RESUBSCRIBE_AFTER);
+                        self.check_subscription(response);
+                        resubscribe_at = self.subscribe(&mut link)?;
                     }
                     Frame::Packet(Packet::PubRel(end)) => link.send(&Packet::PubComp(PubComp::new(end.pkid, None)))?,
                     Frame::Packet(_) => {}
                 },
                 () = sleep_until(resubscribe_at.unwrap_or_else(Instant::now)), if resubscribe_at.is_some() => {
-                    resubscribe_at = None;
-                    self.subscribe(&mut link)?;
+                    self.subscriptions.retry();
+                    resubscribe_at = self.subscribe(&mut link)?;
                 }
                 () = sleep_until(expiry.unwrap_or_else(Instant::now)), if expiry.is_some() => self.expire_notices(),
             }
@@ -175,55 +188,36 @@ impl<'a> Subscriber<'a> {
         Ok(())
     }
 
-    /// This is repeated in a resumed session, because the filters may have changed, or the broker may have lost them.
-    fn subscribe(&self, link: &mut Link) -> Result<(), Error> {
-        let MqttConfig { filters, old_filters, receives_retained, .. } = self.config;
-        let filters = filters.iter().map(|filter| SubscribeFilter {
-            preserve_retain: true,
-            retain_forward_rule: if *receives_retained {
-                RetainForwardRule::OnNewSubscribe
-            } else {
-                RetainForwardRule::Never
-            },
-            ..SubscribeFilter::new(filter, QoS::AtLeastOnce)
-        });
-        link.send(&Packet::Subscribe(Subscribe { pkid: 1, filters: filters.collect(), properties: None }))?;
-        // This comes second, so that no message is missed on a topic that both filters match.
-        if !old_filters.is_empty() {
-            link.send(&Packet::Unsubscribe(Unsubscribe {
-                pkid: 2,
-                filters: old_filters.clone(),
-                properties: None,
-            }))?;
+    /// Sends the next request and updates the health. Returns when to retry the refused filters, if only they are left.
+    fn subscribe(&mut self, link: &mut Link) -> Result<Option<Instant>, Error> {
+        let MqttConfig { connection, filters, session, .. } = self.config;
+        let is_done = !self.subscriptions.request(link)?;
+        if let Some(problem) = self.subscriptions.problem() {
+            if !self.health.read().reasons.contains(&problem) {
+                tracing::warn!("{problem}");
+            }
+            self.health.issue(IssueKind::MqttBroker).fail_readiness(problem);
+        } else if is_done {
+            tracing::info!(
+                broker = connection.address(),
+                client_id = session.client_id,
+                ?filters,
+                "subscribed"
+            );
+            self.health.issue(IssueKind::MqttBroker).clear();
         }
-        Ok(())
+        Ok(self.subscriptions.retry_delay().filter(|_| is_done).map(|delay| Instant::now() + delay))
     }
 
-    /// Returns whether all filters were granted.
-    fn check_subscription(&mut self, response: &SubAck) -> bool {
-        let MqttConfig { connection, filters, session, .. } = self.config;
-        for (filter, code) in filters.iter().zip(&response.return_codes) {
-            match code {
-                SubscribeReasonCode::Success(QoS::AtMostOnce) => self.notice(IssueKind::MqttQos, || {
+    fn check_subscription(&mut self, response: SubAck) {
+        for (filter, qos) in self.subscriptions.record(response) {
+            self.expects_session = true;
+            if qos == QoS::AtMostOnce {
+                self.notice(IssueKind::MqttQos, || {
                     format!("the broker grants only QoS 0 for {filter:?}, so any outage loses messages: allow QoS 1")
-                }),
-                SubscribeReasonCode::Success(_) => {}
-                refusal => {
-                    let problem = format!(
-                        "the MQTT broker refused the subscription to {filter:?} ({refusal:?}): check the user's permissions"
-                    );
-                    if !self.health.read().reasons.contains(&problem) {
-                        tracing::warn!("{problem}");
-                    }
-                    self.health.issue(IssueKind::MqttBroker).fail_readiness(problem);
-                    return false;
-                }
+                });
             }
         }
-        tracing::info!(broker = connection.address(), client_id = session.client_id, ?filters, "subscribed");
-        self.expects_session = true;
-        self.health.issue(IssueKind::MqttBroker).clear();
-        true
     }
 
     fn receive(

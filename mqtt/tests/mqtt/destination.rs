@@ -1,11 +1,12 @@
 //! The relay's destination, with `mosquitto_sub` as the receiver.
 
+use einmal::MemoryStore;
 use einmal::store::queue::ListKind;
 use einmal_mqtt::MqttDestination;
 use einmal_services::proxy::{Direction, Flow, Proxy};
 use einmal_tests::running::until;
 
-use crate::fixture::server;
+use crate::fixture::{Handled, config, reading, send, server, start, until_acked};
 use crate::relay::{TestRelay, assert_in_order, message, numbered, single_attempt};
 
 fn relay_to(address: String) -> TestRelay {
@@ -68,7 +69,32 @@ async fn message_waits_for_a_subscriber() {
     let Some(server) = server("") else { return };
     let relay = relay_to(server.address());
     relay.send([message().payload("21.5")]).await;
-    relay.until_health_issue("no subscriber").await;
+    assert!(relay.until_health_issue("no subscriber").await.contains("rule"));
     let receiver = server.subscribe("up/#", "%p").unwrap();
     until("the message", || Ok(receiver.lines() == ["21.5"])).await.unwrap();
+}
+
+#[tokio::test]
+async fn topic_that_the_broker_consumes_itself_needs_no_subscriber() {
+    let Some(server) = server("") else { return };
+    let relay = relay_to(server.address());
+    relay.send([message().address("$delayed/10/up/a")]).await;
+    relay.until_sent(1, 0).await;
+    until("the reason code for no subscriber", || Ok(server.log().contains("rc16"))).await.unwrap();
+}
+
+/// The guide states this loss.
+#[tokio::test]
+async fn mosquitto_confirms_the_messages_that_exceed_the_queue_of_an_offline_receiver() {
+    let Some(server) = server("max_queued_messages 2") else { return };
+    let handled = Handled::default();
+    let restart = || start(config(server.address()), MemoryStore::default(), handled.handler());
+    restart().await.stop().await.unwrap();
+    let relay = relay_to(server.address());
+    relay.send((0..5).map(|id| message().address("sensors/a").in_order_of("a").payload(reading(id)))).await;
+    relay.until_sent(5, 0).await;
+    let receiver = restart().await;
+    until_acked(&receiver, &server, 2).await;
+    send(&server, 5..6);
+    handled.assert_becomes(&receiver, [0, 1, 5]).await;
 }

@@ -55,6 +55,8 @@ enum Fault {
     KeepsNoSession,
     LimitsExpiry,
     RefusesSubscriptions,
+    HasNoSharedSubscriptions,
+    DisconnectsAfterRefusal,
 }
 
 impl Hook for Fault {
@@ -67,6 +69,8 @@ impl Hook for Fault {
         const CONNACK: u8 = 0x20;
         const SUBACK: u8 = 0x90;
         const SESSION_EXPIRY: u8 = 0x11;
+        const DISCONNECT: u8 = 0xe0;
+        const SHARED_AVAILABLE: u8 = 0x2a;
         const NOT_AUTHORIZED: u8 = 0x87;
         match (self, frame[0]) {
             (Self::LosesOfflineMessages, _)
@@ -79,6 +83,13 @@ impl Hook for Fault {
                 *frame = vec![CONNACK, 8, frame[2], 0, 5, SESSION_EXPIRY, 0, 0, 0, 60]
             }
             (Self::RefusesSubscriptions, SUBACK) => frame[5] = NOT_AUTHORIZED,
+            (Self::HasNoSharedSubscriptions, CONNACK) => {
+                *frame = vec![CONNACK, 5, frame[2], 0, 2, SHARED_AVAILABLE, 0]
+            }
+            (Self::DisconnectsAfterRefusal, SUBACK) => {
+                frame[5] = NOT_AUTHORIZED;
+                frame.extend([DISCONNECT, 1, NOT_AUTHORIZED]);
+            }
             _ => {}
         }
         Action::Forward
@@ -109,4 +120,22 @@ async fn session_is_not_tried_if_the_broker_assigns_client_ids() {
     server.publish("sensors/a", [reading(0)], &["-u", "sensor"]).unwrap();
     assert_findings(config(&address), [Passed, Unchecked, Unchecked, Unchecked]).await;
     handled.assert_becomes(&restart().await, [0]).await;
+}
+
+#[tokio::test]
+async fn shared_filters_each_refused_filter_and_the_unknown_session_limit_are_reported() {
+    let Some(server) = server("") else { return };
+    for (fault, check, expected) in [
+        (Fault::HasNoSharedSubscriptions, "shared subscription", &[Failed][..]),
+        (Fault::LosesOfflineMessages, "shared subscription", &[Warning]),
+        (Fault::LosesOfflineMessages, "session limit", &[Unchecked]),
+        (Fault::DisconnectsAfterRefusal, "subscription", &[Failed, Failed]),
+    ] {
+        let proxy =
+            Proxy::start_with_hook(format!("127.0.0.1:{}", server.port), move |_| fault).await.unwrap();
+        let config = config(proxy.address().to_string()).filter("$share/g/meters/#").build().unwrap();
+        let findings = einmal_mqtt::check(&config, None).await;
+        let found = findings.iter().filter(|found| found.check == check).map(|found| found.severity);
+        assert_eq!(Vec::from_iter(found), expected, "{check}: {findings:#?}");
+    }
 }

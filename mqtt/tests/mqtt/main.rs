@@ -8,8 +8,10 @@
 )]
 
 mod acknowledgements;
+mod bridge;
 mod destination;
 mod doctor;
+mod expiry;
 mod fixture;
 mod login;
 mod messages;

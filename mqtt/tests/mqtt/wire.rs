@@ -10,17 +10,39 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
+const RESUMED: &[u8] = b"\x20\x03\x01\0\0";
+const GRANTED: u8 = 1;
+const REFUSED: u8 = 0x87;
+
 struct Peer(TcpStream, BytesMut);
 
 impl Peer {
     /// Accepts a connection, resumes its session, and grants its subscription.
     async fn accept(listener: &TcpListener) -> Self {
+        let mut peer = Self::connect(listener, RESUMED).await;
+        peer.respond(&[GRANTED]).await;
+        peer
+    }
+
+    async fn connect(listener: &TcpListener, response: &[u8]) -> Self {
         let mut peer = Self(listener.accept().await.unwrap().0, BytesMut::new());
         assert!(matches!(peer.next().await, Packet::Connect(..)));
-        peer.write(b"\x20\x03\x01\0\0").await;
-        assert!(matches!(peer.next().await, Packet::Subscribe(_)));
-        peer.write(b"\x90\x04\0\x01\0\x01").await;
+        peer.write(response).await;
         peer
+    }
+
+    /// Responds to the next subscription with `codes`, and returns its filters.
+    async fn respond(&mut self, codes: &[u8]) -> String {
+        let Packet::Subscribe(request) = self.next().await else { panic!("expected a subscription") };
+        let [high, low] = request.pkid.to_be_bytes();
+        self.write(&[&[0x90, 3 + u8::try_from(codes.len()).unwrap(), high, low, 0], codes].concat()).await;
+        Vec::from_iter(request.filters.into_iter().map(|filter| filter.path)).join(" ")
+    }
+
+    /// Returns when the worker has stored a message, and so has read all earlier packets.
+    async fn deliver(&mut self) {
+        self.send(Packet::Publish(message(1, &[("message-id", "a")], 1))).await;
+        self.expect_acks(1).await;
     }
 
     async fn next(&mut self) -> Packet {
@@ -155,12 +177,88 @@ async fn refused_filter_is_retried_while_the_others_keep_working() {
     with_worker(
         |config| config.filter("forbidden"),
         async |listener, worker| {
-            let mut peer = Peer::accept(listener).await;
-            peer.write(b"\x90\x05\0\x01\0\x01\x87").await;
+            let mut peer = Peer::connect(listener, RESUMED).await;
+            peer.respond(&[GRANTED, REFUSED]).await;
             assert!(matches!(peer.next().await, Packet::Subscribe(_)));
             peer.send(Packet::Publish(message(1, &[("message-id", "a")], 1))).await;
             peer.expect_acks(1).await;
             assert_eq!(worker.health().readiness_issues(), ["mqtt broker"]);
+        },
+    )
+    .await;
+}
+
+/// RabbitMQ also refuses the rest of the packet, and then closes the connection.
+#[tokio::test]
+async fn filter_whose_refusal_ends_the_connection_does_not_stall_the_others() {
+    with_worker(
+        |config| config.filter("x").filter("y").filter("z").filter("u"),
+        async |listener, worker| {
+            for (filters, refused) in [("t x y z u", 4), ("t y z u", 3), ("t z u", 2)] {
+                let mut peer = Peer::connect(listener, RESUMED).await;
+                assert_eq!(peer.respond(&[vec![GRANTED], vec![REFUSED; refused]].concat()).await, filters);
+            }
+            let mut peer = Peer::connect(listener, RESUMED).await;
+            assert_eq!(peer.respond(&[GRANTED; 2]).await, "t u");
+            assert!(worker.health().read().reasons.concat().contains(r#"refused the subscription to "x""#));
+            assert!(!worker.health().has_issue("mqtt client id"));
+            assert_eq!(peer.respond(&[GRANTED; 3]).await, "x y z");
+            peer.deliver().await;
+            assert!(!worker.health().has_issue("mqtt broker"));
+        },
+    )
+    .await;
+}
+
+/// AWS IoT Core disconnects a client that sends more.
+#[tokio::test]
+async fn no_packet_has_more_than_eight_filters() {
+    with_worker(
+        |config| {
+            (1..10).fold(config, |config, n| config.filter(n.to_string()).unsubscribe(format!("old/{n}")))
+        },
+        async |listener, worker| {
+            let mut peer = Peer::connect(listener, RESUMED).await;
+            assert_eq!(peer.respond(&[GRANTED; 8]).await, "t 1 2 3 4 5 6 7");
+            assert_eq!(peer.respond(&[GRANTED; 2]).await, "8 9");
+            for count in [8, 1] {
+                assert!(matches!(peer.next().await, Packet::Unsubscribe(old) if old.filters.len() == count));
+            }
+            peer.deliver().await;
+            assert!(!worker.health().has_issue("mqtt broker"));
+        },
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn shared_filter_fails_readiness_while_the_broker_does_not_support_it() {
+    with_worker(
+        |config| config.filter("$share/g/u"),
+        async |listener, worker| {
+            let mut peer = Peer::connect(listener, b"\x20\x05\x01\0\x02\x2a\0").await;
+            assert_eq!(peer.respond(&[GRANTED]).await, "t");
+            peer.deliver().await;
+            assert_eq!(worker.health().readiness_issues(), ["mqtt broker"]);
+            assert!(worker.health().read().reasons.concat().contains("no shared subscriptions"));
+            drop(peer);
+            let mut peer = Peer::connect(listener, RESUMED).await;
+            assert_eq!(peer.respond(&[GRANTED; 2]).await, "t $share/g/u");
+            peer.deliver().await;
+            assert!(!worker.health().has_issue("mqtt broker"));
+        },
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn broker_that_speaks_only_version_3_is_reported_with_the_bridge_as_its_fix() {
+    with_worker(
+        |config| config,
+        async |listener, worker| {
+            let _refused = Peer::connect(listener, b"\x20\x02\0\x01").await;
+            let _retry = listener.accept().await.unwrap();
+            assert!(worker.health().read().reasons.concat().contains("bridge"));
         },
     )
     .await;
