@@ -439,6 +439,11 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     fn handler_error(&self, claim: &Claim, error: &(dyn Error + 'static)) -> Option<StoreError> {
         self.classify_handler_error(&claim.key, error)
     }
+
+    async fn __private_diagnose(&self, tx: &mut P::Tx, claim: &Claim, error: &(dyn Error + Send + Sync + 'static)) -> Option<StoreError> {
+        let text = crate::error::error_chain(error);
+        self.diagnose(tx, &claim.key, text).await
+    }
 }
 
 #[async_trait]

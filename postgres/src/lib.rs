@@ -107,6 +107,7 @@ mod durability;
 mod early_expiry;
 mod error;
 mod group_commit;
+mod handler_error;
 mod heartbeat;
 mod inbox;
 mod isolation;
@@ -131,6 +132,12 @@ mod suspects;
 mod tls;
 mod tx;
 mod vacuum;
+
+/// Items for Einmal's own crates. They are not part of the public API, and can change in any release.
+#[doc(hidden)]
+pub mod __private {
+    pub use crate::handler_error::redacted_text;
+}
 
 pub use check::check;
 pub use config::{PostgresConfig, PostgresConfigBuilder};

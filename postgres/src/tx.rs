@@ -8,6 +8,7 @@
 //! long: it would time out on every run, and the handler's external effects would repeat without end. An ambiguous
 //! error counts when it recurs on a new connection.
 
+use std::error::Error;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -28,7 +29,9 @@ use tokio_postgres::{Client, Row};
 use crate::begin::{COMMIT_AND_BEGIN, EarlyBegin, TimeLimits, begin};
 use crate::cancel::{HandlerConnection, cancel_on_drop};
 use crate::commit::{self, NOT_HELD, Statement};
-use crate::error::{ABORTED_REMEDY, CallError, Cause, ErrorClass, error_class, handler_store_error};
+use crate::error::{ABORTED_REMEDY, CallError, Cause, ErrorClass, error_chain, error_class, error_class_of_sqlstate, handler_store_error};
+use crate::handler_error::{PROBE_TIMEOUT, as_server_error, find, join_messages};
+use crate::ClientError;
 use crate::heartbeat::Heartbeat;
 use crate::isolation::Isolation;
 use crate::isolation::lock::begin_with_locks;
@@ -183,8 +186,7 @@ impl PostgresTx {
     }
 
     /// Returns the underlying `tokio-postgres` client, for features such as `COPY`, streams and typed queries.
-    /// Convert its errors with [`store_error`](PostgresTx::store_error), or else a deadlock counts as a failed
-    /// attempt.
+    /// Convert its errors with [`store_error`](PostgresTx::store_error).
     #[must_use]
     pub fn client(&self) -> &Client {
         self.resume_timeouts();
@@ -209,13 +211,15 @@ impl PostgresTx {
             };
         }
         self.store.connections.observe_error(error);
-        let class = error_class(error);
+        first_error.insert(handler_store_error(error, self.counts_as_attempt(error_class(error)))).clone()
+    }
+
+    /// Also remembers an ambiguous error, so that the next one counts.
+    fn counts_as_attempt(&self, class: ErrorClass) -> bool {
         if class == ErrorClass::Ambiguous && !self.is_suspect {
             self.store.suspects.add(&self.key);
         }
-        let counts_as_attempt =
-            class == ErrorClass::Message || class == ErrorClass::Ambiguous && self.is_suspect;
-        first_error.insert(handler_store_error(error, counts_as_attempt)).clone()
+        class == ErrorClass::Message || class == ErrorClass::Ambiguous && self.is_suspect
     }
 
     /// Like [`store_error`](Self::store_error), for a call that this crate made.
@@ -413,6 +417,27 @@ impl TransactionalStore for PostgresStore {
 
     async fn check_tx(&self, tx: &mut PostgresTx, _: &Claim) -> Result<(), StoreError> {
         tx.run_for_handler(tx.client.batch_execute(commit::CHECK)).await
+    }
+
+    async fn __private_diagnose(&self, tx: &mut PostgresTx, _: &Claim, error: &(dyn Error + Send + Sync + 'static)) -> Option<StoreError> {
+        if let Some((ClientError::Server { state, .. }, text)) = find(error, as_server_error) {
+            return Some(match tx.counts_as_attempt(error_class_of_sqlstate(&state)) {
+                true => StoreError::new(StoreErrorKind::Misuse, text),
+                false if state == SqlState::T_R_SERIALIZATION_FAILURE.code() => StoreError::conflict(text),
+                false => StoreError::new(StoreErrorKind::Unavailable, text),
+            });
+        }
+        if !self.failure_of(tx).map_or(tx.client.is_closed(), |error| error.is_retryable()) {
+            return None;
+        }
+        // The handler may have recovered from that error by rolling back to a savepoint.
+        let probe = tokio::time::timeout(PROBE_TIMEOUT, tx.run_for_handler(tx.client.batch_execute("SELECT")));
+        let cause = probe.await.ok()?.err()?;
+        let text = join_messages([error_chain(error), cause.to_string()].into_iter());
+        Some(match cause.is_conflict() {
+            true => StoreError::conflict(text),
+            false => StoreError::new(cause.kind(), text).without_advice(),
+        })
     }
 
     fn failure_of(&self, tx: &PostgresTx) -> Option<StoreError> {

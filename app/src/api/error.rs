@@ -70,14 +70,10 @@ fn is_temporary(cause: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 fn describe(error: &anyhow::Error) -> String {
-    let text = ErrorChain::new(&**error).to_string();
     // The server's message can quote values from the request.
-    #[cfg(feature = "sqlx")]
-    if let Some(error) = error.chain().find_map(|cause| cause.downcast_ref::<sqlx::Error>())
-        && let Some(server) = error.as_database_error()
-    {
-        let redacted = <sqlx::PgPool as einmal_postgres::TxPool>::explain(error);
-        return text.replace(server.message(), &redacted.to_string());
+    #[cfg(feature = "postgres")]
+    if let Some(text) = einmal_postgres::__private::redacted_text(&**error) {
+        return text;
     }
-    text
+    ErrorChain::new(&**error).to_string()
 }

@@ -143,7 +143,7 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
             let mut tx = time_limit.begin(&*self.0.store, claim, std::slice::from_ref(&context)).await?;
             let reply = self.0.handler.handle(vec![context], &mut tx).await.and_then(single_result);
             Ok(Effect::in_tx(
-                reply.map_err(|failure| self.0.translate_failure(claim, failure))?,
+                self.0.translate(reply, &mut tx, claim).await?,
                 Arc::clone(&self.0.store),
                 tx,
             ))
@@ -161,7 +161,7 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
         };
         let results = self.0.handler.handle(batch.contexts.to_vec(), &mut tx).await;
         let results = check_result_count(
-            results.map_err(|failure| self.0.translate_failure(batch.first, failure))?,
+            self.0.translate(results, &mut tx, batch.first).await?,
             batch.contexts.len(),
         )?;
         Ok(match results.iter().all(Result::is_ok) {

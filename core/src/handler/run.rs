@@ -8,8 +8,9 @@ use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use tracing::{Instrument, Span};
 
+use super::adapt::PERMANENT;
 use super::effect::{Commit, OpenTransaction, TxGuards};
-use super::{Answers, AttemptTimer, Context, Effect, Failure, Handler, LookupStore, TxHandler};
+use super::{Answers, AttemptTimer, Context, Effect, Failure, FailureKind, Handler, LookupStore, TxHandler};
 use crate::claim::Claim;
 use crate::clock::Clock;
 use crate::error::{ErrorChain, InvalidSetting, StoreError, StoreErrorKind};
@@ -187,14 +188,31 @@ impl<S: TransactionalStore, H> InTx<S, H> {
     }
 
     /// Replaces a database client's error with the corresponding store error.
-    pub(super) fn translate_failure(&self, claim: &Claim, failure: Failure) -> Failure {
-        let store_error = |error: &(dyn Error + Send + Sync + 'static)| {
-            self.store.handler_error(claim, error).or_else(|| wrapped_outage(error))
+    pub(super) async fn translate<T>(
+        &self,
+        result: Result<T, Failure>,
+        tx: &mut S::Tx,
+        claim: &Claim,
+    ) -> Result<T, Failure> {
+        let failure = match result {
+            Ok(value) => return Ok(value),
+            Err(failure) => failure,
         };
-        match failure.source.as_deref().and_then(store_error) {
+        let Some(error) = failure.error() else { return Err(failure) };
+        let mut translated = self.store.handler_error(claim, error).or_else(|| wrapped_outage(error));
+        if translated.is_none() && !error.is::<StoreError>() {
+            // A handler that has caught the client's error and chosen another failure keeps its choice.
+            let is_propagated = match &failure.kind {
+                FailureKind::Reject(reason) => reason == PERMANENT,
+                kind => *kind == FailureKind::Retry(None),
+            };
+            let diagnosed = self.store.__private_diagnose(tx, claim, error).await;
+            translated = diagnosed.filter(|error| is_propagated || !error.is_retryable());
+        }
+        Err(match translated {
             Some(error) => failure.because(error),
             None => failure,
-        }
+        })
     }
 }
 
@@ -226,11 +244,8 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
     ) -> Running<'a> {
         Box::pin(async move {
             let mut tx = time_limit.begin(&*self.store, claim, std::slice::from_ref(&context)).await?;
-            let reply = self
-                .handler
-                .handle(context, &mut tx)
-                .await
-                .map_err(|failure| self.translate_failure(claim, failure))?;
+            let result = self.handler.handle(context, &mut tx).await;
+            let reply = self.translate(result, &mut tx, claim).await?;
             Ok(Effect::in_tx(reply, Arc::clone(&self.store), tx))
         })
     }
@@ -251,7 +266,7 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
             }
             let result = self.handler.handle(context.clone(), &mut tx).instrument(span.clone()).await;
             let is_last = (result.is_err() && batch.in_order) || batch.clock.monotonic() >= until;
-            let result = match result.map_err(|failure| self.translate_failure(context.claim(), failure)) {
+            let result = match self.translate(result, &mut tx, context.claim()).await {
                 // An error such as a deadlock can be caused by the locks of the other messages.
                 Err(failure) if failure.store_error().is_some() => return Err(failure),
                 Err(failure) if !batch.has_savepoints => {

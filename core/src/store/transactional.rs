@@ -175,4 +175,16 @@ pub trait TransactionalStore: DedupStore {
     fn handler_error(&self, _claim: &Claim, _error: &(dyn Error + 'static)) -> Option<StoreError> {
         None
     }
+
+    /// Not part of the public API. Like [`handler_error`](Self::handler_error), for an error whose type reveals
+    /// nothing, so that the store has to examine `tx`.
+    #[doc(hidden)]
+    async fn __private_diagnose(
+        &self,
+        _tx: &mut Self::Tx,
+        _claim: &Claim,
+        _error: &(dyn Error + Send + Sync + 'static),
+    ) -> Option<StoreError> {
+        None
+    }
 }

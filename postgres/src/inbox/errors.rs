@@ -2,11 +2,12 @@
 
 use std::error::Error;
 
-use einmal::{DedupKey, ErrorChain, StoreError, StoreErrorKind};
+use einmal::{DedupKey, StoreError, StoreErrorKind};
 use tokio_postgres::error::SqlState;
 
 use super::{ClientError, Inbox, TxPool};
 use crate::error::{ErrorClass, IDLE_REMEDY, error_chain, error_class_of_sqlstate};
+use crate::handler_error::{PROBE_TIMEOUT, as_server_error, causes, find, join_messages, without_quotations};
 
 /// The SQLSTATEs that a prepared statement can cause if it predates a change to a table or type, or if the session
 /// has lost it.
@@ -15,17 +16,6 @@ const STALE_PLAN: &str = "cached plan must not change result type";
 pub(super) const POOL_REMEDY: &str = "each running handler holds one connection, so a handler that also uses the pool \
     can find none free: use its transaction instead, make the pool larger than the combined `concurrency`, or use \
     `Service::builder`, which leaves connections free";
-
-/// Iterates over an error and its sources. The limit guards against a cycle.
-fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    std::iter::successors(Some(error), |&error| error.source()).take(256)
-}
-
-fn join_messages(messages: impl Iterator<Item = String>) -> String {
-    messages
-        .fold(ErrorChain::default(), |chain, message| chain.caused_by(&*Box::<dyn Error>::from(message)))
-        .to_string()
-}
 
 /// Calls [`TxPool::explain`], and appends the error's sources unless it is a server error.
 pub(super) fn explain<P: TxPool>(error: &P::Error) -> ClientError {
@@ -44,26 +34,35 @@ impl<P: TxPool> Inbox<P> {
     }
 
     /// Converts a handler's error, keeping the context that the handler added. Returns `None` unless its chain
-    /// contains the client's error, or its text reports a stale plan.
+    /// contains the client's or the server's error, or its text reports a stale plan.
     pub(super) fn classify_handler_error(
         &self,
         key: &DedupKey,
         error: &(dyn Error + 'static),
     ) -> Option<StoreError> {
-        let Some(client_error) = causes(error).find_map(<dyn Error>::downcast_ref::<P::Error>) else {
-            // A transparent wrapper, or a conversion to text, hides the client's error type.
+        let found = find(error, |cause| cause.downcast_ref().map(explain::<P>).or_else(|| as_server_error(cause)));
+        let (explained, text) = found.or_else(|| {
+            // Neither a type nor the transaction reveals a stale plan, which recurs until the caches are cleared.
             let text = error_chain(error);
             let stale = ClientError::Server { state: "0A000".to_owned(), message: STALE_PLAN.to_owned() };
-            return text.contains(STALE_PLAN).then(|| self.classify(Some(key), &stale, text));
-        };
-        let explained = explain::<P>(client_error);
-        // A context may quote the client's message, which can contain values.
-        let (raw, redacted) = (client_error.to_string(), explained.to_string());
-        let redact = |text: String| if raw.is_empty() { text } else { text.replace(&raw, &redacted) };
-        let contexts = causes(error).take_while(|cause| !cause.is::<P::Error>());
-        let text =
-            join_messages(contexts.map(|context| redact(context.to_string())).chain([redacted.clone()]));
+            text.contains(STALE_PLAN).then_some((stale, text))
+        })?;
         Some(self.classify(Some(key), &explained, text))
+    }
+
+    /// Classifies a handler's error of an unknown type by the state of `tx`. Returns `None` if `tx` is usable.
+    pub(super) async fn diagnose(&self, tx: &mut P::Tx, key: &DedupKey, text: String) -> Option<StoreError> {
+        let probed = tokio::time::timeout(PROBE_TIMEOUT, P::execute(tx, "SELECT", &[])).await.ok()?;
+        match explain::<P>(&probed.err()?) {
+            // A statement has failed, but its SQLSTATE is lost.
+            ClientError::Server { state, .. } if state == SqlState::IN_FAILED_SQL_TRANSACTION.code() => {
+                without_quotations(&text).map(|text| StoreError::new(StoreErrorKind::Misuse, text))
+            }
+            ended => {
+                let text = join_messages([without_quotations(&text).unwrap_or(text), ended.to_string()].into_iter());
+                Some(self.classify(Some(key), &ended, text))
+            }
+        }
     }
 
     /// Converts `error` into a store error. An ambiguous error counts as an attempt from its second occurrence for a

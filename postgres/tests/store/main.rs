@@ -52,3 +52,4 @@ mod switchover;
 #[cfg(feature = "tls")]
 mod tls;
 mod user_settings;
+mod wrapped_errors;

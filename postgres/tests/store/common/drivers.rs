@@ -12,6 +12,8 @@ pub(crate) trait Driver {
     type Store: TransactionalStore<Tx: Sql> + Clone;
     /// Whether the store can tell when a handler sends its first statement.
     const SEES_FIRST_STATEMENT: bool = true;
+    /// Whether the store can find the SQLSTATE if the handler's error type hides the client's.
+    const REVEALS_HIDDEN_SQLSTATE: bool = true;
 
     async fn wrap(store: PostgresStore, address: &str) -> Self::Store;
 
@@ -61,6 +63,7 @@ pub(crate) struct Diesel;
 #[cfg(feature = "diesel-async")]
 impl Driver for Diesel {
     type Store = einmal_postgres::Inbox<einmal_postgres::DieselPool>;
+    const REVEALS_HIDDEN_SQLSTATE: bool = false;
 
     async fn wrap(store: PostgresStore, address: &str) -> Self::Store {
         use diesel_async::pooled_connection::{AsyncDieselConnectionManager, deadpool::Pool};

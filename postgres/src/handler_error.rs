@@ -1,0 +1,68 @@
+//! Finds the server's error inside a handler's own error type, and formats the result without the values that the
+//! server has quoted.
+//!
+//! `#[error(transparent)]` removes the client's error from the chain, but not that error's source. If there is no such
+//! source, the stores examine the transaction instead.
+
+use std::error::Error;
+use std::time::Duration;
+
+use einmal::ErrorChain;
+use tokio_postgres::error::DbError;
+
+use crate::ClientError;
+
+/// The timeout for examining a transaction, whose connection may be busy with a statement that the handler has dropped.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+type DynError = dyn Error + 'static;
+
+/// Iterates over an error and its sources. The limit guards against a cycle.
+pub(crate) fn causes(error: &DynError) -> impl Iterator<Item = &DynError> {
+    std::iter::successors(Some(error), |&error| error.source()).take(256)
+}
+
+pub(crate) fn join_messages(messages: impl Iterator<Item = String>) -> String {
+    messages
+        .fold(ErrorChain::default(), |chain, message| chain.caused_by(&*Box::<dyn Error>::from(message)))
+        .to_string()
+}
+
+/// Recognizes the types in which the clients hold a server's error.
+pub(crate) fn as_server_error(error: &DynError) -> Option<ClientError> {
+    let server = |state: &str, message: &str| ClientError::Server { state: state.into(), message: message.into() };
+    #[cfg(feature = "sqlx-0_8")]
+    if let Some(error) = error.downcast_ref::<Box<dyn sqlx::error::DatabaseError>>() {
+        return Some(server(&error.code()?, error.message()));
+    }
+    #[cfg(feature = "sqlx-0_9")]
+    if let Some(error) = error.downcast_ref::<Box<dyn sqlx_0_9::error::DatabaseError>>() {
+        return Some(server(&error.code()?, error.message()));
+    }
+    error.downcast_ref::<DbError>().map(|error| server(error.code().code(), error.message()))
+}
+
+/// Returns the first cause that `recognize` knows, and the redacted text of `error` with the handler's context.
+pub(crate) fn find(error: &DynError, recognize: fn(&DynError) -> Option<ClientError>) -> Option<(ClientError, String)> {
+    let (depth, cause, found) =
+        causes(error).enumerate().find_map(|(depth, cause)| Some((depth, cause, recognize(cause)?)))?;
+    // A context may quote the client's message, which can contain values.
+    let (raw, redacted) = (cause.to_string(), found.to_string());
+    let redact = |text: String| if raw.is_empty() { text } else { text.replace(&raw, &redacted) };
+    let contexts = causes(error).take(depth).map(|context| redact(context.to_string()));
+    Some((found, join_messages(contexts.chain([redacted.clone()]))))
+}
+
+/// Returns the redacted text of `error`, if a PostgreSQL server has caused it.
+#[must_use]
+pub fn redacted_text(error: &DynError) -> Option<String> {
+    find(error, as_server_error).map(|(_, text)| text)
+}
+
+/// Redacts a text that may contain an unknown server error. Returns `None` if nothing is quoted. Apostrophes don't
+/// count, because the handler's own words can have them.
+pub(crate) fn without_quotations(text: &str) -> Option<String> {
+    const MARKS: [char; 8] = ['"', '«', '»', '„', '“', '”', '「', '」'];
+    let (before, quoted) = text.split_once(MARKS)?;
+    Some(format!("{before}\"…\"{}", quoted.rsplit_once(MARKS)?.1))
+}
