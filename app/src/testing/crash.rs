@@ -72,7 +72,7 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
 ///
 /// - A crash at each suspension, which is an `.await` that has to wait.
 /// - A crash on each side of each write of a step.
-/// - A crash on each side of each [`mock_call`], and the loss of its response.
+/// - A crash on each side of each [`mock_call`], and a timeout of that call, both with and without its effect.
 /// - A crash after the handler has returned, before its outcome is committed.
 ///
 /// This checks one input with one fault at a time, and is not a proof. A crash drops the handler's future. Unlike a

@@ -185,6 +185,15 @@ async fn checking_only_after_an_interruption_misses_a_lost_response() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn discarding_the_error_of_a_call_loses_its_effect() {
+    let plain = test(async |context, bank| charge_with_key(context, bank).await.or(Ok(())));
+    let in_step = test(async |context, bank| charge_in_step(context, bank).await.or(Ok(())));
+    for wrong in [plain, in_step] {
+        fails(wrong, "lost request to the call `charge`", "this run: []").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn changing_parameter_needs_a_step() {
     let wrong = test(async |_, bank| bank.call_with_key("charge", "key", unique()).await);
     fails(wrong, AFTER_CHARGE, "other parameters").await;
@@ -210,8 +219,9 @@ async fn charge_in_step(context: Context, bank: Provider) -> Result<()> {
     Ok(context.steps().run("pay", async |step| bank.call_with_key("charge", step.key(), 0).await).await?)
 }
 
-const POINTS_OF_STEP: [&str; 6] = [
+const POINTS_OF_STEP: [&str; 7] = [
     "crash before the call `charge`",
+    "lost request to the call `charge`",
     AFTER_CHARGE,
     "lost response to the call `charge`",
     "crash before step `pay` is recorded",
@@ -298,7 +308,7 @@ async fn retries_are_interrupted_too_and_do_not_wait() {
         Ok(())
     });
     let points = passes(fails_first, &["charge", "busy"]).await;
-    assert_eq!(points[3..5], ["crash before the failure is recorded", "crash before the call `charge` #2"]);
+    assert_eq!(points[4..6], ["crash before the failure is recorded", "crash before the call `charge` #2"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -25,12 +25,14 @@ tokio::task_local! {
 }
 
 /// Marks `effect` in a mock as a call to another service. A [`CrashTest`](super::CrashTest) crashes before it, crashes
-/// after it, and loses its response. Anywhere else, including a spawned task, this only awaits `effect`.
+/// after it, loses its request, and loses its response. Anywhere else, including a spawned task, this only awaits
+/// `effect`.
 ///
 /// Without it, a mock that is ready immediately can't be interrupted.
 ///
 /// # Errors
-/// Returns a timeout when the test loses the response. The effect has then happened.
+/// Returns a timeout when the test loses the request or the response. As with a real timeout, the error does not say
+/// whether the effect has happened.
 ///
 /// ```
 /// # use std::sync::Mutex;
@@ -46,10 +48,14 @@ tokio::task_local! {
 pub async fn mock_call<T>(name: &str, effect: impl Future<Output = T>) -> io::Result<T> {
     let Ok(injector) = INJECTOR.try_with(Arc::clone) else { return Ok(effect.await) };
     injector.crash_point(&format!("before the call `{name}`")).await;
+    let timeout = || io::Error::new(io::ErrorKind::TimedOut, format!("the call `{name}` timed out"));
+    if injector.reach(format!("lost request to the call `{name}`")) {
+        return Err(timeout());
+    }
     let response = effect.await;
     injector.crash_point(&format!("after the call `{name}`")).await;
     match injector.reach(format!("lost response to the call `{name}`")) {
-        true => Err(io::Error::new(io::ErrorKind::TimedOut, format!("the response to `{name}` was lost"))),
+        true => Err(timeout()),
         false => Ok(response),
     }
 }
