@@ -30,11 +30,12 @@ const MAX_RECORDED_AGE: Duration = Duration::from_secs(90);
 const WATCHERS: Table<()> = Table::new("watchers");
 const REPORTS: Table<Report> = Table::new("reports");
 
+#[cfg(unix)]
+static HOST: LazyLock<String> =
+    LazyLock::new(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
+#[cfg(not(unix))]
 static HOST: LazyLock<String> = LazyLock::new(|| {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
-    let name =
-        name.or_else(|| ["HOSTNAME", "COMPUTERNAME"].into_iter().find_map(|name| std::env::var(name).ok()));
-    name.unwrap_or_default().trim().to_owned()
+    ["HOSTNAME", "COMPUTERNAME"].into_iter().find_map(|name| std::env::var(name).ok()).unwrap_or_default()
 });
 
 /// The status that a running worker reports.
