@@ -20,7 +20,7 @@
 // - `wal`: the write-ahead log in front of the database.
 // - `journal`: which handlers were running when the process died.
 // - `purge` and `periods`: expiry.
-// - `disk_usage`, `disk_watch` and `reserve`: the limits on disk space.
+// - `disk_usage`, `disk_watch`, `soft_limit` and `reserve`: the limits on disk space.
 // - `listing` and `early_expiry`: paging through the records, and removing them by age.
 // - `tx`, `view` and `range`: the inbox.
 // - `queue` and `accept`: the queue.
@@ -63,6 +63,7 @@ mod reserve;
 mod shared_state;
 #[cfg(unix)]
 mod socket;
+mod soft_limit;
 mod steps;
 mod swap;
 #[cfg(test)]

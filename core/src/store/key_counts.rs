@@ -31,6 +31,8 @@ pub(crate) struct KeyCounts {
 #[derive(Debug, Default)]
 struct Totals {
     keys: usize,
+    /// The highest number of keys from which any were removed since the store was opened.
+    peak: usize,
     per_scope: HashMap<Scope, usize>,
 }
 
@@ -45,7 +47,7 @@ impl KeyCounts {
             max_keys,
             max_keys_per_scope,
             derives_limits: Arc::default(),
-            totals: Mutex::new(Totals { keys, per_scope }),
+            totals: Mutex::new(Totals { keys, peak: keys, per_scope }),
         }
     }
 
@@ -107,7 +109,7 @@ impl KeyCounts {
             Err(StoreError::new(StoreErrorKind::Full, message).with_scope(scope))
         };
         let mut totals = self.lock();
-        let Totals { keys, per_scope } = &mut *totals;
+        let Totals { keys, per_scope, .. } = &mut *totals;
         let scope_count = per_scope.get_mut(scope);
         if scope_count.as_ref().is_some_and(|count| **count >= self.max_keys_per_scope()) {
             return full("max_keys_per_scope", self.max_keys_per_scope());
@@ -133,12 +135,20 @@ impl KeyCounts {
         *totals.per_scope.entry(scope.clone()).or_default() += 1;
     }
 
+    /// Returns whether a new key would only replace a removed key.
+    #[cfg(any(feature = "sled", feature = "fjall"))]
+    pub(crate) fn is_below_peak(&self) -> bool {
+        let totals = self.lock();
+        totals.keys < totals.peak
+    }
+
     pub(crate) fn subtract(&self, scope: &Scope) {
         self.subtract_many(scope, 1);
     }
 
     pub(crate) fn subtract_many(&self, scope: &Scope, keys: usize) {
         let mut totals = self.lock();
+        totals.peak = totals.peak.max(totals.keys);
         totals.keys = totals.keys.saturating_sub(keys);
         if let Some(count) = totals.per_scope.get_mut(scope) {
             *count = count.saturating_sub(keys);

@@ -4,8 +4,9 @@
 //! downtime. The store's time includes each gap, so that delayed jobs are due on time and operators see real dates.
 //! A store that ignores downtime leaves the gaps out wherever age makes it forget an ID or give up a message.
 //!
-//! Stored expiry times never change. While a gap is *active*, a record from before it is extended as it is read, and
-//! purging lags by the gap's length. It stays active until those records have expired.
+//! Stored expiry times never change. While a gap is *active*, a record from before it is extended as it is read. It
+//! stays active until those records have expired. A purge moves an extended record to a later place in the expiry index,
+//! so that it delays no other record. Only the purging of records that have no index lags by the gap's length.
 
 #![cfg_attr(
     not(any(feature = "sled", feature = "fjall")),
@@ -68,6 +69,18 @@ impl Timeline {
         if self.gaps.last().is_some_and(|gap| record.first_at < gap.end) && !record.is_accepted() {
             record.expires_at = record.expires_at.after(self.lag(record.first_at, self.time.now()));
         }
+    }
+
+    /// Returns when a record from `first_at` with the stored expiry time `expires_at` expires, unless another gap follows.
+    pub(crate) fn end_of(&self, first_at: Timestamp, expires_at: Timestamp) -> Timestamp {
+        let mut lag = self.lag(first_at, expires_at);
+        let mut end = expires_at.after(lag);
+        // The gaps become inactive in their order, and each then stops extending the record.
+        for gap in self.gaps().filter(|gap| first_at < gap.end && expires_at < gap.active_until) {
+            lag = lag.saturating_sub(gap.end.since(gap.start));
+            end = end.min(expires_at.after(lag).max(gap.active_until));
+        }
+        end
     }
 
     /// Returns the stored expiry time up to which every record has expired at `now`, even if it is extended.

@@ -100,6 +100,18 @@ async fn store_that_is_full_of_sent_jobs_runs_them<E: Engine>() {
     assert_eq!(tokio::join!(worker.run(stop.clone()), recovers).0.unwrap().ran_ok, sent + 1);
 }
 
+/// Version 0.1.3 left such a file on ZFS.
+#[cfg(unix)]
+#[tokio::test]
+async fn sparse_file_is_not_kept_as_the_reserve() {
+    use std::os::unix::fs::MetadataExt;
+    let directory = TempDir::new().unwrap();
+    let reserve = directory.path().join("einmal.reserve");
+    let mut gateway = Gateway::<einmal::store::sled::Sled>::open(directory.path(), None).await;
+    gateway.restart(|| fs::File::create(&reserve).unwrap().set_len(64 << 20).unwrap()).await;
+    assert!(reserve.metadata().ok().is_none_or(|file| file.blocks() * 512 >= file.len()));
+}
+
 on_both_engines! {
     long_outage_stays_within_max_bytes_and_is_recovered_from,
     expiry_frees_results_but_not_the_handlers_trees,

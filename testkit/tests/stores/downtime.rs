@@ -149,3 +149,41 @@ async fn ignored_downtime_survives_a_conversion_until_the_user_counts_it() {
         SledStore::convert(&config, StoreFormat::Compact).unwrap();
     }
 }
+
+async fn brief_ids_are_purged_on_time<E: Engine>(format: StoreFormat) {
+    let (dir, clock) = (TempDir::new().unwrap(), ManualClock::new());
+    let config = EmbeddedConfig::<E>::builder(dir.path()).clock(clock.shared()).format(format);
+    let config = config.count_downtime(false).build().unwrap();
+    let mut store = EmbeddedStore::open(config.clone()).await.unwrap();
+    complete(&store, "week", 8 * DAY).await;
+    complete(&store, "day", DAY).await;
+    for weekend in 0..2 {
+        complete(&store, &format!("friday-{weekend}"), HOUR).await;
+        store.close().await.unwrap();
+        assert_eq!(EmbeddedStore::verify(&config).unwrap().findings, Vec::<String>::new());
+        clock.set_wall(clock.wall().after(60 * HOUR));
+        store = EmbeddedStore::open(config.clone()).await.unwrap();
+        assert!(remembers(&store, &format!("friday-{weekend}")).await);
+        for hour in 0..3 {
+            complete(&store, &format!("monday-{weekend}-{hour}"), HOUR).await;
+            clock.advance(HOUR + MINUTE);
+            assert!(remembers(&store, "day").await);
+            assert_eq!(store.stats().await.unwrap().keys, 2, "{format}, weekend {weekend}, hour {hour}");
+        }
+    }
+    for (wait, keys) in [(17 * HOUR, 2), (HOUR, 1), (7 * DAY - HOUR, 1), (HOUR, 0)] {
+        clock.advance(wait);
+        assert_eq!(remembers(&store, "week").await, keys > 0);
+        assert_eq!(store.stats().await.unwrap().keys, keys, "{format}");
+    }
+}
+
+async fn long_retention_does_not_delay_other_purges_after_downtime<E: Engine>() {
+    for format in [StoreFormat::Compact, StoreFormat::Original] {
+        brief_ids_are_purged_on_time::<E>(format).await;
+    }
+}
+
+crate::gateway::on_both_engines! {
+    long_retention_does_not_delay_other_purges_after_downtime,
+}

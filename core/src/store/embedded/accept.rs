@@ -139,7 +139,9 @@ impl SharedState {
         };
         let is_new = old.is_none();
         if old.as_ref().is_none_or(|old| old.is_expired(now)) {
-            self.disk_usage.check_incoming().map_err(|error| error.with_scope(key.scope()))?;
+            self.disk_usage
+                .check_incoming(&self.counts)
+                .map_err(|error| self.disk_usage.with_max_write(error).with_scope(key.scope()))?;
         }
         if is_new {
             self.counts.add(key.scope())?;

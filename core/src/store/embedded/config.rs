@@ -224,6 +224,9 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
     /// Records, queues and handlers' trees all count. New work is refused shortly before this size, and accepted again
     /// when queues have drained or records have expired. Accepted work always finishes, even if it exceeds the limit.
     /// The [reserve](Self::watch_free_space) and the temporary copy that fjall makes to free space do not count.
+    ///
+    /// A store in the [original format](StoreFormat::Original) refuses only new IDs, from 2 MiB above this size, and
+    /// then still takes one for each ID that expires. Its files can therefore grow well beyond the limit.
     pub const fn max_bytes(mut self, bytes: u64) -> Self {
         self.config.base.max_bytes = bytes;
         self
@@ -246,8 +249,8 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
     ///
     /// Downtime counts by default, except under `Service::builder`. The store remembers that it was disabled.
     ///
-    /// Each downtime is ignored for up to 30 days of running time. Give all scopes the same retention, or size the
-    /// store for the longest one, because after a downtime every ID can occupy space for that long.
+    /// Each downtime is ignored for up to 30 days of running time. Until the IDs from before it have expired, newer IDs
+    /// can take about twice their usual space in a fjall store that has the compact format.
     pub const fn count_downtime(mut self, on: bool) -> Self {
         self.config.base.count_downtime = Some(on);
         self

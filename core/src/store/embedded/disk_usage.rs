@@ -2,7 +2,8 @@
 //!
 //! The database decides when to write and when to free space, so the files are measured instead of calculated. That
 //! covers records, queues and handlers' trees alike. New work is refused while there is still *headroom*, because
-//! running handlers must finish, and because even a deletion is a write.
+//! running handlers must finish, and because even a deletion is a write. In the original format, `max_bytes` is a
+//! [`SoftLimit`].
 //!
 //! sled rarely shrinks its file, but reuses it. The bytes that were deleted from it therefore count as free. If new
 //! data does not fit there after all, the file grows, which is counted as usual.
@@ -17,7 +18,9 @@ use super::file_system::{directory_bytes, free_bytes};
 use super::format::StoreFormat;
 use super::journal::{self, Journal};
 use super::reserve::Reserve;
+use super::soft_limit::{SoftLimit, TOLERANCE_BYTES};
 use crate::error::{StoreError, StoreErrorKind};
+use crate::store::key_counts::KeyCounts;
 
 pub(super) const MIB: u64 = 1 << 20;
 /// The free space that a new store needs: its headroom, its reserve, and a few of sled's segments.
@@ -90,12 +93,17 @@ pub(super) struct Measurement {
     pub(super) saved: SavedUsage,
     limit: Limit,
     net_bytes: i64,
+    /// How much more the disk can take, whatever `max_bytes` is.
+    left_on_disk: u64,
+    /// Whether the disk will soon have no room for the copy by which the database frees space.
+    is_short_of_copy_space: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct DiskUsage {
     path: PathBuf,
     max_bytes: u64,
+    soft_limit: Option<SoftLimit>,
     watches_free_space: bool,
     headroom: u64,
     max_scratch_bytes: u64,
@@ -110,6 +118,7 @@ pub(super) struct DiskUsage {
 
 /// Makes room to open the store, and returns a `log_bytes` that suits the space that it has.
 pub(super) fn prepare(base: &BaseConfig, creating: bool) -> Result<u64, StoreError> {
+    Reserve::new(&base.path).discard_if_sparse();
     let mut capacity = base.max_bytes;
     if let Some(free) = free_bytes(&base.path).filter(|_| base.watch_free_space) {
         let available = free.saturating_add(directory_bytes(&base.path));
@@ -132,12 +141,14 @@ pub(super) fn prepare(base: &BaseConfig, creating: bool) -> Result<u64, StoreErr
 
 impl DiskUsage {
     pub(super) fn new(base: &BaseConfig, format: StoreFormat, disk: &dyn Disk, journal: &Journal) -> Self {
+        // The log can hold six times `log_bytes`, which then take more than that in the database.
+        let headroom = 2 * MIB + 16 * base.log_bytes;
         let usage = Self {
             path: base.path.clone(),
             max_bytes: base.max_bytes,
             watches_free_space: base.watch_free_space,
-            // The log can hold six times `log_bytes`, which then take more than that in the database.
-            headroom: 2 * MIB + 16 * base.log_bytes,
+            headroom,
+            soft_limit: (format == StoreFormat::Original).then(|| SoftLimit::new(base.max_bytes, headroom)),
             max_scratch_bytes: if format == StoreFormat::Original {
                 ORIGINAL_SCRATCH_BYTES
             } else {
@@ -145,12 +156,19 @@ impl DiskUsage {
             },
             measure_every_bytes: base.log_bytes.min(MIB),
             reserve: Reserve::new(&base.path),
-            last: Mutex::new(Measurement { saved: SavedUsage::read(&base.path), ..Measurement::default() }),
+            last: Mutex::new(Measurement {
+                saved: SavedUsage::read(&base.path),
+                left_on_disk: u64::MAX,
+                ..Measurement::default()
+            }),
             bytes_left: AtomicU64::new(base.max_bytes),
             unmeasured_bytes: AtomicU64::new(0),
             incoming_bytes: AtomicU64::new(0),
         };
-        usage.measure(disk, journal);
+        let measured = usage.measure(disk, journal);
+        if let Some(soft_limit) = &usage.soft_limit {
+            soft_limit.allow(measured.used_bytes);
+        }
         usage
     }
 
@@ -169,7 +187,9 @@ impl DiskUsage {
     /// Returns whether it is time to get space back. That takes a while, so it starts before anything is refused.
     pub(super) fn is_short(&self) -> bool {
         let last = self.last();
-        last.saved.reached.is_some() || self.bytes_left() < (last.used_bytes / 2).min(self.headroom)
+        last.saved.reached.is_some()
+            || last.is_short_of_copy_space
+            || self.bytes_left() < (last.used_bytes / 2).min(self.headroom)
     }
 
     /// Measures the files and the disk. If the size is unavailable, the previous measurement stays in effect.
@@ -190,10 +210,17 @@ impl DiskUsage {
             Space::Rewritten { current_bytes } => last.used_bytes = current_bytes.min(files),
         }
         last.free_bytes = self.watches_free_space.then(|| free_bytes(&self.path)).flatten();
-        let below_max = self.max_bytes.saturating_sub(last.used_bytes + self.headroom + REUSE_LAG_BYTES);
+        let below_max = match self.soft_limit {
+            Some(_) => (self.max_bytes + TOLERANCE_BYTES).saturating_sub(last.used_bytes),
+            None => self.max_bytes.saturating_sub(last.used_bytes + self.headroom + REUSE_LAG_BYTES),
+        };
         let on_disk =
             last.free_bytes.map_or(u64::MAX, |free| self.left_on_disk(free, files, last.used_bytes, space));
-        last.limit = if on_disk < below_max { Limit::FreeSpace } else { Limit::MaxBytes };
+        last.left_on_disk = on_disk;
+        let copy_bytes = last.used_bytes.min(self.max_scratch_bytes);
+        last.is_short_of_copy_space = matches!(space, Space::Rewritten { .. })
+            && last.free_bytes.is_some_and(|free| free < copy_bytes + self.headroom);
+        last.limit = if on_disk == 0 || on_disk < below_max { Limit::FreeSpace } else { Limit::MaxBytes };
         let left = below_max.min(on_disk);
         self.bytes_left.store(left, Relaxed);
         let is_at_limit = left == 0 || before.saved.reached.is_some() && left < self.headroom / 16;
@@ -209,10 +236,9 @@ impl DiskUsage {
     fn left_on_disk(&self, free: u64, files: u64, used: u64, space: Space) -> u64 {
         let is_reused = matches!(space, Space::Reused { .. });
         // sled writes a snapshot when it opens, and grows during a mass deletion. fjall copies what is live.
-        let scratch = |used: u64| {
-            let bytes = if is_reused { used.saturating_sub(8 * MIB) / 4 } else { used };
-            bytes.min(self.max_scratch_bytes)
-        };
+        let for_deletions = |used: u64| (used.saturating_sub(8 * MIB) / 4).min(self.max_scratch_bytes);
+        let scratch =
+            |used: u64| if is_reused { for_deletions(used) } else { used.min(self.max_scratch_bytes) };
         let (reserve, held) = (self.headroom.min(MAX_RESERVE_BYTES), self.reserve.measure());
         let spare =
             if is_reused { free } else { free.saturating_sub(scratch(used).saturating_sub(files - used)) };
@@ -224,6 +250,12 @@ impl DiskUsage {
         {
             self.reserve.hold(reserve);
         }
+        // The disk of an original store was not sized for a copy, so only the room for deletions is kept, of which the
+        // reserve is a part. fjall then copies once enough has been deleted.
+        let is_original = self.soft_limit.is_some();
+        let scratch =
+            |used| if is_original { for_deletions(used).saturating_sub(reserve) } else { scratch(used) };
+        let spare = if is_original { free } else { spare };
         if spare.saturating_add(held) < self.headroom {
             // Reusable bytes are an estimate, on which the last free bytes must not depend.
             return 0;
@@ -260,6 +292,15 @@ impl DiskUsage {
         }
     }
 
+    /// Adds to a refusal of the incoming messages which size would fit, unless the store is full.
+    pub(super) fn with_max_write(&self, refusal: StoreError) -> StoreError {
+        let left @ 1.. = self.bytes_left() else { return refusal };
+        // A dead letter is never refused, so it must not overflow the disk. Its copies may fill the store.
+        let (bytes, free) = (self.incoming_bytes.load(Relaxed), self.last().free_bytes);
+        let fits = bytes < left && free.is_none_or(|free| free > COPIES * bytes + self.headroom);
+        refusal.with_max_write(self.left_for_messages().saturating_add(self.headroom / 4) / COPIES, fits)
+    }
+
     /// Counts new messages of this size for [`check_incoming`](Self::check_incoming) while the guard lives.
     pub(super) fn incoming(&self, bytes: usize) -> impl Send + '_ {
         self.incoming_bytes.fetch_add(bytes as u64, Relaxed);
@@ -268,9 +309,17 @@ impl DiskUsage {
         })
     }
 
-    /// Returns a `Full` error if there is no space for new work.
-    pub(super) fn check_capacity(&self) -> Result<(), StoreError> {
-        if self.bytes_left() > 0 { Ok(()) } else { Err(self.full_error("new work")) }
+    /// Returns a `Full` error if there is no space for a new ID.
+    pub(super) fn check_capacity(&self, counts: &KeyCounts) -> Result<(), StoreError> {
+        let replaces_an_id = |soft_limit: &SoftLimit| {
+            let Measurement { used_bytes, left_on_disk, .. } = *self.last();
+            left_on_disk > 0 && used_bytes < soft_limit.ceiling() && counts.is_below_peak()
+        };
+        if self.bytes_left() > 0 || self.soft_limit.as_ref().is_some_and(replaces_an_id) {
+            Ok(())
+        } else {
+            Err(self.full_error("new work"))
+        }
     }
 
     /// Returns a `Full` error if there is no space to run a queued job that has no record yet. Such jobs may use the
@@ -278,28 +327,64 @@ impl DiskUsage {
     pub(super) fn check_queued(&self) -> Result<(), StoreError> {
         let has_headroom = || {
             let Measurement { used_bytes, free_bytes, .. } = *self.last();
-            used_bytes < self.max_bytes && free_bytes.is_none_or(|free| free >= self.headroom / 4)
+            let mut ceiling = self.max_bytes;
+            if let Some(soft_limit) = &self.soft_limit {
+                soft_limit.is_draining_jobs.store(true, Relaxed);
+                ceiling = soft_limit.ceiling();
+            }
+            used_bytes < ceiling && free_bytes.is_none_or(|free| free >= self.headroom / 4)
         };
         if self.bytes_left() > 0 || has_headroom() { Ok(()) } else { Err(self.full_error("queued jobs")) }
     }
 
-    /// Returns a `Full` error if there is no space for the incoming messages.
-    pub(super) fn check_incoming(&self) -> Result<(), StoreError> {
-        self.check_capacity()?;
+    /// Returns a `Full` error if there is no space for the incoming messages and their IDs.
+    pub(super) fn check_incoming(&self, counts: &KeyCounts) -> Result<(), StoreError> {
+        self.check_capacity(counts)?;
+        self.check_size()
+    }
+
+    /// Returns a `Full` error if there is no space for incoming messages that get no ID yet.
+    pub(super) fn check_pushed(&self, counts: &KeyCounts) -> Result<(), StoreError> {
+        let Some(soft_limit) = &self.soft_limit else { return self.check_incoming(counts) };
+        if self.bytes_left() > 0 {
+            soft_limit.is_draining_jobs.store(false, Relaxed);
+        } else if soft_limit.is_draining_jobs.load(Relaxed) {
+            return self.check_incoming(counts);
+        }
+        self.check_size()?;
+        // If the messages are jobs, they must be able to run.
+        soft_limit.allow(self.last().used_bytes + COPIES * self.incoming_bytes.load(Relaxed));
+        Ok(())
+    }
+
+    /// Returns the space with which the size of incoming messages is compared.
+    fn left_for_messages(&self) -> u64 {
+        if self.soft_limit.is_some() { self.last().left_on_disk } else { self.bytes_left() }
+    }
+
+    fn check_size(&self) -> Result<(), StoreError> {
+        let left = self.left_for_messages();
         let bytes = self.incoming_bytes.load(Relaxed);
-        if COPIES * bytes <= self.bytes_left() + self.headroom / 4 {
+        if left > 0 && COPIES * bytes <= left.saturating_add(self.headroom / 4) {
             return Ok(());
         }
-        Err(self.full_error(&format!("{bytes} bytes of new messages")))
+        let limit = self.soft_limit.is_some().then_some(Limit::FreeSpace);
+        let message = self.describe(limit, &format!("{bytes} bytes of new messages"));
+        Err(StoreError::new(StoreErrorKind::Full, message).without_advice())
     }
 
     fn full_error(&self, refused: &str) -> StoreError {
-        StoreError::new(StoreErrorKind::Full, self.describe(refused)).without_advice()
+        StoreError::new(StoreErrorKind::Full, self.describe(None, refused)).without_advice()
     }
 
-    pub(super) fn describe(&self, refused: &str) -> String {
-        let Measurement { limit, used_bytes, free_bytes, .. } = *self.last();
+    /// Explains a refusal by `limit`, or else by the limit that leaves less room.
+    pub(super) fn describe(&self, limit: Option<Limit>, refused: &str) -> String {
+        let Measurement { limit: nearest, used_bytes, free_bytes, .. } = *self.last();
+        let limit = limit.unwrap_or(nearest);
         let rest = match limit {
+            Limit::MaxBytes if used_bytes >= self.max_bytes => {
+                format!("of {} MiB, and may grow further", self.max_bytes / MIB)
+            }
             Limit::MaxBytes => format!("of {} MiB, and keeps the rest", self.max_bytes / MIB),
             Limit::FreeSpace => {
                 format!("MiB, and keeps the last {} MiB", free_bytes.unwrap_or_default() / MIB)

@@ -77,7 +77,7 @@ impl StoreHandle {
     pub(super) fn watch_disk(&self) -> Result<Measurement, StoreError> {
         let (disk, usage) = (self.shared.disk()?, &self.shared.disk_usage);
         let measured = usage.measure(&*disk, &self.shared.journal);
-        let problem = measured.saved.reached.map(|_| usage.describe("new work"));
+        let problem = measured.saved.reached.map(|_| usage.describe(None, "new work"));
         self.local.health().issue(IssueKind::Disk).set_degraded(problem);
 
         let mut state = self.reclaim.lock().unwrap_or_else(PoisonError::into_inner);
@@ -120,11 +120,11 @@ impl StoreHandle {
 
     /// Returns a `Full` error unless the incoming messages fit, if need be after a purge.
     pub(super) async fn check_incoming(&self) -> Result<(), StoreError> {
-        if self.shared.disk_usage.check_incoming().is_ok() {
+        if self.shared.disk_usage.check_pushed(&self.shared.counts).is_ok() {
             return Ok(());
         }
         self.purge(64).await?;
         self.watch_disk()?;
-        self.shared.disk_usage.check_incoming()
+        self.shared.disk_usage.check_pushed(&self.shared.counts)
     }
 }

@@ -21,7 +21,7 @@ const FIRST_WRITE_INTERVAL: Duration = Duration::from_secs(30);
 const MIN_GAP: Duration = WRITE_INTERVAL.saturating_mul(2);
 /// Older gaps count, so that even a program that runs only briefly expires its records.
 const MAX_GAPS: usize = 256;
-/// An active gap delays the purging of all scopes, so one long retention must not keep it active for years.
+/// An active gap makes purging more costly in all scopes, so one long retention must not keep it active for years.
 const MAX_ACTIVE: Duration = Duration::from_secs(30 * 86_400);
 const SEARCH_PRECISION: Duration = Duration::from_secs(1);
 

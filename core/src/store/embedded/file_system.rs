@@ -76,11 +76,11 @@ pub(crate) fn directory_bytes(path: &Path) -> u64 {
 
 /// Returns the space that a file really uses. A new journal of fjall is a sparse file with a length of 64 MiB.
 #[cfg(unix)]
-fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
+pub(super) fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
     std::os::unix::fs::MetadataExt::blocks(metadata) * 512
 }
 
 #[cfg(not(unix))]
-fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
+pub(super) fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
     metadata.len()
 }

@@ -7,7 +7,7 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StoreFormat {
-    /// The format that every version of Einmal can open.
+    /// The format that every version of Einmal can open. It has a [looser size limit](super::EmbeddedConfigBuilder::max_bytes).
     Original,
     /// Completed IDs take less space and are cheaper to expire. Einmal 0.1.2 and earlier refuse to open such a store.
     #[default]

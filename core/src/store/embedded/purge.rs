@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::disk::{Batch, Log};
-use super::encoding;
 use super::shared_state::{SharedState, Step, Write};
+use super::{chunks, encoding};
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, KeyMap};
@@ -121,7 +121,7 @@ impl PurgePlan {
         if !plan.more && plan.failed.is_none() {
             // Reset the start before the scan, so that a list that the writer adds meanwhile lowers it again.
             let start = Timestamp::from_micros(shared.purge.first_list.swap(u64::MAX, Ordering::AcqRel));
-            let next = if start > until { Ok(start) } else { plan.scan_index(shared, start, limit, now) };
+            let next = if start > now { Ok(start) } else { plan.scan_index(shared, start, limit, now) };
             shared.purge.scan_from(*next.as_ref().unwrap_or(&start));
             plan.failed = next.err();
         }
@@ -141,7 +141,6 @@ impl PurgePlan {
         now: Timestamp,
     ) -> Result<Timestamp, StoreError> {
         let mut checks_left = limit.saturating_mul(CHECKS_PER_REMOVAL).max(MIN_CHECKS);
-        let until = shared.downtime.timeline.purge_until(now);
         // The sequence numbers of lists start at 1.
         let mut after = encoding::expiry_key(start, 0);
         loop {
@@ -150,7 +149,7 @@ impl PurgePlan {
             after = last.to_vec();
             for (list_key, list) in page {
                 let due = encoding::due_at(&list_key).unwrap_or(start);
-                if due > until {
+                if due > now {
                     return Ok(due);
                 }
                 let Some(keys) = encoding::decode_list(&list) else {
@@ -207,7 +206,7 @@ impl PurgePlan {
         if self.writes.len() >= limit {
             return match shared.read_without_chunks(key) {
                 Ok(Some((record, _))) if record.is_expired(now) => Ok(KeyCheck::PlanFull),
-                Ok(_) => Ok(KeyCheck::Handled),
+                Ok(_) => retry_if_extended(shared, key, now),
                 Err(error) => retry_if_undecodable(error, now),
             };
         }
@@ -216,7 +215,7 @@ impl PurgePlan {
                 self.remove(write);
                 Ok(KeyCheck::Handled)
             }
-            Ok(Step::Done(_)) => Ok(KeyCheck::Handled),
+            Ok(Step::Done(_)) => retry_if_extended(shared, key, now),
             Ok(Step::Wait(_)) => Ok(KeyCheck::RetryAt(now.after(Duration::from_secs(1)))),
             Err(error) => retry_if_undecodable(error, now),
         }
@@ -234,6 +233,23 @@ impl PurgePlan {
             && self.period_limit == 0
             && !self.flushes_early
     }
+}
+
+/// Keeps a record in the index if only a downtime has kept it from expiring. Any other live record is in a later list.
+fn retry_if_extended(shared: &SharedState, key: &DedupKey, now: Timestamp) -> Result<KeyCheck, StoreError> {
+    let timeline = &shared.downtime.timeline;
+    if timeline.purge_until(now) == now {
+        return Ok(KeyCheck::Handled);
+    }
+    let value = shared.read_disk(|disk| disk.get(&encoding::record_key(shared.format, key)))?;
+    let indexed = value.filter(|value| shared.period_of(value).is_none());
+    Ok(match indexed.as_deref().and_then(chunks::decode) {
+        Some((stored, _)) if stored.is_expired(now) => {
+            let end = timeline.end_of(stored.first_at, stored.expires_at);
+            KeyCheck::RetryAt(end.max(now.after(Duration::from_secs(1))))
+        }
+        _ => KeyCheck::Handled,
+    })
 }
 
 /// Keeps an undecodable record and checks it again in an hour, because a newer version may be able to read it.

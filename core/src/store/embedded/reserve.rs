@@ -6,6 +6,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use super::file_system::allocated_bytes;
+
 #[derive(Debug)]
 pub(super) struct Reserve {
     path: PathBuf,
@@ -23,7 +25,14 @@ impl Reserve {
         self.is_held.load(Relaxed)
     }
 
-    /// Returns the size of the file, which anyone may delete.
+    /// Deletes a file that reserves nothing, such as a sparse copy or the file that 0.1.3 created on ZFS.
+    pub(super) fn discard_if_sparse(&self) {
+        if fs::metadata(&self.path).is_ok_and(|metadata| allocated_bytes(&metadata) < metadata.len()) {
+            self.release();
+        }
+    }
+
+    /// Returns the length of the file, which anyone may delete. ZFS counts new blocks only seconds later.
     pub(super) fn measure(&self) -> u64 {
         let bytes = fs::metadata(&self.path).map_or(0, |metadata| metadata.len());
         self.is_held.store(bytes > 0, Relaxed);
@@ -34,7 +43,7 @@ impl Reserve {
         if self.has_failed.load(Relaxed) {
             return;
         }
-        match allocate(&self.path, bytes) {
+        match allocate(&self.path, bytes, preallocate) {
             Ok(()) => self.is_held.store(true, Relaxed),
             Err(error) => {
                 self.release();
@@ -63,14 +72,46 @@ impl Reserve {
     }
 }
 
-fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
+fn allocate(path: &Path, bytes: u64, preallocate: fn(&File, u64) -> io::Result<()>) -> io::Result<()> {
     let mut file = File::create(path)?;
-    #[cfg(target_os = "linux")]
-    match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes) {
-        Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::INTR) => {}
-        allocated => return Ok(allocated?),
+    preallocate(&file, bytes)?;
+    // ZFS reports success, but only sets the length.
+    if allocated_bytes(&file.metadata()?) >= bytes {
+        return Ok(());
     }
-    // Zeroes would take no space on a file system that compresses.
-    let block: Vec<u8> = std::iter::repeat_with(rand::random).take(256 << 10).collect();
-    (0..bytes).step_by(block.len()).try_for_each(|_| file.write_all(&block))
+    // Zeroes or a repeated block would take little space on a file system that compresses or deduplicates.
+    let mut block = vec![0_u8; 256 << 10];
+    (0..bytes).step_by(block.len()).try_for_each(|_| {
+        rand::fill(block.as_mut_slice());
+        file.write_all(&block)
+    })
+}
+
+/// Allocates blocks without writing them, if the file system can.
+#[cfg(target_os = "linux")]
+fn preallocate(file: &File, bytes: u64) -> io::Result<()> {
+    match rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes) {
+        Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::INTR) => Ok(()),
+        allocated => Ok(allocated?),
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn preallocate(_: &File, _: u64) -> io::Result<()> {
+    Ok(())
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[test]
+    fn reserve_is_written_if_preallocation_only_sets_its_length() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        allocate(file.path(), 1 << 20, File::set_len).unwrap();
+        let content = fs::read(file.path()).unwrap();
+        assert_eq!(content.chunks(4096).collect::<HashSet<_>>().len(), 256, "every block must differ");
+    }
 }

@@ -147,6 +147,20 @@ impl SharedState {
         self.periods.as_ref().and_then(|_| periods::of(value))
     }
 
+    /// Returns the format for the value of a record. After a downtime, all periods are purged late. If that would more
+    /// than double the record's time on disk, it gets an original value, which is twice as large but is indexed.
+    fn value_format(&self, record: &Record) -> StoreFormat {
+        let timeline = &self.downtime.timeline;
+        if self.periods.is_some()
+            && let Phase::Completed(Outcome { at, .. }) = record.phase
+            && timeline.end_of(Timestamp::MIN, record.expires_at).since(record.expires_at)
+                > record.expires_at.since(at)
+        {
+            return StoreFormat::Original;
+        }
+        self.format
+    }
+
     /// Returns whether a record has been purged with its period. The database can drop such a record at any time.
     pub(super) fn is_purged(&self, stored: Stored) -> bool {
         self.periods.as_ref().zip(stored.period).is_some_and(|(periods, period)| periods.has_passed(period))
@@ -219,7 +233,7 @@ impl SharedState {
         let is_new = old.is_none();
         if old.is_none_or(|old| old.is_expired(now)) {
             let (usage, is_queued) = (&self.disk_usage, request.rules.retention == UNTIL_OUTCOME);
-            let capacity = if is_queued { usage.check_queued() } else { usage.check_capacity() };
+            let capacity = if is_queued { usage.check_queued() } else { usage.check_capacity(&self.counts) };
             capacity.map_err(|error| error.with_scope(key.scope()))?;
         }
         if is_new {
@@ -392,7 +406,7 @@ impl SharedState {
     ) -> Result<Write, StoreError> {
         let (next, value) = match change {
             state::Change::Put(record) => {
-                let value = EncodedRecord::from_record(self.format, &record)?;
+                let value = EncodedRecord::from_record(self.value_format(&record), &record)?;
                 let is_claimed = matches!(record.phase, Phase::InProgress { .. });
                 let next = if is_claimed {
                     NextState::Claimed(Box::new(record))

@@ -1,0 +1,38 @@
+//! What `max_bytes` means for a store in the original format, which was sized for Einmal 0.1.2 or earlier.
+//!
+//! Those versions refused only new IDs, only once the files had reached `max_bytes`, and only until another ID had
+//! expired. Such a store keeps that capacity, so its headroom lies above the limit instead of below it.
+//!
+//! Invariant: A store of 0.1.2 takes at least as much work as it did with that version, if its disk has room.
+//! Tested by `store_of_0_1_2_takes_as_much_as_it_did`.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+/// Version 0.1.2 noticed the limit up to 1 MiB of writes late, and each write goes to the log and to the database.
+pub(super) const TOLERANCE_BYTES: u64 = 2 << 20;
+
+#[derive(Debug)]
+pub(super) struct SoftLimit {
+    headroom: u64,
+    /// The largest size that the store has been allowed to have, which is at least `max_bytes`.
+    allowed_bytes: AtomicU64,
+    /// Whether queued jobs are getting their IDs although the limit is reached. Any message may then be such a job.
+    pub(super) is_draining_jobs: AtomicBool,
+}
+
+impl SoftLimit {
+    pub(super) fn new(max_bytes: u64, headroom: u64) -> Self {
+        Self { headroom, allowed_bytes: max_bytes.into(), is_draining_jobs: false.into() }
+    }
+
+    pub(super) fn allow(&self, bytes: u64) {
+        self.allowed_bytes.fetch_max(bytes, Relaxed);
+    }
+
+    /// Returns the size up to which queued jobs run and expired IDs are replaced. Without it, what their handlers write
+    /// could grow for ever. It leaves room for a mass deletion, which grows the files first.
+    pub(super) fn ceiling(&self) -> u64 {
+        let allowed = self.allowed_bytes.load(Relaxed) + TOLERANCE_BYTES;
+        allowed + allowed / 4 + self.headroom
+    }
+}
