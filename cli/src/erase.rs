@@ -26,6 +26,9 @@ pub(crate) struct EraseArgs {
     /// Also cancel the matching jobs, outbox messages and retrying or held messages, instead of reporting that they remain.
     #[arg(long)]
     cancel_pending: bool,
+    /// Also erase the other events that came in one message with a match, even if they are other people's.
+    #[arg(long)]
+    whole_messages: bool,
     /// Show what would be erased, and change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -36,6 +39,7 @@ pub(crate) struct EraseArgs {
 impl EraseArgs {
     fn erasure(&self) -> Erasure {
         let erasure = Erasure::default().within_words(self.within_words).cancel_pending(self.cancel_pending);
+        let erasure = erasure.whole_messages(self.whole_messages);
         let erasure = self.text.iter().map(String::as_str).fold(erasure, Erasure::text);
         self.record_key.iter().map(String::as_str).fold(erasure, Erasure::record_key)
     }
@@ -94,6 +98,7 @@ fn print(global: &GlobalArgs, title: &str, report: &ErasureReport) -> Result<()>
 fn describe(title: &str, report: &ErasureReport) -> String {
     let counts = [
         (report.dead_letters, "dead letter is", "dead letters are", "deleted"),
+        (report.originals, "original of several events is", "originals of several events are", "deleted"),
         (report.cancelled, "waiting job or message is", "waiting jobs and messages are", "cancelled"),
         (
             report.outcomes,
@@ -144,6 +149,7 @@ fn describe(title: &str, report: &ErasureReport) -> String {
         let reason = match example.obstacle {
             None => String::new(),
             Some(obstacle @ Obstacle::Pending) => format!(" remains: {obstacle} with --cancel-pending"),
+            Some(obstacle @ Obstacle::SharedMessage) => format!(" remains: {obstacle} with --whole-messages"),
             Some(obstacle) => format!(" remains: {obstacle}"),
         };
         lines.push(format!("  {}{reason}", sanitize(&example.name)));

@@ -57,6 +57,8 @@ pub struct StoreError {
     /// Set if the message, or an outer error, already says what to do.
     omits_advice: bool,
     is_conflict: bool,
+    max_write: Option<std::num::NonZeroU32>,
+    fits_as_dead_letter: bool,
 }
 
 impl StoreError {
@@ -70,6 +72,8 @@ impl StoreError {
             source: None,
             omits_advice: false,
             is_conflict: false,
+            max_write: None,
+            fits_as_dead_letter: false,
         }
     }
 
@@ -123,6 +127,21 @@ impl StoreError {
     pub const fn without_advice(mut self) -> Self {
         self.omits_advice = true;
         self
+    }
+
+    #[cfg(any(feature = "sled", feature = "fjall"))]
+    pub(crate) fn with_max_write(self, bytes: u64, fits_as_dead_letter: bool) -> Self {
+        Self {
+            max_write: u32::try_from(bytes).ok().and_then(std::num::NonZeroU32::new),
+            fits_as_dead_letter,
+            ..self
+        }
+    }
+
+    /// If a write was refused only for its size, returns the largest size that the store takes now, and whether it has
+    /// space for a dead letter of the refused size.
+    pub(crate) fn max_write(&self) -> Option<(u64, bool)> {
+        self.max_write.map(|bytes| (bytes.get().into(), self.fits_as_dead_letter))
     }
 
     /// Returns the message without the advice.

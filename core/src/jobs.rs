@@ -27,8 +27,8 @@
 
 mod amend;
 mod builder;
-mod dead_letters;
-mod decode;
+pub(crate) mod dead_letters;
+pub(crate) mod decode;
 mod intake;
 mod job;
 mod status;
@@ -36,7 +36,7 @@ mod worker;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::claim::Fence;
@@ -45,6 +45,7 @@ use crate::message::delivery::Position;
 use crate::message::id::{DedupKey, InvalidId, MessageId, Scope};
 use crate::message::origin::Origin;
 use crate::outbox::{FillLevel, Message, OutboxMonitor, is_suppressed};
+use crate::queue_format::{accept_divided, split};
 use crate::store::local::TrackedStore;
 use crate::store::local::origins::{Arrival, Tracker};
 use crate::store::queue::{self, AcceptAnswer, AcceptRequest, Entry, QueueName};
@@ -62,6 +63,13 @@ pub use worker::{JobLetters, JobWorker, JobWorkerBuilder};
 
 /// The maximum total size of the jobs in one write.
 const MAX_WRITE_BYTES: usize = 2 * MAX_JOB;
+
+#[derive(Clone, Copy)]
+enum Write {
+    Atomic,
+    /// See [`accept_divided`].
+    Divided,
+}
 
 /// The error of an operation on a job queue.
 #[derive(Debug, thiserror::Error)]
@@ -140,6 +148,8 @@ struct Shared {
     has_freed_capacity: AtomicBool,
     /// Set by the builder, or else by the first worker.
     cancelled_retention: OnceLock<Duration>,
+    /// The flow of the latest worker, which knows how its dead letters are compared.
+    flow: Mutex<Weak<crate::flow::Flow>>,
     /// The origin tracker, and the position that identifies this queue as an origin.
     origins: Option<(Tracker, Position)>,
 }
@@ -190,6 +200,14 @@ impl Jobs {
     /// # Errors
     /// The same as for [`enqueue`](Self::enqueue).
     pub async fn enqueue_all(&self, jobs: impl IntoIterator<Item = Job>) -> Result<Vec<Enqueued>, JobError> {
+        Ok(self.write(jobs, Write::Atomic).await?.into_iter().flatten().collect())
+    }
+
+    async fn write(
+        &self,
+        jobs: impl IntoIterator<Item = Job>,
+        write: Write,
+    ) -> Result<Vec<Option<Enqueued>>, JobError> {
         let (mut bytes, mut payloads) = (0, Vec::new());
         let request = |job: Job| {
             payloads.push(job.compared_payload());
@@ -203,7 +221,7 @@ impl Jobs {
         };
         let requests = jobs.into_iter().map(request).collect::<Result<Vec<_>, _>>()?;
         if is_suppressed() {
-            return Ok(vec![Enqueued::New; requests.len()]);
+            return Ok(vec![Some(Enqueued::New); requests.len()]);
         }
         let enqueued = |(response, payload): (_, Option<job::Payload>)| match response {
             AcceptAnswer::Known(record)
@@ -221,7 +239,8 @@ impl Jobs {
             },
             AcceptAnswer::Conflict => Enqueued::Conflict,
         };
-        Ok(self.shared.accept(requests).await?.into_iter().zip(payloads).map(enqueued).collect())
+        let responses = self.shared.write(requests, write).await?.into_iter().zip(payloads);
+        Ok(responses.map(|(response, payload)| Some(enqueued((response?, payload)))).collect())
     }
 
     /// Converts `job` into an outbox message, which a handler can [send](crate::Context::send) with its outcome. The
@@ -296,7 +315,16 @@ impl Jobs {
 }
 
 impl Shared {
-    async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>, StoreError> {
+    async fn accept(&self, mut requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>, StoreError> {
+        split::share(&self.store, requests.iter_mut().map(|request| &mut request.entry).collect()).await?;
+        Ok(self.write(requests, Write::Atomic).await?.into_iter().flatten().collect())
+    }
+
+    async fn write(
+        &self,
+        mut requests: Vec<AcceptRequest>,
+        write: Write,
+    ) -> Result<Vec<Option<AcceptAnswer>>, StoreError> {
         self.local.start_maintenance();
         self.local.throttle().admit(&*self.store.clock).await;
         let mut capacity = self.monitor.check_capacity().await;
@@ -307,20 +335,26 @@ impl Shared {
         self.fill_level.update(&self.queue, self.monitor.waiting(&self.queue));
         match capacity {
             Err(full) if full.kind() == StoreErrorKind::Full => {
-                return self.store.call(self.respond_while_full(&requests, full)).await;
+                let responses = self.store.call(self.respond_while_full(&requests, full)).await?;
+                return Ok(responses.into_iter().map(Some).collect());
             }
             other => other?,
         }
-        let entries: Vec<_> = requests.iter().map(|request| request.entry.clone()).collect();
-        let responses = self.store.call(self.store.queue_store()?.accept(requests)).await?;
-        if responses.len() != entries.len() {
+        let responses = match write {
+            Write::Atomic => {
+                let accept = self.store.queue_store()?.accept(requests.clone());
+                self.store.call(accept).await?.into_iter().map(Some).collect()
+            }
+            Write::Divided => Box::pin(accept_divided(&self.store, &mut requests)).await?,
+        };
+        if responses.len() != requests.len() {
             return Err(crate::store::missing_response());
         }
-        let stored = entries
+        let stored = requests
             .iter()
             .zip(&responses)
-            .filter(|(_, response)| matches!(response, AcceptAnswer::Accepted(_)));
-        for (entry, _) in stored {
+            .filter(|(_, response)| matches!(response, Some(AcceptAnswer::Accepted(_))));
+        for (AcceptRequest { entry, .. }, _) in stored {
             self.monitor.record_stored(std::slice::from_ref(entry));
             self.local.throttle().count_new_id();
         }

@@ -140,8 +140,12 @@ pub mod worker;
 /// Items for Einmal's own crates. They are not part of the public API, and can change in any release.
 #[doc(hidden)]
 pub mod __private {
-    pub use crate::message::format::event::with_union_branches;
+    pub use crate::flow::stored_content::StoredJob;
+    pub use crate::jobs::dead_letters::identify_dead_letters;
+    pub use crate::jobs::decode::enqueue_events;
     pub use crate::message::expiry::{expiry_header, with_ttl};
+    pub use crate::message::format::event::with_union_branches;
+    pub use crate::message::origin::with_topic_filters;
 }
 
 /// For adapters: the functions that Einmal uses to read a payload as JSON.

@@ -48,6 +48,7 @@ pub(crate) mod index;
 mod keys;
 mod listing;
 mod markers;
+pub(crate) mod originals;
 mod overview;
 pub(crate) mod pause;
 mod progress;

@@ -5,7 +5,9 @@
 //! stored.
 
 mod dead_letter;
+mod divide;
 mod order;
+pub(crate) mod split;
 
 use bytes::Bytes;
 
@@ -18,6 +20,7 @@ use crate::outbox::Content;
 use crate::store::queue::{EntryId, QueueName};
 
 pub(crate) use dead_letter::{FOREIGN, Metadata, StoredDeadLetter, history, key_order};
+pub(crate) use divide::{accept_divided, accept_redriven};
 pub(crate) use order::{job_key_prefix, order_hash, redrive_key, with_ordering_key};
 
 /// The `address` of a job. Its `key` field holds the dedup key and the fingerprint.
@@ -69,7 +72,7 @@ impl DecodedEntry {
                 failed_attempts: stored.failed_attempts,
             });
         }
-        let Content { ordering_key, address, key, headers, content_type, payload, .. } = content;
+        let Content { ordering_key, address, key, headers, content_type, payload, part, .. } = content;
         let key_and_fingerprint = match key.filter(|_| address.as_deref() == Some(JOB_ADDRESS)) {
             Some(key_and_fingerprint) => {
                 let (key, fingerprint): (&[u8], _) = postcard::from_bytes(&key_and_fingerprint).ok()?;
@@ -87,6 +90,7 @@ impl DecodedEntry {
         let headers =
             headers.into_iter().chain(content_type).map(|(name, value)| (name.as_ref().into(), Some(value)));
         let delivery = Delivery::new(Position::in_queue(queue.label()), payload)
+            .with_part(part.map(|part| *part))
             .with_key(ordering_key)
             .with_headers(headers.collect());
         Some(Self { delivery, key_and_fingerprint, metadata: None, failed_attempts: Vec::new() })

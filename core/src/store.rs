@@ -16,6 +16,7 @@ mod groups;
 mod key_counts;
 pub(crate) mod local;
 pub mod memory;
+pub(crate) mod originals;
 mod pagination;
 pub mod queue;
 pub(crate) mod queued_entry;

@@ -11,6 +11,7 @@ mod missing_ids;
 mod output;
 #[cfg(feature = "serve")]
 mod retries;
+mod split_events;
 mod steps;
 mod stores;
 

@@ -18,7 +18,7 @@ use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::names;
 use crate::outcome::FailReason;
-use crate::queue_format::{StoredDeadLetter, history};
+use crate::queue_format::{StoredDeadLetter, history, split};
 use crate::store::queued_entry::{EntryKind, QueuedEntry};
 use crate::unwind::{Caught, drop_caught, panic_text};
 
@@ -254,11 +254,12 @@ async fn send_to(destination: &dyn DeadLetters, dead_letter: DeadLetter) -> Resu
 async fn send_to_store(flow: &Flow, mut dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
     dead_letter.delivery = (flow.dead_letters.originals.to_stored)(dead_letter.delivery);
     let entry = StoredDeadLetter::new(&dead_letter, &flow.identifier.scope).entry(&flow.queue);
-    let entry = entry.ok_or_else(|| DeadLetterError::new("it can't be encoded for the store"))?;
+    let mut entry = entry.ok_or_else(|| DeadLetterError::new("it can't be encoded for the store"))?;
     let reason = dead_letter.reason.code().to_owned();
     let history = history(dead_letter.attempts, dead_letter.error_message().as_deref());
     let client = &flow.client;
     let write = async {
+        split::share(&client.timed(), vec![&mut entry]).await?;
         client.store.queue().ok_or_else(crate::store::no_queue_error)?.bury(entry, reason, history).await
     };
     let written = client.call(write, client.call_timeout()).await;

@@ -6,6 +6,7 @@ use crate::message::delivery::Delivery;
 use crate::message::format::{View, is_unsplit_event};
 use crate::message::identify::NotNow;
 use crate::outcome::{FailReason, truncate_reason};
+use crate::queue_format::split;
 
 const SEVERAL_EVENTS: &str = "it has several events, but is in the store as one message: redrive it to split it, or \
     if it is a job, enqueue one job per event";
@@ -15,6 +16,11 @@ const FORMAT_REMOVED: &str = "its header `einmal-event` selects one of several e
 
 /// Returns at least one event. Without a format, that is `delivery` itself.
 pub(crate) async fn events(flow: &Flow, delivery: &Delivery) -> Result<Vec<Delivery>, NotNow> {
+    let delivery = &mut delivery.clone();
+    if delivery.unloaded_original().is_some() {
+        let loaded = split::load(&flow.client.timed(), flow.queue.as_str(), delivery).await;
+        loaded.map_err(|error| NotNow::new(format!("its message can't be read from the store: {error}")))?;
+    }
     let Some(decoder) = &flow.identifier.decoder else { return Ok(vec![delivery.clone()]) };
     let limit = flow.client.call_timeout();
     let decoded = Box::pin(timeout(&*flow.clock, limit, decoder.decode(delivery))).await;

@@ -60,11 +60,13 @@ impl Message {
     /// until it is [identified](Self::identify) again.
     pub(crate) fn awaits_decoding(&self, flow: &Flow) -> bool {
         flow.identifier.decoder.is_some() && !self.delivery.is_decoded()
+            || self.delivery.unloaded_original().is_some()
     }
 
     /// Determines the view, the key and the fingerprint, unless they are already known.
     pub(crate) async fn identify(&mut self, flow: &Flow) -> Result<(), NotNow> {
         if self.awaits_decoding(flow) {
+            let _decoding = self.queued.as_ref().map(|entry| entry.ticket.decoding(&*flow.clock));
             self.delivery = Box::pin(decode::one_event(flow, &self.delivery)).await?;
         }
         if self.identified.is_none() {

@@ -13,6 +13,7 @@ use crate::names;
 use crate::store::local::TrackedStore;
 use crate::store::missing_response;
 use crate::store::queue::QueueChanges;
+use crate::store::timed::TimedStore;
 
 pub(super) type Responses<T> = Vec<Result<T, StoreError>>;
 
@@ -33,6 +34,10 @@ impl StoreClient {
     /// lease would be left.
     pub(crate) fn call_timeout(&self) -> Duration {
         self.lease / 3
+    }
+
+    pub(crate) fn timed(&self) -> TimedStore {
+        TimedStore::new(self.store.inner(), Arc::clone(&self.clock), self.call_timeout())
     }
 
     pub(super) async fn claim(

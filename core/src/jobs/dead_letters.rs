@@ -1,15 +1,18 @@
 //! The dead letters of a job queue: storing, listing, redriving and discarding them.
 
+use std::sync::PoisonError;
+
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::{JobError, Jobs};
+use super::{JobError, JobWorker, Jobs};
 use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetters};
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
+use crate::message::identify::Identify;
 use crate::operator::{Actor, Operator};
-use crate::queue_format::{DecodedEntry, StoredDeadLetter, history};
-use crate::store::queue::{History, ListKind, Listed};
+use crate::queue_format::{DecodedEntry, StoredDeadLetter, history, split};
+use crate::store::queue::{History, ListKind, Listed, MAX_BYTES};
 
 /// A job that has failed permanently.
 #[derive(Clone, Debug)]
@@ -27,6 +30,11 @@ pub struct DeadJob {
     row: Listed,
 }
 
+/// Lets redrives find the IDs of the worker's dead letters with `identify`, as they do for a broker's messages.
+pub fn identify_dead_letters(worker: &JobWorker, identify: Identify) {
+    worker.worker.flow().identify_jobs_with(identify);
+}
+
 /// Lets any worker use a job queue as its dead-letter queue.
 #[async_trait]
 impl DeadLetters for Jobs {
@@ -38,10 +46,13 @@ impl DeadLetters for Jobs {
             (stored.metadata.scope, stored.metadata.message_id) = (self.scope.clone(), None);
         }
         let (store, entry) = (&self.shared.store, stored.entry(&self.shared.queue));
-        let entry = entry.ok_or_else(|| failed(JobError::Invalid("it can't be encoded")))?;
+        let mut entry = entry.ok_or_else(|| failed(JobError::Invalid("it can't be encoded")))?;
         let history = history(dead_letter.attempts, dead_letter.error_message().as_deref());
         let reason = dead_letter.reason.code().to_owned();
-        let write = async { store.queue_store()?.bury(entry, reason, history).await };
+        let write = async {
+            split::share(store, vec![&mut entry]).await?;
+            store.queue_store()?.bury(entry, reason, history).await
+        };
         store.call(write).await.map_err(|error| failed(error.into()))
     }
 }
@@ -66,7 +77,19 @@ impl Jobs {
         loop {
             let page = store.call(store.queue_store()?.list(queue, ListKind::Dead, after, limit)).await?;
             if !page.entries.is_empty() || page.next.is_none() {
-                return Ok(page.entries.into_iter().map(decode).collect());
+                let (mut jobs, mut bytes) = (Vec::new(), 0);
+                for row in page.entries {
+                    let mut job = decode(row);
+                    if let Some(delivery) = &mut job.delivery {
+                        split::load(store, queue.as_str(), delivery).await?;
+                        bytes += delivery.size();
+                    }
+                    jobs.push(job);
+                    if bytes > MAX_BYTES {
+                        break;
+                    }
+                }
+                return Ok(jobs);
             }
             after = page.next;
         }
@@ -79,7 +102,8 @@ impl Jobs {
     /// audit entry, and the job gets the headers [`DeadLetter::REDRIVES`] and [`DeadLetter::FAILED_BEFORE`].
     ///
     /// If the job has been completed in the meantime, only the dead letter is removed. Nothing changes if the job is
-    /// open, has failed again since, or can't be read.
+    /// open, has failed again since, or can't be read. The same applies if its ID now has an outcome whose content is not
+    /// known to be the same: change the job's key to run it, or discard it.
     ///
     /// Finished steps are skipped. If you have changed the job's key, they run again, and a warning names them.
     ///
@@ -104,8 +128,11 @@ impl Jobs {
         }
         (stored.delivery, stored.metadata.scope) = (delivery.clone(), key.scope().clone());
         let (operator, actor) = (Operator::from_timed(shared.store.clone()), Actor::new("Jobs::redrive", ""));
+        let flow = shared.flow.lock().unwrap_or_else(PoisonError::into_inner).upgrade();
         let accept = |requests| shared.accept(requests);
-        Ok(operator.redrive_one((&shared.queue, &job.row), stored, as_id, &actor, accept).await?)
+        Ok(operator
+            .redrive_one((&shared.queue, &job.row), stored, as_id, flow.as_deref(), &actor, accept)
+            .await?)
     }
 
     /// Permanently removes the oldest dead letters until at most `keep` remain, and returns how many it removed.

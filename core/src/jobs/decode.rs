@@ -2,19 +2,33 @@
 
 use std::sync::Arc;
 
-use super::JobWorker;
+use super::{Enqueued, Job, JobError, JobWorker, Jobs, Write};
+use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::{Flow, decode};
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::identify::NotNow;
+
+pub(super) const TOO_LARGE_FOR_STORE: &str =
+    "it is too large for the store's queue: raise `max_bytes` or free disk space";
+
+/// Stores `events` in order, in as many writes as the store needs.
+///
+/// # Errors
+/// The same as for [`Jobs::enqueue`]. Some of the jobs may be stored.
+pub async fn enqueue_events(jobs: &Jobs, events: Vec<Job>) -> Result<Vec<Enqueued>, JobError> {
+    // A refusal delays no other request, whereas a dead letter of this size could fill the store.
+    let too_large = || StoreError::new(StoreErrorKind::Full, TOO_LARGE_FOR_STORE).without_advice().into();
+    jobs.write(events, Write::Divided).await?.into_iter().collect::<Option<_>>().ok_or_else(too_large)
+}
 
 /// For adapters that enqueue jobs: the format of a worker.
 #[derive(Debug)]
 pub struct JobDecoder(Arc<Flow>);
 
 impl JobDecoder {
-    /// Each job repeats its whole message, so events are written whenever they have reached this size. That bounds
-    /// their memory, and lets the queue's limit apply between the writes.
+    /// Each job is encoded with its whole message, so events are written whenever they have reached this size. That
+    /// bounds their memory, and lets the queue's limit apply between the writes.
     pub const WRITE_BYTES: usize = 4 << 20;
 
     /// Returns `None` if `worker` has no format.

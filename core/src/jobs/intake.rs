@@ -3,7 +3,8 @@
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
-use super::{Enqueued, Job, JobDecoder, JobError, JobLetters, JobWorker, Jobs};
+use super::decode::TOO_LARGE_FOR_STORE;
+use super::{Enqueued, Job, JobDecoder, JobError, JobLetters, JobWorker, Jobs, Write};
 use crate::cancellation::Stop;
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::flow::claim::Unclaimed;
@@ -11,6 +12,7 @@ use crate::flow::disposition::{Disposition, Unsettled};
 use crate::flow::{self, Flow, Message};
 use crate::health::IssueKind;
 use crate::message::delivery::{Delivery, Position};
+use crate::message::format::{View, whole_message};
 use crate::message::id::Scope;
 use crate::mode::Mode;
 use crate::outbox::Bound;
@@ -18,6 +20,9 @@ use crate::settings::Settings;
 use crate::store::local::origins::{Arrival, StoredFeeds};
 use crate::store::queue::QueueName;
 use crate::worker::{Chosen, FinalResult, Worker};
+
+/// The most decoded data that one call retains for its dead letters.
+const MAX_RETAINED_BYTES: usize = 32 << 20;
 
 /// Stores a broker's messages as jobs, ordered by their [key](Delivery::key). Use it in an
 /// [`Adapter`](crate::worker::Adapter) for a broker that drops messages if they are not acknowledged quickly.
@@ -58,6 +63,7 @@ impl JobIntake {
         let queue = QueueName::new(name.as_str()).map_err(|_| invalid())?;
         let worker = super::worker::build(&queue, chosen, Settings::store_dead_letters, worker)?;
         let (flow, store) = (worker.flow(), worker.store().inner());
+        flow.identify_jobs_with(flow.identifier.identify.clone());
         if !store.capabilities().durable {
             tracing::warn!(%scope, "the store is not durable, but holds the only copy of each acknowledged message");
         }
@@ -84,7 +90,7 @@ impl JobIntake {
     }
 
     /// Stores `deliveries`, of at most 32 MiB together. Duplicates are dropped, and messages with a missing or reused ID
-    /// are dead-lettered. After `Ok`, all of them may be acknowledged.
+    /// are dead-lettered, as are those that are too large for the store's queue. After `Ok`, all may be acknowledged.
     ///
     /// # Errors
     /// When the store is full or has failed. Unless the error is [fatal](Unsettled::is_fatal), repeat the call before
@@ -95,6 +101,7 @@ impl JobIntake {
     pub async fn accept(&self, deliveries: &[Delivery]) -> Result<(), Unsettled> {
         let (flow, never) = (self.flow(), CancellationToken::new());
         let (mut identified, mut unusable, mut bytes, mut duplicates) = (Vec::new(), Vec::new(), 0, 0);
+        let (mut oversized, mut retained) = (Vec::new(), 0);
         for delivery in deliveries {
             let (scope, origin) = (&flow.identifier.scope, delivery.origin());
             flow.origins.observe(&Arrival { scope, position: &self.position, origin, id_has_source: false });
@@ -105,43 +112,70 @@ impl JobIntake {
                 let job = job(&message);
                 // The views of all messages together could be large.
                 message.delivery = message.delivery.without_view();
+                retained += message.delivery.part().map_or(0, |part| part.data.len());
+                if retained > MAX_RETAINED_BYTES {
+                    message.delivery = message.delivery.with_part(None);
+                }
                 match job {
                     Some(job) => identified.push((job, message)),
                     None => unusable.push((message, Unclaimed::StoreNotCalled)),
                 }
                 if bytes >= JobDecoder::WRITE_BYTES {
-                    duplicates += self.store(std::mem::take(&mut identified), &mut unusable).await?;
+                    duplicates +=
+                        self.store(std::mem::take(&mut identified), &mut unusable, &mut oversized).await?;
                     bytes = 0;
                 }
             }
         }
-        duplicates += self.store(identified, &mut unusable).await?;
+        duplicates += self.store(identified, &mut unusable, &mut oversized).await?;
         // These come last, because a repeated call would store them again.
+        self.reject_oversized(oversized).await?;
         self.dispose(unusable).await?;
         (0..duplicates).for_each(|_| self.worker.worker.count(FinalResult::Duplicate));
         Ok(())
     }
 
-    /// Enqueues the jobs in one write, adds the conflicts to `unusable`, and returns the number of duplicates.
+    /// Enqueues the jobs, collects those that must be dead-lettered, and returns the number of duplicates.
     async fn store(
         &self,
         identified: Vec<(Job, Message)>,
         unusable: &mut Vec<(Message, Unclaimed)>,
+        oversized: &mut Vec<Message>,
     ) -> Result<usize, Unsettled> {
         let (jobs, messages): (Vec<_>, Vec<_>) = identified.into_iter().unzip();
         let mut duplicates = 0;
         for (message, enqueued) in messages.into_iter().zip(self.enqueue(jobs).await?) {
             match enqueued {
-                Enqueued::New => {}
-                Enqueued::Known(_) => duplicates += 1,
-                Enqueued::Conflict => unusable.push((message, Unclaimed::Conflict)),
-                Enqueued::InProgress => {
+                None => oversized.push(message),
+                Some(Enqueued::New) => {}
+                Some(Enqueued::Known(_)) => duplicates += 1,
+                Some(Enqueued::Conflict) => unusable.push((message, Unclaimed::Conflict)),
+                Some(Enqueued::InProgress) => {
                     let problem = "another consumer of the scope is handling a message with the same ID";
                     return Err(store_error(StoreErrorKind::Unavailable, problem));
                 }
             }
         }
         Ok(duplicates)
+    }
+
+    /// A message with several events becomes one dead letter, as it does at the limits of a format.
+    async fn reject_oversized(&self, events: Vec<Message>) -> Result<(), Unsettled> {
+        let (flow, mut previous) = (self.flow(), None);
+        for event in &events {
+            let Some(whole) = whole_message(&event.delivery) else {
+                self.dead_letter(flow::reject(flow, event, TOO_LARGE_FOR_STORE)).await?;
+                continue;
+            };
+            let content = (whole.payload().cloned(), whole.key().cloned(), whole.headers().to_vec());
+            if previous.replace(content.clone()) != Some(content) {
+                let whole = whole.with_view(View::Unreadable(TOO_LARGE_FOR_STORE.to_owned()));
+                let mut message = Message::new(whole).without_origin_tracking();
+                message.identify(flow).await.map_err(Unsettled::NoIdNow)?;
+                self.dispose(vec![(message, Unclaimed::StoreNotCalled)]).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn dispose(&self, unusable: Vec<(Message, Unclaimed)>) -> Result<(), Unsettled> {
@@ -165,11 +199,11 @@ impl JobIntake {
         self.dead_letter(flow::reject(self.flow(), &Message::new(delivery), problem)).await
     }
 
-    async fn enqueue(&self, jobs: Vec<Job>) -> Result<Vec<Enqueued>, Unsettled> {
+    async fn enqueue(&self, jobs: Vec<Job>) -> Result<Vec<Option<Enqueued>>, Unsettled> {
         if jobs.is_empty() {
             return Ok(Vec::new());
         }
-        self.worker.jobs().enqueue_all(jobs).await.map_err(|error| match error {
+        self.worker.jobs().write(jobs, Write::Divided).await.map_err(|error| match error {
             JobError::Store(error) => Unsettled::Store(error),
             invalid => store_error(StoreErrorKind::Misuse, &invalid.to_string()),
         })

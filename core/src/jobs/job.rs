@@ -15,6 +15,7 @@ use crate::clock::Clock;
 use crate::message::delivery::Delivery;
 use crate::message::expiry::expiry_header;
 use crate::message::fingerprint::Fingerprint;
+use crate::message::format::Part;
 use crate::message::id::DedupKey;
 use crate::message::origin::Origin;
 use crate::outbox::{Content, MAX_DELAY};
@@ -43,6 +44,7 @@ pub struct Job {
     pub(super) id: String,
     payload: Payload,
     headers: Vec<(String, Bytes)>,
+    part: Option<Box<Part>>,
     start: Start,
     ordering_key: Option<Bytes>,
     /// Overrides the default fingerprint, which is that of the payload. `Some(None)` disables the comparison.
@@ -66,6 +68,7 @@ impl Job {
             id,
             payload,
             headers: Vec::new(),
+            part: None,
             start: Start::After(Duration::ZERO),
             ordering_key: None,
             fingerprint: None,
@@ -94,7 +97,8 @@ impl Job {
         let headers = headers.chain(expiry_header(delivery).map(|(name, at)| (name.into(), at.into())));
         let origin = delivery.origin().cloned();
         let payload = Payload { bytes: delivery.payload().cloned(), is_json: false };
-        Self { payload, headers: headers.collect(), origin, ..Self::new(id, "") }
+        let part = delivery.part().cloned().map(Box::new);
+        Self { payload, part, headers: headers.collect(), origin, ..Self::new(id, "") }
     }
 
     /// Adds a header, which the handler finds in its [delivery](crate::Context::delivery).
@@ -173,6 +177,7 @@ impl Job {
             key: key_and_fingerprint,
             headers,
             payload: self.payload.bytes,
+            part: self.part,
             ..Content::default()
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::clock::Timestamp;
-use crate::message::format::{Event, View};
+use crate::message::format::{Event, OriginalId, Part, View};
 use crate::message::origin::Origin;
 use crate::message::{expiry, trace_context};
 
@@ -104,6 +104,7 @@ struct Parts {
     payload: Option<Bytes>,
     json: Option<Bytes>,
     view: Option<Arc<View>>,
+    part: Option<Box<Part>>,
     key: Option<Bytes>,
     headers: Vec<Header>,
     position: Position,
@@ -140,6 +141,7 @@ impl Delivery {
             payload,
             json: None,
             view: None,
+            part: None,
             key,
             headers,
             position,
@@ -252,6 +254,20 @@ impl Delivery {
         self
     }
 
+    pub(crate) fn with_part(mut self, part: Option<Part>) -> Self {
+        Arc::make_mut(&mut self.0).part = part.map(Box::new);
+        self
+    }
+
+    pub(crate) fn part(&self) -> Option<&Part> {
+        self.0.part.as_deref()
+    }
+
+    /// Returns `Some` for a stored event whose payload has yet to be read from the store.
+    pub(crate) fn unloaded_original(&self) -> Option<OriginalId> {
+        self.part()?.original.filter(|_| self.0.payload.is_none())
+    }
+
     pub(crate) fn without_view(mut self) -> Self {
         if self.is_decoded() {
             Arc::make_mut(&mut self.0).view = None;
@@ -330,7 +346,7 @@ impl Delivery {
     pub(crate) fn footprint(&self) -> usize {
         match self.0.view.as_deref() {
             Some(View::Event { footprint, .. }) => *footprint,
-            _ => self.0.size,
+            _ => self.0.size.saturating_add(self.unloaded_original().map_or(0, |id| id.len)),
         }
     }
 

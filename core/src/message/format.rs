@@ -9,8 +9,9 @@ mod cloud_events;
 mod connect;
 mod debezium;
 mod decoder;
-mod event;
+pub(crate) mod event;
 pub(crate) mod hint;
+mod part;
 mod s3;
 
 use std::error::Error;
@@ -27,6 +28,7 @@ pub use self::connect::KafkaConnect;
 pub use self::debezium::Debezium;
 pub(crate) use self::decoder::{Decoder, EVENT_HEADER, ORDERING_KEY_HEADER, View, is_unsplit_event};
 pub use self::event::Event;
+pub(crate) use self::part::{OriginalId, Part, whole_message};
 pub use self::s3::S3Events;
 use crate::error::{ErrorChain, InvalidSetting};
 use crate::message::delivery::Delivery;
@@ -39,8 +41,8 @@ pub const MAX_DECODED_SIZE: usize = 16 << 20;
 /// The maximum number of events in one message.
 pub const MAX_EVENTS: usize = 1_000;
 
-/// The maximum of a message's size multiplied by the number of its events: 256 MiB. Each event that waits in the store
-/// or becomes a dead letter has a copy of the whole message.
+/// The maximum of a message's size multiplied by the number of its events: 256 MiB. Each stored event is decoded from
+/// the whole message, and a broker's dead-letter queue has a copy of it for each failed event.
 pub const MAX_SPLIT_SIZE: usize = 256 << 20;
 
 /// Decodes messages into events. If you only need to convert the payload, use [`from_fn`].

@@ -6,10 +6,11 @@ use super::grouping::{Pattern, carried_names};
 use super::{Operator, archive};
 use crate::clock::Timestamp;
 use crate::dead_letter::{DeadLetter, FailedAttempt};
+use crate::error::StoreError;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::outbox::Content;
-use crate::queue_format::{DecodedEntry, FOREIGN, StoredDeadLetter};
+use crate::queue_format::{DecodedEntry, FOREIGN, StoredDeadLetter, split};
 use crate::store::queue::{Listed, QueueName};
 use crate::store::system_tables::archive_queue;
 
@@ -125,6 +126,11 @@ impl DeadLetterInfo {
         self.key.as_ref().map_or(&*self.id, |key| key.id().as_str())
     }
 
+    /// Distinguishes dead letters that have the same ID, as they do when a recreated topic reuses an offset.
+    pub(super) fn payload_hash(&self) -> Option<u128> {
+        Some(xxhash_rust::xxh3::xxh3_128(self.delivery.as_ref()?.payload()?))
+    }
+
     /// Returns the ID of its [`Group`](super::Group).
     #[must_use]
     pub fn group(&self) -> String {
@@ -137,6 +143,12 @@ impl DeadLetterInfo {
 }
 
 impl Operator {
+    /// Reads the payload of an event that shares it with others.
+    pub(super) async fn load_payload(&self, dead_letter: &mut DeadLetterInfo) -> Result<(), StoreError> {
+        let Some(delivery) = &mut dead_letter.delivery else { return Ok(()) };
+        split::load(&self.store, &dead_letter.queue, delivery).await
+    }
+
     /// Decodes a dead letter of `table`, which is a queue or the archive.
     pub(super) fn decode_row(
         &self,

@@ -1,11 +1,13 @@
 //! Erases a customer's data from the whole store.
 //!
 //! - `redaction` decides what matches, and collects the report.
+//! - `events` protects the other events of a matching message.
 //! - `records` rewrites the records of keys.
 //! - `steps` removes the steps of erased messages.
 //!
 //! Each system table is redacted by the module that owns its format. The index has only hashes.
 
+mod events;
 mod records;
 mod redaction;
 mod steps;
@@ -14,6 +16,7 @@ use std::fmt;
 
 use serde::Serialize;
 
+pub(super) use self::events::Match;
 pub(super) use self::redaction::Redaction;
 use super::spelling::Needle;
 use super::{Actor, DeadLetterInfo, DeadLetterKind, Operator, Result, Task, archive};
@@ -47,6 +50,7 @@ pub struct Erasure {
     texts: Vec<Needle>,
     record_keys: Vec<Needle>,
     within_words: bool,
+    whole_messages: bool,
     pub(super) cancels_pending: bool,
 }
 
@@ -81,6 +85,12 @@ impl Erasure {
         Self { cancels_pending, ..self }
     }
 
+    /// Sets whether to erase all events of a matching message that has [several](crate::format::Decoded::Many), even
+    /// those of other people. By default they [remain](Obstacle::SharedMessage), and so does their message.
+    pub fn whole_messages(self, whole_messages: bool) -> Self {
+        Self { whole_messages, ..self }
+    }
+
     fn check(&self) -> Result<(), InvalidSetting> {
         if self.texts.iter().any(|text| text.char_count() < 3) {
             Err(InvalidSetting::new(
@@ -105,6 +115,8 @@ pub struct ErasureReport {
     pub dead_letters: u64,
     /// Cancelled jobs and waiting messages.
     pub cancelled: u64,
+    /// Deleted payloads that were stored once for several events.
+    pub originals: u64,
     /// Outcomes that lost their result or error. Their duplicates are still detected.
     pub outcomes: u64,
     /// Removed steps. They run again if their message does.
@@ -129,7 +141,13 @@ impl ErasureReport {
     /// Returns the total number of changes.
     #[must_use]
     pub const fn changes(&self) -> u64 {
-        self.dead_letters + self.cancelled + self.outcomes + self.steps + self.forgotten + self.log_entries
+        self.dead_letters
+            + self.originals
+            + self.cancelled
+            + self.outcomes
+            + self.steps
+            + self.forgotten
+            + self.log_entries
     }
 }
 
@@ -156,6 +174,11 @@ pub enum Obstacle {
     Redrive,
     /// A running worker reports it in an error.
     Worker,
+    /// It is in an outcome that the store can't [erase in one write](crate::store::queue::QueueStore::erase_outcome).
+    Store,
+    /// It is in a message with several events, some of which may be other people's, and [`Erasure::whole_messages`] is
+    /// not set.
+    SharedMessage,
 }
 
 impl fmt::Display for Obstacle {
@@ -164,6 +187,13 @@ impl fmt::Display for Obstacle {
             Self::Pending => "it has yet to run or be delivered; wait for that, or cancel it",
             Self::InFlight => "its message has no final outcome yet; wait for a worker to finish it",
             Self::Redrive => "it may store the data again; wait for a worker to end it",
+Self::SharedMessage => {
+                "its message has the data, but also other events; redrive those or let them run, or erase them too"
+            }
+            Self::Store => {
+                "the store can't erase it without letting a duplicate run; upgrade or stop the worker of an embedded \
+                 store, or implement `QueueStore::erase_outcome`"
+            }
             Self::Worker => {
                 "it reports the data in an error; wait until that health issue clears, or restart it"
             }
@@ -185,8 +215,8 @@ impl Operator {
     /// records of Einmal. It reads the whole store, and asks the [workers](Self::workers) for their reports. Repeat it
     /// while matches [remain](ErasureReport::remaining).
     ///
-    /// An outcome is replaced in several writes. A duplicate that arrives between them runs again, and so does a later
-    /// one if the process ends between them.
+    /// An outcome loses its content in one write, so its duplicates never run. Only a record whose ID or scope matches
+    /// is [forgotten](ErasureReport::forgotten).
     ///
     /// # Errors
     /// When the store fails, `erasure` is empty or has too short a text, or more than a million messages match.
@@ -242,6 +272,7 @@ impl Operator {
                 self.store.remove_rows(&table, &numbers).await?;
             }
         }
+        self.erase_originals(&mut redaction).await?;
         self.redact_reports(&mut redaction).await?;
         redaction.end_place(|| "the workers' reports".to_owned());
         Ok(redaction.report)
@@ -258,11 +289,18 @@ impl Operator {
             if let Some(unpacked) = is_internal(&queue).then(|| archive::unpack(&row)).flatten() {
                 (queue, _, row.body) = unpacked;
             }
-            if redaction.is_in_message(&queue, &row, &[]) {
+            let matched = self.match_message((&queue, &row), &[], redaction).await?;
+            if matched != Match::None {
                 let (found, _) = DeadLetterInfo::read(&queue, &row, self.now());
                 let (id, scope) = (redaction.quote(found.message_id()), redaction.quote(&found.scope));
-                redaction.list(format!("dead letter {id} of {scope}"), None);
+                let name = format!("dead letter {id} of {scope}");
+                if matched == Match::Shared {
+                    redaction.leave(name, Obstacle::SharedMessage);
+                    continue;
+                }
+                redaction.list(name, None);
                 redaction.report.dead_letters += 1;
+                redaction.release_original(&queue, &row.body);
                 // The key of a conflict belongs to another message.
                 redaction.add_key(found.key.filter(|_| found.kind == DeadLetterKind::Operation))?;
                 numbers.push(row.number);

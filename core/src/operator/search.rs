@@ -103,7 +103,8 @@ impl Reader {
     pub(super) async fn read(&mut self, position: usize) -> Result<Option<DeadLetterInfo>, StoreError> {
         let Some(summary) = self.view.get(position) else { return Ok(None) };
         let Some(row) = self.rows.seek(summary.row.number).await? else { return Ok(None) };
-        let (dead_letter, _) = self.operator.decode_row(&self.view.queue, &row);
+        let (mut dead_letter, _) = self.operator.decode_row(&self.view.queue, &row);
+        self.operator.load_payload(&mut dead_letter).await?;
         // A time that is derived from the row's age differs slightly on each read.
         Ok(Some(DeadLetterInfo { at: summary.row.at(), ..dead_letter }))
     }
@@ -133,6 +134,12 @@ impl Operator {
             .collect();
         let mut reader =
             (query.needs_rows() || self.content.is_some()).then(|| Reader::new(self, &view, &candidates));
+        let is_repeated = |position: &usize| {
+            view.get(*position)
+                .is_some_and(|Summary { row, label, .. }| label.has_unique_id && view.is_repeated(row.id()))
+        };
+        let mut repeated =
+            Reader::new(self, &view, &Vec::from_iter(candidates.iter().copied().filter(is_repeated)));
         let total = candidates.len();
         let (mut positions, mut duplicates, mut seen) =
             (Vec::with_capacity(total.min(limit)), Vec::new(), HashSet::new());
@@ -149,15 +156,16 @@ impl Operator {
                 }
             }
             let Some(Summary { row, label, .. }) = view.get(position) else { continue };
-            // Duplicates get deleted, so all 112 bits of the hashes are compared.
-            if label.has_unique_id
-                && view.is_repeated(row.id())
-                && !seen.insert((hash(&label.queue), row.id(), row.id_start, row.message))
-            {
-                duplicates.push(row.number);
-            } else {
-                positions.push(position);
+            if is_repeated(&position) {
+                let Some(dead_letter) = repeated.read(position).await? else { continue };
+                // Duplicates get deleted, so all 112 bits of the hashes are compared, and the payloads too.
+                let identity = (hash(&label.queue), row.id(), row.id_start, row.message);
+                if !seen.insert((identity, dead_letter.payload_hash())) {
+                    duplicates.push(row.number);
+                    continue;
+                }
             }
+            positions.push(position);
         }
         if reader.is_some() {
             self.report_step(Task::Searching, total, total);

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::SendError;
 use crate::message::fingerprint::Fingerprint;
+use crate::message::format::Part;
 
 /// A message to [send](crate::Context::send) through the outbox. `Debug` shows only its destination and size.
 ///
@@ -47,10 +48,18 @@ pub(crate) struct Content {
     /// The CloudEvent attributes, except for `id` and `specversion`.
     pub(crate) attributes: Vec<(String, String)>,
     pub(crate) payload: Option<Bytes>,
+    /// Set for one event of several. It follows the other fields, where earlier versions ignore it.
+    #[serde(skip)]
+    pub(crate) part: Option<Box<Part>>,
 }
 
 /// The format version of an encoded [`Content`].
 const VERSION: u8 = 1;
+/// The version of an event whose payload is stored separately. Earlier versions would run it as a tombstone, so they
+/// must not be able to read it.
+const SHARED_VERSION: u8 = 2;
+/// Ends an encoding that has a part.
+const PART_SUFFIX: &[u8] = b"\xffpt";
 
 impl Message {
     /// Creates an empty message to a destination that the [`Outbox`](super::Outbox) declares.
@@ -268,8 +277,14 @@ impl Content {
     }
 
     pub(crate) fn encode(&self) -> Option<Bytes> {
-        let mut bytes = vec![VERSION; 1 + postcard::experimental::serialized_size(self).ok()?];
+        let is_shared =
+            self.payload.is_none() && self.part.as_ref().is_some_and(|part| part.original.is_some());
+        let version = if is_shared { SHARED_VERSION } else { VERSION };
+        let mut bytes = vec![version; 1 + postcard::experimental::serialized_size(self).ok()?];
         postcard::to_slice(self, bytes.get_mut(1..)?).ok()?;
+        if let Some(part) = &self.part {
+            bytes = [&bytes, postcard::to_allocvec(part).ok()?.as_slice(), PART_SUFFIX].concat();
+        }
         Some(bytes.into())
     }
 
@@ -282,6 +297,14 @@ impl Content {
     }
 
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
-        postcard::from_bytes(body.strip_prefix(&[VERSION])?).ok()
+        let [version @ (VERSION | SHARED_VERSION), fields @ ..] = body else { return None };
+        let (content, rest): (Self, _) = postcard::take_from_bytes(fields).ok()?;
+        let part: Option<Box<Part>> = postcard::from_bytes(rest).ok();
+        (*version == VERSION || part.is_some()).then_some(Self { part, ..content })
+    }
+
+    /// Rules out nearly all other entries without decoding them.
+    pub(crate) fn may_have_part(body: &[u8]) -> bool {
+        body.ends_with(PART_SUFFIX)
     }
 }

@@ -180,6 +180,7 @@ impl StoredDeadLetter {
                 .chain(expiry_header(delivery).map(|(name, at)| (name.into(), at.into())))
                 .collect(),
             payload: delivery.payload().cloned(),
+            part: delivery.part().cloned().map(Box::new),
             ..Content::default()
         };
         let id = entry_id(&self.key()?);
@@ -188,7 +189,7 @@ impl StoredDeadLetter {
         Some(Entry { queue: queue.clone(), id, order, delay: Duration::ZERO, body })
     }
 
-    pub(super) fn read(Content { key, headers, payload, .. }: Content) -> Option<Self> {
+    pub(super) fn read(Content { key, headers, payload, part, .. }: Content) -> Option<Self> {
         let (Envelope { metadata, source, in_log, record_key, sent_at, empty, original }, rest) =
             postcard::take_from_bytes(key.as_deref()?).ok()?;
         let (failed_attempts, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
@@ -201,6 +202,7 @@ impl StoredDeadLetter {
             (name.as_ref().into(), empty.binary_search(&at).is_err().then_some(value))
         });
         let delivery = Delivery::new(position, payload)
+            .with_part(part.map(|part| *part))
             .with_key(record_key)
             .with_headers(headers.collect())
             .with_sent_at(sent_at);

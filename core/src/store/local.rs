@@ -58,6 +58,7 @@ struct State {
     writes: Arc<writes::PendingWrites>,
     health: HealthCell,
     origins: Registry,
+    originals: AssertUnwindSafe<super::originals::Cache>,
     arrivals: Mutex<HashMap<QueueName, Arc<Notify>>>,
 }
 
@@ -141,6 +142,10 @@ impl LocalState {
 
     pub(crate) fn set_dead_letter_filter(&self, filter: step_sweep::DeadLetterFilter) {
         self.0.dead_letter_filter.get_or_init(|| filter);
+    }
+
+    pub(crate) fn originals(&self) -> &super::originals::Cache {
+        &self.0.originals
     }
 
     pub(crate) fn origins(&self) -> &Registry {

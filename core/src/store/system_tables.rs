@@ -20,6 +20,7 @@
 //! | `einmal:archive` | an archived dead letter, with its queue and time | postcard |
 //! | `einmal:redriven` | a batch of redriven messages, with their earlier errors | JSON |
 //! | `einmal:index:<queue>` | a segment of the index of a queue's dead letters | see `operator/index/segment.rs` |
+//! | `einmal:originals:<queue>` | the payload that several events share, as a blocked entry | see `originals.rs` |
 //! | `einmal:redrives:<queue>` | a redrive: one that has ended. A running redrive is a queue entry instead. | JSON; the entry's note holds the progress |
 //!
 //! [`QueueStore::look`](super::queue::QueueStore::look) hides these queues, except within [`with_internal_queues`],
@@ -42,6 +43,7 @@ use crate::message::id::{MAX_LEN, Scope};
 const INTERNAL_PREFIX: &str = "einmal:";
 const CONSUMER_PREFIX: &str = "consumer:";
 pub(crate) const INDEX_PREFIX: &str = "einmal:index:";
+pub(crate) const ORIGINALS_PREFIX: &str = "einmal:originals:";
 pub(crate) const PAUSE_PREFIX: &str = "einmal:paused:";
 pub(crate) const REDRIVES_PREFIX: &str = "einmal:redrives:";
 
@@ -79,6 +81,16 @@ pub(crate) fn is_consumer_queue(queue: &QueueName) -> bool {
     queue.as_str().starts_with(CONSUMER_PREFIX)
 }
 
+/// Returns whether the workers of `scope` read `queue`.
+pub(crate) fn is_queue_of(queue: &str, scope: &Scope) -> bool {
+    [queue, queue_scope(queue)].contains(&scope.as_str()) || queue == consumer_queue(scope).as_str()
+}
+
+/// Returns the scope of a worker's queue, unless the scope was too long for the queue's name.
+pub(crate) fn queue_scope(queue: &str) -> &str {
+    [CONSUMER_PREFIX, "mqtt:"].into_iter().find_map(|prefix| queue.strip_prefix(prefix)).unwrap_or(queue)
+}
+
 /// Returns the queue that holds the redrives of the dead letters in `queue`.
 pub(crate) fn redrive_queue(queue: &QueueName) -> QueueName {
     prefixed(REDRIVES_PREFIX, queue.as_str())
@@ -87,6 +99,11 @@ pub(crate) fn redrive_queue(queue: &QueueName) -> QueueName {
 /// Returns the queue that holds the index of the dead letters in `queue`.
 pub(crate) fn index_queue(queue: &QueueName) -> QueueName {
     prefixed(INDEX_PREFIX, queue.as_str())
+}
+
+/// Returns the table of the payloads that the events in `queue` share.
+pub(crate) fn originals_queue(queue: &QueueName) -> QueueName {
+    prefixed(ORIGINALS_PREFIX, queue.as_str())
 }
 
 pub(crate) fn pause_queue(scope: &Scope) -> QueueName {

@@ -8,6 +8,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use crate::clock::Clock;
+
 /// The period over which starts are counted. A worker prefetches about this much work.
 const PACE_WINDOW: Duration = Duration::from_millis(125);
 /// Every take lists the declined entries, so their number is limited. Further ones are delayed for all workers.
@@ -34,6 +36,9 @@ struct State {
     declined: BTreeMap<u64, Duration>,
     /// Whether the store may have reserved entries for this worker that are not in flight.
     must_hand_back: bool,
+    /// How many entries are being decoded, and when the last one was.
+    decoding: usize,
+    decoded_at: Duration,
     window_end: Duration,
     /// The numbers of starts in the previous and in the current window.
     starts: (usize, usize),
@@ -104,6 +109,11 @@ impl TakenEntries {
         (state.unstarted, state.starts.0.max(state.starts.1))
     }
 
+    pub(crate) fn has_decoded_since(&self, time: Duration) -> bool {
+        let state = self.lock();
+        state.decoding > 0 || state.decoded_at > time
+    }
+
     /// Withdraws from the worker the entries that have waited for a slot since `cutoff` or earlier.
     pub(crate) fn withdraw_unstarted(&self, cutoff: Duration) {
         let State { entries, unstarted, must_hand_back, .. } = &mut *self.lock();
@@ -151,6 +161,16 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
+    /// Records that the entry is being decoded, until the guard is dropped.
+    pub(crate) fn decoding<'a>(&'a self, clock: &'a dyn Clock) -> impl Send + 'a {
+        self.taken.lock().decoding += 1;
+        scopeguard::guard((), move |()| {
+            let mut state = self.taken.lock();
+            state.decoding -= 1;
+            state.decoded_at = clock.monotonic();
+        })
+    }
+
     /// Records that the entry has a slot.
     pub(crate) fn start(&self) {
         let mut state = self.taken.lock();

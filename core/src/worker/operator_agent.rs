@@ -27,6 +27,7 @@ use crate::flow::SHORT_TIMEOUT;
 use crate::flow::disposition::Unsettled;
 use crate::health::IssueKind;
 use crate::operator::index::Upkeep;
+use crate::operator::originals::OriginalSweep;
 use crate::operator::workers::POLL_INTERVAL;
 use crate::operator::{Operator, RetryCounts, pause};
 use crate::outbox::{Bound, FillLevel};
@@ -96,7 +97,13 @@ impl<'a> OperatorAgent<'a> {
     /// Polls the store, applies pauses and reports the worker's status, until it is dropped.
     pub(super) fn watch_store(&self) -> BoxFuture<'_, ()> {
         self.run_forever(async move {
-            tokio::join!(self.report(), self.maintain_index(), self.report_retries(), self.poll());
+            tokio::join!(
+                self.report(),
+                self.maintain_index(),
+                self.sweep_originals(),
+                self.report_retries(),
+                self.poll()
+            );
         })
     }
 
@@ -232,6 +239,18 @@ impl<'a> OperatorAgent<'a> {
                 && let Err(error) = self.operator.maintain_index(&flow.queue, &counts, &mut upkeep).await
             {
                 tracing::debug!(%error, "the dead letters can't be indexed");
+            }
+        }
+    }
+
+    async fn sweep_originals(&self) {
+        let (mut polls, mut sweep) = (self.counts.subscribe(), OriginalSweep::default());
+        while polls.changed().await.is_ok() {
+            let counts = Arc::clone(&polls.borrow_and_update());
+            if let Err(error) =
+                self.operator.sweep_originals(&self.shared.flow.queue, &counts, &mut sweep).await
+            {
+                tracing::warn!(%error, "the originals of finished events can't be removed now");
             }
         }
     }

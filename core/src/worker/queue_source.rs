@@ -355,8 +355,9 @@ impl<'a> QueueSource<'a> {
 
     async fn take_from_pool(&self, take: Take) -> Result<TakenBatch, StoreError> {
         let store = &self.in_flight.store;
+        let bytes = take.bytes;
         match store.in_order() {
-            Some(queue) => store.call(queue.take_in_order(self.holder, take)).await,
+            Some(queue) => Ok(runs::limit(store.call(queue.take_in_order(self.holder, take)).await?, bytes)),
             None => store.call(store.queue_store()?.take_pooled(self.holder, take)).await,
         }
     }

@@ -20,7 +20,6 @@ use einmal::{
 };
 use einmal_postgres::{PostgresConfig, PostgresStore};
 use einmal_redis::{RedisConfig, RedisStore};
-use einmal_testkit::{Fault, FaultyStore, Method};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -42,7 +41,7 @@ fn column<'a>(list: &'a Value, pointer: &str) -> Vec<&'a str> {
 }
 
 /// Starts a worker that copies each payload into its error, or into its result once it is fixed.
-fn start(deployment: &Deployment) -> (TestWorker, Arc<dyn DedupStore>) {
+pub(super) fn start(deployment: &Deployment) -> (TestWorker, Arc<dyn DedupStore>) {
     let (mut worker, address) = (TestWorker::empty(), &deployment.address);
     worker.address.clone_from(address);
     let store = worker.runtime.block_on(async {
@@ -307,27 +306,6 @@ fn long_error_of_another_customer_is_not_taken_for_a_truncated_one() {
     let worker = TestWorker::with_dead_letters(&[&format!("{} customer-47", "x".repeat(150))]);
     worker.expect_exit(1, "erase customer-4711 --yes");
     assert_contains(&worker.expect_exit(0, "dead-letters --list --json"), &["customer-47"]);
-}
-
-#[tokio::test]
-async fn cancelled_erasure_leaves_no_message_without_its_outcome() {
-    let store = MemoryStore::default();
-    let key = complete(store.clone(), "orders", "a", ADDRESS).await;
-    let faulty = FaultyStore::new(store.clone());
-    let (faults, operator) = (faulty.faults(), Operator::new(faulty));
-    faults.at(Method::ClaimMany, 1, Fault::HangBefore);
-    let (erasure, actor) = (Erasure::default().text(ADDRESS), Actor::new("grace", ""));
-    tokio::select! {
-        report = operator.erase(&erasure, &actor) => panic!("{report:?}"),
-        () = faults.wait_hanging(1) => {}
-    }
-    faults.release();
-    let completed = async {
-        while !matches!(store.get(&key).await.unwrap().unwrap().phase, Phase::Completed(_)) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(20), completed).await.expect("the outcome is lost");
 }
 
 #[test]

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
-use super::{Decoded, Event, Format, MAX_DECODED_SIZE, MAX_EVENTS, MAX_SPLIT_SIZE, too_large};
+use super::{
+    Decoded, Event, Format, MAX_DECODED_SIZE, MAX_EVENTS, MAX_SPLIT_SIZE, OriginalId, Part, too_large,
+};
 use crate::dead_letter::hex;
 use crate::error::{ErrorChain, InvalidSetting};
 use crate::message::delivery::Delivery;
@@ -101,13 +103,16 @@ fn check_limits(events: &[Event]) -> Result<(), String> {
 fn split(original: &Delivery, events: Vec<Event>) -> Result<Vec<Delivery>, String> {
     check_limits(&events)?;
     let (count, size) = (events.len(), original.size());
-    let hash = short_hash(original.payload().map(AsRef::as_ref).unwrap_or_default());
+    let payload: &[u8] = original.payload().map(AsRef::as_ref).unwrap_or_default();
+    let digest: [u8; 32] = Sha256::digest(payload).into();
+    let id = OriginalId { hash: digest.first_chunk().copied().unwrap_or_default(), len: payload.len() };
+    let hash = hex(&id.order().to_be_bytes());
     let mut events = (0..).zip(events);
     if let Some(selected) = selected_index(original, &hash) {
         let (index, event) = events.find(|(index, _)| *index == selected).ok_or_else(|| {
             format!("its header `{EVENT_HEADER}` selects index {selected}, but the format finds only {count} events")
         })?;
-        return Ok(vec![attach(original, event.detached(), Some(index), Some(&hash), 1)]);
+        return Ok(vec![attach(original, event.detached(), Some(index), Some(id), 1)]);
     }
     if size.saturating_mul(count) > MAX_SPLIT_SIZE {
         return Err(format!(
@@ -116,8 +121,8 @@ fn split(original: &Delivery, events: Vec<Event>) -> Result<Vec<Delivery>, Strin
             MAX_SPLIT_SIZE >> 20
         ));
     }
-    let hash = (count > 1).then_some(hash.as_str());
-    Ok(events.map(|(index, event)| attach(original, event, Some(index), hash, count)).collect())
+    let id = (count > 1).then_some(id);
+    Ok(events.map(|(index, event)| attach(original, event, Some(index), id, count)).collect())
 }
 
 /// Returns whether `delivery` stands for one event of its payload, although no format has extracted that event.
@@ -141,18 +146,19 @@ fn attach(
     original: &Delivery,
     event: Event,
     index: Option<u32>,
-    hash: Option<&str>,
+    id: Option<OriginalId>,
     shares: usize,
 ) -> Delivery {
     let own_headers = [
-        (EVENT_HEADER, index.zip(hash).map(|(index, hash)| Bytes::from(format!("{index}:{hash}")))),
+        (EVENT_HEADER, index.zip(id).map(|(index, id)| Bytes::from(format!("{index}:{:016x}", id.order())))),
         (
             ORDERING_KEY_HEADER,
             event.ordering_key().filter(|key| Some(*key) != original.key()).map(|key| short_hash(key).into()),
         ),
     ];
     let footprint = event.size() + original.size().div_ceil(shares);
-    original.clone().with_view(View::Event { event, index, footprint }).with_uncounted_headers(|headers| {
+    let delivery = original.clone().with_part(id.and_then(|id| Part::new(original, id, &event)));
+    delivery.with_view(View::Event { event, index, footprint }).with_uncounted_headers(|headers| {
         for (name, value) in own_headers {
             headers.retain(|(other, _)| !other.eq_ignore_ascii_case(name));
             headers.extend(value.map(|value| (name.into(), Some(value))));

@@ -169,6 +169,7 @@ impl Identifier {
     /// is called.
     pub(crate) fn is_cheap(&self, delivery: &Delivery) -> bool {
         delivery.size().max(delivery.footprint()) <= 2048
+            && delivery.unloaded_original().is_none()
             && (self.decoder.is_none() || delivery.is_decoded())
             && !matches!(self.fingerprint, FingerprintPolicy::Custom(_))
             && !self.identify.sources.iter().any(IdSource::is_function)

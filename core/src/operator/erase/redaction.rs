@@ -1,6 +1,6 @@
 //! The state of one erasure: what matches it, and what it has found so far.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use super::{Erasure, ErasureReport, Obstacle, Occurrence};
 use crate::error::{ELLIPSIS, InvalidSetting, MAX_REASON_LEN};
@@ -10,10 +10,10 @@ use crate::operator::redrive::MAX_CAUSE_CHARS;
 use crate::operator::spelling::Found;
 use crate::operator::{Actor, MAX_SELECTION, Report};
 use crate::outbox::Content;
-use crate::queue_format::{DecodedEntry, StoredDeadLetter};
+use crate::queue_format::StoredDeadLetter;
 use crate::store::queue::{Listed, QueueName};
 
-pub(super) const ERASED: &str = "[erased]";
+pub(super) const ERASED: &str = crate::claim::state::ERASED;
 /// The prefixes of the scopes that never name a caller.
 const FIXED_SCOPES: [&str; 4] = ["einmal:", "jobs:", "outbox:", "webhook:"];
 const MAX_EXAMPLES: usize = 20;
@@ -37,6 +37,8 @@ pub(crate) struct Redaction<'a> {
     pub(crate) keys: HashSet<DedupKey>,
     /// Those of them whose steps match.
     pub(super) matched_in_steps: HashSet<DedupKey>,
+    /// The number of erased events for the table and order hash of each original.
+    pub(super) erased_references: HashMap<(QueueName, u64), usize>,
     /// The descriptions of the redrives that ran those messages.
     pub(crate) descriptions: Vec<String>,
     /// Whether a text was within a longer word since the last call of `end_place`.
@@ -51,6 +53,7 @@ impl<'a> Redaction<'a> {
             report: ErasureReport::default(),
             keys: HashSet::new(),
             matched_in_steps: HashSet::new(),
+            erased_references: HashMap::new(),
             descriptions: Vec::new(),
             is_near: false,
         }
@@ -61,6 +64,10 @@ impl<'a> Redaction<'a> {
             Found::WithinWord if self.erasure.within_words => Found::Whole,
             found => found,
         }
+    }
+
+    pub(super) fn has_text(&self, bytes: &[u8]) -> bool {
+        self.find(bytes) == Found::Whole
     }
 
     /// Returns whether a text is in any of the `parts` of one item, and counts the item if that is in doubt.
@@ -115,18 +122,20 @@ impl<'a> Redaction<'a> {
     }
 
     /// Searches every field of a queue entry or dead letter, and a job's progress `note`.
-    pub(crate) fn is_in_message(&mut self, queue: &QueueName, row: &Listed, note: &[u8]) -> bool {
+    pub(super) fn is_in_message(
+        &mut self,
+        row: &Listed,
+        stored: Option<&StoredDeadLetter>,
+        note: &[u8],
+    ) -> bool {
         let content = Content::decode(&row.body);
-        let stored = DecodedEntry::read(queue, &row.body).and_then(DecodedEntry::into_dead_letter);
-        let own_key =
-            stored.as_ref().filter(|stored| stored.metadata.is_operation).and_then(StoredDeadLetter::key);
+        let own_key = stored.filter(|stored| stored.metadata.is_operation).and_then(StoredDeadLetter::key);
         if own_key.is_some_and(|key| self.matched_in_steps.contains(&key)) {
             return true;
         }
         let (mut parts, mut keys) = (vec![note], Vec::<&[u8]>::new());
         parts.extend(row.history.last_error.iter().map(String::as_bytes));
         if let Some(content) = &content {
-            parts.extend(content.payload.as_deref());
             parts.extend(content.headers.iter().flat_map(|(name, value)| [name.as_bytes(), &**value]));
             parts.extend(content.attributes.iter().map(|(_, value)| value.as_bytes()));
             keys.extend(content.ordering_key.as_deref());
@@ -140,10 +149,13 @@ impl<'a> Redaction<'a> {
                     stored.failed_attempts.iter().flat_map(|failed| &failed.chain).map(String::as_bytes),
                 );
                 parts.extend(stored.delivery.original().map(|KeptOriginal(bytes)| &**bytes));
+                parts.extend(stored.delivery.payload().map(|payload| &**payload));
+                parts.extend(stored.delivery.part().map(|part| &*part.data));
                 parts.extend(stored.delivery.decoded_json().map(|json| &**json));
                 keys.extend(stored.delivery.key().map(|key| &**key));
             }
             (None, Some(outgoing)) => {
+                parts.extend(outgoing.payload.as_deref());
                 parts.extend(outgoing.address.iter().map(String::as_bytes));
                 keys.extend(outgoing.key.as_deref());
             }
@@ -155,8 +167,12 @@ impl<'a> Redaction<'a> {
 
     /// Returns whether `key` is that of an erased message.
     pub(crate) fn covers(&self, key: &DedupKey) -> bool {
+        self.keys.contains(key) || self.is_named_by(key)
+    }
+
+    pub(super) fn is_named_by(&self, key: &DedupKey) -> bool {
         let names = [self.searched_part(key.scope().as_str()), key.id().as_str().as_bytes()];
-        self.keys.contains(key) || names.iter().any(|name| self.find(name) == Found::Whole)
+        names.iter().any(|name| self.has_text(name))
     }
 
     pub(crate) fn add_key(&mut self, key: Option<DedupKey>) -> Result<(), InvalidSetting> {

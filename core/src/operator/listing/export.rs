@@ -15,6 +15,8 @@ pub struct Export {
     /// The unfinished queues, each with its number of dead letters.
     queues: VecDeque<(Walk, Duplicates, usize)>,
     exported: usize,
+    /// The dead letter whose payload is being read.
+    pending: Option<Visited>,
     /// The number of dead letters in the finished queues, and in all.
     done: usize,
     total: usize,
@@ -36,8 +38,15 @@ impl Export {
             }
         }
         let total = queues.iter().map(|(.., count)| count).sum();
-        let mut export =
-            Self { operator: operator.clone(), filter: filter.clone(), queues, exported: 0, done: 0, total };
+        let mut export = Self {
+            operator: operator.clone(),
+            filter: filter.clone(),
+            queues,
+            exported: 0,
+            pending: None,
+            done: 0,
+            total,
+        };
         export.next_page().await?;
         Ok(export)
     }
@@ -53,17 +62,23 @@ impl Export {
             if duplicates.needs_suspects() {
                 Box::pin(duplicates.find_suspects(&self.operator, walk, *count)).await?;
             }
-            let Some(Visited { dead_letter, has_unique_id }) = walk.next_in_page().await? else {
+            if self.pending.is_none() {
+                self.pending = walk.next_in_page().await?;
+            }
+            if let Some(visited) = &mut self.pending {
+                self.operator.load_payload(&mut visited.dead_letter).await?;
+            }
+            let Some(Visited { dead_letter, has_unique_id }) = self.pending.take() else {
                 Box::pin(self.next_page()).await?;
                 continue;
             };
             if walk.done < *count {
                 self.operator.report_step(Task::Exporting, self.done + walk.done, self.total);
             }
+            let content = || format!("{:?} {}", dead_letter.payload_hash(), dead_letter.message_id());
             if self.filter.matches(&dead_letter)
                 && self.operator.matches_content(&dead_letter)
-                && !(has_unique_id
-                    && duplicates.is_repeat(&dead_letter.id, &dead_letter.queue, dead_letter.message_id()))
+                && !(has_unique_id && duplicates.is_repeat(&dead_letter.id, &dead_letter.queue, &content()))
             {
                 self.exported += 1;
                 return Ok(Some(dead_letter));

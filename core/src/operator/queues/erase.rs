@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{EntryChange, MAX_PAGE_SIZE, StoredEntry};
 use crate::error::StoreError;
-use crate::operator::erase::Redaction;
+use crate::operator::erase::{Match, Redaction};
 use crate::operator::{Obstacle, Operator, Result, join_calls};
 use crate::store::queue::{NoteRequest, QueueName};
 
@@ -22,17 +22,23 @@ impl Operator {
             let page = self.read_entries(queue, &mut cursor, MAX_PAGE_SIZE).await?;
             let notes = join_calls(page.iter().map(|stored| self.progress_note(stored)).collect()).await?;
             for (stored, note) in page.into_iter().zip(notes) {
-                if !redaction.is_in_message(queue, &stored.listed, &note) {
+                let matched = self.match_message((queue, &stored.listed), &note, redaction).await?;
+                if matched == Match::None {
                     redaction.end_place(|| format!("entry \"{}\" of \"{}\"", stored.id(), queue.as_str()));
                     continue;
                 }
                 let name =
                     format!("entry {} of {}", redaction.quote(&stored.id()), redaction.quote(queue.as_str()));
-                let key = stored.key.clone();
+                if matched == Match::Shared {
+                    redaction.leave(name, Obstacle::SharedMessage);
+                    continue;
+                }
+                let (key, body) = (stored.key.clone(), stored.listed.body.clone());
                 if let Some(obstacle) = self.erase_entry(queue, stored, redaction).await? {
                     redaction.leave(name, obstacle);
                 } else {
                     redaction.report.cancelled += 1;
+                    redaction.release_original(queue, &body);
                     redaction.list(name, None);
                 }
                 redaction.add_key(key)?;

@@ -7,19 +7,23 @@
 use serde::Serialize;
 
 use super::RedriveOptions;
-use super::identify::{Found, identify};
+use super::identify::{Found, identify, unavailable};
 use super::log::LogEntry;
 use super::split::Split;
 use crate::claim::{Fence, Phase, Record};
 use crate::dead_letter::operation_id;
 use crate::error::StoreError;
-use crate::flow::Flow;
+use crate::flow::{Flow, stored_content};
+use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId};
 use crate::message::identify::Identity;
 use crate::operator::index::NumberedRows;
-use crate::operator::markers::{REDRIVEN_WITH_ID, marker};
-use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result, Selection, Task, join_calls};
+use crate::operator::markers::{Marker, REDRIVEN_WITH_ID};
+use crate::operator::{
+    DeadLetterInfo, DeadLetterKind, Operator, OperatorError, Result, Selection, Task, join_calls,
+};
+use crate::queue_format::split::load;
 use crate::queue_format::{StoredDeadLetter, redrive_key, with_ordering_key};
 use crate::store::queue::{AcceptRequest, Listed, MAX_BYTES, QueueName};
 use crate::store::system_tables::encoding_error;
@@ -36,6 +40,9 @@ pub struct Preview {
     pub run_as_new: u64,
     /// Dead letters that would be removed without a run, because their message was completed in the meantime.
     pub answered: u64,
+    /// Dead letters whose ID has been used again, for content that is not known to be the same. Their worker compares
+    /// the content by its own settings, and they stay unless it matches.
+    pub id_reused: u64,
     /// Dead letters that would stay, because they were already redriven or delivered again, and their key is open or
     /// has failed again.
     pub refused: u64,
@@ -59,6 +66,8 @@ pub(super) enum RedriveDecision {
     /// The message may run. If its key is marked as failed, this holds the generation in which it failed.
     Run(Option<Fence>),
     AlreadyCompleted,
+    /// The record may belong to a different message, so the dead letter stays.
+    IdReused,
     Refused,
 }
 
@@ -81,10 +90,10 @@ pub(super) fn decide_operation(key: &DedupKey, id: Option<&str>, record: &Record
 enum KeySource {
     /// It is the key of the operation that failed.
     Own,
-    /// The operator assigned it. The value is the key of the marker that prevents a second redrive under another ID.
-    Assigned(DedupKey),
+    /// The operator assigned it. The value is the marker that prevents a second redrive under another ID.
+    Assigned(Marker),
     /// The worker found it in the message.
-    Found(Identity),
+    Found,
     /// The operator assigned it, but the dead letter has already been redriven under an assigned ID.
     AssignedBefore,
     /// The worker found no usable ID.
@@ -100,6 +109,8 @@ pub(super) struct Candidate {
     pub(super) split: Option<Split>,
     /// The reason and error of the earlier failure.
     cause: String,
+    /// The message's fingerprints, if they were needed. The first is stored with its key.
+    fingerprints: Vec<Fingerprint>,
 }
 
 /// Reads the dead letters of one queue as candidates.
@@ -133,9 +144,10 @@ impl<'a> Candidates<'a> {
     /// Returns the dead letter `number`, or `None` if it is gone. Numbers must be requested in ascending order.
     pub(super) async fn read(&mut self, number: u64) -> Result<Option<Candidate>, StoreError> {
         let Some(row) = self.rows.seek(number).await? else { return Ok(None) };
-        let (_, Some(stored)) = DeadLetterInfo::read(&self.queue, &row, Default::default()) else {
+        let (_, Some(mut stored)) = DeadLetterInfo::read(&self.queue, &row, Default::default()) else {
             return Ok(None);
         };
+        load(&self.operator.store, self.queue.as_str(), &mut stored.delivery).await?;
         Candidate::new(self.operator, &row, stored, self.as_id.clone(), self.flow).await
     }
 }
@@ -154,8 +166,8 @@ impl Candidate {
         let (key, key_source, flow) = if as_id.is_none() && stored.metadata.is_operation {
             (own, KeySource::Own, flow)
         } else {
-            let marker = marker(REDRIVEN_WITH_ID, &stored)?;
-            let was_redriven = operator.call(operator.store.get(&marker)).await?.is_some();
+            let marker = Marker::new(REDRIVEN_WITH_ID, &stored)?;
+            let was_redriven = operator.is_marked(&marker).await?;
             match as_id.map(|id| DedupKey::new(stored.metadata.scope.clone(), id)) {
                 Some(key) if was_redriven => (key, KeySource::AssignedBefore, None),
                 Some(key) => (key, KeySource::Assigned(marker), None),
@@ -164,7 +176,7 @@ impl Candidate {
         };
         let error = row.history.last_error.as_deref();
         let cause = error.map_or_else(|| reason.clone(), |error| format!("{reason}: {error}"));
-        let whole = Self { key, key_source, stored, split: None, cause };
+        let whole = Self { key, key_source, stored, split: None, cause, fingerprints: Vec::new() };
         let Some(flow) = flow else { return Ok(Some(whole)) };
         let found = operator.call(identify(flow, &whole.stored, &reason, error)).await?;
         Ok(Some(match found {
@@ -172,8 +184,15 @@ impl Candidate {
             Found::Events(events) => {
                 let event = |(stored, found)| {
                     let (key, cause) = (whole.key.clone(), whole.cause.clone());
-                    Self { key, key_source: KeySource::Missing, stored, split: None, cause }
-                        .with_identity(found)
+                    Self {
+                        key,
+                        key_source: KeySource::Missing,
+                        stored,
+                        split: None,
+                        cause,
+                        fingerprints: Vec::new(),
+                    }
+                    .with_identity(found)
                 };
                 let split = Split::new(events.into_iter().map(event).collect(), row);
                 Self { split: Some(split), ..whole }
@@ -183,7 +202,8 @@ impl Candidate {
 
     fn with_identity(self, found: Option<Identity>) -> Self {
         let Some(found) = found else { return self };
-        Self { key: found.key.clone(), key_source: KeySource::Found(found), ..self }
+        let fingerprints = found.fingerprint.into_iter().chain(found.content).collect();
+        Self { key: found.key, key_source: KeySource::Found, fingerprints, ..self }
     }
 
     /// Returns the message itself, or its events.
@@ -199,21 +219,93 @@ impl Candidate {
         self.parts().iter().map(|part| part.stored.delivery.size()).sum()
     }
 
-    /// Returns whether the key is missing, or `record` is that of a different message.
+    /// Returns whether the key is missing, or `record` may be that of a different message.
     pub(super) fn lacks_key(&self, record: Option<&Record>) -> bool {
-        match (&self.key_source, record.and_then(|record| record.fingerprint)) {
-            (KeySource::Found(found), Some(stored)) => {
-                found.fingerprint.iter().chain(&found.content).any(|own| stored.conflicts_with(own))
-            }
-            (source, _) => matches!(source, KeySource::Missing),
+        matches!(self.key_source, KeySource::Missing) || record.is_some_and(|record| !self.matches(record))
+    }
+
+    /// Returns whether `record` has no fingerprint, or one that is known to be this message's.
+    fn matches(&self, record: &Record) -> bool {
+        let Some(stored) = record.fingerprint else { return true };
+        match self.fingerprints.iter().any(|own| own.is_comparable_with(stored)) {
+            true => !self.fingerprints.iter().any(|own| stored.conflicts_with(own)),
+            false => stored.is_known_to_match(&self.stored.delivery, self.key.id().as_str()),
         }
     }
 
+    /// Decides for a real redrive, with the worker's fingerprints. They can cost an ID lookup, so they are computed only
+    /// where they make a difference.
+    pub(super) async fn examine(
+        &mut self,
+        operator: &Operator,
+        flow: Option<&Flow>,
+        record: Option<&Record>,
+    ) -> Result<RedriveDecision, StoreError> {
+        // Without a fingerprint, a new record would take any other message with this ID for a duplicate.
+        if matches!(self.key_source, KeySource::Own) && record.is_none_or(|record| self.is_in_doubt(record)) {
+            let own = Box::pin(stored_content::fingerprints(flow, &self.stored.delivery, self.key.id()));
+            self.fingerprints = own.await.map_err(unavailable)?;
+        }
+        let decision = self.decide_among_others(operator, record).await?;
+        match (decision, &self.key_source) {
+            (RedriveDecision::IdReused, _) => tracing::warn!(
+                key = %self.key,
+                "a dead letter is skipped, because its ID has been used for content that is not known to be the same: \
+                 redrive it under a new ID, or archive it"
+            ),
+            // The record keeps its fingerprint, even if an operator has forced it for other content.
+            (RedriveDecision::Run(_), KeySource::Own) if record.is_some() => self.fingerprints.clear(),
+            _ => {}
+        }
+        Ok(decision)
+    }
+
+    /// Returns whether neither the generation nor the fingerprint of `record` shows that it is this message's.
+    fn is_in_doubt(&self, record: &Record) -> bool {
+        self.stored.metadata.id != Some(operation_id(&self.key, record.generation)) && !self.matches(record)
+    }
+
+    /// Like [`decide`](Self::decide), but leaves a forced record to another dead letter that it may belong to. That one
+    /// would otherwise match the outcome of this one, and be removed.
+    async fn decide_among_others(
+        &self,
+        operator: &Operator,
+        record: Option<&Record>,
+    ) -> Result<RedriveDecision, StoreError> {
+        let decision = self.decide(record);
+        if matches!(decision, RedriveDecision::Run(_))
+            && record.is_some_and(|record| self.is_in_doubt(record))
+        {
+            let is_different = |other: &DeadLetterInfo| {
+                let payload = other.delivery.as_ref().map(Delivery::payload);
+                other.kind == DeadLetterKind::Operation && payload != Some(self.stored.delivery.payload())
+            };
+            match Box::pin(operator.dead_letters_of(&self.key)).await {
+                Ok(others) if !others.iter().any(is_different) => {}
+                Err(OperatorError::Store(error)) => return Err(error),
+                _ => return Ok(RedriveDecision::IdReused),
+            }
+        }
+        Ok(decision)
+    }
+
     pub(super) fn decide(&self, record: Option<&Record>) -> RedriveDecision {
+        match self.decide_by_state(record) {
+            RedriveDecision::AlreadyCompleted if self.lacks_key(record) => RedriveDecision::IdReused,
+            decision => decision,
+        }
+    }
+
+    fn decide_by_state(&self, record: Option<&Record>) -> RedriveDecision {
         let record = match (&self.key_source, record) {
             // Each event is decided when it is enqueued.
             (KeySource::Missing, _) if self.split.is_some() => return RedriveDecision::Run(None),
-            _ if self.lacks_key(record) => return RedriveDecision::Refused,
+            (KeySource::Missing, _) => return RedriveDecision::Refused,
+            (KeySource::Found, Some(Record { fingerprint: Some(stored), .. }))
+                if self.fingerprints.iter().any(|own| stored.conflicts_with(own)) =>
+            {
+                return RedriveDecision::Refused;
+            }
             // If an assigned ID has a record, it belongs to another message.
             (KeySource::AssignedBefore, _) | (KeySource::Assigned(_), Some(_)) => {
                 return RedriveDecision::Refused;
@@ -235,12 +327,8 @@ impl Candidate {
         }
     }
 
-    const fn fingerprint(&self) -> Option<Fingerprint> {
-        if let KeySource::Found(found) = &self.key_source { found.fingerprint } else { None }
-    }
-
     /// Returns the marker to set once the message is accepted.
-    pub(super) fn marker(&self) -> Option<DedupKey> {
+    pub(super) fn marker(&self) -> Option<Marker> {
         if let KeySource::Assigned(marker) = &self.key_source { Some(marker.clone()) } else { None }
     }
 
@@ -256,7 +344,12 @@ impl Candidate {
             Some(key) => with_ordering_key(entry, key).ok_or_else(encoding_error)?,
             None => entry,
         };
-        Ok(AcceptRequest { key: self.key.clone(), fingerprint: self.fingerprint(), failed_in, entry })
+        Ok(AcceptRequest {
+            key: self.key.clone(),
+            fingerprint: self.fingerprints.first().copied(),
+            failed_in,
+            entry,
+        })
     }
 }
 
@@ -274,7 +367,7 @@ impl Operator {
     /// # Errors
     /// When the store fails, or the options are invalid for this selection.
     pub async fn preview(&self, selection: &Selection, options: &RedriveOptions) -> Result<Preview> {
-        let (claimed_kinds, mut preview) = (options.check(selection)?, Preview::default());
+        let (claimed_kinds, mut preview) = (options.check(self, selection).await?, Preview::default());
         let mut checked = 0;
         for (queue, part) in &selection.parts {
             let numbers = part.numbers_of_kind(&claimed_kinds);
@@ -305,7 +398,9 @@ impl Operator {
                 let records =
                     self.records(batch.iter().map(|dead_letter| &dead_letter.key).collect()).await?;
                 for (dead_letter, record) in batch.iter().zip(records) {
-                    *match dead_letter.decide(record.as_ref()) {
+                    let decision = dead_letter.decide_among_others(self, record.as_ref()).await?;
+                    *match decision {
+                        RedriveDecision::IdReused => &mut preview.id_reused,
                         RedriveDecision::Run(_) if record.is_some() => &mut preview.run,
                         RedriveDecision::Run(_) => &mut preview.run_as_new,
                         RedriveDecision::AlreadyCompleted => &mut preview.answered,

@@ -21,7 +21,8 @@ use crate::error::StoreError;
 use crate::flow::Flow;
 use crate::message::id::DedupKey;
 use crate::operator::Operator;
-use crate::queue_format::entry_id;
+use crate::operator::markers::Marker;
+use crate::queue_format::{accept_redriven, entry_id};
 use crate::store::queue::{
     self, AcceptAnswer, History, MAX_BYTES, NoteRequest, QueueName, Shard, Take, Taken,
 };
@@ -112,6 +113,7 @@ impl Operator {
         });
         let mut run = Execution {
             operator: self,
+            flow,
             log: LogWriter::new(short_id(taken.id), plan.at, plan.actor.clone()),
             queue,
             plan,
@@ -184,6 +186,7 @@ impl Operator {
 /// decision to redrive it until its run has an outcome.
 struct Execution<'a> {
     operator: &'a Operator,
+    flow: &'a Flow,
     queue: QueueName,
     plan: Plan,
     log: LogWriter,
@@ -195,7 +198,7 @@ struct Execution<'a> {
     candidates: Candidates<'a>,
     without_id: Candidates<'a>,
     /// The marker of the single dead letter that is assigned an ID.
-    marker: Option<DedupKey>,
+    marker: Option<Marker>,
     progress: Progress,
     /// The runs of the open dead letters that the store has accepted.
     runs: BTreeMap<u32, Runs>,
@@ -234,13 +237,13 @@ impl Execution<'_> {
     async fn resume(&mut self) -> Result<(), StoreError> {
         self.remove_ended().await?;
         for index in std::mem::take(&mut self.progress.open) {
-            let Some(dead_letter) = self.dead_letter(index).await? else {
+            let Some(mut dead_letter) = self.dead_letter(index).await? else {
                 self.progress.gone += 1;
                 continue;
             };
             self.progress.open.push(index);
             let record = self.operator.records(vec![&dead_letter.key]).await?.pop().flatten();
-            match dead_letter.decide(record.as_ref()) {
+            match dead_letter.examine(self.operator, Some(self.flow), record.as_ref()).await? {
                 RedriveDecision::Run(failed_in) if index >= self.progress.accepted => {
                     self.to_accept.push((index, dead_letter, failed_in));
                 }
@@ -326,15 +329,15 @@ impl Execution<'_> {
                 .operator
                 .records(batch.iter().map(|(_, dead_letter)| &dead_letter.key).collect())
                 .await?;
-            for ((index, dead_letter), record) in batch.into_iter().zip(records) {
-                match dead_letter.decide(record.as_ref()) {
+            for ((index, mut dead_letter), record) in batch.into_iter().zip(records) {
+                match dead_letter.examine(self.operator, Some(self.flow), record.as_ref()).await? {
                     RedriveDecision::Run(failed_in) => {
                         self.next_at += run_interval;
                         self.progress.open.push(index);
                         self.to_accept.push((index, dead_letter, failed_in));
                     }
                     RedriveDecision::AlreadyCompleted => self.end_without_run(index),
-                    RedriveDecision::Refused => self.progress.refused += 1,
+                    RedriveDecision::IdReused | RedriveDecision::Refused => self.progress.refused += 1,
                 }
             }
         }
@@ -370,7 +373,7 @@ impl Execution<'_> {
         for (_, dead_letter, failed_in) in batch {
             requests.push(dead_letter.request(&self.queue, *failed_in, self.in_order)?);
         }
-        let responses = self.operator.call(self.operator.queue()?.accept(requests)).await?;
+        let responses = accept_redriven(&self.operator.store, requests).await?;
         if responses.len() != batch.len() {
             return Err(crate::store::missing_response());
         }

@@ -4,10 +4,10 @@
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::error::{StoreError, StoreErrorKind};
+use crate::flow::stored_content::StoredJob;
 use crate::flow::{Flow, decode};
 use crate::message::identify::{Identity, MissingIdPolicy, NotNow};
 use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter};
-use crate::store::system_tables::consumer_queue;
 
 pub(super) enum Found {
     /// `None` if the message has no new ID under which it can safely run.
@@ -24,11 +24,16 @@ pub(super) async fn identify(
     error: Option<&str>,
 ) -> Result<Found, StoreError> {
     let StoredDeadLetter { metadata, delivery, .. } = stored;
-    let identifier = &flow.identifier;
+    let identifier = flow.message_identifier().unwrap_or(&flow.identifier);
+    // A job's ID does not come from its message, and another worker may use the queue as its DLQ.
+    let is_own_message = flow.message_identifier().is_some() && metadata.scope == identifier.scope;
     let can_identify = match reason {
         // It keeps its ID, unless it has several events.
         _ if metadata.is_operation => {
-            identifier.decoder.is_some() && flow.queue == consumer_queue(&identifier.scope)
+            // A message that was stored as a job has its queue as its position.
+            let lacks_topic =
+                identifier.identify.is_per_topic() && **delivery.position().source() == *flow.queue.as_str();
+            flow.identifier.decoder.is_some() && is_own_message && !lacks_topic
         }
         // A worker has saved it near the broker's delivery limit, with its original position.
         FOREIGN if error.is_some_and(|error| error.starts_with("backup of a message")) => true,
@@ -38,20 +43,15 @@ pub(super) async fn identify(
                 && identifier.identify.missing() != MissingIdPolicy::Position
                 && delivery.payload().is_some()
         }
-        // A job's ID does not come from its message.
-        "bad_id" | "conflict" | "tombstone" => flow.queue == consumer_queue(&identifier.scope),
+        "bad_id" | "conflict" | "tombstone" => is_own_message,
         _ => false,
     };
     if !can_identify {
         return Ok(Found::Message(None));
     }
-    let delivery = (flow.dead_letters.originals.restore)(delivery.clone());
-    let unavailable = |not_now: NotNow| {
-        StoreError::new(
-            StoreErrorKind::Unavailable,
-            format!("the ID lookup for a dead letter is unavailable: {not_now}"),
-        )
-    };
+    let id = metadata.message_id.clone().filter(|_| metadata.is_operation);
+    let job = id.map_or(StoredJob::Arrived(metadata.last_at.unwrap_or_default()), StoredJob::WithId);
+    let delivery = flow.restore(delivery, job);
     let events = decode::events(flow, &delivery).await.map_err(unavailable)?;
     if metadata.is_operation && events.len() == 1 {
         return Ok(Found::Message(None));
@@ -78,8 +78,17 @@ pub(super) async fn identify(
             ..metadata.clone()
         },
         // The headers select the event.
-        delivery: stored.delivery.clone().with_headers(event.headers().to_vec()),
+        delivery: stored
+            .delivery
+            .clone()
+            .with_headers(event.headers().to_vec())
+            .with_part(event.part().cloned()),
         failed_attempts: Vec::new(),
     });
     Ok(Found::Events(dead_letters.zip(identities).collect()))
+}
+
+pub(super) fn unavailable(not_now: NotNow) -> StoreError {
+    let message = format!("the ID lookup for a dead letter is unavailable: {not_now}");
+    StoreError::new(StoreErrorKind::Unavailable, message)
 }

@@ -4,7 +4,8 @@ use serde::Serialize;
 
 use super::candidate::{RedriveDecision, decide_operation};
 use crate::claim::{Phase, Record};
-use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result};
+use crate::dead_letter::operation_id;
+use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result, Selection};
 
 /// Whether a redrive would run a dead letter now.
 ///
@@ -38,6 +39,9 @@ pub enum Redrivability {
     Archived,
     /// It can't be decoded.
     Unreadable,
+    /// Its ID has been completed since, with content that is not known to be the same. A redrive removes it only if its
+    /// worker finds a match. To run it, [assign an ID](super::RedriveOptions::as_id).
+    IdReused,
 }
 
 impl Redrivability {
@@ -61,6 +65,10 @@ impl Redrivability {
                 "This message's ID is missing or used by a different message. Assign an ID, or, if the worker's ID \
                  setting is wrong, fix it and redrive the message."
             }
+            Self::IdReused => {
+                "This message's ID has been completed since, possibly by a different message. A redrive compares \
+                 their content, and removes this dead letter only if it is a duplicate. To run it, assign a new ID."
+            }
             Self::Archived => "This dead letter is in the archive. Restore it to redrive it.",
             Self::Unreadable => "This dead letter can't be decoded, so it can only be archived.",
         }
@@ -78,7 +86,10 @@ impl Redrivability {
                     Some(&*dead_letter.id).filter(|id| *id != crate::queue_format::entry_id(key).to_string());
                 match decide_operation(key, id, record) {
                     RedriveDecision::Run(_) => Self::Ready,
-                    RedriveDecision::AlreadyCompleted => Self::Completed,
+                    RedriveDecision::AlreadyCompleted if is_known_to_match(dead_letter, record) => {
+                        Self::Completed
+                    }
+                    RedriveDecision::AlreadyCompleted | RedriveDecision::IdReused => Self::IdReused,
                     RedriveDecision::Refused if matches!(record.phase, Phase::Failed(_)) => Self::FailedAgain,
                     RedriveDecision::Refused => Self::InProgress,
                 }
@@ -88,7 +99,30 @@ impl Redrivability {
     }
 }
 
+fn is_known_to_match(dead_letter: &DeadLetterInfo, record: &Record) -> bool {
+    let (delivery, id) = (dead_letter.delivery.as_ref(), dead_letter.message_id());
+    record
+        .fingerprint
+        .is_none_or(|stored| delivery.is_some_and(|delivery| stored.is_known_to_match(delivery, id)))
+}
+
 impl Operator {
+    /// Returns whether the first dead letter of `selection` is an operation whose ID may belong to a different message.
+    pub(super) async fn is_id_reused(&self, selection: &Selection) -> Result<bool> {
+        let Some((queue, part)) = selection.parts.iter().next() else { return Ok(false) };
+        let Some(&(number, DeadLetterKind::Operation)) = part.dead_letters.first() else { return Ok(false) };
+        let Some(row) = self.rows_by_number(queue, vec![number]).seek(number).await? else {
+            return Ok(false);
+        };
+        let (mut dead_letter, _) = self.decode_row(queue, &row);
+        self.load_payload(&mut dead_letter).await?;
+        let Some(key) = &dead_letter.key else { return Ok(false) };
+        Ok(self.call(self.store.get(key)).await?.is_some_and(|record| {
+            dead_letter.id != operation_id(key, record.generation)
+                && !is_known_to_match(&dead_letter, &record)
+        }))
+    }
+
     /// Returns whether a redrive would run `dead_letter` now.
     ///
     /// # Errors

@@ -4,12 +4,12 @@
 use super::candidate::{Candidate, RedriveDecision};
 use crate::error::StoreError;
 use crate::operator::Operator;
-use crate::queue_format::{FOREIGN, history};
+use crate::queue_format::{FOREIGN, accept_redriven, history, split};
 use crate::store::missing_response;
 use crate::store::queue::{AcceptAnswer, History, Listed, QueueName};
 use crate::store::system_tables::encoding_error;
 
-/// The size of one write. Each event's entry repeats the whole message.
+/// The size of one write. Each event's entry is encoded with the whole message.
 const WRITE_BYTES: usize = 4 << 20;
 
 const UNUSABLE_ID: &str = "this event of a redriven message has no ID, or its ID is in use or has failed";
@@ -60,13 +60,13 @@ impl Split {
                         runnable.push(event);
                     }
                     RedriveDecision::AlreadyCompleted => {}
-                    RedriveDecision::Refused => enqueued.refused.push(event),
+                    RedriveDecision::IdReused | RedriveDecision::Refused => enqueued.refused.push(event),
                 }
             }
             if requests.is_empty() {
                 continue;
             }
-            let mut responses = operator.call(operator.queue()?.accept(requests)).await?.into_iter();
+            let mut responses = accept_redriven(&operator.store, requests).await?.into_iter();
             for event in runnable {
                 match responses.next().ok_or_else(missing_response)? {
                     AcceptAnswer::Accepted(_) => enqueued.accepted.push(event),
@@ -80,7 +80,8 @@ impl Split {
             return Ok(None);
         }
         for event in &enqueued.refused {
-            let entry = event.stored.entry(queue).ok_or_else(encoding_error)?;
+            let mut entry = event.stored.entry(queue).ok_or_else(encoding_error)?;
+            split::share(&operator.store, vec![&mut entry]).await?;
             operator
                 .call(operator.queue()?.bury(entry, self.reason.to_owned(), self.history.clone()))
                 .await?;

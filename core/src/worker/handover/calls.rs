@@ -3,20 +3,22 @@
 //! One call is in flight at a time, so keys are held and released in the order of the store's decisions.
 
 use std::collections::{HashSet, VecDeque};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
 use super::{Handovers, ordered_queue};
 use crate::cancellation::Stop;
-use crate::error::StoreError;
+use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::Flow;
+use crate::queue_format::split;
 use crate::store::missing_response;
 use crate::store::queue::{Handover, HandoverKind, HandoverResponse};
 
 /// A call gets no more requests once it has this many, or this many bytes.
 pub(super) const MAX_CALL_LEN: usize = 256;
-pub(super) const MAX_CALL_BYTES: usize = 4 << 20;
+const MAX_CALL_BYTES: usize = 4 << 20;
 
 type Responses = Result<Vec<HandoverResponse>, StoreError>;
 
@@ -25,6 +27,8 @@ pub(super) struct Calls {
     waiting: Mutex<VecDeque<Group>>,
     /// The task that holds this makes the next call, for all waiting tasks.
     turn: tokio::sync::Mutex<()>,
+    /// How often the size limit of a call is halved, because a small store never takes a large write.
+    halvings: AtomicU32,
 }
 
 /// The requests of one task.
@@ -35,6 +39,16 @@ struct Group {
 }
 
 impl Calls {
+    pub(super) fn max_bytes(&self) -> usize {
+        (MAX_CALL_BYTES >> self.halvings.load(Relaxed)).max(1)
+    }
+
+    fn adapt(&self, is_full: bool) {
+        let before = self.halvings.load(Relaxed);
+        let after = if is_full { before + 2 } else { before.saturating_sub(1) };
+        self.halvings.store(after.min(MAX_CALL_BYTES.ilog2()), Relaxed);
+    }
+
     fn lock(&self) -> MutexGuard<'_, VecDeque<Group>> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -46,7 +60,7 @@ impl Calls {
         for group in std::mem::take(&mut *waiting).into_iter().filter(|group| !group.reply.is_closed()) {
             let entries = || group.requests.iter().map(|handover| &handover.request.entry);
             if ids.len() >= MAX_CALL_LEN
-                || bytes >= MAX_CALL_BYTES
+                || bytes >= self.max_bytes()
                 || entries().any(|entry| ids.contains(&entry.id))
             {
                 waiting.push_back(group);
@@ -88,14 +102,21 @@ impl Handovers {
     }
 
     async fn call(&self, flow: &Flow) {
-        let groups = self.calls.take_groups();
-        let requests: Vec<_> = groups.iter().flat_map(|group| &group.requests).cloned().collect();
-        let count @ 1.. = requests.len() else { return };
+        let mut groups = self.calls.take_groups();
+        let count @ 1.. = groups.iter().map(|group| group.requests.len()).sum::<usize>() else { return };
         let call = async {
+            let entries = groups
+                .iter_mut()
+                .flat_map(|group| &mut group.requests)
+                .map(|one| &mut one.request.entry)
+                .collect();
+            split::share(&flow.client.timed(), entries).await?;
+            let requests = groups.iter().flat_map(|group| &group.requests).cloned().collect();
             let responses = ordered_queue(flow)?.hand_over(requests).await?;
             if responses.len() == count { Ok(responses.into_iter()) } else { Err(missing_response()) }
         };
         let mut result = flow.client.call(call, flow.client.call_timeout()).await;
+        self.calls.adapt(result.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::Full));
         for Group { requests, holds_keys, reply } in groups {
             let responses: Responses = match &mut result {
                 Ok(responses) => Ok(responses.take(requests.len()).collect()),

@@ -2,7 +2,7 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use super::calls::{MAX_CALL_BYTES, MAX_CALL_LEN};
+use super::calls::MAX_CALL_LEN;
 use super::{Handovers, Obstacle, RETRY_AFTER_FULL};
 use crate::flow::disposition::{Disposition, Later, Unsettled};
 use crate::store::queue::{Handover, HandoverResponse};
@@ -109,7 +109,8 @@ fn collect(
             indexes.push(index);
             requests.push(request);
         }
-        if requests.len() >= max_len.min(MAX_CALL_LEN) || bytes >= max_bytes.min(MAX_CALL_BYTES) {
+        if requests.len() >= max_len.min(MAX_CALL_LEN) || bytes >= max_bytes.min(handovers.calls.max_bytes())
+        {
             break;
         }
     }

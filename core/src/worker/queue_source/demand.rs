@@ -47,10 +47,13 @@ impl<'a> Demand<'a> {
         Self { shared, taken, sweep_at: Duration::ZERO, probed: BTreeSet::new() }
     }
 
-    /// Withdraws the entries that did not start promptly.
+    /// Withdraws the entries that did not start promptly. Decoding does not count, because every worker would repeat
+    /// it, and entries that are slow to decode would never start.
     pub(super) fn sweep(&mut self) {
         let (now, (_, linger)) = (self.shared.flow.clock.monotonic(), self.shared.batch.unwrap_or_default());
-        if let Some(cutoff) = now.checked_sub(MAX_SLOT_WAIT + linger).filter(|_| now >= self.sweep_at) {
+        if let Some(cutoff) = now.checked_sub(MAX_SLOT_WAIT + linger).filter(|_| now >= self.sweep_at)
+            && !self.taken.has_decoded_since(cutoff)
+        {
             self.taken.withdraw_unstarted(cutoff);
             self.sweep_at = now + SWEEP_INTERVAL / 2;
         }

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use super::share::{Permit, Share};
-use crate::store::queue::Taken;
+use crate::queue_format::split::original_of;
+use crate::store::queue::{Taken, TakenBatch};
 use crate::worker::quota::Amount;
 
 /// Runs that use one handler slot. There are several only for a batch handler.
@@ -22,6 +23,26 @@ impl Group {
     pub(super) fn lane(&self) -> Option<u64> {
         Some(self.runs.iter().find(|run| run.len() > 1)?.first()?.place.number)
     }
+}
+
+/// Returns the size of an entry once its original is loaded.
+fn size(entry: &Taken) -> usize {
+    entry.body.len().saturating_add(original_of(&entry.body).map_or(0, |id| id.len))
+}
+
+/// Applies a take's limit of `bytes` to the originals, which the store does not count. The next take hands back the
+/// other entries.
+pub(super) fn limit(mut batch: TakenBatch, bytes: usize) -> TakenBatch {
+    let mut total = 0_usize;
+    let exceeds = |entry: &Taken| {
+        total = total.saturating_add(size(entry) - entry.body.len());
+        total > bytes
+    };
+    if let Some(last) = batch.entries.iter().position(exceeds) {
+        batch.entries.truncate(last + 1);
+        batch.more = true;
+    }
+    batch
 }
 
 /// Shortens the runs so that they leave half of `room` for other keys. The next take hands back what is cut off.
@@ -45,7 +66,7 @@ pub(super) fn group(runs: Vec<Vec<Taken>>, per_slot: usize, mut share: Option<&m
     let (mut rest, mut groups) = (runs.into_iter(), Vec::new());
     while rest.len() > 0 {
         let runs: Vec<_> = rest.by_ref().take(per_slot).collect();
-        let add = |sum: Amount, entry: &Taken| sum + Amount::of_one(entry.body.len());
+        let add = |sum: Amount, entry: &Taken| sum + Amount::of_one(size(entry));
         let permit =
             share.as_mut().map(|share| share.acquire(runs.iter().flatten().fold(Amount::default(), add)));
         groups.push(Group { runs, permit });

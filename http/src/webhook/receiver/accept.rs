@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use einmal::jobs::{Enqueued, Job, JobDecoder, Jobs};
+use einmal::__private::enqueue_events;
+use einmal::jobs::{Enqueued, Job, JobDecoder, Jobs, MAX_JOB};
 use einmal::{
     DeadLetter, DeadLetterReason, DeadLetters, DedupKey, Delivery, FingerprintPolicy, Identify, MessageId,
     Scope, Unsettled,
@@ -37,20 +38,23 @@ impl Admission {
     ) -> Result<(), Problem> {
         let events: Vec<_> = events.collect();
         let (mut decoder, mut batch, mut bytes) = (self.decoder.as_ref(), Vec::new(), 0);
+        let mut total = 0;
         for whole in events {
             for event in decode(endpoint, &mut decoder, whole).await? {
-                if bytes >= JobDecoder::WRITE_BYTES {
+                if bytes >= JobDecoder::WRITE_BYTES || total >= MAX_JOB {
                     self.store(endpoint, std::mem::take(&mut batch)).await?;
-                    bytes = 0;
+                    (bytes, total) = (0, 0);
                 }
                 bytes += JobDecoder::write_size(&event);
+                // Events that the provider has split each repeat the headers.
+                total += event.size();
                 batch.push(event);
             }
         }
         self.store(endpoint, batch).await
     }
 
-    /// Enqueues `events` in one write.
+    /// Enqueues `events`, in several writes if the store is too small for one.
     async fn store(&self, endpoint: &ReceiverState, events: Vec<Delivery>) -> Result<(), Problem> {
         let (mut identified, mut dead_letters) = (Vec::new(), Vec::new());
         let dead_letter = |event, reason| DeadLetter::from_message(event, reason, endpoint.clock.wall());
@@ -72,7 +76,8 @@ impl Admission {
                 .compared_by(decoded.or_else(|| self.fingerprint.of(event)));
             event.key().into_iter().fold(job, Job::ordering_key)
         };
-        let results = self.jobs.enqueue_all(identified.iter().map(job)).await.map_err(|error| {
+        let jobs = identified.iter().map(job).collect();
+        let results = enqueue_events(&self.jobs, jobs).await.map_err(|error| {
             let first = identified.first().map(|(id, _)| tracing::field::display(id));
             tracing::error!(endpoint = %endpoint.position, first, events = identified.len(), %error, "cannot store a webhook");
             problem::from_job_error(&error)
@@ -81,6 +86,7 @@ impl Admission {
         for ((id, event), _) in
             identified.into_iter().zip(results).filter(|(_, result)| *result == Enqueued::Conflict)
         {
+            endpoint.unusable.record("its ID was already used for a message with different content");
             dead_letters.push(
                 dead_letter(event, DeadLetterReason::Conflict)
                     .naming(Some(DedupKey::new(self.scope.clone(), id))),

@@ -58,6 +58,7 @@ mod relay;
 mod relay_faults;
 mod shutdown;
 mod single_write;
+mod split_events;
 mod stalls;
 mod steps;
 mod store_faults;
