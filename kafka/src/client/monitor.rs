@@ -127,7 +127,9 @@ impl ConsumerState {
             assigned => stalled.len() < assigned,
         };
         let is_curable = !self.client_health.needs_operator();
-        self.stalls.observe(join_state, stalled.iter().map(|(tp, _)| tp).filter(|_| is_curable), now);
+        let curable = stalled.iter().map(|(tp, _)| tp).filter(|_| is_curable);
+        let has_coordinator = statistics.cgrp.as_ref().is_some_and(|group| group.state == "up");
+        self.stalls.observe(join_state, has_coordinator, curable, now);
         self.client_health.set_can_work(can_work);
         self.client_health.observe_statistics(self.membership.is_steady(), stalled, all_fetched, now);
         let topics = if self.probing { Vec::new() } else { self.subscription.due(&self.ledger, now) };

@@ -29,17 +29,19 @@ pub(crate) struct Stalls {
 }
 
 impl Stalls {
-    /// Records the client's join state and its stalled partitions.
+    /// Records the client's join state and its stalled partitions. Without a coordinator, a revocation normally waits
+    /// for the last commit.
     pub(crate) fn observe<'a>(
         &mut self,
         join_state: &str,
+        has_coordinator: bool,
         stalled: impl IntoIterator<Item = &'a Arc<TopicPartition>>,
         now: Duration,
     ) {
         self.partitions =
             stalled.into_iter().map(|tp| (tp.clone(), self.partitions.get(tp).copied().flatten())).collect();
-        self.unassigning_since =
-            join_state.ends_with("unassign-to-complete").then(|| self.unassigning_since.unwrap_or(now));
+        self.unassigning_since = (has_coordinator && join_state.ends_with("unassign-to-complete"))
+            .then(|| self.unassigning_since.unwrap_or(now));
     }
 
     /// Records the partitions that the probe has just reached.
@@ -86,7 +88,7 @@ mod tests {
         let mut stalls = Stalls::default();
         let is_replaced = |second: &u64| {
             let now = Duration::from_secs(*second);
-            stalls.observe(join_state, [&tp], now);
+            stalls.observe(join_state, true, [&tp], now);
             stalls.observe_reachable(&is_reachable(*second).then_some(&tp).into_iter().collect(), now);
             stalls.take_overdue(now).is_some()
         };
@@ -102,6 +104,13 @@ mod tests {
     fn timeout_doubles_only_while_new_clients_stall_too() {
         assert_eq!(replacements("steady", |_| true), [35, 106, 247]);
         assert_eq!(replacements("steady", |second| !(40..300).contains(&second)), [35, 335]);
+    }
+
+    #[test]
+    fn revocation_without_a_coordinator_is_no_stall() {
+        let mut stalls = Stalls::default();
+        stalls.observe("wait-unassign-to-complete", false, [], Duration::ZERO);
+        assert_eq!(stalls.take_overdue(Duration::from_secs(100)), None);
     }
 
     #[test]
