@@ -30,7 +30,17 @@ pub(crate) fn join_messages(messages: impl Iterator<Item = String>) -> String {
 
 /// Recognizes the types in which the clients hold a server's error.
 pub(crate) fn as_server_error(error: &DynError) -> Option<ClientError> {
-    let server = |state: &str, message: &str| ClientError::Server { state: state.into(), message: message.into() };
+    let own = error.downcast_ref::<DbError>().map(|error| server(error.code().code(), error.message()));
+    own.or_else(|| as_sqlx_error(error))
+}
+
+fn server(state: &str, message: &str) -> ClientError {
+    ClientError::Server { state: state.into(), message: message.into() }
+}
+
+/// Recognizes the source of `sqlx::Error::Database`.
+#[allow(unused_variables, reason = "sqlx is optional")]
+pub(crate) fn as_sqlx_error(error: &DynError) -> Option<ClientError> {
     #[cfg(feature = "sqlx-0_8")]
     if let Some(error) = error.downcast_ref::<Box<dyn sqlx::error::DatabaseError>>() {
         return Some(server(&error.code()?, error.message()));
@@ -39,11 +49,14 @@ pub(crate) fn as_server_error(error: &DynError) -> Option<ClientError> {
     if let Some(error) = error.downcast_ref::<Box<dyn sqlx_0_9::error::DatabaseError>>() {
         return Some(server(&error.code()?, error.message()));
     }
-    error.downcast_ref::<DbError>().map(|error| server(error.code().code(), error.message()))
+    None
 }
 
 /// Returns the first cause that `recognize` knows, and the redacted text of `error` with the handler's context.
-pub(crate) fn find(error: &DynError, recognize: fn(&DynError) -> Option<ClientError>) -> Option<(ClientError, String)> {
+pub(crate) fn find(
+    error: &DynError,
+    recognize: fn(&DynError) -> Option<ClientError>,
+) -> Option<(ClientError, String)> {
     let (depth, cause, found) =
         causes(error).enumerate().find_map(|(depth, cause)| Some((depth, cause, recognize(cause)?)))?;
     // A context may quote the client's message, which can contain values.

@@ -440,7 +440,12 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         self.classify_handler_error(&claim.key, error)
     }
 
-    async fn __private_diagnose(&self, tx: &mut P::Tx, claim: &Claim, error: &(dyn Error + Send + Sync + 'static)) -> Option<StoreError> {
+    async fn __private_diagnose(
+        &self,
+        tx: &mut P::Tx,
+        claim: &Claim,
+        error: &(dyn Error + Send + Sync + 'static),
+    ) -> Option<StoreError> {
         let text = crate::error::error_chain(error);
         self.diagnose(tx, &claim.key, text).await
     }

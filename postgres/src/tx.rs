@@ -26,12 +26,15 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row};
 
+use crate::ClientError;
 use crate::begin::{COMMIT_AND_BEGIN, EarlyBegin, TimeLimits, begin};
 use crate::cancel::{HandlerConnection, cancel_on_drop};
 use crate::commit::{self, NOT_HELD, Statement};
-use crate::error::{ABORTED_REMEDY, CallError, Cause, ErrorClass, error_chain, error_class, error_class_of_sqlstate, handler_store_error};
+use crate::error::{
+    ABORTED_REMEDY, CallError, Cause, ErrorClass, error_chain, error_class, error_class_of_sqlstate,
+    handler_store_error,
+};
 use crate::handler_error::{PROBE_TIMEOUT, as_server_error, find, join_messages};
-use crate::ClientError;
 use crate::heartbeat::Heartbeat;
 use crate::isolation::Isolation;
 use crate::isolation::lock::begin_with_locks;
@@ -419,9 +422,17 @@ impl TransactionalStore for PostgresStore {
         tx.run_for_handler(tx.client.batch_execute(commit::CHECK)).await
     }
 
-    async fn __private_diagnose(&self, tx: &mut PostgresTx, _: &Claim, error: &(dyn Error + Send + Sync + 'static)) -> Option<StoreError> {
+    async fn __private_diagnose(
+        &self,
+        tx: &mut PostgresTx,
+        _: &Claim,
+        error: &(dyn Error + Send + Sync + 'static),
+    ) -> Option<StoreError> {
         if let Some((ClientError::Server { state, .. }, text)) = find(error, as_server_error) {
-            return Some(match tx.counts_as_attempt(error_class_of_sqlstate(&state)) {
+            // The error can also come from another database, for which this store must not be blamed.
+            let probed = tokio::time::timeout(PROBE_TIMEOUT, tx.client.batch_execute("SELECT")).await;
+            let is_usable = matches!(probed, Ok(Ok(())));
+            return Some(match is_usable || tx.counts_as_attempt(error_class_of_sqlstate(&state)) {
                 true => StoreError::new(StoreErrorKind::Misuse, text),
                 false if state == SqlState::T_R_SERIALIZATION_FAILURE.code() => StoreError::conflict(text),
                 false => StoreError::new(StoreErrorKind::Unavailable, text),
@@ -431,7 +442,8 @@ impl TransactionalStore for PostgresStore {
             return None;
         }
         // The handler may have recovered from that error by rolling back to a savepoint.
-        let probe = tokio::time::timeout(PROBE_TIMEOUT, tx.run_for_handler(tx.client.batch_execute("SELECT")));
+        let probe =
+            tokio::time::timeout(PROBE_TIMEOUT, tx.run_for_handler(tx.client.batch_execute("SELECT")));
         let cause = probe.await.ok()?.err()?;
         let text = join_messages([error_chain(error), cause.to_string()].into_iter());
         Some(match cause.is_conflict() {

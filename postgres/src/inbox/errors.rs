@@ -7,7 +7,7 @@ use tokio_postgres::error::SqlState;
 
 use super::{ClientError, Inbox, TxPool};
 use crate::error::{ErrorClass, IDLE_REMEDY, error_chain, error_class_of_sqlstate};
-use crate::handler_error::{PROBE_TIMEOUT, as_server_error, causes, find, join_messages, without_quotations};
+use crate::handler_error::{PROBE_TIMEOUT, as_sqlx_error, causes, find, join_messages, without_quotations};
 
 /// The SQLSTATEs that a prepared statement can cause if it predates a change to a table or type, or if the session
 /// has lost it.
@@ -40,7 +40,8 @@ impl<P: TxPool> Inbox<P> {
         key: &DedupKey,
         error: &(dyn Error + 'static),
     ) -> Option<StoreError> {
-        let found = find(error, |cause| cause.downcast_ref().map(explain::<P>).or_else(|| as_server_error(cause)));
+        let found =
+            find(error, |cause| cause.downcast_ref().map(explain::<P>).or_else(|| as_sqlx_error(cause)));
         let (explained, text) = found.or_else(|| {
             // Neither a type nor the transaction reveals a stale plan, which recurs until the caches are cleared.
             let text = error_chain(error);
@@ -52,14 +53,17 @@ impl<P: TxPool> Inbox<P> {
 
     /// Classifies a handler's error of an unknown type by the state of `tx`. Returns `None` if `tx` is usable.
     pub(super) async fn diagnose(&self, tx: &mut P::Tx, key: &DedupKey, text: String) -> Option<StoreError> {
-        let probed = tokio::time::timeout(PROBE_TIMEOUT, P::execute(tx, "SELECT", &[])).await.ok()?;
+        let probed = tokio::time::timeout(PROBE_TIMEOUT, P::execute(tx, "SELECT", &[])).await;
+        let redacted = || without_quotations(&text).map(|text| StoreError::new(StoreErrorKind::Misuse, text));
+        let Ok(probed) = probed else { return redacted() };
         match explain::<P>(&probed.err()?) {
             // A statement has failed, but its SQLSTATE is lost.
             ClientError::Server { state, .. } if state == SqlState::IN_FAILED_SQL_TRANSACTION.code() => {
-                without_quotations(&text).map(|text| StoreError::new(StoreErrorKind::Misuse, text))
+                redacted()
             }
             ended => {
-                let text = join_messages([without_quotations(&text).unwrap_or(text), ended.to_string()].into_iter());
+                let text =
+                    join_messages([without_quotations(&text).unwrap_or(text), ended.to_string()].into_iter());
                 Some(self.classify(Some(key), &ended, text))
             }
         }

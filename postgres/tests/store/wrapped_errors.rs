@@ -54,7 +54,10 @@ impl<S: TransactionalStore<Tx: Sql>> TxHandler<S> for Statements {
 }
 
 /// Delivers a message that has one attempt. Returns its dead letter's error, or `None` if no attempt was counted.
-async fn counted_error<S: TransactionalStore + Clone>(store: &S, handler: impl TxHandler<S>) -> Option<String> {
+async fn counted_error<S: TransactionalStore + Clone>(
+    store: &S,
+    handler: impl TxHandler<S>,
+) -> Option<String> {
     let dead_letters = MemoryDeadLetters::new();
     let settings = Settings::new(Scope::new("scope").unwrap())
         .policy(Policy::builder().max_attempts(1).build().unwrap())
@@ -104,19 +107,26 @@ async fn own_decision_of_the_handler_counts<D: Driver>() {
 
 #[tokio::test]
 async fn error_of_the_underlying_client_is_classified_and_redacted() {
-    struct OnClient(&'static str);
+    /// Runs a statement in the transaction, or else on another connection.
+    struct OnClient(&'static str, Option<tokio_postgres::Client>);
 
     #[async_trait]
     impl TxHandler<PostgresStore> for OnClient {
         async fn handle(&self, _: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
-            Err(transparent(tx.client().batch_execute(self.0).await.unwrap_err().into()))
+            let client = self.1.as_ref().unwrap_or_else(|| tx.client());
+            Err(transparent(client.batch_execute(self.0).await.unwrap_err().into()))
         }
     }
 
     let Some(database) = Database::create().await else { return };
     let store = TokioPostgres::open(&database.address).await;
-    assert_eq!(counted_error(&store, OnClient(DEADLOCK)).await, None);
-    let duplicate = "CREATE TABLE t (email text UNIQUE); INSERT INTO t VALUES ('ada@example.com'), ('ada@example.com')";
-    let error = counted_error(&store, OnClient(duplicate)).await.unwrap();
+    assert_eq!(counted_error(&store, OnClient(DEADLOCK, None)).await, None);
+    let (other, connection) =
+        tokio_postgres::connect(&database.address, tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    assert!(counted_error(&store, OnClient(DEADLOCK, Some(other))).await.is_some());
+    let duplicate =
+        "CREATE TABLE t (email text UNIQUE); INSERT INTO t VALUES ('ada@example.com'), ('ada@example.com')";
+    let error = counted_error(&store, OnClient(duplicate, None)).await.unwrap();
     assert!(error.contains("t_email_key") && !error.contains("ada@"), "{error}");
 }
