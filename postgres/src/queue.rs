@@ -5,6 +5,7 @@ mod amend;
 pub(crate) mod attach;
 mod by_number;
 mod delay;
+mod erase;
 mod finish;
 mod hand_over;
 pub(crate) mod in_order;
@@ -18,13 +19,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use einmal::claim::{SettleAnswer, SettleRequest, Token};
+use einmal::claim::{Fence, SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
     History, InOrderQueue, ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges,
     QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
-use einmal::{StoreError, StoreErrorKind};
+use einmal::{DedupKey, StoreError, StoreErrorKind};
 use futures_util::future::BoxFuture;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Row, Transaction};
@@ -456,6 +457,10 @@ impl QueueStore for PostgresStore {
 
     async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
         delay::end(self, &request).await.map(Some)
+    }
+
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>> {
+        erase::erase_outcome(self, key, generation).await.map(Some)
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {

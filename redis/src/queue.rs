@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::{BufMut, Bytes};
-use einmal::claim::{Fence, SettleAnswer, SettleRequest, Token};
+use einmal::claim::{Fence, Phase, SettleAnswer, SettleRequest, Token, state};
 use einmal::store::Groups;
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Amendment, Counts, DelayEnd, EndDelayRequest, Entry, EntryId,
@@ -37,9 +37,9 @@ use crate::client::error::{CallError, Cause};
 use crate::client::{Call, Client, MAX_KEYS, Reply};
 use crate::record::{self, CallId, micros};
 use crate::scripts::{
-    ACCEPT, ACCEPT_WHEN_FULL, AMEND, DEAD_LETTER, DEAD_LETTER_NUMBERS, END_DELAY, FINISH, FINISH_POOLED,
-    HOLD, JOIN_POOL, LIST, NOTE, PUSH, READ_DEAD_LETTERS, RELEASE, REMOVE_DEAD_LETTERS, SETTLE_WITH, STATS,
-    Script, TAKE, TAKE_POOLED,
+    ACCEPT, ACCEPT_WHEN_FULL, AMEND, DEAD_LETTER, DEAD_LETTER_NUMBERS, END_DELAY, ERASE, FINISH,
+    FINISH_POOLED, HOLD, JOIN_POOL, LIST, NOTE, PUSH, READ_DEAD_LETTERS, RELEASE, REMOVE_DEAD_LETTERS,
+    SETTLE_WITH, STATS, Script, TAKE, TAKE_POOLED,
 };
 use crate::store::RedisStore;
 
@@ -420,6 +420,23 @@ impl QueueStore for RedisStore {
         };
         let arguments = vec![text(&request.queue), bytes(number(request.number)), text(end), text(reason)];
         self.run_script(&END_DELAY, arguments, true, |mut reader| reader.flag()).await.map(Some)
+    }
+
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> StoreResult<Option<bool>> {
+        let erased =
+            match state::erase_outcome(einmal::DedupStore::get(self, key).await?.as_ref(), generation) {
+                (state::Change::Put(erased), _) => erased,
+                (_, response) => return Ok(Some(response)),
+            };
+        let tail = match &erased.phase {
+            Phase::Completed(outcome) => postcard::to_stdvec(&outcome.result).ok(),
+            Phase::Failed(failed) => postcard::to_stdvec(&failed.reason).ok(),
+            _ => None,
+        };
+        let tail = tail.ok_or_else(|| batch::undecodable(key))?;
+        let argument = [&record::NO_GROUP[..], &generation.get().to_be_bytes(), &tail].concat();
+        let found = batch::call_one(&self.client, &ERASE, key, argument, true).await?;
+        found.verify_change(key, state::erase_outcome(found.record.as_ref(), generation)).map(Some)
     }
 
     async fn amend(&self, request: AmendRequest) -> StoreResult<Option<bool>> {

@@ -90,6 +90,7 @@ pub(crate) static READ: Script = script!("read").merging();
 pub(crate) static ENSURE_DURABLE: Script = script!("formats" "record" "ensure_durable").merging();
 pub(crate) static FORGET: Script = script!(once "formats" "record" "remove", "forget");
 pub(crate) static EXPIRE: Script = script!("formats" "record" "remove" "expire").merging();
+pub(crate) static ERASE: Script = script!("formats" "record" "erase").merging();
 pub(crate) static FORCE: Script = script!(once "formats" "record", "force");
 
 pub(crate) static SETTLE_WITH: Script =
@@ -133,7 +134,7 @@ pub(crate) static REMOVE_STEPS: Script = script!("steps/common" "steps/remove");
 
 pub(crate) static MARKER: Script = script!("marker");
 
-pub(crate) static ALL: [&Script; 40] = [
+pub(crate) static ALL: [&Script; 41] = [
     &CLAIM,
     &CLAIM_WHEN_FULL,
     &SETTLE,
@@ -142,6 +143,7 @@ pub(crate) static ALL: [&Script; 40] = [
     &ENSURE_DURABLE,
     &FORGET,
     &EXPIRE,
+    &ERASE,
     &FORCE,
     &SETTLE_WITH,
     &ACCEPT,

@@ -22,6 +22,8 @@ use crate::outcome::{FailReason, Failed, Outcome, StoredResult};
 
 /// The number of interruptions after which a key runs in isolation.
 const INTERRUPTIONS_BEFORE_ISOLATION: u32 = 2;
+/// The text that replaces an erased error.
+pub(crate) const ERASED: &str = "[erased]";
 
 /// The change that the store must make to a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -393,4 +395,22 @@ pub fn force(
         ended: None,
     };
     (Change::Put(record), ForceAnswer::Forced(fence))
+}
+
+/// Removes the result or the error's text from the outcome of `generation`, and changes nothing else. The response is
+/// `false` if the record has another generation or no outcome.
+#[must_use]
+pub fn erase_outcome(record: Option<&Record>, generation: Fence) -> (Change, bool) {
+    let Some(mut record) = record.cloned() else { return (Change::Keep, true) };
+    match &mut record.phase {
+        _ if record.generation != generation => return (Change::Keep, false),
+        // Duplicates are told that there was a result, and that it is not stored.
+        Phase::Completed(outcome) => outcome.result = StoredResult::NotKept { len: ERASED.len() as u64 },
+        Phase::Failed(Failed { reason: FailReason::Rejected(text) | FailReason::Parked(text), .. }) => {
+            ERASED.clone_into(text);
+        }
+        Phase::Failed(_) => return (Change::Keep, true),
+        _ => return (Change::Keep, false),
+    }
+    (Change::Put(record), true)
 }

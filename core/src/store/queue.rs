@@ -31,8 +31,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::claim::{SettleAnswer, SettleRequest, Token};
+use crate::claim::{Fence, SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
+use crate::message::id::DedupKey;
 
 pub use crate::claim::record::UNTIL_OUTCOME;
 pub use accept::{AcceptAnswer, AcceptRequest, MAX_NOTE, NoteRequest, Progress, accept};
@@ -362,6 +363,19 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     /// Returns an error if the store failed.
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>, StoreError> {
         let _ = request;
+        Ok(None)
+    }
+
+    /// Applies [`erase_outcome`](crate::claim::state::erase_outcome) to the record of `key`, atomically and durably,
+    /// and returns its response. The key MUST have an outcome at every moment, or a duplicate would run.
+    ///
+    /// The default returns `None`, and an erasure then reports the outcome as remaining.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed. The call can be repeated.
+    // This is not in `DedupStore`, so that it also reaches a store whose wrapper was written without it.
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>, StoreError> {
+        let _ = (key, generation);
         Ok(None)
     }
 }

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use einmal::claim::{SettleAnswer, SettleRequest, Token};
+use einmal::claim::{Fence, SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, BlockedKeysPage, Counts, EndDelayRequest, Entry, EntryId,
     EntryLocation, FirstEntry, Handover, HandoverResponse, History, InOrderQueue, ListKind, Listed,
     NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
     Verdict, Wake,
 };
-use einmal::{DedupStore, StoreError, StoreErrorKind};
+use einmal::{DedupKey, DedupStore, StoreError, StoreErrorKind};
 
 use super::{FaultyStore, Method};
 
@@ -141,6 +141,10 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
 
     async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
         self.call_with_faults(Method::SettleMany, self.inner_queue()?.end_delay(request)).await
+    }
+
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>> {
+        self.call_with_faults(Method::SettleMany, self.inner_queue()?.erase_outcome(key, generation)).await
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {

@@ -19,8 +19,10 @@ use super::disk::{Batch, Disk};
 use super::engine::Engine;
 use super::shared_state::closed_error;
 use super::writer::{REMOVAL_BYTES, WriterJob};
-use crate::claim::{SettleAnswer, SettleRequest, Token};
+use crate::claim::state::erase_outcome;
+use crate::claim::{Fence, SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
+use crate::message::id::DedupKey;
 use crate::store::queue::ordered::{self, QueueAccess, Rows};
 use crate::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
@@ -282,6 +284,11 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
 
     async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
         self.access(0, move |access| access.end_delay(request)).await.map(Some)
+    }
+
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>> {
+        let erase = || self.handle.shared.change(key, |record| erase_outcome(record, generation));
+        self.handle.run(erase).await.map(Some)
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {

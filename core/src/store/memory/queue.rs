@@ -10,8 +10,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::{MemoryStore, Shard, lock, shard_index};
-use crate::claim::state::Change;
-use crate::claim::{SettleAnswer, SettleRequest, Token};
+use crate::claim::state::{self, Change};
+use crate::claim::{Fence, SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::store::queue::ordered::{self, QueueAccess, Queues};
@@ -228,6 +228,13 @@ impl QueueStore for MemoryStore {
 
     async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
         self.access(|access| access.end_delay(request)).map(Some)
+    }
+
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>> {
+        let mut shard = self.keys.lock(key);
+        let (change, is_erased) = state::erase_outcome(shard.record(key), generation);
+        shard.change(key, change, &self.keys);
+        Ok(Some(is_erased))
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {

@@ -469,6 +469,10 @@ impl QueueStore for SocketStore {
         self.request_if_supported(Request::EndDelay(request)).await
     }
 
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>> {
+        self.request_if_supported(Request::EraseOutcome(key.clone(), generation)).await
+    }
+
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
         let is_cancel = matches!(request.amendment, Amendment::Cancel { .. });
         match self.request(Request::Amend(request)).await {

@@ -83,6 +83,7 @@ pub(super) enum Request {
     RemoveSteps(Vec<(DedupKey, Fence)>),
     RemoveStep(DedupKey, String, Fence),
     KeysWithSteps(Option<Bytes>, usize),
+    EraseOutcome(DedupKey, Fence),
 }
 
 /// One of the responses to [`Request::Backup`]. They continue until `End` or an error.

@@ -224,6 +224,9 @@ async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreE
         Request::Settle(requests) => batch_response(store.settle_many(requests).await),
         Request::Accept(requests) => single_response(queue.accept(requests).await?),
         Request::EndDelay(request) => single_response(queue.end_delay(request).await?),
+        Request::EraseOutcome(key, generation) => {
+            single_response(queue.erase_outcome(&key, generation).await?)
+        }
         Request::Amend(request) => single_response(queue.amend(request).await?),
         Request::Note(id, note_request) => single_response(queue.note(id, note_request).await?),
         Request::DeadLetter(entry, reason, history) => {
