@@ -140,7 +140,7 @@ async fn redrive(
         error => error.into(),
     })?;
     output.preview = preview;
-    let Preview { run, run_as_new, answered, resent, foreign, needs_id, .. } = output.preview;
+    let Preview { run, run_as_new, answered, id_reused, resent, foreign, needs_id, .. } = output.preview;
     let may_run = run + run_as_new + foreign + needs_id;
     let preview = format!(
         "Store: {}\n{} selected:\n{}\nWhat will happen{}:\n{}",
@@ -186,7 +186,7 @@ async fn redrive(
         errln!("Dry run: nothing was changed.");
         return Ok(Exit::Success);
     }
-    if may_run + answered + resent == 0 && sample.is_none() {
+    if may_run + answered + id_reused + resent == 0 && sample.is_none() {
         errln!("None of them can be redriven. Nothing was changed.");
         return Ok(Exit::NotDone);
     }
@@ -226,6 +226,12 @@ async fn redrive(
     }
     if needs_id > 0 && output.redrives.iter().any(|redrive| redrive.counts.refused > 0) {
         explain_skipped(&selection, needs_id);
+    }
+    if id_reused > 0 && output.redrives.iter().any(|redrive| redrive.counts.refused > 0) {
+        errln!(
+            "A dead letter is skipped if its ID was reused, and the content differs or can't be compared. If it is a \
+             separate message, redrive it under a new ID with --dead-letter and --as. Otherwise archive it."
+        );
     }
     Ok(if *left > 0 && exit == Exit::Success { Exit::Partial } else { exit })
 }
@@ -286,6 +292,10 @@ fn describe_preview(preview: &Preview) -> String {
             "will run as new: the ID is no longer remembered, so the message may have been completed in the meantime",
         ),
         (answered, "will be removed without running: the message is already completed"),
+        (
+            preview.id_reused,
+            "will be skipped unless a worker finds the same content: the ID has been used again",
+        ),
         (
             refused,
             "will be skipped: the message is already being processed or has a newer dead letter, or its ID is in use (see `einmal get`)",

@@ -65,9 +65,9 @@ pub(crate) fn blank_if_zero(count: impl Into<u64>) -> String {
     Some(count.into()).filter(|count| *count > 0).map(|count| count.to_string()).unwrap_or_default()
 }
 
-/// Returns a queue's name without the prefix `consumer:`. For a broker's worker, that is its scope.
+/// Returns a queue's name without the prefix `consumer:` or `mqtt:`. For a broker's worker, that is its scope.
 pub(crate) fn queue_scope(queue: &str) -> &str {
-    queue.strip_prefix("consumer:").unwrap_or(queue)
+    queue.strip_prefix("consumer:").or_else(|| queue.strip_prefix("mqtt:")).unwrap_or(queue)
 }
 
 /// Quotes untrusted `text` as one argument of a suggested command, which people paste into their shell.

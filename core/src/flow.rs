@@ -58,6 +58,7 @@ pub(crate) mod single_write;
 mod span;
 mod start;
 mod store_client;
+pub(crate) mod stored_content;
 mod takeovers;
 mod unclaimed;
 mod unusable;
@@ -109,6 +110,8 @@ pub(crate) struct Flow {
     /// Whether rejected and parked messages are retried like other failures, instead of being dead-lettered.
     pub(crate) retry_rejected: bool,
     pub(crate) identifier: Identifier,
+    /// Identifies the messages that an adapter stores as jobs, in the same way as the adapter does.
+    pub(crate) intake_identifier: std::sync::OnceLock<Identifier>,
     /// The store's queue that holds this flow's dead letters, and its jobs or redriven messages.
     pub(crate) queue: QueueName,
     /// Detects a scope that receives messages from several origins, whose IDs could collide.

@@ -408,6 +408,7 @@ impl Settings {
                 clock,
                 next_warning_at,
             },
+            intake_identifier: Default::default(),
             queue,
             origins,
             recover: self.recover,

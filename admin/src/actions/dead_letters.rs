@@ -234,6 +234,11 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
             "will be removed without running: the message has already been processed.",
         ),
         (
+            "id-reused",
+            preview.id_reused,
+            "will be skipped unless a worker finds the same content: the ID has been used again.",
+        ),
+        (
             "foreign",
             preview.foreign,
             "came from the broker. A worker will extract the ID, and run the message unless it has been processed.",

@@ -84,7 +84,7 @@ pub(super) async fn heading(
             h1 { (title) }
             @if context.can_operate() {
                 p.buttons {
-                    @if can_run || state == Redrivability::Completed { (next_step.button(&params, "", can_run)) }
+                    @if can_run || matches!(state, Redrivability::Completed | Redrivability::IdReused) { (next_step.button(&params, "", can_run)) }
                     (discard.button(&params, "", false))
                 }
             }
@@ -97,7 +97,8 @@ async fn page(context: &RequestContext, dead_letter: &DeadLetterInfo, is_reveale
     let (params, now) = (filter::for_dead_letter(dead_letter), context.operator().now());
     let title = if dead_letter.is_archived { "Archived dead letter" } else { "Dead letter" };
     let needs_id = matches!(dead_letter.kind, DeadLetterKind::NeedsId | DeadLetterKind::Foreign)
-        && !dead_letter.is_archived;
+        && !dead_letter.is_archived
+        || context.operator().redrivability(dead_letter).await? == Redrivability::IdReused;
     let heading = heading(context, &cell(title), dead_letter).await?;
     let body = html! {
         (heading)

@@ -47,9 +47,8 @@ impl Broker {
             Self::Rabbitmq(args) => Some(super::rabbitmq::subscription(args)),
             #[cfg(feature = "nats")]
             Self::Nats(args) => Some(super::nats::subscription(args)),
-            // A new session starts without old messages, so a renamed consumer repeats nothing.
             #[cfg(feature = "mqtt")]
-            Self::Mqtt(_) => None,
+            Self::Mqtt(args) => Some(super::mqtt::subscription(args)),
             #[cfg(feature = "sqs")]
             Self::Sqs(args) => Some(super::sqs::subscription(args)),
             #[allow(unreachable_patterns, reason = "only for the brokers that a build lacks")]

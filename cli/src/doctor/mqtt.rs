@@ -4,6 +4,7 @@ use anyhow::{Context, Result, bail};
 use einmal_mqtt::{MqttConfig, MqttConfigBuilder, MqttConnection};
 
 use super::Checked;
+use super::scope::{SourceName, Subscription};
 use crate::collect::LoginArgs;
 use crate::store::may_contain_password;
 
@@ -39,6 +40,10 @@ impl Args {
         let connection = self.login.user.iter().fold(connection, MqttConnection::user);
         Ok(files.password()?.into_iter().fold(connection, MqttConnection::password))
     }
+}
+
+pub(super) fn subscription(args: &Args) -> Subscription {
+    Subscription { scopes: Vec::new(), sources: args.filter.iter().cloned().map(SourceName::Exact).collect() }
 }
 
 pub(super) async fn check(args: &Args) -> Result<Checked> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::claim::Unclaimed;
 use super::disposition::{Disposition, Later, Settled, Unsettled};
-use super::{Flow, Message, dead_letters};
+use super::{Flow, Message, dead_letters, stored_content};
 use crate::dead_letter::DeadLetterReason;
 use crate::error::StoreErrorKind;
 use crate::message::format::hint::hint;
@@ -33,6 +33,13 @@ pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Uncla
             Ok(Some(stored)) if stored.conflicts_with(content) => unclaimed = Unclaimed::Conflict,
             Ok(_) => {}
             Err(error) => unclaimed = Unclaimed::Error(error),
+        }
+    }
+    if message.is_queued() && matches!(unclaimed, Unclaimed::Completed(_) | Unclaimed::Failed(_)) {
+        match Box::pin(stored_content::has_foreign_outcome(flow, message)).await {
+            Ok(true) => unclaimed = Unclaimed::Conflict,
+            Ok(false) => {}
+            Err(unsettled) => return Disposition::Unsettled(unsettled),
         }
     }
     let position = message.delivery.position();

@@ -177,6 +177,7 @@ impl JobsBuilder {
             fill_level,
             origins,
             has_freed_capacity: AtomicBool::new(false),
+            flow: Default::default(),
             cancelled_retention: cancelled_retention.map(OnceLock::from).unwrap_or_default(),
         };
         Ok(Jobs { shared: Arc::new(shared), scope })

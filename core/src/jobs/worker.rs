@@ -1,6 +1,6 @@
 //! [`JobWorker`]: an ordinary worker whose source is a job queue in the store.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 use tokio_util::sync::CancellationToken;
 
@@ -167,6 +167,7 @@ pub(super) fn build(
 impl JobWorker {
     pub(super) fn new(worker: Worker, jobs: Jobs) -> Self {
         jobs.shared.monitor.apply(worker.flow().defaults);
+        *jobs.shared.flow.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(worker.flow());
         jobs.shared.cancelled_retention.get_or_init(|| worker.flow().policy.rules().retention);
         Self { worker, jobs, prepare: std::convert::identity, ended: CancellationToken::new() }
     }

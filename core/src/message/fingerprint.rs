@@ -203,6 +203,11 @@ impl Fingerprint {
             && self.digest.get(..HALF_DIGEST_LEN) != other.digest.get(..HALF_DIGEST_LEN)
     }
 
+    /// Returns whether [`conflicts_with`](Self::conflicts_with) compares the two at all.
+    pub(crate) const fn is_comparable_with(self, other: Self) -> bool {
+        self.rounded_version() == other.rounded_version()
+    }
+
     /// Returns whether a built-in policy gives `delivery` this fingerprint, for callers that lack the worker's settings.
     pub(crate) fn is_known_to_match(self, delivery: &Delivery, id: &str) -> bool {
         use FingerprintPolicy::{CanonicalJson, CloudEvent, Message, RawPayload};

@@ -38,8 +38,16 @@ pub(crate) struct Parts {
     pub(crate) separated_by: Option<&'static str>,
     /// See [`Origin::with_source_prefix`].
     pub(crate) source_prefix: Option<String>,
+    pub(crate) topic_filters: Vec<String>,
     /// A hash of `kind` and `locations`, which avoids comparing them for every message.
     pub(crate) hash: u64,
+}
+
+/// Names the subscriptions of a consumer whose source is named after its scope, so that a rename can be detected.
+#[must_use]
+pub fn with_topic_filters(mut origin: Origin, filters: &[String]) -> Origin {
+    Arc::make_mut(&mut origin.0).topic_filters = filters.to_vec();
+    origin
 }
 
 impl Origin {
@@ -52,7 +60,14 @@ impl Origin {
         let (kind, locations) = (kind.into(), locations.into_iter().map(Into::into).collect::<Vec<String>>());
         let hash =
             locations.iter().chain([&kind]).fold(0, |seed, text| xxh3_64_with_seed(text.as_bytes(), seed));
-        Self(Arc::new(Parts { kind, locations, separated_by: None, source_prefix: None, hash }))
+        Self(Arc::new(Parts {
+            kind,
+            locations,
+            separated_by: None,
+            source_prefix: None,
+            topic_filters: Vec::new(),
+            hash,
+        }))
     }
 
     /// Declares that all sources whose names start with `prefix` deliver the same messages, as the consumers of one

@@ -3,7 +3,7 @@
 
 use std::str::FromStr;
 
-use super::markers::{COLLECTED, marker};
+use super::markers::{COLLECTED, Marker};
 use super::search::Query;
 use super::{Filter, Operator, Result, join_calls};
 use crate::claim::Phase;
@@ -14,7 +14,8 @@ use crate::message::delivery::{Delivery, Position};
 use crate::message::format::{EVENT_HEADER, ORDERING_KEY_HEADER};
 use crate::message::id::{MessageId, Scope};
 use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter, history};
-use crate::store::system_tables::{consumer_queue, encoding_error};
+use crate::store::queue::{Counts, QueueName};
+use crate::store::system_tables::{consumer_queue, encoding_error, find, is_queue_of};
 
 /// Whether reading removes dead letters from the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,9 +78,10 @@ impl Operator {
         skips_completed: bool,
     ) -> Result<Vec<Collected>> {
         self.queue()?;
+        let queues = self.store.all_counts().await?;
         let calls: Vec<_> = dead_letters
             .iter()
-            .map(|dead_letter| self.collect_one(dead_letter, scope, reading, skips_completed))
+            .map(|dead_letter| self.collect_one(dead_letter, &queues, scope, reading, skips_completed))
             .collect();
         Ok(join_calls(calls).await?)
     }
@@ -87,6 +89,7 @@ impl Operator {
     async fn collect_one(
         &self,
         dead_letter: &Delivery,
+        queues: &[Counts],
         scope: Option<&Scope>,
         reading: Reading,
         skips_completed: bool,
@@ -94,7 +97,7 @@ impl Operator {
         let Some((stored, reason)) = parse_dead_letter(dead_letter, scope) else {
             return Ok(Collected::NoScope);
         };
-        let entry = stored.entry(&consumer_queue(&stored.metadata.scope)).ok_or_else(encoding_error)?;
+        let entry = stored.entry(&worker_queue(queues, &stored.metadata.scope)).ok_or_else(encoding_error)?;
         let description =
             header_text(dead_letter, "einmal-detail").or(header_text(dead_letter, "einmal-last-error"));
         let history = history(header_number(dead_letter, "einmal-attempts").unwrap_or_default(), description);
@@ -107,7 +110,7 @@ impl Operator {
             return store.await.map(|()| result);
         }
 
-        let is_new = self.run_with_marker(marker(COLLECTED, &stored)?, store).await?;
+        let is_new = self.run_with_marker(Marker::new(COLLECTED, &stored)?, store).await?;
         Ok(if is_new { result } else { Collected::Known })
     }
 
@@ -133,6 +136,17 @@ impl Operator {
         }
         Ok(removed)
     }
+}
+
+/// Returns the queue whose dead letters the workers of `scope` redrive. Only the store's `queues` can tell that it is a
+/// job queue, because a broker's consumer can have any scope.
+fn worker_queue(queues: &[Counts], scope: &Scope) -> QueueName {
+    let consumer = consumer_queue(scope);
+    // An outbox destination can have the name of a consumer's scope.
+    let has_jobs = |name: &str| ["jobs:", "webhook:", "mqtt:"].iter().any(|prefix| name.starts_with(prefix));
+    let mut names = queues.iter().map(|counts| &counts.queue);
+    let jobs = names.find(|queue| has_jobs(queue.as_str()) && is_queue_of(queue.as_str(), scope));
+    jobs.filter(|_| find(queues, &consumer).is_none()).cloned().unwrap_or(consumer)
 }
 
 fn header_text<'a>(dead_letter: &'a Delivery, name: &'a str) -> Option<&'a str> {

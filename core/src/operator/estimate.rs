@@ -35,10 +35,10 @@ impl Operator {
 
         let sample = sample(selection, total);
         let mut preview = self.preview(&sample, options).await?;
-        let Preview { run, run_as_new, answered, refused, gone, .. } = &mut preview;
+        let Preview { run, run_as_new, answered, id_reused, refused, gone, .. } = &mut preview;
         // Scaling the running sum leaves no rounding error in the total.
         let (mut sum, mut scaled_sum) = (0, 0);
-        for count in [run, run_as_new, answered, refused, gone] {
+        for count in [run, run_as_new, answered, id_reused, refused, gone] {
             sum += *count;
             *count = sum * total / SAMPLE_SIZE - scaled_sum;
             scaled_sum += *count;

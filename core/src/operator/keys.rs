@@ -21,6 +21,7 @@ use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::outcome::{FailReason, Failed, StoredResult};
 use crate::policy::Policy;
 use crate::store::queue::UNTIL_OUTCOME;
+use crate::store::system_tables::queue_scope;
 use crate::store::{DedupStoreExt, RecordQuery, State};
 
 /// The maximum length of each list in a [`KeyHistory`].
@@ -255,7 +256,7 @@ impl Operator {
         let mut scopes: BTreeSet<_> = sample.keys.iter().map(|key| key.key.scope().clone()).collect();
         scopes.extend(self.activity(Period::Day).await?.into_iter().map(|activity| activity.scope));
         for queue in self.overview().await?.queues {
-            scopes.extend(Scope::stored(queue.name.strip_prefix("consumer:").unwrap_or(&queue.name)));
+            scopes.extend(Scope::stored(queue_scope(&queue.name)));
         }
         let mut found = Vec::new();
         for scope in scopes {
@@ -306,7 +307,7 @@ impl Operator {
     }
 
     /// Returns the dead letters that carry `key`, including archived ones.
-    async fn dead_letters_of(&self, key: &DedupKey) -> Result<Vec<DeadLetterInfo>> {
+    pub(super) async fn dead_letters_of(&self, key: &DedupKey) -> Result<Vec<DeadLetterInfo>> {
         let (scope, ids) = (Some(key.scope().as_str().to_owned()), vec![key.id().as_str().to_owned()]);
         let filter = Filter { scope, ids, ..Filter::default() };
         let mut dead_letters = self.dead_letters(&filter, MAX_HISTORY).await?;

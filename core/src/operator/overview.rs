@@ -9,7 +9,7 @@ use crate::message::id::Scope;
 use crate::store::Capabilities;
 use crate::store::local::growth::read_projection;
 use crate::store::queue::Counts;
-use crate::store::system_tables::{archive_queue, consumer_queue, find, is_internal};
+use crate::store::system_tables::{archive_queue, find, is_internal, is_queue_of};
 
 /// A summary of a store's contents.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -48,7 +48,7 @@ impl Queue {
     /// long scope's queue ends with a hash.
     #[must_use]
     pub fn belongs_to(&self, scope: &Scope) -> bool {
-        self.name == scope.as_str() || self.name == consumer_queue(scope).as_str()
+        is_queue_of(&self.name, scope)
     }
 }
 

@@ -15,7 +15,7 @@ use super::{Actor, Operator, Result};
 use crate::clock::Timestamp;
 use crate::message::id::Scope;
 use crate::store::queue::{Counts, History, ListKind};
-use crate::store::system_tables::{PAUSE_PREFIX, consumer_queue, encoding_error, find, new_row, pause_queue};
+use crate::store::system_tables::{PAUSE_PREFIX, encoding_error, find, is_queue_of, new_row, pause_queue};
 
 /// A scope that an operator has [paused](Operator::pause).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ impl Pause {
     /// Returns whether the jobs and redrives of `queue` wait because of this pause.
     #[must_use]
     pub fn holds_queue(&self, queue: &str) -> bool {
-        queue == self.scope.as_str() || queue == consumer_queue(&self.scope).as_str()
+        is_queue_of(queue, &self.scope)
     }
 }
 

@@ -62,7 +62,8 @@ pub struct RedriveOptions {
     /// The redrive halts when more than this percentage of a ramp step, or of 100 later runs, fails again. The
     /// default is 20.
     pub max_failed: u8,
-    /// The ID to assign to a single dead letter that [has none of its own](DeadLetterKind::NeedsId).
+    /// The ID to assign to a single dead letter that [has none of its own](DeadLetterKind::NeedsId), or whose ID was
+    /// [reused](Redrivability::IdReused).
     pub as_id: Option<MessageId>,
 }
 
@@ -74,7 +75,7 @@ impl Default for RedriveOptions {
 
 impl RedriveOptions {
     /// Validates the options, and returns the kinds of dead letters that belong in a plan's `numbers`.
-    fn check(&self, selection: &Selection) -> Result<[DeadLetterKind; 2], InvalidSetting> {
+    async fn check(&self, operator: &Operator, selection: &Selection) -> Result<[DeadLetterKind; 2]> {
         within("rate", &self.rate, 1..=10_000)?;
         within("max_failed", &self.max_failed, 0..=100)?;
         let without_id = [DeadLetterKind::NeedsId, DeadLetterKind::Foreign];
@@ -82,10 +83,14 @@ impl RedriveOptions {
         match self.as_id {
             None => Ok([DeadLetterKind::Operation, DeadLetterKind::Foreign]),
             Some(_) if selection.len() <= 1 && needs_id => Ok(without_id),
+            Some(_) if selection.len() == 1 && operator.is_id_reused(selection).await? => {
+                Ok([DeadLetterKind::Operation; 2])
+            }
             Some(_) => Err(InvalidSetting::new(
                 "as_id",
                 "can be used only with exactly one dead letter that has no ID of its own",
-            )),
+            )
+            .into()),
         }
     }
 }
@@ -244,14 +249,15 @@ impl Operator {
     /// | The ID | The dead letter |
     /// |---|---|
     /// | is still marked as failed, or was forced or forgotten | runs |
-    /// | has been completed since | is removed without running |
+    /// | has been completed since, with the same content | is removed without running |
+    /// | has been completed with other content, or the worker can't compare it | is skipped; assign an ID to run it |
     /// | is being processed again | is skipped |
     /// | has failed again since | is skipped; redrive the newer dead letter instead |
     /// | is past its retention | **runs, even if it was completed since** |
     /// | is missing or taken (`bad_id`, `conflict`) | runs if the worker now finds a new ID, and is skipped otherwise |
     ///
     /// If a dead letter is skipped and no other delivery will come, force its ID and redrive it again. Workers of jobs
-    /// and webhooks skip dead letters without an ID of their own. You can assign an ID to a single such dead letter
+    /// skip dead letters without an ID of their own. You can assign an ID to a single such dead letter
     /// once (`einmal redrive --as`), provided that the store doesn't know that ID.
     ///
     /// Messages that the broker or another program dead-lettered have the reason `foreign`. The worker determines their
@@ -270,7 +276,7 @@ impl Operator {
         options: &RedriveOptions,
         actor: &Actor,
     ) -> Result<Started> {
-        let kinds = options.check(selection)?;
+        let kinds = options.check(self, selection).await?;
         self.begin_action("redrive", selection, false, actor).await?;
         let mut started = Started::default();
         for (queue, part) in &selection.parts {

@@ -10,6 +10,7 @@ mod accept;
 mod builder;
 mod ordering;
 mod origin;
+mod redrive;
 mod refusals;
 
 use std::collections::BTreeMap;

@@ -19,6 +19,7 @@ mod http_common;
 mod brokers;
 mod environment;
 mod http_on_redis;
+mod operating;
 mod postgres;
 mod postgres_handlers;
 mod pull;

@@ -24,8 +24,8 @@ pub(super) struct Duplicates {
 }
 
 impl Duplicates {
-    pub(super) fn is_repeat(&mut self, id: &str, queue: &str, message_id: &str) -> bool {
-        let identity @ [id, ..] = [id, queue, message_id].map(hash);
+    pub(super) fn is_repeat(&mut self, id: &str, queue: &str, content: &str) -> bool {
+        let identity @ [id, ..] = [id, queue, content].map(hash);
         if self.suspects.as_ref().is_none_or(|suspects| suspects.contains(&id)) {
             !self.seen.insert(identity)
         } else {

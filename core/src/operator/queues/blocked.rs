@@ -12,7 +12,7 @@ use crate::message::id::DedupKey;
 use crate::operator::{Operator, Result};
 use crate::queue_format::entry_id;
 use crate::store::queue::{FirstEntry, InOrderQueue, NoteRequest, QueueName, Wake};
-use crate::store::system_tables::consumer_queue;
+use crate::store::system_tables::is_queue_of;
 
 const PAGE_SIZE: usize = 256;
 
@@ -167,8 +167,7 @@ impl Operator {
             .into_iter()
             .filter(|counts| counts.waiting > 0)
             .map(|counts| counts.queue);
-        let own = queues
-            .find(|queue| queue.as_str() == key.scope().as_str() || *queue == consumer_queue(key.scope()));
+        let own = queues.find(|queue| is_queue_of(queue.as_str(), key.scope()));
         let Some(queue) = own else { return Ok(None) };
         let first = match self.first_entry(&queue, xxh3_64(id.as_bytes())).await? {
             None => BlockedScan::for_query(self, &queue, None).find(|stored| stored.listed.id == id).await?,

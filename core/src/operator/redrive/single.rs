@@ -4,6 +4,7 @@
 
 use super::candidate::{Candidate, RedriveDecision};
 use crate::error::StoreError;
+use crate::flow::Flow;
 use crate::message::id::MessageId;
 use crate::operator::grouping::Pattern;
 use crate::operator::{Actor, Operator, audit};
@@ -19,15 +20,19 @@ impl Operator {
         (queue, row): (&QueueName, &Listed),
         stored: StoredDeadLetter,
         as_id: Option<MessageId>,
+        flow: Option<&Flow>,
         actor: &Actor,
         accept: impl FnOnce(Vec<AcceptRequest>) -> F,
     ) -> Result<bool, StoreError>
     where
         F: Future<Output = Result<Vec<AcceptAnswer>, StoreError>>,
     {
-        let Some(candidate) = Candidate::new(self, row, stored, as_id, None).await? else { return Ok(false) };
-        let decision = candidate.decide(self.call(self.store.get(&candidate.key)).await?.as_ref());
-        if decision == RedriveDecision::Refused {
+        let Some(mut candidate) = Candidate::new(self, row, stored, as_id, None).await? else {
+            return Ok(false);
+        };
+        let record = self.call(self.store.get(&candidate.key)).await?;
+        let decision = candidate.examine(self, flow, record.as_ref()).await?;
+        if matches!(decision, RedriveDecision::IdReused | RedriveDecision::Refused) {
             return Ok(false);
         }
         let error =

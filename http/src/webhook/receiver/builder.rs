@@ -467,6 +467,10 @@ impl WebhookReceiverBuilder {
         let worker = self.retries.into_iter().fold(worker, JobWorkerBuilder::durable_retries);
         let worker = self.format.take().into_iter().fold(worker, |worker, format| worker.format(format.0));
         let worker = build(worker)?.preparing(with_json_from_form);
+        einmal::__private::identify_dead_letters(
+            &worker,
+            super::redrive::identify(&self.provider, &self.clock),
+        );
         let admission = Admission {
             decoder: JobDecoder::new(&worker),
             jobs,

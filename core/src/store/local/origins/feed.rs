@@ -19,6 +19,9 @@ pub(super) struct Feed {
     /// See [`Origin::with_source_prefix`](crate::Origin::with_source_prefix).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     source_prefix: Option<String>,
+    /// The subscriptions of an MQTT consumer, whose `source` is its queue in the store.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) topic_filters: Vec<String>,
     /// Whether the source has offsets, as a topic does and a queue does not.
     is_log: bool,
     /// Whether the message IDs contain the name of the source.
@@ -49,6 +52,7 @@ impl Feed {
             scope: arrival.scope.as_str().to_owned(),
             source: arrival.position.source().as_ref().to_owned(),
             source_prefix: origin.and_then(|origin| origin.source_prefix.clone()),
+            topic_filters: origin.map(|origin| origin.topic_filters.clone()).unwrap_or_default(),
             is_log: arrival.position.offset().is_some(),
             id_has_source: arrival.id_has_source,
             kind: origin.map(|origin| origin.kind.clone()),
@@ -112,7 +116,8 @@ impl Feed {
     /// Returns whether both feeds can receive the same message, whatever their scopes are.
     pub(super) fn has_messages_of(&self, other: &Self) -> bool {
         if self.has_scope_setting() {
-            return !self.differs_from(other);
+            return !self.differs_from(other)
+                || self.topic_filters.iter().any(|own| other.topic_filters.contains(own));
         }
         // A webhook's source is named after its scope, so only its path identifies it. A job queue has no location.
         self.kind == other.kind && !self.locations.is_empty() && self.locations == other.locations

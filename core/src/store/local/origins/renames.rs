@@ -74,7 +74,9 @@ impl StoredFeeds {
     }
 
     pub(crate) fn check_scope(&self, scope: &str, is_source: impl Fn(&str) -> bool) -> Finding {
-        let feeds: Vec<_> = self.0.iter().filter(|feed| is_source(&feed.source)).collect();
+        let is_read =
+            |feed: &&Feed| feed.topic_filters.iter().chain([&feed.source]).any(|name| is_source(name));
+        let feeds: Vec<_> = self.0.iter().filter(is_read).collect();
         new_scope(scope, &feeds).or_else(|| several_scopes(&feeds)).unwrap_or_else(|| {
             if feeds.is_empty() {
                 let found = "the store has no record of who has consumed this source";
