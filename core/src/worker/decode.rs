@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 use self::backlog::{Backlog, Charge, Waiting};
@@ -28,6 +28,11 @@ use crate::message::delivery::Delivery;
 use crate::policy::Backoff;
 
 const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(5));
+
+/// How many events the tasks may decode ahead of the intake. Passing them on singly would cost a task switch for each.
+const DECODE_AHEAD: u16 = 256;
+/// An event counts once more towards [`DECODE_AHEAD`] for each this many bytes.
+const BYTES_PER_PERMIT: usize = 16 << 10;
 
 type Partition = (Arc<str>, Option<i32>);
 /// The events of one message. There are none if it stays unsettled.
@@ -43,8 +48,8 @@ pub(super) struct DecodingSource<'a> {
     tasks: JoinSet<()>,
     /// What the tasks hold in memory.
     buffered: watch::Sender<Amount>,
-    output: mpsc::Sender<(Partition, Events)>,
-    decoded: mpsc::Receiver<(Partition, Events)>,
+    output: Output,
+    decoded: mpsc::UnboundedReceiver<(Partition, Events, OwnedSemaphorePermit)>,
     ready: Events,
 }
 
@@ -55,9 +60,28 @@ struct Paused {
     outstanding: usize,
 }
 
+/// Returns the tasks' events to the intake.
+#[derive(Clone)]
+struct Output {
+    sender: mpsc::UnboundedSender<(Partition, Events, OwnedSemaphorePermit)>,
+    permits: Arc<Semaphore>,
+}
+
+impl Output {
+    async fn send(&self, partition: Partition, events: Events) {
+        let weight: usize =
+            events.iter().map(|event| 1 + event.message.delivery.footprint() / BYTES_PER_PERMIT).sum();
+        let weight = u16::try_from(weight).unwrap_or(u16::MAX).clamp(1, DECODE_AHEAD);
+        if let Ok(permit) = Arc::clone(&self.permits).acquire_many_owned(weight.into()).await {
+            let _ = self.sender.send((partition, events, permit));
+        }
+    }
+}
+
 impl<'a> DecodingSource<'a> {
     pub(super) fn new(shared: &'a Arc<Shared>, source: &'a mut dyn AnySource) -> Self {
-        let (output, decoded) = mpsc::channel(1);
+        let (sender, decoded) = mpsc::unbounded_channel();
+        let output = Output { sender, permits: Arc::new(Semaphore::new(DECODE_AHEAD.into())) };
         Self {
             shared,
             source,
@@ -98,7 +122,7 @@ impl<'a> DecodingSource<'a> {
                     std::panic::resume_unwind(panic);
                 }
             }
-            Some((partition, events)) = self.decoded.recv() => {
+            Some((partition, events, _permit)) = self.decoded.recv() => {
                 self.ready = events;
                 match self.paused.get_mut(&partition) {
                     Some(paused) if paused.outstanding > 1 => paused.outstanding -= 1,
@@ -153,16 +177,11 @@ impl AnySource for DecodingSource<'_> {
 /// Decodes the first message of a paused partition, which stays charged until its events are passed on.
 type Head = BoxFuture<'static, (Events, Charge)>;
 
-async fn decode_partition(
-    partition: Partition,
-    mut head: Head,
-    mut backlog: Backlog,
-    output: mpsc::Sender<(Partition, Events)>,
-) {
+async fn decode_partition(partition: Partition, mut head: Head, mut backlog: Backlog, output: Output) {
     loop {
         let forward = async {
             let (events, _charge) = head.await;
-            let _ = output.send((partition.clone(), events)).await;
+            output.send(partition.clone(), events).await;
         };
         tokio::select! {
             biased;
