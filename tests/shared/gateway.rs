@@ -149,7 +149,11 @@ impl<E: Engine> Gateway<E> {
     }
 
     pub(crate) async fn expire_all(&self) {
-        self.clock.advance(2 * HOUR);
+        self.expire_after(2 * HOUR).await;
+    }
+
+    pub(crate) async fn expire_after(&self, time: Duration) {
+        self.clock.advance(time);
         while self.store.purge_expired(1000).await.unwrap().more {}
     }
 

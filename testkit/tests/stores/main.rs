@@ -25,6 +25,7 @@ mod formats;
 mod gateway;
 mod long_running;
 mod mutants;
+mod released_capacity;
 mod sled_clock;
 mod step_mutants;
 mod waiting_messages;

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use einmal::StoreErrorKind;
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine, check_capacity};
@@ -65,6 +66,19 @@ async fn new_store_is_refused_on_a_disk_that_is_too_small<E: Engine>() {
     assert!(check_capacity(&disk).is_failure());
 }
 
+/// The store has 12 MiB, so the disk has no room for a copy of it besides the reserve and the headroom.
+async fn store_of_0_1_2_uses_the_free_space_of_its_disk<E: Engine>() {
+    let Some((_sandbox, disk)) = small_disk(28 * MIB) else { return };
+    let archive = format!("{}/released/capacity/{}-0.1.2.tar.gz", env!("CARGO_MANIFEST_DIR"), E::NAME);
+    sandbox::run(Command::new("tar").args(["-xzf", &archive, "-C"]).arg(&disk)).unwrap();
+    let gateway = Gateway::<E>::open(&disk.join("store"), None).await;
+    let accepted = gateway.fill(Target::Outbox, "disk is almost full").await;
+    assert!(accepted >= 100, "{accepted}");
+    assert_eq!(gateway.drain().await, accepted);
+    gateway.expire_after(Duration::from_secs(3651 * 86_400)).await;
+    gateway.recover().await;
+}
+
 /// Each opening adds a table, and fjall's list of tables overflows at 256.
 #[tokio::test]
 async fn fjall_survives_a_restart_loop_without_room_to_compact() {
@@ -94,4 +108,5 @@ on_both_engines! {
     store_drains_on_a_disk_that_another_program_has_filled,
     work_in_flight_finishes_when_another_program_fills_the_disk,
     new_store_is_refused_on_a_disk_that_is_too_small,
+    store_of_0_1_2_uses_the_free_space_of_its_disk,
 }
