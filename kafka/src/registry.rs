@@ -101,15 +101,14 @@ impl SchemaRegistry {
             (Some(only), None) | (None, Some(only)) => self.read_encoded(&only, limit_size).await,
             // Either an Avro body starts with a zero, or a service has copied the header from another record.
             (Some(by_header), Some(prefixed)) => {
-                if self.0.has_no_route(&by_header.id)
+                if self.0.is_refused(&by_header.id)
                     && let Ok(record) = self.read_encoded(&prefixed, limit_size).await
                 {
                     return Ok(record);
                 }
                 match self.read_encoded(&by_header, limit_size).await {
                     Err(error)
-                        if matches!(error, Undecoded::Unreadable(_))
-                            || self.0.has_no_route(&by_header.id) =>
+                        if matches!(error, Undecoded::Unreadable(_)) || self.0.is_refused(&by_header.id) =>
                     {
                         match self.read_encoded(&prefixed, limit_size).await {
                             Err(Undecoded::Unreadable(_)) => Err(error),

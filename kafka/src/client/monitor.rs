@@ -126,10 +126,9 @@ impl ConsumerState {
             0 => self.membership.is_member(now),
             assigned => stalled.len() < assigned,
         };
-        let is_curable = !self.client_health.needs_operator();
-        let curable = stalled.iter().map(|(tp, _)| tp).filter(|_| is_curable);
+        self.stalls.needs_operator = self.client_health.needs_operator();
         let has_coordinator = statistics.cgrp.as_ref().is_some_and(|group| group.state == "up");
-        self.stalls.observe(join_state, has_coordinator, curable, now);
+        self.stalls.observe(join_state, has_coordinator, stalled.iter().map(|(tp, _)| tp), now);
         self.client_health.set_can_work(can_work);
         self.client_health.observe_statistics(self.membership.is_steady(), stalled, all_fetched, now);
         let topics = if self.probing { Vec::new() } else { self.subscription.due(&self.ledger, now) };

@@ -23,6 +23,9 @@ pub(crate) struct Stalls {
     partitions: BTreeMap<Arc<TopicPartition>, Option<Duration>>,
     /// Since when the client has been releasing partitions that the worker has already drained.
     unassigning_since: Option<Duration>,
+    /// Whether the client has named a cause that a new client would meet too. That cause may hide another, so it only
+    /// postpones the replacement.
+    pub(crate) needs_operator: bool,
     /// The number of replacements in a row.
     replacements: u32,
     replaced_at: Duration,
@@ -63,12 +66,14 @@ impl Stalls {
             self.replacements = 0;
         }
         let timeout = TIMEOUT.ceiling(self.replacements + 1);
-        let is_overdue = |since: Option<Duration>| since.is_some_and(|since| now >= since + timeout);
-        let stall = match self.partitions.iter().find(|(_, since)| is_overdue(**since)) {
+        let fetch_timeout = if self.needs_operator { TIMEOUT.max } else { timeout };
+        let is_overdue =
+            |since: Option<Duration>, timeout: Duration| since.is_some_and(|since| now >= since + timeout);
+        let stall = match self.partitions.iter().find(|(_, since)| is_overdue(**since, fetch_timeout)) {
             Some((tp, _)) => {
-                format!("has not fetched {tp} for {timeout:?}, although the partition is available")
+                format!("has not fetched {tp} for {fetch_timeout:?}, although the partition is available")
             }
-            None if is_overdue(self.unassigning_since) => {
+            None if is_overdue(self.unassigning_since, timeout) => {
                 format!("has not completed a revocation for {timeout:?}")
             }
             None => return None,
@@ -104,6 +109,18 @@ mod tests {
     fn timeout_doubles_only_while_new_clients_stall_too() {
         assert_eq!(replacements("steady", |_| true), [35, 106, 247]);
         assert_eq!(replacements("steady", |second| !(40..300).contains(&second)), [35, 335]);
+    }
+
+    #[test]
+    fn known_cause_only_postpones_the_replacement() {
+        let tp = Arc::new(TopicPartition { topic: "orders".into(), partition: 0 });
+        let mut stalls = Stalls { needs_operator: true, ..Stalls::default() };
+        stalls.observe("steady", true, [&tp], Duration::ZERO);
+        stalls.observe_reachable(&[&tp].into(), Duration::ZERO);
+        assert_eq!(
+            (0..700).find(|second| stalls.take_overdue(Duration::from_secs(*second)).is_some()),
+            Some(600)
+        );
     }
 
     #[test]

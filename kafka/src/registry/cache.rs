@@ -50,10 +50,10 @@ impl Cache {
     }
 
     /// Returns whether the last lookup has found that the registry lacks the request for `id`.
-    pub(super) fn has_no_route(&self, id: &SchemaId) -> bool {
-        self.lock()
-            .get(id)
-            .is_some_and(|entry| matches!(entry.lookup.peek(), Some(Err(LookupError::NoRoute))))
+    pub(super) fn is_refused(&self, id: &SchemaId) -> bool {
+        self.lock().get(id).is_some_and(|entry| {
+            matches!(entry.lookup.peek(), Some(Err(LookupError::NoRoute | LookupError::Refused(_))))
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<SchemaId, Entry>> {

@@ -60,6 +60,8 @@ pub(super) enum LookupError {
     Unparsable(String),
     /// The registry's address is wrong, or its version lacks the request. Neither is the message's fault.
     NoRoute,
+    /// The registry is available, but refuses this request.
+    Refused(String),
     Unavailable(String),
 }
 
@@ -75,7 +77,7 @@ impl LookupError {
             }
             Self::Unparsable(cause) => format!("its schema {id} can't be parsed: {cause}"),
             Self::NoRoute => return not_now("the response is 404 Not Found; check the registry's address"),
-            Self::Unavailable(cause) => return not_now(&cause),
+            Self::Refused(cause) | Self::Unavailable(cause) => return not_now(&cause),
         })
     }
 }
@@ -105,6 +107,7 @@ pub(super) async fn fetch(settings: &SrSettings, id: &SchemaId) -> Result<Source
         let described = format!("version {version} of the subject {subject:?}");
         let schema = get(settings, &path).await.map_err(|error| match error {
             LookupError::Unknown(_) => LookupError::Unknown(Some(described)),
+            LookupError::Refused(cause) => LookupError::Refused(format!("{described}: {cause}")),
             LookupError::Unavailable(cause) => LookupError::Unavailable(format!("{described}: {cause}")),
             other => other,
         })?;
@@ -123,7 +126,10 @@ async fn fetch_root(settings: &SrSettings, id: &SchemaId) -> Result<RawRegistere
     if let Some(topic) = topic {
         let in_subject = get(settings, &format!("{path}&subject={}-value", escape(topic))).await;
         // Producers may name their subjects differently, and a registry need not fall back by itself.
-        if !matches!(in_subject, Err(LookupError::Unknown(_) | LookupError::NoRoute)) {
+        if !matches!(
+            in_subject,
+            Err(LookupError::Unknown(_) | LookupError::NoRoute | LookupError::Refused(_))
+        ) {
             return in_subject;
         }
     }
@@ -172,6 +178,9 @@ async fn get(settings: &SrSettings, path: &str) -> Result<RawRegisteredSchema, L
         Some(40401..=40403) => LookupError::Unknown(None),
         // The client reports the status only as text.
         _ if error.error.contains("status 404") => LookupError::NoRoute,
+        _ if ["status 400", "status 403", "status 422"].iter().any(|status| error.error.contains(status)) => {
+            LookupError::Refused(error.error)
+        }
         _ => LookupError::Unavailable(error.error),
     })
 }

@@ -27,7 +27,8 @@ async fn messages_that_wait_for_a_schema_share_each_request() {
     for round in 1..=3 {
         let results = join_all((0..20).map(|_| event(&registry, &delivery))).await;
         assert!(results.iter().all(|result| matches!(result, Err(Undecoded::NotNow(_)))), "{results:?}");
-        assert_eq!(stub.requests.lock().unwrap().len(), round);
+        // A lookup that is refused with the topic's subject is repeated without it.
+        assert_eq!(stub.requests.lock().unwrap().len(), 2 * round);
     }
 }
 

@@ -152,10 +152,10 @@ async fn missing_or_circular_reference_is_not_an_outage() {
 
 #[tokio::test]
 async fn prefix_is_used_if_the_header_was_copied_from_another_record() {
-    for has_guids in [true, false] {
+    for refusal in [None, Some(403), Some(404)] {
         let (registry, stub) = Stub::start([]).await;
-        if !has_guids {
-            stub.faults.send_replace([("schemas/guids", Fault::Status(404))].into());
+        if let Some(status) = refusal {
+            stub.faults.send_replace([("schemas/guids", Fault::Status(status))].into());
         }
         for other in ["avro_zeros_header", "protobuf_nested_header", "json_header"] {
             let forwarded = record("avro_string").with_headers(record(other).headers().to_vec());
