@@ -24,6 +24,8 @@ mod surface;
 mod broker_ids;
 #[path = "make/src/entry_points.rs"]
 mod entry_points;
+#[path = "make/src/format_ids.rs"]
+mod format_ids;
 #[path = "make/src/ids.rs"]
 mod ids;
 #[path = "make/src/recording_store.rs"]
@@ -32,3 +34,5 @@ mod recording_store;
 mod service;
 #[path = "make/src/single_write.rs"]
 mod single_write;
+#[path = "make/src/waiting.rs"]
+mod waiting;

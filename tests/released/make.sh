@@ -1,21 +1,20 @@
 #!/bin/sh
 # Writes data/<version> with the code of a release, for example:
-#   sh tests/released/make.sh 0.1.2 35970f8b
-# It starts its own PostgreSQL, Redis and NATS servers. `cargo xtask setup` installs them.
+#   sh tests/released/make.sh 0.1.3 f7a1b071
+# It starts its own PostgreSQL, Redis, NATS and Mosquitto servers. `cargo xtask setup` installs them.
 set -eu
 version=${1:?usage: make.sh VERSION COMMIT} commit=${2:?usage: make.sh VERSION COMMIT}
 cd "$(dirname "$0")/../.."
 export EINMAL_REDIS_SERVER="${EINMAL_REDIS_SERVER:-$PWD/target/redis-server/bin/redis-server}"
 
-# Today's generator is built inside the release's sources, with the release's dependencies.
+# Today's generator is built as an example of the release's `einmal-tests`, which has all of its dependencies.
 checkout=$PWD/target/released/$commit
-mkdir -p "$checkout"
-git archive "$commit" | tar -x -C "$checkout" --exclude=tests/released
-mkdir -p "$checkout/tests/released"
-cp -R tests/released/make "$checkout/tests/released/"
-cp "$checkout/Cargo.lock" "$checkout/tests/released/make/"
-cargo build --manifest-path "$checkout/tests/released/make/Cargo.toml" --target-dir "$checkout/target"
-make=$checkout/target/debug/make-released-data
+mkdir -p "$checkout/tests/examples/make-released-data"
+git archive "$commit" | tar -x -C "$checkout"
+cp tests/released/make/src/* "$checkout/tests/examples/make-released-data/"
+cargo build --manifest-path "$checkout/Cargo.toml" --workspace --example make-released-data \
+    --features einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls,einmal-cli/kafka
+make=${CARGO_TARGET_DIR:-$checkout/target}/debug/examples/make-released-data
 
 made=$(mktemp -d)
 trap 'rm -r "$made"' EXIT
@@ -36,3 +35,4 @@ for store in sled fjall postgres redis; do
 done
 "$make" ids "$data/ids.txt"
 "$make" broker-ids "$data/broker-ids.jsonl"
+"$make" format-ids "$data/format-ids.jsonl"

@@ -7,12 +7,13 @@ mod postgres;
 mod records;
 mod redis;
 mod unfinished;
+mod waiting;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use einmal::claim::Record;
-use einmal::{DedupKey, MessageId, Scope};
+use einmal::{DedupKey, MessageId, Scope, StoreFormat};
 use tempfile::TempDir;
 
 use crate::ids;
@@ -24,14 +25,21 @@ enum Release {
     V0_1_1,
     /// Version 0.1.2 added single writes, job pools, pauses and the index of dead letters.
     V0_1_2,
+    /// Version 0.1.3 added compact records, waiting messages, steps, formats and MQTT.
+    V0_1_3,
 }
 
 impl Release {
+    fn store_format(self) -> StoreFormat {
+        if self >= Self::V0_1_3 { StoreFormat::Compact } else { StoreFormat::Original }
+    }
+
     fn data(self) -> PathBuf {
         Path::new(env!("CARGO_MANIFEST_DIR")).join(match self {
             Self::V0_1_0 => "released/data",
             Self::V0_1_1 => "released/data/0.1.1",
             Self::V0_1_2 => "released/data/0.1.2",
+            Self::V0_1_3 => "released/data/0.1.3",
         })
     }
 }
@@ -93,9 +101,9 @@ async fn ids_and_fingerprints_match_0_1_0() {
 }
 
 #[tokio::test]
-async fn ids_and_fingerprints_match_0_1_1_and_0_1_2() {
+async fn ids_and_fingerprints_match_the_later_releases() {
     let computed = ids::compute().await.unwrap();
-    for release in [Release::V0_1_1, Release::V0_1_2] {
+    for release in [Release::V0_1_1, Release::V0_1_2, Release::V0_1_3] {
         for released in std::fs::read_to_string(release.data().join("ids.txt")).unwrap().lines() {
             assert!(computed.lines().any(|computed| computed == released), "{released}");
         }

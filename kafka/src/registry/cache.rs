@@ -49,7 +49,7 @@ impl Cache {
         self.lookup(id).await
     }
 
-    /// Returns whether the last lookup has found that the registry lacks the request for `id`.
+    /// Returns whether the last lookup has found that the registry lacks or refuses the request for `id`.
     pub(super) fn is_refused(&self, id: &SchemaId) -> bool {
         self.lock().get(id).is_some_and(|entry| {
             matches!(entry.lookup.peek(), Some(Err(LookupError::NoRoute | LookupError::Refused(_))))

@@ -1,9 +1,10 @@
-//! Checks that the outcomes of NATS and SQS messages that a release stored still match their duplicates.
+//! Checks that the outcomes that a release stored for the messages of brokers and formats still match their duplicates.
 
 use einmal::{DedupKey, DedupStoreExt, Fingerprint, MemoryStore, MessageId, Scope};
 
 use super::Release;
 use super::records::{claim, expect_acquired};
+use crate::format_ids::{self, Identity};
 
 #[tokio::test]
 async fn nats_and_sqs_messages_are_duplicates_of_the_outcomes_of_0_1_2() {
@@ -26,6 +27,41 @@ async fn nats_and_sqs_messages_are_duplicates_of_the_outcomes_of_0_1_2() {
             assert!(claim.1.unwrap().conflicts_with(&Fingerprint::raw(Some(b"another payload"))));
         } else {
             assert_eq!(claim, released);
+        }
+    }
+}
+
+fn identities_of_0_1_3(file: &str) -> Vec<Identity> {
+    let lines = std::fs::read_to_string(Release::V0_1_3.data().join(file)).unwrap();
+    lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+#[tokio::test]
+async fn ids_and_fingerprints_of_nats_and_sqs_match_0_1_3() {
+    let Some(nats) = einmal_services::nats::program_or_skip() else { return };
+    let (claims, _) = crate::broker_ids::consume(MemoryStore::default(), &nats).await.unwrap();
+    let computed = claims.iter().map(|(key, fingerprint)| {
+        (key.scope().as_str().to_owned(), key.id().as_str().to_owned(), *fingerprint)
+    });
+    assert_eq!(Vec::from_iter(computed), identities_of_0_1_3("broker-ids.jsonl"));
+}
+
+#[tokio::test]
+async fn ids_and_fingerprints_of_mqtt_and_of_every_format_match_0_1_3() {
+    let Some(mosquitto) = einmal_services::mosquitto::program_or_skip() else { return };
+    let computed = format_ids::compute(&mosquitto).await.unwrap();
+    for (scope, id, released) in identities_of_0_1_3("format-ids.jsonl") {
+        if scope.starts_with("SchemaRegistry") && !cfg!(feature = "secure") {
+            continue;
+        }
+        let found =
+            computed.iter().find(|(other_scope, other_id, _)| (other_scope, other_id) == (&scope, &id));
+        let (.., fingerprint) = found.unwrap_or_else(|| panic!("{scope} has no ID {id}"));
+        // This fingerprint now includes the name of the union's branch.
+        if scope == "SchemaRegistry union" {
+            assert!(!fingerprint.unwrap().conflicts_with(&released.unwrap()));
+        } else {
+            assert_eq!(*fingerprint, released, "{scope}");
         }
     }
 }

@@ -51,8 +51,18 @@ async fn sled_store_of_0_1_2_opens_and_its_work_is_finished() {
 }
 
 #[tokio::test]
+async fn sled_store_of_0_1_3_opens_and_its_work_is_finished() {
+    open_and_check::<Sled>(Release::V0_1_3, "sled").await;
+}
+
+#[tokio::test]
 async fn fjall_store_of_0_1_2_opens_and_its_work_is_finished() {
     open_and_check::<Fjall>(Release::V0_1_2, "fjall").await;
+}
+
+#[tokio::test]
+async fn fjall_store_of_0_1_3_opens_and_its_work_is_finished() {
+    open_and_check::<Fjall>(Release::V0_1_3, "fjall").await;
 }
 
 #[tokio::test]
@@ -60,6 +70,14 @@ async fn export_of_0_1_2_is_imported_and_its_work_is_finished() {
     tokio::join!(
         Box::pin(import_and_check::<Sled>(Release::V0_1_2)),
         Box::pin(import_and_check::<Fjall>(Release::V0_1_2))
+    );
+}
+
+#[tokio::test]
+async fn export_of_0_1_3_is_imported_and_its_work_is_finished() {
+    tokio::join!(
+        Box::pin(import_and_check::<Sled>(Release::V0_1_3)),
+        Box::pin(import_and_check::<Fjall>(Release::V0_1_3))
     );
 }
 
@@ -103,9 +121,9 @@ async fn amend_jobs<E: Engine>(name: &str) {
 async fn open_and_check<E: Engine>(release: Release, name: &str) {
     let released = ReleasedStore::unpack(release, name);
     let config = EmbeddedConfig::<E>::new(released.path("store")).unwrap();
-    assert_intact(&config, StoreFormat::Original);
+    assert_intact(&config, release.store_format());
     check_store::<E>(&released, &released.path("store")).await;
-    assert_intact(&config, StoreFormat::Original);
+    assert_intact(&config, release.store_format());
 }
 
 async fn import_and_check<E: Engine>(release: Release) {
@@ -114,7 +132,7 @@ async fn import_and_check<E: Engine>(release: Release) {
     let export = File::open(released.path("export")).unwrap();
     let imported = EmbeddedStore::import(&config, export, Incomplete::Refuse).unwrap();
     assert_eq!((imported.user_entries, imported.missing), (3, vec![]));
-    assert_intact(&config, StoreFormat::Original);
+    assert_intact(&config, release.store_format());
     check_store::<E>(&released, &released.path("imported")).await;
 }
 

@@ -16,8 +16,9 @@ use http_body_util::{BodyExt, Full};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use super::{Release, ReleasedStore};
+use super::{Release, ReleasedStore, waiting};
 use crate::service::{self, Effects, until};
+use crate::waiting::until_queue_length;
 
 pub async fn finish<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) {
     let released_listing = released.read("queues.txt");
@@ -40,6 +41,15 @@ pub async fn finish<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) 
         actors.insert(0, "on-call");
         new_actors.extend(["today", "today"]);
     }
+    if released.release >= Release::V0_1_3 {
+        let Some(mosquitto) = einmal_services::mosquitto::program_or_skip() else { return };
+        join_all([
+            waiting::from_broker(store).boxed_local(),
+            waiting::from_mqtt(store, &mosquitto).boxed_local(),
+        ])
+        .await;
+        new_actors.extend(["today", "today"]);
+    }
 
     // Only the message and the job that are delayed for years remain, and new audit entries follow the old ones.
     let operator = Operator::new(store.clone());
@@ -55,7 +65,7 @@ pub async fn finish<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) 
 }
 
 /// Runs a worker or a relay until `steps` are done, and then shuts it down.
-async fn while_running<T, E: std::fmt::Debug>(
+pub async fn while_running<T, E: std::fmt::Debug>(
     run: impl AsyncFnOnce(CancellationToken) -> Result<T, E>,
     steps: impl Future<Output = anyhow::Result<()>>,
 ) {
@@ -82,17 +92,8 @@ fn sorted(mut lines: Vec<String>) -> Vec<String> {
 }
 
 /// Returns the operator who acts after the upgrade, for the audit log.
-fn today() -> Actor {
+pub fn today() -> Actor {
     Actor::new("today", "after the upgrade")
-}
-
-async fn until_queue_length<S: DedupStore + Clone>(store: &S, queue: &str, count: u64) -> anyhow::Result<()> {
-    let operator = Operator::new(store.clone());
-    until(&format!("{count} entries wait in {queue}"), async || {
-        let queues = operator.overview().await?.queues;
-        Ok(queues.iter().find(|entry| entry.name == queue).map_or(0, |entry| entry.waiting) == count)
-    })
-    .await
 }
 
 #[async_trait]

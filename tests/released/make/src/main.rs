@@ -1,6 +1,8 @@
 //! Generates the stores and `ids.txt` in `../data`, using the release that it is built against. `make.sh` runs it.
+#![allow(unreachable_pub, reason = "the tests include these modules too")]
 
 mod broker_ids;
+mod format_ids;
 mod ids;
 mod recording_store;
 mod servers;
@@ -8,6 +10,7 @@ mod service;
 mod single_write;
 mod states;
 mod unfinished;
+mod waiting;
 mod entry_points;
 
 use std::path::Path;
@@ -30,6 +33,7 @@ async fn main() -> Result<()> {
     match arguments[..] {
         ["ids", file] => std::fs::write(file, ids::compute().await?)?,
         ["broker-ids", file] => std::fs::write(file, broker_id_lines().await?)?,
+        ["format-ids", file] => std::fs::write(file, format_id_lines().await?)?,
         ["sled", directory] => embedded::<einmal::store::sled::Sled>(Path::new(directory)).await?,
         ["fjall", directory] => embedded::<einmal::store::fjall::Fjall>(Path::new(directory)).await?,
         ["postgres", directory] => postgres(Path::new(directory)).await?,
@@ -52,6 +56,11 @@ async fn broker_id_lines() -> Result<String> {
         lines.push('\n');
     }
     Ok(lines)
+}
+
+async fn format_id_lines() -> Result<String> {
+    let identities = format_ids::compute(&servers::mosquitto()?).await?;
+    identities.iter().map(|identity| Ok(serde_json::to_string(identity)? + "\n")).collect()
 }
 
 /// Fills an embedded store, so that half of the records are in the database and half are still in the write-ahead

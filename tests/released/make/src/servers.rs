@@ -1,7 +1,7 @@
 //! Starts the generator's PostgreSQL and Redis servers, and dumps their data.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -35,6 +35,10 @@ pub fn dump_postgres(server: &Cluster, folder: &Path, directory: &Path) -> Resul
     // Lines that start with a backslash are commands for psql, which the tests don't use.
     let lines: Vec<_> = dump.lines().filter(|line| !line.starts_with('\\')).collect();
     Ok(std::fs::write(directory.join("dump.sql"), lines.join("\n"))?)
+}
+
+pub fn mosquitto() -> Result<PathBuf> {
+    einmal_services::mosquitto::program().context("Mosquitto is not installed: run `cargo xtask setup`")
 }
 
 pub fn start_redis(folder: &Path) -> Result<Server> {

@@ -11,7 +11,10 @@ use einmal::operator::{Actor, Decision, Filter, Operator, RedriveOptions};
 use einmal::outbox::{Message, Outbox, Sender};
 use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
 use einmal::store::queue::{QueueName, Which};
-use einmal::{Context, DedupKey, DedupStore, Failure, Idempotent, MessageId, Reply, Scope, Settings};
+use einmal::worker::{Assignment, Incoming};
+use einmal::{
+    Context, DedupKey, DedupStore, Delivery, Failure, Idempotent, MessageId, Position, Reply, Scope, Settings,
+};
 use einmal_http::webhook::{Provider, WebhookReceiver};
 use http::Request;
 use http_body_util::Full;
@@ -19,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use crate::service::{self, Effects, TEN_YEARS, policy, until};
+use crate::waiting;
 
 /// A delay that is still pending when the data is written, and has passed when a test runs.
 const SHORT_DELAY: Duration = Duration::from_secs(30);
@@ -26,6 +30,7 @@ const SHORT_DELAY: Duration = Duration::from_secs(30);
 /// Leaves jobs, accepted requests and dead letters. Workers that are inside a handler keep running, so that the data
 /// looks as if the process had been killed.
 pub async fn leave<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result<()> {
+    Box::pin(waiting_messages(store)).await?;
     indexed_dead_letters(store).await?;
     paused_jobs(store).await?;
     jobs(store).await?;
@@ -192,7 +197,8 @@ async fn dead_letters<S: DedupStore + Clone>(store: &S) -> Result<()> {
     let third = DedupKey::new(Scope::new("payments")?, MessageId::new("p-3")?);
     until("the redrive is half finished", async || {
         let phase = store.get(&third).await?.map(|record| record.phase);
-        let counts = operator.redrives().await?.first().map(|redrive| (redrive.counts.done, redrive.counts.under_way));
+        let counts =
+            operator.redrives().await?.first().map(|redrive| (redrive.counts.done, redrive.counts.under_way));
         let remaining = operator.letters(&filter(&ids[..5]), 5).await?.len();
         let started = matches!(phase, Some(einmal::claim::Phase::InProgress { started: true, .. }));
         Ok(started && counts == Some((2, 1)) && remaining == 3)
@@ -203,7 +209,9 @@ async fn dead_letters<S: DedupStore + Clone>(store: &S) -> Result<()> {
 /// Leaves a job in a scope that an operator has paused.
 async fn paused_jobs<S: DedupStore + Clone>(store: &S) -> Result<()> {
     let jobs = Jobs::builder(store.clone(), "payouts").build()?;
-    Operator::new(store.clone()).pause(&Scope::new(jobs.name())?, &Actor::new("on-call", "the bank is down")).await?;
+    Operator::new(store.clone())
+        .pause(&Scope::new(jobs.name())?, &Actor::new("on-call", "the bank is down"))
+        .await?;
     jobs.enqueue(Job::new("paused", "Auszahlung")).await?;
     Ok(())
 }
@@ -219,6 +227,46 @@ async fn indexed_dead_letters<S: DedupStore + Clone>(store: &S) -> Result<()> {
     }
     Operator::new(store.clone()).groups(&Filter::default()).await?;
     let (queue, index) = (store.queue().context("the store has no queue")?, "einmal:index:consumer:imports");
-    ensure!(queue.list(&QueueName::new(index)?, Which::Dead, None, 9).await?.entries.len() == 1, "no index was stored");
+    ensure!(
+        queue.list(&QueueName::new(index)?, Which::Dead, None, 9).await?.entries.len() == 1,
+        "no index was stored"
+    );
     Ok(())
+}
+
+/// Leaves split events that wait behind a retry and behind a dead letter, from a partition and from MQTT.
+async fn waiting_messages<S: DedupStore + Clone>(store: &S) -> Result<()> {
+    let (effects, stop) = (Effects::default(), CancellationToken::new());
+    let shipments = waiting::shipments(store.clone(), "the release", &effects)?;
+    let (server, readings) =
+        waiting::readings(store.clone(), "the release", &effects, &crate::servers::mosquitto()?)?;
+    let (broker, source) = tokio::sync::mpsc::channel(9);
+    let stored = async {
+        let (_stop, assignment) = (stop.clone().drop_guard(), Assignment::default());
+        until("the worker has subscribed", async || Ok(server.log().contains("SUBACK"))).await?;
+        for (offset, (key, payload)) in (0..).zip(waiting::MESSAGES) {
+            let delivery = Delivery::new(Position::in_log("shipments", 0, offset), Some(payload.into()))
+                .with_key(Some(key.into()));
+            ensure!(
+                broker
+                    .send(Incoming { delivery, assignment: assignment.clone(), ack: service::NoAck })
+                    .await
+                    .is_ok()
+            );
+            server.publish(key, [payload], &[])?;
+        }
+        let operator = Operator::new(store.clone());
+        let held = Filter { ids: vec!["b1".to_owned()], ..Filter::default() };
+        until("both workers have tried both keys", async || {
+            Ok(effects.all().len() == 6 && operator.letters(&held, 9).await?.len() == 2)
+        })
+        .await?;
+        // Four events wait, and one entry holds the key of the dead letter.
+        waiting::until_queue_length(store, "consumer:shipments", 5).await?;
+        waiting::until_queue_length(store, readings.jobs().name(), 5).await
+    };
+    let workers = async {
+        anyhow::Ok(tokio::try_join!(shipments.run(source, stop.clone()), readings.run(stop.clone()))?)
+    };
+    tokio::try_join!(workers, stored).map(drop)
 }
