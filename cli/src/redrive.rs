@@ -250,6 +250,7 @@ fn explain_skipped(selection: &Selection, needs_id: u64) {
     if needs_id > conflicts {
         errln!(
             "A dead letter without an ID is skipped if the worker finds no new ID, or is older than version 0.1.3. \
+             It is also skipped if other content has completed under its new ID. \
              Redrive again when all workers have the right ID setting, or assign an ID with --dead-letter and --as."
         );
     }
@@ -294,7 +295,7 @@ fn describe_preview(preview: &Preview) -> String {
         (answered, "will be removed without running: the message is already completed"),
         (
             preview.id_reused,
-            "will be skipped unless a worker finds the same content: the ID has been used again",
+            "will be skipped, or removed if a worker finds the same content: the ID has been used again",
         ),
         (
             refused,

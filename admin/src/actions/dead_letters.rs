@@ -236,7 +236,7 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
         (
             "id-reused",
             preview.id_reused,
-            "will be skipped unless a worker finds the same content: the ID has been used again.",
+            "will be skipped, or removed if a worker finds the same content: the ID has been used again.",
         ),
         (
             "foreign",
