@@ -14,8 +14,9 @@ use crate::message::delivery::{Delivery, Position};
 use crate::message::format::{EVENT_HEADER, ORDERING_KEY_HEADER};
 use crate::message::id::{MessageId, Scope};
 use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter, history};
-use crate::store::queue::{Counts, QueueName};
-use crate::store::system_tables::{consumer_queue, encoding_error, find, is_queue_of};
+use crate::store::local::origins::StoredFeeds;
+use crate::store::queue::QueueName;
+use crate::store::system_tables::{consumer_queue, encoding_error};
 
 /// Whether reading removes dead letters from the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,10 +79,10 @@ impl Operator {
         skips_completed: bool,
     ) -> Result<Vec<Collected>> {
         self.queue()?;
-        let queues = self.store.all_counts().await?;
+        let feeds = StoredFeeds::read(&self.store).await?;
         let calls: Vec<_> = dead_letters
             .iter()
-            .map(|dead_letter| self.collect_one(dead_letter, &queues, scope, reading, skips_completed))
+            .map(|dead_letter| self.collect_one(dead_letter, &feeds, scope, reading, skips_completed))
             .collect();
         Ok(join_calls(calls).await?)
     }
@@ -89,7 +90,7 @@ impl Operator {
     async fn collect_one(
         &self,
         dead_letter: &Delivery,
-        queues: &[Counts],
+        feeds: &StoredFeeds,
         scope: Option<&Scope>,
         reading: Reading,
         skips_completed: bool,
@@ -97,7 +98,7 @@ impl Operator {
         let Some((stored, reason)) = parse_dead_letter(dead_letter, scope) else {
             return Ok(Collected::NoScope);
         };
-        let entry = stored.entry(&worker_queue(queues, &stored.metadata.scope)).ok_or_else(encoding_error)?;
+        let entry = stored.entry(&worker_queue(feeds, &stored)).ok_or_else(encoding_error)?;
         let description =
             header_text(dead_letter, "einmal-detail").or(header_text(dead_letter, "einmal-last-error"));
         let history = history(header_number(dead_letter, "einmal-attempts").unwrap_or_default(), description);
@@ -138,15 +139,20 @@ impl Operator {
     }
 }
 
-/// Returns the queue whose dead letters the workers of `scope` redrive. Only the store's `queues` can tell that it is a
-/// job queue, because a broker's consumer can have any scope.
-fn worker_queue(queues: &[Counts], scope: &Scope) -> QueueName {
-    let consumer = consumer_queue(scope);
-    // An outbox destination can have the name of a consumer's scope.
-    let has_jobs = |name: &str| ["jobs:", "webhook:", "mqtt:"].iter().any(|prefix| name.starts_with(prefix));
-    let mut names = queues.iter().map(|counts| &counts.queue);
-    let jobs = names.find(|queue| has_jobs(queue.as_str()) && is_queue_of(queue.as_str(), scope));
-    jobs.filter(|_| find(queues, &consumer).is_none()).cloned().unwrap_or(consumer)
+/// Returns the queue of the worker that can redrive `stored`. A job's position is its queue.
+fn worker_queue(feeds: &StoredFeeds, stored: &StoredDeadLetter) -> QueueName {
+    let scope = &stored.metadata.scope;
+    let source: &str = stored.delivery.position().source();
+    let mqtt = format!("mqtt:{}", scope.as_str());
+    let has_topic = header_text(&stored.delivery, "mqtt-topic-name") == Some(source);
+    // A broker's queue can have such a name too.
+    let is_job =
+        ["jobs:", "webhook:"].iter().any(|prefix| source.starts_with(prefix)) && !feeds.has_broker(scope);
+    let name = match source == mqtt || has_topic && feeds.has_source(&mqtt) {
+        true => Some(mqtt.as_str()),
+        false => is_job.then_some(source),
+    };
+    name.and_then(|name| QueueName::new(name).ok()).unwrap_or_else(|| consumer_queue(scope))
 }
 
 fn header_text<'a>(dead_letter: &'a Delivery, name: &'a str) -> Option<&'a str> {

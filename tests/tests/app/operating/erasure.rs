@@ -18,8 +18,8 @@ use super::deployment::ada;
 const NAME: &str = "Lovelace";
 
 fn request(key: &DedupKey) -> ClaimRequest {
-    let (token, fingerprint, rules) =
-        (Token::random(), Some(Fingerprint::raw(None)), Policy::default().rules());
+    let (token, fingerprint) = (Token::random(), Some(Fingerprint::raw(None)));
+    let rules = Policy::builder().max_result(32 * 1024).build().unwrap().rules();
     ClaimRequest { key: key.clone(), token, fingerprint, rules, started: true, group: None }
 }
 

@@ -59,6 +59,10 @@ impl StoredFeeds {
         self.0.iter().any(|feed| &*feed.source == source)
     }
 
+    pub(crate) fn has_broker(&self, scope: &Scope) -> bool {
+        self.0.iter().any(|feed| feed.scope == scope.as_str() && feed.has_scope_setting())
+    }
+
     pub(crate) fn scopes(&self) -> BTreeSet<Scope> {
         self.0.iter().filter_map(|feed| Scope::stored(&feed.scope)).collect()
     }
