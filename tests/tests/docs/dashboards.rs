@@ -49,7 +49,8 @@ fn quoted(text: &str) -> impl Iterator<Item = &str> {
 fn sources(path: &Path) -> Vec<String> {
     match std::fs::read_dir(path) {
         Ok(entries) => entries.flat_map(|entry| sources(&entry.unwrap().path())).collect(),
-        Err(_) => vec![read(path)],
+        Err(_) if path.extension().is_some_and(|extension| extension == "rs") => vec![read(path)],
+        Err(_) => Vec::new(),
     }
 }
 
