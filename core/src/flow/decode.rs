@@ -8,7 +8,7 @@ use crate::message::identify::NotNow;
 use crate::outcome::{FailReason, truncate_reason};
 use crate::queue_format::split;
 
-const SEVERAL_EVENTS: &str = "it has several events, but is in the store as one message: redrive it to split it, or \
+pub(crate) const SEVERAL_EVENTS: &str = "it has several events, but is in the store as one message: redrive it to split it, or \
     if it is a job, enqueue one job per event";
 /// The handler would otherwise get the whole message once for each of its events.
 const FORMAT_REMOVED: &str = "its header `einmal-event` selects one of several events, but the consumer has no format \

@@ -76,10 +76,14 @@ pub(crate) async fn fingerprints(
     })
 }
 
-/// Returns the fingerprints of `Job::json` and `Job::new`. An enqueued job is compared with a record of either rule.
+/// Returns the fingerprint for a new record, and then those of `Job::json` and `Job::new`, which are only for comparing.
 fn job_fingerprints(delivery: &Delivery) -> Vec<Fingerprint> {
     let payload: Option<&[u8]> = delivery.payload().map(AsRef::as_ref);
-    vec![Fingerprint::canonical_json(payload, &[]), Fingerprint::raw(payload)]
+    vec![
+        Fingerprint::for_unknown_rule(payload),
+        Fingerprint::canonical_json(payload, &[]),
+        Fingerprint::raw(payload),
+    ]
 }
 
 /// Returns whether the outcome that a queued `message` has found belongs to different content. Its claim could not tell

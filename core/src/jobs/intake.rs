@@ -17,6 +17,7 @@ use crate::message::id::Scope;
 use crate::mode::Mode;
 use crate::outbox::Bound;
 use crate::settings::Settings;
+use crate::store::local::LocalState;
 use crate::store::local::origins::{Arrival, StoredFeeds};
 use crate::store::queue::QueueName;
 use crate::worker::{Chosen, FinalResult, Worker};
@@ -99,6 +100,28 @@ impl JobIntake {
     /// # Cancel safety
     /// If the future is dropped, the messages may or may not be stored. It is safe to repeat the call.
     pub async fn accept(&self, deliveries: &[Delivery]) -> Result<(), Unsettled> {
+        match (self.accept_whole(deliveries).await, deliveries) {
+            (Err(Unsettled::Store(error)), [delivery]) if self.exceeds_store(delivery, &error) => {
+                let problem = format!(
+                    "its {} bytes are too large for the store, so its payload was discarded: raise `max_bytes`",
+                    delivery.size()
+                );
+                self.reject(delivery.clone().with_payload(Some(bytes::Bytes::new())), &problem).await
+            }
+            (result, _) => result,
+        }
+    }
+
+    /// Returns whether `delivery` has no space as a dead letter, and would not fit into the queue of an empty store.
+    fn exceeds_store(&self, delivery: &Delivery, refusal: &StoreError) -> bool {
+        let disk = self.worker.jobs().shared.store.local_state().and_then(LocalState::disk);
+        matches!(refusal.max_write(), Some((_, false)))
+            && disk
+                .zip(delivery.payload())
+                .is_some_and(|(disk, payload)| payload.len() as u64 > disk.max_bytes / 2)
+    }
+
+    async fn accept_whole(&self, deliveries: &[Delivery]) -> Result<(), Unsettled> {
         let (flow, never) = (self.flow(), CancellationToken::new());
         let (mut identified, mut unusable, mut bytes, mut duplicates) = (Vec::new(), Vec::new(), 0, 0);
         let (mut oversized, mut retained) = (Vec::new(), 0);

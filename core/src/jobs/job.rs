@@ -216,6 +216,8 @@ impl Payload {
     pub(super) fn conflicts_by_other_rule(&self, stored: &Fingerprint) -> bool {
         let is_raw = stored.version() == Fingerprint::raw(None).version();
         is_raw == self.is_json && stored.conflicts_with(&self.fingerprint(!self.is_json))
+            || stored.is_comparable_with(Fingerprint::for_unknown_rule(None))
+                && *stored != Fingerprint::for_unknown_rule(self.bytes.as_deref())
     }
 }
 

@@ -60,6 +60,8 @@ impl Fingerprint {
     const ENVELOPE: u8 = 4;
     /// Version for an event that a format has decoded.
     const DECODED: u8 = 5;
+    /// Version of [`Fingerprint::for_unknown_rule`].
+    const UNKNOWN_RULE: u8 = 6;
     /// A version flag that [`Fingerprint::from_json`] sets if the digest includes exact numbers. As a special case,
     /// the version that consists of only this flag is the exact form of [`Fingerprint::FIRST_CUSTOM_VERSION`].
     /// [`Fingerprint::with_type`] sets it too.
@@ -150,6 +152,12 @@ impl Fingerprint {
         Self { version: version.max(Self::FIRST_CUSTOM_VERSION), digest: Sha256::digest(bytes).into() }
     }
 
+    /// Hashes a redriven job whose producer's rule is unknown. Its own version keeps it from being compared with a
+    /// fingerprint that the producer has chosen.
+    pub(crate) fn for_unknown_rule(payload: Option<&[u8]>) -> Self {
+        Self { version: Self::UNKNOWN_RULE, ..Self::canonical_json(payload, &[]) }
+    }
+
     /// Hashes a Kafka record whose ID is its position. The record's timestamp and key are included, because a
     /// recreated topic reuses positions for other records, which may have equal `content`.
     fn for_record(content: Option<Self>, record: &Delivery, sent_at: Timestamp) -> Self {
@@ -211,6 +219,9 @@ impl Fingerprint {
     /// Returns whether a built-in policy gives `delivery` this fingerprint, for callers that lack the worker's settings.
     pub(crate) fn is_known_to_match(self, delivery: &Delivery, id: &str) -> bool {
         use FingerprintPolicy::{CanonicalJson, CloudEvent, Message, RawPayload};
+        if self.version == Self::UNKNOWN_RULE {
+            return self == Self::for_unknown_rule(delivery.payload().map(AsRef::as_ref));
+        }
         [Message, RawPayload, CloudEvent, CanonicalJson { leave_out: Vec::new() }].iter().any(|policy| {
             let content = policy.of(delivery);
             [content, policy.for_payload_id(delivery, id), policy.for_record(content, delivery)]

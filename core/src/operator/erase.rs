@@ -187,8 +187,9 @@ impl fmt::Display for Obstacle {
             Self::Pending => "it has yet to run or be delivered; wait for that, or cancel it",
             Self::InFlight => "its message has no final outcome yet; wait for a worker to finish it",
             Self::Redrive => "it may store the data again; wait for a worker to end it",
-Self::SharedMessage => {
-                "its message has the data, but also other events; redrive those or let them run, or erase them too"
+            Self::SharedMessage => {
+                "its message has the data, but also other events; redrive those or let them run, or erase them too \
+                 (a message that is not split yet runs all of its events)"
             }
             Self::Store => {
                 "the store can't erase it without letting a duplicate run; upgrade or stop the worker of an embedded \
@@ -245,6 +246,7 @@ impl Operator {
     /// Searches in the direction in which messages move, so that none is missed on its way.
     async fn run_erasure(&self, mut redaction: Redaction<'_>) -> Result<ErasureReport> {
         self.find_erased_steps(&mut redaction).await?;
+        self.find_split_messages(&mut redaction).await?;
         for counts in self.store.all_counts().await? {
             if counts.waiting > 0 && !is_internal(&counts.queue) {
                 self.erase_entries(&counts.queue, &mut redaction).await?;

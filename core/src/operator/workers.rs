@@ -15,19 +15,14 @@ use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::Scope;
 use crate::store::queue::Counts;
-use crate::store::system_tables::{Row, Table, find};
+pub(super) use crate::store::system_tables::MAX_REPORT_AGE;
+use crate::store::system_tables::{REQUEST_LIFETIME, Row, Table, WATCHERS, find};
 
 /// How often a worker polls the store for operator requests.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long workers keep reporting after one request. A watching operator renews its request after half of this time.
-const REQUEST_LIFETIME: Duration = Duration::from_secs(30);
-/// A worker whose last report is older than this is considered gone.
-pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
-/// The same, for the reports that busy workers store in the history once a minute.
+/// Like [`MAX_REPORT_AGE`], for the reports that busy workers store in the history once a minute.
 const MAX_RECORDED_AGE: Duration = Duration::from_secs(90);
 
-/// Each row is a request for reports.
-const WATCHERS: Table<()> = Table::new("watchers");
 const REPORTS: Table<Report> = Table::new("reports");
 
 #[cfg(unix)]
@@ -101,6 +96,9 @@ pub struct Report {
     /// The activity that is not in the history yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) increment: Option<Increment>,
+    /// Tells writers that it can read events which share their payload.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) reads_originals: bool,
 }
 
 /// An open [circuit breaker](crate::worker::CircuitBreaker).
@@ -176,6 +174,7 @@ impl Report {
             lag_is_shared: false,
             age_seconds: 0.0,
             increment: None,
+            reads_originals: true,
         }
     }
 }
@@ -215,22 +214,13 @@ impl Operator {
         } else {
             latest(self.recorded_reports().await?, MAX_RECORDED_AGE)
         };
-        reports.iter_mut().for_each(|report| report.increment = None);
+        reports.iter_mut().for_each(|report| (report.increment, report.reads_originals) = (None, false));
         Ok(WorkerStatus { reports, is_live: request_age.is_some() })
     }
 
     /// Stores a request if one is needed. Returns the age of the oldest valid request, if there is any.
     pub(super) async fn request_reports(&self) -> Result<Option<Duration>, StoreError> {
-        let (store, watchers) = (&self.store, WATCHERS.read(&self.store).await?);
-        let age = watchers.iter().map(|row| row.age).filter(|age| *age < REQUEST_LIFETIME).max();
-        if watchers.iter().all(|row| row.age > REQUEST_LIFETIME / 2) {
-            if let Err(error) = WATCHERS.append(store, &()).await {
-                tracing::debug!(%error, "workers can't be asked for their reports");
-                return Ok(age);
-            }
-            let _ = WATCHERS.remove_expired(store, &watchers, REQUEST_LIFETIME).await;
-        }
-        Ok(Some(age.unwrap_or_default()))
+        self.store.request_reports().await
     }
 
     pub(super) async fn is_watched(&self) -> Result<bool, StoreError> {

@@ -17,19 +17,18 @@ pub(crate) async fn accept_divided(
     divide(store, requests, true).await
 }
 
-/// Works like [`accept_divided`] for a redrive. An entry that is too large is refused like a conflict, so that its dead
-/// letter stays.
+/// Works like [`accept_divided`] for a redrive. The dead letter of an entry that is too large must stay.
 pub(crate) async fn accept_redriven(
     store: &TimedStore,
     mut requests: Vec<AcceptRequest>,
-) -> Result<Vec<AcceptAnswer>, StoreError> {
+) -> Result<Vec<Option<AcceptAnswer>>, StoreError> {
     let responses = Box::pin(divide(store, &mut requests, false)).await?;
     for (AcceptRequest { key, .. }, _) in
         requests.iter().zip(&responses).filter(|(_, response)| response.is_none())
     {
         tracing::warn!(%key, "a dead letter is too large for the store's queue: raise `max_bytes` or free disk space");
     }
-    Ok(responses.into_iter().map(|response| response.unwrap_or(AcceptAnswer::Conflict)).collect())
+    Ok(responses)
 }
 
 async fn divide(

@@ -10,6 +10,8 @@
 //! Invariant: An original that a writer has touched since it was found unused is not removed.
 //! Tested by `removal_and_writer_never_both_succeed`.
 
+mod readers;
+
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -17,6 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
+pub(crate) use self::readers::can_share;
 use super::queue::{
     AcceptRequest, Entry, EntryId, EntryLocation, Handover, HandoverKind, History, Listed, NoteRequest,
     Progress, QueueName, Shard, Verdict,
@@ -33,6 +36,8 @@ const MAX_TABLE_BYTES: u64 = 1 << 30;
 /// A table may use one of this many parts of an embedded store's `max_bytes`.
 const DISK_PARTS: u64 = 8;
 const SIZE_TTL: Duration = Duration::from_secs(1);
+/// A writer stores its events within this time after its touch.
+const WRITE_TIME: Duration = Duration::from_secs(60);
 const PAGE_LEN: usize = 512;
 
 /// What the users of a store share within one process.
@@ -44,6 +49,7 @@ pub(crate) struct Cache {
     sizes: tokio::sync::Mutex<HashMap<QueueName, (Duration, u64)>>,
     /// The events of a message are usually read one after another.
     last_read: Mutex<Option<(OriginalId, Bytes)>>,
+    readers: readers::Known,
 }
 
 /// One table of originals.
@@ -63,13 +69,21 @@ impl OriginalTable<'_> {
 
     /// Returns whether an event may refer to the original, or `None` if it is not stored.
     pub(crate) async fn touch(&self, id: OriginalId) -> Result<Option<bool>, StoreError> {
-        let note = NoteRequest::Write(Bytes::copy_from_slice(&rand::random::<[u8; 8]>()));
+        let now = self.store.clock.wall().as_micros().to_be_bytes();
+        let note = NoteRequest::Write([now, rand::random()].concat().into());
         Ok(self.note(id.order(), note).await?.map(|progress| !progress.cancel))
     }
 
     /// Returns a value that every touch changes.
     pub(crate) async fn last_touch(&self, order: u64) -> Result<Bytes, StoreError> {
         Ok(self.note(order, NoteRequest::Read).await?.unwrap_or_default().note)
+    }
+
+    /// Returns how much longer the writer of `last_touch` may take to store its events.
+    pub(crate) fn write_time_left(&self, last_touch: &[u8]) -> Duration {
+        let touched_at = last_touch.first_chunk().copied().map_or(0, u64::from_be_bytes);
+        let age = self.store.clock.wall().as_micros().saturating_sub(touched_at);
+        WRITE_TIME.saturating_sub(Duration::from_micros(age))
     }
 
     /// Stores `payload` unless it is stored already, and returns whether an event may refer to it.

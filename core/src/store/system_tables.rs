@@ -49,6 +49,13 @@ pub(crate) const REDRIVES_PREFIX: &str = "einmal:redrives:";
 
 const PAGE_SIZE: usize = 512;
 
+/// Each row is a request for reports.
+pub(crate) const WATCHERS: Table<()> = Table::new("watchers");
+/// How long workers keep reporting after one request. A watching operator renews its request after half of this time.
+pub(crate) const REQUEST_LIFETIME: Duration = Duration::from_secs(30);
+/// A worker whose last report is older than this is considered gone.
+pub(crate) const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
+
 tokio::task_local! {
     /// Set while Einmal itself reads queue statistics, so that `look` includes the internal queues. A separate trait
     /// method would not work: a store wrapper that a user wrote for an earlier version would forward only `look`, and
@@ -226,6 +233,20 @@ impl Rows<'_> {
 }
 
 impl TimedStore {
+    /// Asks the workers for reports if needed. Returns the age of the oldest valid request, if there is any.
+    pub(crate) async fn request_reports(&self) -> Result<Option<Duration>, StoreError> {
+        let watchers = WATCHERS.read(self).await?;
+        let age = watchers.iter().map(|row| row.age).filter(|age| *age < REQUEST_LIFETIME).max();
+        if watchers.iter().all(|row| row.age > REQUEST_LIFETIME / 2) {
+            if let Err(error) = WATCHERS.append(self, &()).await {
+                tracing::debug!(%error, "workers can't be asked for their reports");
+                return Ok(age);
+            }
+            let _ = WATCHERS.remove_expired(self, &watchers, REQUEST_LIFETIME).await;
+        }
+        Ok(Some(age.unwrap_or_default()))
+    }
+
     /// Returns the statistics of all queues, including the internal ones.
     pub(crate) async fn all_counts(&self) -> Result<Vec<Counts>, StoreError> {
         let Some(queue) = self.queue() else { return Ok(Vec::new()) };

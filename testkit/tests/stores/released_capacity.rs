@@ -97,7 +97,23 @@ async fn jobs_that_were_sent_far_beyond_max_bytes_run<E: Engine>() {
     assert_eq!(tokio::join!(worker.run(stop.clone()), drains).0.unwrap().ran_ok, sent);
 }
 
+async fn restarts_do_not_let_a_full_store_grow<E: Engine>() {
+    let (directory, mut store) = unpack::<E>("0.1.2").await;
+    let mut taken = Vec::new();
+    for round in 0..3 {
+        for number in 0..100 {
+            let _ = store.forget(&key(&round.to_string(), number)).await.unwrap();
+        }
+        taken.push(offer(&store, &format!("large{round}"), Work::Jobs(256 << 10), 100).await);
+        store.close().await.unwrap();
+        drop(store);
+        store = open(&directory.path().join("store")).await;
+    }
+    assert!(taken[1] + taken[2] < taken[0], "{taken:?}");
+}
+
 on_both_engines! {
+    restarts_do_not_let_a_full_store_grow,
     jobs_that_were_sent_far_beyond_max_bytes_run,
     store_of_0_1_2_takes_as_much_as_it_did,
     store_that_0_1_3_found_full_gets_its_capacity_back,

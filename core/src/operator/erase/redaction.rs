@@ -1,7 +1,9 @@
 //! The state of one erasure: what matches it, and what it has found so far.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::{Mutex, PoisonError};
 
+use super::events::SplitMessages;
 use super::{Erasure, ErasureReport, Obstacle, Occurrence};
 use crate::error::{ELLIPSIS, InvalidSetting, MAX_REASON_LEN};
 use crate::message::delivery::KeptOriginal;
@@ -18,6 +20,7 @@ pub(super) const ERASED: &str = crate::claim::state::ERASED;
 const FIXED_SCOPES: [&str; 4] = ["einmal:", "jobs:", "outbox:", "webhook:"];
 const MAX_EXAMPLES: usize = 20;
 const MAX_NEAR_MATCHES: usize = 1000;
+const MIN_CACHED_LEN: usize = 1024;
 /// The first bytes of gzip, zlib, Zstandard, LZ4, Snappy and ZIP data.
 const COMPRESSED: [&[u8]; 7] = [
     b"\x1f\x8b",
@@ -39,10 +42,13 @@ pub(crate) struct Redaction<'a> {
     pub(super) matched_in_steps: HashSet<DedupKey>,
     /// The number of erased events for the table and order hash of each original.
     pub(super) erased_references: HashMap<(QueueName, u64), usize>,
+    pub(super) split_messages: SplitMessages,
     /// The descriptions of the redrives that ran those messages.
     pub(crate) descriptions: Vec<String>,
     /// Whether a text was within a longer word since the last call of `end_place`.
     is_near: bool,
+    /// The last long text that was searched, and the result. All events of a message have the same payload.
+    last_search: Mutex<(Vec<u8>, Found)>,
 }
 
 impl<'a> Redaction<'a> {
@@ -54,12 +60,25 @@ impl<'a> Redaction<'a> {
             keys: HashSet::new(),
             matched_in_steps: HashSet::new(),
             erased_references: HashMap::new(),
+            split_messages: SplitMessages::default(),
             descriptions: Vec::new(),
             is_near: false,
+            last_search: Mutex::default(),
         }
     }
 
     fn find(&self, bytes: &[u8]) -> Found {
+        if bytes.len() < MIN_CACHED_LEN {
+            return self.search(bytes);
+        }
+        let mut last = self.last_search.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.0 != bytes {
+            *last = (bytes.to_vec(), self.search(bytes));
+        }
+        last.1
+    }
+
+    fn search(&self, bytes: &[u8]) -> Found {
         match self.erasure.texts.iter().map(|text| text.find(bytes)).max().unwrap_or_default() {
             Found::WithinWord if self.erasure.within_words => Found::Whole,
             found => found,

@@ -379,11 +379,11 @@ impl Execution<'_> {
         }
         for ((index, dead_letter, _), response) in batch.iter().zip(responses) {
             match response {
-                AcceptAnswer::Accepted(_) => {
+                Some(AcceptAnswer::Accepted(_)) => {
                     self.runs.insert(*index, Runs::new([dead_letter]));
                     self.log.push(dead_letter.log_entry(), self.operator.store.clock.monotonic());
                 }
-                AcceptAnswer::Known(record)
+                Some(AcceptAnswer::Known(record))
                     if dead_letter.decide(Some(&record)) == RedriveDecision::AlreadyCompleted =>
                 {
                     self.end_without_run(*index);

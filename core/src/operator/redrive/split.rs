@@ -40,8 +40,8 @@ impl Split {
         Self { events, reason, history }
     }
 
-    /// Enqueues the events that may run, and dead-letters the refused ones separately. If all are refused, it writes
-    /// nothing and returns `None`.
+    /// Enqueues the events that may run, and dead-letters the refused ones separately. Returns `None` if the whole
+    /// dead letter must stay, because all are refused or one is too large for the store.
     pub(super) async fn enqueue(
         &self,
         operator: &Operator,
@@ -69,10 +69,12 @@ impl Split {
             let mut responses = accept_redriven(&operator.store, requests).await?.into_iter();
             for event in runnable {
                 match responses.next().ok_or_else(missing_response)? {
-                    AcceptAnswer::Accepted(_) => enqueued.accepted.push(event),
-                    AcceptAnswer::Known(record)
+                    Some(AcceptAnswer::Accepted(_)) => enqueued.accepted.push(event),
+                    Some(AcceptAnswer::Known(record))
                         if event.decide(Some(&record)) == RedriveDecision::AlreadyCompleted => {}
-                    _ => enqueued.refused.push(event),
+                    Some(_) => enqueued.refused.push(event),
+                    // Its own dead letter would be just as large.
+                    None => return Ok(None),
                 }
             }
         }

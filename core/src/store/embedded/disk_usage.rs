@@ -167,7 +167,10 @@ impl DiskUsage {
         };
         let measured = usage.measure(disk, journal);
         if let Some(soft_limit) = &usage.soft_limit {
-            soft_limit.allow(measured.used_bytes);
+            // Growth towards the ceiling must not raise the ceiling of the next process.
+            soft_limit
+                .allow(measured.used_bytes.min(journal::read_allowed_bytes(&base.path).unwrap_or(u64::MAX)));
+            soft_limit.save(journal);
         }
         usage
     }
@@ -287,6 +290,9 @@ impl DiskUsage {
 
     /// Counts `bytes` as written, and measures the files if a measurement is due.
     pub(super) fn count_written(&self, bytes: usize, disk: &dyn Disk, journal: &Journal) {
+        if let Some(soft_limit) = &self.soft_limit {
+            soft_limit.save(journal);
+        }
         if self.unmeasured_bytes.fetch_add(bytes as u64, Relaxed) + bytes as u64 >= self.measure_every_bytes {
             self.measure(disk, journal);
         }

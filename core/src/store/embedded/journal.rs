@@ -38,6 +38,8 @@ pub(super) const FILE_NAME: &str = "einmal.started";
 const MAGIC: &[u8; 8] = b"EINMAL\0\x02";
 /// The position in the header of the disk usage, which earlier versions neither write nor read.
 const DISK_USAGE_OFFSET: usize = 32;
+/// The same for the size that a store in the original format has been allowed to have.
+const ALLOWED_BYTES_OFFSET: usize = 48;
 const HEADER_LEN: usize = 4096;
 /// The size of a slot. An encoded key has at most 547 bytes, and a started record, which has no result or failure
 /// reason, has at most 150.
@@ -150,6 +152,10 @@ impl Journal {
         write_at(&self.file, &usage, DISK_USAGE_OFFSET as u64)
     }
 
+    pub(super) fn record_allowed_bytes(&self, bytes: u64) -> io::Result<()> {
+        write_at(&self.file, &bytes.to_be_bytes(), ALLOWED_BYTES_OFFSET as u64)
+    }
+
     /// Writes the start marker of a claim whose handler is about to run, or whose lease was renewed. Uses `slot` if
     /// the claim already has one.
     pub(super) fn mark_started(
@@ -228,7 +234,15 @@ pub(crate) fn read_only(directory: &Path) -> Result<JournalContents, StoreError>
 }
 
 pub(super) fn read_disk_usage(directory: &Path) -> Option<[u8; 9]> {
-    let mut header = [0; DISK_USAGE_OFFSET + 9];
+    read_field(directory, DISK_USAGE_OFFSET)
+}
+
+pub(super) fn read_allowed_bytes(directory: &Path) -> Option<u64> {
+    read_field(directory, ALLOWED_BYTES_OFFSET).map(u64::from_be_bytes).filter(|bytes| *bytes > 0)
+}
+
+fn read_field<const LEN: usize>(directory: &Path, offset: usize) -> Option<[u8; LEN]> {
+    let mut header = vec![0; offset + LEN];
     File::open(directory.join(FILE_NAME)).ok()?.read_exact(&mut header).ok()?;
     header.last_chunk().copied()
 }

@@ -8,6 +8,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
+use super::journal::Journal;
+
 /// Version 0.1.2 noticed the limit up to 1 MiB of writes late, and each write goes to the log and to the database.
 pub(super) const TOLERANCE_BYTES: u64 = 2 << 20;
 
@@ -16,17 +18,32 @@ pub(super) struct SoftLimit {
     headroom: u64,
     /// The largest size that the store has been allowed to have, which is at least `max_bytes`.
     allowed_bytes: AtomicU64,
+    saved_bytes: AtomicU64,
     /// Whether queued jobs are getting their IDs although the limit is reached. Any message may then be such a job.
     pub(super) is_draining_jobs: AtomicBool,
 }
 
 impl SoftLimit {
     pub(super) fn new(max_bytes: u64, headroom: u64) -> Self {
-        Self { headroom, allowed_bytes: max_bytes.into(), is_draining_jobs: false.into() }
+        Self {
+            headroom,
+            allowed_bytes: max_bytes.into(),
+            saved_bytes: 0.into(),
+            is_draining_jobs: false.into(),
+        }
     }
 
     pub(super) fn allow(&self, bytes: u64) {
         self.allowed_bytes.fetch_max(bytes, Relaxed);
+    }
+
+    /// Records the allowed size for the next process, if it has changed.
+    pub(super) fn save(&self, journal: &Journal) {
+        let allowed = self.allowed_bytes.load(Relaxed);
+        if self.saved_bytes.swap(allowed, Relaxed) != allowed {
+            // A failing disk is reported by the next write that matters.
+            let _ = journal.record_allowed_bytes(allowed);
+        }
     }
 
     /// Returns the size up to which queued jobs run and expired IDs are replaced. Without it, what their handlers write

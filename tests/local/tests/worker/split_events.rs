@@ -1,15 +1,16 @@
 //! Tests of how the events of one message are stored: their size, their original and their erasure.
 
 mod erasure;
+mod older_workers;
 mod small_stores;
 
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use einmal::format::{Decoded, Format, JsonArray, Undecoded, async_trait};
-use einmal::jobs::{Job, Jobs};
+use einmal::jobs::{Enqueued, Job, Jobs};
 use einmal::operator::{Actor, DeadLetterInfo, Filter, Operator, RedriveOptions};
-use einmal::store::queue::{ListKind, Listed, QueueName, Take, Verdict};
+use einmal::store::queue::{Entry, EntryId, ListKind, Listed, QueueName, Take, Verdict};
 use einmal::worker::{DurableRetries, Lanes};
 use einmal::{Context, DedupStore, Delivery, Failure, IdSource, Identify, MemoryStore, Position, Reply};
 use serde_json::{Value, json};
@@ -50,6 +51,10 @@ fn queue(prefix: &str) -> QueueName {
     QueueName::new(format!("{prefix}consumer:{SCOPE}")).unwrap()
 }
 
+fn entry(queue: QueueName, body: Bytes) -> Entry {
+    Entry { queue, id: EntryId::from_bytes([7; 16]), order: 0, delay: std::time::Duration::ZERO, body }
+}
+
 impl Shop {
     fn new(fault: Fault) -> Self {
         let rig = Rig::default();
@@ -57,6 +62,10 @@ impl Shop {
     }
 
     fn start(&self) -> RunningWorker {
+        self.start_on(self.store.clone(), by_id())
+    }
+
+    fn start_on(&self, store: impl DedupStore, identify: Identify) -> RunningWorker {
         let shop = self.clone();
         let handler = move |context: Context| {
             std::future::ready(match *shop.fault.lock().unwrap() {
@@ -67,14 +76,18 @@ impl Shop {
                 }
             })
         };
-        let builder = self.rig.builder(Lanes::Key).identify(by_id()).format(JsonArray).store_dead_letters();
-        run(builder.durable_retries(DurableRetries::default()).build(self.store.clone(), handler).unwrap())
+        let builder = self.rig.builder(Lanes::Key).identify(identify).format(JsonArray).store_dead_letters();
+        run(builder.durable_retries(DurableRetries::default()).build(store, handler).unwrap())
     }
 
     /// Starts a worker, and waits until it has settled `payload`.
     async fn receive(&self, payload: Bytes) -> RunningWorker {
-        let mut running = self.start();
+        self.deliver(self.start(), payload).await
+    }
+
+    async fn deliver(&self, mut running: RunningWorker, payload: Bytes) -> RunningWorker {
         let delivery = Delivery::new(Position::in_log("orders", 0, 0), Some(payload));
+        let delivery = delivery.with_headers(vec![header("n", "abc")]);
         drive(&self.rig.clock, running.source.push(delivery.with_key(Some("shop".into()))).wait()).await;
         running
     }
@@ -222,4 +235,24 @@ async fn job_that_is_slow_to_decode_is_not_handed_back_for_ever() {
     let _running = crate::jobs::RunningJobWorker::spawn(worker.unwrap());
     advance_time(&rig.clock, 15 * SECOND).await;
     assert_eq!(rig.call_count(), 3);
+}
+
+#[tokio::test]
+async fn duplicate_of_a_redriven_job_is_no_conflict_under_the_rule_of_its_producer() {
+    let Shop { rig, store, .. } = Shop::new(None);
+    let jobs = Jobs::builder(store.clone(), "q").clock(rig.clock.shared()).build().unwrap();
+    let job = |item: &str| {
+        let payload = json!({ "item": item, "sent_at": 1 }).to_string();
+        let fingerprint = einmal::Fingerprint::canonical_json(Some(payload.as_bytes()), &["/sent_at".into()]);
+        Job::new("1", payload).compared_by(Some(fingerprint))
+    };
+    let _ = jobs.enqueue(job("apple")).await.unwrap();
+    let handler = async |_: Context| Err::<(), _>(Failure::reject("no stock"));
+    let _running = crate::jobs::RunningJobWorker::spawn(jobs.worker().build(store.clone(), handler).unwrap());
+    run_until(&rig.clock, async || !jobs.dead_letters(1).await.unwrap().is_empty()).await;
+    let dead = jobs.dead_letters(1).await.unwrap().remove(0);
+    let _ = store.forget(dead.key.as_ref().unwrap()).await.unwrap();
+    assert!(jobs.redrive(&dead).await.unwrap());
+    assert!(matches!(jobs.enqueue(job("apple")).await.unwrap(), Enqueued::Known(_)));
+    assert!(matches!(jobs.enqueue(Job::new("1", "pear")).await.unwrap(), Enqueued::Conflict));
 }

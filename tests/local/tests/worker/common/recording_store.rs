@@ -37,6 +37,7 @@ pub struct RecordingStore<S> {
     stalled: watch::Sender<bool>,
     /// Without local state, each user of the store behaves like a separate process.
     local: Option<LocalState>,
+    has_queue: bool,
 }
 
 impl<S: DedupStore> RecordingStore<S> {
@@ -49,12 +50,17 @@ impl<S: DedupStore> RecordingStore<S> {
             stalled: watch::Sender::new(false),
             max_batch: Arc::new(Mutex::new(usize::MAX)),
             local: None,
+            has_queue: false,
         }
     }
 
     /// Wraps `inner` as one process's connection to a store that several processes share.
     pub fn shared(inner: S) -> Self {
         Self { local: Some(LocalState::default()), ..Self::new(inner) }
+    }
+
+    pub fn with_queue(self) -> Self {
+        Self { has_queue: true, ..self }
     }
 
     /// Sets whether writes of completed outcomes are held back. They continue when the stall ends.
@@ -107,6 +113,10 @@ impl<S: DedupStore> DedupStore for RecordingStore<S> {
 
     fn local_state(&self) -> Option<&LocalState> {
         self.local.as_ref()
+    }
+
+    fn queue(&self) -> Option<&dyn einmal::store::queue::QueueStore> {
+        self.inner.queue().filter(|_| self.has_queue)
     }
 
     fn steps(&self) -> Option<&dyn StepStore> {

@@ -150,3 +150,41 @@ async fn followers_move_into_the_store_in_smaller_calls() {
     .await;
     assert_eq!(counts(&store).await.0, (10, 0));
 }
+
+#[tokio::test]
+async fn message_that_exceeds_the_store_becomes_a_dead_letter_without_its_payload() {
+    let (store, _directory) = open().await;
+    let intake = intake(&store);
+    intake.accept(&[message(large_events(1, 12 << 20))]).await.unwrap();
+    intake.accept(&[message(orders(1))]).await.unwrap();
+    assert!(matches!(counts(&store).await, ((1, 1), ..1000)));
+    let dead = intake.worker().jobs().dead_letters(1).await.unwrap().remove(0);
+    assert!(dead.history.last_error.unwrap().contains("its payload was discarded"));
+}
+
+#[tokio::test]
+async fn redrive_keeps_the_whole_dead_letter_if_an_event_is_too_large() {
+    let directory = tempfile::tempdir().unwrap();
+    let open =
+        |bytes| SledStore::open(SledConfig::builder(directory.path()).max_bytes(bytes).build().unwrap());
+    let builder = || WorkerBuilder::new(Intake, config(Lanes::None)).identify(by_id());
+    let store = open(128 << 20).await.unwrap();
+    let large = format!(r#"[{{"id":"1"}},{{"id":"2","text":"{}"}}]"#, "x".repeat(6 << 20));
+    builder().build(store.clone(), reject).unwrap().accept(&[message(large.into())]).await.unwrap();
+    store.close().await.unwrap();
+    let store = open(128 << 20).await.unwrap();
+    let used = store.stats().await.unwrap().bytes_used.unwrap();
+    store.close().await.unwrap();
+    // This leaves about 12 MiB, and the large event needs 18.
+    let store = open((used + (16 << 20)) * 8 / 7).await.unwrap();
+    let handler = async |_: Context| Ok::<(), Failure>(());
+    let intake = builder().format(JsonArray).build(store.clone(), handler).unwrap();
+    let operator = Operator::new(store.clone());
+    let all = operator.select(&Filter::default()).await.unwrap();
+    operator.redrive(&all, &RedriveOptions::default(), &actor()).await.unwrap();
+    work_until(&intake, async || operator.redrives().await.unwrap().iter().any(|one| one.state.has_ended()))
+        .await;
+    let dead = intake.worker().jobs().dead_letters(1).await.unwrap().remove(0);
+    assert!(dead.delivery.unwrap().header("einmal-event").next().is_none());
+    assert_eq!(counts(&store).await.0.1, 1);
+}
