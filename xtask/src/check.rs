@@ -99,6 +99,7 @@ fn lints(root: &Path) -> Result<()> {
         "clippy",
         "--workspace",
         "--all-targets",
+        "--keep-going",
         "--features",
         ALL_CLIENT_FEATURES,
         "--features",

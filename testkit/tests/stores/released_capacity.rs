@@ -58,11 +58,10 @@ async fn store_that_0_1_3_found_full_gets_its_capacity_back<E: Engine>() {
 async fn full_store_of_0_1_2_takes_an_id_for_each_one_that_is_removed<E: Engine>() {
     let (_directory, store) = unpack::<E>("0.1.2").await;
     let mut round = 0;
-    until_async("a full store", TIMEOUT, async || {
+    while offer(&store, &format!("fill{round}"), Work::Ids(2048), 500).await > 0 {
         round += 1;
-        offer(&store, &format!("fill{round}"), Work::Ids(2048), 500).await == 0
-    })
-    .await;
+        assert!(round < 100, "the store does not become full");
+    }
     assert!(store.stats().await.unwrap().bytes_used < Some(2 * LIMIT));
     for number in 0..20 {
         let _ = store.forget(&key("0", number)).await.unwrap();
