@@ -53,6 +53,8 @@ pub(super) struct Compactor {
 struct Shared {
     keyspace: Keyspace,
     filter: ExpiryFilter,
+    /// The disk space that a compaction leaves for a full write-ahead log and a flush in progress.
+    margin_bytes: u64,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -64,6 +66,8 @@ struct State {
     /// If the tree should be checked for garbage, the share that is worth a rewrite. See [`GARBAGE_PARTS`].
     garbage_parts: Option<u64>,
     last_flush: Option<Instant>,
+    /// The size of the tree from which a flush would take the disk space that the running compaction needs.
+    max_tree_bytes: Option<u64>,
     is_rewriting: bool,
     is_closing: bool,
     failed: Option<StoreError>,
@@ -71,8 +75,14 @@ struct State {
 
 impl Compactor {
     /// Starts the thread, which leaves the tree unchanged until the first flush.
-    pub(super) fn start(keyspace: Keyspace, filter: ExpiryFilter) -> io::Result<Self> {
-        let shared = Arc::new(Shared { keyspace, filter, state: Mutex::default(), changed: Condvar::new() });
+    pub(super) fn start(keyspace: Keyspace, filter: ExpiryFilter, log_bytes: u64) -> io::Result<Self> {
+        let shared = Arc::new(Shared {
+            keyspace,
+            filter,
+            margin_bytes: 8 * log_bytes,
+            state: Mutex::default(),
+            changed: Condvar::new(),
+        });
         let own = Arc::clone(&shared);
         let thread = thread::Builder::new().name("einmal-compact".to_owned()).spawn(move || {
             let failed = catch_panic(|| own.run()).err();
@@ -89,7 +99,10 @@ impl Compactor {
         }
         let is_behind = |state: &mut State| {
             let max = if state.is_rewriting { MAX_L0_TABLES_IN_REWRITE } else { MAX_L0_TABLES };
-            state.failed.is_none() && state.needs_compaction && self.shared.keyspace.l0_table_count() >= max
+            let keyspace = &self.shared.keyspace;
+            let lacks_space = state.max_tree_bytes.is_some_and(|bytes| keyspace.disk_space() >= bytes);
+            state.failed.is_none()
+                && (lacks_space || state.needs_compaction && keyspace.l0_table_count() >= max)
         };
         let state = self.shared.changed.wait_while(self.shared.state(), is_behind);
         state.unwrap_or_else(PoisonError::into_inner).failed.clone().map_or(Ok(()), Err)
@@ -166,13 +179,28 @@ impl Shared {
         let Some(last) = before.iter_levels().last() else { return Ok(()) };
         self.filter.refresh(&self.keyspace)?;
         let copy_bytes = tree.disk_space().min(before.l0().size() + MAX_COPY_BYTES);
-        if free_bytes(self.keyspace.path()).is_none_or(|free| free > copy_bytes)
+        if free_bytes(self.keyspace.path()).is_none_or(|free| free > copy_bytes + self.margin_bytes)
             || before.l0().table_count() >= MAX_L0_TABLES_WITHOUT_SPACE
         {
+            self.reserve_space(copy_bytes);
             tree.compact(Arc::new(strategy(levels, last.size())), KEEP_NO_VERSIONS)?;
         }
-        self.update(|state| state.needs_compaction = tree.current_version().id() != before.id());
+        let old_version = before.id();
+        drop(before);
+        self.update(|state| {
+            state.needs_compaction = tree.current_version().id() != old_version;
+            state.max_tree_bytes = None;
+        });
         Ok(())
+    }
+
+    /// Keeps flushes from taking the disk space for a copy. A store in the original format admits work without
+    /// leaving that space free.
+    fn reserve_space(&self, copy_bytes: u64) {
+        let size = self.keyspace.disk_space();
+        let spare =
+            free_bytes(self.keyspace.path()).map(|free| free.saturating_sub(copy_bytes + self.margin_bytes));
+        self.state().max_tree_bytes = spare.map(|spare| size.saturating_add(spare));
     }
 
     /// Rewrites the tree if one of `parts` parts is garbage and the disk has room for a copy of the rest.
@@ -198,12 +226,13 @@ impl Shared {
         }
         let tree = &self.keyspace.tree;
         let before = tree.current_version();
+        self.reserve_space(live);
         tree.major_compact(table_bytes(live), KEEP_NO_VERSIONS)?;
         drop(before);
         if let Some(last) = tree.current_version().iter_levels().last() {
             *underestimate = last.size().saturating_sub(live);
         }
-        self.update(|state| state.is_rewriting = false);
+        self.update(|state| (state.is_rewriting, state.max_tree_bytes) = (false, None));
         Ok(())
     }
 

@@ -120,7 +120,7 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
         // fjall syncs its directories, but does not sync `keyspaces` after adding the last entry to it.
         sync_directory(&database.join("keyspaces")).map_err(io)?;
     }
-    let compactor = Compactor::start(keyspace.clone(), filter).map_err(|error| {
+    let compactor = Compactor::start(keyspace.clone(), filter, base.log_bytes).map_err(|error| {
         base.error(StoreErrorKind::Unavailable, "a thread could not be started").with_source(error)
     })?;
     Ok(FjallDisk { compactor, _db: db, keyspace, has_hash_prefixes, path: database, _lock: lock })
