@@ -65,6 +65,17 @@ impl SharedStoreWorkers {
         Ok(self.client.query_one(&sql.replace('@', &self.schema), &[]).await?.get(0))
     }
 
+    /// Runs `action` while no handler can write its effect, so that every handler that starts stays in flight.
+    ///
+    /// # Errors
+    /// If the lock can't be taken or released.
+    pub async fn with_effects_blocked<T>(&self, action: impl Future<Output = T>) -> Result<T> {
+        self.client.batch_execute(&format!("BEGIN; LOCK {}.ledger", self.schema)).await?;
+        let result = action.await;
+        self.client.batch_execute("COMMIT").await?;
+        Ok(result)
+    }
+
     /// Returns the number of handlers that `worker` has started.
     ///
     /// # Errors

@@ -110,10 +110,14 @@ async fn worker_suspended_for_longer_than_its_lease_commits_nothing() {
     let source = format!("{}/{}", topic.brokers, topic.name);
     let Some(shared) = SharedStoreWorkers::new(test, PROGRAM, source, "inbox").await.unwrap() else { return };
     topic.produce(0..MESSAGES).unwrap();
-    let stopped = shared.spawn(None, 0).unwrap();
-    shared.until_starts(&stopped, 0).await.unwrap();
+    let suspend = async {
+        let worker = shared.spawn(None, 0).unwrap();
+        shared.until_starts(&worker, 0).await.unwrap();
+        kill_process(Pid::from_child(&worker), Signal::STOP).unwrap();
+        worker
+    };
+    let stopped = shared.with_effects_blocked(suspend).await.unwrap();
     let pid = Pid::from_child(&stopped);
-    kill_process(pid, Signal::STOP).unwrap();
     let other = shared.spawn(None, 0).unwrap();
     let ids = ids(MESSAGES);
     shared.until_done(ids.len()).await.unwrap();
