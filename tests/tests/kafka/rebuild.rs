@@ -35,7 +35,8 @@ async fn start_blocked(
 
 async fn take_over(topic: &Topic, old: Running, (new, runs): (Running, Runs)) {
     old.stop().await.unwrap();
-    new.until("the rebuild", || Ok(runs.ids() == 5)).await.unwrap();
+    // One of the five messages is a duplicate.
+    new.until("the rebuild", || Ok(runs.ids() == 4)).await.unwrap();
     new.stop().await.unwrap();
     assert_eq!(topic.committed().unwrap(), [5]);
 }
