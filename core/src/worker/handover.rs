@@ -27,11 +27,13 @@ use self::held_keys::HeldKeys;
 pub(super) use self::stored::release_stored;
 use super::budget::{BlockCause, Hold};
 use super::in_flight::InFlight;
+use super::ordering::OrderRule;
 use super::summary::FinalResult;
+use super::wait::place::{self, Place};
 use super::{Lanes, Shared};
 use crate::error::StoreError;
-use crate::flow::Flow;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
+use crate::flow::{Flow, Order};
 use crate::message::delivery::Delivery;
 use crate::queue_format::{StoredDeadLetter, key_order};
 use crate::store::queue::{
@@ -50,6 +52,7 @@ const MAX_FIRST_DELAY: Duration = Duration::from_secs(5);
 /// The state that all handovers of a worker share.
 pub(super) struct Handovers {
     holds_keys: bool,
+    order_rule: OrderRule,
     waits_in_place: bool,
     pub(super) held: HeldKeys,
     pub(super) capacity: Capacity,
@@ -77,11 +80,12 @@ enum Obstacle {
 
 impl Handovers {
     /// Returns `None` without durable retries, and for jobs, which are in the store already.
-    pub(super) fn new(flow: &Flow, lanes: Lanes) -> Option<Self> {
+    pub(super) fn new(flow: &Flow, lanes: Lanes, order_rule: OrderRule) -> Option<Self> {
         let has_broker = is_consumer_queue(&flow.queue);
         let retries = flow.retries.filter(|_| has_broker)?;
         Some(Self {
             holds_keys: lanes != Lanes::None && !retries.overtake,
+            order_rule,
             waits_in_place: retries.waits_in_place,
             held: HeldKeys::default(),
             capacity: Capacity::new(flow, retries.limit),
@@ -91,7 +95,11 @@ impl Handovers {
 
     /// Returns the order hash of the key that `delivery` holds while it waits, if any.
     pub(super) fn order(&self, delivery: &Delivery) -> Option<u64> {
-        self.holds_keys.then(|| key_order(delivery))?
+        self.holds_key(delivery).then(|| key_order(delivery))?
+    }
+
+    fn holds_key(&self, delivery: &Delivery) -> bool {
+        self.holds_keys && self.order_rule.key(delivery).is_some()
     }
 
     /// Returns the request that stores `item` as a follower.
@@ -109,7 +117,7 @@ impl Handovers {
         capacity.map_or(Ok(()), Capacity::check).map_err(Obstacle::Full)?;
         let encode = || {
             let stored = (flow.dead_letters.originals.to_stored)(delivery.clone());
-            StoredDeadLetter::waiting_entry(stored, &identity.key, &flow.queue, self.holds_keys)
+            StoredDeadLetter::waiting_entry(stored, &identity.key, &flow.queue, self.holds_key(delivery))
         };
         let entry = (delivery.size() <= MAX_BYTES).then(encode).flatten();
         let entry = entry.filter(|entry| entry.body.len() <= MAX_BYTES);
@@ -154,6 +162,7 @@ pub(super) async fn hand_over(
     shared: &Shared,
     item: &mut InFlight,
     wait_reason: Disposition,
+    order: Order,
 ) -> Result<FinalResult, Disposition> {
     let was_found = item.handover.is_stored.take() == Some(true);
     let handovers =
@@ -161,14 +170,14 @@ pub(super) async fn hand_over(
     let (Some(handovers), &Disposition::Later { why, retry_after }) = (handovers, &wait_reason) else {
         return Err(wait_reason);
     };
-    let order = handovers.order(&item.message.delivery);
     if was_found || (why == Later::InProgress && stored::is_running_from_store(handovers, item).await) {
-        order.into_iter().for_each(|order| handovers.held.hold(order));
+        handovers.order(&item.message.delivery).into_iter().for_each(|key| handovers.held.hold(key));
         // The entry may come from a handover that was never confirmed. Only `Known` says that it is durable.
         let Ok(request) = handovers.request_within(item, None) else { return Ok(FinalResult::Duplicate) };
         return store(shared, handovers, item, request, (why, RETRY_AFTER)).await;
     }
-    if !matches!(why, Later::Failed | Later::NotYet) {
+    let cause = item.cause_of_wait(why, retry_after, Duration::ZERO);
+    if place::choose(item.origin(/* may_hand_over */ true), cause, order) != Place::Handover {
         return Err(wait_reason);
     }
     if let Some(history) = item.message.take_retry_history() {

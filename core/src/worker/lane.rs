@@ -15,32 +15,28 @@
 mod backlog;
 mod batch_size;
 mod failure_streak;
+mod turn;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::{join, join_all};
-
 use self::backlog::Backlog;
 use self::batch_size::BatchSize;
 use self::failure_streak::FailureStreak;
+use self::turn::Interrupted;
 use super::Shared;
-use super::handover::{hand_over, hand_over_followers, release_stored};
+use super::handover::hand_over;
 use super::in_flight::InFlight;
 use super::offload::OFFLOAD_AFTER;
 use super::ordering::LaneId;
 use super::pipeline::{PendingOutcome, Pipeline};
-use super::slow_lanes::SLOW_HANDLER;
 use super::task_queues::TaskQueues;
 use super::wait::{key_release_token, settle_or_wait};
 use crate::claim::Failing;
-use crate::clock::timeout;
-use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
-use crate::flow::control::Admission;
+use crate::flow::claim::{Claimed, Unclaimed};
 use crate::flow::disposition::{Disposition, Later};
-use crate::flow::{self, AttemptError, Caller, Handled, Lease, Order, SHORT_TIMEOUT, batch};
+use crate::flow::{self, AttemptError, Caller, Handled, Lease, Order, batch};
 use crate::message::delivery::Position;
 use crate::mode::Mode;
 
@@ -68,8 +64,10 @@ pub(super) async fn process(shared: Arc<Shared>, queues: Arc<TaskQueues<LaneId, 
         let (batch_len, mut wait_reason) = (lane.window.len(), None);
         if let Some(head) = lane.window.front_mut() {
             lane.backlog.can_offload = head.can_offload();
-            if !lane.pipeline.write_during(head.wait_for_batch(batch_len, &arrived)).await {
-                wait_reason = lane.advance().await;
+            if !lane.pipeline.write_during(head.wait_for_batch(batch_len, &arrived)).await
+                && let Err(Interrupted::HeadWaits(reason)) = lane.advance().await
+            {
+                wait_reason = Some(reason);
             }
         } else if lane.pipeline.len() > 0 {
             tokio::select! {
@@ -94,9 +92,6 @@ enum Blocked {
 }
 
 /// The state of one lane. Its head is the first delivery in `window`.
-///
-/// A method that returns `Some(Disposition)` says why the head must wait. These methods return `None` early if a
-/// write in the pipeline has failed.
 struct Lane<'a> {
     shared: &'a Shared,
     /// The deliveries that were taken from the lane's queue and are not finished, in order.
@@ -124,192 +119,8 @@ impl Drop for Lane<'_> {
 }
 
 impl Lane<'_> {
-    /// Claims a batch from the head of the window, and runs it.
-    async fn advance(&mut self) -> Option<Disposition> {
-        let Shared { flow, slots, slow_lanes, .. } = self.shared;
-        // Start writing finished outcomes now, so that the write overlaps with the next claim.
-        let _ = self.pipeline.step().now_or_never();
-        // The broker redelivers these to the next owner of their partition.
-        self.window.retain(|item| !item.is_closing());
-        if self.window.iter().any(InFlight::is_offloaded) {
-            Box::pin(self.load()).await?;
-        }
-        if let Some(wait_reason) = self.identify().await {
-            return Some(wait_reason);
-        }
-        if self.needs_handover() {
-            self.pipeline.drain_to(0).await.then_some(())?;
-            let len = self.window.len();
-            let wait_reason = Box::pin(hand_over_followers(self.shared, &mut self.window)).await;
-            // The new head may have yet to be loaded or identified.
-            if wait_reason.is_some() || (self.window.len() < len && !self.is_head_ready()) {
-                return wait_reason;
-            }
-        }
-        let slow_permit = match slow_lanes.permits.as_ref().filter(|_| self.is_slow) {
-            Some(permits) => Some(Box::pin(self.offload_during(permits.acquire())).await?),
-            None => None,
-        };
-        let head = self.window.front().filter(|_| !self.pipeline.has_failed_write())?;
-        let (closing, is_retry, received_at) = (head.closing(), head.is_retry(), head.received_at);
-        let (slot, (mut admission, permit)) = tokio::select! {
-            biased;
-            acquired = async {
-                let (_turn, slot) = Admission::lane_turn(flow, is_retry, received_at, slots).await;
-                (slot, Admission::acquire(flow).await)
-            } => acquired,
-            () = closing.requested() => return None,
-            () = self.pipeline.write_until_failure() => return None,
-        };
-        let (mode, key) =
-            (flow.mode.get(), self.window.front().filter(|head| !head.is_closing())?.message.key());
-        // If the mode has changed, first store the outcomes of the previous mode. In `Observe`, a duplicate also
-        // waits for its original's outcome, so that it is counted as a duplicate.
-        if mode != self.mode
-            || (!mode.is_enforced() && key.is_some_and(|key| self.pipeline.contains_key(key)))
-        {
-            drop((slot, slow_permit, admission, permit));
-            self.pipeline.drain_to(0).await;
-            self.mode = mode;
-            return None;
-        }
-        let count = if mode.is_enforced() { self.batch_size.current() } else { 1 };
-        let claimable = self
-            .window
-            .iter()
-            .take(self.loaded_count(count))
-            .take_while(|item| !item.message.awaits_decoding(flow) && !item.awaits_handover());
-        let count @ 1.. = claimable.count() else { return None };
-        let count = admission.extend_to(count, self.shared.batch(mode).is_some());
-        let subjects: Vec<_> =
-            self.window.iter().take(count).map(|item| Subject::Message(&item.message)).collect();
-        let starting_count = if self.shared.batch(mode).is_some() {
-            count
-        } else {
-            usize::from(self.pipeline.len() < self.depth)
-        };
-        let permit = Some((permit, starting_count)).filter(|_| starting_count > 0);
-        let any_ran = self.pipeline.len() > 0;
-        let mut claims =
-            self.pipeline.write_during(claim::many(flow, mode, &subjects, Order::Strict, permit)).await;
-        self.pipeline
-            .write_during(release_stored(self.shared, self.window.make_contiguous(), &mut claims))
-            .await;
-        admission.assign(&mut claims);
-        self.window.iter_mut().zip(&claims).for_each(|(item, claimed)| item.offer_claim(claimed));
-        let unclaimed_count = self.window.len().saturating_sub(claims.len());
-        self.claims = claims.into_iter();
-        let (began, runnable_count) = (flow.clock.monotonic(), self.runnable_count());
-        let wait_reason = self.run(any_ran).await;
-        self.record_speed(began, runnable_count.saturating_sub(self.runnable_count()));
-        let mut claims = std::mem::take(&mut self.claims);
-        // A batch handler may have continued after a failure. The messages that it completed must not run again.
-        let mut index = self.window.len().saturating_sub(unclaimed_count + claims.len());
-        for claimed in claims.as_mut_slice() {
-            match batch::take_completion(claimed) {
-                Some(completion) => {
-                    self.pipeline.push(PendingOutcome::new(completion, self.window.remove(index)))
-                }
-                None => index += 1,
-            }
-        }
-        // Release the unused claims in one call, before the lane waits.
-        self.pipeline.write_during(Lease::release_all(claims.flatten().collect())).await;
-        if flow.defers_commits() {
-            self.pipeline.drain_to(0).await;
-        }
-        wait_reason
-    }
-
-    /// Returns whether the window has followers, or its held keys are unknown. A paused worker leaves followers in the
-    /// broker.
-    fn needs_handover(&self) -> bool {
-        self.shared.handover.is_some()
-            && (self.window.front().is_some_and(InFlight::awaits_held_keys)
-                || (self.window.iter().any(InFlight::awaits_handover) && !self.shared.flow.pause.is_paused()))
-    }
-
-    fn is_head_ready(&self) -> bool {
-        self.window.front().is_some_and(|head| {
-            !head.is_offloaded() && head.message.key().is_some() && !head.awaits_handover()
-        })
-    }
-
-    /// Returns the number of granted claims whose messages have not been handled yet.
-    fn runnable_count(&self) -> usize {
-        self.claims.as_slice().iter().flatten().count()
-    }
-
-    /// Records that `run_count` messages were handled since `began`.
-    fn record_speed(&mut self, began: Duration, run_count: usize) {
-        let calls = if self.shared.batch(self.mode).is_some() { run_count.min(1) } else { run_count };
-        let took = self.shared.flow.clock.monotonic().saturating_sub(began);
-        if let Some(average) = took.checked_div(u32::try_from(calls).unwrap_or(u32::MAX))
-            && self.is_slow != (average >= SLOW_HANDLER)
-        {
-            self.is_slow = !self.is_slow;
-            self.shared.slow_lanes.record(self.backlog.id, self.is_slow);
-        }
-    }
-
-    /// Returns how many deliveries in a row are in memory, from the head on and up to `max`.
-    fn loaded_count(&self, max: usize) -> usize {
-        self.window.iter().take(max).take_while(|item| !item.is_offloaded()).count()
-    }
-
-    /// Requests the offloaded deliveries of the next batch, and waits for the head. Returns `None` if it can't run.
-    async fn load(&mut self) -> Option<()> {
-        // A head that is retried will probably block the lane again.
-        let count = if self.window.front()?.is_retry() { 1 } else { self.batch_size.current() };
-        self.window.iter_mut().take(count).for_each(|item| _ = item.try_load());
-        let (head, behind) = self.window.make_contiguous().split_first_mut()?;
-        // The deliveries behind the head may hold the capacity that the head needs.
-        let offer = |item: &mut InFlight| item.is_loading() || item.offload();
-        let is_loaded = tokio::select! {
-            biased;
-            is_loaded = head.load() => is_loaded,
-            () = self.pipeline.write_until_failure() => return None,
-            never = self.backlog.offload_after(OFFLOAD_AFTER, behind, offer) => match never {},
-        };
-        if !is_loaded {
-            self.window.pop_front();
-            return None;
-        }
-        self.window.iter_mut().take(count).for_each(|item| _ = item.try_load());
-        Some(())
-    }
-
-    /// Awaits `wait`, and offloads the backlog if that takes long. Returns `None` if the head can't run any more.
-    async fn offload_during<T>(&mut self, wait: impl Future<Output = T>) -> Option<T> {
-        let (head, behind) = self.window.make_contiguous().split_first_mut()?;
-        let closing = head.closing();
-        tokio::select! {
-            biased;
-            output = wait => Some(output),
-            () = closing.requested() => None,
-            () = self.pipeline.write_until_failure() => None,
-            never = self.backlog.offload_after(OFFLOAD_AFTER, behind, InFlight::offload) => match never {},
-        }
-    }
-
-    /// Identifies the next messages. Lookups run concurrently, and finished outcomes are stored meanwhile.
-    async fn identify(&mut self) -> Option<Disposition> {
-        let (flow, count) = (&self.shared.flow, self.loaded_count(self.batch_size.current()));
-        if self.window.iter_mut().take(count).all(|item| item.message.try_identify(flow)) {
-            return None;
-        }
-        let mut next = self.window.iter_mut().take(count).map(InFlight::identify);
-        // Slow lookups must not delay the head. They are retried later, at the latest when their message is the head.
-        let lookups = join(next.next()?, timeout(&*flow.clock, SHORT_TIMEOUT, join_all(next)));
-        tokio::select! {
-            biased;
-            (head, _) = lookups => head.err().map(Disposition::Unsettled),
-            () = self.pipeline.write_until_failure() => None,
-        }
-    }
-
     /// Handles the claimed messages in order, until the batch's time is used up. `any_ran` says whether outcomes were
-    /// in flight during the claim.
+    /// in flight during the claim. Returns why the head must wait, if it must.
     async fn run(&mut self, mut any_ran: bool) -> Option<Disposition> {
         let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
         let (began, mut handled_count) = (flow.clock.monotonic(), 0);
@@ -419,7 +230,7 @@ impl Lane<'_> {
                 if !pipeline.drain_to(0).await {
                     return Some(Blocked::Waiting(wait_reason));
                 }
-                match Box::pin(hand_over(shared, head, wait_reason)).await {
+                match Box::pin(hand_over(shared, head, wait_reason, Order::Strict)).await {
                     Ok(result) => window.pop_front()?.settle_stored(result),
                     Err(wait_reason) => return Some(Blocked::Waiting(wait_reason)),
                 }

@@ -85,7 +85,8 @@ impl Unordered {
         self.tasks.spawn(async move {
             loop {
                 if let Some(wait_reason) = wait_reason {
-                    let wait_reason = match hand_over(&this.shared, &mut item, wait_reason).await {
+                    let wait_reason = match hand_over(&this.shared, &mut item, wait_reason, Order::Any).await
+                    {
                         Ok(result) => return item.settle_stored(result),
                         Err(wait_reason) => wait_reason,
                     };

@@ -1,12 +1,15 @@
 //! Handles deliveries that can't be finished yet. They wait with backoff, holding neither a slot nor a claim, and the
 //! cause is reported as a health issue.
 
+pub(super) mod place;
+
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use self::place::{Cause, Place};
 use super::Shared;
 use super::budget::{BlockCause, Hold};
 use super::handover::hold_key;
@@ -21,7 +24,6 @@ use crate::flow::Order;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
 use crate::names;
 use crate::policy::Backoff;
-use crate::store::queued_entry::EntryKind;
 
 const INITIAL_DELAY: Duration = Duration::from_millis(50);
 const MAX_DELAY: Duration = Duration::from_secs(1);
@@ -79,10 +81,7 @@ pub(super) async fn settle_or_wait(
     let (flow, mut wait_state) = (&shared.flow, item.wait_state.take().unwrap_or_default());
     let was_claimed = std::mem::take(&mut item.was_claimed);
     let is_duplicate = matches!(disposition, Disposition::Later { why: Later::InProgress, .. });
-    let mut is_scheduled = matches!(disposition, Disposition::Later { .. });
-    // Unordered deliveries that wait because of a fault must cause backpressure.
-    let may_offload = item.can_offload() && (is_scheduled || order == Order::Strict);
-    let pause = match disposition {
+    let (cause, why, delay) = match disposition {
         Disposition::Settle(settled) => {
             item.settle(&settled);
             return None;
@@ -90,68 +89,39 @@ pub(super) async fn settle_or_wait(
         Disposition::Unsettled(unsettled) => {
             item.record_unsettled(&unsettled);
             let pause = wait_state.record_unsettled(shared, &item.message, unsettled, was_claimed)?;
-            // Pending dead letters must not use up the slots of the stored messages.
-            if pause >= OUTAGE_MAX_DELAY / 2
-                && item.message.queued().is_some_and(|entry| entry.kind == EntryKind::Stored)
-                && let Some(issue) = wait_state.dead_letter.take()
-            {
-                let clock = Arc::clone(&flow.clock);
-                tokio::spawn(async move {
-                    clock.sleep(pause + 2 * MAX_DELAY).await;
-                    drop(issue);
-                });
-                Box::pin(wait_in_store(shared, item, Later::NotYet, pause)).await;
-                return None;
-            }
-            pause
+            let cause = match wait_state.dead_letter {
+                Some(_) => Cause::DeadLetter { is_long: pause >= OUTAGE_MAX_DELAY / 2 },
+                None => Cause::Fault,
+            };
+            (cause, Later::NotYet, pause)
         }
-        Disposition::Later { why, retry_after }
-            if item.message.queued().is_some_and(|entry| entry.waits_in_store)
-                && !(is_duplicate && key_released.is_some()) =>
-        {
-            drop(wait_state);
-            Box::pin(wait_in_store(shared, item, why, retry_after)).await;
-            return None;
+        Disposition::Later { why: Later::InProgress, retry_after } if key_released.is_some() => {
+            (Cause::LocalDuplicate, Later::InProgress, retry_after)
         }
         Disposition::Later { why, retry_after } => {
-            (wait_state.store, wait_state.dead_letter, wait_state.waiting) =
-                (None, None, Some(shared.budget.hold(BlockCause::Waiting)));
-            let (pause, is_long) = match why {
-                Later::InProgress if key_released.is_some() => (retry_after.max(INITIAL_DELAY), false),
-                Later::InProgress => (
-                    wait_state.next_delay(shared, MAX_DELAY).min(retry_after.max(INITIAL_DELAY)),
-                    wait_state.duplicate_wait >= flow.policy.max_wait(),
-                ),
-                // There is no stored backoff in this mode, but a busy loop must be avoided.
-                Later::FailedUncharged => {
-                    wait_state.record_uncounted_run(
-                        shared,
-                        &item.message,
-                        "the handler failed, and the mode is not `Enforce`",
-                    );
-                    (wait_state.next_delay(shared, MAX_DELAY).max(retry_after), false)
-                }
-                Later::NotYet | Later::Failed => {
-                    (wait_state.rounds, wait_state.uncounted_runs) = (0, 0);
-                    (wait_state.retries, wait_state.last_error) = (None, None);
-                    (retry_after, retry_after > flow.policy.max_wait() || item.message.is_declined())
-                }
-            };
-            if is_duplicate && let Some(reason) = wait_state.stuck_claim_reason(shared, &item.message) {
-                flow.client.activity.record_setback(reason);
-                is_scheduled = false;
-            }
-            // A long wait is left to the broker if it can requeue. A lane keeps its head, to preserve the order.
-            if is_long && order == Order::Any && item.return_later(why, retry_after).await {
-                return None;
-            }
-            pause
+            (item.cause_of_wait(why, retry_after, wait_state.duplicate_wait), why, retry_after)
         }
     };
+    // The caller has already tried a handover.
+    let place = place::choose(item.origin(/* may_hand_over */ false), cause, order);
+    if place == Place::Store {
+        wait_state.end(shared, cause, delay);
+        Box::pin(wait_in_store(shared, item, why, delay)).await;
+        return None;
+    }
+    let scheduled_pause = wait_state.record_scheduled(shared, &item.message, cause, delay);
+    let (mut is_scheduled, pause) = (scheduled_pause.is_some(), scheduled_pause.unwrap_or(delay));
+    if is_duplicate && let Some(reason) = wait_state.stuck_claim_reason(shared, &item.message) {
+        flow.client.activity.record_setback(reason);
+        is_scheduled = false;
+    }
+    if place == Place::Requeue && item.return_later(why, delay).await {
+        return None;
+    }
+    let may_offload = item.can_offload() && place::may_offload(cause, order);
     wait_state.has_run = false;
     // A wait for a duplicate in this process usually ends long before `pause`.
-    let may_end_early = is_duplicate && key_released.is_some();
-    if !may_end_early {
+    if cause != Cause::LocalDuplicate {
         wait_state.loaded_wait = wait_state.loaded_wait.saturating_add(pause);
     }
     let offload_delay = if wait_state.loaded_wait >= OFFLOAD_AFTER { Duration::ZERO } else { OFFLOAD_AFTER };
@@ -182,7 +152,64 @@ fn describe_message(message: &Message) -> String {
     message.key().map_or_else(|| position.to_string(), |key| format!("{key} at {position}"))
 }
 
+impl InFlight {
+    /// `duplicate_wait` is how long it has already waited for a duplicate.
+    pub(super) fn cause_of_wait(&self, why: Later, delay: Duration, duplicate_wait: Duration) -> Cause {
+        let max_wait = self.shared.flow.policy.max_wait();
+        match why {
+            Later::InProgress => Cause::RemoteDuplicate { is_long: duplicate_wait >= max_wait },
+            Later::FailedUncharged => Cause::UncountedRetry,
+            Later::NotYet | Later::Failed => {
+                Cause::Retry { is_long: delay > max_wait || self.message.is_declined() }
+            }
+        }
+    }
+}
+
 impl WaitState {
+    /// Ends the history of a delivery that returns to the store. A pending dead letter stays a health issue meanwhile.
+    fn end(self, shared: &Shared, cause: Cause, delay: Duration) {
+        if let (Cause::DeadLetter { .. }, Some(issue)) = (cause, self.dead_letter) {
+            let clock = Arc::clone(&shared.flow.clock);
+            tokio::spawn(async move {
+                clock.sleep(delay + 2 * MAX_DELAY).await;
+                drop(issue);
+            });
+        }
+    }
+
+    /// Records a wait for a retry or a duplicate, and returns its length. Returns `None` for other causes.
+    fn record_scheduled(
+        &mut self,
+        shared: &Shared,
+        message: &Message,
+        cause: Cause,
+        delay: Duration,
+    ) -> Option<Duration> {
+        let pause = match cause {
+            Cause::Fault | Cause::DeadLetter { .. } => return None,
+            Cause::LocalDuplicate => delay.max(INITIAL_DELAY),
+            Cause::RemoteDuplicate { .. } => self.next_delay(shared, MAX_DELAY).min(delay.max(INITIAL_DELAY)),
+            // There is no stored backoff in this mode, but a busy loop must be avoided.
+            Cause::UncountedRetry => {
+                self.record_uncounted_run(
+                    shared,
+                    message,
+                    "the handler failed, and the mode is not `Enforce`",
+                );
+                self.next_delay(shared, MAX_DELAY).max(delay)
+            }
+            Cause::Retry { .. } => {
+                (self.rounds, self.uncounted_runs) = (0, 0);
+                (self.retries, self.last_error) = (None, None);
+                delay
+            }
+        };
+        (self.store, self.dead_letter, self.waiting) =
+            (None, None, Some(shared.budget.hold(BlockCause::Waiting)));
+        Some(pause)
+    }
+
     /// Returns whether it waits for something that every message needs, so that no other could use its capacity.
     pub(super) const fn is_in_outage(&self) -> bool {
         self.store.is_some() || self.id_lookup.is_some()

@@ -4,9 +4,12 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use crate::clock::Clock;
+use crate::flow::Message;
+use crate::worker::Shared;
+use crate::worker::blocked_partitions::DELAYED_AFTER;
 use crate::worker::in_flight::InFlight;
-use crate::worker::offload::OFFER_INTERVAL;
-use crate::worker::ordering::LaneId;
+use crate::worker::offload::{OFFER_INTERVAL, OFFLOAD_AFTER};
+use crate::worker::ordering::{LaneId, key_hash};
 use crate::worker::task_queues::TaskQueues;
 
 /// The queue of one lane.
@@ -33,8 +36,32 @@ impl Backlog<'_> {
         }
         self.clock.sleep(delay).await;
         loop {
-            let _ = self.queues.all_from_back(self.id, offer) && window.iter_mut().rev().all(offer);
+            self.all_from_back(window, offer);
             self.clock.sleep(OFFER_INTERVAL).await;
         }
+    }
+
+    /// Offloads the deliveries behind a slow attempt of `head`, and records whether it delays other keys. Both share
+    /// one timer, which every attempt pays for.
+    pub(super) async fn during_attempt(self, shared: &Shared, head: &Message, window: &mut [InFlight]) -> Infallible {
+        let Some(blocked) = shared.blocked_partitions.as_ref().filter(|_| !head.is_queued()) else {
+            return self.offload_after(OFFLOAD_AFTER, window, InFlight::offload).await;
+        };
+        self.clock.sleep(OFFLOAD_AFTER).await;
+        let key = key_hash(&head.delivery);
+        loop {
+            if self.can_offload {
+                self.all_from_back(window, InFlight::offload);
+            }
+            let now = self.clock.monotonic();
+            if !self.all_from_back(window, |item| now < item.received_at + DELAYED_AFTER || item.key_hash() == key) {
+                blocked.record(shared, head.delivery.position(), OFFER_INTERVAL);
+            }
+            self.clock.sleep(OFFER_INTERVAL).await;
+        }
+    }
+
+    fn all_from_back(self, window: &mut [InFlight], visit: impl Fn(&mut InFlight) -> bool) -> bool {
+        self.queues.all_from_back(self.id, &visit) && window.iter_mut().rev().all(visit)
     }
 }

@@ -1,0 +1,116 @@
+//! Keeps a worker in its queue's pool, or else renews its leases on shards.
+
+use std::time::Duration;
+
+use super::{InFlightEntries, QueueSource, RETRY_AFTER, Role, lock};
+use crate::clock::{jittered, timeout};
+use crate::error::StoreError;
+use crate::health::{IssueKind, QueueIssueKind};
+use crate::store::queue::Counts;
+use crate::store::taken_entries::Access;
+
+/// How often leases are renewed. The same call discovers delayed entries that have become due.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl QueueSource<'_> {
+    /// Releases all shards and reservations, so that the next worker need not wait for their leases to expire.
+    pub(crate) async fn release(&self) {
+        let InFlightEntries { store, queue, .. } = &*self.in_flight;
+        let release = async {
+            store.queue_store()?.release(self.holder, queue, None).await?;
+            self.join_pool(Duration::ZERO).await?;
+            self.arrivals.notify_one();
+            Ok::<_, StoreError>(())
+        };
+        if !matches!(timeout(&*store.clock, RELEASE_TIMEOUT, release).await, Some(Ok(()))) {
+            tracing::warn!(
+                queue = queue.as_str(),
+                "the queue could not be released; the next worker waits for its lease to end"
+            );
+        }
+    }
+
+    async fn join_pool(&self, lease: Duration) -> Result<Option<Counts>, StoreError> {
+        let InFlightEntries { store, queue, .. } = &*self.in_flight;
+        if self.role == Role::Consumer && !self.is_durable() {
+            return Ok(None);
+        }
+        store.call(store.queue_store()?.join_pool(self.holder, queue, lease)).await
+    }
+
+    /// Renews the membership in the pool, or else the shard leases. `held` is the number of shards that this worker
+    /// has, or `None` if it is not registered as a holder.
+    async fn renew(&self, lease: Duration, held: &mut Option<usize>) -> Result<(), StoreError> {
+        let InFlightEntries { store, queue, taken, .. } = &*self.in_flight;
+        let pool = self.join_pool(lease).await?;
+        let access = match pool {
+            Some(_) => Access::Pool,
+            None if self.is_durable() => Access::PoolBesideOldWorker,
+            None => Access::Shards,
+        };
+        let has_changed = taken.set_access(access) != access;
+        if let Some(counts) = pool {
+            if has_changed {
+                self.shared.health.issue(IssueKind::JobOrder).clear();
+            }
+            self.report_counts(&counts, counts.waiting > 0 || has_changed);
+            if held.is_some() {
+                lock(&self.shards).clear();
+                store.call(store.queue_store()?.release(self.holder, queue, None)).await?;
+                *held = None;
+            }
+            return Ok(());
+        }
+        if access == Access::PoolBesideOldWorker {
+            taken.poll_now.notify_one();
+            return Ok(());
+        }
+        let hold = store.queue_store()?.hold(self.holder, vec![(queue.clone(), lease)]);
+        let Some(assignment) = store.call(hold).await?.pop() else { return Ok(()) };
+        if held.replace(assignment.leases.len()) != Some(0) && assignment.leases.is_empty() {
+            tracing::info!(
+                queue = queue.as_str(),
+                ?lease,
+                "another worker holds the queue; this one joins it, or takes over after its lease"
+            );
+        }
+        let (surplus, retained): (Vec<_>, Vec<_>) =
+            assignment.leases.into_iter().partition(|lease| lease.surplus);
+        *lock(&self.shards) = retained.iter().map(|lease| lease.shard).collect();
+        self.report_counts(&assignment.counts, assignment.due);
+        if !surplus.is_empty() {
+            let numbers = surplus.iter().map(|lease| lease.shard.number).collect();
+            store.call(store.queue_store()?.release(self.holder, queue, Some(numbers))).await?;
+        }
+        Ok(())
+    }
+
+    fn report_counts(&self, counts: &Counts, may_be_due: bool) {
+        counts.export_gauges();
+        self.fill_level.update(&self.in_flight.queue, (counts.waiting, counts.bytes));
+        if may_be_due {
+            self.in_flight.taken.poll_now.notify_one();
+        }
+    }
+
+    pub(super) async fn renew_leases(&self) -> Result<(), StoreError> {
+        let (store, lease, mut held) = (&self.in_flight.store, self.shared.flow.policy.rules().lease, None);
+        loop {
+            self.issue(QueueIssueKind::Hold).track_store_call(self.renew(lease, &mut held).await)?;
+            self.report_finish_error();
+            // The jitter spreads out workers that started together.
+            store.clock.sleep(jittered(&*store.clock, RENEW_INTERVAL.min(lease / 8), 1.0..1.1)).await;
+        }
+    }
+
+    fn report_finish_error(&self) {
+        let InFlightEntries { store, queue, finish_error, .. } = &*self.in_flight;
+        let (now, mut last) = (store.clock.monotonic(), lock(finish_error));
+        last.take_if(|(at, _)| now >= *at + 5 * RETRY_AFTER);
+        let reason = last.as_ref().map(|(_, error)| {
+            format!("entries can't be removed from the queue {:?}, and are retried: {error}", queue.as_str())
+        });
+        self.issue(QueueIssueKind::Finish).set_degraded(reason);
+    }
+}
