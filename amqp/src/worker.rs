@@ -196,6 +196,9 @@ impl Adapter for AmqpConfig {
         let Chosen { mut settings, policy, letters: dead_letters, worker: worker_config, .. } = chosen;
         self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
         let queue = self.queue().to_owned();
+        if self.order_key == crate::OrderKey::RoutingKey {
+            einmal::__private::ignore_ordering_key(&mut settings, &queue);
+        }
         settings = settings.consuming(move |source| source == queue).sending_replies(self.replies);
         let publisher = Arc::new(Publisher::new(Broker::new(&self)));
         let in_order = worker_config.lanes != Lanes::None;

@@ -27,13 +27,13 @@ type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
 ///
 #[cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
 #[cfg_attr(any(not(doctest), feature = "kafka"), doc = "```")]
-/// use einmal_app::{Kafka, Lanes, RateLimit};
+/// use einmal_app::{Kafka, RateLimit};
 ///
 /// let payments = Kafka::new("localhost:9092")
 ///     .topic("payments")
 ///     .group("ledger")
 ///     .id_at("/payment/id")
-///     .lanes(Lanes::Key)
+///     .order_by_key()
 ///     .concurrency(16)
 ///     .rate_limit(RateLimit::per_second(200));
 /// ```
@@ -41,7 +41,7 @@ type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
 /// # Defaults
 /// | setting | Kafka | RabbitMQ | NATS | SQS | jobs |
 /// |---|---|---|---|---|---|
-/// | [order](Self::lanes) | by partition | none | none | FIFO: by group | none |
+/// | [order](Self::order_by_key) | by partition | none | none | FIFO: by group | none |
 /// | [scope](Self::scope) | the group | the queue | `<stream>.<consumer>` | the queue | the queue |
 /// | [message ID](Self::id_at) | [well-known headers](Identify::default) | the same, or `message_id` | the same, or `Nats-Msg-Id` | the same, in attributes | the job's ID |
 ///
@@ -153,12 +153,38 @@ impl<K: Source> Consumer<K> {
         self.configure(|builder| builder.rebuilds(previous))
     }
 
+    /// Handles the messages of each key in order, and different keys concurrently, so that a slow key delays no other.
+    ///
+    /// | source | key | messages without a key |
+    /// |---|---|---|
+    /// | Kafka, your own source | the record key | run in the order of their partition |
+    /// | RabbitMQ | the routing key, unless it is the queue's name | are unordered |
+    /// | NATS | the subject, unless it is the stream's name | are unordered |
+    /// | SQS | the message group | are unordered |
+    ///
+    /// A [format](Self::format) can provide another key. An empty key counts as no key, and a message without a key
+    /// delays no others while it waits in the store. Messages that are in the store already keep their order. Jobs and
+    /// MQTT messages are always ordered by key.
+    ///
+    /// Of this, [`strict_partition_order`](Self::strict_partition_order) and [`lanes`](Self::lanes), the last call
+    /// applies.
+    #[doc(alias("order", "ordering"))]
+    pub fn order_by_key(self) -> Self {
+        self.configure(WorkerBuilder::order_by_key)
+    }
+
+    /// Handles each partition or queue in order even if a message fails: it blocks all later messages until it
+    /// succeeds or is dead-lettered. [Durable retries](Self::durable_retries) are then off by default. If you turn them
+    /// on, a message waits in place for their period.
+    pub fn strict_partition_order(self) -> Self {
+        self.lanes(Lanes::Partition)
+    }
+
     /// Sets which messages are handled in order: those of a partition, those with the same key, or none. It has no
     /// effect on jobs.
     ///
-    /// Passing [`Lanes::Partition`] asks for strict order: a failing message blocks its partition, and
-    /// [durable retries](Self::durable_retries) are off by default.
-    #[doc(alias("order", "ordering"))]
+    /// Passing [`Lanes::Partition`] is the same as [`strict_partition_order`](Self::strict_partition_order). Prefer
+    /// [`order_by_key`](Self::order_by_key) to [`Lanes::Key`], under which records without a key are unordered.
     pub fn lanes(self, lanes: Lanes) -> Self {
         self.configure(move |builder| builder.lanes(lanes))
     }

@@ -74,6 +74,7 @@ pub struct Settings {
     /// Only a worker's builder sets this.
     pub(crate) retries: Option<DurableRetries>,
     pub(crate) waits_in_place: bool,
+    pub(crate) ignored_key: Option<Arc<str>>,
     pub(crate) sends_replies: bool,
     pub(crate) log: Option<Arc<dyn Log>>,
     /// Only a worker's builder sets this.
@@ -106,11 +107,18 @@ impl Default for Settings {
             inbox_mode: None,
             retries: None,
             waits_in_place: false,
+            ignored_key: None,
             sends_replies: false,
             log: None,
             rebuilding: None,
         }
     }
+}
+
+/// For adapters: makes `order_by_key` ignore `key`, in upper or lower case. It is the address of the whole queue or
+/// stream, so one failing message would hold all others.
+pub fn ignore_ordering_key(settings: &mut Settings, key: &str) {
+    settings.ignored_key = Some(key.into());
 }
 
 impl Settings {
@@ -428,6 +436,7 @@ impl Settings {
             runs: Metric::new(names::RUNS, &scope_label),
             takeovers: Takeovers::default(),
             unreported_failures: 0.into(),
+            exhausted_messages: 0.into(),
             handler_seconds: Metric::new(names::HANDLER_SECONDS, &scope_label),
         })
     }

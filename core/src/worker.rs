@@ -12,12 +12,14 @@
 //
 // Redriven dead letters, which `operator_agent` enqueues, reach step 1 through `queue_source`.
 mod backups;
+mod blocked_partitions;
 mod budget;
 mod builder;
 mod control_report;
 mod cutover;
 mod decode;
 mod erased;
+mod flood;
 mod handover;
 mod housekeeping;
 mod in_flight;
@@ -63,8 +65,10 @@ use crate::idempotent::Idempotent;
 use crate::mode::Mode;
 use crate::store::DedupStore;
 use crate::store::local::TrackedStore;
+use blocked_partitions::BlockedPartitions;
 use budget::Budget;
 use operator_agent::OperatorAgent;
+use ordering::OrderRule;
 use slow_lanes::SlowLanes;
 use summary::Counters;
 use tasks::Tasks;
@@ -226,6 +230,9 @@ struct Shared {
     /// Limits the concurrency. Each running handler holds one permit of this semaphore, called a slot.
     slots: Arc<Semaphore>,
     slow_lanes: SlowLanes,
+    order_rule: OrderRule,
+    /// `None` if the user has chosen an order, or if the handler takes batches, which need partition lanes.
+    blocked_partitions: Option<BlockedPartitions>,
     /// Whether messages with the same key have an order, which a redrive must keep.
     has_order: bool,
     /// `None` unless a broker's messages have durable retries.
@@ -269,6 +276,14 @@ impl Worker {
         idempotent: &Idempotent<S, H>,
         config: WorkerConfig,
     ) -> Result<Self, InvalidSetting> {
+        Self::with_order_rule(idempotent, config, OrderRule::default())
+    }
+
+    fn with_order_rule<S: DedupStore, H: Run>(
+        idempotent: &Idempotent<S, H>,
+        config: WorkerConfig,
+        order_rule: OrderRule,
+    ) -> Result<Self, InvalidSetting> {
         let limits = config.limits;
         within("limits.deliveries", &limits.deliveries, 1..=1_000_000)?;
         within("limits.bytes", &limits.bytes, 1..=usize::MAX)?;
@@ -278,15 +293,19 @@ impl Worker {
         within("stalled_after", &config.stalled_after, Duration::from_secs(1)..=Duration::MAX)?;
         let (flow, health) = (Arc::clone(&idempotent.flow), HealthCell::default());
         health.include(flow.client.store.health());
+        let batch = idempotent.handler.batch(&flow.policy);
         let shared = Shared {
-            batch: idempotent.handler.batch(&flow.policy),
+            batch,
+            order_rule: order_rule.clone(),
+            blocked_partitions: (order_rule == OrderRule::PartitionByDefault && batch.is_none())
+                .then(BlockedPartitions::default),
             handler: Arc::<H>::clone(&idempotent.handler),
             budget: Arc::new(Budget::new(limits, health.clone())),
             slots: Arc::new(Semaphore::new(limits.handlers)),
             has_order: config.lanes != Lanes::None
                 || !crate::store::system_tables::is_consumer_queue(&flow.queue),
             slow_lanes: SlowLanes::new(limits.handlers),
-            handover: handover::Handovers::new(&flow, config.lanes),
+            handover: handover::Handovers::new(&flow, config.lanes, order_rule),
             handlers: limits.handlers,
             counters: Counters::new(&flow.client.scope_label),
             health,

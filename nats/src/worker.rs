@@ -88,6 +88,7 @@ impl Adapter for NatsConfig {
         let (mut settings, dead_letters) = (chosen.settings, chosen.letters.map(|to| to.subject(&self)));
         let prefix = format!("{}.", self.stream);
         settings = settings.consuming(move |source| source.starts_with(&prefix));
+        einmal::__private::ignore_ordering_key(&mut settings, &self.stream);
         settings = settings.reading_log(NatsLog(self.clone()));
         let source =
             Source::new(self, dead_letters.clone(), Some(chosen.policy), settings.id_sources().clone());

@@ -37,6 +37,7 @@ kinds! {
         RetryQueue = "retry queue",
         Retrying = "retrying",
         Failures = "failures",
+        BlockedPartitions = "blocked partitions",
         CircuitBreaker = "circuit breaker",
         Dependency = "dependency",
         Paused = "paused",
@@ -50,6 +51,8 @@ kinds! {
         Redrive = "redrive",
         Rebuild = "rebuild",
         Rewind = "rewind",
+        UnattendedMessages = "unattended messages",
+        AttemptsExhausted = "attempts exhausted",
 
         // Any store
         Store = "store",

@@ -140,7 +140,8 @@ pub(super) fn build(
         tracing::warn!(queue, "`mode` has no effect, because jobs are always deduplicated");
     }
     let lanes = chosen.worker.lanes;
-    if lanes != Lanes::None && (lanes != Lanes::default() || chosen.explicit.lanes.is_some()) {
+    let is_chosen = lanes != Lanes::default() || chosen.explicit.lanes.is_some();
+    if is_chosen && lanes != Lanes::None && !chosen.explicit.orders_by_key {
         tracing::warn!(queue, "`lanes` has no effect, because jobs are ordered only by `Job::ordering_key`");
     }
     let settings = chosen.settings.mode(Mode::Enforce).for_jobs(name);

@@ -111,6 +111,7 @@ pub struct WorkerBuilder<A: Adapter> {
     adapter: A,
     scope: Option<Scope>,
     rebuild: Option<Rebuild>,
+    default_lanes: Lanes,
     chosen: Chosen<A::Letters>,
 }
 
@@ -124,7 +125,7 @@ impl<A: Adapter> WorkerBuilder<A> {
             letters: Some(A::Letters::default()),
             explicit: Explicit::default(),
         };
-        Self { adapter, scope: None, rebuild: None, chosen }
+        Self { adapter, scope: None, rebuild: None, default_lanes: worker.lanes, chosen }
     }
 
     pub(crate) const fn adapter(&self) -> &A {
@@ -219,6 +220,19 @@ impl<A: Adapter> WorkerBuilder<A> {
     pub fn lanes(mut self, lanes: Lanes) -> Self {
         self.chosen.worker.lanes = lanes;
         self.chosen.explicit.lanes = Some(lanes);
+        self.chosen.explicit.orders_by_key = false;
+        self
+    }
+
+    /// Processes the messages of each [ordering key](crate::Delivery::ordering_key) in order, and different keys
+    /// concurrently. This and [`lanes`](Self::lanes) replace each other.
+    ///
+    /// Unlike with [`Lanes::Key`], messages without a key keep the adapter's default order, which on Kafka is that of
+    /// their partition. They hold no key while they wait in the store. An empty key counts as no key, and so does a
+    /// routing key or subject that only repeats the name of its queue or stream.
+    pub fn order_by_key(mut self) -> Self {
+        self = self.lanes(Lanes::Key);
+        self.chosen.explicit.orders_by_key = true;
         self
     }
 
@@ -390,7 +404,7 @@ impl<A: Adapter> WorkerBuilder<A> {
         support: &StoreSupport,
         idempotent: impl FnOnce(Settings) -> Result<Idempotent<S, H>, InvalidSetting>,
     ) -> Result<A::Worker, A::Error> {
-        let Self { adapter, scope, rebuild, mut chosen } = self;
+        let Self { adapter, scope, rebuild, default_lanes, mut chosen } = self;
         let has_broker = adapter.has_broker();
         let scope = match scope {
             Some(scope) => scope,
@@ -406,8 +420,9 @@ impl<A: Adapter> WorkerBuilder<A> {
         let (config, explicit) = (chosen.worker, chosen.explicit);
         adapter.join(chosen, |mut settings| {
             if let Some(rebuild) = rebuild {
- settings.rebuilding = Some(Rebuilding::new(rebuild, &scope, settings.log.as_deref())?);
-}
+                settings.rebuilding = Some(Rebuilding::new(rebuild, &scope, settings.log.as_deref())?);
+            }
+            let order_rule = explicit.order_rule(default_lanes, config.lanes, &settings);
             retries::resolve(&mut settings, &explicit, support)?;
             report::warn_of_unused(&settings, &config);
             log_settings(&settings, Some(&config));
@@ -418,7 +433,7 @@ impl<A: Adapter> WorkerBuilder<A> {
                      there; run only one worker process, or use a shared store"
                 );
             }
-            Worker::new(&idempotent, config)
+            Worker::with_order_rule(&idempotent, config, order_rule)
         })
     }
 }

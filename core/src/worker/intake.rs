@@ -38,7 +38,7 @@ pub(super) async fn run_intake(
         let route_to_lane = |item: InFlight| {
             let lane = match item.message.queued() {
                 Some(entry) => entry.run.lane.map(LaneId::of_run),
-                None => lanes.lane_id(&item.message.delivery),
+                None => shared.order_rule.lane_id(lanes, &item.message.delivery),
             };
             let Some(lane) = lane else { return Some(item) };
             ordered.push((lane, item));

@@ -10,6 +10,7 @@ use futures_util::FutureExt;
 use futures_util::future::{MaybeDone, maybe_done};
 
 use super::in_flight::InFlight;
+use super::ordering::key_hash;
 use super::source::Refetch;
 use crate::cancellation::Stop;
 use crate::message::delivery::Delivery;
@@ -27,6 +28,7 @@ pub(super) struct Offloaded {
     /// Whether `refetch` was polled, after which the adapter may hold the content again.
     is_requested: bool,
     size: usize,
+    key_hash: Option<u64>,
 }
 
 impl InFlight {
@@ -38,6 +40,13 @@ impl InFlight {
         self.offloaded.is_some()
     }
 
+    /// Returns the delivery's [`key_hash`], even while it is offloaded.
+    pub(super) fn key_hash(&self) -> Option<u64> {
+        self.offloaded
+            .as_ref()
+            .map_or_else(|| key_hash(&self.message.delivery), |offloaded| offloaded.key_hash)
+    }
+
     /// Offers the content to the adapter, and returns whether the delivery is offloaded now.
     pub(super) fn offload(&mut self) -> bool {
         if self.offloaded.as_ref().is_some_and(|offloaded| !offloaded.is_requested) {
@@ -47,6 +56,7 @@ impl InFlight {
             return false;
         }
         let Some(refetch) = self.ack.as_mut().and_then(|ack| ack.offer_offload()) else { return false };
+        let key_hash = self.key_hash();
         let size = match &self.offloaded {
             Some(offloaded) => offloaded.size,
             None => {
@@ -58,7 +68,7 @@ impl InFlight {
             }
         };
         self.offloaded =
-            Some(Box::new(Offloaded { refetch: maybe_done(refetch), is_requested: false, size }));
+            Some(Box::new(Offloaded { refetch: maybe_done(refetch), is_requested: false, size, key_hash }));
         self.wait_state.iter_mut().for_each(|wait_state| wait_state.record_offloaded(&self.shared));
         true
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::message::delivery::{Delivery, Position};
 
@@ -22,7 +23,8 @@ pub enum Lanes {
     #[default]
     Partition,
     /// One lane for each [ordering key](Delivery::ordering_key), which is usually the record key. Messages without a key
-    /// are unordered.
+    /// are unordered, and an empty key is a key like any other. See also
+    /// [`order_by_key`](super::WorkerBuilder::order_by_key).
     Key,
     /// No ordering: all messages can run concurrently.
     None,
@@ -39,15 +41,46 @@ impl LaneId {
     }
 }
 
-impl Lanes {
-    /// Returns the lane of `delivery`, or `None` if it is unordered.
-    pub(crate) fn lane_id(self, delivery: &Delivery) -> Option<LaneId> {
-        let position: &Position = delivery.position();
-        let lane = |key| LaneId(Arc::clone(position.source()), position.partition(), key);
-        match self {
-            Self::Partition => Some(lane(None)),
-            Self::Key => delivery.ordering_key().map(|key| lane(Some(key.clone()))),
-            Self::None => None,
-        }
+/// What a worker's builder knows about the order, beyond [`Lanes`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) enum OrderRule {
+    /// The lanes apply as they are.
+    #[default]
+    Lanes,
+    /// The same, but the lanes are partitions only because the user has not chosen an order.
+    PartitionByDefault,
+    /// `order_by_key` on a source that is ordered by default.
+    KeyOrPartition,
+    /// `order_by_key` on a source that is unordered by default.
+    KeyOrUnordered { ignored_key: Option<Arc<str>> },
+}
+
+impl OrderRule {
+    /// Returns the key by which `delivery` is ordered, and which it holds while it waits.
+    pub(super) fn key<'a>(&self, delivery: &'a Delivery) -> Option<&'a Bytes> {
+        delivery.ordering_key().filter(|key| match self {
+            Self::Lanes | Self::PartitionByDefault => true,
+            Self::KeyOrPartition | Self::KeyOrUnordered { ignored_key: None } => !key.is_empty(),
+            Self::KeyOrUnordered { ignored_key: Some(ignored) } => {
+                !key.is_empty() && !key.eq_ignore_ascii_case(ignored.as_bytes())
+            }
+        })
     }
+
+    /// Returns the lane of `delivery`, or `None` if it is unordered.
+    pub(super) fn lane_id(&self, lanes: Lanes, delivery: &Delivery) -> Option<LaneId> {
+        let position: &Position = delivery.position();
+        let key = match lanes {
+            Lanes::Partition => None,
+            Lanes::Key if *self == Self::KeyOrPartition => self.key(delivery),
+            Lanes::Key => Some(self.key(delivery)?),
+            Lanes::None => return None,
+        };
+        Some(LaneId(Arc::clone(position.source()), position.partition(), key.cloned()))
+    }
+}
+
+/// Returns a hash of the key that `delivery` would have in a partition under `order_by_key`.
+pub(super) fn key_hash(delivery: &Delivery) -> Option<u64> {
+    OrderRule::KeyOrPartition.key(delivery).map(|key| xxh3_64(key))
 }

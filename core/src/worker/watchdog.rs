@@ -62,6 +62,7 @@ impl<'a> Watchdog<'a> {
             }
             _ => health.issue(IssueKind::Stalled).clear(),
         }
+        self.shared.blocked_partitions.iter().for_each(|blocked| blocked.update_health(self.shared));
         let no_progress_reason = self.no_progress_reason(now);
         health.issue(IssueKind::NoProgress).set_degraded(self.long_wait_reason(now).or(no_progress_reason));
         match self.failing_writes_reason() {
@@ -148,8 +149,14 @@ impl<'a> Watchdog<'a> {
 impl Drop for Watchdog<'_> {
     fn drop(&mut self) {
         control_report::clear(self.shared);
-        [IssueKind::Stalled, IssueKind::NoProgress, IssueKind::StoreWrites, IssueKind::NoRelay]
-            .into_iter()
-            .for_each(|kind| self.shared.health.issue(kind).clear());
+        [
+            IssueKind::Stalled,
+            IssueKind::NoProgress,
+            IssueKind::StoreWrites,
+            IssueKind::NoRelay,
+            IssueKind::BlockedPartitions,
+        ]
+        .into_iter()
+        .for_each(|kind| self.shared.health.issue(kind).clear());
     }
 }

@@ -7,12 +7,15 @@ use super::{Adapter, Chosen, WorkerBuilder};
 use crate::flow::control::{CircuitBreaker, RateLimit};
 use crate::policy::{Field, Policy};
 use crate::settings::Settings;
+use crate::worker::ordering::OrderRule;
 use crate::worker::{DurableRetries, Lanes, Limits, WorkerConfig};
 
 /// The settings that were set through their own setters, and not as part of a [`WorkerConfig`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Explicit {
     pub(crate) lanes: Option<Lanes>,
+    /// Whether `lanes` comes from `order_by_key`.
+    pub(crate) orders_by_key: bool,
     pub(super) concurrency: Option<usize>,
     pub(super) limits: Limits,
     pub(super) drain: Option<Duration>,
@@ -20,6 +23,20 @@ pub(crate) struct Explicit {
     pub(super) has_breaker_choice: bool,
     /// `Some(None)` turns durable retries off.
     pub(super) retries: Option<Option<DurableRetries>>,
+}
+
+impl Explicit {
+    /// `default` is the adapter's order, and `settings` are as the adapter has returned them.
+    pub(super) fn order_rule(&self, default: Lanes, lanes: Lanes, settings: &Settings) -> OrderRule {
+        match (default, lanes) {
+            (Lanes::Partition, _) if self.orders_by_key => OrderRule::KeyOrPartition,
+            _ if self.orders_by_key => {
+                OrderRule::KeyOrUnordered { ignored_key: settings.ignored_key.clone() }
+            }
+            (Lanes::Partition, Lanes::Partition) if self.lanes.is_none() => OrderRule::PartitionByDefault,
+            _ => OrderRule::Lanes,
+        }
+    }
 }
 
 /// For `einmal-app`: the settings that an operator has changed through the environment.
@@ -90,6 +107,7 @@ impl<L> Chosen<L> {
 
     pub(super) fn set_worker(&mut self, new: WorkerConfig) {
         let (default, explicit) = (WorkerConfig::default(), &mut self.explicit);
+        explicit.orders_by_key &= self.settings.defaults.merges_settings && new.lanes == default.lanes;
         let earlier = if self.settings.defaults.merges_settings {
             explicit.lanes = merge(Some(new.lanes), Some(default.lanes), explicit.lanes);
             // The user may need this order, so it wins over the adapter's default.

@@ -85,8 +85,8 @@ pub(super) fn resolve(
     }
     retries.waits_in_place = (is_strict || settings.waits_in_place) && !retries.overtake;
     if retries.waits_in_place && retries.dead_letter_holds_key {
-        let problem =
-            "needs messages to wait in the store, which they don't with `Lanes::Partition` or a FIFO queue";
+        let problem = "needs messages to wait in the store, which they don't with `strict_partition_order`, \
+             `Lanes::Partition` or a FIFO queue";
         return Err(InvalidSetting::new("dead_letter_holds_key", problem));
     }
     if retries.overtake && retries.dead_letter_holds_key {

@@ -43,7 +43,12 @@ impl Backlog<'_> {
 
     /// Offloads the deliveries behind a slow attempt of `head`, and records whether it delays other keys. Both share
     /// one timer, which every attempt pays for.
-    pub(super) async fn during_attempt(self, shared: &Shared, head: &Message, window: &mut [InFlight]) -> Infallible {
+    pub(super) async fn during_attempt(
+        self,
+        shared: &Shared,
+        head: &Message,
+        window: &mut [InFlight],
+    ) -> Infallible {
         let Some(blocked) = shared.blocked_partitions.as_ref().filter(|_| !head.is_queued()) else {
             return self.offload_after(OFFLOAD_AFTER, window, InFlight::offload).await;
         };
@@ -54,7 +59,9 @@ impl Backlog<'_> {
                 self.all_from_back(window, InFlight::offload);
             }
             let now = self.clock.monotonic();
-            if !self.all_from_back(window, |item| now < item.received_at + DELAYED_AFTER || item.key_hash() == key) {
+            if !self.all_from_back(window, |item| {
+                now < item.received_at + DELAYED_AFTER || item.key_hash() == key
+            }) {
                 blocked.record(shared, head.delivery.position(), OFFER_INTERVAL);
             }
             self.clock.sleep(OFFER_INTERVAL).await;

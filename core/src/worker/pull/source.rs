@@ -107,8 +107,8 @@ impl Sender {
         {
             let mut held = consumer.held();
             for pulled in messages {
-                let (number, is_new) =
-                    held.receive(&pulled, consumer.config.lanes.lane_id(&pulled.delivery), at);
+                let lane = consumer.shared.order_rule.lane_id(consumer.config.lanes, &pulled.delivery);
+                let (number, is_new) = held.receive(&pulled, lane, at);
                 needs_backup |= consumer.rescue.receive(number, &pulled, &held.subscription);
                 if is_new {
                     let ack = PullAck { consumer: Arc::clone(consumer), number: Some(number) };
