@@ -27,8 +27,9 @@ async fn record(
 async fn main() -> anyhow::Result<()> {
     let pool = PgPool::connect(&std::env::var("DATABASE_URL")?).await?;
     let kafka = Kafka::from_env()?;
+    let payments = kafka.topic("payments").group("ledger").id_at("/id").order_by_key();
     Service::builder(store::inbox(pool).await?)
-        .consume(kafka.topic("payments").group("ledger").id_at("/id"), handler(record).with_state(25_i64))
+        .consume(payments, handler(record).with_state(25_i64))
         .destination("receipts", kafka.destination("receipts")?)
         .serve_ops("0.0.0.0:9464")
         .run()

@@ -34,6 +34,7 @@ async fn main() -> Result<()> {
     let pool = PgPool::connect(&database).await?;
     sqlx::query(CREATE_TABLE).execute(&pool).await?;
 
-    let payments = Kafka::from_env()?.topic(&topic).group(format!("balances-of-{topic}")).id_at("/id");
+    let payments =
+        Kafka::from_env()?.topic(&topic).group(format!("balances-of-{topic}")).id_at("/id").order_by_key();
     Service::builder(store::inbox(pool).await?).consume(payments, handler(add)).run().await
 }

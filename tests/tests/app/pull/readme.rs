@@ -36,7 +36,7 @@ macro_rules! program {
         async fn main() -> anyhow::Result<()> {
             let broker = $broker;
             Service::builder(store::sled("ledger-store").await?)
-                .consume(broker.subscribe("payments", "ledger").id_at("/id"), handler(record))
+                .consume(broker.subscribe("payments", "ledger").id_at("/id").order_by_key(), handler(record))
                 .destination("receipts", broker.destination("receipts")?)
                 .serve_ops("0.0.0.0:9464")
                 .run()
