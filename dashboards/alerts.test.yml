@@ -319,3 +319,22 @@ tests:
           - {labels: '{alertname="EinmalMessagesRetry", severity="warning", scope="poison"}', value: 1}
           - {labels: '{alertname="EinmalRetriesPileUp", severity="critical", scope="poison"}', value: 1}
       - {expr: *firing, eval_time: 731m, exp_samples: []}
+
+  - name: stored messages alert if they lack a consumer or handlers, but not in a rollout or while they drain
+    interval: 1m
+    input_series:
+      - {series: 'einmal_stored{scope="renamed", reason="worker"}', values: 30x20 0}
+      - {series: 'einmal_stored{scope="moved", reason="subscription"}', values: 30x20 0}
+      - {series: 'einmal_stored{scope="rollout", reason="worker"}', values: 0x17 30x2 0}
+      - {series: 'einmal_stored{scope="behind", reason="handler"}', values: 200+100x20 0}
+      - {series: 'einmal_stored_oldest_seconds{scope="behind", reason="handler"}', values: 100x20 0}
+      - {series: 'einmal_stored{scope="draining", reason="handler"}', values: 3000-100x21}
+      - {series: 'einmal_stored_oldest_seconds{scope="draining", reason="handler"}', values: 100x21}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="EinmalMessagesUnattended", severity="critical", scope="renamed", reason="worker"}', value: 1}
+          - {labels: '{alertname="EinmalMessagesUnattended", severity="critical", scope="moved", reason="subscription"}', value: 1}
+          - {labels: '{alertname="EinmalStoredBacklogGrows", severity="warning", scope="behind"}', value: 1}
+      - {expr: *firing, eval_time: 21m, exp_samples: []}

@@ -71,6 +71,24 @@ groups:
         annotations:
           summary: "{{ $value }} messages of {{ $labels.scope }} are retrying or held, the oldest for over 15 minutes. Find the error with `einmal queue retries`, and fix it before they are dead-lettered."
 
+      # The workers that are still running export this on behalf of the missing consumer.
+      - alert: EinmalMessagesUnattended
+        expr: max by (scope, reason) (einmal_stored{reason=~"worker|subscription"}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} stored messages of {{ $labels.scope }} have no {{ $labels.reason }}, so they can't run. A consumer or a topic was probably renamed or removed. `einmal queue retries` gives the remedy."
+
+      - alert: EinmalStoredBacklogGrows
+        expr: >-
+          max by (scope) (einmal_stored{reason="handler"})
+          >= clamp_min(max by (scope) (einmal_stored{reason="handler"} offset 5m), 10)
+          and max by (scope) (einmal_stored_oldest_seconds{reason="handler"}) > 60
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} stored messages of {{ $labels.scope }} wait only for a handler, and their number is not falling. Raise the concurrency, or add workers."
+
       - alert: EinmalDeadLettersNotConfirmed
         expr: sum by (scope) (rate(einmal_dead_letter_errors_total[5m])) > 0
         for: 10m

@@ -22,6 +22,7 @@ mod sqs;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use einmal::__private::check_stored_messages;
 use einmal::check::Finding;
 use einmal::operator::Operator;
 use einmal::{Policy, PolicyBuilder};
@@ -118,6 +119,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: &DoctorArgs) -> Result<Exit> 
 async fn check_store(global: &GlobalArgs, args: &DoctorArgs) -> Result<Checked> {
     let (name, mut findings) = store::check(global).await?;
     let (mut retries, mut projection) = (None, None);
+    let mut stored = Err(anyhow::anyhow!("the store was not read"));
     let scopes = if findings.iter().any(Finding::is_failure) {
         Err(anyhow::anyhow!("an earlier check failed"))
     } else {
@@ -125,6 +127,8 @@ async fn check_store(global: &GlobalArgs, args: &DoctorArgs) -> Result<Checked> 
         let read = async |operator: &_| {
             retries = retries::check(operator);
             projection = Some(check_projection(operator).await);
+            let scopes = args.scope.scopes(subscription.as_ref());
+            stored = check_stored_messages(operator, &scopes).await.map_err(Into::into);
             scope::check(operator, &args.scope, subscription).await
         };
         Box::pin(store::read_unchanged(global, read)).await
@@ -132,6 +136,9 @@ async fn check_store(global: &GlobalArgs, args: &DoctorArgs) -> Result<Checked> 
     findings.push(retries.unwrap_or_else(|| retries::infer(&findings)));
     findings
         .push(projection.unwrap_or_else(|| Finding::unchecked("projection", "the store was not read", "")));
+    findings.extend(
+        stored.unwrap_or_else(|error| vec![Finding::unchecked("stored_messages", format!("{error:#}"), "")]),
+    );
     findings.extend(scopes.unwrap_or_else(|error| vec![scope::unchecked(error)]));
     Ok((name, findings))
 }

@@ -168,7 +168,7 @@ fn worker_table(reports: &[Report], pauses: &[Pause]) -> Table<12> {
             report.in_flight.to_string(),
             report.retries.as_ref().map_or_else(
                 || text::blank_if_zero(report.waiting),
-                |stored| format!("{} (shared)", report.waiting + stored.retrying),
+                |stored| format!("{} (shared)", report.waiting + stored.retrying + stored.ready),
             ),
             age(report.oldest_seconds),
             report.done.to_string(),

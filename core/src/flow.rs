@@ -144,6 +144,8 @@ pub(crate) struct Flow {
     pub(crate) runs: Metric,
     /// The failed runs that no worker has added to its report yet.
     pub(crate) unreported_failures: AtomicU64,
+    /// The number of messages that were dead-lettered because they had no attempt left.
+    pub(crate) exhausted_messages: AtomicU64,
     pub(crate) handler_seconds: Metric,
 }
 

@@ -146,8 +146,8 @@ pub mod __private {
     pub use crate::message::expiry::{expiry_header, with_ttl};
     pub use crate::message::format::event::with_union_branches;
     pub use crate::message::origin::with_topic_filters;
-    pub use crate::operator::queues::stranded::{check_stored_messages, stranded_remedy};
     pub use crate::operator::queues::release::{count_held_keys, release_held};
+    pub use crate::operator::queues::stranded::{check_stored_messages, stranded_remedy};
     pub use crate::settings::ignore_ordering_key;
 }
 

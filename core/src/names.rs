@@ -27,6 +27,12 @@ pub const POSTPONED: &str = "einmal_postponed";
 pub const HELD: &str = "einmal_held";
 /// Gauge: the age of the oldest message that blocks its ordering key, in seconds. No held message is older.
 pub const BLOCKED_OLDEST: &str = "einmal_blocked_oldest_seconds";
+/// Gauge: messages that wait in the store, by the `reason` for which they wait now.
+pub const STORED: &str = "einmal_stored";
+/// Gauge: the age of the oldest of those messages, in seconds, by `reason`.
+pub const STORED_OLDEST: &str = "einmal_stored_oldest_seconds";
+/// Gauge: messages that a consumer could run now, in the broker and in the store. Add up the maximum of each `part`.
+pub const BACKLOG: &str = "einmal_backlog";
 /// Counter: handler runs started.
 pub const RUNS: &str = "einmal_runs_total";
 /// Histogram: the duration of a handler run, in seconds.

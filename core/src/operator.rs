@@ -121,7 +121,7 @@ pub enum OperatorError {
     Invalid(#[from] InvalidSetting),
 }
 
-type Result<T, E = OperatorError> = std::result::Result<T, E>;
+pub(crate) type Result<T, E = OperatorError> = std::result::Result<T, E>;
 
 /// The administration interface of a store. It is cheap to clone, and clones share a cached index of dead letters.
 ///

@@ -19,7 +19,7 @@ use crate::message::id::DedupKey;
 use crate::outbox::Content;
 use crate::store::queue::{EntryId, QueueName};
 
-pub(crate) use dead_letter::{FOREIGN, Metadata, StoredDeadLetter, history, key_order};
+pub(crate) use dead_letter::{FOREIGN, Metadata, StoredDeadLetter, empty_key_order, history, key_order};
 pub(crate) use divide::{accept_divided, accept_redriven};
 pub(crate) use order::{job_key_prefix, order_hash, redrive_key, with_ordering_key};
 

@@ -45,6 +45,7 @@ mod wait;
 mod watchdog;
 
 use std::fmt;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -230,6 +231,8 @@ struct Shared {
     /// Limits the concurrency. Each running handler holds one permit of this semaphore, called a slot.
     slots: Arc<Semaphore>,
     slow_lanes: SlowLanes,
+    /// The number of lanes that have messages from the broker.
+    broker_lanes: AtomicUsize,
     order_rule: OrderRule,
     /// `None` if the user has chosen an order, or if the handler takes batches, which need partition lanes.
     blocked_partitions: Option<BlockedPartitions>,
@@ -305,6 +308,7 @@ impl Worker {
             has_order: config.lanes != Lanes::None
                 || !crate::store::system_tables::is_consumer_queue(&flow.queue),
             slow_lanes: SlowLanes::new(limits.handlers),
+            broker_lanes: AtomicUsize::new(0),
             handover: handover::Handovers::new(&flow, config.lanes, order_rule),
             handlers: limits.handlers,
             counters: Counters::new(&flow.client.scope_label),

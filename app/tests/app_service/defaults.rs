@@ -49,7 +49,7 @@ async fn second_policy_adds_to_the_first_or_is_reported() {
     })
     .await;
     assert_count(&recommended, "time_limit=1h max_attempts=7", 3);
-    assert_count(&recommended, "circuit_breaker=false durable_retries=true retry_period=18h retention=8d", 1);
+    assert_count(&recommended, "circuit_breaker=false durable_retries=true retry_period=63s retention=8d", 1);
     assert_count(&recommended, "no effect", 0);
     assert_count(&released, "settings=[\"max_attempts\"]", 3);
     for expected in [
@@ -174,4 +174,14 @@ async fn harness_runs_with_the_settings_and_defaults_of_a_consumer() {
         assert_eq!(test.deliver(id, &json!({ "type": id })).await, expected, "{id}");
     }
     assert_eq!(test.deliver("renamed", &json!({ "kind": "good" })).await, Outcome::DeadLettered);
+}
+
+#[tokio::test]
+async fn start_says_how_soon_max_attempts_ends_the_retries() {
+    for (attempts, period, warnings) in [(3, "retry_period=3s", 1), (23, "retry_period=137min", 0)] {
+        let policy = Policy::builder().max_attempts(attempts).build().unwrap();
+        let [_, log] = logs(|service, jobs| service.consume(jobs.policy(policy), handler(nothing))).await;
+        assert_count(&log, period, 1);
+        assert_count(&log, "ends the retries after about", warnings);
+    }
 }

@@ -48,8 +48,8 @@ pub(super) async fn check(
     args: &ScopeArgs,
     subscription: Option<Subscription>,
 ) -> Result<Vec<Finding>> {
-    let Subscription { scopes, sources } = subscription.unwrap_or_default();
-    let scopes = args.scope.clone().map_or(scopes, |scope| vec![scope]);
+    let scopes = args.scopes(subscription.as_ref());
+    let sources = subscription.unwrap_or_default().sources;
     if sources.is_empty() || scopes.is_empty() {
         let reason = if sources.is_empty() {
             "no stream, queue or Kafka topic was given"
@@ -79,6 +79,12 @@ pub(super) async fn check(
 }
 
 impl ScopeArgs {
+    /// Returns the scopes that the worker can have.
+    pub(super) fn scopes(&self, subscription: Option<&Subscription>) -> Vec<String> {
+        let defaults = || subscription.map(|subscription| subscription.scopes.clone()).unwrap_or_default();
+        self.scope.clone().map_or_else(defaults, |scope| vec![scope])
+    }
+
     fn adapt(&self, mut finding: Finding) -> Finding {
         match (finding.severity, &mut finding.fix) {
             (Severity::Warning, _) if self.new_scope => return Finding::passed(CHECK, finding.found),

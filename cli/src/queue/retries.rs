@@ -1,6 +1,7 @@
 //! `einmal queue retries`, and the actions on a whole group of retrying messages.
 
 use anyhow::Result;
+use einmal::__private::stranded_remedy;
 use einmal::Timestamp;
 use einmal::operator::{Retries, RetryAction, RetryGroup};
 use serde_json::json;
@@ -20,24 +21,40 @@ pub(super) async fn list(global: &GlobalArgs, store: &Store, queue: Option<&str>
         Some(queue) => vec![resolve(store, queue).await?],
         None => store.operator.overview().await?.queues.into_iter().map(|queue| queue.name).collect(),
     };
-    let mut all = Vec::new();
+    let (mut all, mut has_asked) = (Vec::new(), false);
     for queue in &queues {
-        all.extend(Some(store.operator.retries(queue).await?).filter(|retries| !retries.groups.is_empty()));
+        let mut retries = store.operator.retries(queue).await?;
+        let is_due = |group: &RetryGroup| group.due_at <= store.operator.now();
+        let could_run = retries.counts.ready > 0 || retries.groups.iter().any(is_due);
+        if could_run && !has_asked && stranded_remedy(&retries.counts).is_none() {
+            // The workers' reports say whether something other than a busy handler delays these messages.
+            store.operator.workers().await?;
+            has_asked = true;
+            retries = store.operator.retries(queue).await?;
+        }
+        all.extend(Some(retries).filter(|retries| !retries.groups.is_empty() || retries.counts.ready > 0));
     }
     if global.json {
         json(&all)?;
         return Ok(Exit::Success);
     }
     for Retries { counts, groups, .. } in &all {
-        outln!("{}: {counts}\n{}\n", sanitize(&counts.queue), table(groups, store.operator.now()));
+        outln!("{}: {counts}", sanitize(&counts.queue));
+        if let Some(remedy) = stranded_remedy(counts) {
+            outln!("To run them: {remedy}.");
+        }
+        if !groups.is_empty() {
+            outln!("{}\n", table(groups, store.operator.now()));
+        }
     }
-    match (all.first(), queue.and(queues.first())) {
+    match (all.iter().find(|retries| !retries.groups.is_empty()), queue.and(queues.first())) {
         (Some(first), _) => {
             let queue = text::shell_word(&first.counts.queue);
             errln!("List a group:        einmal queue list {queue} --group GROUP");
             errln!("Retry it now:        einmal queue retry-now {queue} --group GROUP");
             errln!("Dead-letter it now:  einmal queue dead-letter {queue} --group GROUP");
         }
+        _ if !all.is_empty() => {}
         (None, Some(queue)) => explain_no_match(store, queue).await?,
         (None, None) => errln!("No message waits for a retry in {}.", store.name),
     }

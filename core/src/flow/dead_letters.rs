@@ -1,6 +1,7 @@
 //! Publishes dead letters. The destination confirms a dead letter first, and only then is the key marked as failed.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tracing::Instrument;
@@ -240,6 +241,9 @@ async fn publish(flow: &Flow, route: &Route, dead_letter: DeadLetter) -> Result<
     }
     tracing::warn!(key, %position, attempts, reason, "dead letter published");
     metrics::counter!(names::DEAD_LETTERED, "scope" => scope, "reason" => reason).increment(1);
+    if reason == FailReason::Attempts.code() {
+        flow.exhausted_messages.fetch_add(1, Ordering::Relaxed);
+    }
     Ok(())
 }
 

@@ -3,11 +3,17 @@
 mod blocked;
 mod change;
 pub(crate) mod deliveries;
+mod detach;
 mod erase;
+pub(crate) mod release;
 mod retries;
 mod retry_actions;
+pub(crate) mod stranded;
+pub(crate) mod subscriptions;
+pub(crate) mod waits;
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -135,6 +141,8 @@ struct StoredEntry {
     is_redriven: bool,
     /// Whether it came from a broker.
     is_message: bool,
+    /// The topic or queue whose consumer must run it.
+    source: Option<Arc<str>>,
     /// Present if it is known to be the first entry of a blocked key.
     block: Option<Block>,
     carried_names: Vec<String>,
@@ -149,6 +157,10 @@ impl StoredEntry {
             handle: format!("{}.{hint}", listed.id),
             is_redriven: decoded.as_ref().is_some_and(is_redriven),
             is_message: is_consumer_queue(queue),
+            source: decoded
+                .as_ref()
+                .filter(|decoded| decoded.is_stored_message())
+                .map(|decoded| Arc::clone(decoded.delivery.position().source())),
             carried_names: super::grouping::carried_names(
                 listed.history.last_error.as_deref(),
                 decoded.as_ref().map(|decoded| &decoded.delivery),

@@ -9,11 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::erase::Redaction;
 use super::history::Increment;
+use super::queues::waits::Reason;
 use super::{Obstacle, Operator, Result, RetryCounts};
 use crate::claim::Token;
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::Scope;
+use crate::mode::Mode;
 use crate::store::queue::Counts;
 pub(super) use crate::store::system_tables::MAX_REPORT_AGE;
 use crate::store::system_tables::{REQUEST_LIFETIME, Row, Table, WATCHERS, find};
@@ -88,7 +90,7 @@ pub struct Report {
     /// Whether `lag` counts messages that the scope's other workers count too. See [`total_lag`](Self::total_lag).
     #[serde(default)]
     pub lag_is_shared: bool,
-    /// The messages that wait in the store, if some have been failing for a while. All workers of a scope count the same.
+    /// The messages that wait in the store, if some have waited for a while. All workers of a scope count the same.
     pub retries: Option<RetryCounts>,
     /// The age of this report.
     #[serde(default)]
@@ -99,6 +101,9 @@ pub struct Report {
     /// Tells writers that it can read events which share their payload.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) reads_originals: bool,
+    /// The hashes of the topics and queues that have messages in its queue, but that it does not consume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) unread_sources: Vec<u64>,
 }
 
 /// An open [circuit breaker](crate::worker::CircuitBreaker).
@@ -146,6 +151,12 @@ impl Report {
         own.iter().filter_map(|report| report.lag).chain(shared).reduce(u64::saturating_add)
     }
 
+    /// Returns why the worker runs no stored messages, if it runs none.
+    pub(super) fn obstacle(&self) -> Option<Reason> {
+        let is_enforced = self.mode == Mode::Enforce.to_string();
+        Reason::from_worker(is_enforced, self.paused || self.paused_by_program, self.breaker.is_some())
+    }
+
     /// Creates an empty report for a worker in this process.
     pub(crate) fn new(scope: Scope) -> Self {
         Self {
@@ -175,6 +186,7 @@ impl Report {
             age_seconds: 0.0,
             increment: None,
             reads_originals: true,
+            unread_sources: Vec::new(),
         }
     }
 }

@@ -223,6 +223,11 @@ pub(crate) fn key_order(delivery: &Delivery) -> Option<u64> {
     ordering_key(delivery).map(|key| xxh3_64(&key))
 }
 
+/// Returns the [`key_order`] of the messages of `source` whose key is empty.
+pub(crate) fn empty_key_order(source: &str) -> u64 {
+    xxh3_64(&[source.as_bytes(), b"\0"].concat())
+}
+
 /// Returns the history that is stored next to a dead letter.
 pub(crate) fn history(attempts: u32, description: Option<&str>) -> History {
     History {

@@ -15,7 +15,9 @@
 //! | `einmal:history` | what one worker did in about a minute, or the sum of older rows | JSON |
 //! | `einmal:growth` | the numbers of IDs that one process has stored during a few hours | JSON |
 //! | `einmal:paused:<scope>` | an operator's pause of the scope | JSON |
+//! | `einmal:releases:<queue>` | a request to release the held messages that are older than it | JSON `null` |
 //! | `einmal:origins` | a topic or queue that feeds a scope | JSON |
+//! | `einmal:unsubscribed` | stored messages whose topics no worker of their scope consumes | JSON |
 //! | `einmal:rebuilds` | the position at which a scope took over from another | JSON |
 //! | `einmal:archive` | an archived dead letter, with its queue and time | postcard |
 //! | `einmal:redriven` | a batch of redriven messages, with their earlier errors | JSON |
@@ -115,6 +117,10 @@ pub(crate) fn originals_queue(queue: &QueueName) -> QueueName {
 
 pub(crate) fn pause_queue(scope: &Scope) -> QueueName {
     prefixed(PAUSE_PREFIX, scope.as_str())
+}
+
+pub(crate) fn release_queue(queue: &QueueName) -> QueueName {
+    prefixed("einmal:releases:", queue.as_str())
 }
 
 pub(crate) fn archive_queue() -> QueueName {

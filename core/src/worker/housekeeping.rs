@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::flood::FloodWatch;
 use super::watchdog::Watchdog;
 use super::{HealthGauges, Shared};
 use crate::flow::disposition::Unsettled;
@@ -17,6 +18,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn run_housekeeping(shared: &Shared) {
     let mut gauges = HealthGauges::new(&shared.health, shared.flow.client.scope_label.clone());
     let mut watchdog = Watchdog::new(shared);
+    let mut flood = FloodWatch::new(shared);
     loop {
         // The store's maintenance and the outbox monitor must run even if no message arrives.
         shared.flow.client.store.start_maintenance();
@@ -33,6 +35,7 @@ pub(super) async fn run_housekeeping(shared: &Shared) {
             shared.fail(Unsettled::Store(error));
         }
         watchdog.check();
+        flood.check();
         shared.flow.origins.update_health(&shared.health);
         shared.flow.unusable.update_health(&shared.health);
         shared.flow.expired_runs.update_health(&shared.flow, &shared.health);

@@ -4,8 +4,12 @@
 //! watches, records the history, executes redrives, and feeds stored and redriven messages to the worker. While the
 //! worker is idle and nobody watches, it writes nothing.
 
+mod probe;
+mod release;
 mod retry_report;
 mod status;
+mod stored_gauges;
+mod unattended;
 mod waker;
 
 use std::sync::Arc;
@@ -66,6 +70,8 @@ pub(super) struct OperatorAgent<'a> {
     counts: watch::Sender<Arc<[Counts]>>,
     /// The messages that wait in the store, while they are a health issue.
     retries: watch::Sender<Option<RetryCounts>>,
+    /// The hashes of the sources in its queue that the worker does not consume.
+    unread_sources: watch::Sender<Vec<u64>>,
     status: Mutex<Status>,
     fill_level: FillLevel,
     /// Whether it reads the worker's queue, and so must release it.
@@ -86,6 +92,7 @@ impl<'a> OperatorAgent<'a> {
             holder: Token::random(),
             is_feeding: AtomicBool::new(false),
             retries: watch::Sender::default(),
+            unread_sources: watch::Sender::default(),
             pending,
             counts,
             status,
@@ -110,7 +117,12 @@ impl<'a> OperatorAgent<'a> {
     /// Executes the redrives that [`watch_store`](Self::watch_store) finds, and runs stored messages, until it is dropped.
     pub(super) fn serve_redrives(&self) -> BoxFuture<'_, ()> {
         self.run_forever(async move {
-            tokio::join!(self.execute_redrives(), self.feed_entries(), self.wake_retries());
+            tokio::join!(
+                self.execute_redrives(),
+                self.execute_releases(),
+                self.feed_entries(),
+                self.wake_retries()
+            );
         })
     }
 
@@ -221,6 +233,7 @@ impl<'a> OperatorAgent<'a> {
             let counts = Arc::clone(&polls.borrow_and_update());
             status.update(self.shared, &self.operator);
             status.recorder.report.retries.clone_from(&self.retries.borrow());
+            status.recorder.report.unread_sources.clone_from(&self.unread_sources.borrow());
             if !flow.mode.get().uses_store() {
                 continue;
             }
@@ -310,7 +323,7 @@ impl<'a> OperatorAgent<'a> {
                 |work: &PendingWork| self.redriven.is_some() && work.has_entries && !work.has_redrive;
             drop(self.pending.subscribe().wait_for(has_stored).await);
         }
-        waker::run(flow).await;
+        tokio::join!(waker::run(flow), probe::run(flow));
     }
 
     fn source(&self) -> QueueSource<'_> {

@@ -17,7 +17,15 @@ type ExportedSeries = BTreeMap<String, BTreeSet<String>>;
 
 /// The places where the source code lists the values of a label. The columns are the metric, the label, the file, the
 /// text before the list, and the text after the list.
-const VALUES: [[&str; 5]; 4] = [
+const VALUES: [[&str; 5]; 6] = [
+    ["einmal_stored", "reason", "core/src/operator/queues/waits.rs", "const LABELS", "\n    ];"],
+    [
+        "einmal_stored_oldest_seconds",
+        "reason",
+        "core/src/operator/queues/waits.rs",
+        "const LABELS",
+        "\n    ];",
+    ],
     ["einmal_health_issue", "severity", "core/src/health.rs", "const fn label", "\n    }"],
     ["einmal_answered_total", "answer", "core/src/worker/summary.rs", "const ALL", "];"],
     [

@@ -137,7 +137,9 @@ fn worker_row(report: &Report, is_scope_paused: bool) -> [Markup; 9] {
         },
         cell(throughput(std::slice::from_ref(report))),
         cell(number(report.in_flight)),
-        cell(number(report.waiting + report.retries.as_ref().map_or(0, |stored| stored.retrying))),
+        cell(number(
+            report.waiting + report.retries.as_ref().map_or(0, |stored| stored.retrying + stored.ready),
+        )),
         cell(format_seconds(report.oldest_seconds)),
         cell(number(report.done)),
         cell(number(report.duplicates)),

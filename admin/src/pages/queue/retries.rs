@@ -1,5 +1,6 @@
 //! The retrying messages of a queue, grouped by error.
 
+use einmal::__private::stranded_remedy;
 use einmal::operator::{Retries, RetryGroup};
 use maud::{Markup, html};
 
@@ -30,10 +31,11 @@ pub(super) fn card(context: &RequestContext, Retries { counts, groups, .. }: &Re
     };
     let headings = ["Error", "#Messages", "#Held", "#Oldest", "#Next attempt", "#Actions"];
     html! {
-        @if !groups.is_empty() {
+        @if !groups.is_empty() || counts.ready > 0 {
             section.card #retries {
                 .heading { h2 { "Retries by error" } span.quiet { (counts.to_string()) } }
-                (table(headings, groups.iter().take(MAX_GROUPS).map(row), ""))
+                @if let Some(remedy) = stranded_remedy(counts) { p { "To run them: " (remedy) "." } }
+                (table(headings, groups.iter().take(MAX_GROUPS).map(row), "None of these messages has failed."))
                 @if groups.len() > MAX_GROUPS { p.quiet { "These are the largest of " (number(groups.len() as u64)) " groups." } }
                 @if counts.is_estimate { p.quiet { "The numbers come from a sample, which can miss a rare error." } }
             }

@@ -25,7 +25,7 @@ pub(in crate::flow) fn check(flow: &Flow, lease: &Lease) -> Option<AttemptError>
         tracing::warn!(
             %key,
             position,
-            "a stored message waits for a consumer of its topic or queue; to run it here, dead-letter and redrive it"
+            "a stored message waits for a consumer of its topic or queue; if there is none, subscribe to it again"
         );
     }
     let delay = jittered(

@@ -1,24 +1,37 @@
-//! Counts the messages that wait in the store for a retry, and groups them by error.
+//! Counts the messages that wait in the store, and groups the failed ones by error.
 //!
 //! Only the first entry of a blocked key can have failed, so these queries never read the messages held behind it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::blocked::BlockedScan;
+use super::subscriptions::StoredSource;
+use super::waits::{Head, Reason, Sample};
 use super::{EntryPage, StoredEntry, invalid_cursor, user_queue};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
+use crate::message::id::Scope;
 use crate::operator::grouping::Pattern;
-use crate::operator::{Operator, Result, join_calls};
+use crate::operator::{Operator, Report, Result, join_calls, pause};
+use crate::queue_format::empty_key_order;
 use crate::store::queue::{Counts, QueueName};
-use crate::store::system_tables::{find, is_consumer_queue};
+use crate::store::system_tables::{find, is_queue_of, queue_scope};
 
-/// The messages of one queue that wait for a retry, or behind one. `Display` gives the numbers and the age.
+/// A consumer reads its queue only while that has entries, and needs a moment to notice the first.
+const WORKER_EXPECTED_AFTER: Duration = Duration::from_secs(5);
+/// The most topics without a subscription that are named.
+const MAX_NAMED: usize = 3;
+
+/// The messages of one queue that wait in the store. `Display` gives their numbers and ages, and what they wait for.
+///
+/// In a consumer's queue, each message is either retrying, postponed, held or ready.
+// Workers of all versions exchange this in their reports, so a new field needs a default.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RetryCounts {
@@ -28,26 +41,66 @@ pub struct RetryCounts {
     pub retrying: u64,
     /// The number of messages that their handler has postponed without an error.
     pub postponed: u64,
-    /// The number of messages that wait behind an earlier message of their ordering key. For jobs, it can be too low.
+    /// The number of messages that wait behind a retrying or postponed message of their key. For jobs, it can be too low.
     pub held: u64,
     /// The age of the oldest retrying message.
     pub oldest_seconds: Option<f64>,
     /// Whether the queue has so many blocked keys that these values come from a sample.
     pub is_estimate: bool,
+    /// The number of a consumer's messages that have not failed and may run, but have not finished. It is 0 for jobs.
+    #[serde(default)]
+    pub ready: u64,
+    pub(crate) ready_oldest_seconds: Option<f64>,
+    pub(crate) postponed_oldest_seconds: Option<f64>,
+    /// How many of the retrying and postponed messages have reached the end of their delay.
+    #[serde(default)]
+    pub(crate) due: u64,
+    /// What the ready and due messages wait for.
+    #[serde(default)]
+    pub(crate) waits_for: Reason,
+    /// How many of all messages are from a topic or queue that no worker consumes.
+    #[serde(default)]
+    pub(crate) unsubscribed: u64,
+    /// Reports leave these out, because a NATS subject can name a customer.
+    #[serde(skip)]
+    unsubscribed_sources: Vec<String>,
+}
+
+impl RetryCounts {
+    pub(crate) const fn total(&self) -> u64 {
+        self.retrying + self.postponed + self.held + self.ready
+    }
 }
 
 impl fmt::Display for RetryCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{} retrying", if self.is_estimate { "about " } else { "" }, self.retrying)?;
-        match self.oldest_seconds {
-            Some(seconds @ ..600.0) => write!(f, " (the oldest for {} s)", seconds.floor())?,
-            Some(seconds) => write!(f, " (the oldest for {} min)", (seconds / 60.0).floor())?,
-            None => {}
-        }
+        let oldest = |seconds: Option<f64>| match seconds {
+            Some(seconds @ ..600.0) => format!(" (the oldest for {} s)", seconds.floor()),
+            Some(seconds) => format!(" (the oldest for {} min)", (seconds / 60.0).floor()),
+            None => String::new(),
+        };
+        let about = if self.is_estimate { "about " } else { "" };
+        write!(f, "{about}{} retrying{}", self.retrying, oldest(self.oldest_seconds))?;
         if self.postponed > 0 {
-            write!(f, ", {} postponed", self.postponed)?;
+            write!(f, ", {} postponed{}", self.postponed, oldest(self.postponed_oldest_seconds))?;
         }
-        write!(f, ", {} held", self.held)
+        write!(f, ", {} held", self.held)?;
+        if self.ready > 0 {
+            write!(f, ", {} ready{}", self.ready, oldest(self.ready_oldest_seconds))?;
+        }
+        if self.unsubscribed > 0 {
+            write!(f, "; {} wait for a subscription", self.unsubscribed)?;
+            for (index, source) in self.unsubscribed_sources.iter().enumerate() {
+                write!(f, " {} {source:?}", if index == 0 { "to" } else { "or" })?;
+            }
+        }
+        match (self.waits_for.obstacle(), self.ready.saturating_add(self.due)) {
+            (Some(obstacle), _) => write!(f, "; all wait for {obstacle}"),
+            (None, count @ 1..) if self.unsubscribed == 0 => {
+                write!(f, "; {count} are running or wait for a handler")
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -89,6 +142,108 @@ pub struct Retries {
     /// The age of the oldest first entry of any blocked key.
     #[serde(skip)]
     pub(crate) oldest_blocked: Duration,
+    #[serde(skip)]
+    pub(crate) sources: BTreeMap<Arc<str>, StoredSource>,
+    /// A topic whose empty key holds messages.
+    #[serde(skip)]
+    pub(crate) empty_key_source: Option<Arc<str>>,
+    #[serde(skip)]
+    sample: Sample,
+}
+
+impl Retries {
+    /// Returns the number of messages that more handlers could run now.
+    pub(crate) fn runnable(&self) -> u64 {
+        let others = [Reason::Retry, Reason::Postponed, Reason::EarlierMessage, Reason::Subscription];
+        self.counts
+            .total()
+            .saturating_sub(others.into_iter().map(|reason| self.sample.waiting_for(reason).0).sum())
+    }
+
+    /// Returns how many messages wait for `reason` now, and an age in seconds that none of them exceeds. Each message
+    /// has one reason.
+    pub(crate) fn waiting_for(&self, reason: Reason) -> (u64, f64) {
+        let Self { counts, sample, .. } = self;
+        let seconds = |age: Option<Duration>| age.unwrap_or_default().as_secs_f64();
+        let (count, oldest) = sample.waiting_for(reason);
+        let with_ready = |age| seconds(age).max(counts.ready_oldest_seconds.unwrap_or_default());
+        let (count, oldest) = match (reason, counts.waits_for) {
+            (Reason::Handler, Reason::Handler) => (self.runnable(), with_ready(oldest)),
+            (Reason::Subscription, _) | (_, Reason::Handler) => (count, seconds(oldest)),
+            (_, obstacle) if obstacle == reason => {
+                (counts.total().saturating_sub(counts.unsubscribed), with_ready(sample.oldest(&|_| true)))
+            }
+            _ => (0, 0.0),
+        };
+        (count, if count > 0 { oldest } else { 0.0 })
+    }
+
+    /// Adds the first entry of a blocked key. `error` is that of its group, if it has one.
+    fn add_head(&mut self, entry: &StoredEntry, error: Option<&Option<String>>, unsubscribed: &[u64]) {
+        let Some(block) = entry.block else { return };
+        let (was_tried, followers, mut is_unsubscribed) = (error.is_some(), block.followers, false);
+        if let Some(name) = &entry.source {
+            let new = || StoredSource::new(name, &entry.listed, unsubscribed);
+            is_unsubscribed = self.sources.entry(Arc::clone(name)).or_insert_with(new).is_unsubscribed;
+            if followers > 0 && block.order == empty_key_order(name) {
+                self.empty_key_source = Some(Arc::clone(name));
+            }
+        }
+        let reason = match error {
+            _ if is_unsubscribed => Reason::Subscription,
+            _ if block.delay.is_zero() && !entry.is_placeholder() => Reason::Handler,
+            Some(Some(_)) => Reason::Retry,
+            Some(None) => Reason::Postponed,
+            None => Reason::Handler,
+        };
+        self.sample.heads.push(Head { reason, was_tried, followers, age: entry.listed.age });
+    }
+
+    /// Derives the totals from the sample, and scales the groups to them.
+    fn add_up(&mut self, stored: &Counts, now: Timestamp) {
+        let Self { counts, groups, sample, sources, oldest_blocked, .. } = self;
+        let total = |has_error| {
+            let groups = groups.iter().filter(|group| group.error.is_some() == has_error);
+            let oldest = groups.clone().map(|group| now.since(group.since)).max();
+            (sample.scale(groups.map(|group| group.count).sum()), oldest.map(|age| age.as_secs_f64()))
+        };
+        (counts.retrying, counts.oldest_seconds) = total(true);
+        (counts.postponed, counts.postponed_oldest_seconds) = total(false);
+        counts.held = sample.followers(&|head| head.was_tried);
+        counts.due = sample.keys(&|head| head.was_tried && head.reason == Reason::Handler);
+        *oldest_blocked = sample.oldest(&|head| head.was_tried).unwrap_or_default();
+        if sample.is_consumer {
+            counts.ready = stored.waiting.saturating_sub(counts.total());
+            let oldest = if groups.is_empty() { stored.oldest } else { None };
+            let oldest = sample.oldest(&|head| !head.was_tried).max(oldest).filter(|_| counts.ready > 0);
+            counts.ready_oldest_seconds = oldest.map(|age| age.as_secs_f64());
+        }
+        counts.unsubscribed = sample.waiting_for(Reason::Subscription).0;
+        let unsubscribed = sources.values().filter(|source| source.is_unsubscribed).take(MAX_NAMED);
+        counts.unsubscribed_sources = unsubscribed.map(|source| source.name.to_string()).collect();
+
+        groups.sort_by_key(|group| Reverse(group.count));
+        for group in &mut *groups {
+            (group.count, group.held) =
+                (sample.scale(group.count), sample.scale(group.held).min(counts.held));
+        }
+        if let [only] = &mut groups[..] {
+            only.held = counts.held;
+        }
+    }
+}
+
+/// Returns what the due messages of a queue wait for, as far as the store shows it.
+fn waits_for(all: &[Counts], stored: &Counts) -> Reason {
+    if !stored.is_held && stored.oldest >= Some(WORKER_EXPECTED_AFTER) {
+        Reason::Worker
+    } else if Scope::stored(queue_scope(stored.queue.as_str()))
+        .is_some_and(|scope| pause::is_paused(all, &scope))
+    {
+        Reason::Pause
+    } else {
+        Reason::Handler
+    }
 }
 
 impl StoredEntry {
@@ -137,25 +292,45 @@ impl Operator {
     /// When the store fails, or the queue's name is invalid.
     pub async fn retries(&self, queue: &str) -> Result<Retries> {
         let (queue, all) = (user_queue(queue)?, self.store.all_counts().await?);
-        let counts = find(&all, &queue).cloned().unwrap_or_else(|| Counts::empty(queue));
-        Ok(self.summarize(&counts, BlockedScan::for_query(self, &counts.queue, None)).await?)
+        let mut retries = self.summarize(&all, &queue, BlockedScan::for_query(self, &queue, None)).await?;
+        if retries.counts.total() > 0 {
+            // Only the workers know their modes, pause switches and circuit breakers.
+            let mut reports = self.live_reports().await?;
+            reports.retain(|report| is_queue_of(queue.as_str(), &report.scope));
+            let obstacles: Option<Vec<_>> = reports.iter().map(Report::obstacle).collect();
+            if let Some(obstacle) = obstacles.and_then(|mut all| all.pop()) {
+                retries.counts.waits_for = obstacle;
+            }
+        }
+        Ok(retries)
     }
 
     /// Works like [`retries`](Self::retries) with a sample that is small enough for every worker to read regularly.
-    pub(crate) async fn sample_retries(&self, counts: &Counts) -> Result<Retries, StoreError> {
-        self.summarize(counts, BlockedScan::for_report(self, &counts.queue)).await
+    pub(crate) async fn sample_retries(
+        &self,
+        all: &[Counts],
+        queue: &QueueName,
+    ) -> Result<Retries, StoreError> {
+        self.summarize(all, queue, BlockedScan::for_report(self, queue)).await
     }
 
-    async fn summarize(&self, stored: &Counts, mut scan: BlockedScan<'_>) -> Result<Retries, StoreError> {
-        let (queue, mut groups, mut oldest_blocked) = (&stored.queue, BTreeMap::new(), Duration::ZERO);
-        let mut counts = RetryCounts { queue: queue.to_string(), ..RetryCounts::default() };
-        let Some(in_order) = self.in_order().filter(|_| stored.waiting > 0) else {
-            return Ok(Retries { counts, ..Retries::default() });
-        };
+    async fn summarize(
+        &self,
+        all: &[Counts],
+        queue: &QueueName,
+        mut scan: BlockedScan<'_>,
+    ) -> Result<Retries, StoreError> {
+        let (mut retries, mut groups) = (Retries::default(), BTreeMap::new());
+        retries.counts.queue = queue.to_string();
+        let has_waiting = find(all, queue).is_some_and(|stored| stored.waiting > 0);
+        let Some(in_order) = self.in_order().filter(|_| has_waiting) else { return Ok(retries) };
+        let rows = self.unsubscribed_rows(all, queue).await?;
+        let unsubscribed: Vec<_> = rows.into_iter().flat_map(|(_, marks)| marks).collect();
         while let Some(page) = scan.next().await? {
             for entry in page {
-                let (Some((id, error)), Some(block)) = (entry.group(queue), entry.block) else { continue };
-                oldest_blocked = oldest_blocked.max(entry.listed.age);
+                let group = entry.group(queue);
+                retries.add_head(&entry, group.as_ref().map(|(_, error)| error), &unsubscribed);
+                let (Some((id, error)), Some(block)) = (group, entry.block) else { continue };
                 let (since, due_at) = (self.now_minus(entry.listed.age), self.now().after(block.delay));
                 // If only one host or tenant fails, the group names it.
                 let named = entry.listed.history.last_error.as_deref().map(Pattern::with_names);
@@ -175,40 +350,23 @@ impl Operator {
                 group.held += block.followers;
             }
         }
-        counts.is_estimate = !scan.is_complete();
-        let sampled = scan.keys_read().max(1);
-        let total = match counts.is_estimate {
-            true => self.call(in_order.count_blocked_keys(queue)).await?.max(sampled),
-            false => sampled,
+        retries.counts.is_estimate = !scan.is_complete();
+        retries.sample.blocked_keys = match scan.is_complete() {
+            true => scan.keys_read(),
+            false => self.call(in_order.count_blocked_keys(queue)).await?.max(scan.keys_read()),
         };
-        let scale = |count: u64| count.saturating_mul(total) / sampled;
-        let mut groups: Vec<_> = groups.into_values().collect();
-        groups.sort_by_key(|group| Reverse(group.count));
-        let count = |has_error| {
-            scale(
-                groups
-                    .iter()
-                    .filter(|group| group.error.is_some() == has_error)
-                    .map(|group| group.count)
-                    .sum(),
-            )
-        };
-        (counts.retrying, counts.postponed) = (count(true), count(false));
-        // A job queue also has entries that wait only for a worker or for their time.
-        let others = stored.waiting.saturating_sub(counts.retrying + counts.postponed);
-        counts.held = match is_consumer_queue(queue) && !groups.is_empty() {
-            true => others,
-            false => scale(groups.iter().map(|group| group.held).sum()).min(others),
-        };
-        for group in &mut groups {
-            (group.count, group.held) = (scale(group.count), scale(group.held).min(counts.held));
+        retries.sample.is_consumer = queue_scope(queue.as_str()) != queue.as_str();
+        // Messages that have finished since `all` was read would otherwise count as ready.
+        let may_be_empty = retries.sample.is_consumer && scan.keys_read() == 0;
+        let current = if may_be_empty { Some(self.store.all_counts().await?) } else { None };
+        let Some(stored) = find(current.as_deref().unwrap_or(all), queue) else { return Ok(retries) };
+        retries.sample.waiting = stored.waiting;
+        retries.groups = groups.into_values().collect();
+        retries.add_up(stored, self.now());
+        if retries.counts.total() > 0 {
+            retries.counts.waits_for = waits_for(all, stored);
         }
-        if let [only] = &mut groups[..] {
-            only.held = counts.held;
-        }
-        let oldest = groups.iter().filter(|group| group.error.is_some()).map(|group| group.since).min();
-        counts.oldest_seconds = oldest.map(|since| self.now().since(since).as_secs_f64());
-        Ok(Retries { counts, groups, oldest_blocked })
+        Ok(retries)
     }
 
     /// Works like [`entries`](Self::entries) for the messages of one [group](RetryGroup::id).

@@ -88,7 +88,11 @@ impl Tracker {
 
     /// Returns `false` only if the worker is known not to read the topic or queue of `position`.
     pub(crate) fn may_read(&self, position: &Position) -> bool {
-        self.sources.as_ref().is_none_or(|Sources(is_source)| is_source(position.source()))
+        self.may_read_source(position.source())
+    }
+
+    pub(crate) fn may_read_source(&self, name: &str) -> bool {
+        self.sources.as_ref().is_none_or(|Sources(is_source)| is_source(name))
     }
 
     /// Observes a delivery from a broker.

@@ -3,9 +3,15 @@
 use std::time::Duration;
 
 use crate::flow::control::RateLimit;
+use crate::flow::retries::plan;
 use crate::policy::{Field, OnLate};
 use crate::settings::Settings;
 use crate::worker::{Lanes, Limits, WorkerConfig};
+
+/// Retries that end sooner than this do not outlast an ordinary outage.
+const SHORT_RETRIES: Duration = Duration::from_secs(3600);
+/// Beyond this many delays, the rest is taken to be as long as the last.
+const MAX_SUMMED_DELAYS: u32 = 1000;
 
 /// For adapters: logs the effective settings of a part of a service. A part without a worker passes `None`.
 pub fn log_settings(settings: &Settings, worker: Option<&WorkerConfig>) {
@@ -24,7 +30,7 @@ pub fn log_settings(settings: &Settings, worker: Option<&WorkerConfig>) {
         rate_limit = worker.map(|_| rate_limit.as_str()),
         circuit_breaker = worker.map(|_| settings.control.breaker.is_some()),
         durable_retries = worker.map(|_| settings.retries.is_some()),
-        retry_period = settings.retries.map(|retries| display(in_largest_unit(retries.period))),
+        retry_period = retry_period(settings).map(|period| display(in_largest_unit(period))),
         retention = %in_largest_unit(rules.retention),
         time_limit = %in_largest_unit(policy.time_limit()),
         max_attempts = applies(Field::MaxAttempts).then_some(rules.max_failures),
@@ -54,6 +60,34 @@ pub(super) fn warn_of_unused(settings: &Settings, worker: &WorkerConfig) {
     for (_, warning) in warnings.iter().filter(|(applies, _)| *applies) {
         tracing::warn!(scope = settings.scope.as_ref().map(display), "{warning}");
     }
+    if let Some((retries, period)) = settings.retries.zip(retry_period(settings))
+        && period < retries.period.min(SHORT_RETRIES)
+    {
+        tracing::warn!(
+            scope = settings.scope.as_ref().map(display),
+            "`max_attempts({})` ends the retries after about {} instead of {}, so a longer outage dead-letters every \
+             message that fails: remove `max_attempts`, or mark the errors of an outage as `unavailable`",
+            policy.rules().max_failures,
+            in_largest_unit(period),
+            in_largest_unit(retries.period),
+        );
+    }
+}
+
+/// Returns for how long durable retries repeat a message that fails immediately.
+fn retry_period(settings: &Settings) -> Option<Duration> {
+    let (policy, period) = (&settings.policy, settings.retries?.period);
+    if !policy.is_set(Field::MaxAttempts) {
+        return Some(period);
+    }
+    let backoff = if policy.is_set(Field::Backoff) { policy.backoff() } else { plan::BACKOFF };
+    let delays = policy.rules().max_failures.saturating_sub(1);
+    let rest = backoff.ceiling(delays).saturating_mul(delays.saturating_sub(MAX_SUMMED_DELAYS));
+    let first = (1..=delays.min(MAX_SUMMED_DELAYS)).map(|failures| backoff.ceiling(failures));
+    let sum = first.fold(rest, Duration::saturating_add);
+    let sum = if sum.as_secs() < 120 { sum } else { Duration::from_secs(sum.as_secs() / 60 * 60) };
+    // `max_attempts` replaces the default period, but not one that the user has set.
+    Some(if period == crate::defaults::RETRY_PERIOD { sum } else { sum.min(period) })
 }
 
 const fn lanes(settings: &Settings, worker: &WorkerConfig) -> Lanes {

@@ -1,18 +1,23 @@
 //! Reports the messages that wait in the store in the worker's health and metrics. A failing handler shows up nowhere
 //! else for hours, because it causes neither dead letters nor consumer lag.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::OperatorAgent;
+use super::stored_gauges::StoredGauges;
+use super::unattended::{SubscriptionWatch, UnattendedQueues};
 use crate::health::IssueKind;
-use crate::names;
-use crate::operator::{Retries, RetryCounts};
+use crate::operator::queues::release::HeldKeySearch;
+use crate::operator::queues::stranded::stranded_remedy;
+use crate::operator::queues::waits::Reason;
+use crate::operator::{Result, Retries};
 use crate::store::queue::Counts;
-use crate::store::system_tables::{find, is_consumer_queue};
+use crate::store::system_tables::is_consumer_queue;
 use crate::worker::Summary;
 
 const INTERVAL: Duration = Duration::from_secs(10);
-/// A failure that heals sooner is no health issue. The alert `EinmalMessagesRetry` uses the same age.
+/// A wait that ends sooner is no health issue. The alert `EinmalMessagesRetry` uses the same age.
 const REPORT_AFTER_SECONDS: f64 = 20.0;
 /// The number of messages from which the held share of the traffic is judged.
 const MIN_TRAFFIC: u64 = 20;
@@ -37,58 +42,98 @@ impl HeldShare {
     }
 }
 
+fn is_old(seconds: Option<f64>) -> bool {
+    seconds.is_some_and(|seconds| seconds >= REPORT_AFTER_SECONDS)
+}
+
 impl OperatorAgent<'_> {
+    /// This also runs without durable retries, because an earlier configuration may have stored messages.
     pub(super) async fn report_retries(&self) {
-        let flow = &self.shared.flow;
-        let Some(settings) = &flow.retries else { return };
-        let _clear = scopeguard::guard((), |()| self.publish_retries(&Retries::default(), false));
-        let (mut share, can_overtake) =
-            (HeldShare::default(), !settings.overtake && is_consumer_queue(&flow.queue));
+        let _clear = scopeguard::guard((), |()| self.publish_retries(&Retries::default(), None));
+        let mut gauges = StoredGauges::new(self.shared);
+        let mut unattended = UnattendedQueues::new(self);
+        let (mut share, mut subscriptions) = (HeldShare::default(), SubscriptionWatch::default());
+        let mut search = HeldKeySearch::default();
+        let _first_poll = self.counts.subscribe().changed().await;
         loop {
-            flow.clock.sleep(INTERVAL).await;
-            let counts = find(&self.counts.borrow(), &flow.queue).cloned();
-            let counts = counts.unwrap_or_else(|| Counts::empty(flow.queue.clone()));
-            match self.operator.sample_retries(&counts).await {
-                Ok(retries) => {
-                    share.update(retries.counts.held, self.shared.counters.summary(Default::default()));
-                    self.publish_retries(&retries, can_overtake && share.is_majority);
-                }
-                Err(error) => tracing::debug!(%error, "the retrying messages can't be counted"),
+            let all = Arc::clone(&self.counts.borrow());
+            let report = async {
+                let retries = self.read_retries(&all).await?;
+                share.update(retries.counts.held, self.shared.counters.summary(Default::default()));
+                gauges.export(&retries);
+                let advice = self.overtake_advice(&mut search, &retries, share.is_majority).await;
+                self.publish_retries(&retries, advice);
+                unattended.check(&all).await?;
+                subscriptions.check(self, &all, &retries).await
+            };
+            if let (Err(error), ()) = tokio::join!(report, self.shared.flow.clock.sleep(INTERVAL)) {
+                tracing::debug!(%error, "the stored messages can't be counted");
             }
         }
     }
 
-    fn publish_retries(&self, retries: &Retries, suggests_overtake: bool) {
-        self.export_retries(retries);
-        let Retries { counts, groups, oldest_blocked } = retries;
-        let age = if suggests_overtake { Some(oldest_blocked.as_secs_f64()) } else { counts.oldest_seconds };
-        let is_issue = age.is_some_and(|age| age >= REPORT_AFTER_SECONDS);
+    async fn read_retries(&self, all: &[Counts]) -> Result<Retries> {
+        let flow = &self.shared.flow;
+        let mut retries = self.operator.sample_retries(all, &flow.queue).await?;
+        let is_breaker_open = flow.control.as_ref().is_some_and(|control| control.is_breaker_open());
+        let obstacle =
+            Reason::from_worker(flow.mode.get().is_enforced(), flow.pause.is_paused(), is_breaker_open);
+        retries.counts.waits_for = obstacle.unwrap_or_default();
+        Ok(retries)
+    }
+
+    fn publish_retries(&self, retries: &Retries, overtake_advice: Option<String>) {
+        let counts = &retries.counts;
+        let advice = [
+            stranded_remedy(counts),
+            self.capacity_advice(retries),
+            empty_key_advice(retries),
+            overtake_advice.filter(|_| is_old(Some(retries.oldest_blocked.as_secs_f64()))),
+        ];
+        let is_stopped = match counts.waits_for {
+            Reason::Handler => false,
+            Reason::CircuitBreaker => true,
+            _ => retries.runnable() > 0,
+        };
+        let is_issue = is_old(counts.oldest_seconds)
+            || is_stopped && is_old(Some(retries.waiting_for(counts.waits_for).1))
+            || advice.iter().any(Option::is_some);
         let reason = is_issue.then(|| {
-            let hint = match suggests_overtake {
-                true => {
-                    "; most new messages are held behind an earlier one of their key, so set \
-                         `DurableRetries::overtake` if their order does not matter"
-                }
-                false => "",
-            };
-            let error = groups.iter().find_map(|group| group.error.as_ref());
-            let error = error.map(|error| format!("; the most common error is: {error}")).unwrap_or_default();
-            format!("messages wait in the store: {counts}; `einmal queue retries` lists them{error}{hint}")
+            let start = format!("messages wait in the store: {counts}; `einmal queue retries` lists them");
+            let parts = [Some(start), common_error(retries)].into_iter().chain(advice);
+            parts.flatten().collect::<Vec<_>>().join("; ")
         });
         self.shared.health.issue(IssueKind::Retrying).set_degraded(reason);
         self.retries.send_replace(is_issue.then(|| counts.clone()));
     }
 
-    #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
-    fn export_retries(&self, retries: &Retries) {
+    fn capacity_advice(&self, retries: &Retries) -> Option<String> {
         let flow = &self.shared.flow;
-        let (scope, queue) = (|| flow.client.scope_label.clone(), || flow.queue.label());
-        let gauge = |name| metrics::gauge!(name, "scope" => scope(), "destination" => queue());
-        let RetryCounts { retrying, postponed, held, oldest_seconds, .. } = retries.counts;
-        gauge(names::RETRYING).set(retrying as f64);
-        gauge(names::RETRYING_OLDEST).set(oldest_seconds.unwrap_or_default());
-        gauge(names::POSTPONED).set(postponed as f64);
-        gauge(names::HELD).set(held as f64);
-        gauge(names::BLOCKED_OLDEST).set(retries.oldest_blocked);
+        // All MQTT messages pass through the store, so their backlog is ordinary consumer lag.
+        let is_behind = is_consumer_queue(&flow.queue)
+            && is_old(retries.counts.ready_oldest_seconds)
+            && retries.waiting_for(Reason::Handler).0 > 0;
+        let remedy = match flow.control.as_ref().and_then(|control| control.rate_interval()) {
+            Some(_) => "raise `rate_limit` or `concurrency`",
+            None => "raise `concurrency`, and the pool size of an inbox, so that more keys run concurrently",
+        };
+        is_behind.then(|| format!("if the number of ready messages does not fall, {remedy}"))
     }
+}
+
+/// Names the most common error, unless no message can be tried, so that the error may be long gone.
+fn common_error(Retries { counts, groups, .. }: &Retries) -> Option<String> {
+    let is_current = counts.waits_for == Reason::Handler && counts.unsubscribed < counts.total();
+    let error = groups.iter().find_map(|group| group.error.as_ref()).filter(|_| is_current)?;
+    Some(format!("the most common error is: {error}"))
+}
+
+fn empty_key_advice(retries: &Retries) -> Option<String> {
+    let is_due =
+        is_old(Some(retries.oldest_blocked.as_secs_f64())) || is_old(retries.counts.ready_oldest_seconds);
+    let source = retries.empty_key_source.as_ref().filter(|_| is_due)?;
+    Some(format!(
+        "the empty key of {source:?} holds messages of all partitions: under `order_by_key()`, an empty key counts as \
+         no key for new messages, and the stored ones run when their first has succeeded or is dead-lettered"
+    ))
 }

@@ -1,0 +1,391 @@
+//! What health, metrics and the operator say about stored messages, and whether the remedies in health work.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use einmal::__private::check_stored_messages;
+use einmal::check::Severity;
+use einmal::operator::{Actor, Filter, Operator, RedriveOptions, RetryAction, RetryCounts};
+use einmal::outbox::Bound;
+use einmal::worker::{Adapter, Chosen, DurableRetries, HealthCell, PauseSwitch, RateLimit, Worker};
+use einmal::{InvalidSetting, Mode, Scope, Settings};
+use einmal_app::{Consumer, CustomSource, Delivery, Json, Policy, Position, Service, handler};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use super::rig::SECOND;
+use super::world::{Disk, Topic};
+use crate::common::Running;
+
+const QUEUE: &str = "consumer:ledger";
+
+type Ledger = Consumer<CustomSource>;
+
+/// An adapter that knows its topic, as those of real brokers do.
+struct Reads(&'static str);
+
+impl Adapter for Reads {
+    type Letters = ();
+    type Worker = Worker;
+    type Error = InvalidSetting;
+
+    fn scope(&self) -> &str {
+        "ledger"
+    }
+
+    fn join(
+        self,
+        chosen: Chosen<()>,
+        worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
+    ) -> Result<Worker, InvalidSetting> {
+        worker(chosen.settings.consuming(move |topic| topic == self.0))
+    }
+}
+
+struct Replica(Running, HealthCell);
+
+impl Replica {
+    fn health(&self) -> String {
+        self.1.read().reasons.join("\n")
+    }
+
+    async fn stop(self) {
+        self.0.stop().await.unwrap();
+    }
+}
+
+struct Shop {
+    disk: Disk,
+    payments: Arc<Topic>,
+    operator: Operator,
+    is_fixed: Arc<AtomicBool>,
+    done: Arc<Mutex<Vec<Value>>>,
+}
+
+impl Shop {
+    fn new() -> Self {
+        let (disk, (payments, is_fixed, done)) = (Disk::new(), Default::default());
+        let operator = Operator::new(disk.clone()).with_clock(disk.clock.clone());
+        Self { disk, payments, operator, is_fixed, done }
+    }
+
+    /// Leaves `count` messages of ten keys in the store. The first message of each key has failed.
+    async fn with_backlog(count: u32) -> Self {
+        let shop = Self::new();
+        (0..count).for_each(|id| shop.send(id, &(id % 10).to_string(), id < 10));
+        let replica = shop.start("payments", |ledger| ledger).await;
+        sleep(10 * SECOND).await;
+        replica.stop().await;
+        shop
+    }
+
+    fn send(&self, id: u32, key: &str, fails: bool) {
+        let position = Position::in_log("payments", (id % 10 % 3).cast_signed(), id.into());
+        let payload = json!({ "id": id, "fails": fails }).to_string();
+        self.payments
+            .publish(Delivery::new(position, Some(payload.into())).with_key(Some(key.to_owned().into())));
+    }
+
+    /// Starts a service whose successful runs take a second.
+    async fn start(&self, topic: &'static str, change: fn(Ledger) -> Ledger) -> Replica {
+        let broker = if topic == "payments" { Arc::clone(&self.payments) } else { Arc::default() };
+        let (started, health) = oneshot::channel();
+        let consumer = Consumer::from_adapter(Reads(topic), move |worker, shutdown| async move {
+            started.send(worker.health().clone()).unwrap();
+            worker.run(broker.subscribe(usize::MAX), shutdown).await
+        });
+        let (is_fixed, done) = (self.is_fixed.clone(), self.done.clone());
+        let book = handler(move |Json(event): Json<Value>| {
+            let (is_fixed, done) = (is_fixed.load(Ordering::Relaxed), done.clone());
+            async move {
+                anyhow::ensure!(is_fixed || event["fails"] == false, "the call failed");
+                sleep(SECOND).await;
+                done.lock().unwrap().push(event);
+                anyhow::Ok(())
+            }
+        });
+        let service = Service::builder(self.disk.clone()).clock(self.disk.clock.clone());
+        Replica(Running::start(service.consume(change(consumer.id_at("/id")), book)), health.await.unwrap())
+    }
+
+    fn fix(&self) {
+        self.is_fixed.store(true, Ordering::Relaxed);
+    }
+
+    async fn dead_letter_all(&self) {
+        self.operator.change_retries(QUEUE, None, RetryAction::DeadLetter, &ada()).await.unwrap();
+    }
+
+    /// Returns the heading of `einmal queue retries` and of the admin page.
+    async fn listing(&self) -> String {
+        self.operator.retries(QUEUE).await.unwrap().counts.to_string()
+    }
+
+    /// Returns the warnings of `einmal doctor --scope SCOPE`.
+    async fn doctor(&self, scope: &str) -> String {
+        let findings = check_stored_messages(&self.operator, &[scope.to_owned()]).await.unwrap();
+        findings
+            .iter()
+            .filter(|finding| finding.severity == Severity::Warning)
+            .map(ToString::to_string)
+            .collect()
+    }
+
+    async fn assert_recovers(&self, replica: Replica, done: usize) {
+        sleep(90 * SECOND).await;
+        assert_eq!((&*replica.health(), self.done.lock().unwrap().len()), ("", done));
+        assert_eq!(self.doctor("books").await, "");
+        replica.stop().await;
+    }
+}
+
+fn ada() -> Actor {
+    Actor::new("ada", "an incident")
+}
+
+#[track_caller]
+fn assert_says(text: &str, parts: &[&str]) {
+    assert!(parts.iter().all(|part| text.contains(part)), "{parts:?} in {text:?}");
+}
+
+/// Adds up the series of `name` that have a label with this value.
+fn gauge(recorder: &PrometheusRecorder, name: &str, value: &str) -> f64 {
+    let (text, name, value) = (recorder.handle().render(), format!("{name}{{"), format!("={value:?}"));
+    let series = text.lines().filter(|line| line.starts_with(&name) && line.contains(&value));
+    series.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_without_errors_is_reported_until_more_handlers_clear_it() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _metrics = metrics::set_default_local_recorder(&recorder);
+    let shop = Shop::with_backlog(300).await;
+    shop.fix();
+    let replica = shop.start("payments", |ledger| ledger.concurrency(1)).await;
+    replica.1.set_lag(Some(1000), false);
+    sleep(95 * SECOND).await;
+    assert_says(
+        &replica.health(),
+        &["wait in the store", "ready (the oldest for", "a handler", "`concurrency`"],
+    );
+    let counts = json!(shop.operator.retries(QUEUE).await.unwrap().counts);
+    let stored = shop.operator.overview().await.unwrap().queues[0].waiting;
+    assert_eq!([&counts["retrying"], &counts["held"], &counts["ready"]], [0, 0, stored]);
+    let ready = gauge(&recorder, "einmal_stored", "handler");
+    assert!(ready > 200.0 && gauge(&recorder, "einmal_stored_oldest_seconds", "handler") > 90.0);
+    assert_eq!(gauge(&recorder, "einmal_backlog", "ledger"), 1000.0 + ready);
+    replica.stop().await;
+    shop.assert_recovers(shop.start("payments", |ledger| ledger.concurrency(10)).await, 300).await;
+    assert_eq!(gauge(&recorder, "einmal_backlog", "ledger"), 0.0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stored_messages_are_reported_after_durable_retries_are_turned_off() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _metrics = metrics::set_default_local_recorder(&recorder);
+    let shop = Shop::with_backlog(30).await;
+    let replica = shop.start("payments", |ledger| ledger.durable_retries(None)).await;
+    sleep(25 * SECOND).await;
+    assert_says(&replica.health(), &["10 retrying", "20 held", "the circuit breaker to close"]);
+    assert_eq!(gauge(&recorder, "einmal_stored", "circuit_breaker"), 30.0);
+    replica.stop().await;
+    let replica = shop.start("payments", |ledger| ledger.durable_retries(None).circuit_breaker(None)).await;
+    sleep(25 * SECOND).await;
+    assert_says(&replica.health(), &["10 retrying", "20 held", "the call failed"]);
+    assert_eq!(
+        ["ledger", "earlier_message"].map(|label| gauge(&recorder, "einmal_stored", label)),
+        [30.0, 20.0]
+    );
+    shop.fix();
+    shop.assert_recovers(replica, 30).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn pause_or_mode_is_named_as_the_current_reason() {
+    let (shop, scope) = (Shop::with_backlog(30).await, Scope::new("ledger").unwrap());
+    shop.fix();
+    let observing: fn(Ledger) -> Ledger = |ledger| ledger.mode(Mode::Observe);
+    let switched_off: fn(Ledger) -> Ledger = |ledger| {
+        let switch = PauseSwitch::default();
+        switch.pause();
+        ledger.pause_switch(switch)
+    };
+    for (change, reason) in [(observing, "the mode `Enforce`"), (switched_off, "the end of a pause")] {
+        let replica = shop.start("payments", change).await;
+        sleep(25 * SECOND).await;
+        assert_says(&replica.health(), &[reason]);
+        shop.operator.workers().await.unwrap();
+        assert_says(&shop.listing().await, &[reason]);
+        replica.stop().await;
+    }
+    shop.operator.pause(&scope, &ada()).await.unwrap();
+    let replica = shop.start("payments", |ledger| ledger).await;
+    sleep(60 * SECOND).await;
+    assert_says(&shop.listing().await, &["the end of a pause"]);
+    shop.operator.resume(&scope, &ada()).await.unwrap();
+    shop.assert_recovers(replica, 30).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_of_a_renamed_consumer_are_reported_until_it_has_its_old_scope() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _metrics = metrics::set_default_local_recorder(&recorder);
+    let shop = Shop::with_backlog(30).await;
+    shop.fix();
+    assert_says(&shop.doctor("books").await, &["30 messages", r#"`.scope("ledger")`"#]);
+    assert_eq!(shop.doctor("ledger").await, "");
+    let renamed = shop.start("payments", |ledger| ledger.scope("books")).await;
+    let neighbour = shop.start("mails", |ledger| ledger.scope("mailer")).await;
+    sleep(60 * SECOND).await;
+    for replica in [&renamed, &neighbour] {
+        assert_says(&replica.health(), &["30 messages", QUEUE, "the oldest for", r#"`.scope("ledger")`"#]);
+    }
+    assert_says(&shop.listing().await, &["a worker"]);
+    assert_eq!(gauge(&recorder, "einmal_stored", "worker"), 30.0);
+    renamed.stop().await;
+    shop.assert_recovers(shop.start("payments", |ledger| ledger.scope("ledger")).await, 30).await;
+    assert_eq!((&*neighbour.health(), gauge(&recorder, "einmal_stored", "worker")), ("", 0.0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_of_a_removed_topic_are_reported_until_it_is_consumed_again() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _metrics = metrics::set_default_local_recorder(&recorder);
+    let shop = Shop::with_backlog(30).await;
+    shop.fix();
+    let moved = shop.start("payments-v2", |ledger| ledger).await;
+    sleep(90 * SECOND).await;
+    let reason = r#"30 wait for a subscription to "payments""#;
+    assert_says(&moved.health(), &[reason, "subscribe"]);
+    assert_says(&shop.doctor("ledger").await, &[reason, "subscribe"]);
+    assert!(!moved.health().contains("the call failed"));
+    assert_says(&shop.listing().await, &[reason]);
+    assert_eq!(["ledger", "subscription"].map(|label| gauge(&recorder, "einmal_stored", label)), [30.0; 2]);
+    assert_eq!(gauge(&recorder, "einmal_backlog", "ledger"), 0.0);
+    shop.assert_recovers(shop.start("payments", |ledger| ledger).await, 30).await;
+    assert_eq!(moved.health(), "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn live_consumer_is_not_reported_as_missing_during_its_rollouts() {
+    let shop = Shop::with_backlog(30).await;
+    let neighbour = shop.start("mails", |ledger| ledger.scope("mailer")).await;
+    let watch = async |seconds| {
+        for _ in 0..seconds {
+            sleep(SECOND).await;
+            assert_eq!(neighbour.health(), "");
+            assert!(!shop.listing().await.contains("subscription"));
+        }
+    };
+    let mut others_of_the_scope = Vec::new();
+    for _ in 0..3 {
+        watch(40).await;
+        let replica = shop.start("payments", |ledger| ledger).await;
+        watch(200).await;
+        replica.stop().await;
+        others_of_the_scope.push(shop.start("refunds", |ledger| ledger).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn flood_of_dead_letters_is_reported_until_the_failure_is_fixed() {
+    let shop = Shop::new();
+    let three_attempts = |ledger: Ledger| ledger.policy(Policy::builder().max_attempts(3).build().unwrap());
+    let replica = shop.start("payments", three_attempts).await;
+    for id in 0..60 {
+        shop.send(id, &id.to_string(), true);
+        sleep(2 * SECOND).await;
+    }
+    sleep(10 * SECOND).await;
+    assert_eq!(shop.disk.dead_letters().await, 60);
+    assert_says(&replica.health(), &["were dead-lettered", "`max_attempts`", "`einmal redrive`"]);
+    shop.fix();
+    let all = shop.operator.select(&Filter::default()).await.unwrap();
+    shop.operator.redrive(&all, &RedriveOptions::default(), &ada()).await.unwrap();
+    shop.assert_recovers(replica, 60).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn empty_key_is_named_and_holds_no_new_messages_under_order_by_key() {
+    let shop = Shop::new();
+    let replica = shop.start("payments", |ledger| ledger).await;
+    shop.send(0, "", true);
+    sleep(SECOND).await;
+    (1..10).for_each(|id| shop.send(id, "", false));
+    sleep(34 * SECOND).await;
+    assert_says(&replica.health(), &["9 held", r#"the empty key of "payments""#, "`order_by_key()`"]);
+    replica.stop().await;
+    let replica = shop.start("payments", |ledger| ledger.order_by_key()).await;
+    (10..20).for_each(|id| shop.send(id, "", false));
+    sleep(15 * SECOND).await;
+    assert_eq!(shop.done.lock().unwrap().len(), 10);
+    shop.dead_letter_all().await;
+    shop.assert_recovers(replica, 19).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_remedy_for_a_full_retry_queue_clears_the_issue() {
+    fn limited(ledger: Ledger, messages: u64) -> Ledger {
+        ledger.durable_retries(DurableRetries::default().limit(Bound { messages, ..Bound::default() }))
+    }
+    for remedy in ["fix the failure", "dead-letter", "raise `DurableRetries::limit`"] {
+        let shop = Shop::new();
+        let mut replica = shop.start("payments", |ledger| limited(ledger, 15)).await;
+        (0..40).for_each(|id| shop.send(id, &(id % 10).to_string(), id < 10));
+        sleep(35 * SECOND).await;
+        assert_says(&replica.health(), &["reached its limit", remedy]);
+        match remedy {
+            "fix the failure" => shop.fix(),
+            "dead-letter" => shop.dead_letter_all().await,
+            _ => {
+                replica.stop().await;
+                replica = shop.start("payments", |ledger| limited(ledger, 100)).await;
+            }
+        }
+        sleep(90 * SECOND).await;
+        assert!(!replica.health().contains("reached its limit"), "{remedy}: {}", replica.health());
+        let stored: u64 =
+            shop.operator.overview().await.unwrap().queues.iter().map(|queue| queue.waiting).sum();
+        let ended = shop.disk.dead_letters().await + shop.done.lock().unwrap().len();
+        assert_eq!(stored + ended as u64, 40, "{remedy}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_of_a_removed_topic_can_be_redriven_after_the_retry_period() {
+    let shop = Shop::with_backlog(30).await;
+    shop.fix();
+    let brief = |ledger: Ledger| ledger.durable_retries(DurableRetries::default().period(SECOND));
+    tokio::time::advance(3600 * SECOND).await;
+    let moved = shop.start("payments-v2", brief).await;
+    sleep(30 * SECOND).await;
+    let all = shop.operator.select(&Filter::default()).await.unwrap();
+    shop.operator.redrive(&all, &RedriveOptions::default(), &ada()).await.unwrap();
+    shop.assert_recovers(moved, 30).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_behind_a_rate_limit_clears_when_the_limit_is_raised() {
+    let shop = Shop::with_backlog(100).await;
+    shop.fix();
+    let replica = shop.start("payments", |ledger| ledger.rate_limit(RateLimit::per_second(1))).await;
+    sleep(45 * SECOND).await;
+    assert_says(&replica.health(), &["raise `rate_limit`"]);
+    replica.stop().await;
+    let replica = shop.start("payments", |ledger| ledger.rate_limit(RateLimit::per_second(10))).await;
+    sleep(25 * SECOND).await;
+    assert_eq!((&*replica.health(), shop.done.lock().unwrap().len()), ("", 100));
+}
+
+#[test]
+fn counts_in_the_reports_of_older_and_newer_workers_are_read() {
+    let mut report = json!({
+        "queue": QUEUE, "retrying": 1, "postponed": 0, "held": 2, "oldest_seconds": 30.0, "is_estimate": false
+    });
+    let read = |report: &Value| serde_json::from_value::<RetryCounts>(report.clone()).unwrap().to_string();
+    assert_eq!(read(&report), "1 retrying (the oldest for 30 s), 2 held");
+    report["waits_for"] = json!("a_future_reason");
+    assert_eq!(read(&report), "1 retrying (the oldest for 30 s), 2 held");
+}

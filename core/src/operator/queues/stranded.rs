@@ -1,0 +1,69 @@
+//! Explains the stored messages that no running worker will take, for health, the command and the doctor.
+
+use super::waits::Reason;
+use super::{Retries, RetryCounts};
+use crate::check::Finding;
+use crate::message::id::Scope;
+use crate::operator::{Operator, Result};
+use crate::store::system_tables::{is_internal, is_queue_of, queue_scope};
+
+const CHECK: &str = "stored_messages";
+
+/// Returns what to do if these messages lack a worker or a subscription.
+#[must_use]
+pub fn stranded_remedy(counts: &RetryCounts) -> Option<String> {
+    let scope = queue_scope(&counts.queue);
+    match counts.waits_for {
+        _ if counts.unsubscribed > 0 => Some(format!(
+            "subscribe a consumer of the scope {scope:?} to that topic or queue until its messages have run; \
+             otherwise they become dead letters an hour after the retry period, and can then be redriven"
+        )),
+        Reason::Worker if scope == counts.queue => {
+            Some("run a worker of that queue until it is empty".to_owned())
+        }
+        Reason::Worker => Some(format!(
+            "if their consumer was renamed, set `.scope({scope:?})` on it; if it was stopped or removed, run it in \
+             the mode `Enforce` until they have finished"
+        )),
+        _ => None,
+    }
+}
+
+/// Checks that all stored messages have a consumer. A worker with one of the `scopes` is about to start.
+///
+/// # Errors
+/// When the store fails.
+pub async fn check_stored_messages(operator: &Operator, scopes: &[String]) -> Result<Vec<Finding>> {
+    let (all, mut findings) = (operator.store.all_counts().await?, Vec::new());
+    for stored in all.iter().filter(|stored| !is_internal(&stored.queue)) {
+        let retries = operator.sample_retries(&all, &stored.queue).await?;
+        let Some(fix) = stranded_remedy(&retries.counts) else { continue };
+        let mut scopes = scopes.iter().filter_map(|scope| Scope::stored(scope));
+        let will_start = scopes.any(|scope| is_queue_of(stored.queue.as_str(), &scope));
+        findings.push(match retries.counts.unsubscribed {
+            0 if will_start => Finding::unchecked(
+                CHECK,
+                retries.describe(),
+                "make sure that this worker still reads their topics",
+            ),
+            0 => Finding::warning(
+                CHECK,
+                retries.describe(),
+                format!("{fix}. If it is about to start, pass --scope"),
+            ),
+            _ => Finding::warning(CHECK, retries.describe(), fix),
+        });
+    }
+    if findings.is_empty() {
+        let found = "no stored message lacks a worker, and no worker has reported a missing subscription";
+        findings.push(Finding::passed(CHECK, found));
+    }
+    Ok(findings)
+}
+
+impl Retries {
+    pub(crate) fn describe(&self) -> String {
+        let counts = &self.counts;
+        format!("{} messages of the queue {:?} wait in the store: {counts}", counts.total(), counts.queue)
+    }
+}
