@@ -1,5 +1,6 @@
 //! `einmal queue`: lists the entries of the store's queues, and cancels, dead-letters or runs them early.
 
+mod release;
 mod retries;
 
 use std::num::NonZeroUsize;
@@ -35,6 +36,8 @@ pub(crate) enum Command {
     /// Stop retrying messages or jobs, and turn them into dead letters.
     #[command(alias = "dead-letter-now")]
     DeadLetter(RetryArgs),
+    /// Let held messages overtake the retrying messages of their keys.
+    Release(release::ReleaseArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -115,6 +118,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: Option<&Command>) -> Resul
             Some(Command::DeadLetter(RetryArgs { queue, id: Some(id), confirmation, .. })) => {
                 change(global, store, queue, id, confirmation, Action::DeadLetter).await
             }
+            Some(Command::Release(args)) => release::run(global, store, args).await,
             Some(Command::RunNow(args)) => retries::change(global, store, args, RetryAction::RetryNow).await,
             Some(Command::DeadLetter(args)) => {
                 retries::change(global, store, args, RetryAction::DeadLetter).await

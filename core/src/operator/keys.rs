@@ -11,7 +11,7 @@ use super::{
     StepInfo, StoredMessage,
 };
 use crate::claim::{
-    ClaimAnswer, ClaimRequest, Counters, Failing, ForceAnswer, ForgetAnswer, Phase, Record, Rules,
+    Claim, ClaimAnswer, ClaimRequest, Counters, Failing, ForceAnswer, ForgetAnswer, Phase, Record, Rules,
     SettleAnswer, Stage, Token, Transition,
 };
 use crate::clock::Timestamp;
@@ -379,6 +379,26 @@ impl Operator {
         record: &Record,
         fail: Option<FailReason>,
     ) -> Result<Decided, StoreError> {
+        let claim = match self.claim_for_change(key, record).await? {
+            Ok(claim) => claim,
+            Err(refusal) => return Ok(refusal),
+        };
+        let is_runnable = claim.stage == Stage::Run;
+        let fail = fail.filter(|_| is_runnable).map(|reason| Transition::Fail(Failing::ForGood(reason)));
+        for transition in fail.into_iter().chain([Transition::Release { delay: Duration::ZERO }]) {
+            if let SettleAnswer::Refused(_) = self.call(self.store.settle(&claim, transition)).await? {
+                return Ok(REFUSED_CLAIMED);
+            }
+        }
+        Ok(if is_runnable { Decided::Done } else { REFUSED_PENDING })
+    }
+
+    /// Claims `key` without counting an attempt, so that no handler runs during a change.
+    pub(super) async fn claim_for_change(
+        &self,
+        key: &DedupKey,
+        record: &Record,
+    ) -> Result<Result<Claim, Decided>, StoreError> {
         let (default_rules, now) = (Policy::default().rules(), self.call(self.store.store_time()).await?);
         let retention = if record.is_accepted() {
             UNTIL_OUTCOME
@@ -401,19 +421,11 @@ impl Operator {
             started: false,
             group: None,
         };
-        let claim = match self.call(self.store.claim(request)).await? {
-            ClaimAnswer::Acquired(claim) => claim,
-            ClaimAnswer::Completed(_) => return Ok(REFUSED_COMPLETED),
-            ClaimAnswer::Failed(_) => return Ok(REFUSED_FAILED),
-            _ => return Ok(REFUSED_CLAIMED),
-        };
-        let is_runnable = claim.stage == Stage::Run;
-        let fail = fail.filter(|_| is_runnable).map(|reason| Transition::Fail(Failing::ForGood(reason)));
-        for transition in fail.into_iter().chain([Transition::Release { delay: Duration::ZERO }]) {
-            if let SettleAnswer::Refused(_) = self.call(self.store.settle(&claim, transition)).await? {
-                return Ok(REFUSED_CLAIMED);
-            }
-        }
-        Ok(if is_runnable { Decided::Done } else { REFUSED_PENDING })
+        Ok(match self.call(self.store.claim(request)).await? {
+            ClaimAnswer::Acquired(claim) => Ok(claim),
+            ClaimAnswer::Completed(_) => Err(REFUSED_COMPLETED),
+            ClaimAnswer::Failed(_) => Err(REFUSED_FAILED),
+            _ => Err(REFUSED_CLAIMED),
+        })
     }
 }

@@ -37,9 +37,9 @@ impl Adapter for NoBroker {
     }
 }
 
-/// Starts a worker, and fails three keys with two errors. The delays are requested, so that only an operator ends them.
-fn incident(deployment: &Deployment) -> TestWorker {
-    let (mut test, address) = (TestWorker::empty(), &deployment.address);
+/// Starts a worker whose handler requests its delays, so that only an operator ends them.
+fn deploy(test: &mut TestWorker, deployment: &Deployment, retries: DurableRetries) {
+    let address = &deployment.address;
     test.address.clone_from(address);
     let is_fixed = Arc::clone(&test.is_fixed);
     let effects = Arc::clone(&test.effects);
@@ -63,14 +63,27 @@ fn incident(deployment: &Deployment) -> TestWorker {
             StoreKind::Redis => {
                 Arc::new(RedisStore::connect(RedisConfig::new(address).unwrap()).await.unwrap())
             }
-            _ => Arc::new(SledStore::open(SledConfig::new(address).unwrap()).await.unwrap()),
+            _ => {
+                if test.sled.is_none() {
+                    test.sled = Some(SledStore::open(SledConfig::new(address).unwrap()).await.unwrap());
+                }
+                Arc::new(test.sled.clone().unwrap())
+            }
         };
         let builder = WorkerBuilder::new(NoBroker, WorkerConfig::default()).lanes(Lanes::Key);
-        builder.durable_retries(DurableRetries::default()).build(store, handler).unwrap()
+        builder.durable_retries(retries).build(store, handler).unwrap()
     });
     let (controller, source) = manual_source();
-    let task = test.runtime.spawn(async move { drop(worker.run(source, CancellationToken::new()).await) });
-    test.running = Some((controller, CancellationToken::new(), task));
+    let stop = CancellationToken::new();
+    let stopped = stop.clone();
+    let task = test.runtime.spawn(async move { drop(worker.run(source, stopped).await) });
+    test.running = Some((controller, stop, task));
+}
+
+/// Starts a worker, and fails three keys with two errors.
+fn incident(deployment: &Deployment) -> TestWorker {
+    let mut test = TestWorker::empty();
+    deploy(&mut test, deployment, DurableRetries::default());
     for (id, key) in [("tax-1001", "a"), ("good-a", "a"), ("tax-1002", "b"), ("mail", "c"), ("good-c", "c")] {
         test.deliver_record(id, key, format!("payload-of-{id}"));
     }
@@ -122,6 +135,51 @@ fn retrying_messages_are_listed_dead_lettered_erased_and_retried() {
 }
 
 #[test]
+fn command_that_health_names_releases_the_held_messages() {
+    // The stores run concurrently, because health reports waiting messages only after 20 seconds.
+    std::thread::scope(|scope| {
+        for kind in [StoreKind::Sled, StoreKind::Postgres, StoreKind::Redis] {
+            scope.spawn(move || Deployment::new(kind).iter().for_each(follow_overtake_advice));
+        }
+    });
+}
+
+fn follow_overtake_advice(deployment: &Deployment) {
+    let mut test = incident(deployment);
+    for id in ["tax-1003", "tax-1004", "good-a3", "good-a2", "tax-1005", "good-a1"] {
+        test.deliver_record(id, "a", "");
+    }
+    // The first worker keeps running, so that two workers compete for the release.
+    let _first = test.running.take();
+    deploy(&mut test, deployment, DurableRetries::default().overtake(true));
+    let advice = || {
+        let status = test.json(0, "stats").to_string();
+        status.split('`').find(|part| part.starts_with("einmal queue release")).map(str::to_owned)
+    };
+    until("the advice", || advice().is_some());
+    let line = advice().unwrap().replacen("einmal ", "", 1);
+    assert_contains(&test.expect_exit(2, &line), &["8 held", "stored order", "pass --yes"]);
+    assert!(test.effects().is_empty());
+
+    assert_contains(&test.expect_exit(0, &format!("{line} --yes")), &["being released: 2"]);
+    until("the held messages to run", || test.effects().len() == 5);
+    let mut effects = test.effects.lock().unwrap().clone();
+    effects.retain(|id| id != "good-c");
+    assert_eq!(effects, ["good-a", "good-a3", "good-a2", "good-a1"]);
+    until("the advice to clear", || advice().is_none() && test.json(0, "queue")[0]["waiting"] == 6);
+    assert_contains(&test.expect_exit(0, "queue retries"), &["6 retrying", "0 held", "no rate for"]);
+    assert_contains(&test.expect_exit(0, "get mail"), &["the queue consumer:orders", "<b>refused"]);
+    assert_contains(&test.expect_exit(0, "audit"), &["release-held"]);
+    test.expect_exit(1, "queue release orders --yes");
+    assert_contains(&test.expect_exit(2, "queue release jobs:mail --yes"), &["keep their order"]);
+
+    test.fix();
+    test.expect_exit(0, "queue retry-now orders --all --yes");
+    until("the queue to drain", || test.json(0, "queue") == json!([]));
+    assert_eq!(test.effects().len(), 11);
+}
+
+#[test]
 fn retrying_messages_are_dead_lettered_and_retried_in_the_browser() {
     let deployment = Deployment::new(StoreKind::Sled).unwrap();
     let test = incident(&deployment);
@@ -148,4 +206,19 @@ fn retrying_messages_are_dead_lettered_and_retried_in_the_browser() {
         }
         assert_eq!(test.effects(), ["good-a", "good-c", "tax-1001", "tax-1002"]);
     });
+}
+
+#[test]
+fn messages_without_a_worker_are_reported_by_the_command_and_the_doctor() {
+    for kind in [StoreKind::Sled, StoreKind::Postgres, StoreKind::Redis] {
+        let Some(deployment) = Deployment::new(kind) else { continue };
+        let mut test = incident(&deployment);
+        let (_controller, stop, task) = test.running.take().unwrap();
+        stop.cancel();
+        test.runtime.block_on(task).unwrap();
+        let remedy = r#"`.scope("orders")`"#;
+        until("the remedy", || test.expect_exit(0, "queue retries").contains(remedy));
+        assert_contains(&test.expect_exit(0, "doctor --scope books"), &["5 messages of the queue", remedy]);
+        assert!(!test.expect_exit(0, "doctor --scope orders").contains(remedy));
+    }
 }

@@ -9,6 +9,7 @@ use super::{CANCELLED, EntryChange, Inspected, RetryAction, StoredEntry, UNSTOPP
 use crate::claim::{
     ClaimAnswer, ClaimRequest, Failing, Fence, Phase, Record, Rules, SettleAnswer, Stage, Token, Transition,
 };
+use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::operator::{Actor, Decided, Operator, Result};
 use crate::outcome::FailReason;
@@ -162,7 +163,7 @@ impl Operator {
             Some(true) => Ok(EntryChange::Applied),
             _ if change == ENDED => Ok(ENDED),
             None if !stored.delay.is_zero() => Ok(EntryChange::Requested),
-            _ => self.finish_entry(queue, stored, Verdict::Done).await.map(|()| change),
+            _ => Ok(self.finish_entry(queue, stored, Verdict::Done).await.map(|()| change)?),
         }
     }
 
@@ -248,10 +249,15 @@ impl Operator {
         Ok(self.call(self.queue()?.end_delay(request)).await?)
     }
 
-    /// A relay holds the shard, so this uses the call that checks no fencing token.
-    async fn finish_entry(&self, queue: &QueueName, stored: &StoredEntry, verdict: Verdict) -> Result<()> {
+    /// A relay may hold the shard, so this uses the call that checks no fencing token.
+    pub(super) async fn finish_entry(
+        &self,
+        queue: &QueueName,
+        stored: &StoredEntry,
+        verdict: Verdict,
+    ) -> Result<(), StoreError> {
         let shard = Shard { number: 0, fence: Fence::default() };
         let location = EntryLocation { shard, number: stored.listed.number, order: stored.order() };
-        Ok(self.call(self.queue()?.finish_pooled(queue, vec![(location, verdict)])).await?)
+        self.call(self.queue()?.finish_pooled(queue, vec![(location, verdict)])).await
     }
 }
