@@ -12,7 +12,7 @@ pub(super) const DELAYED_AFTER: Duration = Duration::from_secs(5);
 /// How long slow attempts must have delayed other keys in total, so that a single timeout is not reported.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
 /// This spans the gaps between the slow attempts of one incident.
-const CLEAR_AFTER: Duration = Duration::from_secs(30);
+const CLEAR_AFTER: Duration = Duration::from_secs(25);
 
 #[derive(Default)]
 pub(super) struct BlockedPartitions(Mutex<Option<Incident>>);

@@ -27,7 +27,7 @@ impl FailureStreak {
         }
         let reason = format!(
             "{} in a row failed, up to {position}, and each blocks the messages behind it until it is dead-lettered: \
-             `Lanes::Key` lets other keys pass, and the policy's `fail_fast` shortens the waits",
+             `order_by_key()` lets other keys pass, and the policy's `fail_fast` shortens the waits",
             self.exhausted.saturating_add(1)
         );
         self.issue = Some(shared.budget.hold(BlockCause::Failures).with_reason(reason));

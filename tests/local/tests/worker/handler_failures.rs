@@ -58,7 +58,7 @@ async fn consecutive_failures_raise_a_health_issue_while_they_block_their_lane()
         with_timeout(running.source.push(delivery_from(1, 0, text)).wait()).await;
         run_until_idle().await;
         let reasons = health.read().reasons.concat();
-        assert!([text, "topic[0]@7", "Lanes::Key"].iter().all(|part| reasons.contains(part)), "{reasons}");
+        assert!([text, "topic[0]@7", "order_by_key"].iter().all(|part| reasons.contains(part)), "{reasons}");
     }
     drive(&clock, good.wait()).await;
     run_until_idle().await;
