@@ -1,5 +1,8 @@
 //! Everyday incidents on a simulated clock, with a service's default settings. `--nocapture` prints their figures.
 
+mod ordering;
+mod release;
+mod reports;
 mod rig;
 mod world;
 

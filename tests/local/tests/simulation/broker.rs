@@ -53,6 +53,7 @@ impl Message {
 pub(crate) struct Broker {
     pub(crate) has_format: bool,
     pub(crate) has_expiry: bool,
+    pub(crate) has_keyless: bool,
     pub(crate) messages: Vec<Message>,
     pub(crate) partitions: [Partition; PARTITIONS],
 }
@@ -147,8 +148,15 @@ impl Broker {
         let id = ids[0];
         Delivery::new(position, Some(id.to_string().into()))
             .with_expires_at(expires_at)
-            .with_key(Some(Bytes::from(format!("{partition}-{}", self.messages[id].key))))
+            .with_key(self.key(id).map(Bytes::from))
             .with_headers(vec![("message-id".into(), Some(format!("m{id}").into()))])
+    }
+
+    pub(crate) fn key(&self, id: usize) -> Option<String> {
+        match self.messages[id] {
+            Message { key: 0, .. } if self.has_keyless => id.is_multiple_of(2).then(String::new),
+            Message { partition, key, .. } => Some(format!("{partition}-{key}")),
+        }
     }
 
     fn deliver(&mut self, partition: usize, offset: usize) {

@@ -97,7 +97,7 @@ pub(crate) fn is_completed(world: &World, id: usize) -> bool {
 /// Returns the messages ahead of `id` in its lane, the nearest first.
 pub(crate) fn predecessors(world: &World, id: usize) -> Vec<usize> {
     let broker = world.broker.lock().unwrap();
-    let lane = |id: usize| broker.messages[id].lane(world.scenario.order());
+    let lane = |id: usize| world.scenario.lane(broker.messages[id]);
     (0..id).rev().filter(|earlier| lane(id).is_some() && lane(*earlier) == lane(id)).collect()
 }
 
@@ -271,7 +271,7 @@ fn check_rows(world: &World, count: usize) {
     }
     let mut last_in_lane = BTreeMap::new();
     for id in rows {
-        let lane = world.broker.lock().unwrap().messages[id].lane(world.scenario.order());
+        let lane = world.scenario.lane(world.broker.lock().unwrap().messages[id]);
         if let Some(last) = lane.and_then(|lane| last_in_lane.insert(lane, id)).filter(|last| *last > id) {
             world.violation(format!("the row of m{last} was committed ahead of that of m{id}"));
         }

@@ -22,10 +22,8 @@ impl Format for App {
             sleep(world.millis(0..1500)).await;
         }
         let event = |id: usize| {
-            let message = world.broker.lock().unwrap().messages[id];
-            Event::new(id.to_string())
-                .with_id(format!("m{id}"))
-                .with_ordering_key(format!("{}-{}", message.partition, message.key))
+            let event = Event::new(id.to_string()).with_id(format!("m{id}"));
+            world.broker.lock().unwrap().key(id).into_iter().fold(event, Event::with_ordering_key)
         };
         Ok(Decoded::Many(ids.into_iter().map(event).collect()))
     }

@@ -259,8 +259,8 @@ impl App {
             Some(_) => policy,
             None => policy.max_attempts(3).backoff(Backoff { max: 4 * SECOND, ..Backoff::default() }),
         };
-        let config =
-            WorkerConfig { lanes: scenario.lanes, limits: scenario.limits, ..WorkerConfig::default() };
+        let lanes = if scenario.orders_by_key { einmal::worker::Lanes::Partition } else { scenario.lanes };
+        let config = WorkerConfig { lanes, limits: scenario.limits, ..WorkerConfig::default() };
         let mut builder = scenario
             .controls
             .apply(WorkerBuilder::new(self.clone(), config))
@@ -269,6 +269,9 @@ impl App {
             .pause_switch(self.process.pause.clone());
         if scenario.has_outbox {
             builder = builder.outbox(Outbox::new(["out"]));
+        }
+        if scenario.orders_by_key {
+            builder = builder.order_by_key();
         }
         if scenario.has_format {
             builder = builder.format(self.clone());
@@ -337,7 +340,10 @@ impl App {
                 _ => {
                     finished.push(id);
                     if world.scenario.sends(id) {
-                        let order = message.lane(world.scenario.order()).unwrap_or(id).to_string();
+                        let order = world
+                            .scenario
+                            .lane(message)
+                            .map_or_else(|| format!("m{id}"), |lane| lane.to_string());
                         context
                             .send(outbox::Message::to("out").in_order_of(order).payload(id.to_string()))?;
                     }

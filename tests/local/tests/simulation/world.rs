@@ -15,7 +15,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use crate::Report;
-use crate::broker::Broker;
+use crate::broker::{Broker, Message};
 use crate::checks::History;
 use crate::control::Controls;
 use crate::database::Database;
@@ -30,6 +30,8 @@ pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) struct Scenario {
     pub(crate) processes: usize,
     pub(crate) lanes: Lanes,
+    /// Whether `order_by_key` replaces `Lanes::Key`. The messages of key 0 then have no key, or an empty one.
+    pub(crate) orders_by_key: bool,
     pub(crate) limits: Limits,
     pub(crate) pipeline: usize,
     pub(crate) lease: Duration,
@@ -45,11 +47,12 @@ pub(crate) struct Scenario {
 }
 
 impl Scenario {
-    /// Returns the order that the workers guarantee.
-    pub(crate) const fn order(&self) -> Lanes {
+    /// Returns the lane within which the workers guarantee the order of `message`.
+    pub(crate) const fn lane(&self, message: Message) -> Option<usize> {
         match self.lanes {
-            Lanes::Partition if self.retries.is_some() => Lanes::Key,
-            lanes => lanes,
+            Lanes::Partition if self.retries.is_some() => message.lane(Lanes::Key),
+            Lanes::Key if self.orders_by_key && message.key == 0 && self.retries.is_some() => None,
+            lanes => message.lane(lanes),
         }
     }
 
@@ -99,7 +102,7 @@ impl World {
         let mut random = StdRng::seed_from_u64(seed);
         let mut one_of = |values: &[usize]| values[random.random_range(0..values.len())];
         let defers = inbox.is_some_and(Inbox::can_defer);
-        let scenario = Scenario {
+        let mut scenario = Scenario {
             processes: one_of(if inbox.is_some() { &[2, 2, 3] } else { &[1, 2, 2, 3] }),
             lanes: [Lanes::Partition, Lanes::Key, Lanes::None]
                 [one_of(if defers { &[0, 0, 1] } else { &[0, 1, 2] })],
@@ -112,6 +115,7 @@ impl World {
             lease: SECOND * one_of(&[10, 30, 30]) as u32,
             has_batch_handler: inbox.map_or(one_of(&[0, 0, 1]) == 1, |inbox| inbox.style == Style::Batch),
             has_outbox: one_of(&[0, 1]) == 1,
+            orders_by_key: seed % 13 >= 5,
             has_expiry: seed % 11 >= 8,
             rebuilds: seed % 5 == 2,
             has_format: matches!(seed % 7, 1 | 3 | 6),
@@ -119,6 +123,7 @@ impl World {
             retries,
             controls: Controls::from_seed(seed, retries.is_none()),
         };
+        scenario.orders_by_key &= scenario.lanes == Lanes::Key;
         let clock = Arc::new(SimClock {
             start: Instant::now(),
             random: Arc::new(Mutex::new(random)),
@@ -133,6 +138,7 @@ impl World {
             broker: Mutex::new(Broker {
                 has_format: scenario.has_format,
                 has_expiry: scenario.has_expiry,
+                has_keyless: scenario.orders_by_key,
                 ..Broker::default()
             }),
             history: Mutex::default(),
