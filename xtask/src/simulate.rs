@@ -25,7 +25,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
 /// Uses `cargo test`, because nextest terminates a test after ten minutes.
 fn command(root: &Path, args: &Args) -> Command {
     let mut command = test::cargo_test(root, &test::Args::default());
-    command.args(["--test", "simulation", "--", "overlapping_faults", "--nocapture"]);
+    command.args(["--test", "simulation", "--", "overlapping_faults", "after_any_incident", "--nocapture"]);
     command.envs(args.minutes.map(|minutes| ("EINMAL_SIM_SECONDS", (u64::from(minutes) * 60).to_string())));
     command.envs(args.seed.map(|seed| ("EINMAL_SIM_SEED", seed.to_string())));
     command

@@ -219,6 +219,7 @@ pub(super) async fn run(
             retry_error(flow, claim, None, Some(ErrorChain::from_display(&error)))
         }
     };
+    lease.has_failed_slowly = flow.clock.monotonic() >= began + super::retries::recent::SLOW_FAILURE;
     lease.set_effect_possible(!has_returned);
     Err(unless_stopped(attempt_error, lease, stop))
 }

@@ -103,6 +103,8 @@ pub(crate) struct Lease {
     pub(super) holds_key: bool,
     /// See [`Context::is_rebuilding`].
     pub(super) is_rebuilding: bool,
+    /// Whether the handler has failed only after a long time, as in a timeout.
+    pub(super) has_failed_slowly: bool,
 }
 
 impl Lease {
@@ -155,6 +157,7 @@ impl Lease {
             unstored_transition,
             holds_key: false,
             is_rebuilding: false,
+            has_failed_slowly: false,
         }
     }
 

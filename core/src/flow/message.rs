@@ -28,6 +28,8 @@ pub(crate) struct Message {
     tried: AtomicBool,
     /// Whether a run under a provisional claim may have been interrupted. The store has no record of that.
     interrupted: AtomicBool,
+    /// Whether its last try took long to fail.
+    failed_slowly: AtomicBool,
     /// The history of a message from a broker, between its failure and its handover.
     retry_history: Mutex<Option<Box<History>>>,
 }
@@ -42,6 +44,7 @@ impl Message {
             retry_history: Mutex::new(None),
             observed: AtomicBool::new(false),
             tried: AtomicBool::new(false),
+            failed_slowly: AtomicBool::new(false),
             interrupted: AtomicBool::new(false),
         }
     }
@@ -136,6 +139,14 @@ impl Message {
     /// Returns whether this is a job that this worker leaves to others.
     pub(crate) fn is_declined(&self) -> bool {
         self.queued.as_ref().is_some_and(|entry| entry.ticket.is_declined())
+    }
+
+    pub(super) fn set_failed_slowly(&self, was_slow: bool) {
+        self.failed_slowly.store(was_slow, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_failed_slowly(&self) -> bool {
+        self.failed_slowly.load(Ordering::Relaxed)
     }
 
     pub(super) fn mark_tried(&self) {

@@ -3,6 +3,7 @@
 pub(super) mod other_sources;
 pub(crate) mod placeholder;
 pub(crate) mod plan;
+pub(crate) mod recent;
 pub(crate) mod schedule;
 
 use std::time::Duration;
@@ -11,11 +12,15 @@ use crate::outbox::Bound;
 
 /// Moves a message that must wait into the store, so that it delays only the later messages of its own key.
 ///
-/// The delays grow from about a second to ten minutes, or to an hour when thousands of keys fail. Each successful retry
-/// starts two more early, and a restart starts them all. A broker's retries use at most half of the concurrency.
+/// The delays grow from about a second to ten minutes, or to an hour when thousands of keys fail. For 15 minutes after
+/// a key has begun to fail, a worker also starts one retry early whenever none has started for ten seconds. Each
+/// successful retry starts two more early, and a restart starts them all.
 ///
-/// If you set `max_attempts` or `backoff`, a success starts no retry early. With fewer than ten attempts, nor does a
-/// restart. Let the retries of a topic or queue finish before you stop consuming it, or they end as dead letters.
+/// Retries use about half of the concurrency at most. The messages behind a successful retry share all of it with new
+/// messages.
+///
+/// If you set `max_attempts` or `backoff`, only a restart starts retries early, and only with ten attempts or
+/// more. Let the retries of a topic or queue finish before you stop consuming it, or they end as dead letters.
 ///
 /// Without durable retries, `Failure::retry_after` waits at most five minutes by default.
 ///
@@ -61,6 +66,9 @@ impl DurableRetries {
     }
 
     /// Lets later messages of a key run while an earlier one waits.
+    ///
+    /// Messages that are already held stay held, so that one canary can't reorder a backlog. When all workers have this
+    /// setting, `einmal queue release SCOPE` releases them.
     pub const fn overtake(mut self, overtake: bool) -> Self {
         self.overtake = overtake;
         self

@@ -189,8 +189,12 @@ pub(super) async fn hand_over(
     let history = item.handover.history.as_deref().cloned().unwrap_or_else(guess);
     let request =
         handovers.request(item).map_err(|obstacle| item.wait_in_place(obstacle, why, retry_after))?;
-    let request = Handover { kind: HandoverKind::Retry, delay: retry_after, history, ..request };
-    store(shared, handovers, item, request, (why, retry_after)).await
+    let key = request.request.entry.order;
+    let request =
+        Handover { kind: HandoverKind::Retry, delay: retry_after, history: history.clone(), ..request };
+    let result = store(shared, handovers, item, request, (why, retry_after)).await?;
+    shared.flow.schedule.record_wait(key, &item.message, &history, retry_after);
+    Ok(result)
 }
 
 /// Sends the `request` of `item`. If the store fails, `item` waits in place for at most `retry_after`.

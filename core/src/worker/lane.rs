@@ -19,6 +19,7 @@ mod turn;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use self::backlog::Backlog;
@@ -47,6 +48,10 @@ const CONFIRM_AFTER: Duration = Duration::from_millis(100);
 pub(super) async fn process(shared: Arc<Shared>, queues: Arc<TaskQueues<LaneId, InFlight>>, id: LaneId) {
     let depth = shared.batch.map_or(shared.flow.policy.pipeline(), |(max, _)| max);
     let arrived = queues.arrived(&id);
+    let _counted = id.is_from_broker().then(|| {
+        shared.broker_lanes.fetch_add(1, Relaxed);
+        scopeguard::guard(&shared.broker_lanes, |lanes| _ = lanes.fetch_sub(1, Relaxed))
+    });
     let mut lane = Lane {
         shared: &shared,
         window: VecDeque::new(),
@@ -207,7 +212,7 @@ impl Lane<'_> {
             None => tokio::select! {
                 biased;
                 handled = flow::handle(&shared.flow, &*shared.handler, message, claimed, signals, &mut caller) => handled,
-                never = backlog.offload_after(OFFLOAD_AFTER, behind, InFlight::offload) => match never {},
+                never = backlog.during_attempt(shared, message, behind) => match never {},
             },
         };
         match handled {

@@ -35,6 +35,10 @@ pub enum Lanes {
 pub(crate) struct LaneId(Arc<str>, Option<i32>, Option<Bytes>);
 
 impl LaneId {
+    pub(super) fn is_from_broker(&self) -> bool {
+        !self.0.is_empty()
+    }
+
     /// Returns the lane of a run of entries from the store's queue. No broker has a source without a name.
     pub(super) fn of_run(number: u64) -> Self {
         Self(Arc::default(), None, Some(Bytes::copy_from_slice(&number.to_be_bytes())))

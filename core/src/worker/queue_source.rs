@@ -11,7 +11,9 @@
 mod ack;
 mod demand;
 mod entries;
+mod look_ahead;
 mod membership;
+mod next;
 mod placeholders;
 mod runs;
 mod share;

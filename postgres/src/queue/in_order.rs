@@ -22,6 +22,13 @@ use crate::store::{PostgresStore, unexpected_response};
 const MAX_WOKEN: usize = 1000;
 /// Above this number, the blocked keys are estimated.
 const MAX_COUNTED: i64 = 100_000;
+/// Gives due keys a time between those of backlogs and those of other retries. It needs no migration, and waits for no lock.
+const PRIORITIZE: &str = "UPDATE @@queue_waits t SET until = @@now() / 8 * 7 WHERE t.ctid = ANY (ARRAY(
+    SELECT w.spot FROM unnest($2) k, LATERAL (
+        SELECT e.ctid AS spot, e.until FROM @@queue_waits e WHERE e.queue = $1 AND e.ordering = k
+        OFFSET 0 FOR UPDATE SKIP LOCKED
+    ) w WHERE w.until BETWEEN @@now() / 8 * 7 AND @@now()
+))";
 
 #[derive(Debug)]
 pub(super) struct Statements {
@@ -31,6 +38,7 @@ pub(super) struct Statements {
     move_blocked: String,
     keys: String,
     count: String,
+    prioritize: String,
     wake: String,
     wake_soonest: String,
 }
@@ -47,6 +55,7 @@ impl Statements {
             move_blocked: call("move", 2),
             keys: call("keys", 3),
             count: call("count", 2),
+            prioritize: names.render(PRIORITIZE),
             wake: preserve_commit_level(&call("wake", 3)),
             wake_soonest: preserve_commit_level(&call("wake_soonest", 3)),
         }
@@ -158,6 +167,12 @@ impl InOrderQueue for PostgresStore {
     async fn count_blocked_keys(&self, queue: &QueueName) -> Result<u64> {
         let params: [Param<'_>; 2] = [(&queue.as_str(), Type::TEXT), (&MAX_COUNTED, Type::INT8)];
         first_count(&self.query_queue(&self.inner.queue.in_order.count, &params).await?)
+    }
+
+    async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
+        let params: [Param<'_>; 2] =
+            [(&queue.as_str(), Type::TEXT), (&entry_numbers(&orders), Type::INT8_ARRAY)];
+        self.query_queue(&self.inner.queue.in_order.prioritize, &params).await.map(drop)
     }
 
     async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {

@@ -106,6 +106,10 @@ impl InOrderQueue for RedisStore {
         self.run_script(&COUNT_BLOCKED_KEYS, vec![text(queue)], false, |mut reader| reader.count()).await
     }
 
+    async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> StoreResult<()> {
+        self.wake_keys(queue, "prioritize", &orders).await.map(drop)
+    }
+
     async fn wake(&self, queue: &QueueName, keys: Wake) -> StoreResult<u64> {
         match keys {
             Wake::Soonest(limit) => self.wake_soonest(queue, limit as u64).await,

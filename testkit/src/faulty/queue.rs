@@ -179,6 +179,10 @@ impl<S: DedupStore> InOrderQueue for FaultyStore<S> {
         self.call_with_faults(Method::Get, self.inner_in_order()?.count_blocked_keys(queue)).await
     }
 
+    async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
+        self.call_with_faults(Method::Get, self.inner_in_order()?.prioritize(queue, orders)).await
+    }
+
     async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {
         self.call_with_faults(Method::Get, self.inner_in_order()?.wake(queue, keys)).await
     }

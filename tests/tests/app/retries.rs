@@ -3,7 +3,10 @@
 mod adapters;
 mod inbox;
 mod incidents;
+mod key_order;
+mod priority;
 mod rollback;
+mod shared_row;
 
 use einmal::DedupStore;
 use einmal::store::queue::Wake;

@@ -14,7 +14,7 @@ use crate::queue_format::history;
 use crate::store::queue::{History, UNTIL_OUTCOME};
 use crate::store::queued_entry::{EntryKind, QueuedEntry};
 
-const BACKOFF: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(600));
+pub(crate) const BACKOFF: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(600));
 /// A message gets this many tries even if it has spent the period behind others.
 const MIN_TRIES: u32 = 5;
 /// From this retry on, delays are stretched, so that all blocked keys together retry once per `RETRY_INTERVAL`.
@@ -106,8 +106,8 @@ pub(crate) const fn wakes_at_start(policy: &Policy) -> bool {
     !policy.is_set(Field::MaxAttempts) || policy.rules().max_failures >= MIN_ATTEMPTS_TO_WAKE
 }
 
-/// Returns whether a successful retry makes other failed messages due.
-pub(crate) fn wakes_after_success(policy: &Policy) -> bool {
+/// Returns whether probes and successful retries make failed messages due.
+pub(crate) fn wakes_early(policy: &Policy) -> bool {
     !policy.is_set(Field::MaxAttempts) && !has_own_backoff(policy)
 }
 
@@ -133,9 +133,12 @@ pub(in crate::flow) fn next_try(
     let backoff = |limit| backoff(flow, tries, deferral::age(&*flow.clock, lease), limit);
     let (delay, postponed, error) = match attempt_error {
         AttemptError::Postponed(delay) => {
+            // An open breaker turns failures into delays, and such a message is still retrying.
+            let is_breaker_open = flow.control.as_ref().is_some_and(|control| control.is_breaker_open());
+            let last_error = earlier.last_error.filter(|_| is_breaker_open);
             return Some(NextTry {
                 delay: *delay,
-                history: History { postponed, last_error: None, ..earlier },
+                history: History { postponed, last_error, ..earlier },
                 follows_failure: false,
             });
         }

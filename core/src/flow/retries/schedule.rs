@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::recent::RecentFailures;
 use crate::clock::{Clock, timeout};
+use crate::flow::Message;
+use crate::store::queue::History;
 
 /// Later and further due times are found by polling.
 const MAX_TIMER_DELAY: Duration = Duration::from_secs(60);
@@ -24,6 +27,9 @@ const LOG_WINDOW: Duration = Duration::from_secs(10);
 pub(crate) struct Schedule {
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
+    recent: Mutex<RecentFailures>,
+    /// Notified when a message begins to wait in the store.
+    pub(crate) stored: Notify,
     /// Notified when the earliest due time changes.
     timer_changed: Notify,
     /// Notified when a message has failed, or a retry has succeeded.
@@ -48,12 +54,22 @@ struct State {
 
 impl Schedule {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
-        let (state, timer_changed, tried, connections) = Default::default();
-        Arc::new(Self { clock, state, timer_changed, tried, connections })
+        let (state, recent, stored, timer_changed, tried, connections) = Default::default();
+        Arc::new(Self { clock, state, recent, stored, timer_changed, tried, connections })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn recent(&self) -> MutexGuard<'_, RecentFailures> {
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that `message` now blocks the key `order` for `delay`.
+    pub(crate) fn record_wait(&self, order: u64, message: &Message, history: &History, delay: Duration) {
+        self.recent().insert(order, message, history, delay, self.clock.monotonic());
+        self.stored.notify_one();
     }
 
     /// Records that the store has just made an entry due after `delay`.
@@ -111,7 +127,8 @@ impl Schedule {
         state.new_paced_until.saturating_sub(burst_end)
     }
 
-    pub(crate) fn record_recovery(&self) {
+    pub(crate) fn record_recovery(&self, order: u64) {
+        self.recent().remove(order);
         let mut state = self.lock();
         state.recoveries = state.recoveries.saturating_add(1);
         self.tried.notify_one();

@@ -102,6 +102,15 @@ impl<E: Engine> InOrderQueue for EmbeddedStore<E> {
     }
 
     /// Wakes many keys in several batches, so that other writes do not wait for all of them.
+    async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
+        let queue = queue.clone();
+        self.access(0, move |access| {
+            access.prioritize(&queue, &orders);
+            Ok(())
+        })
+        .await
+    }
+
     async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {
         let steps: Vec<_> = match keys {
             Wake::Soonest(limit) if limit > MAX_WRITES => {

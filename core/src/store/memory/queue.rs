@@ -283,6 +283,13 @@ impl InOrderQueue for MemoryStore {
         Ok(self.access(|access| access.count_blocked_keys(queue)))
     }
 
+    async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
+        self.access(|access| {
+            access.prioritize(queue, &orders);
+            Ok(())
+        })
+    }
+
     async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {
         self.access(|access| access.wake(queue, &keys))
     }

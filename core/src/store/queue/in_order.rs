@@ -86,6 +86,18 @@ pub trait InOrderQueue: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Returns an error if the store failed.
     async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64, StoreError>;
+
+    /// Moves those of these keys that are due ahead of the other due retries, until they are next delayed. It makes no
+    /// key due, and need not be durable.
+    ///
+    /// The default does nothing, so that a first retry waits behind all retries that were due before it.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed.
+    async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<(), StoreError> {
+        let _ = (queue, orders);
+        Ok(())
+    }
 }
 
 /// A request to [store a message](InOrderQueue::hand_over) that must wait.

@@ -95,7 +95,7 @@ impl Waker<'_> {
             return Ok((self.paused_until - now).min(COUNT_INTERVAL));
         }
         let wanted = flow.schedule.take_recoveries().saturating_mul(KEYS_PER_RECOVERY).min(PAGE);
-        if wanted == 0 || !plan::wakes_after_success(&flow.policy) {
+        if wanted == 0 || !plan::wakes_early(&flow.policy) {
             return Ok(WAKE_INTERVAL);
         }
         let woken = self.wake(Wake::Soonest(wanted)).await?;

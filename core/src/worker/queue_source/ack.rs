@@ -37,6 +37,15 @@ pub(super) struct QueueAck {
 }
 
 impl QueueAck {
+    fn record_result(&self, has_succeeded: bool) {
+        if let Some(permit) = &self.permit {
+            permit.record_result(
+                has_succeeded,
+                self.entry.store.clock.monotonic().saturating_sub(self.entry.taken.0),
+            );
+        }
+    }
+
     fn finish(&self, verdict: Verdict) -> oneshot::Receiver<()> {
         self.in_flight.finish((self.entry.place, verdict), self.is_pooled || self.in_flight.taken.is_pooled())
     }
@@ -67,9 +76,9 @@ impl Ack for QueueAck {
 
     fn settle_as(mut self, settled: &Settled) {
         if matches!(settled, Settled::Ran { .. }) {
-            self.permit.iter().for_each(|permit| permit.record_result(true));
+            self.record_result(/* has_succeeded */ true);
             if self.entry.history().failures > 0 {
-                self.in_flight.schedule.record_recovery();
+                self.in_flight.schedule.record_recovery(self.entry.place.order);
             }
         }
         match settled {
@@ -92,7 +101,7 @@ impl Ack for QueueAck {
         if self.entry.ticket.is_declined() {
             return true;
         }
-        self.permit.iter().for_each(|permit| permit.record_result(false));
+        self.record_result(/* has_succeeded */ false);
         let history = self.entry.history().clone();
         self.is_finished = self.finish(Verdict::Wait { delay, history }).await.is_ok();
         self.due_in = self.is_finished.then_some(delay);
@@ -131,6 +140,9 @@ pub(in crate::worker) async fn wait_in_store(
     let clock = &*shared.flow.clock;
     // The other claim usually ends long before its lease does.
     let delay = if why == Later::InProgress { delay.clamp(RETRY_AFTER / 20, RETRY_AFTER) } else { delay };
+    if let Some(entry) = item.message.queued().filter(|entry| !entry.has_other_source) {
+        shared.flow.schedule.record_wait(entry.place.order, &item.message, &entry.history(), delay);
+    }
     let due_at = clock.monotonic().saturating_add(delay);
     loop {
         let left = due_at.saturating_sub(clock.monotonic());

@@ -24,7 +24,7 @@ use crate::worker::erased::ErasedIncoming;
 
 impl QueueSource<'_> {
     pub(super) fn decode_group(&self, group: Group, is_pooled: bool) -> Vec<ErasedIncoming> {
-        let (lane, mut arrived) = (group.lane(), Vec::new());
+        let (lane, mut arrived) = (group.lane, Vec::new());
         for entries in group.runs {
             let (run, count) = (Arc::new(EntryRun { lane, ..EntryRun::default() }), entries.len());
             for (index, entry) in entries.into_iter().enumerate() {

@@ -1,10 +1,21 @@
-//! Limits retries and a consumer's stored messages to half of the worker, so that they leave room for new messages.
+//! Divides a worker among retries, ordinary stored messages and new messages.
+//!
+//! Retries are confined to half of the slots. Ordinary runs wait for the same slots as the broker's lanes, so their
+//! number only decides how those are shared while both have a backlog.
+//!
+//! Invariant: A stored message that has never failed can use the same capacity as a new one.
+//! Tested by `busy_consumer_catches_up_after_any_incident`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use super::{MAX_BATCH, MAX_BATCH_BYTES};
+use tokio::sync::Notify;
+
+use super::look_ahead::LookAhead;
+use super::next::Kind;
+use super::{MAX_BATCH, MAX_BATCH_BYTES, POLL_BACKOFF};
+use crate::clock::timeout;
 use crate::store::taken_entries::TakenEntries;
 use crate::worker::Shared;
 use crate::worker::quota::Amount;
@@ -18,25 +29,55 @@ const WARM_UP: Duration = Duration::from_millis(200);
 /// How far ahead entries are taken under a rate limit.
 const RATE_WINDOW: Duration = Duration::from_millis(50);
 
-/// How much of the share is in use.
+/// After a run of this length, a pause for other workers costs little.
+const LONG_RUN: Duration = Duration::from_secs(1);
+const SATURATION_CHECK_INTERVAL: Duration = Duration::from_millis(25);
+
 #[derive(Debug, Default)]
-struct Usage {
+struct InUse {
     slots: AtomicUsize,
     messages: AtomicUsize,
     bytes: AtomicUsize,
-    /// The slots that recent successes have earned. Each failure halves them.
+}
+
+impl InUse {
+    fn amount(&self) -> Amount {
+        Amount { messages: self.messages.load(Relaxed), bytes: self.bytes.load(Relaxed) }
+    }
+}
+
+/// How much of the share is in use.
+#[derive(Debug, Default)]
+struct Usage {
+    retries: InUse,
+    ordinary: InUse,
+    /// The slots that recent successful retries have earned. Each failure halves them.
     earned: AtomicUsize,
+    /// Whether an ordinary run has been long since the last take.
+    had_long_run: AtomicBool,
+    freed: Notify,
+}
+
+impl Usage {
+    fn of(&self, kind: Kind) -> &InUse {
+        if kind == Kind::Ordinary { &self.ordinary } else { &self.retries }
+    }
 }
 
 /// One slot of the share, and the capacity of the entries that run in it. Their acks hold it.
 pub(super) struct Permit {
     usage: Arc<Usage>,
+    kind: Kind,
     amount: Amount,
     taken: Arc<TakenEntries>,
 }
 
 impl Permit {
-    pub(super) fn record_result(&self, has_succeeded: bool) {
+    /// Records the end of an attempt, for an entry that was taken `elapsed` ago.
+    pub(super) fn record_result(&self, has_succeeded: bool, elapsed: Duration) {
+        if self.kind == Kind::Ordinary {
+            return self.usage.had_long_run.store(elapsed > LONG_RUN, Relaxed);
+        }
         let update = |earned: usize| Some(if has_succeeded { earned.saturating_add(1) } else { earned / 2 });
         let _ = self.usage.earned.fetch_update(Relaxed, Relaxed, update);
     }
@@ -44,11 +85,19 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.usage.slots.fetch_sub(1, Relaxed);
-        self.usage.messages.fetch_sub(self.amount.messages, Relaxed);
-        self.usage.bytes.fetch_sub(self.amount.bytes, Relaxed);
+        let in_use = self.usage.of(self.kind);
+        in_use.slots.fetch_sub(1, Relaxed);
+        in_use.messages.fetch_sub(self.amount.messages, Relaxed);
+        in_use.bytes.fetch_sub(self.amount.bytes, Relaxed);
+        self.usage.freed.notify_one();
         self.taken.changed.notify_one();
     }
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct FreeSlots {
+    pub(super) retries: usize,
+    pub(super) ordinary: usize,
 }
 
 pub(super) struct Share<'a> {
@@ -59,43 +108,107 @@ pub(super) struct Share<'a> {
     warm_at: Option<Duration>,
     /// When the entries so far would have started, at half of the rate limit.
     paid_until: Duration,
+    pub(super) look_ahead: LookAhead,
+    pub(super) preferred: Kind,
 }
 
 impl<'a> Share<'a> {
     pub(super) fn new(shared: &'a Shared, taken: &'a Arc<TakenEntries>) -> Self {
-        let (usage, contended_until, warm_at, paid_until) = Default::default();
-        Self { shared, taken, usage, contended_until, warm_at, paid_until }
+        Self {
+            shared,
+            taken,
+            usage: Arc::default(),
+            contended_until: Duration::ZERO,
+            warm_at: None,
+            paid_until: Duration::ZERO,
+            look_ahead: LookAhead::default(),
+            preferred: Kind::Retry,
+        }
     }
 
-    pub(super) fn free_slots(&mut self) -> usize {
-        let Shared { flow, slots, handlers, slow_lanes, .. } = self.shared;
-        let now = flow.clock.monotonic();
-        if slow_lanes.permits.iter().chain([&**slots]).any(|permits| permits.available_permits() == 0) {
+    /// Returns how many handlers can run concurrently.
+    fn handlers(&self) -> usize {
+        self.shared
+            .flow
+            .schedule
+            .connections
+            .get()
+            .copied()
+            .flatten()
+            .unwrap_or(usize::MAX)
+            .min(self.shared.handlers)
+    }
+
+    /// Returns whether another slow run would have to wait for a slot or a connection.
+    fn is_saturated(&self) -> bool {
+        let Shared { slots, handlers, slow_lanes, .. } = self.shared;
+        handlers.saturating_sub(slots.available_permits()) >= self.handlers()
+            || slow_lanes.permits.as_ref().is_some_and(|permits| permits.available_permits() == 0)
+    }
+
+    /// Waits until a take is worthwhile. A saturated worker lets the others poll first, or it would always take its own
+    /// keys again while they are idle.
+    pub(super) async fn wait_for_turn(&mut self) {
+        let flow = &self.shared.flow;
+        if let Some(pause) = self.look_ahead.pause.take() {
+            timeout(&*flow.clock, pause, self.usage.freed.notified()).await;
+        }
+        if self.usage.had_long_run.swap(false, Relaxed) && flow.client.store.capabilities().shared {
+            let end = flow.clock.monotonic() + POLL_BACKOFF.max;
+            while self.is_saturated() && flow.clock.monotonic() < end {
+                flow.clock.sleep(SATURATION_CHECK_INTERVAL).await;
+            }
+        }
+    }
+
+    pub(super) fn free_slots(&mut self) -> FreeSlots {
+        let (flow, total) = (&self.shared.flow, self.handlers());
+        let (now, half) = (flow.clock.monotonic(), total.div_ceil(2));
+        if self.is_saturated() {
             self.contended_until = now + CONTENTION_MEMORY;
         }
-        let total = flow.schedule.connections.get().copied().flatten().unwrap_or(usize::MAX).min(*handlers);
-        let half = total / 2;
         let earned = self.usage.earned.fetch_min(half, Relaxed).min(half);
-        let limit = if flow.control.as_ref().is_some_and(|control| control.is_breaker_open()) {
-            1
+        // The quarter hides the latency of a take.
+        let ordinary = (total + total.div_ceil(4)).max(self.shared.broker_lanes.load(Relaxed));
+        let (retries, ordinary) = if flow.control.as_ref().is_some_and(|control| control.is_breaker_open()) {
+            (1, 1)
         } else if self.warm_at.is_none_or(|warm_at| now < warm_at) {
-            (earned + 1).min(half)
+            ((earned + 1).min(half), earned + 1)
         } else if now < self.contended_until {
-            earned.max(total / CONTENDED_SHARE)
+            (earned.max(total / CONTENDED_SHARE), ordinary)
         } else {
-            half
+            (earned.max(total / 2), ordinary)
         };
-        limit.max(1).saturating_sub(self.usage.slots.load(Relaxed))
+        FreeSlots {
+            retries: retries.max(1).saturating_sub(self.usage.retries.slots.load(Relaxed)),
+            ordinary: ordinary.saturating_sub(self.usage.ordinary.slots.load(Relaxed)),
+        }
     }
 
-    /// Returns how much one take may return, or else how long the rate limit makes it wait.
-    pub(super) fn room(&self) -> Result<Amount, Duration> {
-        let limits = self.shared.budget.limits();
-        let left = |limit: usize, used: &AtomicUsize| limit.div_ceil(2).saturating_sub(used.load(Relaxed));
+    /// Returns how much one take may return if `kept` stays free, or else how long the rate limit makes it wait. Stored
+    /// messages get half of the worker's limits, and what new messages leave of the rest, except for the reserve.
+    pub(super) fn room(&self, kept: Amount) -> Result<Amount, Duration> {
+        let (limits, (count, bytes, _)) = (self.shared.budget.limits(), self.shared.budget.usage());
+        let left = |limit: usize, stored: usize, all: usize, kept: usize| {
+            let spare = (limit - limit.div_ceil(8)).saturating_sub(all.max(stored));
+            limit.div_ceil(2).saturating_sub(stored).max(spare).saturating_sub(kept.min(limit / 4))
+        };
+        let stored = self.usage.retries.amount() + self.usage.ordinary.amount();
+        let messages = left(limits.deliveries, stored.messages, count, kept.messages);
         Ok(Amount {
-            messages: left(limits.deliveries, &self.usage.messages).min(MAX_BATCH).min(self.allowance()?),
-            bytes: left(limits.bytes, &self.usage.bytes).min(MAX_BATCH_BYTES),
+            messages: messages.min(MAX_BATCH).min(self.allowance()?),
+            bytes: left(limits.bytes, stored.bytes, bytes, kept.bytes).min(MAX_BATCH_BYTES),
         })
+    }
+
+    /// Returns how many more retries fit into their half of the worker's limits.
+    pub(super) fn room_for_retries(&self) -> usize {
+        let (limits, used) = (self.shared.budget.limits(), self.usage.retries.amount());
+        if used.bytes < limits.bytes.div_ceil(2) {
+            limits.deliveries.div_ceil(2).saturating_sub(used.messages)
+        } else {
+            0
+        }
     }
 
     /// Allows half of the rate limit, and what new messages leave of the rest. Without that, a held key that uses most of
@@ -120,7 +233,7 @@ impl<'a> Share<'a> {
         self.shared.flow.control.as_ref()?.rate_interval()
     }
 
-    pub(super) fn acquire(&mut self, amount: Amount) -> Arc<Permit> {
+    pub(super) fn acquire(&mut self, kind: Kind, amount: Amount) -> Arc<Permit> {
         let now = self.shared.flow.clock.monotonic();
         self.warm_at.get_or_insert(now + WARM_UP);
         // What was spare is free of charge.
@@ -128,9 +241,10 @@ impl<'a> Share<'a> {
             let cost = interval.saturating_mul(u32::try_from(2 * amount.messages).unwrap_or(u32::MAX));
             self.paid_until = self.paid_until.max(now).saturating_add(cost);
         }
-        self.usage.slots.fetch_add(1, Relaxed);
-        self.usage.messages.fetch_add(amount.messages, Relaxed);
-        self.usage.bytes.fetch_add(amount.bytes, Relaxed);
-        Arc::new(Permit { usage: Arc::clone(&self.usage), amount, taken: Arc::clone(self.taken) })
+        let in_use = self.usage.of(kind);
+        in_use.slots.fetch_add(1, Relaxed);
+        in_use.messages.fetch_add(amount.messages, Relaxed);
+        in_use.bytes.fetch_add(amount.bytes, Relaxed);
+        Arc::new(Permit { usage: Arc::clone(&self.usage), kind, amount, taken: Arc::clone(self.taken) })
     }
 }

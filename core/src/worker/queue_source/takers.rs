@@ -1,12 +1,19 @@
 //! The three ways to take entries: a consumer's stored messages, jobs from a pool, and either from shards.
 
 use super::demand::{Demand, Need, SWEEP_INTERVAL};
-use super::runs::{self, Group};
-use super::share::Share;
+use super::next::{self, Capacity, Choice, Kind};
+use super::runs::{self, Group, Run};
+use super::share::{FreeSlots, Share};
 use super::{InFlightEntries, MAX_BATCH, MAX_BATCH_BYTES, QueueSource, Role, lock};
 use crate::error::StoreError;
 use crate::health::QueueIssueKind;
+use crate::queue_format::DecodedEntry;
 use crate::store::queue::{Take, Taken, TakenBatch};
+use crate::worker::quota::Amount;
+
+/// A batch handler gets the keys of one take in this many concurrent batches, even if they would fit into fewer. One
+/// batch at a time may be slower than the messages arrive.
+const MAX_PARTIAL_BATCHES: usize = 8;
 
 /// The result of one take.
 #[derive(Default)]
@@ -18,7 +25,7 @@ pub(super) struct Batch {
 
 impl From<TakenBatch> for Batch {
     fn from(TakenBatch { entries, more }: TakenBatch) -> Self {
-        Self { groups: entries.into_iter().map(Group::single).collect(), more }
+        Self { groups: entries.into_iter().map(|entry| Group::new(vec![vec![entry]])).collect(), more }
     }
 }
 
@@ -67,6 +74,69 @@ impl QueueSource<'_> {
         self.shared.batch.map_or(1, |(size, _)| size)
     }
 
+    /// Takes up to `limit` runs. Overdue first retries go first if `retry_runs` retries may start.
+    async fn take_runs(
+        &self,
+        limit: usize,
+        bytes: usize,
+        retry_runs: usize,
+        refused: &[u64],
+    ) -> Result<(Vec<(Kind, Run)>, bool), StoreError> {
+        let InFlightEntries { store, queue, taken, schedule, .. } = &*self.in_flight;
+        let first_retries = schedule.recent().take_overdue(retry_runs.min(limit), store.clock.monotonic());
+        if let Some(in_order) = store.in_order().filter(|_| !first_retries.is_empty())
+            && let Err(error) = store.call(in_order.prioritize(queue, first_retries)).await
+        {
+            tracing::debug!(%error, "first retries can't be moved ahead of other retries");
+        }
+        let mut take = Take { bytes, ..self.request(taken.to_skip(store.clock.monotonic()), limit) };
+        take.skip.extend(refused);
+        take.skip.sort_unstable();
+        let TakenBatch { entries, more } = self.take_from_pool(take).await?;
+        Ok((runs::split(entries).into_iter().map(|run| (self.kind_of(&run), run)).collect(), more))
+    }
+
+    fn kind_of(&self, run: &Run) -> Kind {
+        let is_redriven = |first: &Taken| {
+            DecodedEntry::read(&self.in_flight.queue, &first.body)
+                .is_some_and(|entry| !entry.is_stored_message())
+        };
+        if run.iter().any(|entry| entry.history.failures > 0) {
+            Kind::Retry
+        } else if self.role == Role::Consumer && run.first().is_some_and(is_redriven) {
+            Kind::Redrive
+        } else {
+            Kind::Ordinary
+        }
+    }
+
+    /// Assigns the chosen runs to slots, of which each takes `ordinary_per_slot` ordinary runs.
+    fn assign(&self, choice: Choice, ordinary_per_slot: usize, share: &mut Share<'_>) -> Vec<Group> {
+        let (flow, mut groups) = (&self.shared.flow, Vec::new());
+        for retry in choice.retries.iter().flatten() {
+            flow.schedule.recent().record_start(retry.place.order, flow.clock.monotonic());
+        }
+        let kinds = [
+            (Kind::Retry, choice.retries, self.runs_per_slot()),
+            (Kind::Ordinary, choice.ordinary, ordinary_per_slot),
+        ];
+        for (kind, runs, per_slot) in kinds {
+            let mut rest = runs.into_iter();
+            while rest.len() > 0 {
+                let mut group = Group::new(rest.by_ref().take(per_slot).collect());
+                if kind == Kind::Retry || self.role == Role::Consumer {
+                    group.permit = Some(share.acquire(kind, runs::amount(group.runs.iter().flatten())));
+                }
+                if kind == Kind::Ordinary && self.role == Role::Consumer && self.shared.has_order {
+                    // A key keeps its lane between runs, so that a slow one leaves the reserve to others.
+                    group.lane = group.runs.iter().flatten().next().map(|first| first.place.order);
+                }
+                groups.push(group);
+            }
+        }
+        groups
+    }
+
     /// Takes what fits into a consumer's `share`. Returns `None` if nothing does.
     pub(super) async fn take_stored(
         &self,
@@ -78,22 +148,48 @@ impl QueueSource<'_> {
             taken.withdraw_unstarted(flow.clock.monotonic());
         }
         self.hand_back().await?;
-        let need = match (share.free_slots(), share.room()) {
+        share.wait_for_turn().await;
+        let free = share.free_slots();
+        let need = match share.room(Amount::default()) {
             _ if flow.pause.is_paused() => Need::Resumption,
-            (slots @ 1.., Ok(room)) if !room.is_used_up() => {
-                let limit = slots.saturating_mul(self.runs_per_slot()).min(room.messages);
-                let take =
-                    Take { bytes: room.bytes, ..self.request(taken.to_skip(flow.clock.monotonic()), limit) };
-                let TakenBatch { entries, more } = self.take_from_pool(take).await?;
-                let groups =
-                    runs::group(runs::split(entries, room.messages), self.runs_per_slot(), Some(share));
-                return Ok(Some(Batch { groups, more }));
+            // Without an ordinary slot, a retry would find no free handler either.
+            Ok(room) if free.ordinary > 0 && !room.is_used_up() => {
+                return self.fill(free, room, share).await.map(Some);
             }
-            (1.., Err(wait)) => Need::Time(wait),
-            _ => Need::Time(SWEEP_INTERVAL),
+            Ok(_) => Need::Time(SWEEP_INTERVAL),
+            Err(wait) => Need::Time(wait),
         };
         demand.wait(need).await;
         Ok(None)
+    }
+
+    async fn fill(&self, free: FreeSlots, room: Amount, share: &mut Share<'_>) -> Result<Batch, StoreError> {
+        let per_slot = self.runs_per_slot();
+        let retry_runs =
+            free.retries.saturating_mul(per_slot).min(room.messages).min(share.room_for_retries());
+        let (look_ahead, refused) = share.look_ahead.plan(retry_runs, self.shared.flow.clock.monotonic());
+        let limit = free.ordinary.saturating_mul(per_slot).min(room.messages).min(retry_runs + look_ahead);
+        // The store gives half of the limit to due retries, even if none of them may start.
+        let limit = limit.max(if retry_runs == 0 { 2 } else { 1 });
+        let (offered, more) = self.take_runs(limit, room.bytes, retry_runs, refused).await?;
+        // Long runs must leave capacity for one entry in each other slot.
+        let other_slots = free.ordinary.saturating_sub(offered.len());
+        let entry = runs::amount(offered.first().and_then(|(_, run)| run.first()));
+        let kept = Amount { messages: other_slots, bytes: entry.bytes.saturating_mul(other_slots) };
+        let entries = share.room(kept).unwrap_or_default();
+        let capacity = Capacity { ordinary_runs: limit, retry_runs, entries, preferred: share.preferred };
+        let choice = next::choose(offered, capacity);
+        if !choice.surplus.is_empty() {
+            self.in_flight.taken.request_hand_back();
+        }
+        if !choice.retries.is_empty() {
+            share.preferred = if share.preferred == Kind::Retry { Kind::Redrive } else { Kind::Retry };
+        }
+        let more = share.look_ahead.record(&choice, retry_runs) || more;
+        let full_batches = choice.ordinary.iter().flatten().count() / per_slot;
+        let slots = full_batches.max(MAX_PARTIAL_BATCHES).min(free.ordinary);
+        let per_slot = choice.ordinary.len().div_ceil(slots).min(per_slot);
+        Ok(Batch { groups: self.assign(choice, per_slot, share), more })
     }
 
     /// Hands back the jobs that the worker can't start, and takes those that it can. Returns `None` if it needs none now.
@@ -108,23 +204,19 @@ impl QueueSource<'_> {
         demand.sweep();
         self.hand_back().await?;
         let per_slot = self.runs_per_slot();
-        let max_retries = share.free_slots().saturating_mul(per_slot);
+        let retry_runs = share.free_slots().retries.saturating_mul(per_slot);
         let need = match demand.need() {
             _ if !can_receive => return Ok(None),
             Need::Entries(limit) if store.in_order().is_none() => return Ok(Some(take(limit).await?.into())),
             Need::Entries(limit) => {
                 // The store gives half of the limit to due retries, even if none of them may start.
-                let TakenBatch { entries, more } =
-                    take(if max_retries == 0 { 2 * limit } else { limit }).await?;
-                let mut new = runs::split(entries, MAX_BATCH);
-                let taken_count = new.len();
-                let is_retry = |run: &mut Vec<Taken>| run.iter().any(|entry| entry.history.failures > 0);
-                let mut retries: Vec<_> = new.extract_if(.., is_retry).collect();
-                retries.truncate(max_retries);
-                new.truncate(limit);
-                let has_surplus = retries.len() + new.len() < taken_count;
-                let mut groups = runs::group(retries, per_slot, Some(share));
-                groups.extend(runs::group(new, per_slot, None));
+                let wanted = if retry_runs == 0 { 2 * limit } else { limit };
+                let (offered, more) = self.take_runs(wanted, MAX_BATCH_BYTES, retry_runs, &[]).await?;
+                let entries = Amount { messages: MAX_BATCH / 2, bytes: usize::MAX };
+                let capacity = Capacity { ordinary_runs: limit, retry_runs, entries, preferred: Kind::Retry };
+                let choice = next::choose(offered, capacity);
+                let has_surplus = !choice.surplus.is_empty();
+                let groups = self.assign(choice, per_slot, share);
                 if has_surplus {
                     taken.request_hand_back();
                 }

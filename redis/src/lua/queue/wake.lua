@@ -1,5 +1,6 @@
 -- Makes blocked keys due. The arguments are the queue, and then either `soonest`, the earliest due time and a limit, or
--- `failed` or `keys` and the concatenated keys. It returns how many it woke, and the due time at which to continue, or 0.
+-- `failed`, `keys` or `prioritize` and the concatenated keys. It returns how many it woke, and the due time
+-- at which to continue, or 0.
 local MAX_LEFT_OUT = 10000
 local queue, mode = queue_of(argument()), argument()
 local orders, woken, resume = {}, 0, 0
@@ -17,6 +18,13 @@ if mode == 'soonest' then
   end
   for _, order in ipairs(orders) do make_due(queue, order) end
   woken = #orders
+elseif mode == 'prioritize' then
+  -- This score is between those of backlogs and those of other retries.
+  local score = math.floor(now / 8 * 7)
+  for order in string.gmatch(argument(), '........') do
+    local due = blocked_until(queue, order) or 0
+    if due > score and due <= now then call('ZADD', queue .. 'waits:' .. shard_of(order), digits(score), order) end
+  end
 else
   for order in string.gmatch(argument(), '........') do
     if (blocked_until(queue, order) or now) > now and may_wake(order) then

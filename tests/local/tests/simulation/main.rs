@@ -18,10 +18,12 @@
     clippy::panic,
     clippy::indexing_slicing,
     clippy::cast_possible_truncation,
+    clippy::cast_precision_loss,
     reason = "a test reports a fault by failing"
 )]
 
 mod broker;
+mod catch_up;
 mod checks;
 mod control;
 #[path = "../worker/common/database.rs"]
@@ -79,11 +81,15 @@ fn simulate(seed: u64) -> Report {
     }
 }
 
-fn simulate_with(seed: u64, inbox: Option<Inbox>, retries: Option<Ending>) -> Report {
+fn on_paused_clock<T>(run: impl Future<Output = T>) -> T {
     let _running = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(async {
+    runtime.block_on(run)
+}
+
+fn simulate_with(seed: u64, inbox: Option<Inbox>, retries: Option<Ending>) -> Report {
+    on_paused_clock(async {
         let world = World::with_variant(seed, inbox, retries);
         (0..world.scenario.processes).for_each(|slot| process::start(&world, slot));
         let run = async {
@@ -117,6 +123,10 @@ fn number_from_env(name: &str) -> Option<u64> {
 
 #[test]
 fn overlapping_faults_break_no_safety_or_liveness_rule() {
+    run_seeds(simulate, Inbox::VARIANTS);
+}
+
+fn run_seeds(simulate: fn(u64) -> Report, min_seeds: u64) {
     let (first, seconds) = (number_from_env("EINMAL_SIM_SEED"), number_from_env("EINMAL_SIM_SECONDS"));
     let is_single = first.is_some() && seconds.is_none();
     let (first, deadline) =
@@ -132,7 +142,7 @@ fn overlapping_faults_break_no_safety_or_liveness_rule() {
             "seed {seed} fails; `cargo xtask simulate --seed {seed}` prints its trace:\n{}",
             report.violations.join("\n")
         );
-        if is_single || (SystemClock.monotonic() >= deadline && seed - first >= Inbox::VARIANTS) {
+        if is_single || (SystemClock.monotonic() >= deadline && seed - first >= min_seeds) {
             return println!("seeds {first} to {seed} passed");
         }
     }

@@ -131,6 +131,10 @@ impl InOrderQueue for Connection {
         self.call(self.world.in_order().first_entries(queue, orders)).await
     }
 
+    async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
+self.call(self.world.in_order().prioritize(queue, orders)).await
+    }
+
     async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {
         self.call(self.world.in_order().wake(queue, keys)).await
     }
@@ -144,7 +148,9 @@ impl QueueStore for Connection {
                 Some(_) => world.database.settle_with(&requests),
                 None => now_or_panic(world.queue().settle_with(requests.clone())),
             };
-            for (request, _) in &requests {
+            // The consumers of `catch_up` have no broker, and check the order themselves.
+            let has_broker = !world.broker.lock().unwrap().messages.is_empty();
+            for (request, _) in requests.iter().filter(|_| has_broker) {
                 checks::check_outcome_order(world, checks::id_of(&request.claim.key));
             }
             responses

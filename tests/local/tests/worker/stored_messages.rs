@@ -32,7 +32,8 @@ async fn failures_of_one_key_share_the_period_and_end_in_the_brokers_dead_letter
         assert!(health(&running).ready && world.dead_letters.published().is_empty());
         assert_eq!((running.worker.summary().in_flight, world.waiting().await), (0, 3));
         sleep(2 * MINUTE).await;
-        assert!((12..=17).contains(&world.calls(&first).len()), "{:?}", world.calls(""));
+        // Probes add about 85 tries.
+        assert!((90..=102).contains(&world.calls(&first).len()), "{:?}", world.calls(""));
         assert_eq!((world.calls(&second).len(), world.dead_letters.published().len()), (5, 2));
         assert_eq!(world.completed(), ["good"]);
     }
@@ -88,6 +89,61 @@ async fn outage_has_bounded_failures_and_logs_and_its_backlog_drains_quickly() {
     world.fix();
     sleep(10 * SECOND).await;
     assert_eq!(world.completed().len(), 2000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn probes_rotate_and_end_and_do_not_multiply_with_the_workers() {
+    for (workers, keys) in [(1, 3), (4, 1)] {
+        let world = World::new(QUICK);
+        let mut running: Vec<_> = (0..workers).map(|_| world.start(world.builder())).collect();
+        send_many(&mut running[0], "bug", keys);
+        ["snooze", "throttled"].into_iter().for_each(|id| send(&mut running[0], id, id));
+        sleep(16 * MINUTE).await;
+        let tries = world.calls("bug").len();
+        assert!(tries <= 110, "{tries}");
+        assert!((0..keys).all(|key| world.calls(&format!("bug{key}")).len() >= 80 / keys));
+        sleep(3 * MINUTE).await;
+        assert_eq!((world.calls("bug").len(), world.calls("").len()), (tries, tries + 2));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn own_attempts_or_backoff_get_no_probes() {
+    let backoff = Backoff { max: 5 * MINUTE, ..Backoff::default() };
+    for policy in [Policy::builder().max_attempts(100), Policy::builder().backoff(backoff)] {
+        let world = World::new(QUICK);
+        let mut running = world.start(world.builder().policy(policy.build().unwrap()));
+        send(&mut running, "bug", "k");
+        sleep(5 * MINUTE).await;
+        assert!(world.calls("").len() < 15, "{:?}", world.calls(""));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_backlog_uses_every_slot_except_the_reserve() {
+    let world = World::new(5 * SECOND);
+    let mut running = world.start(world.builder());
+    for number in 0..1400 {
+        let id = format!("{}{number}", if number < 70 { "flaky" } else { "good" });
+        send(&mut running, &id, &(number % 70).to_string());
+    }
+    sleep(MINUTE).await;
+    let before = world.calls("").len();
+    sleep(20 * SECOND).await;
+    assert_eq!(world.calls("").len() - before, 4 * 56);
+    send_many(&mut running, "new", 8);
+    sleep(QUICK).await;
+    assert_eq!(world.calls("new").len(), 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn snoozed_message_passes_the_due_retries() {
+    let world = World::new(10 * SECOND);
+    let mut running = world.start(world.builder().concurrency(4));
+    send(&mut running, "snooze", "k");
+    send_many(&mut running, "down", 100);
+    sleep(20 * MINUTE + 13 * SECOND).await;
+    assert_eq!(world.calls("snooze").len(), 2);
 }
 
 #[tokio::test(start_paused = true)]

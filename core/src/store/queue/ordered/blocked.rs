@@ -89,6 +89,14 @@ impl BlockedKeys {
             .map(move |range| range.filter_map(move |&(_, order)| Some((order, self.get(order)?))))
     }
 
+    /// Gives a due key a time between those of backlogs and those of other retries, in memory only.
+    pub(super) fn prioritize(&mut self, order: u64, now: Timestamp) {
+        let until = Timestamp::from_micros(now.as_micros() / 8 * 7);
+        if let Some(key) = self.get(order).filter(|key| (until..=now).contains(&key.until)) {
+            self.update_indexes(order, Some(BlockedKey { until, ..key }));
+        }
+    }
+
     /// Removes and returns the wake candidate that is due soonest after `now`.
     pub(super) fn pop_wake_candidate(&mut self, now: Timestamp) -> Option<u64> {
         let soonest = *self.wake_candidates.range((Excluded((now, u64::MAX)), Unbounded)).next()?;

@@ -97,4 +97,10 @@ impl QueueAccess<'_> {
     pub(crate) fn wake(&mut self, queue: &QueueName, keys: &Wake) -> Result<u64> {
         self.queues.lists.get_mut(queue).map_or(Ok(0), |lists| lists.wake(self.rows, keys, self.now))
     }
+
+    pub(crate) fn prioritize(&mut self, queue: &QueueName, orders: &[u64]) {
+        if let Some(lists) = self.queues.lists.get_mut(queue) {
+            lists.prioritize(orders, self.now);
+        }
+    }
 }

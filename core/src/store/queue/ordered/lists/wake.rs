@@ -1,4 +1,4 @@
-//! Makes blocked keys due before their time.
+//! Makes blocked keys due before their time, or ahead of others.
 
 use super::super::Result;
 use super::super::blocked::BlockedKey;
@@ -34,6 +34,10 @@ impl QueueLists {
             }
         }
         Ok(woken as u64)
+    }
+
+    pub(crate) fn prioritize(&mut self, orders: &[u64], now: Timestamp) {
+        orders.iter().for_each(|order| self.blocked.prioritize(*order, now));
     }
 
     fn wake_key(
