@@ -35,7 +35,7 @@ pub(crate) enum Command {
     RunNow(RetryArgs),
     /// Stop retrying messages or jobs, and turn them into dead letters.
     #[command(alias = "dead-letter-now")]
-    DeadLetter(RetryArgs),
+    DeadLetter(DeadLetterArgs),
     /// Let held messages overtake the retrying messages of their keys.
     Release(release::ReleaseArgs),
 }
@@ -93,6 +93,15 @@ pub(crate) struct RetryArgs {
     confirmation: ConfirmArgs,
 }
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct DeadLetterArgs {
+    #[command(flatten)]
+    selection: RetryArgs,
+    /// With --all, for a consumer that is gone: dead-letter all of its messages now, even those that have not failed.
+    #[arg(long, requires = "all", conflicts_with_all = ["id", "group"])]
+    without_worker: bool,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Action {
     Cancel,
@@ -115,13 +124,17 @@ pub(crate) async fn run(global: &GlobalArgs, command: Option<&Command>) -> Resul
             Some(Command::RunNow(RetryArgs { queue, id: Some(id), confirmation, .. })) => {
                 change(global, store, queue, id, confirmation, Action::RunNow).await
             }
-            Some(Command::DeadLetter(RetryArgs { queue, id: Some(id), confirmation, .. })) => {
-                change(global, store, queue, id, confirmation, Action::DeadLetter).await
-            }
+            Some(Command::DeadLetter(DeadLetterArgs {
+                selection: RetryArgs { queue, id: Some(id), confirmation, .. },
+                ..
+            })) => change(global, store, queue, id, confirmation, Action::DeadLetter).await,
             Some(Command::Release(args)) => release::run(global, store, args).await,
             Some(Command::RunNow(args)) => retries::change(global, store, args, RetryAction::RetryNow).await,
+            Some(Command::DeadLetter(args)) if args.without_worker => {
+                retries::dead_letter_without_worker(global, store, &args.selection).await
+            }
             Some(Command::DeadLetter(args)) => {
-                retries::change(global, store, args, RetryAction::DeadLetter).await
+                retries::change(global, store, &args.selection, RetryAction::DeadLetter).await
             }
         }
     };

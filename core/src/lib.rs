@@ -147,8 +147,10 @@ pub mod __private {
     pub use crate::message::format::event::with_union_branches;
     pub use crate::message::origin::with_topic_filters;
     pub use crate::operator::queues::release::{count_held_keys, release_held};
+    pub use crate::operator::queues::retire::dead_letter_stranded;
     pub use crate::operator::queues::stranded::{check_stored_messages, stranded_remedy};
     pub use crate::settings::ignore_ordering_key;
+    pub use crate::worker::builder::orders_by_key;
 }
 
 /// For adapters: the functions that Einmal uses to read a payload as JSON.

@@ -14,7 +14,7 @@
 mod backups;
 mod blocked_partitions;
 mod budget;
-mod builder;
+pub(crate) mod builder;
 mod control_report;
 mod cutover;
 mod decode;

@@ -64,6 +64,9 @@ impl Adapter for SqsConfig {
         chosen: Chosen<DeadLetterQueue>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<SqsWorker, InvalidSetting> {
+        // `order_by_key` leaves messages without a group unordered, so it needs no warning on a standard queue.
+        let is_unordered = !self.queue.is_fifo() && einmal::__private::orders_by_key(&chosen);
+        let lanes = if is_unordered { Lanes::None } else { chosen.worker.lanes };
         let policy = chosen.policy.or_retention(DEFAULT_RETENTION);
         let queue = self.queue().to_owned();
         let mut settings = chosen.settings.policy(policy).consuming(move |source| source == queue);
@@ -71,7 +74,6 @@ impl Adapter for SqsConfig {
             settings = settings.dead_letters(SqsDeadLetters::new(&self, queue.clone())?);
         }
         // Once a FIFO message is deleted, SQS can give the rest of its group to any worker.
-        let lanes = chosen.worker.lanes;
         let settings = settings.waiting_in_place(self.queue.is_fifo() && lanes != Lanes::None);
         let worker = worker(settings.originals(DataTypes::store, DataTypes::restore))?;
         let expectations =

@@ -7,8 +7,8 @@ use einmal::{
     Backoff, DedupStore, Failure, InboxMode, MemoryConfig, MemoryStore, OnLate, SledConfig, SledStore,
 };
 use einmal_app::testing::{Harness, Outcome};
-use einmal_app::{Consumer, Jobs, Lanes, Policy, Router, Service, Unknown, axum, handler};
-use einmal_testkit::ManualClock;
+use einmal_app::{Consumer, DurableRetries, Jobs, Lanes, Policy, Router, Service, Unknown, axum, handler};
+use einmal_testkit::{ManualClock, manual_source};
 use serde_json::json;
 use tracing::instrument::WithSubscriber;
 
@@ -183,5 +183,23 @@ async fn start_says_how_soon_max_attempts_ends_the_retries() {
         let [_, log] = logs(|service, jobs| service.consume(jobs.policy(policy), handler(nothing))).await;
         assert_count(&log, period, 1);
         assert_count(&log, "ends the retries after about", warnings);
+    }
+}
+
+#[tokio::test]
+async fn start_warns_that_overtake_breaks_strict_partition_order() {
+    for overtake in [false, true] {
+        let brokers = std::cell::RefCell::new(Vec::new());
+        let [_, log] = logs(|service, _| {
+            let (broker, source) = manual_source();
+            brokers.borrow_mut().push(broker);
+            let strict = Consumer::from_source(source, "ledger").strict_partition_order();
+            service.consume(
+                strict.durable_retries(DurableRetries::default().overtake(overtake)),
+                handler(nothing),
+            )
+        })
+        .await;
+        assert_count(&log, "the order is not strict", overtake.into());
     }
 }

@@ -1,7 +1,7 @@
 //! `einmal queue retries`, and the actions on a whole group of retrying messages.
 
 use anyhow::Result;
-use einmal::__private::stranded_remedy;
+use einmal::__private::{dead_letter_stranded, stranded_remedy};
 use einmal::Timestamp;
 use einmal::operator::{Retries, RetryAction, RetryGroup};
 use serde_json::json;
@@ -41,7 +41,7 @@ pub(super) async fn list(global: &GlobalArgs, store: &Store, queue: Option<&str>
     for Retries { counts, groups, .. } in &all {
         outln!("{}: {counts}", sanitize(&counts.queue));
         if let Some(remedy) = stranded_remedy(counts) {
-            outln!("To run them: {remedy}.");
+            outln!("What to do: {remedy}.");
         }
         if !groups.is_empty() {
             outln!("{}\n", table(groups, store.operator.now()));
@@ -125,6 +125,35 @@ pub(super) async fn change(
     } else if changed == 0 {
         explain_no_match(store, &queue).await?;
         errln!("List the groups:  einmal queue retries");
+    }
+    Ok(if changed > 0 { Exit::Success } else { Exit::NotDone })
+}
+
+pub(super) async fn dead_letter_without_worker(
+    global: &GlobalArgs,
+    store: &mut Store,
+    args: &RetryArgs,
+) -> Result<Exit> {
+    let queue = resolve(store, &args.queue).await?;
+    let counts = store.operator.retries(&queue).await?.counts;
+    errln!("Store: {}\nAbout to dead-letter all messages of \"{}\": {counts}.", store.name, sanitize(&queue));
+    errln!("They become dead letters in the store. Only a worker of the same scope can redrive them.");
+    if !store.confirm(global, &args.confirmation, "Continue?").await? {
+        return Ok(Exit::NotDone);
+    }
+    let result = dead_letter_stranded(&store.operator, &queue, &args.confirmation.audit.actor()).await?;
+    let (changed, skipped) = (result.changed, result.skipped);
+    if global.json {
+        json(
+            &json!({ "action": "dead-letter", "queue": queue, "group": null, "changed": changed, "skipped": skipped }),
+        )?;
+    } else {
+        outln!("Messages dead-lettered: {changed}.");
+    }
+    if skipped > 0 {
+        errln!(
+            "Skipped, because they are claimed: {skipped}. Repeat the command when their leases have expired."
+        );
     }
     Ok(if changed > 0 { Exit::Success } else { Exit::NotDone })
 }

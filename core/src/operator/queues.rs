@@ -6,6 +6,7 @@ pub(crate) mod deliveries;
 mod detach;
 mod erase;
 pub(crate) mod release;
+pub(crate) mod retire;
 mod retries;
 mod retry_actions;
 pub(crate) mod stranded;
@@ -403,6 +404,15 @@ fn user_queue(name: &str) -> Result<QueueName, InvalidSetting> {
             "must be the name of a job queue or an outbox destination, or consumer:SCOPE",
         )
     })
+}
+
+/// Quotes the name of a queue for a command that an operator copies.
+pub(crate) fn shell_word(name: &str) -> String {
+    if name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/".contains(c)) {
+        name.to_owned()
+    } else {
+        format!("'{}'", name.replace('\'', r"'\''"))
+    }
 }
 
 fn invalid_cursor() -> InvalidSetting {

@@ -60,6 +60,7 @@ struct State {
     origins: Registry,
     originals: AssertUnwindSafe<super::originals::Cache>,
     arrivals: Mutex<HashMap<QueueName, Arc<Notify>>>,
+    workers: Mutex<HashMap<QueueName, Arc<()>>>,
 }
 
 /// The disk of an embedded store.
@@ -150,6 +151,17 @@ impl LocalState {
 
     pub(crate) fn origins(&self) -> &Registry {
         &self.0.origins
+    }
+
+    /// Records that this process has a worker of `queue`, in any mode, until the result is dropped.
+    pub(crate) fn register_worker(&self, queue: &QueueName) -> Arc<()> {
+        let mut workers = self.0.workers.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(workers.entry(queue.clone()).or_default())
+    }
+
+    pub(crate) fn has_worker(&self, queue: &QueueName) -> bool {
+        let workers = self.0.workers.lock().unwrap_or_else(PoisonError::into_inner);
+        workers.get(queue).is_some_and(|registrations| Arc::strong_count(registrations) > 1)
     }
 
     /// Returns the signal through which producers wake the worker or relay that reads `queue`.

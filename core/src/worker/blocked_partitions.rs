@@ -1,6 +1,7 @@
-//! Suggests `order_by_key` while slow attempts delay the other keys of their partitions.
+//! Suggests `order_by_key` while slow attempts delay the other keys of their partitions. That is a health issue
+//! only if they fail, because a handler may be slow by design.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use super::Shared;
@@ -15,12 +16,16 @@ const REPORT_AFTER: Duration = Duration::from_secs(10);
 const CLEAR_AFTER: Duration = Duration::from_secs(25);
 
 #[derive(Default)]
-pub(super) struct BlockedPartitions(Mutex<Option<Incident>>);
+pub(super) struct BlockedPartitions {
+    incident: Mutex<Option<Incident>>,
+    hint: OnceLock<()>,
+}
 
 struct Incident {
     blocked_for: Duration,
     last_at: Duration,
     last_position: Position,
+    failed_at: Option<Duration>,
 }
 
 impl BlockedPartitions {
@@ -31,17 +36,25 @@ impl BlockedPartitions {
             return;
         }
         let now = shared.flow.clock.monotonic();
-        let mut incident = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut incident = self.incident.lock().unwrap_or_else(PoisonError::into_inner);
         // Time during which several partitions are blocked counts once.
         let blocked_for = incident.as_ref().map_or(interval, |earlier| {
             earlier.blocked_for + interval.min(now.saturating_sub(earlier.last_at))
         });
-        *incident = Some(Incident { blocked_for, last_at: now, last_position: position.clone() });
+        let failed_at = incident.as_ref().and_then(|earlier| earlier.failed_at);
+        *incident = Some(Incident { blocked_for, last_at: now, last_position: position.clone(), failed_at });
+    }
+
+    /// Records that an attempt has failed after it delayed another key.
+    pub(super) fn record_failure(&self, shared: &Shared) {
+        if let Some(incident) = &mut *self.incident.lock().unwrap_or_else(PoisonError::into_inner) {
+            incident.failed_at = Some(shared.flow.clock.monotonic());
+        }
     }
 
     pub(super) fn update_health(&self, shared: &Shared) {
         let now = shared.flow.clock.monotonic();
-        let mut incident = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut incident = self.incident.lock().unwrap_or_else(PoisonError::into_inner);
         incident.take_if(|incident| now >= incident.last_at + CLEAR_AFTER);
         let reason = incident.as_ref().filter(|incident| incident.blocked_for >= REPORT_AFTER).map(|incident| {
             format!(
@@ -51,6 +64,13 @@ impl BlockedPartitions {
                 incident.last_position
             )
         });
-        shared.health.issue(IssueKind::BlockedPartitions).set_degraded(reason);
+        let is_failing = incident
+            .as_ref()
+            .and_then(|incident| incident.failed_at)
+            .is_some_and(|at| now < at + CLEAR_AFTER);
+        if let Some(hint) = reason.as_ref().filter(|_| !is_failing) {
+            self.hint.get_or_init(|| tracing::info!(scope = %shared.flow.identifier.scope, "{hint}"));
+        }
+        shared.health.issue(IssueKind::BlockedPartitions).set_degraded(reason.filter(|_| is_failing));
     }
 }

@@ -85,6 +85,12 @@ pub struct Chosen<L> {
     pub(crate) explicit: Explicit,
 }
 
+/// For adapters: returns whether the lanes come from [`WorkerBuilder::order_by_key`].
+#[must_use]
+pub const fn orders_by_key<L>(chosen: &Chosen<L>) -> bool {
+    chosen.explicit.orders_by_key
+}
+
 /// Builds the worker of an adapter.
 ///
 /// # Examples

@@ -10,7 +10,7 @@ use crate::health::IssueKind;
 
 const WINDOW: Duration = Duration::from_secs(300);
 /// The issue clears after this long without such a dead letter.
-const QUIET: Duration = Duration::from_secs(60);
+const QUIET: Duration = Duration::from_secs(20);
 const MIN_DEAD_LETTERS: u64 = 10;
 /// The alert `EinmalManyDeadLetters` uses the same share.
 const MIN_PERCENT: u64 = 5;

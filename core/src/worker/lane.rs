@@ -19,6 +19,7 @@ mod turn;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -199,7 +200,9 @@ impl Lane<'_> {
         let behind = if shared.batch(*mode).is_some() { &mut [] } else { behind };
         head.record_claim(&claimed);
         let (message, signals) = (&head.message, (head.starter(), head.stop()));
+        let delays_others = &AtomicBool::new(false);
         let mut caller = LaneCaller {
+            delays_others,
             shared,
             later_claims: claims.as_mut_slice(),
             pipeline,
@@ -212,7 +215,7 @@ impl Lane<'_> {
             None => tokio::select! {
                 biased;
                 handled = flow::handle(&shared.flow, &*shared.handler, message, claimed, signals, &mut caller) => handled,
-                never = backlog.during_attempt(shared, message, behind) => match never {},
+                never = backlog.during_attempt(shared, message, behind, delays_others) => match never {},
             },
         };
         match handled {
@@ -293,6 +296,8 @@ struct LaneCaller<'a, 'b> {
     streak: &'a mut FailureStreak,
     mode: Mode,
     position: &'a Position,
+    /// Whether the attempt has delayed other keys of its partition.
+    delays_others: &'a AtomicBool,
     later_claims: &'a mut [Claimed],
 }
 
@@ -318,6 +323,11 @@ impl Caller for LaneCaller<'_, '_> {
     async fn before_write(&mut self, failure: Option<&mut AttemptError>) -> bool {
         if !self.mode.is_enforced() {
             return true;
+        }
+        if matches!(failure, Some(AttemptError::Failed { .. } | AttemptError::Unavailable { .. }))
+            && self.delays_others.load(Relaxed)
+        {
+            self.shared.blocked_partitions.iter().for_each(|blocked| blocked.record_failure(self.shared));
         }
         if let Some(AttemptError::Failed { failing: Failing::Retry { delay }, requested_delay, .. }) = failure
         {

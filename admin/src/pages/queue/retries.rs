@@ -34,7 +34,7 @@ pub(super) fn card(context: &RequestContext, Retries { counts, groups, .. }: &Re
         @if !groups.is_empty() || counts.ready > 0 {
             section.card #retries {
                 .heading { h2 { "Retries by error" } span.quiet { (counts.to_string()) } }
-                @if let Some(remedy) = stranded_remedy(counts) { p { "To run them: " (remedy) "." } }
+                @if let Some(remedy) = stranded_remedy(counts) { p { "What to do: " (remedy) "." } }
                 (table(headings, groups.iter().take(MAX_GROUPS).map(row), "None of these messages has failed."))
                 @if groups.len() > MAX_GROUPS { p.quiet { "These are the largest of " (number(groups.len() as u64)) " groups." } }
                 @if counts.is_estimate { p.quiet { "The numbers come from a sample, which can miss a rare error." } }

@@ -278,3 +278,13 @@ async fn last_choice_of_order_applies() {
         running.stop().await.unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_attempts_that_succeed_are_not_reported_as_blocked_partitions() {
+    let bank = Bank::new();
+    let (service, consumer, ops) = bank.parts();
+    let running = Running::start(service.consume(consumer, handler(|| sleep(10 * SECOND))));
+    bank.send_payments(40).await;
+    assert!(!reports_blocked_partitions(ops).await);
+    running.stop().await.unwrap();
+}

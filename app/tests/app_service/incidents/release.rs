@@ -152,7 +152,7 @@ async fn advised_command_releases_held_messages_in_order_and_a_deploy_does_not()
 }
 
 #[tokio::test(start_paused = true)]
-async fn release_does_not_apply_to_later_messages() {
+async fn message_stored_after_a_release_still_holds_its_key() {
     let bug = Bug::new(None);
     let (running, _) = bug.deploy(false);
     bug.send(0..100, 1, |id| id == 0);
@@ -205,4 +205,39 @@ async fn crash_at_any_write_of_a_release_loses_and_repeats_nothing() {
             running.stop().await.unwrap();
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_that_no_worker_has_executed_expires_after_a_day() {
+    let bug = Bug::new(Some(120 * SECOND));
+    let (running, _) = bug.deploy(false);
+    bug.send(0..2, 1, |id| id == 0);
+    sleep(5 * SECOND).await;
+    running.stop().await.unwrap();
+    bug.release().await;
+    tokio::time::advance(25 * 3600 * SECOND).await;
+    let (running, _) = bug.deploy(false);
+    sleep(30 * SECOND).await;
+    assert_eq!((bug.done(), bug.rows(REQUESTS, ListKind::Dead).await), (vec![], vec![]));
+    running.stop().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_keeps_a_requested_delay_that_is_not_in_the_queue_yet() {
+    let bug = Bug::new(Some(20 * SECOND));
+    let (running, faults) = bug.deploy(false);
+    bug.send(0..2, 1, |id| id == 0);
+    sleep(19 * SECOND).await;
+    // The retry writes its failure to the record, and then its delay to the queue.
+    faults.at(Method::SettleMany, 2, Fault::HangBefore);
+    tokio::time::timeout(5 * SECOND, faults.wait_hanging(1)).await.unwrap();
+    bug.is_fixed.store(true, Ordering::SeqCst);
+    bug.release().await;
+    sleep(3 * SECOND).await;
+    faults.release();
+    sleep(10 * SECOND).await;
+    assert_eq!(bug.done(), [1]);
+    sleep(20 * SECOND).await;
+    bug.assert_all_done_once(2).await;
+    running.stop().await.unwrap();
 }

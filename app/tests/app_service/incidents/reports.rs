@@ -2,14 +2,16 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use einmal::__private::check_stored_messages;
+use einmal::__private::{check_stored_messages, dead_letter_stranded};
 use einmal::check::Severity;
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions, RetryAction, RetryCounts};
 use einmal::outbox::Bound;
+use einmal::store::queue::{Entry, EntryId, QueueName};
 use einmal::worker::{Adapter, Chosen, DurableRetries, HealthCell, PauseSwitch, RateLimit, Worker};
-use einmal::{InvalidSetting, Mode, Scope, Settings};
-use einmal_app::{Consumer, CustomSource, Delivery, Json, Policy, Position, Service, handler};
+use einmal::{DedupStore, Failure, InvalidSetting, Mode, Scope, Settings};
+use einmal_app::{Consumer, CustomSource, Delivery, HandlerError, Json, Policy, Position, Service, handler};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -17,7 +19,7 @@ use tokio::time::sleep;
 
 use super::rig::SECOND;
 use super::world::{Disk, Topic};
-use crate::common::Running;
+use crate::common::{Running, jobs_with};
 
 const QUEUE: &str = "consumer:ledger";
 
@@ -81,7 +83,7 @@ impl Shop {
         shop
     }
 
-    fn send(&self, id: u32, key: &str, fails: bool) {
+    fn send(&self, id: u32, key: &str, fails: impl serde::Serialize) {
         let position = Position::in_log("payments", (id % 10 % 3).cast_signed(), id.into());
         let payload = json!({ "id": id, "fails": fails }).to_string();
         self.payments
@@ -100,6 +102,9 @@ impl Shop {
         let book = handler(move |Json(event): Json<Value>| {
             let (is_fixed, done) = (is_fixed.load(Ordering::Relaxed), done.clone());
             async move {
+                if !is_fixed && event["fails"] == "snooze" {
+                    anyhow::bail!(HandlerError::from(Failure::snooze(15 * SECOND)));
+                }
                 anyhow::ensure!(is_fixed || event["fails"] == false, "the call failed");
                 sleep(SECOND).await;
                 done.lock().unwrap().push(event);
@@ -123,13 +128,14 @@ impl Shop {
         self.operator.retries(QUEUE).await.unwrap().counts.to_string()
     }
 
-    /// Returns the warnings of `einmal doctor --scope SCOPE`.
+    /// Returns the stranded messages in `einmal doctor --scope SCOPE`.
     async fn doctor(&self, scope: &str) -> String {
         let findings = check_stored_messages(&self.operator, &[scope.to_owned()]).await.unwrap();
         findings
             .iter()
-            .filter(|finding| finding.severity == Severity::Warning)
+            .filter(|finding| finding.severity != Severity::Passed)
             .map(ToString::to_string)
+            .filter(|finding| !finding.contains("still reads their topics"))
             .collect()
     }
 
@@ -258,7 +264,7 @@ async fn messages_of_a_removed_topic_are_reported_until_it_is_consumed_again() {
     let moved = shop.start("payments-v2", |ledger| ledger).await;
     sleep(90 * SECOND).await;
     let reason = r#"30 wait for a subscription to "payments""#;
-    assert_says(&moved.health(), &[reason, "subscribe"]);
+    assert_says(&moved.health(), &[reason, "subscribe", "any handler of the scope"]);
     assert_says(&shop.doctor("ledger").await, &[reason, "subscribe"]);
     assert!(!moved.health().contains("the call failed"));
     assert_says(&shop.listing().await, &[reason]);
@@ -301,6 +307,8 @@ async fn flood_of_dead_letters_is_reported_until_the_failure_is_fixed() {
     sleep(10 * SECOND).await;
     assert_eq!(shop.disk.dead_letters().await, 60);
     assert_says(&replica.health(), &["were dead-lettered", "`max_attempts`", "`einmal redrive`"]);
+    sleep(18 * SECOND).await;
+    assert_eq!(replica.health(), "");
     shop.fix();
     let all = shop.operator.select(&Filter::default()).await.unwrap();
     shop.operator.redrive(&all, &RedriveOptions::default(), &ada()).await.unwrap();
@@ -388,4 +396,111 @@ fn counts_in_the_reports_of_older_and_newer_workers_are_read() {
     assert_eq!(read(&report), "1 retrying (the oldest for 30 s), 2 held");
     report["waits_for"] = json!("a_future_reason");
     assert_eq!(read(&report), "1 retrying (the oldest for 30 s), 2 held");
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_of_a_stopped_consumer_do_not_fail_a_strict_doctor() {
+    let findings = check_stored_messages(&Shop::with_backlog(30).await.operator, &[]).await.unwrap();
+    assert_eq!(Vec::from_iter(findings.iter().map(|finding| finding.severity)), [Severity::Unchecked]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn untried_jobs_are_reported_until_their_queue_has_a_worker() {
+    let shop = Shop::new();
+    let jobs = jobs_with(&shop.disk, &["a", "b"]).await;
+    let neighbour = shop.start("payments", |ledger| ledger).await;
+    sleep(60 * SECOND).await;
+    for text in [neighbour.health(), shop.doctor("ledger").await] {
+        assert_says(&text, &["2 messages", "jobs:work", "the oldest for", "run a worker"]);
+    }
+    let service = Service::builder(shop.disk.clone()).clock(shop.disk.clock.clone());
+    let _worker = Running::start(service.consume(Consumer::jobs(&jobs), handler(|| async {})));
+    shop.assert_recovers(neighbour, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn removed_topic_is_reported_soon_after_a_rolling_deploy() {
+    let shop = Shop::with_backlog(30).await;
+    let old = shop.start("payments", |ledger| ledger).await;
+    let moved = shop.start("payments-v2", |ledger| ledger).await;
+    sleep(60 * SECOND).await;
+    old.stop().await;
+    sleep(180 * SECOND).await;
+    assert_says(&moved.health(), &["wait for a subscription"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn snoozed_messages_are_reported_only_while_they_wait_for_handlers() {
+    let shop = Shop::new();
+    let replica = shop.start("payments", |ledger| ledger.concurrency(1)).await;
+    (0..100).for_each(|id| shop.send(id, &id.to_string(), "snooze"));
+    sleep(55 * SECOND).await;
+    assert_eq!(replica.health(), "");
+    shop.fix();
+    sleep(50 * SECOND).await;
+    assert_says(&replica.health(), &["postponed", "a handler", "`concurrency`"]);
+    replica.stop().await;
+    shop.assert_recovers(shop.start("payments", |ledger| ledger).await, 100).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn ready_message_has_its_own_age_beside_failed_ones() {
+    let (shop, queue) = (Shop::with_backlog(30).await, QueueName::new(QUEUE).unwrap());
+    let entry =
+        Entry { queue, id: EntryId::from_bytes([7; 16]), order: 7, delay: Duration::ZERO, body: "".into() };
+    shop.disk.queue().unwrap().push(vec![entry]).await.unwrap();
+    sleep(30 * SECOND).await;
+    assert_says(&shop.listing().await, &["10 retrying", "1 ready (the oldest for 30 s)"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_or_observing_consumer_is_not_reported_as_missing() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _metrics = metrics::set_default_local_recorder(&recorder);
+    let shop = Shop::with_backlog(30).await;
+    let neighbour = shop.start("mails", |ledger| ledger.scope("mailer")).await;
+    let reported = async || {
+        sleep(75 * SECOND).await;
+        (!neighbour.health().is_empty(), gauge(&recorder, "einmal_stored", "worker"))
+    };
+    let mut seen = Vec::new();
+    for change in [|ledger: Ledger| ledger.mode(Mode::Observe), |ledger: Ledger| ledger.mode(Mode::Off)] {
+        let replica = shop.start("payments", change).await;
+        seen.push(reported().await);
+        replica.stop().await;
+    }
+    seen.push(reported().await);
+    shop.operator.pause(&Scope::new("ledger").unwrap(), &ada()).await.unwrap();
+    seen.push(reported().await);
+    assert_eq!(seen, [(false, 0.0), (false, 0.0), (true, 30.0), (false, 0.0)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stranded_messages_are_dead_lettered_without_a_worker_and_can_be_redriven_in_order() {
+    // This is more than one page of entries.
+    let shop = Shop::with_backlog(520).await;
+    let retire = async |queue| dead_letter_stranded(&shop.operator, queue, &ada()).await;
+    let old = shop.start("payments", |ledger| ledger).await;
+    sleep(5 * SECOND).await;
+    assert_says(&retire(QUEUE).await.unwrap_err().to_string(), &["still has a worker"]);
+    assert_says(&retire("jobs:work").await.unwrap_err().to_string(), &["a consumer's queue"]);
+    old.stop().await;
+    // The dead letters of the first messages are then pending.
+    shop.dead_letter_all().await;
+    shop.fix();
+    let renamed = shop.start("payments", |ledger| ledger.scope("books")).await;
+    sleep(60 * SECOND).await;
+    assert_says(&renamed.health(), &["`einmal queue dead-letter consumer:ledger --all --without-worker`"]);
+    assert_eq!((retire(QUEUE).await.unwrap().changed, shop.disk.dead_letters().await), (520, 520));
+    shop.assert_recovers(renamed, 0).await;
+
+    let all = shop.operator.select(&Filter::default()).await.unwrap();
+    shop.operator.redrive(&all, &RedriveOptions::default(), &ada()).await.unwrap();
+    let old = shop.start("payments", |ledger| ledger).await;
+    sleep(120 * SECOND).await;
+    shop.assert_recovers(old, 520).await;
+    assert_eq!(shop.disk.dead_letters().await, 0);
+    let mut ids = Vec::from_iter(shop.done.lock().unwrap().iter().map(|event| event["id"].as_u64().unwrap()));
+    ids.sort_by_key(|id| id % 10);
+    assert!(ids.is_sorted_by_key(|id| (id % 10, id)), "{ids:?}");
 }

@@ -220,5 +220,13 @@ fn messages_without_a_worker_are_reported_by_the_command_and_the_doctor() {
         until("the remedy", || test.expect_exit(0, "queue retries").contains(remedy));
         assert_contains(&test.expect_exit(0, "doctor --scope books"), &["5 messages of the queue", remedy]);
         assert!(!test.expect_exit(0, "doctor --scope orders").contains(remedy));
+
+        let line = "queue dead-letter consumer:orders --all --without-worker";
+        assert_contains(&test.expect_exit(0, "queue retries"), &[line]);
+        assert_contains(&test.expect_exit(2, line), &["2 held", "pass --yes"]);
+        test.expect_exit(2, "queue dead-letter orders mail --without-worker --yes");
+        assert_contains(&test.expect_exit(0, &format!("{line} --yes")), &["dead-lettered: 5"]);
+        assert_eq!(test.json(0, "queue")[0]["waiting"], 0);
+        assert_contains(&test.expect_exit(0, "dead-letters"), &["had no worker"]);
     }
 }

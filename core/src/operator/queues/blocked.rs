@@ -193,7 +193,7 @@ impl Operator {
         Ok(self.first_entries(queue, &[order]).await?.pop().flatten())
     }
 
-    async fn first_entries(
+    pub(super) async fn first_entries(
         &self,
         queue: &QueueName,
         orders: &[u64],

@@ -52,6 +52,13 @@ impl Operator {
             // A worker settles the entry of a message that has ended, or runs it if its record is gone.
             _ => return self.wake_keys(queue, vec![first.order()]).await.map(|()| false),
         };
+        // A worker writes a delay to the record first, and then to the queue. A copy made in between would lose it.
+        if let Phase::Released { not_before } = record.phase
+            && first.block.is_some_and(|block| block.delay.is_zero())
+            && not_before > self.call(self.store.store_time()).await?
+        {
+            return Ok(false);
+        }
         let Ok(claim) = self.claim_for_change(key, record).await? else { return Ok(false) };
         let moved =
             if claim.stage == Stage::Run { self.move_entry(queue, key, first).await } else { Ok(false) };

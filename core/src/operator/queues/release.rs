@@ -2,10 +2,10 @@
 //!
 //! The operator only stores a request, which covers the messages that are older than it. While it exists, workers
 //! [detach](super::detach) each of these messages that waits for a retry ahead of others. The held messages stay where
-//! they are, and so keep their order.
+//! they are, and so keep their order. A detached message holds nothing, so messages that arrive later overtake it too.
 //!
-//! Invariant: A release does not apply to a message that is stored after it.
-//! Tested by `release_does_not_apply_to_later_messages`.
+//! Invariant: A release never detaches a message that is stored after it.
+//! Tested by `message_stored_after_a_release_still_holds_its_key`.
 
 use std::time::Duration;
 
@@ -17,6 +17,9 @@ use crate::error::{InvalidSetting, StoreError};
 use crate::operator::{Actor, Operator, Result, join_calls};
 use crate::store::queue::{History, ListKind, QueueName};
 use crate::store::system_tables::{is_consumer_queue, new_row, release_queue};
+
+/// An older request is removed, because its operator no longer expects it to reorder messages.
+const REQUEST_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// Returns the number of ordering keys whose messages [`release_held`] would release.
 ///
@@ -106,6 +109,10 @@ impl Operator {
         let (mut scan, mut pass) = (BlockedScan::unlimited(self, queue), ReleasePass::Finished);
         loop {
             let min_age = age + clock.monotonic().saturating_sub(read_at);
+            if min_age >= REQUEST_LIFETIME {
+                tracing::warn!(%queue, "a request to release held messages has expired; repeat it if they are still held");
+                break;
+            }
             let Some(page) = scan.next().await? else { break };
             pass = pass.max(self.release_page(queue, &page, min_age).await?);
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::blocked::BlockedScan;
-use super::subscriptions::StoredSource;
+use super::subscriptions::{StoredSource, mark};
 use super::waits::{Head, Reason, Sample};
 use super::{EntryPage, StoredEntry, invalid_cursor, user_queue};
 use crate::clock::Timestamp;
@@ -27,6 +27,8 @@ use crate::store::system_tables::{find, is_queue_of, queue_scope};
 const WORKER_EXPECTED_AFTER: Duration = Duration::from_secs(5);
 /// The most topics without a subscription that are named.
 const MAX_NAMED: usize = 3;
+/// How many entries are read to learn about those whose keys are not blocked.
+const UNBLOCKED_SAMPLE: usize = 64;
 
 /// The messages of one queue that wait in the store. `Display` gives their numbers and ages, and what they wait for.
 ///
@@ -47,7 +49,8 @@ pub struct RetryCounts {
     pub oldest_seconds: Option<f64>,
     /// Whether the queue has so many blocked keys that these values come from a sample.
     pub is_estimate: bool,
-    /// The number of a consumer's messages that have not failed and may run, but have not finished. It is 0 for jobs.
+    /// The number of a consumer's messages that have not failed and may run, but have not finished. Jobs count
+    /// only while their queue has no worker, and then even if they are scheduled for later.
     #[serde(default)]
     pub ready: u64,
     pub(crate) ready_oldest_seconds: Option<f64>,
@@ -147,6 +150,9 @@ pub struct Retries {
     /// A topic whose empty key holds messages.
     #[serde(skip)]
     pub(crate) empty_key_source: Option<Arc<str>>,
+    /// The marks of the postponed messages whose delay has ended.
+    #[serde(skip)]
+    pub(crate) due_postponed: Vec<u64>,
     #[serde(skip)]
     sample: Sample,
 }
@@ -183,7 +189,7 @@ impl Retries {
         let Some(block) = entry.block else { return };
         let (was_tried, followers, mut is_unsubscribed) = (error.is_some(), block.followers, false);
         if let Some(name) = &entry.source {
-            let new = || StoredSource::new(name, &entry.listed, unsubscribed);
+            let new = || StoredSource::new(name, &entry.listed, block.delay.is_zero(), unsubscribed);
             is_unsubscribed = self.sources.entry(Arc::clone(name)).or_insert_with(new).is_unsubscribed;
             if followers > 0 && block.order == empty_key_order(name) {
                 self.empty_key_source = Some(Arc::clone(name));
@@ -196,6 +202,9 @@ impl Retries {
             Some(None) => Reason::Postponed,
             None => Reason::Handler,
         };
+        if reason == Reason::Handler && error == Some(&None) {
+            self.due_postponed.push(mark(&entry.listed));
+        }
         self.sample.heads.push(Head { reason, was_tried, followers, age: entry.listed.age });
     }
 
@@ -235,12 +244,10 @@ impl Retries {
 
 /// Returns what the due messages of a queue wait for, as far as the store shows it.
 fn waits_for(all: &[Counts], stored: &Counts) -> Reason {
-    if !stored.is_held && stored.oldest >= Some(WORKER_EXPECTED_AFTER) {
-        Reason::Worker
-    } else if Scope::stored(queue_scope(stored.queue.as_str()))
-        .is_some_and(|scope| pause::is_paused(all, &scope))
-    {
+    if Scope::stored(queue_scope(stored.queue.as_str())).is_some_and(|scope| pause::is_paused(all, &scope)) {
         Reason::Pause
+    } else if !stored.is_held && stored.oldest >= Some(WORKER_EXPECTED_AFTER) {
+        Reason::Worker
     } else {
         Reason::Handler
     }
@@ -363,10 +370,36 @@ impl Operator {
         retries.sample.waiting = stored.waiting;
         retries.groups = groups.into_values().collect();
         retries.add_up(stored, self.now());
-        if retries.counts.total() > 0 {
-            retries.counts.waits_for = waits_for(all, stored);
+        let (reason, counts) = (waits_for(all, stored), &mut retries.counts);
+        if !retries.sample.is_consumer && reason == Reason::Worker && self.has_jobs(queue).await? {
+            counts.ready = stored.waiting.saturating_sub(counts.total());
+        }
+        if counts.ready > 0 && counts.ready_oldest_seconds.is_none() {
+            // The queue's own age can be that of a failed message.
+            let is_ready = !counts.is_estimate && stored.oldest > retries.sample.oldest(&|_| true);
+            let oldest = if is_ready { stored.oldest } else { self.oldest_unblocked(queue).await? };
+            counts.ready_oldest_seconds = oldest.map(|age| age.as_secs_f64());
+        }
+        if counts.total() > 0 {
+            counts.waits_for = reason;
         }
         Ok(retries)
+    }
+
+    /// Tells a job queue from an outbox destination. A job that was sent through the outbox has no key.
+    async fn has_jobs(&self, queue: &QueueName) -> Result<bool, StoreError> {
+        Ok(queue.as_str().starts_with("jobs:")
+            || self.read_entries(queue, &mut None, 1).await?.iter().any(|entry| entry.key.is_some()))
+    }
+
+    /// Returns the highest age in a sample of the due entries whose keys are not blocked.
+    async fn oldest_unblocked(&self, queue: &QueueName) -> Result<Option<Duration>, StoreError> {
+        let page = self.read_entries(queue, &mut None, UNBLOCKED_SAMPLE).await?;
+        let orders: Vec<_> = page.iter().map(StoredEntry::order).collect();
+        let heads = self.first_entries(queue, &orders).await?;
+        let unblocked =
+            page.iter().zip(heads).filter(|(entry, head)| head.is_none() && entry.delay.is_zero());
+        Ok(unblocked.map(|(entry, _)| entry.listed.age).max())
     }
 
     /// Works like [`entries`](Self::entries) for the messages of one [group](RetryGroup::id).

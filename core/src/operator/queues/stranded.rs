@@ -1,7 +1,7 @@
 //! Explains the stored messages that no running worker will take, for health, the command and the doctor.
 
 use super::waits::Reason;
-use super::{Retries, RetryCounts};
+use super::{Retries, RetryCounts, shell_word};
 use crate::check::Finding;
 use crate::message::id::Scope;
 use crate::operator::{Operator, Result};
@@ -16,20 +16,25 @@ pub fn stranded_remedy(counts: &RetryCounts) -> Option<String> {
     match counts.waits_for {
         _ if counts.unsubscribed > 0 => Some(format!(
             "subscribe a consumer of the scope {scope:?} to that topic or queue until its messages have run; \
-             otherwise they become dead letters an hour after the retry period, and can then be redriven"
+             otherwise they become dead letters an hour after the retry period, and a redrive passes those to any \
+             handler of the scope, whatever its topic"
         )),
         Reason::Worker if scope == counts.queue => {
             Some("run a worker of that queue until it is empty".to_owned())
         }
         Reason::Worker => Some(format!(
-            "if their consumer was renamed, set `.scope({scope:?})` on it; if it was stopped or removed, run it in \
-             the mode `Enforce` until they have finished"
+            "if their consumer is stopped, run it in the mode `Enforce`; if it was renamed and has handled no message \
+             since, set `.scope({scope:?})` on it; if it has read them again, as a new Kafka group does, or is gone \
+             permanently, run `einmal queue dead-letter {} --all --without-worker`",
+            shell_word(&counts.queue)
         )),
         _ => None,
     }
 }
 
 /// Checks that all stored messages have a consumer. A worker with one of the `scopes` is about to start.
+///
+/// No finding is a warning, because the next deployment may start the missing consumer, and `--strict` would block it.
 ///
 /// # Errors
 /// When the store fails.
@@ -40,19 +45,9 @@ pub async fn check_stored_messages(operator: &Operator, scopes: &[String]) -> Re
         let Some(fix) = stranded_remedy(&retries.counts) else { continue };
         let mut scopes = scopes.iter().filter_map(|scope| Scope::stored(scope));
         let will_start = scopes.any(|scope| is_queue_of(stored.queue.as_str(), &scope));
-        findings.push(match retries.counts.unsubscribed {
-            0 if will_start => Finding::unchecked(
-                CHECK,
-                retries.describe(),
-                "make sure that this worker still reads their topics",
-            ),
-            0 => Finding::warning(
-                CHECK,
-                retries.describe(),
-                format!("{fix}. If it is about to start, pass --scope"),
-            ),
-            _ => Finding::warning(CHECK, retries.describe(), fix),
-        });
+        let is_expected = will_start && retries.counts.unsubscribed == 0;
+        let fix = if is_expected { "make sure that this worker still reads their topics" } else { &fix };
+        findings.push(Finding::unchecked(CHECK, retries.describe(), fix));
     }
     if findings.is_empty() {
         let found = "no stored message lacks a worker, and no worker has reported a missing subscription";

@@ -27,14 +27,21 @@ pub(crate) struct StoredSource {
     pub(crate) name: Arc<str>,
     /// Identifies its first message in the scan, and that message's tries.
     pub(crate) mark: u64,
+    /// Whether that message is due, so that a consumer would soon change the mark.
+    pub(crate) is_due: bool,
     pub(crate) is_unsubscribed: bool,
 }
 
+/// Identifies an entry until its next try.
+pub(super) fn mark(entry: &Listed) -> u64 {
+    let tries = u64::from(entry.history.failures) << 32 | u64::from(entry.history.postponed);
+    xxh3_64_with_seed(entry.id.as_bytes(), tries)
+}
+
 impl StoredSource {
-    pub(super) fn new(name: &Arc<str>, first: &Listed, unsubscribed: &[u64]) -> Self {
-        let tries = u64::from(first.history.failures) << 32 | u64::from(first.history.postponed);
-        let mark = xxh3_64_with_seed(first.id.as_bytes(), tries);
-        Self { name: Arc::clone(name), mark, is_unsubscribed: unsubscribed.contains(&mark) }
+    pub(super) fn new(name: &Arc<str>, first: &Listed, is_due: bool, unsubscribed: &[u64]) -> Self {
+        let mark = mark(first);
+        Self { name: Arc::clone(name), mark, is_due, is_unsubscribed: unsubscribed.contains(&mark) }
     }
 
     /// Stands for the name in reports.

@@ -95,6 +95,13 @@ pub(super) fn resolve(
             "can't be combined with `overtake`, which holds no key",
         ));
     }
+    if is_strict && retries.overtake {
+        tracing::warn!(
+            scope,
+            "the order is not strict, because `overtake` lets later messages pass a failed one in spite of \
+             `strict_partition_order` or `Lanes::Partition`: remove one of the two settings"
+        );
+    }
     settings.stores_dead_letters |= retries.dead_letter_holds_key;
     if has_broker && !retries.waits_in_place && store.is_on_volatile_disk {
         tracing::warn!(

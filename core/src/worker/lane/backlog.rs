@@ -1,6 +1,7 @@
 //! [Offloads](crate::worker::offload) the deliveries behind a lane's head while the head is blocked.
 
 use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::clock::Clock;
@@ -48,6 +49,7 @@ impl Backlog<'_> {
         shared: &Shared,
         head: &Message,
         window: &mut [InFlight],
+        delays_others: &AtomicBool,
     ) -> Infallible {
         let Some(blocked) = shared.blocked_partitions.as_ref().filter(|_| !head.is_queued()) else {
             return self.offload_after(OFFLOAD_AFTER, window, InFlight::offload).await;
@@ -62,6 +64,7 @@ impl Backlog<'_> {
             if !self.all_from_back(window, |item| {
                 now < item.received_at + DELAYED_AFTER || item.key_hash() == key
             }) {
+                delays_others.store(true, Ordering::Relaxed);
                 blocked.record(shared, head.delivery.position(), OFFER_INTERVAL);
             }
             self.clock.sleep(OFFER_INTERVAL).await;

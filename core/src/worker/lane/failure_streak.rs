@@ -27,7 +27,8 @@ impl FailureStreak {
         }
         let reason = format!(
             "{} in a row failed, up to {position}, and each blocks the messages behind it until it is dead-lettered: \
-             `order_by_key()` lets other keys pass, and the policy's `fail_fast` shortens the waits",
+             fix the error, or shorten the waits with the policy's `fail_fast`; if the blocked messages have other \
+             keys than the failing ones, `order_by_key()` or `Lanes::Key` lets them pass",
             self.exhausted.saturating_add(1)
         );
         self.issue = Some(shared.budget.hold(BlockCause::Failures).with_reason(reason));

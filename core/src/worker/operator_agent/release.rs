@@ -6,21 +6,12 @@ use super::OperatorAgent;
 use crate::error::StoreError;
 use crate::operator::Retries;
 use crate::operator::queues::release::{HeldKeySearch, ReleasePass};
+use crate::operator::queues::shell_word;
 use crate::policy::Backoff;
-use crate::store::queue::QueueName;
 use crate::store::system_tables::{find, is_consumer_queue, release_queue};
 
 /// The pause between two passes. It grows while no released message fails.
 const PAUSE: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(2));
-
-fn release_command(queue: &QueueName) -> String {
-    let name = queue.as_str();
-    if name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/".contains(c)) {
-        format!("einmal queue release {name}")
-    } else {
-        format!("einmal queue release '{}'", name.replace('\'', r"'\''"))
-    }
-}
 
 impl OperatorAgent<'_> {
     /// Returns the remedy for held messages, if there is one. `are_most_held` is whether most recent messages were held.
@@ -36,7 +27,7 @@ impl OperatorAgent<'_> {
         if !is_relevant || !search.step(&self.operator, &flow.queue).await.ok()? {
             return None;
         }
-        let command = release_command(&flow.queue);
+        let command = format!("einmal queue release {}", shell_word(flow.queue.as_str()));
         Some(if overtakes {
             format!(
                 "messages that were stored without `overtake` are still held, so run `{command}` when all workers \

@@ -1,6 +1,7 @@
 //! Reports the messages that wait in the store in the worker's health and metrics. A failing handler shows up nowhere
 //! else for hours, because it causes neither dead letters nor consumer lag.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,6 +43,18 @@ impl HeldShare {
     }
 }
 
+/// When each postponed message was first seen to be due, by its mark. The store does not report that time.
+#[derive(Default)]
+struct DueSince(HashMap<u64, Duration>);
+
+impl DueSince {
+    /// Returns the number of messages that have been due for long.
+    fn update(&mut self, marks: &[u64], now: Duration) -> usize {
+        self.0 = marks.iter().map(|mark| (*mark, self.0.get(mark).copied().unwrap_or(now))).collect();
+        self.0.values().filter(|since| is_old(Some(now.saturating_sub(**since).as_secs_f64()))).count()
+    }
+}
+
 fn is_old(seconds: Option<f64>) -> bool {
     seconds.is_some_and(|seconds| seconds >= REPORT_AFTER_SECONDS)
 }
@@ -49,11 +62,11 @@ fn is_old(seconds: Option<f64>) -> bool {
 impl OperatorAgent<'_> {
     /// This also runs without durable retries, because an earlier configuration may have stored messages.
     pub(super) async fn report_retries(&self) {
-        let _clear = scopeguard::guard((), |()| self.publish_retries(&Retries::default(), None));
+        let _clear = scopeguard::guard((), |()| self.publish_retries(&Retries::default(), 0, None));
         let mut gauges = StoredGauges::new(self.shared);
         let mut unattended = UnattendedQueues::new(self);
         let (mut share, mut subscriptions) = (HeldShare::default(), SubscriptionWatch::default());
-        let mut search = HeldKeySearch::default();
+        let (mut search, mut due_since) = (HeldKeySearch::default(), DueSince::default());
         let _first_poll = self.counts.subscribe().changed().await;
         loop {
             let all = Arc::clone(&self.counts.borrow());
@@ -62,7 +75,8 @@ impl OperatorAgent<'_> {
                 share.update(retries.counts.held, self.shared.counters.summary(Default::default()));
                 gauges.export(&retries);
                 let advice = self.overtake_advice(&mut search, &retries, share.is_majority).await;
-                self.publish_retries(&retries, advice);
+                let overdue = due_since.update(&retries.due_postponed, self.shared.flow.clock.monotonic());
+                self.publish_retries(&retries, overdue, advice);
                 unattended.check(&all).await?;
                 subscriptions.check(self, &all, &retries).await
             };
@@ -82,11 +96,11 @@ impl OperatorAgent<'_> {
         Ok(retries)
     }
 
-    fn publish_retries(&self, retries: &Retries, overtake_advice: Option<String>) {
+    fn publish_retries(&self, retries: &Retries, overdue: usize, overtake_advice: Option<String>) {
         let counts = &retries.counts;
         let advice = [
             stranded_remedy(counts),
-            self.capacity_advice(retries),
+            self.capacity_advice(retries, overdue),
             empty_key_advice(retries),
             overtake_advice.filter(|_| is_old(Some(retries.oldest_blocked.as_secs_f64()))),
         ];
@@ -107,17 +121,19 @@ impl OperatorAgent<'_> {
         self.retries.send_replace(is_issue.then(|| counts.clone()));
     }
 
-    fn capacity_advice(&self, retries: &Retries) -> Option<String> {
+    fn capacity_advice(&self, retries: &Retries, overdue: usize) -> Option<String> {
         let flow = &self.shared.flow;
+        // A message also stays due while a slow handler runs it.
+        let running = self.shared.handlers.saturating_sub(self.shared.slots.available_permits());
         // All MQTT messages pass through the store, so their backlog is ordinary consumer lag.
         let is_behind = is_consumer_queue(&flow.queue)
-            && is_old(retries.counts.ready_oldest_seconds)
+            && (is_old(retries.counts.ready_oldest_seconds) || overdue > running)
             && retries.waiting_for(Reason::Handler).0 > 0;
         let remedy = match flow.control.as_ref().and_then(|control| control.rate_interval()) {
             Some(_) => "raise `rate_limit` or `concurrency`",
             None => "raise `concurrency`, and the pool size of an inbox, so that more keys run concurrently",
         };
-        is_behind.then(|| format!("if the number of ready messages does not fall, {remedy}"))
+        is_behind.then(|| format!("if the number that wait for a handler does not fall, {remedy}"))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Watches for stored messages whose consumer was renamed or removed, or no longer reads their topic.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::OperatorAgent;
@@ -14,7 +15,8 @@ use crate::store::system_tables::is_internal;
 
 /// How long a consumer may be absent, as it is in a rollout.
 const GRACE: Duration = Duration::from_secs(50);
-/// The pause after all sources turned out to have a consumer. Asking makes every worker write reports for a while.
+/// The pause after all sources turned out to have a consumer, unless a message stays due. Asking makes every worker
+/// write reports for a while.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(300);
 /// The most queues that the health issue describes.
 const MAX_NAMED: usize = 3;
@@ -24,11 +26,19 @@ pub(super) struct UnattendedQueues<'a> {
     agent: &'a OperatorAgent<'a>,
     unread_since: BTreeMap<QueueName, Duration>,
     reported: BTreeMap<QueueName, String>,
+    /// A worker reports its own queue, even in a mode in which it does not read it.
+    _registration: Arc<()>,
 }
 
 impl<'a> UnattendedQueues<'a> {
-    pub(super) const fn new(agent: &'a OperatorAgent<'a>) -> Self {
-        Self { agent, unread_since: BTreeMap::new(), reported: BTreeMap::new() }
+    pub(super) fn new(agent: &'a OperatorAgent<'a>) -> Self {
+        let flow = &agent.shared.flow;
+        let _registration = flow.client.store.local().register_worker(&flow.queue);
+        Self { agent, unread_since: BTreeMap::new(), reported: BTreeMap::new(), _registration }
+    }
+
+    fn is_local(&self, queue: &QueueName) -> bool {
+        self.agent.shared.flow.client.store.local().has_worker(queue)
     }
 
     pub(super) async fn check(&mut self, all: &[Counts]) -> Result<()> {
@@ -36,7 +46,7 @@ impl<'a> UnattendedQueues<'a> {
         let (now, mut found) = (flow.clock.monotonic(), BTreeMap::new());
         let unread = all.iter().filter(|counts| !counts.is_held && counts.oldest.is_some());
         let unread =
-            unread.map(|counts| &counts.queue).filter(|&queue| !is_internal(queue) && *queue != flow.queue);
+            unread.map(|counts| &counts.queue).filter(|&queue| !is_internal(queue) && !self.is_local(queue));
         self.unread_since = unread
             .map(|queue| (queue.clone(), self.unread_since.get(queue).copied().unwrap_or(now)))
             .collect();
@@ -58,7 +68,8 @@ impl<'a> UnattendedQueues<'a> {
     }
 
     fn publish(&mut self, found: BTreeMap<QueueName, String>) {
-        for queue in self.reported.keys().filter(|queue| !found.contains_key(queue)) {
+        for queue in self.reported.keys().filter(|queue| !found.contains_key(queue) && !self.is_local(queue))
+        {
             export_unattended(queue, &Retries::default());
         }
         let more = (found.len() > MAX_NAMED).then_some("`einmal queue retries` lists more such queues");
@@ -82,7 +93,7 @@ pub(super) struct SubscriptionWatch {
     seen: Vec<u64>,
     /// The marks that had no consumer when the workers were last asked.
     missing: Vec<u64>,
-    ask_at: Duration,
+    asked_at: Option<Duration>,
 }
 
 impl SubscriptionWatch {
@@ -101,11 +112,13 @@ impl SubscriptionWatch {
         let seen = std::mem::replace(&mut self.seen, unread.iter().map(|source| source.mark).collect());
         unread.retain(|source| !source.is_unsubscribed && seen.contains(&source.mark));
         self.missing.retain(|&mark| unread.iter().any(|source| source.mark == mark));
-        if unread.is_empty() || flow.clock.monotonic() < self.ask_at {
+        let is_suspect = !self.missing.is_empty() || unread.iter().any(|source| source.is_due);
+        let pause = if is_suspect { GRACE } else { ASK_AGAIN_AFTER };
+        if unread.is_empty() || self.asked_at.is_some_and(|at| flow.clock.monotonic() < at + pause) {
             return Ok(());
         }
         let missing = operator.find_unsubscribed(&flow.queue, &unread).await?;
-        self.ask_at = flow.clock.monotonic() + if missing.is_empty() { ASK_AGAIN_AFTER } else { GRACE };
+        self.asked_at = Some(flow.clock.monotonic());
         let mut confirmed = std::mem::replace(&mut self.missing, missing);
         confirmed.retain(|mark| self.missing.contains(mark));
         if !confirmed.is_empty() {

@@ -82,6 +82,7 @@ fn assert_sends_one_receipt<B: Broker>(main: fn() -> anyhow::Result<()>) {
         assert!(program.0.wait().unwrap().success() && log.contains("succeeded=1 "), "{log}");
         let mut clients = log.lines().filter(|line| line.contains(" async_nats") || line.contains(" aws_"));
         assert_eq!(clients.find(|line| !line.contains(" WARN ") && !line.contains(" ERROR ")), None);
+        assert!(!log.contains("use a FIFO queue"), "{log}");
         assert!(!log.contains("hunter2"), "the log has the payload");
         assert_eq!(broker.count("receipts").await, 1);
     });

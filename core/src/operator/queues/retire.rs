@@ -1,0 +1,85 @@
+//! Dead-letters the stored messages of a consumer that has no worker any more.
+//!
+//! A message's key fails first, and its entry then becomes the dead letter. After a crash in between, a second call or
+//! a worker finds the failed key, and dead-letters the entry.
+
+use super::{ChangedRetries, MAX_PAGE_SIZE, StoredEntry, user_queue};
+use crate::claim::{Failing, Phase, SettleAnswer, Stage, Transition};
+use crate::error::{InvalidSetting, StoreError};
+use crate::message::id::DedupKey;
+use crate::operator::{Actor, Operator, Result, join_calls};
+use crate::outcome::FailReason;
+use crate::policy::Policy;
+use crate::queue_format::history;
+use crate::store::DedupStoreExt;
+use crate::store::queue::{QueueName, Verdict};
+use crate::store::system_tables::queue_scope;
+
+/// Turns all waiting messages of a consumer's queue into dead letters in the store, and records that in the audit log.
+/// It skips those that are claimed.
+///
+/// # Errors
+/// When the store fails, or the queue is not a consumer's, or a worker reads it.
+pub async fn dead_letter_stranded(operator: &Operator, name: &str, actor: &Actor) -> Result<ChangedRetries> {
+    let queue = user_queue(name)?;
+    if queue_scope(name) == name {
+        let problem = "must be a consumer's queue; `einmal queue cancel` removes jobs and outbox messages";
+        return Err(InvalidSetting::new("queue", problem).into());
+    }
+    if operator.is_queue_held(&queue).await? {
+        let problem = "still has a worker; stop that worker, or let it dead-letter the retrying messages";
+        return Err(InvalidSetting::new("queue", problem).into());
+    }
+    operator.record(actor, "dead-letter", format!("all messages in the queue {name:?}"), None).await?;
+    let reason = FailReason::by_operator(&actor.who, "its consumer had no worker");
+    let (mut result, mut cursor) = (ChangedRetries::default(), None);
+    loop {
+        let page = operator.read_entries(&queue, &mut cursor, MAX_PAGE_SIZE).await?;
+        let calls = page.iter().map(|stored| operator.retire(&queue, stored, &reason)).collect();
+        for is_retired in join_calls(calls).await? {
+            result.changed += u64::from(is_retired);
+            result.skipped += u64::from(!is_retired);
+        }
+        if cursor.is_none() {
+            return Ok(result);
+        }
+    }
+}
+
+impl Operator {
+    async fn retire(
+        &self,
+        queue: &QueueName,
+        stored: &StoredEntry,
+        reason: &FailReason,
+    ) -> Result<bool, StoreError> {
+        if let Some(key) = &stored.key
+            && !self.end_key(key, reason).await?
+        {
+            return Ok(false);
+        }
+        // A placeholder has its dead letter already.
+        let verdict = if stored.is_placeholder() {
+            Verdict::Done
+        } else {
+            let history = history(stored.listed.history.failures, reason.detail());
+            Verdict::Bury { reason: reason.code().to_owned(), history }
+        };
+        self.finish_entry(queue, stored, verdict).await.map(|()| true)
+    }
+
+    /// Marks `key` as failed, unless it has ended. Returns `false` if it is claimed.
+    async fn end_key(&self, key: &DedupKey, reason: &FailReason) -> Result<bool, StoreError> {
+        let record = self.call(self.store.get(key)).await?;
+        let open = record.filter(|record| !matches!(record.phase, Phase::Completed(_) | Phase::Failed(_)));
+        let Some(record) = open else { return Ok(true) };
+        let Ok(mut claim) = self.claim_for_change(key, &record).await? else { return Ok(false) };
+        if claim.stage == Stage::Run {
+            self.call(self.store.settle(&claim, Transition::Fail(Failing::ForGood(reason.clone())))).await?;
+        }
+        // The record of a waiting message would never expire.
+        claim.rules.retention = Policy::default().rules().retention;
+        let written = self.call(self.store.settle(&claim, Transition::DeadLettered)).await?;
+        Ok(!matches!(written, SettleAnswer::Refused(_)))
+    }
+}
