@@ -45,7 +45,7 @@ mod wait;
 mod watchdog;
 
 use std::fmt;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -233,6 +233,8 @@ struct Shared {
     slow_lanes: SlowLanes,
     /// The number of lanes that have messages from the broker.
     broker_lanes: AtomicUsize,
+    /// Whether each of those, and each run of stored messages, has a handler of its own.
+    has_enough_handlers: Arc<AtomicBool>,
     order_rule: OrderRule,
     /// `None` if the user has chosen an order, or if the handler takes batches, which need partition lanes.
     blocked_partitions: Option<BlockedPartitions>,
@@ -309,6 +311,7 @@ impl Worker {
                 || !crate::store::system_tables::is_consumer_queue(&flow.queue),
             slow_lanes: SlowLanes::new(limits.handlers),
             broker_lanes: AtomicUsize::new(0),
+            has_enough_handlers: Arc::default(),
             handover: handover::Handovers::new(&flow, config.lanes, order_rule),
             handlers: limits.handlers,
             counters: Counters::new(&flow.client.scope_label),

@@ -13,8 +13,8 @@ use crate::outbox::Bound;
 /// Moves a message that must wait into the store, so that it delays only the later messages of its own key.
 ///
 /// The delays grow from about a second to ten minutes, or to an hour when thousands of keys fail. For 15 minutes after
-/// a key has begun to fail, a worker also starts one retry early whenever none has started for ten seconds. Each
-/// successful retry starts two more early, and a restart starts them all.
+/// a key has begun to fail, a worker also starts one retry early whenever none with its error has started for ten
+/// seconds. Each successful retry starts two more early, and a restart starts them all.
 ///
 /// Retries use about half of the concurrency at most. The messages behind a successful retry share all of it with new
 /// messages.

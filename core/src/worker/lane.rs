@@ -41,6 +41,7 @@ use crate::flow::disposition::{Disposition, Later};
 use crate::flow::{self, AttemptError, Caller, Handled, Lease, Order, batch};
 use crate::message::delivery::Position;
 use crate::mode::Mode;
+use crate::store::queued_entry::EntryKind;
 
 /// How long a handler may run before the deferred commits ahead of it are confirmed without it.
 const CONFIRM_AFTER: Duration = Duration::from_millis(100);
@@ -181,6 +182,7 @@ impl Lane<'_> {
             // After slow handlers, store their outcomes before starting anything else.
             if self.mode.is_enforced()
                 && !in_batches
+                && !self.may_finish_run()
                 && !self
                     .batch_size
                     .record_progress(flow.clock.monotonic().saturating_sub(began), handled_count)
@@ -190,6 +192,15 @@ impl Lane<'_> {
         }
         self.pipeline.drain_to(0).await;
         None
+    }
+
+    /// Returns whether this is a run of stored messages that delays nobody. Every new run starts with a full batch, so
+    /// ending that early would cost each run a release and another claim.
+    fn may_finish_run(&self) -> bool {
+        let entry =
+            self.window.front().filter(|head| !head.is_closing()).and_then(|head| head.message.queued());
+        entry.is_some_and(|entry| entry.kind == EntryKind::Stored)
+            && self.shared.has_enough_handlers.load(Relaxed)
     }
 
     /// Handles the head with its claim, and then either settles it or passes its outcome to the pipeline.

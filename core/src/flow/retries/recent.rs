@@ -1,9 +1,10 @@
 //! The keys that have recently begun to fail in this worker. Their first retries go ahead of other retries, and they
 //! serve as probes for the end of an outage. All times are monotonic, and keys are order hashes.
 
-use std::collections::BTreeMap;
-use std::ops::Bound::{Excluded, Unbounded};
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::flow::Message;
 use crate::store::queue::History;
@@ -24,6 +25,10 @@ const MAX_KEYS: usize = 1024;
 #[derive(Clone, Copy, Debug)]
 struct Key {
     recent_until: Duration,
+    /// See [`error_hash`].
+    error: u64,
+    /// When its last retry started, or its last turn as a probe ended.
+    tried_at: Duration,
     /// Set until the first retry has started.
     first_retry: Option<Priority>,
 }
@@ -39,12 +44,20 @@ struct Priority {
 #[derive(Debug, Default)]
 pub(crate) struct RecentFailures {
     keys: BTreeMap<u64, Key>,
-    last_try: Duration,
-    last_probe: u64,
+    no_probe_before: Duration,
+    /// The error of the retry that has succeeded last.
+    recovered_error: Option<u64>,
     /// The keys that were moved ahead and have not started, each with the time of that.
     prioritized: Vec<(u64, Duration)>,
     /// How many of those have started in a row.
     streak: usize,
+}
+
+/// Hashes an error without the words that contain digits, such as IDs. Each error is probed separately, so that poison
+/// messages don't hide the end of an outage.
+fn error_hash(history: &History) -> u64 {
+    let words = history.last_error.as_deref().unwrap_or_default().split_whitespace();
+    xxh3_64(words.filter(|word| !word.contains(char::is_numeric)).collect::<String>().as_bytes())
 }
 
 impl RecentFailures {
@@ -57,38 +70,48 @@ impl RecentFailures {
         delay: Duration,
         now: Duration,
     ) {
-        let key = match history {
+        let (recent_until, first_retry) = match history {
             History { failures: 0, .. } => return,
             History { failures: 1, postponed: 0 | 1, .. } => {
                 let due_at = now.saturating_add(delay);
                 let priority = Priority { failed_quickly: !message.has_failed_slowly(), due_at };
-                Key { recent_until: now + PROBE_PERIOD, first_retry: Some(priority) }
+                (now + PROBE_PERIOD, Some(priority))
             }
             _ if self.keys.contains_key(&order) => return,
             // It began to fail in another worker, or before a restart.
             _ => {
                 let age = message.queued().map_or(Duration::ZERO, |entry| entry.age());
                 let Some(left) = PROBE_PERIOD.checked_sub(age) else { return };
-                Key { recent_until: now + left, first_retry: None }
+                (now + left, None)
             }
         };
-        if self.keys.is_empty() {
-            self.last_try = now;
-        } else if self.keys.len() >= MAX_KEYS {
+        if self.keys.len() >= MAX_KEYS {
             let mut keys: Vec<_> = std::mem::take(&mut self.keys).into_iter().collect();
             keys.sort_by_key(|(_, key)| key.recent_until);
             self.keys.extend(keys.into_iter().skip(MAX_KEYS / 2));
         }
-        self.keys.insert(order, key);
+        self.keys.insert(order, Key { recent_until, error: error_hash(history), tried_at: now, first_retry });
     }
 
-    /// Records the start of a retry. Older failures don't count, because they say nothing about a recent outage.
     pub(crate) fn record_start(&mut self, order: u64, now: Duration) {
         let was_prioritized = self.prioritized.extract_if(.., |(key, _)| *key == order).count() > 0;
         self.streak = if was_prioritized { (self.streak + 1).min(TURNS - 1) } else { 0 };
         if let Some(key) = self.keys.get_mut(&order) {
-            (key.first_retry, self.last_try) = (None, now);
+            (key.first_retry, key.tried_at) = (None, now);
         }
+    }
+
+    /// A success starts other retries early, so it takes the place of a probe.
+    pub(super) fn record_recovery(&mut self, order: u64, now: Duration) {
+        self.recovered_error = self.keys.remove(&order).map(|key| key.error);
+        self.no_probe_before = now + PROBE_INTERVAL;
+    }
+
+    /// Returns up to `max` keys that have the same error as the last successful retry had.
+    pub(crate) fn take_related(&mut self, max: usize, now: Duration) -> Vec<u64> {
+        let orders = self.recovered_error.map(|error| self.next_in_turn(error, max)).unwrap_or_default();
+        orders.iter().for_each(|order| self.end_turn(*order, now));
+        orders
     }
 
     pub(crate) fn remove(&mut self, order: u64) {
@@ -112,20 +135,31 @@ impl RecentFailures {
         overdue.into_iter().rev().take(count).map(prioritize).collect()
     }
 
-    /// Returns when the next probe is due, or `None` if there is no key for it.
-    pub(crate) fn next_probe_at(&mut self, now: Duration) -> Option<Duration> {
+    /// Returns when the next probe is due, and up to `max` keys for it.
+    pub(crate) fn next_probe(&mut self, max: usize, now: Duration) -> Option<(Duration, Vec<u64>)> {
         self.keys.retain(|_, key| now < key.recent_until);
-        (!self.keys.is_empty()).then_some(self.last_try + PROBE_INTERVAL)
+        let mut last_tries = HashMap::<u64, Duration>::new();
+        for key in self.keys.values() {
+            let last = last_tries.entry(key.error).or_default();
+            *last = key.tried_at.max(*last);
+        }
+        let (tried_at, error) = last_tries.into_iter().map(|(error, at)| (at, error)).min()?;
+        Some(((tried_at + PROBE_INTERVAL).max(self.no_probe_before), self.next_in_turn(error, max)))
     }
 
-    /// Returns up to `max` keys, starting with the one whose turn it is.
-    pub(crate) fn probe_candidates(&self, max: usize) -> Vec<u64> {
-        let later = self.keys.range((Excluded(self.last_probe), Unbounded));
-        later.chain(self.keys.range(..=self.last_probe)).map(|(order, _)| *order).take(max).collect()
+    /// With several errors, probes are at most twice as frequent as with one.
+    pub(crate) fn record_probe(&mut self, now: Duration) {
+        self.no_probe_before = now + PROBE_INTERVAL / 2;
     }
 
-    /// Ends the turn of a candidate, which was woken at `woken_at` if it was suitable.
-    pub(crate) fn end_probe_turn(&mut self, order: u64, woken_at: Option<Duration>) {
-        (self.last_probe, self.last_try) = (order, woken_at.unwrap_or(self.last_try));
+    pub(crate) fn end_turn(&mut self, order: u64, now: Duration) {
+        self.keys.entry(order).and_modify(|key| key.tried_at = now);
+    }
+
+    fn next_in_turn(&self, error: u64, max: usize) -> Vec<u64> {
+        let keys = self.keys.iter().filter(|(_, key)| key.error == error);
+        let mut keys: Vec<_> = keys.map(|(order, key)| (key.tried_at, *order)).collect();
+        keys.sort_unstable();
+        keys.into_iter().take(max).map(|(_, order)| order).collect()
     }
 }

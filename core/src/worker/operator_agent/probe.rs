@@ -23,13 +23,13 @@ pub(super) async fn run(flow: &Flow) {
     let Some(queue) = store.in_order().filter(|_| plan::wakes_early(&flow.policy)) else { return };
     loop {
         let now = flow.clock.monotonic();
-        let due_at = flow.schedule.recent().next_probe_at(now);
-        match due_at {
+        let next = flow.schedule.recent().next_probe(CANDIDATES, now);
+        match next {
             None => flow.schedule.stored.notified().await,
-            Some(at) if now < at => flow.clock.sleep(at - now).await,
-            Some(_) => {
+            Some((at, _)) if now < at => flow.clock.sleep(at - now).await,
+            Some((_, orders)) => {
                 let may_run = flow.mode.get().is_enforced() && !flow.pause.is_paused();
-                if may_run && let Err(error) = store.call(wake_one(flow, queue)).await {
+                if may_run && let Err(error) = store.call(wake_one(flow, queue, orders)).await {
                     tracing::debug!(%error, "no waiting message can be retried early");
                 }
                 flow.clock.sleep(RECHECK_INTERVAL).await;
@@ -38,16 +38,16 @@ pub(super) async fn run(flow: &Flow) {
     }
 }
 
-async fn wake_one(flow: &Flow, queue: &dyn InOrderQueue) -> Result<(), StoreError> {
-    let orders = flow.schedule.recent().probe_candidates(CANDIDATES);
+async fn wake_one(flow: &Flow, queue: &dyn InOrderQueue, orders: Vec<u64>) -> Result<(), StoreError> {
     for (first, order) in queue.first_entries(&flow.queue, orders.clone()).await?.into_iter().zip(orders) {
         let Some(first) = first.filter(|first| first.listed.history.failures > 0) else {
             flow.schedule.recent().remove(order);
             continue;
         };
         let is_woken = may_probe(&first) && queue.wake(&flow.queue, Wake::Failed(vec![order])).await? > 0;
-        flow.schedule.recent().end_probe_turn(order, is_woken.then(|| flow.clock.monotonic()));
+        flow.schedule.recent().end_turn(order, flow.clock.monotonic());
         if is_woken {
+            flow.schedule.recent().record_probe(flow.clock.monotonic());
             flow.schedule.expect_due(Duration::ZERO);
             break;
         }

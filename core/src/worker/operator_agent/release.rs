@@ -24,7 +24,9 @@ impl OperatorAgent<'_> {
         let flow = &self.shared.flow;
         let overtakes = flow.retries.filter(|_| is_consumer_queue(&flow.queue))?.overtake;
         let is_relevant = (overtakes || are_most_held) && !retries.groups.is_empty();
-        if !is_relevant || !search.step(&self.operator, &flow.queue).await.ok()? {
+        // Releasing can't be undone, and does not help messages whose topic this worker no longer reads.
+        let reads_any = retries.sources.keys().any(|source| flow.origins.may_read_source(source));
+        if !is_relevant || !reads_any || !search.step(&self.operator, &flow.queue).await.ok()? {
             return None;
         }
         let command = format!("einmal queue release {}", shell_word(flow.queue.as_str()));

@@ -1,5 +1,5 @@
 //! Makes failed messages due early: all when the worker starts, which may deploy a fix, and two for each successful
-//! retry, which may be the end of an outage.
+//! retry, which may be the end of an outage. Keys with the same error go first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,7 +98,11 @@ impl Waker<'_> {
         if wanted == 0 || !plan::wakes_early(&flow.policy) {
             return Ok(WAKE_INTERVAL);
         }
-        let woken = self.wake(Wake::Soonest(wanted)).await?;
+        let related = flow.schedule.recent().take_related(wanted, now);
+        let mut woken = if related.is_empty() { 0 } else { self.wake(Wake::Failed(related)).await? };
+        if let others @ 1.. = wanted.saturating_sub(usize::try_from(woken).unwrap_or(wanted)) {
+            woken += self.wake(Wake::Soonest(others)).await?;
+        }
         if woken == 0 && self.woken == 0 {
             // The store may have read many postponed keys to find none.
             return Ok(PAUSE.initial / 2);

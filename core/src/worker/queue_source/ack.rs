@@ -21,6 +21,8 @@ use crate::worker::{Ack, Shared};
 /// After this time, the rest of a run is handed back. Behind slow handlers it would count as stalled, and keep other
 /// keys from its slot.
 const MAX_RUN_TIME: Duration = Duration::from_secs(2);
+/// The limit while no other key needs the slot. A key loses time between its runs, and a busy key has little to spare.
+const MAX_UNCONTENDED_RUN_TIME: Duration = Duration::from_secs(10);
 
 /// If the ack is dropped while the entry still exists, the entry is taken again.
 pub(super) struct QueueAck {
@@ -112,8 +114,9 @@ impl Ack for QueueAck {
 impl Drop for QueueAck {
     fn drop(&mut self) {
         let (InFlightEntries { store, taken, schedule, .. }, run) = (&*self.in_flight, &self.entry.run);
-        let is_overdue =
-            || run.started_at.get().is_some_and(|at| store.clock.monotonic() >= *at + MAX_RUN_TIME);
+        let is_uncontended = self.permit.as_ref().is_some_and(|permit| permit.delays_no_other());
+        let limit = if is_uncontended { MAX_UNCONTENDED_RUN_TIME } else { MAX_RUN_TIME };
+        let is_overdue = || run.started_at.get().is_some_and(|at| store.clock.monotonic() >= *at + limit);
         // The rest of the run must not overtake an entry that is still in the queue.
         if !self.is_finished || self.due_in.is_some() || is_overdue() {
             run.closing.cancel();

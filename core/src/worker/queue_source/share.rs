@@ -55,6 +55,7 @@ struct Usage {
     earned: AtomicUsize,
     /// Whether an ordinary run has been long since the last take.
     had_long_run: AtomicBool,
+    has_enough_handlers: Arc<AtomicBool>,
     freed: Notify,
 }
 
@@ -73,6 +74,10 @@ pub(super) struct Permit {
 }
 
 impl Permit {
+    pub(super) fn delays_no_other(&self) -> bool {
+        self.usage.has_enough_handlers.load(Relaxed)
+    }
+
     /// Records the end of an attempt, for an entry that was taken `elapsed` ago.
     pub(super) fn record_result(&self, has_succeeded: bool, elapsed: Duration) {
         if self.kind == Kind::Ordinary {
@@ -110,6 +115,8 @@ pub(super) struct Share<'a> {
     paid_until: Duration,
     pub(super) look_ahead: LookAhead,
     pub(super) preferred: Kind,
+    /// Whether the last take has left nothing due in the store.
+    pub(super) was_drained: bool,
 }
 
 impl<'a> Share<'a> {
@@ -117,7 +124,11 @@ impl<'a> Share<'a> {
         Self {
             shared,
             taken,
-            usage: Arc::default(),
+            usage: Arc::new(Usage {
+                has_enough_handlers: Arc::clone(&shared.has_enough_handlers),
+                ..Usage::default()
+            }),
+            was_drained: false,
             contended_until: Duration::ZERO,
             warm_at: None,
             paid_until: Duration::ZERO,
@@ -139,6 +150,10 @@ impl<'a> Share<'a> {
             .min(self.shared.handlers)
     }
 
+    fn runs(&self) -> usize {
+        self.usage.retries.slots.load(Relaxed) + self.usage.ordinary.slots.load(Relaxed)
+    }
+
     /// Returns whether another slow run would have to wait for a slot or a connection.
     fn is_saturated(&self) -> bool {
         let Shared { slots, handlers, slow_lanes, .. } = self.shared;
@@ -146,17 +161,25 @@ impl<'a> Share<'a> {
             || slow_lanes.permits.as_ref().is_some_and(|permits| permits.available_permits() == 0)
     }
 
-    /// Waits until a take is worthwhile. A saturated worker lets the others poll first, or it would always take its own
-    /// keys again while they are idle.
+    /// Waits until a take is worthwhile. A saturated worker lets the others poll first, or it would take keys
+    /// for which they have idle handlers. It does not pause between short runs, which would limit their rate.
     pub(super) async fn wait_for_turn(&mut self) {
         let flow = &self.shared.flow;
         if let Some(pause) = self.look_ahead.pause.take() {
             timeout(&*flow.clock, pause, self.usage.freed.notified()).await;
         }
-        if self.usage.had_long_run.swap(false, Relaxed) && flow.client.store.capabilities().shared {
+        if !flow.client.store.capabilities().shared {
+            return;
+        }
+        let is_full =
+            || self.is_saturated() && self.runs() + self.shared.broker_lanes.load(Relaxed) >= self.handlers();
+        if self.was_drained && is_full() {
+            timeout(&*flow.clock, POLL_BACKOFF.max, self.usage.freed.notified()).await;
+        }
+        if self.usage.had_long_run.swap(false, Relaxed) {
             let end = flow.clock.monotonic() + POLL_BACKOFF.max;
-            while self.is_saturated() && flow.clock.monotonic() < end {
-                flow.clock.sleep(SATURATION_CHECK_INTERVAL).await;
+            while is_full() && flow.clock.monotonic() < end {
+                timeout(&*flow.clock, SATURATION_CHECK_INTERVAL, self.usage.freed.notified()).await;
             }
         }
     }
@@ -168,8 +191,10 @@ impl<'a> Share<'a> {
             self.contended_until = now + CONTENTION_MEMORY;
         }
         let earned = self.usage.earned.fetch_min(half, Relaxed).min(half);
+        let broker_lanes = self.shared.broker_lanes.load(Relaxed);
+        self.usage.has_enough_handlers.store(self.runs() + broker_lanes <= total, Relaxed);
         // The quarter hides the latency of a take.
-        let ordinary = (total + total.div_ceil(4)).max(self.shared.broker_lanes.load(Relaxed));
+        let ordinary = (total + total.div_ceil(4)).max(broker_lanes);
         let (retries, ordinary) = if flow.control.as_ref().is_some_and(|control| control.is_breaker_open()) {
             (1, 1)
         } else if self.warm_at.is_none_or(|warm_at| now < warm_at) {

@@ -186,6 +186,7 @@ impl QueueSource<'_> {
             share.preferred = if share.preferred == Kind::Retry { Kind::Redrive } else { Kind::Retry };
         }
         let more = share.look_ahead.record(&choice, retry_runs) || more;
+        share.was_drained = !more;
         let full_batches = choice.ordinary.iter().flatten().count() / per_slot;
         let slots = full_batches.max(MAX_PARTIAL_BATCHES).min(free.ordinary);
         let per_slot = choice.ordinary.len().div_ceil(slots).min(per_slot);

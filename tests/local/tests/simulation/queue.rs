@@ -132,7 +132,7 @@ impl InOrderQueue for Connection {
     }
 
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
-self.call(self.world.in_order().prioritize(queue, orders)).await
+        self.call(self.world.in_order().prioritize(queue, orders)).await
     }
 
     async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {

@@ -147,6 +147,33 @@ async fn snoozed_message_passes_the_due_retries() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn poison_messages_do_not_hide_the_end_of_an_outage() {
+    for minutes in [3, 8] {
+        let world = World::new(QUICK);
+        let mut running = world.start(world.builder());
+        send_many(&mut running, "poison", 30);
+        send_many(&mut running, "down", 5);
+        sleep(minutes * MINUTE).await;
+        world.fix();
+        sleep(20 * SECOND).await;
+        assert_eq!(world.completed().len(), 5);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_that_delays_nobody_is_claimed_once() {
+    let world = World::new(SECOND / 5);
+    let mut running = world.start(world.builder());
+    send(&mut running, "snooze", "k");
+    (0..30).for_each(|number| send(&mut running, &format!("good{number}"), "k"));
+    sleep(MINUTE).await;
+    world.fix();
+    let claims = world.store.faults().calls(Method::ClaimMany);
+    sleep(20 * MINUTE).await;
+    assert_eq!((world.completed().len(), world.store.faults().calls(Method::ClaimMany) - claims), (31, 2));
+}
+
+#[tokio::test(start_paused = true)]
 async fn transient_failures_do_not_hammer_a_poison_message() {
     let world = World::new(QUICK);
     let mut running = world.start(world.builder());

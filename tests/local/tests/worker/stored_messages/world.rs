@@ -101,6 +101,7 @@ impl World {
             "snooze" if is_broken => Err(Failure::snooze(20 * MINUTE)),
             "throttled" if is_broken => Err(Failure::retry_after(20 * MINUTE)),
             "flaky" if context.attempt() == 1 => Err(Failure::retry("a glitch")),
+            "poison" => Err(Failure::retry(format!("{id} is poison"))),
             "rejected" => Err(Failure::reject("invalid")),
             _ => Ok(()),
         };
