@@ -151,7 +151,7 @@
 //! | `sqlx` | `store::inbox`, for a pool of sqlx 0.8 |
 //! | `sqlx-0_9`, `diesel-async` | other clients for `postgres::Inbox` |
 //! | `redis`, `redis-tls` | the Redis store |
-//! | `kafka`, `kafka-tls`, `kafka-zstd` | `Kafka`; it builds librdkafka, which needs a C compiler, and OpenSSL for TLS or SCRAM |
+//! | `kafka`, `kafka-tls` | `Kafka`; it builds librdkafka, which needs a C compiler, and OpenSSL for TLS or SCRAM |
 //! | `schema-registry` | `kafka::SchemaRegistry`, the format for Avro, Protobuf and JSON Schema |
 //! | `amqp`, `amqp-tls` | `RabbitMq` |
 //! | `mqtt`, `mqtt-tls` | `Mqtt`; only TLS needs a C compiler |

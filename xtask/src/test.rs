@@ -67,8 +67,16 @@ const APP: &str = "einmal-app";
 pub(crate) const ALL_CLIENT_FEATURES: &str =
     "einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls,einmal-cli/kafka";
 
-/// `ALL_CLIENT_FEATURES` without the features that change librdkafka, so that both builds share all other crates.
-const FEATURES_WITHOUT_C_LIBRARIES: &str = "einmal-tests/amqp-tls,einmal-tests/clients,einmal-postgres/tls,einmal-kafka/schema-registry,einmal-cli/kafka";
+/// Selects a build of librdkafka without TLS, SASL and zstd. It leaves out the packages that enable `einmal-app/kafka`,
+/// which includes zstd. The other features let it share `core` with the build that has `ALL_CLIENT_FEATURES`.
+pub(crate) const WITHOUT_C_LIBRARIES: [&str; 6] = [
+    "--exclude=einmal-examples",
+    "--exclude=einmal-orders",
+    "--exclude=einmal-service-example",
+    "--exclude=einmal-sqlx-example",
+    "--exclude=einmal-tests",
+    "--features=einmal-postgres/tls,einmal-postgres/sqlx-0_8,einmal-postgres/sqlx-0_9,einmal-kafka/schema-registry",
+];
 
 /// The variable through which cargo runs `xtask/rustc.sh`. Changing it does not make cargo rebuild anything, so other
 /// commands share the build.
@@ -121,16 +129,9 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
 
     // The doc tests and the tests without C libraries mostly compile, on one core. Run them in the background, while
     // the main tests mostly wait.
-    let without_c = args.tests_all_features().then(|| {
-        // The default features of `einmal-app` would add zstd.
-        workspace_tests(&[
-            "--exclude=einmal-app",
-            "--test",
-            "features",
-            "--features",
-            FEATURES_WITHOUT_C_LIBRARIES,
-        ])
-    });
+    let without_c = args
+        .tests_all_features()
+        .then(|| workspace_tests(&[&WITHOUT_C_LIBRARIES[..], &["--test=features"]].concat()));
     let (main, background) = thread::scope(|scope| {
         let background =
             scope.spawn(|| (CapturedRun::run(doc_tests(root, args)), without_c.map(CapturedRun::run)));

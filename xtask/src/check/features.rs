@@ -67,6 +67,16 @@ pub(super) fn run(root: &Path) -> Result<()> {
             "the features {features:?} of {package} pull in {found:?}, but should pull in {expected:?}"
         );
     }
+    let format = ["tree", "--workspace", "--prefix=none", "--format={p} {f}"];
+    let tree = capture(cargo(root).args(format).args(crate::test::WITHOUT_C_LIBRARIES))?;
+    ensure!(
+        !tree.lines().any(|line| line.starts_with("rdkafka ") && line.contains("zstd")),
+        "the tests without zstd would be built with it: update `WITHOUT_C_LIBRARIES`"
+    );
+    ensure!(
+        !std::fs::read_to_string(root.join("app/Cargo.toml"))?.contains("?/"),
+        "a weak feature of einmal-app puts its dependency's pins into the lock files of users who don't enable it"
+    );
     Ok(())
 }
 
