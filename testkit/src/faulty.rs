@@ -15,8 +15,11 @@ use einmal::store::queue::QueueStore;
 use einmal::store::steps::StepStore;
 use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, Timestamp};
+use futures_util::future::BoxFuture;
 
 pub use plan::{Fault, Faults, Method};
+
+type Responses<'a, A> = BoxFuture<'a, Vec<Result<A, StoreError>>>;
 
 /// Wraps a store and injects faults into its calls, as configured through [`Faults`].
 ///
@@ -53,13 +56,16 @@ impl<S: DedupStore> FaultyStore<S> {
     pub fn faults(&self) -> Faults {
         self.faults.clone()
     }
+}
 
-    async fn call_with_faults<T: Send>(
+// These do not depend on the type of the store, so that all wrapped stores share their code.
+impl Faults {
+    async fn inject<T: Send>(
         &self,
         method: Method,
-        call: impl Future<Output = Result<T, StoreError>> + Send,
+        call: BoxFuture<'_, Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
-        let Some(fault) = self.faults.next_fault(method, method == Method::SettleMany) else {
+        let Some(fault) = self.next_fault(method, method == Method::SettleMany) else {
             return call.await;
         };
         match fault {
@@ -70,30 +76,25 @@ impl<S: DedupStore> FaultyStore<S> {
                 Err(injected_error(method, fault))
             }
             Fault::HangBefore => {
-                self.faults.hang().await;
+                self.hang().await;
                 call.await
             }
             Fault::ReplyLost => {
                 let result = call.await;
-                self.faults.hang().await;
+                self.hang().await;
                 result
             }
         }
     }
 
-    async fn batch_with_faults<Q, A, F>(
+    async fn inject_into_batch<'a, Q: Send, A: Send>(
         &self,
         method: Method,
         is_write: bool,
         mut items: Vec<Q>,
-        call: impl FnOnce(Vec<Q>) -> F + Send,
-    ) -> Vec<Result<A, StoreError>>
-    where
-        Q: Send,
-        A: Send,
-        F: Future<Output = Vec<Result<A, StoreError>>> + Send,
-    {
-        let Some(fault) = self.faults.next_fault(method, is_write) else { return call(items).await };
+        call: &(dyn Fn(Vec<Q>) -> Responses<'a, A> + Sync),
+    ) -> Vec<Result<A, StoreError>> {
+        let Some(fault) = self.next_fault(method, is_write) else { return call(items).await };
         let count = items.len();
         let errors = || (0..count).map(|_| Err(injected_error(method, fault))).collect();
         match fault {
@@ -108,12 +109,12 @@ impl<S: DedupStore> FaultyStore<S> {
                 errors()
             }
             Fault::HangBefore => {
-                self.faults.hang().await;
+                self.hang().await;
                 call(items).await
             }
             Fault::ReplyLost => {
                 let results = call(items).await;
-                self.faults.hang().await;
+                self.hang().await;
                 results
             }
         }
@@ -145,16 +146,20 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
         // `false`: a claim does not count as a write, so `Faults::settles_down` does not affect it.
-        self.batch_with_faults(Method::ClaimMany, false, requests, |requests| self.inner.claim_many(requests))
+        self.faults
+            .inject_into_batch(Method::ClaimMany, false, requests, &|requests| {
+                self.inner.claim_many(requests)
+            })
             .await
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
         let is_write = requests.iter().any(|request| !matches!(request.verb, Transition::Started));
-        self.batch_with_faults(Method::SettleMany, is_write, requests, |requests| {
-            self.inner.settle_many(requests)
-        })
-        .await
+        self.faults
+            .inject_into_batch(Method::SettleMany, is_write, requests, &|requests| {
+                self.inner.settle_many(requests)
+            })
+            .await
     }
 
     async fn sync_starts(&self, claims: &[einmal::claim::Claim]) -> Result<(), StoreError> {
@@ -162,39 +167,39 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
-        self.call_with_faults(Method::Get, self.inner.get(key)).await
+        self.faults.inject(Method::Get, self.inner.get(key)).await
     }
 
     async fn list_records(&self, query: RecordQuery) -> Result<RecordPage, StoreError> {
-        self.call_with_faults(Method::Get, self.inner.list_records(query)).await
+        self.faults.inject(Method::Get, self.inner.list_records(query)).await
     }
 
     async fn store_time(&self) -> Result<Timestamp, StoreError> {
-        self.call_with_faults(Method::Get, self.inner.store_time()).await
+        self.faults.inject(Method::Get, self.inner.store_time()).await
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
-        self.call_with_faults(Method::Forget, self.inner.forget(key)).await
+        self.faults.inject(Method::Forget, self.inner.forget(key)).await
     }
 
     async fn expire_completed(&self, request: ExpireRequest) -> Result<ExpiredPage, StoreError> {
-        self.call_with_faults(Method::Forget, self.inner.expire_completed(request)).await
+        self.faults.inject(Method::Forget, self.inner.expire_completed(request)).await
     }
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
-        self.call_with_faults(Method::Force, self.inner.force(key, retention)).await
+        self.faults.inject(Method::Force, self.inner.force(key, retention)).await
     }
 
     async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError> {
-        self.call_with_faults(Method::ExpiredClaims, self.inner.expired_claims(limit)).await
+        self.faults.inject(Method::ExpiredClaims, self.inner.expired_claims(limit)).await
     }
 
     async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError> {
-        self.call_with_faults(Method::PurgeExpired, self.inner.purge_expired(limit)).await
+        self.faults.inject(Method::PurgeExpired, self.inner.purge_expired(limit)).await
     }
 
     async fn stats(&self) -> Result<Stats, StoreError> {
-        self.call_with_faults(Method::Stats, self.inner.stats()).await
+        self.faults.inject(Method::Stats, self.inner.stats()).await
     }
 
     async fn close_store(&self) -> Result<(), StoreError> {

@@ -60,6 +60,13 @@ pub use duplicator::{Duplicator, Redelivered};
 pub use faulty::{Fault, Faults, FaultyStore, Method};
 pub use manual_source::{Handle, ManualAck, ManualSource, Settlement, SourceController, manual_source};
 
+/// What the macros expand to. It is exempt from the compatibility promise.
+#[doc(hidden)]
+pub mod __private {
+    pub use crate::conformance::erased::{AnyStore, ErasedCase, ErasedHarness};
+    pub use crate::conformance::optional::expect_applies;
+}
+
 // The names that these items had in earlier versions.
 #[doc(hidden)]
 pub use self::{

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::future::LocalBoxFuture;
 
 use super::Harness;
+use super::erased::ErasedHarness;
 
 /// A test case for the stores that the harness `H` opens.
 #[derive(Debug)]
@@ -170,7 +171,7 @@ macro_rules! listed {
     ([] $($group:ident::$case:ident $([$($need:ident)+])?,)*) => {
         vec![$(Case {
             name: super::case_name(stringify!($case)),
-            run: |harness: Arc<H>| Box::pin(async move { super::$group::$case(&*harness).await }),
+            run: |harness: Arc<H>| ErasedHarness::new(harness).run(|harness| Box::pin(super::$group::$case(harness))),
         }),*]
     };
 }

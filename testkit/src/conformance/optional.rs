@@ -5,6 +5,8 @@
 
 use std::cell::Cell;
 
+use futures_util::future::LocalBoxFuture;
+
 tokio::task_local! {
     static APPLIES: Cell<bool>;
 }
@@ -25,6 +27,16 @@ pub async fn applies(case: std::pin::Pin<Box<dyn Future<Output = ()> + '_>>) -> 
     APPLIES.scope(Cell::new(true), run).await
 }
 
+/// Runs the case `name`, and panics unless it applies exactly if that is `expected`.
+pub async fn expect_applies(case: LocalBoxFuture<'_, ()>, expected: bool, name: &str, needs: &str) {
+    let problem = if expected {
+        "does not apply: add what is missing to `without`"
+    } else {
+        "applies: remove what it needs from `without`"
+    };
+    assert!(applies(case).await == expected, "{name} {problem} (it needs: {needs})");
+}
+
 /// Generates the tests for a list of cases. A case is followed by the features that it needs, in brackets.
 #[doc(hidden)]
 #[macro_export]
@@ -37,24 +49,43 @@ macro_rules! __conformance_tests {
         fn $case() {
             $crate::conformance::block_on(async {
                 let harness = $harness;
-                $crate::__conformance_tests!(@case $suite $group $case)(&harness).await;
+                let harness = $crate::__private::ErasedHarness::new(::std::sync::Arc::new(harness));
+                harness.run($crate::__conformance_tests!(@erased $suite $group $case)).await;
             });
         }
     )*};
     ([$harness:expr; $suite:ident $check:ident $without:tt] $($group:ident::$case:ident $([$($need:ident)+])?,)*) => {
+        // The tests share one copy of the harness expression. Several suites can be in one module, so that function
+        // belongs to a type with the suite's only unique name.
+        #[cfg(test)]
+        #[allow(non_camel_case_types)]
+        enum $check {}
+
+        #[cfg(test)]
+        impl $check {
+            fn run(case: $crate::__private::ErasedCase, applies: bool, name: &str, needs: &str) {
+                $crate::conformance::block_on(async {
+                    let harness = $harness;
+                    let harness = $crate::__private::ErasedHarness::new(::std::sync::Arc::new(harness));
+                    $crate::__private::expect_applies(harness.run(case), applies, name, needs).await;
+                });
+            }
+        }
+
         $($crate::__conformance_unless! { $without [$($($need)+)?]
             #[test]
             fn $case() {
-                $crate::__conformance_tests!(@expect true, $harness, $suite $group $case,
-                    "does not apply: add what is missing to `without`", $($($need)+)?);
+                $crate::__conformance_tests!(@expect true, $check $suite $group $case, $($($need)+)?);
             }
         })*
         $crate::__conformance_tests! { @check $check $without is_missing {$($(
             if $(is_missing(stringify!($need)))||+ {
-                $crate::__conformance_tests!(@expect false, $harness, $suite $group $case,
-                    "applies: remove what it needs from `without`", $($need)+);
+                $crate::__conformance_tests!(@expect false, $check $suite $group $case, $($need)+);
             }
         )?)*} }
+    };
+    (@erased $suite:ident $group:ident $case:ident) => {
+        |harness| ::std::boxed::Box::pin($crate::__conformance_tests!(@case $suite $group $case)(harness))
     };
     (@case store $group:ident $case:ident) => { $crate::conformance::$group::$case };
     (@case queue $group:ident $case:ident) => { $crate::conformance::queue::$group::$case };
@@ -66,14 +97,13 @@ macro_rules! __conformance_tests {
             $body
         }
     };
-    (@expect $expected:expr, $harness:expr, $suite:ident $group:ident $case:ident, $problem:expr, $($need:ident)*) => {
-        $crate::conformance::block_on(async {
-            let harness = $harness;
-            let case = $crate::__conformance_tests!(@case $suite $group $case)(&harness);
-            let applies = $crate::conformance::applies(::std::boxed::Box::pin(case)).await;
-            let expected = $expected;
-            assert!(applies == expected, "{} {} (it needs: {})", stringify!($case), $problem, stringify!($($need),*));
-        })
+    (@expect $applies:expr, $check:ident $suite:ident $group:ident $case:ident, $($need:ident)*) => {
+        $check::run(
+            $crate::__conformance_tests!(@erased $suite $group $case),
+            $applies,
+            stringify!($case),
+            stringify!($($need),*),
+        )
     };
 }
 

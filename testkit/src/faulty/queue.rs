@@ -38,49 +38,50 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
         match self.inner_queue() {
             Ok(queue) => {
                 // `true`: this is a write, so `Faults::settles_down` affects it.
-                self.batch_with_faults(Method::SettleMany, true, requests, |requests| {
-                    queue.settle_with(requests)
-                })
-                .await
+                self.faults
+                    .inject_into_batch(Method::SettleMany, true, requests, &|requests| {
+                        queue.settle_with(requests)
+                    })
+                    .await
             }
             Err(error) => vec![Err(error); requests.len()],
         }
     }
 
     async fn push(&self, entries: Vec<Entry>) -> Result<()> {
-        self.call_with_faults(Method::SettleMany, self.inner_queue()?.push(entries)).await
+        self.faults.inject(Method::SettleMany, self.inner_queue()?.push(entries)).await
     }
 
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
-        self.call_with_faults(Method::SettleMany, self.inner_queue()?.accept(requests)).await
+        self.faults.inject(Method::SettleMany, self.inner_queue()?.accept(requests)).await
     }
 
     async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>> {
-        self.call_with_faults(Method::Get, self.inner_queue()?.hold(holder, queues)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.hold(holder, queues)).await
     }
 
     async fn release(&self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Result<()> {
-        self.call_with_faults(Method::Get, self.inner_queue()?.release(holder, queue, shards)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.release(holder, queue, shards)).await
     }
 
     async fn take(&self, take: Take) -> Result<TakenBatch> {
-        self.call_with_faults(Method::Get, self.inner_queue()?.take(take)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.take(take)).await
     }
 
     async fn finish(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<Vec<bool>> {
-        self.call_with_faults(Method::SettleMany, self.inner_queue()?.finish(queue, verdicts)).await
+        self.faults.inject(Method::SettleMany, self.inner_queue()?.finish(queue, verdicts)).await
     }
 
     async fn note(&self, id: EntryId, request: NoteRequest) -> Result<Option<Progress>> {
-        self.call_with_faults(Method::Get, self.inner_queue()?.note(id, request)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.note(id, request)).await
     }
 
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<()> {
-        self.call_with_faults(Method::SettleMany, self.inner_queue()?.bury(entry, reason, history)).await
+        self.faults.inject(Method::SettleMany, self.inner_queue()?.bury(entry, reason, history)).await
     }
 
     async fn look(&self) -> Result<Vec<Counts>> {
-        self.call_with_faults(Method::Get, self.inner_queue()?.look()).await
+        self.faults.inject(Method::Get, self.inner_queue()?.look()).await
     }
 
     async fn list(
@@ -90,11 +91,11 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {
-        self.call_with_faults(Method::Get, self.inner_queue()?.list(queue, kind, after, limit)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.list(queue, kind, after, limit)).await
     }
 
     async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Option<Vec<u64>>> {
-        self.call_with_faults(Method::Get, self.inner_queue()?.dead_letter_numbers(queue, from)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.dead_letter_numbers(queue, from)).await
     }
 
     async fn read_dead_letters(
@@ -102,7 +103,7 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
         queue: &QueueName,
         numbers: Vec<u64>,
     ) -> Result<Option<Vec<Option<Listed>>>> {
-        self.call_with_faults(Method::Get, self.inner_queue()?.read_dead_letters(queue, numbers)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.read_dead_letters(queue, numbers)).await
     }
 
     async fn list_waiting(
@@ -111,27 +112,27 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<(Page, Vec<Duration>)> {
-        self.call_with_faults(Method::Get, self.inner_queue()?.list_waiting(queue, after, limit)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.list_waiting(queue, after, limit)).await
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.call_with_faults(Method::SettleMany, self.inner_queue()?.resend(queue, numbers)).await
+        self.faults.inject(Method::SettleMany, self.inner_queue()?.resend(queue, numbers)).await
     }
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.call_with_faults(Method::SettleMany, self.inner_queue()?.discard(queue, numbers)).await
+        self.faults.inject(Method::SettleMany, self.inner_queue()?.discard(queue, numbers)).await
     }
 
     async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Option<Counts>> {
-        self.call_with_faults(Method::Get, self.inner_queue()?.join_pool(worker, queue, lease)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.join_pool(worker, queue, lease)).await
     }
 
     async fn take_pooled(&self, worker: Token, take: Take) -> Result<TakenBatch> {
-        self.call_with_faults(Method::Get, self.inner_queue()?.take_pooled(worker, take)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.take_pooled(worker, take)).await
     }
 
     async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
-        self.call_with_faults(Method::SettleMany, self.inner_queue()?.finish_pooled(queue, verdicts)).await
+        self.faults.inject(Method::SettleMany, self.inner_queue()?.finish_pooled(queue, verdicts)).await
     }
 
     fn in_order(&self) -> Option<&dyn InOrderQueue> {
@@ -140,26 +141,26 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
     }
 
     async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
-        self.call_with_faults(Method::SettleMany, self.inner_queue()?.end_delay(request)).await
+        self.faults.inject(Method::SettleMany, self.inner_queue()?.end_delay(request)).await
     }
 
     async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>> {
-        self.call_with_faults(Method::SettleMany, self.inner_queue()?.erase_outcome(key, generation)).await
+        self.faults.inject(Method::SettleMany, self.inner_queue()?.erase_outcome(key, generation)).await
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
-        self.call_with_faults(Method::SettleMany, self.inner_queue()?.amend(request)).await
+        self.faults.inject(Method::SettleMany, self.inner_queue()?.amend(request)).await
     }
 }
 
 #[async_trait]
 impl<S: DedupStore> InOrderQueue for FaultyStore<S> {
     async fn hand_over(&self, requests: Vec<Handover>) -> Result<Vec<HandoverResponse>> {
-        self.call_with_faults(Method::SettleMany, self.inner_in_order()?.hand_over(requests)).await
+        self.faults.inject(Method::SettleMany, self.inner_in_order()?.hand_over(requests)).await
     }
 
     async fn take_in_order(&self, worker: Token, take: Take) -> Result<TakenBatch> {
-        self.call_with_faults(Method::Get, self.inner_in_order()?.take_in_order(worker, take)).await
+        self.faults.inject(Method::Get, self.inner_in_order()?.take_in_order(worker, take)).await
     }
 
     async fn blocked_keys(
@@ -168,22 +169,22 @@ impl<S: DedupStore> InOrderQueue for FaultyStore<S> {
         after: Option<u64>,
         limit: usize,
     ) -> Result<BlockedKeysPage> {
-        self.call_with_faults(Method::Get, self.inner_in_order()?.blocked_keys(queue, after, limit)).await
+        self.faults.inject(Method::Get, self.inner_in_order()?.blocked_keys(queue, after, limit)).await
     }
 
     async fn first_entries(&self, queue: &QueueName, orders: Vec<u64>) -> Result<Vec<Option<FirstEntry>>> {
-        self.call_with_faults(Method::Get, self.inner_in_order()?.first_entries(queue, orders)).await
+        self.faults.inject(Method::Get, self.inner_in_order()?.first_entries(queue, orders)).await
     }
 
     async fn count_blocked_keys(&self, queue: &QueueName) -> Result<u64> {
-        self.call_with_faults(Method::Get, self.inner_in_order()?.count_blocked_keys(queue)).await
+        self.faults.inject(Method::Get, self.inner_in_order()?.count_blocked_keys(queue)).await
     }
 
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
-        self.call_with_faults(Method::Get, self.inner_in_order()?.prioritize(queue, orders)).await
+        self.faults.inject(Method::Get, self.inner_in_order()?.prioritize(queue, orders)).await
     }
 
     async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {
-        self.call_with_faults(Method::Get, self.inner_in_order()?.wake(queue, keys)).await
+        self.faults.inject(Method::Get, self.inner_in_order()?.wake(queue, keys)).await
     }
 }

@@ -20,22 +20,22 @@ impl<S: DedupStore> FaultyStore<S> {
 #[deny(clippy::missing_trait_methods)]
 impl<S: DedupStore> StepStore for FaultyStore<S> {
     async fn read_steps(&self, key: &DedupKey) -> Result<Vec<StoredStep>, StoreError> {
-        self.call_with_faults(Method::Get, self.inner_steps()?.read_steps(key)).await
+        self.faults.inject(Method::Get, self.inner_steps()?.read_steps(key)).await
     }
 
     async fn write_step(&self, claim: &Claim, step: StepWrite) -> Result<Result<(), Refusal>, StoreError> {
-        self.call_with_faults(Method::SettleMany, self.inner_steps()?.write_step(claim, step)).await
+        self.faults.inject(Method::SettleMany, self.inner_steps()?.write_step(claim, step)).await
     }
 
     async fn remove_steps(&self, keys: Vec<(DedupKey, Fence)>) -> Result<(), StoreError> {
-        self.call_with_faults(Method::Forget, self.inner_steps()?.remove_steps(keys)).await
+        self.faults.inject(Method::Forget, self.inner_steps()?.remove_steps(keys)).await
     }
 
     async fn remove_step(&self, key: &DedupKey, name: &str, up_to: Fence) -> Result<(), StoreError> {
-        self.call_with_faults(Method::Forget, self.inner_steps()?.remove_step(key, name, up_to)).await
+        self.faults.inject(Method::Forget, self.inner_steps()?.remove_step(key, name, up_to)).await
     }
 
     async fn keys_with_steps(&self, after: Option<Bytes>, limit: usize) -> Result<StepPage, StoreError> {
-        self.call_with_faults(Method::Get, self.inner_steps()?.keys_with_steps(after, limit)).await
+        self.faults.inject(Method::Get, self.inner_steps()?.keys_with_steps(after, limit)).await
     }
 }
