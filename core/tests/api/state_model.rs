@@ -292,7 +292,7 @@ fn to_expected(response: &ClaimAnswer) -> Expected {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2_500, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(einmal_services::short_or_long(500, 2_500)))]
 
     #[test]
     fn state_machine_matches_the_model_for_any_call_sequence(steps in steps()) {

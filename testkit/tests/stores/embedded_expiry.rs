@@ -68,7 +68,7 @@ async fn counts_match_a_model<E: Engine>(format: StoreFormat) {
     let (mut random, mut seconds_left) = (StdRng::seed_from_u64(1), HashMap::new());
     for _ in 0..3 {
         let store = EmbeddedStore::open(config.clone()).await.unwrap();
-        for step in 0..500 {
+        for step in 0..einmal_services::short_or_long(200, 500) {
             let id = random.random_range(0..20);
             match random.random_range(0..10) {
                 0 => {

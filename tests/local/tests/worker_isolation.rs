@@ -328,7 +328,7 @@ async fn long_jobs_interrupted_twice_do_not_block_the_queue() {
 #[tokio::test]
 async fn each_accepted_job_finishes_once_despite_store_faults() {
     let _serial = SERIAL.lock().await;
-    for seed in 0..8 {
+    for seed in 0..einmal_services::short_or_long(2, 8) {
         let (clock, journal) = (ManualClock::new(), Journal::default());
         let store = outbox::store(&clock);
         store.faults().seeded(seed, 0.25, &Fault::ERRORS);

@@ -43,7 +43,7 @@ fn pattern(template: &str, values: &[(&str, String)]) -> Pattern {
 #[test]
 fn each_cause_forms_exactly_one_group() {
     let (samples, mut seen, mut wrong) =
-        ((0..200).map(values).collect::<Vec<_>>(), BTreeSet::new(), Vec::new());
+        ((0..einmal_services::short_or_long(60, 200)).map(values).collect::<Vec<_>>(), BTreeSet::new(), Vec::new());
     for template in templates() {
         let groups: BTreeSet<_> = samples.iter().map(|values| pattern(template, values).group).collect();
         if groups.len() != 1 || !seen.insert(groups.clone()) {
@@ -68,7 +68,7 @@ fn changed_rules_have_a_new_version() {
 fn values_of_individual_messages_create_no_variants() {
     let template = "order {n} of cus_{letters} ({email}, {uuid}) for ${amount} at {time}: HTTP 503";
     let expected = "order # of cus_<id> (<email>, #) for $# at <time>: HTTP 503";
-    for seed in 0..1000 {
+    for seed in 0..einmal_services::short_or_long(200, 1000) {
         assert_eq!(
             pattern(template, &values(seed)),
             Pattern { group: expected.into(), variant: expected.into() }
@@ -234,6 +234,8 @@ fn description_never_presents_one_error_as_all() {
 }
 
 proptest::proptest! {
+    #![proptest_config(proptest::prelude::ProptestConfig::with_cases(einmal_services::short_or_long(48, 256)))]
+
     #[test]
     fn any_text_has_a_pattern(text in "(id|code|Dec|cus_|[-_ .,:@=?()\"'0-9aZä订…]){0,600}") {
         proptest::prop_assert_eq!(Pattern::new(&text).group.is_empty(), text.is_empty());

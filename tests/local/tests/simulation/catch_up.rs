@@ -69,13 +69,13 @@ impl Incident {
     /// Returns the shortest possible time to clear the backlog, in which each lane and key runs one handler at a time.
     fn ideal_recovery(&self, consumer: &Consumer) -> Duration {
         let (setup, busy) = (self.setup, self.setup.run_time.div_duration_f64(self.gap));
-        let time = |parts: usize, handlers: usize| {
-            let spare = handlers as f64 - busy / parts as f64;
-            setup.run_time.mul_f64(consumer.largest_backlog(parts) as f64 / spare)
-        };
-        time(1, setup.capacity()).max(match setup.lanes {
-            Lanes::Partition => time(setup.partitions, 1),
-            Lanes::Key => time(self.keys, 1),
+        let time = |parts, spare: f64| setup.run_time.mul_f64(consumer.largest_backlog(parts) as f64 / spare);
+        let spare = setup.capacity() as f64 - busy;
+        // A key runs in one worker at a time, beside that worker's new messages.
+        let serial = |parts: usize| time(parts, (1.0 - busy / parts as f64).min(spare / setup.workers as f64));
+        time(1, spare).max(match setup.lanes {
+            Lanes::Partition => serial(setup.partitions),
+            Lanes::Key => serial(self.keys),
             Lanes::None => Duration::ZERO,
         })
     }
@@ -129,7 +129,8 @@ pub(crate) fn simulate(seed: u64) -> Report {
 
 #[test]
 fn busy_consumer_catches_up_after_any_incident() {
-    crate::run_seeds(simulate, /* min_seeds */ 16);
+    // The short list has each kind of lane, fault and limit, one and two workers, and a reserve.
+    crate::run_seeds(simulate, einmal_services::short_or_long(vec![0, 1, 3, 5, 14], (0..48).collect()));
 }
 
 fn recovery(seed: u64, incident: Incident) -> Duration {

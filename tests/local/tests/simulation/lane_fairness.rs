@@ -185,7 +185,9 @@ impl Fixture {
 }
 
 fn for_each_seed(check: impl AsyncFn(u64, StdRng)) {
-    for seed in number_from_env("EINMAL_SIM_SEED").map_or(0..=11, |seed| seed..=seed) {
+    // Seeds 1 to 3 draw each kind of lane, and workers with and without a reserve.
+    let seeds = einmal_services::short_or_long(1..=3, 0..=11);
+    for seed in number_from_env("EINMAL_SIM_SEED").map_or(seeds, |seed| seed..=seed) {
         println!("seed {seed}");
         let _running = crate::ONE_AT_A_TIME.lock();
         let runtime =

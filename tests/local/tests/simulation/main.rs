@@ -7,6 +7,7 @@
 //! Each seed runs three times: with a plain store, with an inbox whose server also crashes and refuses commits, and
 //! with durable `retries` on one of the two.
 //!
+//! Each test runs a fixed set of seeds, which is larger in the long suite.
 //! `EINMAL_SIM_SEED` runs one seed and prints its trace. `EINMAL_SIM_SECONDS` runs consecutive seeds for that many
 //! real seconds, starting at `EINMAL_SIM_SEED` or at 0.
 //!
@@ -48,6 +49,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use einmal::{Clock, SystemClock};
+use einmal_services::short_or_long;
 use inbox::Inbox;
 use retries::Ending;
 use world::World;
@@ -123,15 +125,14 @@ fn number_from_env(name: &str) -> Option<u64> {
 
 #[test]
 fn overlapping_faults_break_no_safety_or_liveness_rule() {
-    run_seeds(simulate, Inbox::VARIANTS);
+    run_seeds(simulate, 0..Inbox::VARIANTS * short_or_long(1, 4));
 }
 
-fn run_seeds(simulate: fn(u64) -> Report, min_seeds: u64) {
+/// Runs `default_seeds`, unless the environment selects others.
+fn run_seeds(simulate: fn(u64) -> Report, default_seeds: impl IntoIterator<Item = u64>) {
     let (first, seconds) = (number_from_env("EINMAL_SIM_SEED"), number_from_env("EINMAL_SIM_SECONDS"));
     let is_single = first.is_some() && seconds.is_none();
-    let (first, deadline) =
-        (first.unwrap_or(0), SystemClock.monotonic() + Duration::from_secs(seconds.unwrap_or(30)));
-    for seed in first.. {
+    let run = |seed: u64| {
         let report =
             std::panic::catch_unwind(|| simulate(seed)).unwrap_or_else(|_| panic!("seed {seed} panicked"));
         if is_single {
@@ -142,7 +143,14 @@ fn run_seeds(simulate: fn(u64) -> Report, min_seeds: u64) {
             "seed {seed} fails; `cargo xtask simulate --seed {seed}` prints its trace:\n{}",
             report.violations.join("\n")
         );
-        if is_single || (SystemClock.monotonic() >= deadline && seed - first >= min_seeds) {
+    };
+    let Some(seconds) = seconds else {
+        return first.map_or_else(|| default_seeds.into_iter().for_each(run), run);
+    };
+    let (first, deadline) = (first.unwrap_or(0), SystemClock.monotonic() + Duration::from_secs(seconds));
+    for seed in first.. {
+        run(seed);
+        if SystemClock.monotonic() >= deadline {
             return println!("seeds {first} to {seed} passed");
         }
     }
@@ -150,7 +158,8 @@ fn run_seeds(simulate: fn(u64) -> Report, min_seeds: u64) {
 
 #[test]
 fn same_seed_gives_the_same_trace() {
-    for seed in 0..10 {
+    // Seed 8 has both a format and expiry.
+    for seed in short_or_long(8..9, 0..10) {
         let (first, second) = (simulate(seed).trace, simulate(seed).trace);
         assert!(first.len() > 100, "seed {seed} did almost nothing: {first:#?}");
         assert_eq!(first.iter().zip(&second).find(|(first, second)| first != second), None, "seed {seed}");

@@ -68,7 +68,8 @@ async fn healthy_addresses_start_promptly_beside_slow_and_dead_ones() {
 
 #[tokio::test(start_paused = true)]
 async fn small_messages_pass_large_ones_that_hang() {
-    for (per_address, hanging) in [(Some(64), 100), (Some(64), 200), (None, 200)] {
+    let cases = [(Some(64), 200), (None, 200), (Some(64), 100)];
+    for (per_address, hanging) in cases.into_iter().take(einmal_services::short_or_long(2, 3)) {
         let (rig, case) = (Rig::new(256, per_address), format!("{hanging} hang, limit {per_address:?}"));
         let message = if per_address.is_some() { addressed } else { keyed };
         rig.script(
@@ -177,7 +178,9 @@ async fn destination_that_fails_every_delivery_is_degraded_until_it_confirms() {
 
 #[test]
 fn random_backlogs_leave_no_slot_idle_and_delay_no_newcomer() {
-    for seed in crate::number_from_env("EINMAL_SIM_SEED").map_or(0..=5, |seed| seed..=seed) {
+    // The short range has runs with and without a limit per address, and with and without a standby relay.
+    let seeds = einmal_services::short_or_long(2..=4, 0..=5);
+    for seed in crate::number_from_env("EINMAL_SIM_SEED").map_or(seeds, |seed| seed..=seed) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         runtime.unwrap().block_on(check_random_mix(seed));
     }

@@ -126,7 +126,7 @@ async fn lane_is_replayed_in_order_after_a_failed_outcome_write() {
 /// Injects random handler, store and dead-letter faults. Every message must also be settled in the end.
 #[tokio::test]
 async fn durable_outcomes_are_a_prefix_of_their_lane() {
-    for seed in 0..30 {
+    for seed in 0..einmal_services::short_or_long(6, 30) {
         let fixture = Fixture::new();
         let store = Arc::new(store(&fixture.clock));
         let handler = move |context: Context| async move {

@@ -68,7 +68,9 @@ async fn id_source_that_works_only_once_per_delivery_does_not_skip_the_next_mess
 /// A second call of the ID source would fail, so no retry or store fault may cause one.
 #[tokio::test]
 async fn every_message_runs_when_the_id_source_works_only_once_per_delivery() {
-    for (seed, lanes) in (0..10).flat_map(|seed| LANES.map(|lanes| (seed, lanes))) {
+    for (seed, lanes) in
+        (0..einmal_services::short_or_long(2, 10)).flat_map(|seed| LANES.map(|lanes| (seed, lanes)))
+    {
         let (clock, journal, dead_letters) =
             (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let store = Arc::new(store(&clock));

@@ -66,7 +66,7 @@ async fn only_the_attempt_with_a_stored_outcome_sends_messages() {
 
 #[tokio::test]
 async fn store_faults_neither_duplicate_nor_reorder_sent_messages() {
-    for seed in 0..8 {
+    for seed in 0..einmal_services::short_or_long(2, 8) {
         let clock = ManualClock::new();
         let store = store(&clock);
         store.faults().seeded(seed, 0.3, &Fault::ERRORS);

@@ -92,23 +92,32 @@ async fn failing_message_blocks_only_its_key_until_it_is_dead_lettered() {
 
 #[tokio::test]
 async fn unavailable_destination_is_paused_without_counting_attempts_or_blocking_others() {
+    // One backlog exceeds the relay's window, and one outage outlasts `stalled_after`.
+    let sizes = einmal_services::short_or_long(vec![(2200, 2), (200, 16)], vec![(3000, 30)]);
     // The destination either reports the outage or never responds.
-    for duration in [Duration::ZERO, Duration::MAX] {
+    for ((count, minutes), duration) in
+        sizes.into_iter().flat_map(|size| [(size, Duration::ZERO), (size, Duration::MAX)])
+    {
         let (clock, store, destination) = setup();
         let other = ScriptedDestination::new(&clock);
         destination.script(move |_| (duration, Err(Undelivered::down("no route"))));
-        let all: Vec<_> = (0..3000).map(|number| format!("{}-{number}", number % 100)).collect();
+        let all: Vec<_> = (0..count).map(|number| format!("{}-{number}", number % 100)).collect();
         send(&store, &clock, all.iter().map(|text| message(text))).await;
         let relay = Relay::builder(store.clone()).clock(clock.shared()).destination("other", other.clone());
         let relay = RunningRelay::spawn(relay.destination("out", destination.clone()).build().unwrap());
-        run_for(&clock, 30 * 60 * SECOND).await;
-        assert!(destination.tried().len() < 100 + 400, "{} attempts", destination.tried().len());
+        run_for(&clock, minutes * 60 * SECOND).await;
+        assert!(
+            destination.tried().len() < 100 + 400 * minutes as usize / 30,
+            "{} attempts",
+            destination.tried().len()
+        );
         let reasons = relay.reasons();
-        assert!(reasons.contains(r#""out" is down: no"#) && reasons.contains("has waited"), "{reasons}");
+        assert!(reasons.contains(r#""out" is down: no"#), "{reasons}");
+        assert_eq!(reasons.contains("has waited"), minutes > 15, "{reasons}");
         send(&store, &clock, [Message::to("other")]).await;
         run_until(&clock, async || other.confirmed_count() == 1).await;
         let waiting = list(&store, ListKind::Waiting).await;
-        assert!(waiting.len() == 3000 && waiting.iter().all(|listed| listed.history.failures == 0));
+        assert!(waiting.len() == count && waiting.iter().all(|listed| listed.history.failures == 0));
 
         destination.respond_with(|_| Ok(()));
         run_until(&clock, async || is_queue_empty(&store).await && relay.reasons().is_empty()).await;
@@ -202,10 +211,12 @@ async fn backlog_of_a_slow_key_does_not_block_other_keys() {
     let (clock, store, mut destination) = setup();
     destination.policy.at_once = 8;
     destination.script(|text| (if text.starts_with("slow") { SECOND / 10 } else { Duration::ZERO }, Ok(())));
-    let slow: Vec<_> = (0..3000).map(|number| format!("slow-{number}")).collect();
+    // The backlog exceeds the relay's window of 1,024 messages.
+    let slow: Vec<_> =
+        (0..einmal_services::short_or_long(1200, 3000)).map(|number| format!("slow-{number}")).collect();
     send(&store, &clock, slow.iter().map(|text| message(text)).chain([message("other")])).await;
     let _relay = RunningRelay::for_destination(&store, &clock, &destination);
-    run_until(&clock, async || destination.confirmed_count() == 3001).await;
+    run_until(&clock, async || destination.confirmed_count() == slow.len() + 1).await;
     let mut confirmed = destination.confirmed();
     let position = confirmed.iter().position(|text| text == "other").unwrap();
     confirmed.remove(position);

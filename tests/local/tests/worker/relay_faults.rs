@@ -16,7 +16,7 @@ use crate::relay::setup;
 
 #[tokio::test]
 async fn random_faults_preserve_key_order_and_message_ids() {
-    for seed in 0..6 {
+    for seed in 0..einmal_services::short_or_long(2, 6) {
         let (clock, store, mut destination) = setup();
         (destination.policy.at_once, destination.policy.max_attempts) = (16, u32::MAX);
         store.faults().seeded(seed, 0.1, &Fault::ALL);

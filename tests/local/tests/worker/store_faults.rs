@@ -232,7 +232,7 @@ async fn single_store_fault_causes_no_extra_run_and_counts_no_attempt() {
 /// the messages are redelivered, each must have exactly one outcome, unless it was ignored.
 #[tokio::test]
 async fn random_store_faults_leave_each_message_recorded_or_unsettled() {
-    for seed in 0..60 {
+    for seed in 0..einmal_services::short_or_long(12, 60) {
         let mut random = StdRng::seed_from_u64(seed);
         let lanes = [Lanes::Partition, Lanes::Key, Lanes::None][usize::try_from(seed % 3).unwrap()];
         let (clock, journal, dead_letters) =

@@ -54,7 +54,7 @@ async fn second_open_is_locked_out_until_the_first_is_dropped() {
 fn concurrent_opens_create_the_store_once() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    for round in 0..5 {
+    for round in 0..einmal_services::short_or_long(2, 5) {
         let path = &dir.path().join(format!("{round}"));
         // Returns whether this thread got the lock before its timeout.
         let open_and_close = |id: usize| match Store::open_blocking(Config::new(path).unwrap()) {

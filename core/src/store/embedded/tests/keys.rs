@@ -219,7 +219,7 @@ async fn random_operations_match_the_memory_store() {
         crate::MemoryStore::new(crate::MemoryConfig::default(), Arc::<ManualClock>::clone(&clock) as _);
     let mut random = rand::rngs::StdRng::seed_from_u64(7);
     let mut claims: Vec<(Claim, Claim)> = Vec::new();
-    for step in 0..3000 {
+    for step in 0..einmal_services::short_or_long(1000, 3000) {
         let key = key(random.random_range(0..6));
         match random.random_range(0..10) {
             0..=3 => {

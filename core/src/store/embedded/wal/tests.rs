@@ -183,7 +183,7 @@ fn recovered(path: &Path, entries: Model) -> (Model, Result<(), StoreError>) {
 
 #[test]
 fn reads_see_all_writes_in_memtables_and_database() {
-    for seed in 0..20 {
+    for seed in 0..einmal_services::short_or_long(4, 20) {
         let dir = tempfile::tempdir().unwrap();
         let mut fixture = LogFixture::begin(dir.path(), 2_000, seed);
         for number in 0..200 {

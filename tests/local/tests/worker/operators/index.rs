@@ -200,7 +200,10 @@ async fn stale_index_gives_the_same_results_as_a_scan() {
     let take = Take { queue: queue(), shards, skip: Vec::new(), limit: 6, bytes: 100 };
     let operators = [Access::ReadOnly, Access::Full, Access::Custom].map(|access| incident.operator(access));
 
-    for (round, late) in (0..).zip(store.take(take).await.unwrap().entries) {
+    // The third round removes most rows, so that the segments are merged.
+    for (round, late) in
+        (0..einmal_services::short_or_long(3, 6)).zip(store.take(take).await.unwrap().entries)
+    {
         // The ranges overlap, which creates duplicates.
         incident.add(round * 1200..round * 1200 + 1300).await;
         incident.remove(|_| random.random_bool(if round % 3 == 2 { 0.8 } else { 0.05 })).await;

@@ -42,7 +42,7 @@ impl Fixture {
 
 #[tokio::test]
 async fn random_restarts_kills_pauses_and_outages_lose_no_message_at_the_delivery_limit() {
-    for seed in 0..8 {
+    for seed in 0..einmal_services::short_or_long(3, 8) {
         let mut random = StdRng::seed_from_u64(seed);
         let test = Fixture::with_limit(random.random_range(2..=4));
         test.broker.state().subscription.deadline = 5 * SECOND;
