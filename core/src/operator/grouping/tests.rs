@@ -42,8 +42,11 @@ fn pattern(template: &str, values: &[(&str, String)]) -> Pattern {
 
 #[test]
 fn each_cause_forms_exactly_one_group() {
-    let (samples, mut seen, mut wrong) =
-        ((0..einmal_services::short_or_long(60, 200)).map(values).collect::<Vec<_>>(), BTreeSet::new(), Vec::new());
+    let (samples, mut seen, mut wrong) = (
+        (0..einmal_services::short_or_long(60, 200)).map(values).collect::<Vec<_>>(),
+        BTreeSet::new(),
+        Vec::new(),
+    );
     for template in templates() {
         let groups: BTreeSet<_> = samples.iter().map(|values| pattern(template, values).group).collect();
         if groups.len() != 1 || !seen.insert(groups.clone()) {

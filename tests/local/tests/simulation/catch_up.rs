@@ -72,7 +72,8 @@ impl Incident {
         let time = |parts, spare: f64| setup.run_time.mul_f64(consumer.largest_backlog(parts) as f64 / spare);
         let spare = setup.capacity() as f64 - busy;
         // A key runs in one worker at a time, beside that worker's new messages.
-        let serial = |parts: usize| time(parts, (1.0 - busy / parts as f64).min(spare / setup.workers as f64));
+        let serial =
+            |parts: usize| time(parts, (1.0 - busy / parts as f64).min(spare / setup.workers as f64));
         time(1, spare).max(match setup.lanes {
             Lanes::Partition => serial(setup.partitions),
             Lanes::Key => serial(self.keys),
