@@ -6,6 +6,7 @@ use einmal::worker::{
     Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
 };
 use einmal::{InvalidSetting, Settings};
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::arguments::Expectations;
@@ -140,6 +141,15 @@ impl AmqpWorker {
     /// Dropping the future stops all handlers without releasing their claims, and drops the connection. Cancel
     /// `shutdown` instead.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, AmqpWorkerError> {
+        self.run_boxed(shutdown).await
+    }
+
+    /// Boxes the future so that it is compiled once in this crate, instead of in every crate that awaits it.
+    fn run_boxed(&self, shutdown: CancellationToken) -> BoxFuture<'_, Result<Summary, AmqpWorkerError>> {
+        Box::pin(self.work(shutdown))
+    }
+
+    async fn work(&self, shutdown: CancellationToken) -> Result<Summary, AmqpWorkerError> {
         let (health, publisher) = (self.worker.health().clone(), Arc::clone(&self.publisher));
         let (dead_letters, expectations) = (self.dead_letters.clone(), self.expectations);
         let worker = Some(Arc::clone(&self.worker));

@@ -1,6 +1,7 @@
 //! [`Idempotent`], the wrapper that claims each message ID before its handler runs and records the outcome
 //! afterwards.
 
+pub(crate) mod erased;
 mod run;
 mod send;
 mod steps;
@@ -9,16 +10,11 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cancellation::Stop;
 use crate::error::InvalidSetting;
-use crate::flow::claim::{self, Subject};
-use crate::flow::disposition::{Disposition, Settled, Unsettled};
-use crate::flow::single_write::{InboxMode, SingleWrite};
-use crate::flow::writer::WaitLimit;
-use crate::flow::{self, Flow, Handled, Message, Observed, RunPermit};
+use crate::flow::disposition::Disposition;
+use crate::flow::{Flow, Observed};
 use crate::handler::{BatchHandler, BatchTxHandler, Batched, BatchedInTx, Handler, InTx, Run, TxHandler};
 use crate::message::delivery::Delivery;
-use crate::policy::Policy;
 use crate::settings::Settings;
 use crate::store::DedupStore;
 use crate::store::transactional::TransactionalStore;
@@ -162,20 +158,8 @@ impl<S: DedupStore, H> Idempotent<S, H> {
 
 impl<S: DedupStore, H: Run> Idempotent<S, H> {
     fn checked(store: Arc<S>, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
-        let chosen_mode = settings.inbox_mode;
-        let inbox_mode = chosen_mode.unwrap_or(settings.defaults.inbox_mode);
-        let mut flow = settings.flow(Arc::<S>::clone(&store))?;
-        handler.check(&flow.policy)?;
-        warn_of_unused_batching(&flow, &handler);
-        flow.single_write = SingleWrite::new(&flow, inbox_mode, &handler)?;
-        if chosen_mode == Some(InboxMode::SingleWrite) && flow.single_write.is_none() {
-            tracing::warn!(
-                scope = %flow.identifier.scope,
-                "`inbox_mode` has no effect: single writes need a PostgreSQL store and a handler that runs entirely in \
-                 its transaction, without `recover` or `OnUnknown::Park`"
-            );
-        }
-        Ok(Self { flow: Arc::new(flow), store, handler: Arc::new(handler) })
+        let flow = erased::checked_flow(Arc::<S>::clone(&store), &handler, settings)?;
+        Ok(Self { flow, store, handler: Arc::new(handler) })
     }
 
     /// For adapters that have their own kind of handler.
@@ -200,67 +184,6 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
     /// next attempt is told about the interruption. The outcome of a finished handler is still stored in the
     /// background, unless it is part of a transaction, which is rolled back.
     pub async fn process(&self, delivery: &Delivery, cancel: &CancellationToken) -> Disposition {
-        if self.flow.identifier.decoder.is_none() {
-            return self.process_event(delivery.clone(), cancel).await;
-        }
-        let events = match cancel.run_until_cancelled(flow::decode::events(&self.flow, delivery)).await {
-            Some(Ok(events)) => events,
-            Some(Err(not_now)) => return Disposition::Unsettled(Unsettled::NoIdNow(not_now)),
-            None => return Disposition::Unsettled(Unsettled::Cancelled),
-        };
-        let mut result = Settled::Ignored;
-        for event in events {
-            match self.process_event(event, cancel).await {
-                Disposition::Settle(settled) => result = std::cmp::max_by_key(result, settled, precedence),
-                unsettled => return unsettled,
-            }
-        }
-        Disposition::Settle(result)
-    }
-
-    async fn process_event(&self, event: Delivery, cancel: &CancellationToken) -> Disposition {
-        let (flow, mode, stop) = (&self.flow, self.flow.mode.get(), Stop(cancel, None));
-        let mut message = Message::new(event);
-        if let Err(unsettled) = flow::identify(flow, mode, &mut message, stop).await {
-            return Disposition::Unsettled(unsettled);
-        }
-        let Some(permit) = cancel.run_until_cancelled(RunPermit::shared()).await else {
-            return Disposition::Unsettled(Unsettled::Cancelled);
-        };
-        let claimed = claim::one(flow, mode, Subject::Message(&message), Some(permit)).await;
-        match flow::handle(flow, &*self.handler, &message, claimed, (flow::Starter::Request, stop), &mut ())
-            .await
-        {
-            Handled::Succeeded(completion) => {
-                let written = completion.write(flow, WaitLimit::Stopped(stop)).await;
-                written.map_or_else(Disposition::Unsettled, Disposition::Settle)
-            }
-            Handled::Decided(disposition) => disposition,
-            Handled::HeldBack => Disposition::Unsettled(Unsettled::Cancelled),
-        }
-    }
-}
-
-const fn precedence(settled: &Settled) -> u8 {
-    match settled {
-        Settled::DeadLettered { .. } => 4,
-        Settled::Ran { .. } => 3,
-        Settled::FailedBefore(_) => 2,
-        Settled::Duplicate(_) | Settled::Passed { .. } => 1,
-        Settled::Ignored => 0,
-    }
-}
-
-fn warn_of_unused_batching(flow: &Flow, handler: &dyn Run) {
-    let (scope, policy, default) = (&flow.identifier.scope, &flow.policy, Policy::default());
-    let takes_batches = handler.batch(&default).is_some();
-    if policy.batch() != default.batch() && !takes_batches {
-        tracing::warn!(%scope, "`batch` has no effect, because the handler or router takes one message at a time");
-    }
-    if policy.shared_tx() > 1 && (takes_batches || handler.batch(policy).is_none()) {
-        tracing::warn!(
-            %scope,
-            "`shared_tx` has no effect: it needs a transactional handler of single messages, without a router or `prepare`"
-        );
+        erased::process(&self.flow, &*self.handler, delivery, cancel).await
     }
 }

@@ -113,6 +113,7 @@ mod mode;
 mod outcome;
 mod policy;
 mod scheduler;
+mod task;
 mod unwind;
 
 // Storage
@@ -141,6 +142,7 @@ pub mod worker;
 #[doc(hidden)]
 pub mod __private {
     pub use crate::flow::stored_content::StoredJob;
+    pub use crate::idempotent::erased::ErasedIdempotent;
     pub use crate::jobs::dead_letters::identify_dead_letters;
     pub use crate::jobs::decode::enqueue_events;
     pub use crate::message::expiry::{expiry_header, with_ttl};
@@ -150,7 +152,7 @@ pub mod __private {
     pub use crate::operator::queues::retire::dead_letter_stranded;
     pub use crate::operator::queues::stranded::{check_stored_messages, stranded_remedy};
     pub use crate::settings::ignore_ordering_key;
-    pub use crate::worker::builder::orders_by_key;
+    pub use crate::worker::builder::{build_worker, orders_by_key};
 }
 
 /// For adapters: the functions that Einmal uses to read a payload as JSON.

@@ -60,7 +60,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -363,6 +363,15 @@ impl Relay {
     /// Dropping the future loses no message. Other relays wait for its leases to expire, and then redeliver the
     /// messages that were in flight.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Vec<Summary>, RelayError> {
+        self.run_boxed(shutdown).await
+    }
+
+    /// Boxes the future so that it is compiled once in this crate, instead of in every crate that awaits it.
+    fn run_boxed(&self, shutdown: CancellationToken) -> BoxFuture<'_, Result<Vec<Summary>, RelayError>> {
+        Box::pin(self.work(shutdown))
+    }
+
+    async fn work(&self, shutdown: CancellationToken) -> Result<Vec<Summary>, RelayError> {
         let (holder, mut dispatchers, mut lease_senders) = (Token::random(), JoinSet::new(), Vec::new());
         let _maintenance = self.context.start_server_checks();
         for target in &self.targets {

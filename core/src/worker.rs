@@ -281,11 +281,13 @@ impl Worker {
         idempotent: &Idempotent<S, H>,
         config: WorkerConfig,
     ) -> Result<Self, InvalidSetting> {
-        Self::with_order_rule(idempotent, config, OrderRule::default())
+        let handler = Arc::<H>::clone(&idempotent.handler);
+        Self::from_flow(Arc::clone(&idempotent.flow), handler, config, OrderRule::default())
     }
 
-    fn with_order_rule<S: DedupStore, H: Run>(
-        idempotent: &Idempotent<S, H>,
+    fn from_flow(
+        flow: Arc<Flow>,
+        handler: Arc<dyn Run>,
         config: WorkerConfig,
         order_rule: OrderRule,
     ) -> Result<Self, InvalidSetting> {
@@ -296,15 +298,15 @@ impl Worker {
         within("limits.waiting", &limits.waiting, 1..=usize::MAX)?;
         within("drain", &config.drain, Duration::ZERO..=Duration::from_secs(3600))?;
         within("stalled_after", &config.stalled_after, Duration::from_secs(1)..=Duration::MAX)?;
-        let (flow, health) = (Arc::clone(&idempotent.flow), HealthCell::default());
+        let health = HealthCell::default();
         health.include(flow.client.store.health());
-        let batch = idempotent.handler.batch(&flow.policy);
+        let batch = handler.batch(&flow.policy);
         let shared = Shared {
             batch,
             order_rule: order_rule.clone(),
             blocked_partitions: (order_rule == OrderRule::PartitionByDefault && batch.is_none())
                 .then(BlockedPartitions::default),
-            handler: Arc::<H>::clone(&idempotent.handler),
+            handler,
             budget: Arc::new(Budget::new(limits, health.clone())),
             slots: Arc::new(Semaphore::new(limits.handlers)),
             has_order: config.lanes != Lanes::None

@@ -6,6 +6,7 @@ use einmal::worker::{
     Adapter, Chosen, HealthCell, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
 };
 use einmal::{InvalidSetting, Settings};
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::consumer::KafkaConsumer;
@@ -124,6 +125,15 @@ impl KafkaWorker {
     /// Dropping the future stops all handlers without releasing their claims, and the consumer leaves its group in
     /// the background. Cancel `shutdown` instead.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, KafkaWorkerError> {
+        self.run_boxed(shutdown).await
+    }
+
+    /// Boxes the future so that it is compiled once in this crate, instead of in every crate that awaits it.
+    fn run_boxed(&self, shutdown: CancellationToken) -> BoxFuture<'_, Result<Summary, KafkaWorkerError>> {
+        Box::pin(self.work(shutdown))
+    }
+
+    async fn work(&self, shutdown: CancellationToken) -> Result<Summary, KafkaWorkerError> {
         let health = self.worker.health().clone();
         let worker_settings = (self.expectations.clone(), self.worker_config);
         if let Some(password) = self.config.password.clone() {

@@ -1,5 +1,6 @@
 //! [`MqttWorker`], which runs a subscription together with the job worker for its stored messages.
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use einmal::jobs::{JobIntake, JobLetters, Jobs};
@@ -90,6 +91,18 @@ impl MqttWorker {
     /// # Cancel safety
     /// If the future is dropped, the broker redelivers the messages with QoS 1 that were not stored.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, WorkerError> {
+        self.run_boxed(shutdown).await
+    }
+
+    /// Boxes the future so that it is compiled once in this crate, instead of in every crate that awaits it.
+    fn run_boxed(
+        &self,
+        shutdown: CancellationToken,
+    ) -> Pin<Box<dyn Future<Output = Result<Summary, WorkerError>> + Send + '_>> {
+        Box::pin(self.work(shutdown))
+    }
+
+    async fn work(&self, shutdown: CancellationToken) -> Result<Summary, WorkerError> {
         let (stop, (sender, receiver)) = (shutdown.child_token(), unbounded_channel());
         let subscribing = async {
             let history = stop.run_until_cancelled(self.intake.has_history()).await;

@@ -5,6 +5,7 @@
 //! a crash.
 
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +21,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::claim::{self, Subject, Unclaimed};
 use crate::flow::disposition::{Later, Unsettled};
 use crate::flow::writer::WaitLimit;
-use crate::flow::{self, CommitResult, Completion};
+use crate::flow::{self, CommitResult, Completion, Flow, Lease};
 use crate::handler::{Effect, Reply, Steps};
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
@@ -241,39 +242,15 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         F: FnOnce(Claim, Steps) -> Fut,
         Fut: Future<Output = Result<W, E>>,
     {
-        let (flow, identity) = (&*self.flow, Identity { key: key.clone(), fingerprint, content: None });
-        let mut has_retried = false;
-        let mut lease = loop {
-            return Ok(match claim::one(flow, flow.mode.get(), Subject::Work(&identity), None).await {
-                Ok(lease) => break lease,
-                // Retry once here, with the same token. The caller's retry may reach another process, which would
-                // have to wait for this claim's lease.
-                Err(Unclaimed::Error(error))
-                    if error.kind() == StoreErrorKind::Unavailable && !has_retried =>
-                {
-                    has_retried = true;
-                    continue;
-                }
-                Err(Unclaimed::Error(error)) => return Err(RunError::Store(error)),
-                Err(Unclaimed::Completed(outcome)) => replay(&outcome.result)?,
-                Err(Unclaimed::Failed(failed)) => Answer::GivenUp(failed.reason),
-                Err(Unclaimed::Conflict) => Answer::Conflict,
-                Err(Unclaimed::Wait(Later::NotYet, retry_after)) => Answer::NotYet { retry_after },
-                Err(Unclaimed::Wait(_, retry_after)) => Answer::InProgress { retry_after },
-                Err(
-                    Unclaimed::Behind
-                    | Unclaimed::StoreNotCalled
-                    | Unclaimed::Duplicate(_)
-                    | Unclaimed::Committed(_),
-                ) => Answer::InProgress { retry_after: Duration::ZERO },
-            });
+        let lease = match start_work(&self.flow, key, fingerprint).await {
+            Ok(lease) => lease,
+            Err(NotStarted::Completed(result)) => return replay(&result),
+            Err(NotStarted::Store(error)) => return Err(RunError::Store(error)),
+            Err(NotStarted::Failed(reason)) => return Ok(Answer::GivenUp(reason)),
+            Err(NotStarted::Conflict) => return Ok(Answer::Conflict),
+            Err(NotStarted::NotYet(retry_after)) => return Ok(Answer::NotYet { retry_after }),
+            Err(NotStarted::InProgress(retry_after)) => return Ok(Answer::InProgress { retry_after }),
         };
-        if let Stage::DeadLetter(reason) = lease.claim().stage.clone() {
-            // There is no message to publish here, so the dead letter stays pending for the consumer that has it.
-            lease.release().await;
-            return Ok(Answer::GivenUp(reason));
-        }
-        lease.start();
         let work =
             async { work(lease.claim().clone(), lease.steps()).await.map(to_effect).map_err(RunError::Work) };
         let work_result = tokio::select! {
@@ -283,8 +260,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         };
         let result = match work_result {
             Ok(Ok((value, Ok(effect)))) => {
-                return self
-                    .store_completion(Completion::new(lease, effect, None))
+                return store_completion(&self.flow, Completion::new(lease, effect, None))
                     .await
                     .map(|()| Answer::Ran(value));
             }
@@ -297,38 +273,83 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         lease.release().await;
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
+}
 
-    async fn store_completion<E>(&self, mut completion: Completion) -> Result<(), RunError<E>> {
-        let flow = &self.flow;
-        let committed = match completion.is_in_tx() {
-            true => Box::pin(completion.commit(flow, None)).await,
-            false => match completion.send_without_outcome(flow).await {
-                Ok(()) if completion.needs_write(flow) => {
-                    // The work is not complete without its outbox messages.
-                    let error = if completion.has_outbox_entries() {
-                        RunError::NotCommitted
-                    } else {
-                        RunError::Unsettled
-                    };
-                    return completion
-                        .write(flow, WaitLimit::lease_ends(flow))
-                        .await
-                        .map(drop)
-                        .map_err(error);
-                }
-                sent => sent.map(|()| CommitResult::Committed),
-            },
-        };
-        if let Ok(CommitResult::Committed) = committed {
-            drop(completion.finish(flow));
-            return Ok(());
-        }
-        // The release is refused if the outcome was stored after all, and the next call then finds the outcome.
-        if committed.as_ref().err().is_none_or(Unsettled::leaves_claim) {
-            completion.lease.release().await;
-        }
-        Err(committed.map_or_else(RunError::NotCommitted, |_| RunError::Outrun))
+/// Why work does not run.
+enum NotStarted {
+    Completed(StoredResult),
+    Failed(FailReason),
+    Conflict,
+    NotYet(Duration),
+    InProgress(Duration),
+    Store(StoreError),
+}
+
+/// Claims `key` and starts its lease. This is separate from `run_once`, which is compiled for each call site.
+async fn start_work(
+    flow: &Flow,
+    key: &DedupKey,
+    fingerprint: Option<Fingerprint>,
+) -> Result<Lease, NotStarted> {
+    let identity = Identity { key: key.clone(), fingerprint, content: None };
+    let mut has_retried = false;
+    let mut lease = loop {
+        return Err(match claim::one(flow, flow.mode.get(), Subject::Work(&identity), None).await {
+            Ok(lease) => break lease,
+            // Retry once here, with the same token. The caller's retry may reach another process, which would
+            // have to wait for this claim's lease.
+            Err(Unclaimed::Error(error)) if error.kind() == StoreErrorKind::Unavailable && !has_retried => {
+                has_retried = true;
+                continue;
+            }
+            Err(Unclaimed::Error(error)) => NotStarted::Store(error),
+            Err(Unclaimed::Completed(outcome)) => NotStarted::Completed(outcome.result),
+            Err(Unclaimed::Failed(failed)) => NotStarted::Failed(failed.reason),
+            Err(Unclaimed::Conflict) => NotStarted::Conflict,
+            Err(Unclaimed::Wait(Later::NotYet, retry_after)) => NotStarted::NotYet(retry_after),
+            Err(Unclaimed::Wait(_, retry_after)) => NotStarted::InProgress(retry_after),
+            Err(
+                Unclaimed::Behind
+                | Unclaimed::StoreNotCalled
+                | Unclaimed::Duplicate(_)
+                | Unclaimed::Committed(_),
+            ) => NotStarted::InProgress(Duration::ZERO),
+        });
+    };
+    if let Stage::DeadLetter(reason) = lease.claim().stage.clone() {
+        // There is no message to publish here, so the dead letter stays pending for the consumer that has it.
+        lease.release().await;
+        return Err(NotStarted::Failed(reason));
     }
+    lease.start();
+    Ok(lease)
+}
+
+async fn store_completion<E>(flow: &Arc<Flow>, mut completion: Completion) -> Result<(), RunError<E>> {
+    let committed = match completion.is_in_tx() {
+        true => Box::pin(completion.commit(flow, None)).await,
+        false => match completion.send_without_outcome(flow).await {
+            Ok(()) if completion.needs_write(flow) => {
+                // The work is not complete without its outbox messages.
+                let error = if completion.has_outbox_entries() {
+                    RunError::NotCommitted
+                } else {
+                    RunError::Unsettled
+                };
+                return completion.write(flow, WaitLimit::lease_ends(flow)).await.map(drop).map_err(error);
+            }
+            sent => sent.map(|()| CommitResult::Committed),
+        },
+    };
+    if let Ok(CommitResult::Committed) = committed {
+        drop(completion.finish(flow));
+        return Ok(());
+    }
+    // The release is refused if the outcome was stored after all, and the next call then finds the outcome.
+    if committed.as_ref().err().is_none_or(Unsettled::leaves_claim) {
+        completion.lease.release().await;
+    }
+    Err(committed.map_or_else(RunError::NotCommitted, |_| RunError::Outrun))
 }
 
 pub(super) fn to_json<T: Serialize>(value: T) -> (T, Result<Effect, Category>) {

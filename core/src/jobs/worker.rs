@@ -2,16 +2,18 @@
 
 use std::sync::{Arc, PoisonError};
 
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::Jobs;
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
-use crate::handler::{BatchHandler, Handler};
+use crate::handler::{BatchHandler, Batched, Handler};
 use crate::message::delivery::Delivery;
 use crate::mode::Mode;
 use crate::settings::Settings;
 use crate::store::queue::QueueName;
+use crate::worker::builder::build_worker;
 use crate::worker::{
     Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
     queue_source,
@@ -84,7 +86,7 @@ impl JobWorkerBuilder {
     /// The same as for [`build`](Self::build).
     pub fn handle(self, handler: impl Handler) -> Result<JobWorker, InvalidSetting> {
         let store = self.adapter().shared.local.inner();
-        self.build(store, handler)
+        build_worker(self, store, Arc::new(handler))
     }
 
     /// Like [`build_batch`](Self::build_batch), with the store that holds the queue.
@@ -93,7 +95,7 @@ impl JobWorkerBuilder {
     /// The same as for [`build`](Self::build).
     pub fn handle_batches(self, handler: impl BatchHandler) -> Result<JobWorker, InvalidSetting> {
         let store = self.adapter().shared.local.inner();
-        self.build_batch(store, handler)
+        build_worker(self, store, Arc::new(Batched(handler)))
     }
 }
 
@@ -222,6 +224,15 @@ impl JobWorker {
     /// # Cancel safety
     /// No job is lost if the future is dropped, but the next worker has to wait for this worker's leases to expire.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, WorkerError> {
+        self.run_boxed(shutdown).await
+    }
+
+    /// Boxes the future so that it is compiled once in this crate, instead of in every crate that awaits it.
+    fn run_boxed(&self, shutdown: CancellationToken) -> BoxFuture<'_, Result<Summary, WorkerError>> {
+        Box::pin(self.work(shutdown))
+    }
+
+    async fn work(&self, shutdown: CancellationToken) -> Result<Summary, WorkerError> {
         let (Jobs { shared, scope }, (sender, receiver)) = (&self.jobs, queue_source::channel());
         let source = self.worker.queue_source(shared.store.clone(), scope, &shared.fill_level, self.prepare);
         let (closing, monitor) = (shutdown.child_token(), &shared.monitor);

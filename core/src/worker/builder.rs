@@ -5,6 +5,7 @@ mod report;
 mod resolve;
 mod retries;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::defaults::Defaults;
@@ -12,8 +13,11 @@ use crate::error::InvalidSetting;
 use crate::flow::control::{CircuitBreaker, PauseSwitch, RateLimit};
 use crate::flow::rebuild::{Rebuild, Rebuilding};
 use crate::flow::single_write::InboxMode;
-use crate::handler::{BatchHandler, BatchTxHandler, Context, Failure, Handler, Recovered, Run, TxHandler};
-use crate::idempotent::Idempotent;
+use crate::handler::{
+    BatchHandler, BatchTxHandler, Batched, BatchedInTx, Context, Failure, Handler, InTx, Recovered, Run,
+    TxHandler,
+};
+use crate::idempotent::erased::checked_flow;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::FingerprintPolicy;
 use crate::message::format::Format;
@@ -333,7 +337,7 @@ impl<A: Adapter> WorkerBuilder<A> {
     }
 
     /// Sets the clock, for tests.
-    pub fn clock(mut self, clock: std::sync::Arc<dyn crate::clock::Clock>) -> Self {
+    pub fn clock(mut self, clock: Arc<dyn crate::clock::Clock>) -> Self {
         self.chosen.settings = self.chosen.settings.clock(clock);
         self
     }
@@ -356,7 +360,7 @@ impl<A: Adapter> WorkerBuilder<A> {
     /// # Errors
     /// When settings are out of range, contradict each other, or are not supported by the store.
     pub fn build<S: DedupStore, H: Handler>(self, store: S, handler: H) -> Result<A::Worker, A::Error> {
-        self.join(&StoreSupport::new(&store, false), |settings| Idempotent::new(store, handler, settings))
+        build_worker(self, Arc::new(store), Arc::new(handler))
     }
 
     /// Builds a worker that runs `handler` in the transaction of its outcome.
@@ -368,7 +372,8 @@ impl<A: Adapter> WorkerBuilder<A> {
         S: TransactionalStore,
         H: TxHandler<S>,
     {
-        self.join(&StoreSupport::new(&store, true), |settings| Idempotent::in_tx(store, handler, settings))
+        let store = Arc::new(store);
+        build_worker(self, Arc::<S>::clone(&store), Arc::new(InTx { store, handler }))
     }
 
     /// Builds a worker that passes batches of messages to `handler`.
@@ -380,7 +385,7 @@ impl<A: Adapter> WorkerBuilder<A> {
         store: S,
         handler: H,
     ) -> Result<A::Worker, A::Error> {
-        self.join(&StoreSupport::new(&store, false), |settings| Idempotent::batch(store, handler, settings))
+        build_worker(self, Arc::new(store), Arc::new(Batched(handler)))
     }
 
     /// Builds a worker that passes batches of messages to `handler`, in the transaction of their outcomes.
@@ -392,54 +397,76 @@ impl<A: Adapter> WorkerBuilder<A> {
         S: TransactionalStore,
         H: BatchTxHandler<S>,
     {
-        self.join(&StoreSupport::new(&store, true), |settings| {
-            Idempotent::batch_in_tx(store, handler, settings)
-        })
+        let store = Arc::new(store);
+        build_worker(self, Arc::<S>::clone(&store), Arc::new(BatchedInTx(InTx { store, handler })))
     }
 
     /// For adapters that have their own kind of handler.
     #[doc(hidden)]
     pub fn build_run<S: DedupStore, H: Run>(self, store: S, handler: H) -> Result<A::Worker, A::Error> {
-        self.join(&StoreSupport::new(&store, handler.uses_transactions()), |settings| {
-            Idempotent::from_run(store, handler, settings)
-        })
+        build_worker(self, Arc::new(store), Arc::new(handler))
     }
+}
 
-    fn join<S: DedupStore, H: Run>(
-        self,
-        support: &StoreSupport,
-        idempotent: impl FnOnce(Settings) -> Result<Idempotent<S, H>, InvalidSetting>,
-    ) -> Result<A::Worker, A::Error> {
-        let Self { adapter, scope, rebuild, default_lanes, mut chosen } = self;
-        let has_broker = adapter.has_broker();
-        let scope = match scope {
-            Some(scope) => scope,
-            None => Scope::new(adapter.scope()).map_err(|error| {
-                InvalidSetting::new(
-                    "scope",
-                    format!("must be set, because the consumer's name is not a valid scope: {error}"),
-                )
-            })?,
-        };
-        chosen.settings.scope = Some(scope.clone());
-        chosen.resolve();
-        let (config, explicit) = (chosen.worker, chosen.explicit);
-        adapter.join(chosen, |mut settings| {
-            if let Some(rebuild) = rebuild {
-                settings.rebuilding = Some(Rebuilding::new(rebuild, &scope, settings.log.as_deref())?);
-            }
-            let order_rule = explicit.order_rule(default_lanes, config.lanes, &settings);
-            retries::resolve(&mut settings, &explicit, support)?;
-            report::warn_of_unused(&settings, &config);
-            log_settings(&settings, Some(&config));
-            let idempotent = idempotent(settings)?;
-            if has_broker && !idempotent.store().capabilities().shared {
-                tracing::warn!(
-                    "the store is local to this process, so a message that is redelivered to another process can run again \
-                     there; run only one worker process, or use a shared store"
-                );
-            }
-            Worker::with_order_rule(&idempotent, config, order_rule)
-        })
+/// The implementation of [`WorkerBuilder::build`] and its variants, which is compiled once for each adapter.
+///
+/// # Errors
+/// The same as for [`WorkerBuilder::build`].
+pub fn build_worker<A: Adapter>(
+    builder: WorkerBuilder<A>,
+    store: Arc<dyn DedupStore>,
+    handler: Arc<dyn Run>,
+) -> Result<A::Worker, A::Error> {
+    let WorkerBuilder { adapter, scope, rebuild, default_lanes, mut chosen } = builder;
+    let has_broker = adapter.has_broker();
+    let scope = match scope {
+        Some(scope) => scope,
+        None => default_scope(adapter.scope())?,
+    };
+    chosen.settings.scope = Some(scope.clone());
+    chosen.resolve();
+    let (config, explicit) = (chosen.worker, chosen.explicit);
+    let parts = WorkerParts { store, handler, scope, rebuild, default_lanes, config, explicit, has_broker };
+    adapter.join(chosen, |settings| parts.build(settings))
+}
+
+fn default_scope(name: &str) -> Result<Scope, InvalidSetting> {
+    Scope::new(name).map_err(|error| {
+        let problem = format!("must be set, because the consumer's name is not a valid scope: {error}");
+        InvalidSetting::new("scope", problem)
+    })
+}
+
+/// Everything that a worker needs besides the settings, which its adapter completes.
+struct WorkerParts {
+    store: Arc<dyn DedupStore>,
+    handler: Arc<dyn Run>,
+    scope: Scope,
+    rebuild: Option<Rebuild>,
+    default_lanes: Lanes,
+    config: WorkerConfig,
+    explicit: Explicit,
+    has_broker: bool,
+}
+
+impl WorkerParts {
+    fn build(self, mut settings: Settings) -> Result<Worker, InvalidSetting> {
+        let Self { store, handler, scope, rebuild, default_lanes, config, explicit, has_broker } = self;
+        if let Some(rebuild) = rebuild {
+            settings.rebuilding = Some(Rebuilding::new(rebuild, &scope, settings.log.as_deref())?);
+        }
+        let order_rule = explicit.order_rule(default_lanes, config.lanes, &settings);
+        let support = StoreSupport::new(&*store, handler.uses_transactions());
+        retries::resolve(&mut settings, &explicit, &support)?;
+        report::warn_of_unused(&settings, &config);
+        log_settings(&settings, Some(&config));
+        let flow = checked_flow(Arc::clone(&store), &*handler, settings)?;
+        if has_broker && !store.capabilities().shared {
+            tracing::warn!(
+                "the store is local to this process, so a message that is redelivered to another process can run again \
+                 there; run only one worker process, or use a shared store"
+            );
+        }
+        Worker::from_flow(flow, handler, config, order_rule)
     }
 }

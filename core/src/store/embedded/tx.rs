@@ -9,12 +9,14 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use super::EmbeddedStore;
 use super::disk::Batch;
 use super::encoding;
 use super::engine::Engine;
+use super::handle::StoreHandle;
 use super::shared_state::{SharedState, Step};
 use super::writer::{PendingBatch, REMOVAL_BYTES, WriteStatus, Writer, WriterJob};
 use crate::claim::{Claim, SettleRequest, Token, Transition};
@@ -281,35 +283,17 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
         Ok(EmbeddedTx { shared, key: claim.key.clone(), token: claim.token, effects: Effects::default() })
     }
 
-    async fn commit(
-        &self,
+    fn commit<'a, 'b, 'future>(
+        &'a self,
         tx: EmbeddedTx,
-        claim: &Claim,
+        claim: &'b Claim,
         result: Option<Bytes>,
-    ) -> Result<TxAnswer, StoreError> {
-        let shared = &self.handle.shared;
-        if tx.key != claim.key || tx.token != claim.token || !Arc::ptr_eq(&tx.shared, shared) {
-            return misuse("the transaction belongs to a different claim".to_owned());
-        }
-        let transition = Transition::Complete { result };
-        loop {
-            let permit = self.handle.permit().await?;
-            let (response, write) = match shared.settle(claim, &transition, shared.time.now())? {
-                Step::Done(response) => return Ok(TxAnswer::Settled(response)),
-                Step::Wait(write_finished) => {
-                    drop(permit);
-                    let _ = write_finished.await;
-                    continue;
-                }
-                Step::Write(response, write) => (response, write),
-            };
-            let (done, write_status) = oneshot::channel();
-            permit.send(WriterJob::Commit { writes: vec![write], effects: tx.effects, done });
-            return Ok(match self.handle.write_status(write_status).await? {
-                WriteStatus::Written => TxAnswer::Settled(response),
-                WriteStatus::Conflict => TxAnswer::Conflict,
-            });
-        }
+    ) -> BoxFuture<'future, Result<TxAnswer, StoreError>>
+    where
+        'a: 'future,
+        'b: 'future,
+    {
+        self.handle.commit(tx, claim, result)
     }
 
     async fn commit_alone(&self, tx: EmbeddedTx) -> Result<bool, StoreError> {
@@ -329,25 +313,78 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
         true
     }
 
-    async fn commit_many(&self, tx: EmbeddedTx, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
-        let shared = &self.handle.shared;
-        if !Arc::ptr_eq(&tx.shared, shared) {
-            return misuse("the transaction belongs to a different store".to_owned());
-        }
-        let permit = self.handle.permit().await?;
-        shared.check_usable()?;
-        let (now, mut writes) = (shared.time.now(), Vec::with_capacity(requests.len()));
-        for request in &requests {
-            match shared.settle(&request.claim, &request.verb, now) {
-                Ok(Step::Write(_, write)) => writes.push(write),
-                other => {
-                    writes.iter().for_each(|write| shared.abort_write(&write.key));
-                    return other.map(|_| false);
+    fn commit_many<'a, 'future>(
+        &'a self,
+        tx: EmbeddedTx,
+        requests: Vec<SettleRequest>,
+    ) -> BoxFuture<'future, Result<bool, StoreError>>
+    where
+        'a: 'future,
+    {
+        self.handle.commit_many(tx, requests)
+    }
+}
+
+// These box their own futures, so that they are compiled once in this crate, and the trait's methods add no allocation.
+impl StoreHandle {
+    fn commit<'a>(
+        &'a self,
+        tx: EmbeddedTx,
+        claim: &'a Claim,
+        result: Option<Bytes>,
+    ) -> BoxFuture<'a, Result<TxAnswer, StoreError>> {
+        Box::pin(async move {
+            let shared = &self.shared;
+            if tx.key != claim.key || tx.token != claim.token || !Arc::ptr_eq(&tx.shared, shared) {
+                return misuse("the transaction belongs to a different claim".to_owned());
+            }
+            let transition = Transition::Complete { result };
+            loop {
+                let permit = self.permit().await?;
+                let (response, write) = match shared.settle(claim, &transition, shared.time.now())? {
+                    Step::Done(response) => return Ok(TxAnswer::Settled(response)),
+                    Step::Wait(write_finished) => {
+                        drop(permit);
+                        let _ = write_finished.await;
+                        continue;
+                    }
+                    Step::Write(response, write) => (response, write),
+                };
+                let (done, write_status) = oneshot::channel();
+                permit.send(WriterJob::Commit { writes: vec![write], effects: tx.effects, done });
+                return Ok(match self.write_status(write_status).await? {
+                    WriteStatus::Written => TxAnswer::Settled(response),
+                    WriteStatus::Conflict => TxAnswer::Conflict,
+                });
+            }
+        })
+    }
+
+    fn commit_many(
+        &self,
+        tx: EmbeddedTx,
+        requests: Vec<SettleRequest>,
+    ) -> BoxFuture<'_, Result<bool, StoreError>> {
+        Box::pin(async move {
+            let shared = &self.shared;
+            if !Arc::ptr_eq(&tx.shared, shared) {
+                return misuse("the transaction belongs to a different store".to_owned());
+            }
+            let permit = self.permit().await?;
+            shared.check_usable()?;
+            let (now, mut writes) = (shared.time.now(), Vec::with_capacity(requests.len()));
+            for request in &requests {
+                match shared.settle(&request.claim, &request.verb, now) {
+                    Ok(Step::Write(_, write)) => writes.push(write),
+                    other => {
+                        writes.iter().for_each(|write| shared.abort_write(&write.key));
+                        return other.map(|_| false);
+                    }
                 }
             }
-        }
-        let (done, write_status) = oneshot::channel();
-        permit.send(WriterJob::Commit { writes, effects: tx.effects, done });
-        Ok(self.handle.write_status(write_status).await? == WriteStatus::Written)
+            let (done, write_status) = oneshot::channel();
+            permit.send(WriterJob::Commit { writes, effects: tx.effects, done });
+            Ok(self.write_status(write_status).await? == WriteStatus::Written)
+        })
     }
 }

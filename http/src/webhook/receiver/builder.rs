@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
+use einmal::__private::{ErasedIdempotent, build_worker};
 use einmal::defaults::{self, Defaults};
 use einmal::format::Format;
 use einmal::jobs::{JobDecoder, JobLetters, JobWorker, JobWorkerBuilder, Jobs};
@@ -10,8 +11,8 @@ use einmal::outbox::{Bound, Outbox};
 use einmal::worker::{DurableRetries, InCode, Overrides, WorkerConfig, log_settings};
 use einmal::{
     Clock, Context, DeadLetters, DedupStore, Delivery, Failure, FingerprintPolicy, Handler, IdSource,
-    Idempotent, Identify, InboxMode, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope,
-    Settings, SystemClock, TransactionalStore, TxHandler, UnusableMessages,
+    Identify, InTx, InboxMode, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope, Settings,
+    SystemClock, TransactionalStore, TxHandler, UnusableMessages,
 };
 use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
@@ -268,9 +269,7 @@ impl WebhookReceiverBuilder {
         store: S,
         handler: H,
     ) -> Result<WebhookReceiver, InvalidSetting> {
-        self.build_waiting(store.capabilities().max_value, |settings| {
-            Idempotent::new(store, handler, settings)
-        })
+        self.build_run(store, handler)
     }
 
     /// Like [`build`](Self::build), but runs `handler` in the transaction that stores its outcome.
@@ -282,9 +281,8 @@ impl WebhookReceiverBuilder {
         store: S,
         handler: H,
     ) -> Result<WebhookReceiver, InvalidSetting> {
-        self.build_waiting(store.capabilities().max_value, |settings| {
-            Idempotent::in_tx(store, handler, settings)
-        })
+        let store = Arc::new(store);
+        self.build_waiting(Arc::<S>::clone(&store), Arc::new(InTx::new(store, handler)))
     }
 
     /// Builds a receiver in `accept` mode, which responds as soon as a webhook's events are stored. They are stored
@@ -303,8 +301,7 @@ impl WebhookReceiverBuilder {
         store: S,
         handler: H,
     ) -> Result<(WebhookReceiver, JobWorker), InvalidSetting> {
-        let store = Arc::new(store);
-        self.accepting(Arc::<S>::clone(&store), |worker| worker.build(store, handler))
+        self.accepting(Arc::new(store), Arc::new(handler), None)
     }
 
     /// Like [`build_accepting`](Self::build_accepting), but runs `handler` in the transaction that stores its
@@ -317,7 +314,8 @@ impl WebhookReceiverBuilder {
         store: S,
         handler: H,
     ) -> Result<(WebhookReceiver, JobWorker), InvalidSetting> {
-        self.accepting(Arc::new(store.clone()), |worker| worker.build_in_tx(store, handler))
+        let store = Arc::new(store);
+        self.accepting(Arc::<S>::clone(&store), Arc::new(InTx::new(store, handler)), None)
     }
 
     /// For `einmal-app`: adds the outbox of a service to the receiver's own.
@@ -362,9 +360,7 @@ impl WebhookReceiverBuilder {
         store: S,
         handler: H,
     ) -> Result<WebhookReceiver, InvalidSetting> {
-        self.build_waiting(store.capabilities().max_value, |settings| {
-            Idempotent::from_run(store, handler, settings)
-        })
+        self.build_waiting(Arc::new(store), Arc::new(handler))
     }
 
     /// For `einmal-app`: like [`build_accepting`](Self::build_accepting), for any kind of handler. `configure` changes
@@ -376,16 +372,13 @@ impl WebhookReceiverBuilder {
         handler: H,
         configure: impl FnOnce(JobWorkerBuilder) -> JobWorkerBuilder,
     ) -> Result<(WebhookReceiver, JobWorker), InvalidSetting> {
-        let outbox = self.outbox.clone();
-        self.accepting(Arc::new(store.clone()), |worker| {
-            outbox.into_iter().fold(configure(worker), JobWorkerBuilder::outbox).build_run(store, handler)
-        })
+        self.accepting(Arc::new(store), Arc::new(handler), Some(Box::new(configure)))
     }
 
-    fn build_waiting<S: DedupStore, H: einmal::Run>(
+    fn build_waiting(
         mut self,
-        max_result: usize,
-        idempotent: impl FnOnce(Settings) -> Result<Idempotent<S, H>, InvalidSetting>,
+        store: Arc<dyn DedupStore>,
+        handler: Arc<dyn einmal::Run>,
     ) -> Result<WebhookReceiver, InvalidSetting> {
         let problem = "requires accept mode: use `Service::accept_webhook` or `build_accepting`";
         if self.ordering_key.is_some() {
@@ -394,6 +387,7 @@ impl WebhookReceiverBuilder {
         if self.retries.flatten().is_some() {
             return Err(InvalidSetting::new("durable_retries", problem));
         }
+        let max_result = store.capabilities().max_value;
         let (scope, policy) = (
             self.scope()?,
             self.policy_or(defaults::waiting_webhook(self.dead_letters.is_some(), max_result)),
@@ -420,10 +414,11 @@ impl WebhookReceiverBuilder {
             tracing::warn!(%scope, "`worker` and `bound` have no effect outside accept mode: set `max_running` instead");
         }
         log_settings(&settings, None);
-        let idempotent = idempotent(match self.dead_letters.clone() {
+        let settings = match self.dead_letters.clone() {
             Some(dead_letters) => settings.dead_letters(dead_letters),
             None => settings.retry_rejected(),
-        })?;
+        };
+        let idempotent = ErasedIdempotent::new(store, handler, settings)?;
         let unusable = idempotent.unusable_messages();
         let process: Box<ProcessEvent> = Box::new(move |delivery| {
             let idempotent = idempotent.clone();
@@ -435,7 +430,8 @@ impl WebhookReceiverBuilder {
     fn accepting(
         mut self,
         store: Arc<dyn DedupStore>,
-        build: impl FnOnce(JobWorkerBuilder) -> Result<JobWorker, InvalidSetting>,
+        handler: Arc<dyn einmal::Run>,
+        configure: Option<Box<dyn FnOnce(JobWorkerBuilder) -> JobWorkerBuilder + '_>>,
     ) -> Result<(WebhookReceiver, JobWorker), InvalidSetting> {
         let scope = self.scope()?;
         if self.provider.result_content_type.is_some() {
@@ -451,7 +447,9 @@ impl WebhookReceiverBuilder {
         InvalidSetting::unless_within("max_body", &self.max_body, 0..=crate::accept::MAX_BODY)?;
         self.ordering_key.iter().try_for_each(OrderingKey::check)?;
         let policy = self.policy_or(defaults::accepted_webhook(store.capabilities().max_value));
-        let jobs = Jobs::builder(store, &self.endpoint).prefix(self.prefix()).clock(Arc::clone(&self.clock));
+        let jobs = Jobs::builder(Arc::clone(&store), &self.endpoint)
+            .prefix(self.prefix())
+            .clock(Arc::clone(&self.clock));
         let jobs = if self.is_shared_across_origins { jobs.shared_across_origins() } else { jobs };
         let jobs = jobs.bound(self.bound).reserve(!self.provider.comes_back).build()?;
         let destination = self.dead_letters.clone().map_or(JobLetters::Store, JobLetters::To);
@@ -459,14 +457,20 @@ impl WebhookReceiverBuilder {
         let worker = jobs.worker().policy(policy).worker(self.worker).fingerprint(self.fingerprint.clone());
         let worker = worker.inbox_mode(InboxMode::ClaimFirst).with_overrides(self.overrides);
         let worker = worker.dead_letters(Some(destination));
-        let worker = self.outbox.take().into_iter().fold(worker, JobWorkerBuilder::outbox);
+        let worker = self.outbox.clone().into_iter().fold(worker, JobWorkerBuilder::outbox);
         let worker =
             self.recover.take().into_iter().fold(worker, |worker, Recover(recover)| worker.recover(recover));
         let worker =
             self.on_span.take().into_iter().fold(worker, |worker, OnSpan(hook)| worker.on_span(hook));
         let worker = self.retries.into_iter().fold(worker, JobWorkerBuilder::durable_retries);
         let worker = self.format.take().into_iter().fold(worker, |worker, format| worker.format(format.0));
-        let worker = build(worker)?.preparing(with_json_from_form);
+        let worker = match configure {
+            Some(configure) => {
+                self.outbox.take().into_iter().fold(configure(worker), JobWorkerBuilder::outbox)
+            }
+            None => worker,
+        };
+        let worker = build_worker(worker, store, handler)?.preparing(with_json_from_form);
         einmal::__private::identify_dead_letters(
             &worker,
             super::redrive::identify(&self.provider, &self.clock),

@@ -1,0 +1,153 @@
+//! The code of [`Idempotent`](super::Idempotent) that is the same for all stores and handlers. It has no type
+//! parameters, so that it is not compiled again for each of them.
+
+use std::fmt;
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::cancellation::Stop;
+use crate::error::InvalidSetting;
+use crate::flow::claim::{self, Subject};
+use crate::flow::disposition::{Disposition, Settled, Unsettled};
+use crate::flow::single_write::{InboxMode, SingleWrite};
+use crate::flow::writer::WaitLimit;
+use crate::flow::{self, Flow, Handled, Message, RunPermit, UnusableMessages};
+use crate::handler::Run;
+use crate::message::delivery::Delivery;
+use crate::policy::Policy;
+use crate::settings::Settings;
+use crate::store::DedupStore;
+
+/// An [`Idempotent`](super::Idempotent) without the types of its store and handler.
+#[derive(Clone)]
+pub struct ErasedIdempotent {
+    flow: Arc<Flow>,
+    handler: Arc<dyn Run>,
+}
+
+impl fmt::Debug for ErasedIdempotent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ErasedIdempotent").field("scope", &self.flow.identifier.scope).finish_non_exhaustive()
+    }
+}
+
+impl ErasedIdempotent {
+    /// Like [`Idempotent::new`](super::Idempotent::new).
+    ///
+    /// # Errors
+    /// When a setting is invalid.
+    pub fn new(
+        store: Arc<dyn DedupStore>,
+        handler: Arc<dyn Run>,
+        settings: Settings,
+    ) -> Result<Self, InvalidSetting> {
+        Ok(Self { flow: checked_flow(store, &*handler, settings)?, handler })
+    }
+
+    /// For adapters that reject messages before they reach the handler.
+    #[must_use]
+    pub fn unusable_messages(&self) -> Arc<UnusableMessages> {
+        Arc::clone(&self.flow.unusable)
+    }
+
+    /// Like [`Idempotent::process`](super::Idempotent::process).
+    pub async fn process(&self, delivery: &Delivery, cancel: &CancellationToken) -> Disposition {
+        process(&self.flow, &*self.handler, delivery, cancel).await
+    }
+}
+
+/// Builds the flow, and checks that `handler` can run in it.
+pub(crate) fn checked_flow(
+    store: Arc<dyn DedupStore>,
+    handler: &dyn Run,
+    settings: Settings,
+) -> Result<Arc<Flow>, InvalidSetting> {
+    let chosen_mode = settings.inbox_mode;
+    let inbox_mode = chosen_mode.unwrap_or(settings.defaults.inbox_mode);
+    let mut flow = settings.flow(store)?;
+    handler.check(&flow.policy)?;
+    warn_of_unused_batching(&flow, handler);
+    flow.single_write = SingleWrite::new(&flow, inbox_mode, handler)?;
+    if chosen_mode == Some(InboxMode::SingleWrite) && flow.single_write.is_none() {
+        tracing::warn!(
+            scope = %flow.identifier.scope,
+            "`inbox_mode` has no effect: single writes need a PostgreSQL store and a handler that runs entirely in \
+             its transaction, without `recover` or `OnUnknown::Park`"
+        );
+    }
+    Ok(Arc::new(flow))
+}
+
+pub(super) async fn process(
+    flow: &Arc<Flow>,
+    handler: &dyn Run,
+    delivery: &Delivery,
+    cancel: &CancellationToken,
+) -> Disposition {
+    if flow.identifier.decoder.is_none() {
+        return process_event(flow, handler, delivery.clone(), cancel).await;
+    }
+    let events = match cancel.run_until_cancelled(flow::decode::events(flow, delivery)).await {
+        Some(Ok(events)) => events,
+        Some(Err(not_now)) => return Disposition::Unsettled(Unsettled::NoIdNow(not_now)),
+        None => return Disposition::Unsettled(Unsettled::Cancelled),
+    };
+    let mut result = Settled::Ignored;
+    for event in events {
+        match process_event(flow, handler, event, cancel).await {
+            Disposition::Settle(settled) => result = std::cmp::max_by_key(result, settled, precedence),
+            unsettled => return unsettled,
+        }
+    }
+    Disposition::Settle(result)
+}
+
+async fn process_event(
+    flow: &Arc<Flow>,
+    handler: &dyn Run,
+    event: Delivery,
+    cancel: &CancellationToken,
+) -> Disposition {
+    let (mode, stop) = (flow.mode.get(), Stop(cancel, None));
+    let mut message = Message::new(event);
+    if let Err(unsettled) = flow::identify(flow, mode, &mut message, stop).await {
+        return Disposition::Unsettled(unsettled);
+    }
+    let Some(permit) = cancel.run_until_cancelled(RunPermit::shared()).await else {
+        return Disposition::Unsettled(Unsettled::Cancelled);
+    };
+    let claimed = claim::one(flow, mode, Subject::Message(&message), Some(permit)).await;
+    match flow::handle(flow, handler, &message, claimed, (flow::Starter::Request, stop), &mut ()).await {
+        Handled::Succeeded(completion) => {
+            let written = completion.write(flow, WaitLimit::Stopped(stop)).await;
+            written.map_or_else(Disposition::Unsettled, Disposition::Settle)
+        }
+        Handled::Decided(disposition) => disposition,
+        Handled::HeldBack => Disposition::Unsettled(Unsettled::Cancelled),
+    }
+}
+
+const fn precedence(settled: &Settled) -> u8 {
+    match settled {
+        Settled::DeadLettered { .. } => 4,
+        Settled::Ran { .. } => 3,
+        Settled::FailedBefore(_) => 2,
+        Settled::Duplicate(_) | Settled::Passed { .. } => 1,
+        Settled::Ignored => 0,
+    }
+}
+
+fn warn_of_unused_batching(flow: &Flow, handler: &dyn Run) {
+    let (scope, policy, default) = (&flow.identifier.scope, &flow.policy, Policy::default());
+    let takes_batches = handler.batch(&default).is_some();
+    if policy.batch() != default.batch() && !takes_batches {
+        tracing::warn!(%scope, "`batch` has no effect, because the handler or router takes one message at a time");
+    }
+    if policy.shared_tx() > 1 && (takes_batches || handler.batch(policy).is_none()) {
+        tracing::warn!(
+            %scope,
+            "`shared_tx` has no effect: it needs a transactional handler of single messages, without a router or `prepare`"
+        );
+    }
+}
