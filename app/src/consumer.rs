@@ -1,8 +1,10 @@
 //! [`Consumer`], the settings of one worker of a service, for every kind of source.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::__private::build_worker;
 use einmal::format::Format;
 use einmal::worker::{
     CircuitBreaker, DurableRetries, Lanes, Limits, PauseSwitch, RateLimit, Rebuild, WorkerBuilder,
@@ -13,10 +15,9 @@ use einmal::{
     Scope, Settings,
 };
 
-use crate::handler::IntoHandler;
 use crate::service::environment::PartKind;
 use crate::service::scopes::ScopeUser;
-use crate::service::wiring::Wiring;
+use crate::service::wiring::{BuildPart, ErasedHandler, Wiring};
 use crate::source::Source;
 
 type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
@@ -303,27 +304,19 @@ impl<K: Source> Consumer<K> {
         if is_jobs { settings.identify(identify).mode(Mode::Enforce) } else { settings }
     }
 
+    pub(crate) fn into_part(self, handler: ErasedHandler) -> BuildPart {
+        Box::new(move |wiring| {
+            let name = self.source.describe();
+            self.build(wiring, handler).map_err(|error| cannot_start(error, &name))
+        })
+    }
+
     /// Builds the worker, and adds it to the service.
-    pub(crate) fn build<S: DedupStore + Clone>(
-        self,
-        wiring: &mut Wiring<S>,
-        handler: impl IntoHandler<S>,
-    ) -> anyhow::Result<()> {
+    fn build(self, wiring: &mut Wiring, handler: ErasedHandler) -> anyhow::Result<()> {
         let Self { source, dead_letters, scope, id_sources, has_identify, drain, changes, .. } = self;
         source.check()?;
         let (name, is_jobs, hook) = (source.describe(), source.job_queue().is_some(), source.span_fields());
-        if is_jobs && scope.is_some() {
-            tracing::warn!("`scope` has no effect on {name}: enqueue through `Jobs::in_scope` instead");
-        }
-        if is_jobs && (has_identify || !id_sources.is_empty()) {
-            tracing::warn!(
-                "`id_at`, `id_header` and `identify` have no effect on {name}, because each job has its own ID"
-            );
-        } else if has_identify && !id_sources.is_empty() {
-            tracing::warn!(
-                "`id_at` and `id_header` have no effect on {name}, because `identify` overrides them"
-            );
-        }
+        warn_of_unused(&name, is_jobs, scope.as_deref(), has_identify, &id_sources);
         let scope = scope.filter(|_| !is_jobs);
         let declared_scope = scope.as_deref().unwrap_or(source.scope()).to_owned();
         let drain = drain.unwrap_or(wiring.drain);
@@ -364,18 +357,47 @@ impl<K: Source> Consumer<K> {
             code,
             PartKind::Consumer,
         );
-        let user = ScopeUser::consumer(&name, declared_scope, set_scope, &handler);
-        let (builder, run) = (builder.with_overrides(overrides), handler.into_run(&wiring.store));
-        let worker = builder.build_run(wiring.store.clone(), run).map_err(K::explain)?;
+        let user = ScopeUser::consumer(&name, declared_scope, set_scope, handler.type_id);
+        let (builder, run) = (builder.with_overrides(overrides), (handler.into_run)());
+        let worker = build_worker(builder, Arc::clone(&wiring.store), run).map_err(K::explain)?;
 
         if !is_jobs && !wiring.store.capabilities().shared {
-            tracing::info!(
-                "{name} records its outcomes in this process only: run one replica, or use a shared store such as PostgreSQL"
-            );
+            log_local_store(&name);
         }
         let (health, run) = K::start(worker, wiring.stop.clone());
         wiring.scopes.add(user, &health, wiring.defaults)?;
         wiring.add_worker(name, health, run);
         Ok(())
     }
+}
+
+// These functions are outside the generic code above, which is compiled in the user's crate.
+
+fn cannot_start(error: anyhow::Error, name: &str) -> anyhow::Error {
+    error.context(format!("{name} can't start"))
+}
+
+fn warn_of_unused(
+    name: &str,
+    is_jobs: bool,
+    scope: Option<&str>,
+    has_identify: bool,
+    id_sources: &[IdSource],
+) {
+    if is_jobs && scope.is_some() {
+        tracing::warn!("`scope` has no effect on {name}: enqueue through `Jobs::in_scope` instead");
+    }
+    if is_jobs && (has_identify || !id_sources.is_empty()) {
+        tracing::warn!(
+            "`id_at`, `id_header` and `identify` have no effect on {name}, because each job has its own ID"
+        );
+    } else if has_identify && !id_sources.is_empty() {
+        tracing::warn!("`id_at` and `id_header` have no effect on {name}, because `identify` overrides them");
+    }
+}
+
+fn log_local_store(name: &str) {
+    tracing::info!(
+        "{name} records its outcomes in this process only: run one replica, or use a shared store such as PostgreSQL"
+    );
 }

@@ -1,5 +1,6 @@
 //! [`Service`], which collects the parts of a program and builds them when it starts.
 
+// - `plan` holds what the service has collected, and builds it.
 // - `runner` runs the parts and shuts them down in order, and `signals` tells it when.
 // - `wiring` is what the service passes to each part when it is built.
 // - `http`, `ops`, `metrics` and `webhook` are the HTTP servers, and `traces` and `logs` the telemetry.
@@ -13,6 +14,7 @@ mod logs;
 mod metrics;
 #[cfg(feature = "ops")]
 mod ops;
+mod plan;
 pub(crate) mod publisher;
 mod runner;
 pub(crate) mod scopes;
@@ -27,22 +29,18 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
-use einmal::relay::{Destination, Relay};
+use einmal::relay::Destination;
 use einmal::worker::HealthCell;
-use einmal::{Clock, DedupStore, InvalidSetting};
+use einmal::{Clock, DedupStore};
 use tokio_util::sync::CancellationToken;
 
-use self::environment::Variables;
-use self::runner::{Deadline, Parts};
-use self::wiring::{TraceHooks, Wiring};
+use self::plan::{ErasedStore, Plan};
+use self::wiring::{ErasedHandler, Wiring};
 use crate::consumer::Consumer;
 use crate::handler::IntoHandler;
 use crate::source::Source;
-
-type BuildPart<S> = Box<dyn FnOnce(&mut Wiring<S>) -> anyhow::Result<()> + Send>;
 
 /// Runs consumers, job workers, the outbox relay and HTTP servers on one store, and shuts them down gracefully.
 ///
@@ -85,28 +83,14 @@ type BuildPart<S> = Box<dyn FnOnce(&mut Wiring<S>) -> anyhow::Result<()> + Send>
 /// No step loses a message if it is cut short. The broker redelivers what was not settled, and the outbox is durable.
 #[must_use = "a service does nothing until `run` is awaited"]
 pub struct Service<S> {
-    store: S,
-    defaults: &'static Defaults,
-    parts: Vec<BuildPart<S>>,
-    destinations: Vec<(String, Arc<dyn Destination>)>,
-    /// The job queues that have a worker here. Handlers may send to them.
-    job_queues: Vec<String>,
-    outbox_changes: Vec<Box<dyn FnOnce(Outbox) -> Outbox + Send>>,
-    publishers: publisher::Publishers,
-    shutdown_timeout: Duration,
-    shutdown_delay: Option<Duration>,
-    clock: Option<Arc<dyn Clock>>,
-    traces: Option<TraceHooks>,
-    #[cfg(feature = "http")]
-    servers: Vec<(http::Listen, axum::Router)>,
-    #[cfg(feature = "ops")]
-    ops: ops::Ops,
+    pub(crate) store: S,
+    plan: Plan,
 }
 
 impl<S: fmt::Debug> fmt::Debug for Service<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("Service");
-        debug.field("store", &self.store).field("shutdown_timeout", &self.shutdown_timeout);
+        debug.field("store", &self.store).field("shutdown_timeout", &self.plan.shutdown_timeout);
         debug.finish_non_exhaustive()
     }
 }
@@ -118,29 +102,13 @@ impl<S: DedupStore + Clone> Service<S> {
     /// The variables `EINMAL_CONCURRENCY`, `EINMAL_RATE_LIMIT` and `EINMAL_RETENTION` override the settings of all
     /// consumers, or of one if its scope is appended. `EINMAL_LOG_FORMAT=json` selects JSON logs.
     pub fn builder(store: S) -> Self {
-        Self { defaults: &Defaults::RECOMMENDED, ..Self::new(store) }
+        Self { store, plan: Plan::new(&Defaults::RECOMMENDED) }
     }
 
     /// Like [`builder`](Self::builder), but with the defaults of version 0.1.2, for programs that rely on them.
     /// `docs/reference/upgrading.md` lists the differences.
     pub fn new(store: S) -> Self {
-        Self {
-            store,
-            defaults: &Defaults::SERVICE,
-            parts: Vec::new(),
-            destinations: Vec::new(),
-            job_queues: Vec::new(),
-            outbox_changes: Vec::new(),
-            publishers: publisher::Publishers::default(),
-            shutdown_timeout: Duration::from_secs(25),
-            shutdown_delay: None,
-            clock: None,
-            traces: None,
-            #[cfg(feature = "http")]
-            servers: Vec::new(),
-            #[cfg(feature = "ops")]
-            ops: ops::Ops::default(),
-        }
+        Self { store, plan: Plan::new(&Defaults::SERVICE) }
     }
 
     /// Runs `handler` once for each message ID of a broker's topic, stream or queue, or of a job queue.
@@ -153,11 +121,10 @@ impl<S: DedupStore + Clone> Service<S> {
         handler: impl IntoHandler<S>,
     ) -> Self {
         let consumer = consumer.into();
-        self.job_queues.extend(consumer.source.job_queue().map(str::to_owned));
-        self.add(move |wiring| {
-            let name = consumer.source.describe();
-            consumer.build(wiring, handler).with_context(|| format!("{name} can't start"))
-        })
+        self.plan.job_queues.extend(consumer.source.job_queue().map(str::to_owned));
+        let handler = ErasedHandler::new(handler, self.store.clone());
+        self.plan.parts.push(consumer.into_part(handler));
+        self
     }
 
     /// Adds a destination for the messages that handlers send [to](einmal::outbox::Message::to) `name`.
@@ -165,14 +132,14 @@ impl<S: DedupStore + Clone> Service<S> {
     /// Every handler of the service may send to it. The messages are stored with the handler's outcome, and the
     /// service runs a [relay](einmal::relay) that delivers them.
     pub fn destination(mut self, name: impl Into<String>, destination: impl Destination) -> Self {
-        self.destinations.push((name.into(), Arc::new(destination)));
+        self.plan.destinations.push((name.into(), Arc::new(destination)));
         self
     }
 
     /// Changes the outbox, which starts with the service's [destinations](Self::destination) and job queues. Use it
     /// to set limits, or to add a destination whose relay or job worker runs in another process.
     pub fn outbox(mut self, change: impl FnOnce(Outbox) -> Outbox + Send + 'static) -> Self {
-        self.outbox_changes.push(Box::new(change));
+        self.plan.outbox_changes.push(Box::new(change));
         self
     }
 
@@ -207,7 +174,7 @@ impl<S: DedupStore + Clone> Service<S> {
     /// The default is 25 s, which fits within the 30 s that Kubernetes waits before it kills a pod.
     #[doc(alias("grace_period", "drain"))]
     pub const fn shutdown_timeout(mut self, timeout: Duration) -> Self {
-        self.shutdown_timeout = timeout;
+        self.plan.shutdown_timeout = timeout;
         self
     }
 
@@ -219,14 +186,14 @@ impl<S: DedupStore + Clone> Service<S> {
     /// `KUBERNETES_SERVICE_HOST`. Otherwise it is zero. Set it to zero if your pod has a `preStop` sleep.
     #[doc(alias("preStop", "lame_duck"))]
     pub const fn shutdown_delay(mut self, delay: Duration) -> Self {
-        self.shutdown_delay = Some(delay);
+        self.plan.shutdown_delay = Some(delay);
         self
     }
 
     /// Sets the clock of all parts, for tests. Give the store and the job queues the same clock. The shutdown uses
     /// Tokio's timers.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
-        self.clock = Some(clock);
+        self.plan.clock = Some(clock);
         self
     }
 
@@ -244,8 +211,7 @@ impl<S: DedupStore + Clone> Service<S> {
     /// Dropping the future stops all parts without a drain. No message is lost, but claims last until their leases
     /// expire. Use [`run_until`](Self::run_until) instead.
     pub async fn run(self) -> anyhow::Result<()> {
-        let signalled = signals::watch().context("the signal handlers could not be installed")?;
-        self.run_until(signalled.cancelled_owned()).await
+        self.plan.run(ErasedStore::new(self.store)).await
     }
 
     /// Like [`run`](Self::run), but shuts down when `shutdown` completes, and does not handle signals. Use it in
@@ -254,97 +220,14 @@ impl<S: DedupStore + Clone> Service<S> {
     /// # Errors
     /// The same as for [`run`](Self::run).
     pub async fn run_until(self, shutdown: impl Future) -> anyhow::Result<()> {
-        let store = self.store.clone();
-        match self.build() {
-            Ok(parts) => Box::pin(parts.run(store, shutdown)).await,
-            Err(error) => {
-                // The cause of the failed start matters more than an error from closing.
-                let _ = store.close_store().await;
-                Err(error)
-            }
-        }
+        self.plan.run_until(ErasedStore::new(self.store), shutdown).await
     }
 
     pub(crate) fn add(
         mut self,
-        build: impl FnOnce(&mut Wiring<S>) -> anyhow::Result<()> + Send + 'static,
+        build: impl FnOnce(&mut Wiring) -> anyhow::Result<()> + Send + 'static,
     ) -> Self {
-        self.parts.push(Box::new(build));
+        self.plan.parts.push(Box::new(build));
         self
     }
-
-    fn build(mut self) -> anyhow::Result<Parts> {
-        let mut variables = Variables::from_process(self.defaults);
-        logs::start(variables.json_logs());
-        variables.check(self.defaults)?;
-        crate::store::apply_defaults(&self.store, self.defaults);
-        #[cfg(feature = "http")]
-        let serves_http = !self.servers.is_empty();
-        #[cfg(not(feature = "http"))]
-        let serves_http = false;
-        let deadline = Deadline::new(self.shutdown_timeout, self.shutdown_delay, serves_http)?;
-        // The recorder comes first, because a part registers some of its metrics when it is built.
-        #[cfg(feature = "ops")]
-        let ops = std::mem::take(&mut self.ops).bind()?;
-        let outbox = self.build_outbox();
-        let mut wiring =
-            Wiring::new(self.store, self.defaults, variables, outbox, deadline.drain(), self.traces);
-        wiring.clock = self.clock;
-        self.parts.into_iter().try_for_each(|build| build(&mut wiring))?;
-        #[cfg(feature = "http")]
-        http::add_servers(self.servers, &mut wiring)?;
-        wiring.variables.check(wiring.defaults)?;
-        wiring.variables.warn_of_unused();
-        let relay = build_relay(self.destinations, &mut wiring).context("the relay can't start")?;
-        self.publishers.start(&wiring)?;
-        if wiring.parts.is_empty() && relay.is_none() {
-            let problem = "has nothing to run: call `consume`, `destination`, `serve` or `task`";
-            return Err(InvalidSetting::new("service", problem).into());
-        }
-        #[cfg(feature = "ops")]
-        let ops = ops.map(|ops| ops.server(&wiring));
-        #[cfg(not(feature = "ops"))]
-        let ops = None;
-        Ok(Parts {
-            intake: wiring.parts,
-            stop_intake: wiring.stop,
-            stop_serving: wiring.stop_serving,
-            relay,
-            ops,
-            deadline,
-        })
-    }
-
-    /// Returns `None` if nothing can be sent, so that such a service needs no queue in its store.
-    fn build_outbox(&mut self) -> Option<Outbox> {
-        let names: Vec<_> = self.destinations.iter().map(|(name, _)| name).chain(&self.job_queues).collect();
-        if names.is_empty() && self.outbox_changes.is_empty() {
-            return None;
-        }
-        let mut outbox = Outbox::new(names);
-        if let Some(traces) = self.traces {
-            outbox = outbox.trace(traces.headers);
-        }
-        Some(self.outbox_changes.drain(..).fold(outbox, |outbox, change| change(outbox)))
-    }
-}
-
-fn build_relay<S: DedupStore + Clone>(
-    destinations: Vec<(String, Arc<dyn Destination>)>,
-    wiring: &mut Wiring<S>,
-) -> Result<Option<(Relay, Vec<String>)>, InvalidSetting> {
-    if destinations.is_empty() {
-        return Ok(None);
-    }
-    let (mut relay, mut names) = (Relay::builder(wiring.store.clone()).defaults(wiring.defaults), Vec::new());
-    for (name, destination) in destinations {
-        relay = relay.destination(&name, destination);
-        names.push(name);
-    }
-    if let Some(traces) = wiring.traces {
-        relay = relay.on_span(traces.on_outgoing);
-    }
-    let relay = wiring.clock.clone().into_iter().fold(relay, |relay, clock| relay.clock(clock)).build()?;
-    wiring.health.push((runner::RELAY.to_owned(), relay.health().clone()));
-    Ok(Some((relay, names)))
 }

@@ -26,7 +26,13 @@ pub use einmal_postgres::{inbox, inbox_with};
 /// Fails if the directory is open in another process, is damaged, or can't be written.
 #[cfg(feature = "sled")]
 pub async fn sled(path: impl AsRef<std::path::Path>) -> anyhow::Result<einmal::SledStore> {
-    Ok(einmal::SledStore::open(embedded_config(path.as_ref())?).await?)
+    let opening = open_sled(path.as_ref())?;
+    Ok(opening.await?)
+}
+
+#[cfg(feature = "sled")]
+fn open_sled(path: &std::path::Path) -> anyhow::Result<Opening<einmal::SledStore>> {
+    Ok(Box::pin(einmal::SledStore::open(embedded_config(path)?)))
 }
 
 /// Opens the fjall store in the directory `path`, and creates it if it does not exist.
@@ -38,8 +44,18 @@ pub async fn sled(path: impl AsRef<std::path::Path>) -> anyhow::Result<einmal::S
 /// Fails if the directory is open in another process, is damaged, or can't be written.
 #[cfg(feature = "fjall")]
 pub async fn fjall(path: impl AsRef<std::path::Path>) -> anyhow::Result<einmal::FjallStore> {
-    Ok(einmal::FjallStore::open(embedded_config(path.as_ref())?).await?)
+    let opening = open_fjall(path.as_ref())?;
+    Ok(opening.await?)
 }
+
+#[cfg(feature = "fjall")]
+fn open_fjall(path: &std::path::Path) -> anyhow::Result<Opening<einmal::FjallStore>> {
+    Ok(Box::pin(einmal::FjallStore::open(embedded_config(path)?)))
+}
+
+/// The future is boxed so that it is compiled in this crate, instead of in the user's.
+#[cfg(any(feature = "sled", feature = "fjall"))]
+type Opening<S> = futures_util::future::BoxFuture<'static, Result<S, einmal::StoreError>>;
 
 /// The size limit carries several hundred messages a second on sled for the default retention of eight days.
 #[cfg(any(feature = "sled", feature = "fjall"))]
@@ -69,7 +85,7 @@ pub async fn redis(url: impl AsRef<str>) -> anyhow::Result<einmal_redis::RedisSt
     Ok(einmal_redis::RedisStore::connect(einmal_redis::RedisConfig::new(url)?).await?)
 }
 
-pub(crate) fn apply_defaults(store: &impl DedupStore, defaults: &Defaults) {
+pub(crate) fn apply_defaults(store: &dyn DedupStore, defaults: &Defaults) {
     let Some(state) = store.local_state() else { return };
     if defaults.derives_store_limits {
         state.derive_limits();

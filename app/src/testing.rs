@@ -189,24 +189,11 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
     /// If a format splits the message, its events run in order until one has to be delivered again. Once all are
     /// settled, the outcome is `DeadLettered` if any event was, or else `Handled` if any ran.
     pub async fn process(&self, delivery: &Delivery) -> Outcome {
-        self.note_leftovers().await;
+        note_leftovers(&self.store, self.run_id, &self.destinations).await;
         let disposition = self.idempotent().process(delivery, &CancellationToken::new()).await;
         let error = self.idempotent().take_latest_error();
         *lock(&self.last_error) = error.inspect(|error| eprintln!("the attempt failed: {error}"));
-        match disposition {
-            Disposition::Settle(Settled::Duplicate(_) | Settled::FailedBefore(_)) => Outcome::Duplicate,
-            Disposition::Settle(Settled::DeadLettered { .. }) => Outcome::DeadLettered,
-            Disposition::Settle(Settled::Ignored) => Outcome::Skipped,
-            Disposition::Settle(Settled::Passed { .. }) if self.idempotent().uses_store() => Outcome::Skipped,
-            Disposition::Settle(_) => Outcome::Handled,
-            Disposition::Later { why: Later::Failed, .. } => {
-                // Stores count in whole milliseconds, so the next attempt is due after twice the backoff.
-                tokio::time::sleep(2 * HARNESS_BACKOFF.max).await;
-                Outcome::Retry
-            }
-            Disposition::Later { .. } => Outcome::Postponed,
-            Disposition::Unsettled(cause) => Outcome::Unsettled(cause.to_string()),
-        }
+        to_outcome(disposition, self.idempotent().uses_store()).await
     }
 
     /// Returns the error and its causes if the latest delivery ended in a failed attempt. The error is also printed,
@@ -224,8 +211,8 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
 
     /// Returns the messages that are stored for `destination`, with their keys and headers.
     pub async fn sent_messages(&self, destination: &str) -> Vec<Outgoing> {
-        self.note_leftovers().await;
-        let mut messages = or_panic(self.stored_messages(destination).await);
+        note_leftovers(&self.store, self.run_id, &self.destinations).await;
+        let mut messages = or_panic(stored_messages(&self.store, destination).await);
         if let Some(run_id) = self.run_id
             && let Some(leftovers) = lock(&LEFTOVERS).get(&(run_id, destination.to_owned()))
         {
@@ -247,32 +234,6 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
             .with_headers(vec![(self.id_header.clone().into(), Some(id.to_owned().into()))])
     }
 
-    async fn stored_messages(&self, destination: &str) -> anyhow::Result<Vec<Outgoing>> {
-        let queue = self.store.queue().ok_or_else(|| anyhow::anyhow!("the store has no outbox"))?;
-        let (name, mut entries, mut after) = (QueueName::new(destination)?, Vec::new(), None);
-        loop {
-            let page = queue.list(&name, ListKind::Waiting, after, 100).await?;
-            entries.extend(page.entries);
-            after = page.next;
-            if after.is_none() {
-                entries.sort_by_key(|entry| entry.number);
-                return Ok(entries.iter().filter_map(Outgoing::from_listed).collect());
-            }
-        }
-    }
-
-    async fn note_leftovers(&self) {
-        let Some(run_id) = self.run_id else { return };
-        for destination in &self.destinations {
-            let key = (run_id, destination.clone());
-            let is_noted = lock(&LEFTOVERS).contains_key(&key);
-            // A test may begin with a store outage, which its delivery reports.
-            if !is_noted && let Ok(messages) = self.stored_messages(destination).await {
-                lock(&LEFTOVERS).entry(key).or_insert_with(|| messages.iter().map(Outgoing::id).collect());
-            }
-        }
-    }
-
     fn idempotent(&self) -> &Idempotent<S, R> {
         self.idempotent.get_or_init(|| {
             let mut settings =
@@ -290,6 +251,51 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
 impl<S, R> fmt::Debug for Harness<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Harness").field("destinations", &self.destinations).finish_non_exhaustive()
+    }
+}
+
+// These functions are outside `Harness`, whose methods are compiled for each store and handler.
+
+async fn to_outcome(disposition: Disposition, uses_store: bool) -> Outcome {
+    match disposition {
+        Disposition::Settle(Settled::Duplicate(_) | Settled::FailedBefore(_)) => Outcome::Duplicate,
+        Disposition::Settle(Settled::DeadLettered { .. }) => Outcome::DeadLettered,
+        Disposition::Settle(Settled::Ignored) => Outcome::Skipped,
+        Disposition::Settle(Settled::Passed { .. }) if uses_store => Outcome::Skipped,
+        Disposition::Settle(_) => Outcome::Handled,
+        Disposition::Later { why: Later::Failed, .. } => {
+            // Stores count in whole milliseconds, so the next attempt is due after twice the backoff.
+            tokio::time::sleep(2 * HARNESS_BACKOFF.max).await;
+            Outcome::Retry
+        }
+        Disposition::Later { .. } => Outcome::Postponed,
+        Disposition::Unsettled(cause) => Outcome::Unsettled(cause.to_string()),
+    }
+}
+
+async fn stored_messages(store: &dyn DedupStore, destination: &str) -> anyhow::Result<Vec<Outgoing>> {
+    let queue = store.queue().ok_or_else(|| anyhow::anyhow!("the store has no outbox"))?;
+    let (name, mut entries, mut after) = (QueueName::new(destination)?, Vec::new(), None);
+    loop {
+        let page = queue.list(&name, ListKind::Waiting, after, 100).await?;
+        entries.extend(page.entries);
+        after = page.next;
+        if after.is_none() {
+            entries.sort_by_key(|entry| entry.number);
+            return Ok(entries.iter().filter_map(Outgoing::from_listed).collect());
+        }
+    }
+}
+
+async fn note_leftovers(store: &dyn DedupStore, run_id: Option<u64>, destinations: &BTreeSet<String>) {
+    let Some(run_id) = run_id else { return };
+    for destination in destinations {
+        let key = (run_id, destination.clone());
+        let is_noted = lock(&LEFTOVERS).contains_key(&key);
+        // A test may begin with a store outage, which its delivery reports.
+        if !is_noted && let Ok(messages) = stored_messages(store, destination).await {
+            lock(&LEFTOVERS).entry(key).or_insert_with(|| messages.iter().map(Outgoing::id).collect());
+        }
     }
 }
 

@@ -23,8 +23,9 @@ impl<S: DedupStore + Clone> Service<S> {
     /// The layers of the served router do not apply to these routes; see [`Api::layer`]. That router must not have the
     /// same method and path, because axum panics on overlapping routes.
     pub fn api(self, api: Api) -> Self {
+        let store = self.store.clone();
         self.add(|wiring| {
-            let layer = IdempotencyLayer::builder(wiring.store.clone());
+            let layer = IdempotencyLayer::builder(store);
             api.build(layer, wiring).context("the API can't start")
         })
     }
@@ -34,20 +35,17 @@ impl<S: TransactionalStore + Clone> Service<S> {
     /// Like [`api`](Self::api), but handlers can also take the [transaction](super::Tx) that stores their response.
     pub fn api_in_tx(self, mut api: Api) -> Self {
         api.router = api.router.layer(map_request(offer_tx::<S>));
+        let store = self.store.clone();
         self.add(|wiring| {
-            wiring.store.tx_capacity().inspect(|capacity| capacity.reserve_for_routes());
-            let layer = IdempotencyLayer::builder_in_tx(wiring.store.clone());
+            store.tx_capacity().inspect(|capacity| capacity.reserve_for_routes());
+            let layer = IdempotencyLayer::builder_in_tx(store);
             api.build(layer, wiring).context("the API can't start")
         })
     }
 }
 
 impl Api {
-    fn build<S: DedupStore>(
-        self,
-        layer: IdempotencyLayerBuilder,
-        wiring: &mut Wiring<S>,
-    ) -> Result<(), InvalidSetting> {
+    fn build(self, layer: IdempotencyLayerBuilder, wiring: &mut Wiring) -> Result<(), InvalidSetting> {
         let Self { router, changes, outer_layers, accept, operations_path } = self;
         // Neither authentication nor idempotency would cover a fallback.
         let router = router.reset_fallback();
@@ -77,12 +75,12 @@ impl Api {
 }
 
 /// Adds the worker of long-running operations, and returns their routes together with those that clients poll.
-fn add_operations<S: DedupStore>(
+fn add_operations(
     router: Router,
     layer: IdempotencyLayerBuilder,
     accept: Accept,
     path: Option<String>,
-    wiring: &mut Wiring<S>,
+    wiring: &mut Wiring,
 ) -> Result<(Router, IdempotencyLayer), InvalidSetting> {
     let path = path.or_else(|| Some(accept.operations().parse::<Uri>().ok()?.path().to_owned()));
     let scope = format!("http:{}", accept.name());
@@ -112,6 +110,6 @@ fn add_operations<S: DedupStore>(
         return Err(InvalidSetting::new("name", problem));
     }
     let (health, stop) = (worker.health().clone(), wiring.stop_serving.clone());
-    wiring.add_worker(name, health, async move { Box::pin(worker.run(stop)).await.map_err(without_repeats) });
+    wiring.add_worker(name, health, Box::pin(async move { worker.run(stop).await.map_err(without_repeats) }));
     Ok((routes.nest_service(path, operations), layer))
 }

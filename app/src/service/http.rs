@@ -88,7 +88,7 @@ impl<S: DedupStore + Clone> Service<S> {
     /// flight get the same drain period as handlers. Call this once for each address. APIs and webhook receivers are
     /// mounted on the first.
     pub fn serve(mut self, address: impl Into<Listen>, router: Router) -> Self {
-        self.servers.push((address.into(), router));
+        self.plan.servers.push((address.into(), router));
         self
     }
 }
@@ -103,10 +103,7 @@ pub(crate) struct Mount {
     pub(crate) drain: Box<dyn FnOnce(Duration) -> BoxFuture<'static, usize> + Send>,
 }
 
-pub(super) fn add_servers<S: DedupStore>(
-    servers: Vec<(Listen, Router)>,
-    wiring: &mut Wiring<S>,
-) -> anyhow::Result<()> {
+pub(super) fn add_servers(servers: Vec<(Listen, Router)>, wiring: &mut Wiring) -> anyhow::Result<()> {
     if let Some(Mount { purpose, .. }) = wiring.mounts.first().filter(|_| servers.is_empty()) {
         let problem = format!("must be called to {purpose}, as in `serve(\"0.0.0.0:8080\", Router::new())`");
         return Err(InvalidSetting::new("serve", problem).into());

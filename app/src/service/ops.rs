@@ -34,7 +34,7 @@ impl<S: DedupStore + Clone> Service<S> {
     /// This installs the global metrics recorder. If the program has installed its own, `/metrics` responds with 404.
     #[doc(alias("health", "metrics", "prometheus", "probes"))]
     pub fn serve_ops(mut self, address: impl Into<Listen>) -> Self {
-        self.ops.listen = Some(address.into());
+        self.plan.ops.listen = Some(address.into());
         self
     }
 
@@ -49,7 +49,7 @@ impl<S: DedupStore + Clone> Service<S> {
         configure: impl FnOnce(einmal_admin::Admin) -> einmal_admin::Admin,
     ) -> Self {
         let operator = einmal::operator::Operator::new(self.store.clone());
-        self.ops.admin = Some(configure(einmal_admin::Admin::new(operator, name)).router());
+        self.plan.ops.admin = Some(configure(einmal_admin::Admin::new(operator, name)).router());
         self
     }
 }
@@ -89,7 +89,7 @@ pub(super) struct BoundOps {
 }
 
 impl BoundOps {
-    pub(super) fn server<S>(self, wiring: &Wiring<S>) -> Part {
+    pub(super) fn server(self, wiring: &Wiring) -> Part {
         let Self { listener, address, admin, recorder } = self;
         let probes = Arc::new(Probes { parts: wiring.health.clone(), stopping: wiring.stop.clone() });
         let probe = |passes: fn(&Health) -> bool| {

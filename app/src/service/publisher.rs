@@ -46,7 +46,7 @@ enum OutboxState {
 pub(super) struct Publishers(watch::Sender<OutboxState>);
 
 impl Publishers {
-    pub(super) fn start<S: DedupStore + Clone>(&self, wiring: &Wiring<S>) -> anyhow::Result<()> {
+    pub(super) fn start(&self, wiring: &Wiring) -> anyhow::Result<()> {
         let settings =
             wiring.clock.clone().into_iter().fold(Settings::new(Scope::new("outbox")?), Settings::clock);
         let outbox = wiring.outbox.clone().filter(|_| !self.0.is_closed());
@@ -66,7 +66,7 @@ impl<S: DedupStore + Clone> Service<S> {
     /// soon as the service runs.
     #[must_use]
     pub fn publisher(&self) -> Publisher<S> {
-        Publisher { store: self.store.clone(), outbox: self.publishers.0.subscribe() }
+        Publisher { store: self.store.clone(), outbox: self.plan.publishers.0.subscribe() }
     }
 }
 

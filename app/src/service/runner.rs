@@ -9,9 +9,10 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use einmal::relay::Relay;
 use einmal::{DedupStore, InvalidSetting};
+use futures_util::future::BoxFuture;
 use tokio::task::{Id, JoinSet};
 use tokio::time::{Instant, sleep, timeout_at};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::wiring::Part;
 use crate::service::failure::without_repeats;
@@ -87,11 +88,10 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    pub(super) async fn run(self, store: impl DedupStore, shutdown: impl Future) -> anyhow::Result<()> {
+    pub(super) fn start(self, store: Box<dyn DedupStore>) -> Running {
         let Self { intake, stop_intake, stop_serving, relay, ops, deadline } = self;
-        let (stop_relay, mut errors) = (CancellationToken::new(), FirstError::default());
-        // A task may have passed its token on, so cancel it even if this future is dropped.
-        let _stop_on_drop = (stop_intake.drop_guard_ref(), stop_serving.drop_guard_ref());
+        let stop_relay = CancellationToken::new();
+        let (stop_intake, stop_serving) = (stop_intake.drop_guard(), stop_serving.drop_guard());
         let (relay, destinations) = relay.unzip();
         let relay = relay.map(|relay| -> Part {
             let stop = stop_relay.clone();
@@ -100,26 +100,66 @@ impl Parts {
                 Box::pin(async move { relay.run(stop).await.map(drop).map_err(without_repeats) }),
             )
         });
-        let (mut intake, mut relay, mut ops) = (Group::start(intake), Group::start(relay), Group::start(ops));
+        let (intake, relay, ops) = (Group::start(intake), Group::start(relay), Group::start(ops));
         tracing::info!("the service has started");
+        Running { ops, relay, intake, stop_intake, stop_serving, stop_relay, destinations, deadline, store }
+    }
+}
 
-        let failure = tokio::select! {
-            _ = shutdown => None,
-            error = intake.first_failure() => Some(error),
-            error = relay.first_failure() => Some(error),
-            error = ops.first_failure() => Some(error),
-        };
+/// The parts of a service that has started. Dropping it aborts them.
+pub(super) struct Running {
+    ops: Group,
+    relay: Group,
+    intake: Group,
+    // A task may have passed its token on, so these two are cancelled even if the service is dropped.
+    stop_intake: DropGuard,
+    stop_serving: DropGuard,
+    stop_relay: CancellationToken,
+    /// The names of the relay's destinations.
+    destinations: Option<Vec<String>>,
+    deadline: Deadline,
+    store: Box<dyn DedupStore>,
+}
+
+impl Running {
+    pub(super) fn first_failure(&mut self) -> BoxFuture<'_, anyhow::Error> {
+        Box::pin(async move {
+            tokio::select! {
+                error = self.intake.first_failure() => error,
+                error = self.relay.first_failure() => error,
+                error = self.ops.first_failure() => error,
+            }
+        })
+    }
+
+    pub(super) fn shut_down(self, failure: Option<anyhow::Error>) -> BoxFuture<'static, anyhow::Result<()>> {
+        Box::pin(self.stop_in_order(failure))
+    }
+
+    async fn stop_in_order(self, failure: Option<anyhow::Error>) -> anyhow::Result<()> {
+        let Self {
+            store,
+            deadline,
+            destinations,
+            stop_relay,
+            stop_serving,
+            stop_intake,
+            intake,
+            relay,
+            mut ops,
+        } = self;
+        let mut errors = FirstError::default();
         let started = Instant::now();
         failure.into_iter().for_each(|error| errors.report(error));
         tracing::info!(timeout = ?deadline.timeout, "shutting down: running handlers may finish");
 
-        stop_intake.cancel();
+        stop_intake.disarm().cancel();
         // After a failure, no load balancer is about to remove this process, and a delay would only postpone the restart.
         if errors.0.is_none() && !deadline.delay.is_zero() {
             tracing::info!(delay = ?deadline.delay, "still serving HTTP, until load balancers have removed this process");
             sleep(deadline.delay).await;
         }
-        stop_serving.cancel();
+        stop_serving.disarm().cancel();
         for name in intake.finish(started + deadline.intake(), &mut errors).await {
             errors.report(anyhow!(
                 "{name} did not stop within {:?}, and was interrupted; if it needs longer, raise `shutdown_timeout`",
@@ -131,7 +171,7 @@ impl Parts {
         if let Some(destinations) = destinations.filter(|_| !relay.tasks.is_empty()) {
             // Half of the remaining time is left for the deliveries that are then in flight.
             let limit = MAX_FLUSH.min(relay_deadline.saturating_duration_since(Instant::now()) / 2);
-            let _ = tokio::time::timeout(limit, outbox_emptied(&store, &destinations)).await;
+            let _ = tokio::time::timeout(limit, outbox_emptied(&*store, &destinations)).await;
         }
         stop_relay.cancel();
         if !relay.finish(relay_deadline, &mut errors).await.is_empty() {
@@ -154,7 +194,7 @@ impl Parts {
 }
 
 /// Completes when no message waits for one of `destinations`, or when the store can't tell.
-async fn outbox_emptied(store: &impl DedupStore, destinations: &[String]) {
+async fn outbox_emptied(store: &dyn DedupStore, destinations: &[String]) {
     let Some(queue) = store.queue() else { return };
     let is_ours = |queue: &str| destinations.iter().any(|name| name == queue);
     while let Ok(queues) = queue.look().await

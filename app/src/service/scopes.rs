@@ -1,6 +1,6 @@
 //! Detects workers of one service that share a scope, and therefore take each other's messages from the store.
 
-use std::any::{Any, TypeId};
+use std::any::TypeId;
 
 use einmal::defaults::Defaults;
 use einmal::worker::{HealthCell, IssueKind};
@@ -16,9 +16,9 @@ pub(crate) struct ScopeUser {
 }
 
 impl ScopeUser {
-    pub(crate) fn consumer(name: &str, declared: String, set: Option<&Scope>, handler: &impl Any) -> Self {
+    pub(crate) fn consumer(name: &str, declared: String, set: Option<&Scope>, handler: TypeId) -> Self {
         let scope = set.map_or(declared.as_str(), Scope::as_str).to_owned();
-        Self { name: name.to_owned(), scope, declared: Some(declared), handler: Any::type_id(handler) }
+        Self { name: name.to_owned(), scope, declared: Some(declared), handler }
     }
 
     #[cfg(feature = "webhook")]

@@ -25,10 +25,10 @@ impl<S: DedupStore + Clone> Service<S> {
     /// `unavailable`, `commit_refused`, `store`, `panic` or `timeout`.
     #[doc(alias("opentelemetry", "tracing"))]
     pub fn continue_traces(mut self) -> Self {
-        if self.defaults.conventional_span_names {
+        if self.plan.defaults.conventional_span_names {
             return self.conventional_span_names();
         }
-        self.traces.get_or_insert(TraceHooks { on_delivery, on_outgoing, headers });
+        self.plan.traces.get_or_insert(TraceHooks { on_delivery, on_outgoing, headers });
         self
     }
 
@@ -36,7 +36,8 @@ impl<S: DedupStore + Clone> Service<S> {
     /// semantic conventions: `process orders` instead of `einmal.attempt`, and `send invoices` instead of
     /// `einmal.deliver`. Under [`Service::builder`], `continue_traces` already does this.
     pub fn conventional_span_names(mut self) -> Self {
-        self.traces = Some(TraceHooks { on_delivery: name_delivery, on_outgoing: name_outgoing, headers });
+        self.plan.traces =
+            Some(TraceHooks { on_delivery: name_delivery, on_outgoing: name_outgoing, headers });
         self
     }
 }

@@ -1,6 +1,9 @@
 //! Mounts webhook receivers on a service's HTTP server, and drains their handlers at shutdown.
 
+use std::any::{Any, TypeId};
+
 use anyhow::Context as _;
+use einmal::jobs::JobWorker;
 use einmal::{DedupStore, InvalidSetting};
 use einmal_http::webhook::{WebhookReceiver, WebhookReceiverBuilder};
 
@@ -8,7 +11,7 @@ use super::Service;
 use super::environment::PartKind;
 use super::http::Mount;
 use super::scopes::ScopeUser;
-use super::wiring::Wiring;
+use super::wiring::{BuildPart, Wiring};
 use crate::handler::IntoHandler;
 use crate::service::failure::without_repeats;
 
@@ -45,14 +48,12 @@ impl<S: DedupStore + Clone> Service<S> {
         receiver: WebhookReceiverBuilder,
         handler: impl IntoHandler<S>,
     ) -> Self {
-        self.add_webhook(path.into(), receiver, move |receiver, wiring, path| {
-            let overrides =
-                |scope: &str, code| wiring.variables.overrides(scope, code, PartKind::WaitingWebhook);
-            let receiver = receiver.with_defaults(wiring.defaults, overrides);
-            let receiver = receiver.build_run(wiring.store.clone(), handler.into_run(&wiring.store))?;
-            wiring.health.push((format!("the webhook {path}"), receiver.health().clone()));
-            Ok(receiver)
-        })
+        let store = self.store.clone();
+        let build = move |receiver: WebhookReceiverBuilder| {
+            let run = handler.into_run(&store);
+            receiver.build_run(store, run)
+        };
+        self.add(waiting(path.into(), receiver, Box::new(build)))
     }
 
     /// Like [`webhook`](Self::webhook), but in [`accept` mode](WebhookReceiverBuilder::build_accepting): the sender
@@ -68,54 +69,76 @@ impl<S: DedupStore + Clone> Service<S> {
         receiver: WebhookReceiverBuilder,
         handler: impl IntoHandler<S>,
     ) -> Self {
-        self.add_webhook(path.into(), receiver, move |receiver, wiring, path| {
-            let overrides =
-                |scope: &str, code| wiring.variables.overrides(scope, code, PartKind::AcceptedWebhook);
-            let receiver = receiver.with_defaults(wiring.defaults, overrides);
-            let handler_type = std::any::Any::type_id(&handler);
-            let (store, run) = (wiring.store.clone(), handler.into_run(&wiring.store));
-            let (receiver, worker) =
-                receiver.build_accepting_run(store, run, |worker| wiring.with_defaults(worker))?;
-            let (health, stop) = (worker.health().clone(), wiring.stop_serving.clone());
-            wiring.scopes.add(
-                ScopeUser::webhook(path, worker.jobs().name(), handler_type),
-                &health,
-                wiring.defaults,
-            )?;
-            let run = async move { Box::pin(worker.run(stop)).await.map_err(without_repeats) };
-            wiring.add_worker(format!("the worker of the webhook {path}"), health, run);
-            Ok(receiver)
-        })
-    }
-
-    fn add_webhook<B>(self, path: String, mut receiver: WebhookReceiverBuilder, build: B) -> Self
-    where
-        B: FnOnce(WebhookReceiverBuilder, &mut Wiring<S>, &str) -> Result<WebhookReceiver, InvalidSetting>,
-        B: Send + 'static,
-    {
-        self.add(move |wiring| {
-            receiver = receiver.add_outbox(wiring.outbox.as_ref(), wiring.defaults);
-            receiver = wiring.clock.clone().into_iter().fold(receiver, WebhookReceiverBuilder::clock);
-            if let Some(traces) = wiring.traces {
-                receiver = receiver.add_span_hook(move |span, delivery| {
-                    span.record("messaging.system", "webhook");
-                    (traces.on_delivery)(span, delivery);
-                });
-            }
-            let built = check_path(&path, wiring).and_then(|()| build(receiver, wiring, &path));
-            let receiver = built.with_context(|| format!("the webhook {path} can't start"))?;
-            let route = receiver.clone();
-            wiring.mounts.push(Mount {
-                purpose: "receive webhooks",
-                add_to: Box::new(move |router| router.route_service(&path, route)),
-                drain: Box::new(move |timeout| Box::pin(async move { receiver.drain(timeout).await })),
-            });
-            Ok(())
-        })
+        let (store, handler_type) = (self.store.clone(), Any::type_id(&handler));
+        let build = move |receiver: WebhookReceiverBuilder, wiring: &Wiring| {
+            let run = handler.into_run(&store);
+            receiver.build_accepting_run(store, run, |worker| wiring.with_defaults(worker))
+        };
+        self.add(accepting(path.into(), receiver, handler_type, Box::new(build)))
     }
 }
 
-fn check_path<S>(path: &str, wiring: &mut Wiring<S>) -> Result<(), InvalidSetting> {
+// Only these two functions are compiled for each store and handler.
+type BuildWaiting = dyn FnOnce(WebhookReceiverBuilder) -> Result<WebhookReceiver, InvalidSetting> + Send;
+type BuildAccepting = dyn FnOnce(WebhookReceiverBuilder, &Wiring) -> Result<(WebhookReceiver, JobWorker), InvalidSetting>
+    + Send;
+
+fn waiting(path: String, receiver: WebhookReceiverBuilder, build: Box<BuildWaiting>) -> BuildPart {
+    mount(path, receiver, move |receiver, wiring, path| {
+        let overrides = |scope: &str, code| wiring.variables.overrides(scope, code, PartKind::WaitingWebhook);
+        let receiver = build(receiver.with_defaults(wiring.defaults, overrides))?;
+        wiring.health.push((format!("the webhook {path}"), receiver.health().clone()));
+        Ok(receiver)
+    })
+}
+
+fn accepting(
+    path: String,
+    receiver: WebhookReceiverBuilder,
+    handler_type: TypeId,
+    build: Box<BuildAccepting>,
+) -> BuildPart {
+    mount(path, receiver, move |receiver, wiring, path| {
+        let overrides =
+            |scope: &str, code| wiring.variables.overrides(scope, code, PartKind::AcceptedWebhook);
+        let receiver = receiver.with_defaults(wiring.defaults, overrides);
+        let (receiver, worker) = build(receiver, wiring)?;
+        let (health, stop) = (worker.health().clone(), wiring.stop_serving.clone());
+        let user = ScopeUser::webhook(path, worker.jobs().name(), handler_type);
+        wiring.scopes.add(user, &health, wiring.defaults)?;
+        let run = Box::pin(async move { worker.run(stop).await.map_err(without_repeats) });
+        wiring.add_worker(format!("the worker of the webhook {path}"), health, run);
+        Ok(receiver)
+    })
+}
+
+fn mount<B>(path: String, mut receiver: WebhookReceiverBuilder, build: B) -> BuildPart
+where
+    B: FnOnce(WebhookReceiverBuilder, &mut Wiring, &str) -> Result<WebhookReceiver, InvalidSetting>,
+    B: Send + 'static,
+{
+    Box::new(move |wiring| {
+        receiver = receiver.add_outbox(wiring.outbox.as_ref(), wiring.defaults);
+        receiver = wiring.clock.clone().into_iter().fold(receiver, WebhookReceiverBuilder::clock);
+        if let Some(traces) = wiring.traces {
+            receiver = receiver.add_span_hook(move |span, delivery| {
+                span.record("messaging.system", "webhook");
+                (traces.on_delivery)(span, delivery);
+            });
+        }
+        let built = check_path(&path, wiring).and_then(|()| build(receiver, wiring, &path));
+        let receiver = built.with_context(|| format!("the webhook {path} can't start"))?;
+        let route = receiver.clone();
+        wiring.mounts.push(Mount {
+            purpose: "receive webhooks",
+            add_to: Box::new(move |router| router.route_service(&path, route)),
+            drain: Box::new(move |timeout| Box::pin(async move { receiver.drain(timeout).await })),
+        });
+        Ok(())
+    })
+}
+
+fn check_path(path: &str, wiring: &mut Wiring) -> Result<(), InvalidSetting> {
     if !path.starts_with('/') {
         return Err(InvalidSetting::new("path", "must start with `/`"));
     }

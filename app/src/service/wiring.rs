@@ -1,5 +1,6 @@
 //! [`Wiring`]: what a service provides to each part that is built, and what it collects from them.
 
+use std::any::TypeId;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,19 +9,35 @@ use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
 use einmal::relay::Outgoing;
 use einmal::worker::{Adapter, HealthCell, Summary, WorkerBuilder, WorkerConfig};
-use einmal::{Clock, DedupStore, Delivery};
+use einmal::{Clock, DedupStore, Delivery, Run};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
 use super::environment::Variables;
 use super::scopes::Scopes;
+use crate::handler::IntoHandler;
 
 /// The name under which the health of the store is reported.
 pub(super) const STORE: &str = "the store";
 
 /// A long-running part of a service, with the name by which errors and logs refer to it.
 pub(crate) type Part = (String, BoxFuture<'static, anyhow::Result<()>>);
+
+/// Builds a part when the service starts.
+pub(crate) type BuildPart = Box<dyn FnOnce(&mut Wiring) -> anyhow::Result<()> + Send>;
+
+/// A handler without its type, so that the code that builds its worker is not compiled again for each handler.
+pub(crate) struct ErasedHandler {
+    pub(crate) type_id: TypeId,
+    pub(crate) into_run: Box<dyn FnOnce() -> Arc<dyn Run> + Send>,
+}
+
+impl ErasedHandler {
+    pub(super) fn new<S: DedupStore, H: IntoHandler<S>>(handler: H, store: S) -> Self {
+        Self { type_id: TypeId::of::<H>(), into_run: Box::new(move || Arc::new(handler.into_run(&store))) }
+    }
+}
 
 /// The functions that connect Einmal's spans to OpenTelemetry.
 #[derive(Clone, Copy)]
@@ -31,8 +48,8 @@ pub(crate) struct TraceHooks {
     pub(crate) headers: fn() -> HashMap<String, String>,
 }
 
-pub(crate) struct Wiring<S> {
-    pub(crate) store: S,
+pub(crate) struct Wiring {
+    pub(crate) store: Arc<dyn DedupStore>,
     pub(crate) defaults: &'static Defaults,
     pub(crate) variables: Variables,
     pub(crate) outbox: Option<Outbox>,
@@ -55,9 +72,9 @@ pub(crate) struct Wiring<S> {
     pub(crate) paths: std::collections::BTreeSet<String>,
 }
 
-impl<S: DedupStore> Wiring<S> {
+impl Wiring {
     pub(super) fn new(
-        store: S,
+        store: Arc<dyn DedupStore>,
         defaults: &'static Defaults,
         variables: Variables,
         outbox: Option<Outbox>,
@@ -88,15 +105,18 @@ impl<S: DedupStore> Wiring<S> {
     /// Applies the defaults that every worker of a service has.
     pub(crate) fn with_defaults<A: Adapter>(&self, builder: WorkerBuilder<A>) -> WorkerBuilder<A> {
         let builder = self.clock.clone().into_iter().fold(builder, WorkerBuilder::clock);
-        let drain = builder.worker_config().drain;
+        self.warn_if_unused(builder.worker_config().drain);
+        let builder = builder.with_defaults(self.defaults).drain(self.drain);
+        self.outbox.clone().into_iter().fold(builder, WorkerBuilder::outbox)
+    }
+
+    fn warn_if_unused(&self, drain: Duration) {
         if drain != self.drain && drain != WorkerConfig::default().drain {
             tracing::warn!(
                 ?drain,
                 "the `drain` of a webhook or a long-running operation has no effect in a service: set `shutdown_timeout` instead"
             );
         }
-        let builder = builder.with_defaults(self.defaults).drain(self.drain);
-        self.outbox.clone().into_iter().fold(builder, WorkerBuilder::outbox)
     }
 
     pub(crate) fn add_part(
@@ -112,7 +132,7 @@ impl<S: DedupStore> Wiring<S> {
         &mut self,
         name: String,
         health: HealthCell,
-        run: impl Future<Output = anyhow::Result<Summary>> + Send + 'static,
+        run: BoxFuture<'static, anyhow::Result<Summary>>,
     ) {
         self.health.push((name.clone(), health));
         let stop = self.stop.clone();

@@ -231,8 +231,19 @@ impl Adapter for KafkaTopics {
 
     fn join(
         self,
-        mut chosen: Chosen<DeadLetterTopic>,
+        chosen: Chosen<DeadLetterTopic>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
+    ) -> Result<KafkaWorker, KafkaBuildError> {
+        self.join_boxed(chosen, Box::new(worker))
+    }
+}
+
+impl KafkaTopics {
+    /// Takes a boxed function so that it is compiled in this crate, instead of in the user's.
+    fn join_boxed(
+        self,
+        mut chosen: Chosen<DeadLetterTopic>,
+        worker: Box<dyn FnOnce(Settings) -> Result<Worker, InvalidSetting> + '_>,
     ) -> Result<KafkaWorker, KafkaBuildError> {
         let Self { kafka: Kafka { client, password, tokens, tls }, topics, changes } = self;
         let config = KafkaConfig::builder(client).topics(topics).tls(tls);

@@ -1,0 +1,179 @@
+//! [`Plan`]: the parts and settings that a service has collected, and how they are built.
+//!
+//! The store's type is erased and the futures are boxed, so that this code is compiled once in this crate, instead of
+//! in the user's crate after every edit.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use einmal::defaults::Defaults;
+use einmal::outbox::Outbox;
+use einmal::relay::{Destination, Relay};
+use einmal::{Clock, DedupStore, InvalidSetting};
+use futures_util::future::BoxFuture;
+
+use super::environment::Variables;
+#[cfg(feature = "http")]
+use super::http;
+#[cfg(feature = "ops")]
+use super::ops;
+use super::runner::{self, Deadline, Parts, Running};
+use super::wiring::{BuildPart, TraceHooks, Wiring};
+use super::{logs, publisher, signals};
+
+/// Two clones of the user's store, because `close_store` does nothing on an `Arc` that has other owners.
+pub(super) struct ErasedStore {
+    for_parts: Arc<dyn DedupStore>,
+    to_close: Box<dyn DedupStore>,
+}
+
+impl ErasedStore {
+    pub(super) fn new(store: impl DedupStore + Clone) -> Self {
+        Self { to_close: Box::new(store.clone()), for_parts: Arc::new(store) }
+    }
+}
+
+pub(super) struct Plan {
+    pub(super) defaults: &'static Defaults,
+    pub(super) parts: Vec<BuildPart>,
+    pub(super) destinations: Vec<(String, Arc<dyn Destination>)>,
+    /// The job queues that have a worker here. Handlers may send to them.
+    pub(super) job_queues: Vec<String>,
+    pub(super) outbox_changes: Vec<Box<dyn FnOnce(Outbox) -> Outbox + Send>>,
+    pub(super) publishers: publisher::Publishers,
+    pub(super) shutdown_timeout: Duration,
+    pub(super) shutdown_delay: Option<Duration>,
+    pub(super) clock: Option<Arc<dyn Clock>>,
+    pub(super) traces: Option<TraceHooks>,
+    #[cfg(feature = "http")]
+    pub(super) servers: Vec<(http::Listen, axum::Router)>,
+    #[cfg(feature = "ops")]
+    pub(super) ops: ops::Ops,
+}
+
+impl Plan {
+    pub(super) fn new(defaults: &'static Defaults) -> Self {
+        Self {
+            defaults,
+            parts: Vec::new(),
+            destinations: Vec::new(),
+            job_queues: Vec::new(),
+            outbox_changes: Vec::new(),
+            publishers: publisher::Publishers::default(),
+            shutdown_timeout: Duration::from_secs(25),
+            shutdown_delay: None,
+            clock: None,
+            traces: None,
+            #[cfg(feature = "http")]
+            servers: Vec::new(),
+            #[cfg(feature = "ops")]
+            ops: ops::Ops::default(),
+        }
+    }
+
+    pub(super) fn run(self, store: ErasedStore) -> BoxFuture<'static, anyhow::Result<()>> {
+        Box::pin(async move {
+            let signalled = signals::watch().context("the signal handlers could not be installed")?;
+            self.run_until(store, signalled.cancelled_owned()).await
+        })
+    }
+
+    /// This stays generic, because `shutdown` need not be `Send`.
+    pub(super) async fn run_until(self, store: ErasedStore, shutdown: impl Future) -> anyhow::Result<()> {
+        let mut running = self.start(store).await?;
+        let failure = tokio::select! {
+            _ = shutdown => None,
+            error = running.first_failure() => Some(error),
+        };
+        running.shut_down(failure).await
+    }
+
+    fn start(self, store: ErasedStore) -> BoxFuture<'static, anyhow::Result<Running>> {
+        Box::pin(async move {
+            match self.build(store.for_parts) {
+                Ok(parts) => Ok(parts.start(store.to_close)),
+                Err(error) => {
+                    // The cause of the failed start matters more than an error from closing.
+                    let _ = store.to_close.close_store().await;
+                    Err(error)
+                }
+            }
+        })
+    }
+
+    fn build(mut self, store: Arc<dyn DedupStore>) -> anyhow::Result<Parts> {
+        let mut variables = Variables::from_process(self.defaults);
+        logs::start(variables.json_logs());
+        variables.check(self.defaults)?;
+        crate::store::apply_defaults(&*store, self.defaults);
+        #[cfg(feature = "http")]
+        let serves_http = !self.servers.is_empty();
+        #[cfg(not(feature = "http"))]
+        let serves_http = false;
+        let deadline = Deadline::new(self.shutdown_timeout, self.shutdown_delay, serves_http)?;
+        // The recorder comes first, because a part registers some of its metrics when it is built.
+        #[cfg(feature = "ops")]
+        let ops = std::mem::take(&mut self.ops).bind()?;
+        let outbox = self.build_outbox();
+        let mut wiring = Wiring::new(store, self.defaults, variables, outbox, deadline.drain(), self.traces);
+        wiring.clock = self.clock;
+        self.parts.into_iter().try_for_each(|build| build(&mut wiring))?;
+        #[cfg(feature = "http")]
+        http::add_servers(self.servers, &mut wiring)?;
+        wiring.variables.check(wiring.defaults)?;
+        wiring.variables.warn_of_unused();
+        let relay = build_relay(self.destinations, &mut wiring).context("the relay can't start")?;
+        self.publishers.start(&wiring)?;
+        if wiring.parts.is_empty() && relay.is_none() {
+            let problem = "has nothing to run: call `consume`, `destination`, `serve` or `task`";
+            return Err(InvalidSetting::new("service", problem).into());
+        }
+        #[cfg(feature = "ops")]
+        let ops = ops.map(|ops| ops.server(&wiring));
+        #[cfg(not(feature = "ops"))]
+        let ops = None;
+        Ok(Parts {
+            intake: wiring.parts,
+            stop_intake: wiring.stop,
+            stop_serving: wiring.stop_serving,
+            relay,
+            ops,
+            deadline,
+        })
+    }
+
+    /// Returns `None` if nothing can be sent, so that such a service needs no queue in its store.
+    fn build_outbox(&mut self) -> Option<Outbox> {
+        let names: Vec<_> = self.destinations.iter().map(|(name, _)| name).chain(&self.job_queues).collect();
+        if names.is_empty() && self.outbox_changes.is_empty() {
+            return None;
+        }
+        let mut outbox = Outbox::new(names);
+        if let Some(traces) = self.traces {
+            outbox = outbox.trace(traces.headers);
+        }
+        Some(self.outbox_changes.drain(..).fold(outbox, |outbox, change| change(outbox)))
+    }
+}
+
+fn build_relay(
+    destinations: Vec<(String, Arc<dyn Destination>)>,
+    wiring: &mut Wiring,
+) -> Result<Option<(Relay, Vec<String>)>, InvalidSetting> {
+    if destinations.is_empty() {
+        return Ok(None);
+    }
+    let (mut relay, mut names) =
+        (Relay::builder(Arc::clone(&wiring.store)).defaults(wiring.defaults), Vec::new());
+    for (name, destination) in destinations {
+        relay = relay.destination(&name, destination);
+        names.push(name);
+    }
+    if let Some(traces) = wiring.traces {
+        relay = relay.on_span(traces.on_outgoing);
+    }
+    let relay = wiring.clock.clone().into_iter().fold(relay, |relay, clock| relay.clock(clock)).build()?;
+    wiring.health.push((runner::RELAY.to_owned(), relay.health().clone()));
+    Ok(Some((relay, names)))
+}
