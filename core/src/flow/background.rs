@@ -15,6 +15,7 @@ use super::{Completion, Flow, Lease, Order, Write};
 use crate::claim::Transition;
 use crate::store::local::writes::InBacklog;
 use crate::store::queue::QueueChanges;
+use crate::task;
 
 /// The write that a finished handler still needs.
 pub(crate) enum Finished {
@@ -70,7 +71,7 @@ pub(crate) fn store(flow: &Arc<Flow>, order: Order, outcomes: impl IntoIterator<
     let outcomes: Vec<_> = outcomes.into_iter().map(to_entry).collect();
     // There is no runtime if the caller's future is dropped outside of one.
     if let (false, Ok(runtime)) = (outcomes.is_empty(), tokio::runtime::Handle::try_current()) {
-        runtime.spawn(write_all(Arc::clone(flow), order, outcomes));
+        task::spawn_on(&runtime, write_all(Arc::clone(flow), order, outcomes));
     }
 }
 

@@ -32,6 +32,7 @@ use crate::outcome::{Outcome, StoredResult};
 use crate::store::queue::{Entry, QueueChanges};
 use crate::store::queued_entry::QueuedEntry;
 use crate::store::tx_capacity::TxSlot;
+use crate::task;
 
 /// The timeout of a release, and the pause before it is retried.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -372,7 +373,7 @@ impl Lease {
         }
         if !failed.is_empty() {
             let clock = Arc::clone(&client.clock);
-            tokio::spawn(retry_releases(Arc::downgrade(leases), clock, client.lease, failed));
+            task::spawn(retry_releases(Arc::downgrade(leases), clock, client.lease, failed));
         }
     }
 
@@ -405,7 +406,7 @@ impl Drop for Lease {
             && !self.is_provisional()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            runtime.spawn(self.successor().release());
+            task::spawn_on(&runtime, self.successor().release());
         } else if let Some((leases, index)) = self.renewal.take() {
             drop(self.held.take_begun());
             self.held.journal.end_run();

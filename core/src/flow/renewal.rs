@@ -14,6 +14,7 @@ use crate::claim::{Refusal, SettleAnswer, SettleRequest, Transition};
 use crate::handler::HeldClaim;
 use crate::mode::Mode;
 use crate::names;
+use crate::task;
 
 /// The claims that a flow holds.
 #[derive(Debug)]
@@ -54,7 +55,7 @@ impl Leases {
         let index = table.entries.insert(Entry { held, mode, period_start: Some(sent_at) });
         if !std::mem::replace(&mut table.is_task_running, true) {
             drop(table);
-            tokio::spawn(RenewalTask(Some(Arc::clone(self))).run());
+            task::spawn(RenewalTask(Some(Arc::clone(self))).run());
         }
         index
     }

@@ -15,6 +15,7 @@ use crate::error::{InvalidSetting, StoreError, StoreErrorKind, timeout_error, wi
 use crate::store::DedupStore;
 use crate::store::queue::{Counts, Entry, QueueName};
 use crate::store::system_tables::{is_consumer_queue, is_internal};
+use crate::task;
 
 /// How long the store's counts are cached. The second value applies while the outbox is full.
 const CACHE_TTL: Duration = Duration::from_secs(1);
@@ -198,7 +199,7 @@ impl OutboxMonitor {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         self.watched.call_once(|| {
             let (outbox, clock) = (Arc::downgrade(self), Arc::clone(&self.clock));
-            runtime.spawn(async move {
+            task::spawn_on(&runtime, async move {
                 loop {
                     clock.sleep(NO_RELAY_AFTER / 2).await;
                     let Some(outbox) = outbox.upgrade() else { return };

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use tokio::task::{JoinError, JoinSet};
 
 use crate::cancellation::Signal;
@@ -26,9 +27,13 @@ impl Spawner {
     }
 
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let set = Arc::clone(&self.0);
         // Boxed, because these futures are large and the runtime moves a new task about a dozen times.
-        let task = std::panic::AssertUnwindSafe(Box::pin(task)).catch_unwind().map(move |ended| {
+        self.spawn_boxed(Box::pin(task));
+    }
+
+    fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
+        let set = Arc::clone(&self.0);
+        let task = std::panic::AssertUnwindSafe(task).catch_unwind().map(move |ended| {
             if let Err(panic) = ended {
                 // Raise the signal under the lock, so that from here on only `join` removes finished tasks.
                 let running = set.running.lock();

@@ -24,6 +24,7 @@ use crate::flow::Order;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
 use crate::names;
 use crate::policy::Backoff;
+use crate::task;
 
 const INITIAL_DELAY: Duration = Duration::from_millis(50);
 const MAX_DELAY: Duration = Duration::from_secs(1);
@@ -171,7 +172,7 @@ impl WaitState {
     fn end(self, shared: &Shared, cause: Cause, delay: Duration) {
         if let (Cause::DeadLetter { .. }, Some(issue)) = (cause, self.dead_letter) {
             let clock = Arc::clone(&shared.flow.clock);
-            tokio::spawn(async move {
+            task::spawn(async move {
                 clock.sleep(delay + 2 * MAX_DELAY).await;
                 drop(issue);
             });

@@ -16,6 +16,7 @@ use crate::error::{StoreError, StoreErrorKind, timeout_error};
 use crate::health::{HealthGauges, IssueKind};
 use crate::names;
 use crate::store::timed::TimedStore;
+use crate::task;
 
 /// The delay before each round of purging and measuring, unless expiry is behind. It is also how long one round may
 /// purge, so that a backlog of expired records does not delay the update of the gauges.
@@ -69,7 +70,7 @@ impl Maintenance {
         }
         let task = MaintenanceTask(local.clone());
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(run(task));
+            task::spawn_on(&runtime, run(task));
         }
     }
 }

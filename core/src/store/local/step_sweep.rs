@@ -19,6 +19,7 @@ use crate::outcome::FailReason;
 use crate::store::steps::{StepPage, StoredStep};
 use crate::store::system_tables::{archive_queue, is_internal};
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
+use crate::task;
 
 const PAGE_SIZE: usize = 256;
 /// The limits of the pause between two passes. The first pass begins after the shorter one.
@@ -62,7 +63,7 @@ impl StepSweep {
         let filter = handle.local().0.dead_letter_filter.get().copied();
         // A pass must see a completed record before it expires.
         let interval = (shortest_retention / 4).clamp(MIN_INTERVAL, MAX_INTERVAL);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let pause = match sweep_page(&store, &mut position.after, filter).await {
                 Ok(()) if position.after.is_some() => Duration::ZERO,
                 Ok(()) => interval,

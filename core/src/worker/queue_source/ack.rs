@@ -15,6 +15,7 @@ use crate::flow::retries::placeholder;
 use crate::outcome::FailReason;
 use crate::store::queue::Verdict;
 use crate::store::queued_entry::QueuedEntry;
+use crate::task;
 use crate::worker::in_flight::InFlight;
 use crate::worker::{Ack, Shared};
 
@@ -54,7 +55,7 @@ impl QueueAck {
 
     pub(super) fn finish_in_background(self, verdict: Verdict) {
         let finished = self.finish(verdict);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let mut ack = self;
             ack.is_finished = finished.await.is_ok();
             if !ack.is_finished {

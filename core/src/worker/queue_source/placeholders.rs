@@ -18,6 +18,7 @@ use crate::operator::Operator;
 use crate::queue_format::entry_id;
 use crate::store::missing_response;
 use crate::store::queue::{EntryId, History, ListKind, Verdict};
+use crate::task;
 
 /// The interval grows by this much for each held key, which limits the checks to 20 a second.
 const INTERVAL_PER_KEY: Duration = Duration::from_millis(50);
@@ -54,7 +55,7 @@ impl QueueAck {
     /// Removes this placeholder, unless the dead letter of `key` still exists or is being redriven.
     pub(super) fn check_placeholder(self, key: DedupKey) {
         let in_flight = Arc::clone(&self.in_flight);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let verdict = in_flight.check(&key).await.unwrap_or_else(|error| {
                 tracing::warn!(%key, %error, "a dead letter can't be checked, so it goes on holding its key");
                 in_flight.keep_holding()

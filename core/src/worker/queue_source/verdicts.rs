@@ -6,6 +6,7 @@ use tokio::sync::oneshot;
 
 use super::{InFlightEntries, MAX_BATCH, lock};
 use crate::store::queue::{EntryLocation, Verdict};
+use crate::task;
 
 #[derive(Default)]
 pub(super) struct Verdicts {
@@ -23,13 +24,13 @@ impl InFlightEntries {
     ) -> oneshot::Receiver<()> {
         let (this, (sender, receiver)) = (Arc::clone(self), oneshot::channel());
         if !is_pooled {
-            tokio::spawn(async move { this.write(vec![verdict], vec![sender], false).await });
+            task::spawn(async move { this.write(vec![verdict], vec![sender], false).await });
             return receiver;
         }
         let mut verdicts = lock(&self.verdicts);
         verdicts.pending.push((verdict, sender));
         if !std::mem::replace(&mut verdicts.has_writer, true) {
-            tokio::spawn(this.write_pending());
+            task::spawn(this.write_pending());
         }
         receiver
     }

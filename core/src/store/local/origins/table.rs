@@ -15,6 +15,7 @@ use crate::error::StoreError;
 use crate::store::local::{LocalState, TrackedStore};
 use crate::store::system_tables::Table;
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
+use crate::task;
 
 const ORIGINS: Table<Feed> = Table::new("origins");
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -32,7 +33,7 @@ pub(super) fn exchange_in_background(store: &Arc<TrackedStore>, clock: &Arc<dyn 
     let abandon_guard = scopeguard::guard(local, |local| local.origins().abandon_exchange());
     let (store, clock) = (Arc::downgrade(store), Arc::clone(clock));
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-        runtime.spawn(async move {
+        task::spawn_on(&runtime, async move {
             if exchange_all(&abandon_guard, &store, &clock).await.is_some() {
                 scopeguard::ScopeGuard::into_inner(abandon_guard);
             }
