@@ -11,23 +11,19 @@
 //! | `try_until_sync` | `Result<bool, E>` | sleeps on Tokio's clock | returns an error |
 //! | `try_until` | async `Result<bool, E>` | sleeps on Tokio's clock | returns an error |
 //! | `until_yielding` | async `bool` | yields, so a paused clock does not advance | panics |
+//!
+//! They are short loops around [`Wait`], which is compiled once. Use that directly for any other kind of loop.
 
 #![expect(clippy::disallowed_methods, reason = "these deadlines must pass even if a test's clock does not")]
 
+use std::fmt;
 use std::time::{Duration, Instant};
-use std::{fmt, iter};
 
 /// The error for a condition that did not become true in time.
 #[derive(Debug)]
 pub struct TimedOut {
     description: String,
     timeout: Duration,
-}
-
-impl TimedOut {
-    fn new(description: &str, timeout: Duration) -> Self {
-        Self { description: description.to_owned(), timeout }
-    }
 }
 
 impl fmt::Display for TimedOut {
@@ -38,9 +34,91 @@ impl fmt::Display for TimedOut {
 
 impl std::error::Error for TimedOut {}
 
-/// Returns the endless sequence of pauses between checks. They start short, because most conditions become true quickly.
-fn poll_intervals() -> impl Iterator<Item = Duration> {
-    [1, 2, 2, 5, 5, 5, 10, 10, 10].into_iter().chain(iter::repeat(20)).map(Duration::from_millis)
+/// The deadline of one wait, and the pauses between its checks.
+#[derive(Debug)]
+pub struct Wait<'a> {
+    description: &'a str,
+    timeout: Duration,
+    start: Instant,
+    #[cfg(feature = "tokio")]
+    tokio_deadline: tokio::time::Instant,
+    first_pauses: std::slice::Iter<'static, u64>,
+    interval: Duration,
+}
+
+impl<'a> Wait<'a> {
+    /// Starts a wait. Its pauses start short, because most conditions become true quickly.
+    #[must_use]
+    pub fn new(description: &'a str, timeout: Duration) -> Self {
+        Self {
+            description,
+            timeout,
+            start: Instant::now(),
+            #[cfg(feature = "tokio")]
+            tokio_deadline: tokio::time::Instant::now() + timeout,
+            first_pauses: [1, 2, 2, 5, 5, 5, 10, 10, 10].iter(),
+            interval: Duration::from_millis(20),
+        }
+    }
+
+    /// Makes every pause last for `interval`.
+    #[must_use]
+    pub fn every(self, interval: Duration) -> Self {
+        Self { first_pauses: [].iter(), interval, ..self }
+    }
+
+    /// Blocks the thread until the next check.
+    ///
+    /// # Errors
+    /// If the timeout has passed in real time.
+    pub fn block(&mut self) -> Result<(), TimedOut> {
+        self.check_real_time()?;
+        std::thread::sleep(self.next_pause());
+        Ok(())
+    }
+
+    /// Sleeps until the next check.
+    ///
+    /// # Errors
+    /// If the timeout passes on Tokio's clock.
+    #[cfg(feature = "tokio")]
+    pub async fn sleep(&mut self) -> Result<(), TimedOut> {
+        let pause = tokio::time::sleep(self.next_pause());
+        self.limit(pause).await
+    }
+
+    /// Awaits a check that might hang.
+    ///
+    /// # Errors
+    /// If the timeout passes on Tokio's clock.
+    #[cfg(feature = "tokio")]
+    pub async fn limit<T>(&self, check: impl Future<Output = T>) -> Result<T, TimedOut> {
+        match tokio::time::timeout_at(self.tokio_deadline, check).await {
+            Ok(output) => Ok(output),
+            Err(_) => Err(self.timed_out()),
+        }
+    }
+
+    fn next_pause(&mut self) -> Duration {
+        self.first_pauses.next().map_or(self.interval, |millis| Duration::from_millis(*millis))
+    }
+
+    fn check_real_time(&self) -> Result<(), TimedOut> {
+        if self.start.elapsed() < self.timeout { Ok(()) } else { Err(self.timed_out()) }
+    }
+
+    fn timed_out(&self) -> TimedOut {
+        TimedOut { description: self.description.to_owned(), timeout: self.timeout }
+    }
+}
+
+#[track_caller]
+#[expect(clippy::panic, reason = "a timeout fails the test")]
+fn or_panic<T>(result: Result<T, TimedOut>) -> T {
+    match result {
+        Ok(output) => output,
+        Err(error) => panic!("{error}"),
+    }
 }
 
 /// Blocks the thread until `condition` returns `true`.
@@ -49,13 +127,9 @@ fn poll_intervals() -> impl Iterator<Item = Duration> {
 /// If that takes longer than `timeout`.
 #[track_caller]
 pub fn until_blocking(description: &str, timeout: Duration, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    for interval in poll_intervals() {
-        if condition() {
-            return;
-        }
-        assert!(start.elapsed() < timeout, "{}", TimedOut::new(description, timeout));
-        std::thread::sleep(interval);
+    let mut wait = Wait::new(description, timeout);
+    while !condition() {
+        or_panic(wait.block());
     }
 }
 
@@ -68,8 +142,10 @@ pub fn until_blocking(description: &str, timeout: Duration, mut condition: impl 
 /// If that takes longer than `timeout`.
 #[cfg(feature = "tokio")]
 pub async fn until(description: &str, timeout: Duration, mut condition: impl FnMut() -> bool) {
-    let result = try_until_sync(description, timeout, || Ok::<_, TimedOut>(condition())).await;
-    assert!(result.is_ok(), "{}", TimedOut::new(description, timeout));
+    let mut wait = Wait::new(description, timeout);
+    while !condition() {
+        or_panic(wait.sleep().await);
+    }
 }
 
 /// Waits like [`until`], for a condition that can fail. `E` is usually `anyhow::Error`.
@@ -85,16 +161,11 @@ pub async fn try_until_sync<E: From<TimedOut>>(
     timeout: Duration,
     mut condition: impl FnMut() -> Result<bool, E>,
 ) -> Result<(), E> {
-    let poll = async {
-        for interval in poll_intervals() {
-            if condition()? {
-                break;
-            }
-            tokio::time::sleep(interval).await;
-        }
-        Ok(())
-    };
-    tokio::time::timeout(timeout, poll).await.map_err(|_| TimedOut::new(description, timeout))?
+    let mut wait = Wait::new(description, timeout);
+    while !condition()? {
+        wait.sleep().await?;
+    }
+    Ok(())
 }
 
 /// Waits like [`until`], for an async condition. The timeout also interrupts a check that hangs.
@@ -103,8 +174,10 @@ pub async fn try_until_sync<E: From<TimedOut>>(
 /// If `condition` does not return `true` within `timeout`.
 #[cfg(feature = "tokio")]
 pub async fn until_async(description: &str, timeout: Duration, mut condition: impl AsyncFnMut() -> bool) {
-    let result = try_until(description, timeout, async || Ok::<_, TimedOut>(condition().await)).await;
-    assert!(result.is_ok(), "{}", TimedOut::new(description, timeout));
+    let mut wait = Wait::new(description, timeout);
+    while !or_panic(wait.limit(condition()).await) {
+        or_panic(wait.sleep().await);
+    }
 }
 
 /// Waits like [`until_async`], for a condition that can fail. `E` is usually `anyhow::Error`.
@@ -117,16 +190,11 @@ pub async fn try_until<E: From<TimedOut>>(
     timeout: Duration,
     mut condition: impl AsyncFnMut() -> Result<bool, E>,
 ) -> Result<(), E> {
-    let poll = async {
-        for interval in poll_intervals() {
-            if condition().await? {
-                break;
-            }
-            tokio::time::sleep(interval).await;
-        }
-        Ok(())
-    };
-    tokio::time::timeout(timeout, poll).await.map_err(|_| TimedOut::new(description, timeout))?
+    let mut wait = Wait::new(description, timeout);
+    while !wait.limit(condition()).await?? {
+        wait.sleep().await?;
+    }
+    Ok(())
 }
 
 /// Yields to other tasks until `condition` returns `true`. It sets no timer, so a paused Tokio clock does not advance.
@@ -137,9 +205,9 @@ pub async fn try_until<E: From<TimedOut>>(
 /// If that takes longer than `timeout`.
 #[cfg(feature = "tokio")]
 pub async fn until_yielding(description: &str, timeout: Duration, mut condition: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
+    let wait = Wait::new(description, timeout);
     while !condition().await {
-        assert!(start.elapsed() < timeout, "{}", TimedOut::new(description, timeout));
+        or_panic(wait.check_real_time());
         tokio::task::yield_now().await;
     }
 }

@@ -12,7 +12,8 @@ use anyhow::{Context, Result, ensure};
 use einmal::claim::Record;
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::store::{fjall::Fjall, sled::Sled};
-use einmal::{Clock, DedupKey, DedupStore, MessageId, Scope, SystemClock};
+use einmal::{DedupKey, DedupStore, MessageId, Scope};
+use einmal_services::wait::Wait;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
@@ -331,11 +332,9 @@ pub fn wait_for_all(
 /// # Errors
 /// If the wait times out, or `condition` returns an error.
 pub fn wait(description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
-    const TICK: Duration = Duration::from_millis(2);
-    let started = SystemClock.monotonic();
+    let mut wait = Wait::new(description, WAIT_TIMEOUT).every(Duration::from_millis(2));
     while !condition()? {
-        ensure!(SystemClock.monotonic() - started < WAIT_TIMEOUT, "timed out waiting for {description}");
-        std::thread::sleep(TICK);
+        wait.block()?;
     }
     Ok(())
 }

@@ -393,25 +393,25 @@ async fn crash_during(ids: &str, duplicate: Option<&str>) -> Option<[String; 2]>
 
 #[tokio::test]
 async fn deferred_commits_that_a_crash_undoes_run_again_in_order() {
-    let Some(booked) = crash_during("a b waits z", None).await else { return };
+    let Some(booked) = Box::pin(crash_during("a b waits z", None)).await else { return };
     assert_eq!(booked, ["", "a b waits z"]);
 }
 
 #[tokio::test]
 async fn durable_write_after_a_reconnect_does_not_confirm_lost_commits() {
-    let Some(booked) = crash_during("a b waits-and-ignores z", None).await else { return };
+    let Some(booked) = Box::pin(crash_during("a b waits-and-ignores z", None)).await else { return };
     assert_eq!(booked, ["", "a b z"]);
 }
 
 #[tokio::test]
 async fn commit_that_sends_a_message_survives_a_crash() {
-    let Some(booked) = crash_during("a sends b waits", None).await else { return };
+    let Some(booked) = Box::pin(crash_during("a sends b waits", None)).await else { return };
     assert_eq!(booked, ["a sends", "a sends b waits"]);
 }
 
 #[tokio::test]
 async fn deferred_commit_survives_a_crash_once_its_duplicate_is_settled() {
-    let Some(booked) = crash_during("a waits", Some("a")).await else { return };
+    let Some(booked) = Box::pin(crash_during("a waits", Some("a"))).await else { return };
     assert_eq!(booked, ["a", "a waits"]);
 }
 

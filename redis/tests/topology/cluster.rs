@@ -220,7 +220,7 @@ fn batch_completes_during_a_planned_failover() {
             tokio::time::timeout(Duration::from_secs(90), fail_over).await.unwrap();
             cluster.until_primary(2).await;
         };
-        complete_during_change((&cluster, 1), &store, &claim(&store, &all).await, change).await;
+        Box::pin(complete_during_change((&cluster, 1), &store, &claim(&store, &all).await, change)).await;
         assert_duplicates(&store, &all).await;
         assert_eq!(record_count(&cluster[2]).await, 6);
     });

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use einmal_services::wait::Wait;
 use einmal_tests::running::{POLL_INTERVAL, WAIT_TIMEOUT, until};
 use futures_util::future::join_all;
 use tokio::sync::watch;
@@ -241,13 +242,11 @@ impl Caller<'_> {
     }
 
     async fn poll(&mut self, mut is_done: impl AsyncFnMut(&mut Self) -> bool) {
-        let number = self.number;
-        let polls = async {
-            while !is_done(self).await {
-                tokio::time::sleep(3 * POLL_INTERVAL).await;
-            }
-        };
-        tokio::time::timeout(WAIT_TIMEOUT, polls).await.unwrap_or_else(|_| panic!("{number} never finished"));
+        let description = format!("request {} to finish", self.number);
+        let mut wait = Wait::new(&description, WAIT_TIMEOUT).every(3 * POLL_INTERVAL);
+        while !wait.limit(is_done(self)).await.unwrap() {
+            wait.sleep().await.unwrap();
+        }
     }
 
     async fn call(mut self) {

@@ -5,6 +5,7 @@ use einmal::outbox::Bound;
 use einmal::worker::{Adapter, Chosen, Worker, WorkerBuilder};
 use einmal::{InvalidSetting, Settings, SledConfig, SledStore};
 use einmal_http::webhook::{Provider, Verified, WebhookReceiver};
+use einmal_services::wait::until_async;
 use http_body_util::Full;
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
@@ -65,14 +66,9 @@ async fn counts(store: &SledStore) -> ((u64, u64), u64) {
 
 /// Runs the worker until `condition` holds.
 async fn work_until(intake: &JobIntake, condition: impl AsyncFn() -> bool) {
-    let wait = async {
-        while !condition().await {
-            tokio::time::sleep(SECOND / 50).await;
-        }
-    };
     tokio::select! {
         ended = intake.worker().run(CancellationToken::new()) => panic!("{ended:?}"),
-        () = with_timeout(wait) => {}
+        () = until_async("the worker's progress", 120 * SECOND, condition) => {}
     }
 }
 
