@@ -5,6 +5,7 @@ pub mod amqp;
 pub mod amqp_broker;
 pub mod amqp_raw;
 pub mod amqp_secure;
+pub mod broker_support;
 pub mod chaos;
 pub mod crash_loop;
 #[cfg(target_os = "linux")]
@@ -20,7 +21,6 @@ pub mod kafka_worker;
 pub mod kill_points;
 pub mod kill_test;
 pub mod log_broker;
-pub mod logs;
 pub mod poison;
 #[cfg(target_os = "linux")]
 pub mod power;

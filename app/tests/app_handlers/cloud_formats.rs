@@ -7,6 +7,7 @@ use einmal::format::{CloudEvents, Format, MAX_EVENTS, S3Events};
 use einmal::{Clock, Delivery, IdSource, Identify, MemoryStore, Position, Run, SystemClock};
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{Bytes, Json, MessageId, Plain, Router, State, handler};
+use einmal_test_support::logs::Logs;
 use serde_json::{Value, json};
 use tracing::instrument::WithSubscriber;
 
@@ -219,11 +220,11 @@ async fn celery_task_that_runs_before_its_eta_causes_one_warning() {
         (task("soon"), 0),
         (message("{}", &[("id", "parcel"), ("eta", &soon)]), 0),
     ] {
-        let (test, file) = (Harness::new(handler(|| async {})), tempfile::NamedTempFile::new().unwrap());
-        let subscriber = tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).finish();
+        let (test, logs) = (Harness::new(handler(|| async {})), Logs::default());
+        let subscriber = logs.subscriber(tracing::Level::INFO);
         let twice = async { [test.process(&task).await, test.process(&task).await] };
         assert_eq!(twice.with_subscriber(subscriber).await, [Outcome::Handled, Outcome::Duplicate]);
-        let log = std::fs::read_to_string(file).unwrap();
+        let log = logs.text();
         assert_eq!(log.matches("before its `eta`").count(), warnings, "{:?}: {log}", task.headers());
     }
 }

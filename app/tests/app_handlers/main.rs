@@ -3,7 +3,6 @@
 
 mod batches;
 mod cloud_formats;
-mod common;
 mod debezium;
 mod decoding;
 mod errors;
@@ -11,3 +10,5 @@ mod extractors;
 mod middleware;
 mod routing;
 mod transactions;
+
+use einmal_test_support::handlers as common;

@@ -8,6 +8,7 @@ use einmal::{
 };
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{Consumer, DurableRetries, Jobs, Lanes, Policy, Router, Service, Unknown, axum, handler};
+use einmal_test_support::logs::Logs;
 use einmal_testkit::{ManualClock, manual_source};
 use serde_json::json;
 use tracing::instrument::WithSubscriber;
@@ -22,12 +23,11 @@ async fn nothing() {}
 /// Starts and stops a service of each kind, and returns the logs of `Service::new` and `Service::builder`.
 async fn logs(add: impl Fn(Service<MemoryStore>, Consumer<Jobs>) -> Service<MemoryStore>) -> [String; 2] {
     let log = async |new: fn(MemoryStore) -> Service<MemoryStore>| {
-        let (store, file) = (MemoryStore::default(), tempfile::NamedTempFile::new().unwrap());
+        let (store, logs) = (MemoryStore::default(), Logs::default());
         let jobs = Consumer::jobs(&jobs_with(&store, &[]).await);
         let service = add(new(store), jobs).serve(listener().0, axum::Router::new());
-        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(file.reopen().unwrap());
-        service.run_until(async {}).with_subscriber(subscriber.finish()).await.unwrap();
-        std::fs::read_to_string(file).unwrap()
+        service.run_until(async {}).with_subscriber(logs.subscriber(tracing::Level::INFO)).await.unwrap();
+        logs.text()
     };
     [log(Service::new).await, log(Service::builder).await]
 }

@@ -9,12 +9,8 @@
 )]
 
 mod api;
-mod common;
 mod crashes;
 mod custom_sources;
-#[allow(dead_code, reason = "the worker tests use the rest")]
-#[path = "../../../tests/local/tests/worker/common/database.rs"]
-mod database;
 mod defaults;
 mod environment;
 mod http;
@@ -27,3 +23,6 @@ mod settings;
 mod steps;
 mod traces;
 mod unusable;
+
+use einmal_test_support::database;
+use einmal_test_support::service as common;

@@ -10,6 +10,7 @@ use einmal_app::{
     CancellationToken, Consumer, Job, Jobs, Json, Lanes, Policy, Router, Service, Unknown, axum, handler,
     store,
 };
+use einmal_test_support::logs::Logs;
 use einmal_testkit::{FaultyStore, ManualClock};
 use tracing::instrument::WithSubscriber;
 
@@ -92,14 +93,12 @@ async fn backlog_of_long_jobs_is_not_a_stall() {
 
 /// Starts and stops a service, and returns its warnings.
 async fn warnings(add: impl FnOnce(Service<SledStore>, Consumer<Jobs>) -> Service<SledStore>) -> String {
-    let (directory, log) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+    let (directory, log) = (tempfile::tempdir().unwrap(), Logs::default());
     let store = store::sled(directory.path()).await.unwrap();
     let jobs = Consumer::jobs(&jobs_with(&store, &[]).await);
     let service = add(Service::new(store), jobs).serve(listener().0, axum::Router::new());
-    let subscriber =
-        tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(log.reopen().unwrap());
-    service.run_until(async {}).with_subscriber(subscriber.finish()).await.unwrap();
-    std::fs::read_to_string(log).unwrap()
+    service.run_until(async {}).with_subscriber(log.subscriber(tracing::Level::WARN)).await.unwrap();
+    log.text()
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use einmal::{SledConfig, SledStore};
+use einmal_test_support::logs::Logs;
 use serde_json::Value;
 
 use crate::harness::{Deployment, StoreKind};
@@ -99,9 +100,7 @@ async fn check_and_embedded_stores_agree_on_each_file_system() {
         let output = child.env(FOLDER, folder.path()).output().unwrap();
         return assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     };
-    let (log, mut wrong) = (Path::new(&folder).join("log"), Vec::new());
-    let writer = std::sync::Arc::new(fs::File::create(&log).unwrap());
-    tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(writer).init();
+    let (log, mut wrong) = (Logs::warnings(), Vec::new());
     // The columns are the mount options, a command to run on the new volume, the problem, and whether a store opens.
     for (options, prepare, expected, opens) in [
         ("size=1g", "true", "WARNING    file_system", true),
@@ -137,7 +136,7 @@ async fn check_and_embedded_stores_agree_on_each_file_system() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.concat());
-    assert!(fs::read_to_string(log).unwrap().contains("file system is tmpfs"));
+    assert!(log.text().contains("file system is tmpfs"));
 }
 
 #[cfg(all(feature = "postgres", feature = "redis"))]

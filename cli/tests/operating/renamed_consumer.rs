@@ -7,6 +7,7 @@ use einmal_app::{Nats, Service, handler};
 use einmal_nats::async_nats::{ConnectOptions, jetstream};
 use einmal_services::nats::{Server, program_or_skip};
 use einmal_services::wait::until_async;
+use einmal_test_support::logs::Logs;
 use serde_json::Value;
 
 use crate::doctor::doctor;
@@ -44,6 +45,8 @@ async fn renamed_consumer_is_told_its_old_scope_whether_or_not_the_worker_runs()
     let operator = Operator::new(store.clone());
     let consumer = Nats::new(address.clone()).subscribe("payments", "ledger").id_at("/id");
     let stop = einmal_app::CancellationToken::new();
+    // The service would otherwise install its own subscriber, and other tests could not capture their warnings.
+    Logs::warnings();
     let service = Service::new(store).consume(consumer, handler(|| async {}));
     let running = tokio::spawn(service.run_until(stop.clone().cancelled_owned()));
     let is_recorded =

@@ -8,14 +8,12 @@
     reason = "tests report failures by panicking"
 )]
 
-#[path = "../../tests/common/worker.rs"]
-mod worker;
-
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::process::{Child, Command, Stdio};
 
 use einmal_services::{Service, address_or_skip};
+use einmal_test_support::example as worker;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio_postgres::NoTls;

@@ -8,9 +8,6 @@
     reason = "tests report failures by panicking"
 )]
 
-#[path = "../../tests/common/worker.rs"]
-mod worker;
-
 use std::collections::HashSet;
 use std::fs::File;
 use std::process::Command;
@@ -21,6 +18,7 @@ use einmal_app::kafka::rdkafka::consumer::{BaseConsumer, Consumer};
 use einmal_app::kafka::rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use einmal_app::kafka::rdkafka::{ClientConfig, Message, Offset, TopicPartitionList};
 use einmal_services::{Service, address_or_skip};
+use einmal_test_support::example as worker;
 use rustix::process::Signal;
 use sqlx::PgPool;
 use tokio::runtime::Runtime;

@@ -14,11 +14,9 @@
     reason = "tests report failures by panicking"
 )]
 
-#[path = "../../tests/common/worker.rs"]
-mod worker;
-
 use std::path::Path;
 
+use einmal_test_support::example as worker;
 use tempfile::TempDir;
 use worker::{Worker, program, until};
 

@@ -9,10 +9,9 @@
 )]
 
 mod saas;
-#[path = "../../tests/common/worker.rs"]
-mod worker;
 
 use einmal_services::{Service, address_or_skip};
+use einmal_test_support::example as worker;
 use rustix::process::{Pid, Signal, kill_process};
 use sqlx::PgPool;
 use worker::{produced, program, until};

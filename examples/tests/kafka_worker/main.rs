@@ -10,5 +10,5 @@
 mod mock;
 mod real;
 mod support;
-#[path = "../common/worker.rs"]
-mod worker;
+
+use einmal_test_support::example as worker;

@@ -10,6 +10,7 @@ use einmal::{FjallConfig, FjallStore, MemoryStore, Mode, SledConfig, SledStore, 
 use einmal_http::{
     Accept, Accepting, DoNotKeep, IdempotencyLayer, IdempotencyLayerBuilder, Inbox, ResponsePolicy, Writes,
 };
+use einmal_test_support::logs::Logs;
 use http::StatusCode;
 use tokio_util::sync::CancellationToken;
 
@@ -100,7 +101,7 @@ async fn route_without_a_transaction_sends_with_an_error_only_on_request_and_onl
 #[tokio::test]
 async fn commit_with_an_error_response_warns_once_unless_it_was_chosen() {
     for (name, chosen, expected) in [("unset", None, 1), ("chosen", Some(Writes::Commit), 0)] {
-        let warnings = || logs::count(&["on_error_response(Writes::RollBack)", name]);
+        let warnings = || Logs::warnings().count(&["on_error_response(Writes::RollBack)", name]);
         let store = MemoryStore::default();
         let layer = IdempotencyLayer::builder(store.clone());
         let layer = chosen.into_iter().fold(layer, IdempotencyLayerBuilder::on_error_response);

@@ -7,8 +7,6 @@
     reason = "tests report failures by panicking"
 )]
 
-mod common;
-
 mod accept;
 mod client;
 mod defaults;
@@ -29,3 +27,5 @@ mod responses;
 mod sent_ids;
 #[cfg(feature = "webhook")]
 mod webhooks;
+
+use einmal_test_support::http as common;

@@ -8,9 +8,8 @@ use einmal::outbox::{Message, Outbox, ProduceError, Produced, Producer};
 use einmal::store::queue::EntryId;
 use einmal::{Context, DedupKey, DedupStore, Failure, Idempotent, MemoryStore, MessageId, Scope, Settings};
 use einmal_services::wait::until;
+use einmal_test_support::logs::Logs;
 use tokio_util::sync::CancellationToken;
-
-use crate::common::logs;
 
 fn sending_to(store: &MemoryStore, destination: &str, id: &str) -> (Idempotent<MemoryStore>, DedupKey) {
     let scope = Scope::new("shop").unwrap();
@@ -30,7 +29,7 @@ async fn unique_senders_share_no_id() {
 
 #[tokio::test]
 async fn sender_of_keeps_its_ids_and_reports_their_reuse_for_a_different_event() {
-    let errors = || logs::count(&["already given this ID to a different message", "order-42"]);
+    let errors = || Logs::warnings().count(&["already given this ID to a different message", "order-42"]);
     assert_eq!(errors(), 0);
     let (once, key) = sending_to(&MemoryStore::default(), "out", "order-42");
     for (event_type, payload, expected) in

@@ -26,6 +26,7 @@ use einmal::{
     Context, Failure, FingerprintPolicy, Reply as HandlerReply, SledConfig, SledStore, SledTx, TxHandler,
 };
 use einmal_http::webhook::{Provider, Verified, WebhookReceiver, WebhookReceiverBuilder};
+use einmal_test_support::logs::Logs;
 use einmal_testkit::{ManualClock, MemoryDeadLetters, Method};
 use hmac::{Hmac, KeyInit, Mac};
 use http::{Request, StatusCode};
@@ -115,8 +116,10 @@ async fn redelivered_event_is_handled_once() {
 async fn refusals_are_counted_by_reason_and_logged_once_a_minute() {
     let recorder = DebuggingRecorder::new();
     let _recording = metrics::set_default_local_recorder(&recorder);
-    let warnings =
-        || ["signature is invalid", "is missing", "max_body"].map(|text| logs::count(&["/refusing", text]));
+    let warnings = || {
+        ["signature is invalid", "is missing", "max_body"]
+            .map(|text| Logs::warnings().count(&["/refusing", text]))
+    };
     assert_eq!(warnings(), [0, 0, 0]);
     let mut fixture = Fixture::new(standard()).await;
     let builder =

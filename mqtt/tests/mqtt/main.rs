@@ -15,8 +15,7 @@ mod expiry;
 mod fixture;
 mod login;
 mod messages;
-#[allow(dead_code, reason = "other test programs use the rest")]
-#[path = "../../../tests/tests/broker_support/relay.rs"]
-mod relay;
 mod sessions;
 mod wire;
+
+use einmal_tests::broker_support::relay;

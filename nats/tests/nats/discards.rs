@@ -6,6 +6,7 @@ use einmal::worker::PauseSwitch;
 use einmal::worker::pull::PullClient;
 use einmal::{MemoryStore, Policy};
 use einmal_services::wait::until_async;
+use einmal_test_support::logs::Logs;
 use einmal_tests::running::{Running, Runs, WAIT_TIMEOUT};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use serde_json::{Value, json};
@@ -20,9 +21,8 @@ async fn until_empty(nats: &Nats) {
 #[tokio::test]
 async fn limit_during_a_pause_is_reported_in_log_health_and_metric() {
     let Some(nats) = Nats::start("").await else { return };
-    let (recorder, log) = (DebuggingRecorder::new(), tempfile::NamedTempFile::new().unwrap());
+    let (recorder, log) = (DebuggingRecorder::new(), Logs::global(tracing::Level::INFO));
     let _recorder = metrics::set_default_local_recorder(&recorder);
-    tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).init();
     nats.replace_stream(json!({ "max_msgs": 100 })).await;
     let switch = PauseSwitch::default();
     switch.pause();
@@ -34,7 +34,7 @@ async fn limit_during_a_pause_is_reported_in_log_health_and_metric() {
     let metrics = recorder.snapshotter().snapshot().into_vec();
     let metric = metrics.iter().find(|(key, ..)| key.key().name() == "einmal_pull_discarded_total");
     assert_eq!(metric.unwrap().3, DebugValue::Counter(400));
-    assert!(std::fs::read_to_string(&log).unwrap().contains("at least 400 "));
+    assert!(log.text().contains("at least 400 "));
 }
 
 #[tokio::test]

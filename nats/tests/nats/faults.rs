@@ -1,5 +1,6 @@
 //! Crashes of the server and of a worker, and consumers that disappear.
 
+use einmal_test_support::logs::Logs;
 use einmal_tests::running::Runs;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -83,11 +84,9 @@ async fn receipt_from_a_replaced_stream_does_not_acknowledge_another_message() {
 #[tokio::test]
 async fn deleted_stream_is_logged_once_when_it_is_declared_again() {
     let Some(nats) = Nats::start("").await else { return };
-    let log = tempfile::NamedTempFile::new().unwrap();
-    let _logging = tracing::subscriber::set_default(
-        tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish(),
-    );
-    let errors = || std::fs::read_to_string(&log).unwrap().matches("was deleted with its messages").count();
+    let log = Logs::default();
+    let _logging = tracing::dispatcher::set_default(&log.subscriber(tracing::Level::INFO));
+    let errors = || log.text().matches("was deleted with its messages").count();
     nats.change("STREAM.DELETE.orders", Value::Null).await;
     let client = subscribe(nats.config().declare_stream(["orders.>"])).await;
     assert_eq!(errors(), 0, "creating the stream at startup is no loss");

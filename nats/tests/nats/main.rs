@@ -7,9 +7,6 @@
     reason = "tests report errors by panicking"
 )]
 
-#[allow(dead_code, reason = "other test programs use the rest")]
-#[path = "../../../tests/tests/broker_support/mod.rs"]
-mod broker_support;
 mod cluster;
 mod conformance;
 mod dead_letters;
@@ -23,3 +20,5 @@ mod settings;
 mod setups;
 mod subjects;
 mod workers;
+
+use einmal_tests::broker_support;

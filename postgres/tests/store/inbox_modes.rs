@@ -7,6 +7,7 @@ use einmal::store::single_write::{Begin, Finish, Finished, Lookup, NewKey};
 use einmal::worker::Lanes;
 use einmal::{DedupStore, InboxMode, StoreError, TransactionalStore};
 use einmal_services::wait::until_async;
+use einmal_test_support::logs::Logs;
 
 use crate::common::drivers::{Driver, POOL_SIZE, test_every_driver};
 use crate::common::ledger::{Ledger, Sql, Style};
@@ -227,9 +228,9 @@ async fn pool_role_without_the_privileges_claims_first_and_logs_the_missing_gran
     let options: sqlx::postgres::PgConnectOptions = database.address.parse().unwrap();
     let pool = sqlx::PgPool::connect_lazy_with(options.options([("role", role)]));
     for is_granted in [false, true] {
-        let file = tempfile::NamedTempFile::new().unwrap();
+        let logs = Logs::default();
         for isolation in [Isolation::ReadCommitted, Isolation::Serializable] {
-            let logger = tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).finish();
+            let logger = logs.subscriber(tracing::Level::INFO);
             let store = PostgresStore::connect(schema.config().isolation(isolation).build().unwrap()).await;
             let inbox = Inbox::new(store.unwrap(), pool.clone()).with_subscriber(logger).await;
             if !is_granted && isolation == Isolation::Serializable {
@@ -247,7 +248,7 @@ async fn pool_role_without_the_privileges_claims_first_and_logs_the_missing_gran
             }
         }
         // The logged statements are all that is needed.
-        let log = std::fs::read_to_string(file.path()).unwrap();
+        let log = logs.text();
         let grants = log.lines().find_map(|line| Some(&line[line.find("GRANT")?..]));
         assert_eq!(grants.is_none(), is_granted, "{log}");
         schema.run_as_is(&grants.unwrap_or_default().replace("<role>", role)).await;

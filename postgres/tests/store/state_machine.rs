@@ -1,9 +1,6 @@
 //! Tests that the SQL functions behave exactly like the state machine in `einmal::claim::state`, mainly by running
 //! the same generated sequences of calls on both.
 
-#[path = "../../../tests/shared/sequences.rs"]
-mod sequences;
-
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -14,6 +11,7 @@ use einmal::claim::{
 };
 use einmal::{DedupStore, DedupStoreExt, Fingerprint, Timestamp, TransactionalStore, TxAnswer};
 use einmal_postgres::PostgresStore;
+use einmal_test_support::sequences;
 use sequences::{MAX_RESULT, START, Server as _, rules};
 
 struct Server {

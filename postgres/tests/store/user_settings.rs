@@ -1,13 +1,12 @@
 //! Tests that the store never silently weakens the user's own PostgreSQL settings.
 
-use std::io::{Read, Seek};
-use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::claim::{SettleRequest, Transition};
 use einmal::store::queue::{AcceptRequest, History, NoteRequest, QueueStore};
 use einmal::{DedupStore, DedupStoreExt, TransactionalStore};
 use einmal_postgres::{PostgresStore, migrate};
+use einmal_test_support::logs::Logs;
 use tracing::instrument::WithSubscriber;
 
 use crate::common::database::Database;
@@ -165,13 +164,11 @@ async fn stronger_default_isolation_is_reported_at_start() {
         ("serializable", &database.address, Some("serializable")),
     ] {
         database.run(&format!("ALTER DATABASE @ SET default_transaction_isolation = '{default}'")).await;
-        let file = Arc::new(tempfile::tempfile().unwrap());
-        let logger =
-            tracing_subscriber::fmt().with_writer(Arc::clone(&file)).with_max_level(tracing::Level::WARN);
+        let logs = Logs::default();
+        let logger = logs.subscriber(tracing::Level::WARN);
         let config = einmal_postgres::PostgresConfig::new(address).unwrap();
-        let store = PostgresStore::connect(config).with_subscriber(logger.finish()).await.unwrap();
-        let mut log = String::new();
-        (&*file).rewind().and_then(|()| (&*file).read_to_string(&mut log)).unwrap();
+        let store = PostgresStore::connect(config).with_subscriber(logger).await.unwrap();
+        let log = logs.text();
         assert!(
             expected.map_or(log.is_empty(), |level| log.contains(level) && log.contains("FOR UPDATE")),
             "{log}"

@@ -6,13 +6,13 @@ use std::time::Duration;
 use einmal::StoreErrorKind::{Misuse, Poisoned, Unavailable};
 use einmal::store::queue::QueueStore;
 use einmal::{DedupStore, DedupStoreExt};
+use einmal_test_support::logs::take_lines;
 
 use crate::common::{Node, request};
 use crate::helpers::{
     HIDDEN_CONFIG, accept_request, assert_refused, claim_and_complete, connect, is_completed,
     retry_while_unavailable,
 };
-use crate::log;
 
 on_redis_and_valkey!(
     eviction_policy_is_refused_at_startup,
@@ -109,7 +109,7 @@ async fn slow_or_unreadable_settings_cause_a_warning(program: &Path) {
     ] {
         let node = Node::start(program, &[setting]);
         assert_eq!(node.store().await.capabilities().durable, is_durable, "{setting}");
-        let log = log::take_lines();
+        let log = take_lines();
         assert!(log.contains(warning), "{setting}: {log}");
     }
 }
@@ -120,9 +120,9 @@ async fn must_exist_refuses_a_missing_store(program: &Path) {
     assert_refused(connect(strict.clone()).await, Misuse, "must exist");
     assert_eq!(node.query::<u32>("DBSIZE").await, 0);
     let store = node.store().await;
-    assert!(log::take_lines().contains("a new one is created"));
+    assert!(take_lines().contains("a new one is created"));
     connect(strict.clone()).await.unwrap();
-    assert_eq!(log::take_lines(), "");
+    assert_eq!(take_lines(), "");
     assert_refused(connect(strict.clone().prefix("other")).await, Misuse, "must exist");
 
     // A process that has not noticed the loss yet must not hide it by recreating the marker.
@@ -165,7 +165,7 @@ async fn empty_server_is_only_logged_with_continue_after_data_loss(program: &Pat
     for _ in 0..2 {
         node.server.start().unwrap();
         claim_and_complete(&store, "a").await;
-        assert!(log::take_lines().contains(&format!("ERROR Redis {DATA_LOSS_MESSAGE}")));
+        assert!(take_lines().contains(&format!("ERROR Redis {DATA_LOSS_MESSAGE}")));
         store.purge_expired(1).await.unwrap();
     }
 }

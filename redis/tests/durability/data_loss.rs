@@ -6,7 +6,7 @@ use einmal::DedupStore;
 use einmal_services::wait::until_async;
 
 use crate::common::Node;
-use crate::disk::{has_loop_devices, signal};
+use crate::disk::{OnDisk, has_loop_devices, signal};
 use crate::helpers::{
     COMPLETED, WAIT_TIMEOUT, claim, claim_and_complete, connect, is_completed, spawn_completion,
 };

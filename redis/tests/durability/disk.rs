@@ -43,8 +43,15 @@ pub(crate) fn has_loop_devices() -> bool {
     has
 }
 
-impl Node {
-    pub(crate) fn on_disk(program: &Path, settings: &[&str]) -> Self {
+pub(crate) trait OnDisk {
+    fn on_disk(program: &Path, settings: &[&str]) -> Self;
+
+    /// Kills the server and discards its page cache. The server is not restarted.
+    fn cut_power(&mut self);
+}
+
+impl OnDisk for Node {
+    fn on_disk(program: &Path, settings: &[&str]) -> Self {
         let folder = folder_with_image().unwrap();
         let dir = format!("dir {:?}", folder.path().join("disk"));
         let mut server =
@@ -54,8 +61,7 @@ impl Node {
         Self { server, folder }
     }
 
-    /// Kills the server and discards its page cache. The server is not restarted.
-    pub(crate) fn cut_power(&mut self) {
+    fn cut_power(&mut self) {
         // Stop the server first, so that no sync runs while the image is copied.
         let pid = self.server.pid().unwrap();
         assert!(signal("STOP", pid));

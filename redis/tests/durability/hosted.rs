@@ -8,11 +8,11 @@ use einmal::StoreErrorKind::{Misuse, Poisoned, Unavailable};
 use einmal::{DedupStore, DedupStoreExt};
 use einmal_redis::{RedisConfig, RedisConfigBuilder};
 use einmal_services::proxy::{Action, Direction, Hook, Proxy};
+use einmal_test_support::logs::take_lines;
 use redis::{Cmd, cmd};
 
 use crate::common::{Node, request};
 use crate::helpers::{assert_refused, claim_and_complete, connect, is_completed, retry_while_unavailable};
-use crate::log;
 use crate::proxy::parse_command;
 
 on_redis_and_valkey!(
@@ -109,7 +109,7 @@ async fn checks_that_cannot_be_made_cause_a_warning(program: &Path) {
         proxy.cut();
         assert!(is_completed(&store, warning).await);
         store.purge_expired(1).await.unwrap();
-        let log = log::take_lines();
+        let log = take_lines();
         let warnings = log.lines().filter(|line| line.contains(warning) && line.contains("127.0.0.1"));
         assert_eq!(warnings.count(), 1, "{warning}: {log}");
     }

@@ -26,9 +26,6 @@ macro_rules! on_redis_and_valkey {
     )+};
 }
 
-#[path = "../common/mod.rs"]
-mod common;
-
 mod checks;
 mod data_loss;
 mod disk;
@@ -39,7 +36,6 @@ mod fast_path;
 mod helpers;
 mod hosted;
 mod keys;
-mod log;
 mod monitor;
 mod permissions;
 mod pools;
@@ -47,3 +43,5 @@ mod proxy;
 mod retries;
 mod sentinels;
 mod sync_waits;
+
+use einmal_test_support::redis as common;

@@ -10,6 +10,7 @@ use einmal::worker::Health;
 use einmal::{DedupStore, DedupStoreExt};
 use einmal_redis::{RedisConfig, RedisStore};
 use einmal_services::wait::until_async;
+use einmal_test_support::logs::take_lines;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use tokio_util::sync::CancellationToken;
 
@@ -18,7 +19,6 @@ use crate::helpers::{
     WAIT_TIMEOUT, accept_request, assert_refused, claim_and_complete, connect, is_completed,
     retry_while_unavailable, skip_time,
 };
-use crate::log;
 
 on_redis_and_valkey!(
     setting_that_is_changed_while_connected_is_refused_until_it_is_fixed,
@@ -54,7 +54,7 @@ fn assert_healthy(health: &Health) {
 
 /// Returns how many errors that contain `text` were logged since the log was last read.
 fn errors_with(text: &str) -> usize {
-    log::take_lines().lines().filter(|line| line.starts_with("ERROR") && line.contains(text)).count()
+    take_lines().lines().filter(|line| line.starts_with("ERROR") && line.contains(text)).count()
 }
 
 /// Returns the sum of the counters with this name. Reading resets all counters.
@@ -77,13 +77,13 @@ async fn setting_that_is_changed_while_connected_is_refused_until_it_is_fixed(pr
         ("appendonly", "no", "yes"),
     ] {
         let advice = format!("set `{setting} {good}`");
-        log::take_lines();
+        take_lines();
         node.query::<()>(&format!("CONFIG SET {setting} {bad}")).await;
         assert_refused(store.purge_expired(1).await, Unavailable, &advice);
         assert_refused(store.claim(request("b")).await, Unavailable, &advice);
         let health = health(&store);
         assert!(!health.ready && health.reasons.concat().contains(&advice), "{health:?}");
-        assert_eq!(log::take_lines().matches(&advice).count(), 1);
+        assert_eq!(take_lines().matches(&advice).count(), 1);
         node.query::<()>(&format!("CONFIG SET {setting} {good}")).await;
         assert_healthy(&check(&store).await);
         assert!(is_completed(&store, "a").await);
@@ -144,7 +144,7 @@ async fn evictions_between_two_checks_are_logged_counted_and_reported(program: &
 
     // A process that starts later can only warn.
     assert_healthy(&check(&node.store().await).await);
-    assert!(log::take_lines().contains("has evicted"));
+    assert!(take_lines().contains("has evicted"));
 }
 
 async fn restart_from_an_older_snapshot_is_reported(program: &Path) {

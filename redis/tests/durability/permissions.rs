@@ -8,12 +8,12 @@ use einmal::claim::Token;
 use einmal::store::queue::{QueueStore, Take, Verdict};
 use einmal::{DedupStore, StoreError};
 use einmal_redis::{Placement, RedisConfig, RedisConfigBuilder, RedisStore};
+use einmal_test_support::logs::take_lines;
 
 use crate::common::{Node, key};
 use crate::helpers::{
     accept_request, assert_refused, claim_and_complete, claim_and_release, connect, is_completed,
 };
-use crate::log;
 
 on_redis_and_valkey!(
     documented_permissions_are_sufficient,
@@ -121,7 +121,7 @@ async fn store_without_info_or_config_warns_and_is_not_durable(program: &Path) {
         // The warning is logged once, and not for each connection.
         node.query::<()>("CLIENT KILL USER app").await;
         assert!(is_completed(&store, lacks).await);
-        let log = log::take_lines();
+        let log = take_lines();
         assert_eq!(log.matches("through `").count(), 1, "{log}");
         assert!(log.contains(&format!("through `{lacks}`")), "{log}");
     }

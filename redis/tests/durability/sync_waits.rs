@@ -12,7 +12,7 @@ use einmal_services::wait::until_async;
 use tokio::task::JoinHandle;
 
 use crate::common::{Node, key};
-use crate::disk::has_loop_devices;
+use crate::disk::{OnDisk, has_loop_devices};
 use crate::helpers::{
     COMPLETED, HIDDEN_CONFIG, WAIT_TIMEOUT, accept_request, claim, claim_and_complete, claim_and_release,
     connect, is_completed, retry_while_unavailable, spawn_completion,

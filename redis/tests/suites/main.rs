@@ -7,9 +7,8 @@
     reason = "tests report failures by panicking"
 )]
 
-#[path = "../common/mod.rs"]
-mod common;
-
 mod conformance;
 mod state_machine;
 mod steps;
+
+use einmal_test_support::redis as common;

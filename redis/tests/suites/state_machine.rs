@@ -1,8 +1,5 @@
 //! Tests that the Lua scripts behave exactly like the state machine in `einmal::claim::state`.
 
-#[path = "../../../tests/shared/sequences.rs"]
-mod sequences;
-
 use bytes::Bytes;
 use einmal::claim::{
     Claim, ClaimAnswer, Fence, Record, Refusal, SettleAnswer, SettleRequest, Standing, Transition,
@@ -11,6 +8,7 @@ use einmal::store::queue::{QueueChanges, QueueStore};
 use einmal::{DedupStore, DedupStoreExt, Timestamp};
 use einmal_redis::RedisStore;
 use einmal_services::redis::Flavour;
+use einmal_test_support::sequences;
 use sequences::{MAX_RESULT, START};
 
 use crate::common::{Node, key, request};

@@ -1,15 +1,10 @@
 //! Tests for addresses and authentication. Every secret here contains `hush`, so that leaks can be detected.
 
-use std::fmt::{self, Write};
-use std::sync::Mutex;
-
 use einmal::{DedupStore, DedupStoreExt, Password};
 use einmal_services::free_port;
 use einmal_services::wait::until_async;
+use einmal_test_support::logs::Logs;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use tracing::field::Field;
-use tracing::span::{Attributes, Id, Record};
-use tracing::{Event, Metadata};
 
 use crate::common::{Node, key, request};
 use crate::helpers::{
@@ -17,42 +12,11 @@ use crate::helpers::{
     open, record_count, try_command, until_reply_contains,
 };
 
-/// Everything that this process logs, at any level.
-static LOG: Mutex<String> = Mutex::new(String::new());
-
-struct Log;
-
-fn log_field(field: &Field, value: &dyn fmt::Debug) {
-    writeln!(LOG.lock().unwrap(), "{field}={value:?}").unwrap();
-}
-
-impl tracing::Subscriber for Log {
-    fn enabled(&self, _: &Metadata<'_>) -> bool {
-        true
-    }
-
-    fn new_span(&self, span: &Attributes<'_>) -> Id {
-        span.record(&mut log_field);
-        Id::from_u64(1)
-    }
-
-    fn record(&self, _: &Id, values: &Record<'_>) {
-        values.record(&mut log_field);
-    }
-
-    fn event(&self, event: &Event<'_>) {
-        event.record(&mut log_field);
-    }
-
-    fn record_follows_from(&self, _: &Id, _: &Id) {}
-    fn enter(&self, _: &Id) {}
-    fn exit(&self, _: &Id) {}
-}
-
 #[test]
 fn password_may_contain_any_character_and_is_never_shown() {
     const PASSWORD: &str = "hush@:/?#&=+, ;[ä]%";
-    tracing::subscriber::set_global_default(Log).unwrap();
+    let logs = Logs::default();
+    tracing::dispatcher::set_global_default(logs.verbose_subscriber()).unwrap();
     // Other tests may already have cached that no subscriber is interested.
     tracing::callsite::rebuild_interest_cache();
     on_redis_and_valkey(async |program| {
@@ -80,7 +44,7 @@ fn password_may_contain_any_character_and_is_never_shown() {
             assert!(!assert_connect_fails(at(login), expected).await.is_retryable());
         }
     });
-    let log = LOG.lock().unwrap().clone();
+    let log = logs.text();
     let has_run = einmal_services::redis::Flavour::ALL.iter().any(|flavour| flavour.program().is_some());
     assert!(log.contains("a new one is created") == has_run && !log.contains("hush"), "{log}");
 }

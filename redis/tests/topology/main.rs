@@ -7,12 +7,11 @@
     reason = "tests report failures by panicking"
 )]
 
-#[path = "../common/mod.rs"]
-mod common;
-
 mod cluster;
 mod helpers;
 mod logins;
 mod sentinel;
 mod test_cluster;
 mod tls;
+
+use einmal_test_support::redis as common;

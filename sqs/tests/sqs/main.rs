@@ -13,9 +13,6 @@ mod messages;
 mod relay;
 mod restarts;
 mod setups;
-#[allow(dead_code, reason = "the kill tests need a program of another package")]
-#[path = "../../../tests/tests/broker_support/mod.rs"]
-mod support;
 mod visibility;
 
 use std::time::Duration;
@@ -24,6 +21,7 @@ use einmal::{Delivery, Handler, MemoryStore};
 use einmal_services::sqs::{Queue, client};
 use einmal_services::wait::until_async;
 use einmal_sqs::{SqsConfig, SqsWorker, SqsWorkerBuilder};
+use einmal_tests::broker_support as support;
 use einmal_tests::running::{Running, WAIT_TIMEOUT};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -21,11 +21,11 @@ mod embedded_steps;
 mod extending;
 mod faulty_store;
 mod formats;
-#[path = "../../../tests/shared/gateway.rs"]
-mod gateway;
 mod long_running;
 mod mutants;
 mod released_capacity;
 mod sled_clock;
 mod step_mutants;
 mod waiting_messages;
+
+use einmal_test_support::gateway;

@@ -4,12 +4,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use einmal::claim::{
-    Claim, ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Record, Refusal, SettleAnswer,
-    SettleRequest,
-};
+use einmal::claim::{Claim, Fence, Refusal};
 use einmal::store::steps::{StepPage, StepStore, StepWrite, StoredStep};
-use einmal::{Capabilities, DedupKey, DedupStore, MemoryConfig, MemoryStore, Purged, Stats, StoreError};
+use einmal::{DedupKey, DedupStore, MemoryConfig, MemoryStore, StoreError};
+use einmal_test_support::hooks::{Hooked, Hooks};
 use einmal_testkit::ManualClock;
 use einmal_testkit::conformance::{Bounds, Harness, steps};
 
@@ -64,10 +62,10 @@ impl Mutant {
 
 #[async_trait]
 impl Harness for Mutant {
-    type Store = Self;
+    type Store = Hooked<Self>;
 
-    async fn open(&self, _: Bounds) -> Self {
-        self.clone()
+    async fn open(&self, _: Bounds) -> Self::Store {
+        Hooked(self.clone())
     }
 
     async fn advance(&self, by: Duration) {
@@ -78,7 +76,7 @@ impl Harness for Mutant {
 #[async_trait]
 impl StepStore for Mutant {
     async fn read_steps(&self, key: &DedupKey) -> Result<Vec<StoredStep>> {
-        if self.bug == Bug::StoresStepsInTheRecord && self.get(key).await?.is_none() {
+        if self.bug == Bug::StoresStepsInTheRecord && self.inner.get(key).await?.is_none() {
             return Ok(Vec::new());
         }
         self.correct().read_steps(key).await
@@ -109,36 +107,12 @@ impl StepStore for Mutant {
     }
 }
 
-#[async_trait]
-impl DedupStore for Mutant {
-    fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
+impl Hooks for Mutant {
+    fn wrapped(&self) -> &dyn DedupStore {
+        &self.inner
     }
+
     fn steps(&self) -> Option<&dyn StepStore> {
         Some(self)
-    }
-    async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer>> {
-        self.inner.claim_many(requests).await
-    }
-    async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer>> {
-        self.inner.settle_many(requests).await
-    }
-    async fn get(&self, key: &DedupKey) -> Result<Option<Record>> {
-        self.inner.get(key).await
-    }
-    async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer> {
-        self.inner.forget(key).await
-    }
-    async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer> {
-        self.inner.force(key, retention).await
-    }
-    async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>> {
-        self.inner.expired_claims(limit).await
-    }
-    async fn purge_expired(&self, limit: usize) -> Result<Purged> {
-        self.inner.purge_expired(limit).await
-    }
-    async fn stats(&self) -> Result<Stats> {
-        self.inner.stats().await
     }
 }

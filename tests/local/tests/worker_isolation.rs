@@ -13,9 +13,6 @@
     reason = "a test reports a fault by failing"
 )]
 
-#[path = "worker/common/mod.rs"]
-mod common;
-
 use std::sync::Arc;
 
 use common::*;
@@ -26,6 +23,8 @@ use einmal::{
     Answers, Context, DedupStore, DedupStoreExt, Failure, Fingerprint, Idempotent, Mode, Reply,
     TransactionalStore,
 };
+use einmal_test_support::logs::TraceCapture;
+use einmal_test_support::{database, worker as common};
 use einmal_testkit::{Fault, ManualClock, Settlement};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -345,7 +344,7 @@ async fn each_accepted_job_finishes_once_despite_store_faults() {
 
 #[tokio::test]
 async fn jobs_left_under_an_old_queue_name_are_logged_once() {
-    let (_serial, logs) = (SERIAL.lock().await, trace_capture::TraceCapture::start());
+    let (_serial, logs) = (SERIAL.lock().await, TraceCapture::start());
     let clock = ManualClock::new();
     let store = outbox::store(&clock);
     Jobs::builder(store.clone(), "old").build().unwrap().enqueue(Job::new("a", "a")).await.unwrap();

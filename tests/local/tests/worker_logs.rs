@@ -9,9 +9,6 @@
     reason = "a test reports a fault by failing"
 )]
 
-#[path = "worker/common/mod.rs"]
-mod common;
-
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +17,6 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use bytes::Bytes;
 use common::recording_store::WriteFault;
-use common::trace_capture::{Fields, TraceCapture};
 use common::*;
 use einmal::worker::{Assignment, Incoming, Lanes};
 use einmal::{
@@ -28,6 +24,8 @@ use einmal::{
     FailReason, Failure, IdSource, Idempotent, Identify, MissingIdPolicy, Outcome, Position, Reply, Settled,
     StoredResult, Timestamp,
 };
+use einmal_test_support::logs::{Fields, TraceCapture};
+use einmal_test_support::worker as common;
 use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 use tokio_util::sync::CancellationToken;
 use tracing::Level;

@@ -9,17 +9,15 @@
     reason = "a test reports a fault by failing"
 )]
 
-#[path = "worker/common/mod.rs"]
-mod common;
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use common::trace_capture::TraceCapture;
 use common::*;
 use einmal::relay::Undelivered;
 use einmal::worker::{CircuitBreaker, Lanes, Limits, PauseSwitch, WorkerConfig};
 use einmal::{Clock, Context, Delivery, Position, names};
+use einmal_test_support::logs::TraceCapture;
+use einmal_test_support::worker as common;
 use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 

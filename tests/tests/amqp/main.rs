@@ -31,6 +31,6 @@ mod retries;
 mod slow;
 mod starvation;
 mod store_outage;
-#[path = "../broker_support/mod.rs"]
-mod support;
 mod unreadable;
+
+use einmal_tests::broker_support as support;

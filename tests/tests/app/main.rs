@@ -7,15 +7,6 @@
     reason = "tests report failures by panicking"
 )]
 
-#[allow(dead_code, reason = "shared with the tests of einmal-app")]
-#[path = "../../../app/tests/app_service/common.rs"]
-mod common;
-#[allow(dead_code, reason = "shared with the tests of einmal-app")]
-#[path = "../../../app/tests/app_handlers/common.rs"]
-mod handler_common;
-#[path = "../../../http/tests/server/common/mod.rs"]
-mod http_common;
-
 mod brokers;
 mod environment;
 mod http_on_redis;
@@ -27,3 +18,7 @@ mod rebuild;
 mod retries;
 mod settings;
 mod wide_numbers;
+
+use einmal_test_support::handlers as handler_common;
+use einmal_test_support::http as http_common;
+use einmal_test_support::service as common;

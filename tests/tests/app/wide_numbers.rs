@@ -1,12 +1,10 @@
 //! Fingerprints of JSON numbers that an `f64` cannot hold, on PostgreSQL and Redis.
 
-#[path = "../../shared/wide_numbers.rs"]
-mod cases;
-
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
 use einmal_redis::{RedisConfig, RedisStore};
 use einmal_services::redis::{Flavour, Server};
 use einmal_services::{Service, address_or_skip};
+use einmal_test_support::wide_numbers as cases;
 
 use self::cases::assert_compares_exactly;
 

@@ -1,9 +1,7 @@
 //! Checks every default in the tables of the settings page against the code. A row that is neither checked here nor
 //! listed in [`UNCHECKED`] fails the test.
 
-#[path = "settings/page.rs"]
 mod page;
-#[path = "settings/values.rs"]
 mod values;
 
 use einmal::defaults::Defaults;

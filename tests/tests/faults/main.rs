@@ -22,6 +22,5 @@ mod relay;
 mod shared_store;
 mod steps;
 mod store_outage;
-#[allow(dead_code, reason = "other test programs use the rest")]
-#[path = "../broker_support/mod.rs"]
-mod support;
+
+use einmal_tests::broker_support as support;

@@ -36,10 +36,10 @@ mod relay;
 mod stalls;
 mod static_membership;
 mod stuck;
-#[path = "../broker_support/mod.rs"]
-mod support;
 #[cfg(feature = "secure")]
 mod tokens;
 mod topics;
 #[cfg(feature = "secure")]
 mod zstd;
+
+use einmal_tests::broker_support as support;

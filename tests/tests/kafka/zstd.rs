@@ -1,4 +1,4 @@
-//! Consumes zstd batches from a real broker. `kafka/tests/features.rs` tests a build without the `zstd` feature.
+//! Consumes zstd batches from a real broker. `kafka/tests/features` tests a build without the `zstd` feature.
 
 use einmal_tests::kafka::Topic;
 use einmal_tests::kafka_worker::{Running, ids_of};

@@ -9,11 +9,12 @@ use einmal_amqp::{AmqpConfig, AmqpWorker, Queues};
 use einmal_services::proxy::Proxy;
 use einmal_services::{Service, address_or_skip};
 use einmal_tests::amqp::{Queue, declare, properties};
-use einmal_tests::logs::Logs;
 use einmal_tests::running::{Running, Runs, until};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::uri::AMQPUri;
 use tokio_util::sync::CancellationToken;
+
+use crate::capture::capture_logs;
 
 fn text(text: &str) -> AMQPValue {
     AMQPValue::LongString(text.into())
@@ -24,7 +25,7 @@ type Arguments<'a> = &'a [(&'a str, AMQPValue)];
 
 /// Declares a queue with `arguments`, and returns the warnings that a worker logs when it checks that queue.
 async fn warnings(address: &str, arguments: Arguments<'_>, has_dead_letter_queue: bool) -> Vec<String> {
-    let logs = Logs::capture();
+    let logs = capture_logs();
     // The name is short, because the broker truncates its error messages.
     let queue = format!("q-{:08x}", rand::random::<u32>());
     let table = |arguments: Arguments<'_>| {
@@ -114,7 +115,7 @@ async fn argument_probe_does_not_create_a_missing_queue() {
 async fn backed_up_message_that_is_not_redelivered_is_reported_and_reconnects_repeat_no_warning() {
     let test = "backed_up_message_that_is_not_redelivered_is_reported_and_reconnects_repeat_no_warning";
     let Some(address) = address_or_skip(Service::RabbitMq, test) else { return };
-    let (logs, name) = (Logs::capture(), format!("q-{:08x}", rand::random::<u32>()));
+    let (logs, name) = (capture_logs(), format!("q-{:08x}", rand::random::<u32>()));
     let mut arguments = FieldTable::default();
     arguments.insert("x-queue-type".into(), text("quorum"));
     arguments.insert("x-delivery-limit".into(), AMQPValue::LongLongInt(4));

@@ -9,8 +9,9 @@ use einmal_tests::amqp_raw::{RawChannel, properties, short};
 use einmal_tests::amqp_secure::SecureBroker;
 use einmal_tests::kafka_secure::USER;
 use einmal_tests::kafka_worker::ids_of;
-use einmal_tests::logs::Logs;
 use einmal_tests::running::{Running, Runs};
+
+use crate::capture::capture_logs;
 
 async fn broker(test: &str, requires_client_certificate: bool) -> Option<SecureBroker> {
     address_or_skip(Service::RabbitMq, test)?;
@@ -54,7 +55,7 @@ async fn assert_refused(expected_reason: &str, config: AmqpConfigBuilder) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_verifies_the_broker_and_the_password_is_never_logged() {
-    let logs = Logs::capture();
+    let logs = capture_logs();
     let test = "tls_verifies_the_broker_and_the_password_is_never_logged";
     let Some(broker) = broker(test, false).await else { return };
     let (queue, password) = (queue(&broker, "tls").await, broker.secure.password());
@@ -95,7 +96,7 @@ async fn tls_verifies_the_broker_and_the_password_is_never_logged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_presents_its_certificate_for_mutual_tls() {
-    let logs = Logs::capture();
+    let logs = capture_logs();
     let test = "client_presents_its_certificate_for_mutual_tls";
     let Some(broker) = broker(test, true).await else { return };
     let (queue, password) = (queue(&broker, "mutual").await, broker.secure.password());

@@ -6,11 +6,12 @@ use einmal::check::Severity;
 use einmal::{MemoryStore, Policy};
 use einmal_amqp::{AmqpConfig, AmqpWorker, DeadLetterQueue, Delays};
 use einmal_services::{Service, address_or_skip};
-use einmal_tests::logs::Logs;
 use einmal_tests::running::{Running, Runs, WAIT_TIMEOUT};
 use lapin::options::{QueueDeclareOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Connection, ConnectionProperties};
+
+use crate::capture::capture_logs;
 
 // The suffixes of the three queues.
 const MAIN: &str = "";
@@ -82,7 +83,7 @@ async fn check_and_worker_agree_on_each_queue_setup() {
     else {
         return;
     };
-    let logs = Logs::capture();
+    let logs = capture_logs();
     let connection = Connection::connect(&address, ConnectionProperties::default()).await.unwrap();
     let (channel, mut wrong) = (connection.create_channel().await.unwrap(), Vec::new());
     for (differing, setup, expected) in SETUPS {

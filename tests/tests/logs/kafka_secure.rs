@@ -10,9 +10,10 @@ use einmal_tests::kafka::{Topic, until};
 use einmal_tests::kafka_broker::DedicatedBroker;
 use einmal_tests::kafka_secure::SecureListeners;
 use einmal_tests::kafka_worker::{Running, Runs, ids_of};
-use einmal_tests::logs::Logs;
 use rdkafka::ClientConfig;
 use tokio_util::sync::CancellationToken;
+
+use crate::capture::capture_logs;
 
 const HANDSHAKE_ERROR: &str = "handshake with the broker failed";
 
@@ -69,7 +70,7 @@ async fn assert_refused(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_are_checked_on_both_sides() {
-    let logs = Logs::capture();
+    let logs = capture_logs();
     let test = "certificates_are_checked_on_both_sides";
     let secure = SecureListeners::new().unwrap();
     let Some(broker) = broker(test, &secure).await else { return };
@@ -119,7 +120,7 @@ async fn certificates_are_checked_on_both_sides() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn passwords_are_verified_and_never_logged() {
-    let logs = Logs::capture();
+    let logs = capture_logs();
     let test = "passwords_are_verified_and_never_logged";
     let secure = SecureListeners::new().unwrap();
     let Some(mut broker) = broker(test, &secure).await else { return };

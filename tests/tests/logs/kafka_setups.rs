@@ -7,10 +7,11 @@ use einmal::{MemoryStore, Policy};
 use einmal_kafka::{DeadLetterTopic, KafkaConfig, KafkaWorker};
 use einmal_tests::kafka::Topic;
 use einmal_tests::kafka_worker::{Running, Runs};
-use einmal_tests::logs::Logs;
 use rdkafka::ClientConfig;
 use rdkafka::mocking::MockCluster;
 use rdkafka::types::RDKafkaApiKey as Api;
+
+use crate::capture::capture_logs;
 
 const RETENTION: Duration = Duration::from_secs(8 * 86_400);
 
@@ -30,14 +31,14 @@ async fn assert_agree(
         let problem =
             problems.iter().find(|finding| finding.severity == *severity && finding.found.contains(text));
         let problem = problem.unwrap_or_else(|| panic!("no {text:?} in {problems:#?}"));
-        worker.until(text, || Ok(!Logs::capture().lines(&[&problem.found]).is_empty())).await.unwrap();
+        worker.until(text, || Ok(!capture_logs().lines(&[&problem.found]).is_empty())).await.unwrap();
     }
     worker.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_and_worker_agree_on_topic_settings() {
-    Logs::capture();
+    capture_logs();
     let test = "check_and_worker_agree_on_topic_settings";
     let (mut topics, mut expected) = (Vec::new(), Vec::new());
     for (setting, value, warning) in [
@@ -70,7 +71,7 @@ fn member(servers: String) -> ClientConfig {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_and_worker_agree_on_replicas_and_leaders() {
-    Logs::capture();
+    capture_logs();
     let (mock, topics) = (MockCluster::new(3).unwrap(), [("replicated", 3), ("single", 1), ("offline", 3)]);
     for (topic, replicas) in topics {
         mock.create_topic(topic, 2, replicas).unwrap();
@@ -84,7 +85,7 @@ async fn check_and_worker_agree_on_replicas_and_leaders() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_and_worker_agree_on_a_group_without_offsets() {
-    Logs::capture();
+    capture_logs();
     let test = "check_and_worker_agree_on_a_group_without_offsets";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     einmal_tests::kafka::until("the offsets topic", || Ok(topic.committed().is_ok())).await.unwrap();
@@ -107,7 +108,7 @@ async fn transactions_are_not_mistaken_for_lost_messages() {
     use rdkafka::producer::{DefaultProducerContext, Producer, ThreadedProducer};
     use rdkafka::{Offset, TopicPartitionList};
 
-    let (logs, test) = (Logs::capture(), "transactions_are_not_mistaken_for_lost_messages");
+    let (logs, test) = (capture_logs(), "transactions_are_not_mistaken_for_lost_messages");
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let at = |offset| {
         let mut list = TopicPartitionList::new();
@@ -152,7 +153,7 @@ async fn transactions_are_not_mistaken_for_lost_messages() {
 async fn missing_topic_id_is_logged_and_degrades_health_if_the_cluster_has_ids() {
     use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 
-    let (logs, mock) = (Logs::capture(), MockCluster::new(1).unwrap());
+    let (logs, mock) = (capture_logs(), MockCluster::new(1).unwrap());
     mock.create_topic("unidentified", 1, 1).unwrap();
     let producer: BaseProducer = member(mock.bootstrap_servers()).create().unwrap();
     let consume = async |group: &str| {

@@ -7,10 +7,11 @@ use einmal::{Context, Failure, MemoryStore, Policy};
 use einmal_kafka::{DeadLetterTopic, KafkaConfig, KafkaWorker};
 use einmal_tests::kafka::{CustomRecord, Topic, options, until};
 use einmal_tests::kafka_worker::Running;
-use einmal_tests::logs::Logs;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::mocking::MockCluster;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+
+use crate::capture::capture_logs;
 
 const RETENTION_WARNING: &str = "runs again; give the worker's policy";
 
@@ -21,7 +22,7 @@ fn start_worker(config: KafkaConfig) -> Running {
 
 #[tokio::test]
 async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
-    let logs = Logs::capture();
+    let logs = capture_logs();
     let kinds: [(&str, &[(&str, &str)]); 6] = [
         ("longer", &[("retention.ms", "3600001")]),
         ("no-limit", &[("retention.ms", "-1")]),
@@ -73,7 +74,7 @@ async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
 
 #[tokio::test]
 async fn missing_dead_letter_topic_logs_one_warning() {
-    let logs = Logs::capture();
+    let logs = capture_logs();
     let test = "missing_dead_letter_topic_logs_one_warning";
     let Some(with_dlq) = Topic::for_test(&format!("{test}-with"), 1, &[]).await.unwrap() else { return };
     let Some(without_dlq) = Topic::for_test(&format!("{test}-without"), 1, &[]).await.unwrap() else {
@@ -97,7 +98,7 @@ async fn missing_dead_letter_topic_logs_one_warning() {
 
 #[tokio::test]
 async fn dead_letter_topic_with_too_small_a_message_limit_logs_a_warning() {
-    let logs = Logs::capture();
+    let logs = capture_logs();
     let test = "dead_letter_topic_with_too_small_a_message_limit_logs_a_warning";
     let lower_limit = [("max.message.bytes", "900000")];
     let Some(large) = Topic::for_test(&format!("{test}-large"), 1, &[]).await.unwrap() else { return };
@@ -130,7 +131,7 @@ async fn dead_letter_topic_with_too_small_a_message_limit_logs_a_warning() {
 
 #[tokio::test]
 async fn compacted_dead_letter_topic_is_named_at_start_and_when_it_refuses_a_keyless_record() {
-    let logs = Logs::capture();
+    let logs = capture_logs();
     let test = "compacted_dead_letter_topic_is_named_at_start_and_when_it_refuses_a_keyless_record";
     for policy in ["compact", "delete,compact"] {
         let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
@@ -154,7 +155,7 @@ async fn compacted_dead_letter_topic_is_named_at_start_and_when_it_refuses_a_key
 
 #[tokio::test]
 async fn retention_warning_covers_topics_subscribed_by_pattern() {
-    let logs = Logs::capture();
+    let logs = capture_logs();
     let test = "retention_warning_covers_topics_subscribed_by_pattern";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let pattern = format!("^{}$", topic.name);
@@ -169,7 +170,7 @@ async fn retention_warning_covers_topics_subscribed_by_pattern() {
 /// Uses librdkafka's mock cluster, which does not support topic settings.
 #[tokio::test]
 async fn worker_keeps_running_if_the_broker_reports_no_topic_settings() {
-    let logs = Logs::capture();
+    let logs = capture_logs();
     let mock = MockCluster::new(1).unwrap();
     let name = format!(
         "worker_keeps_running_if_the_broker_reports_no_topic_settings-{:016x}",
@@ -191,7 +192,7 @@ async fn worker_keeps_running_if_the_broker_reports_no_topic_settings() {
 /// Covers records that were deleted before the group read them, and a committed offset beyond the end of the log.
 #[tokio::test]
 async fn offset_reset_warns_about_skipped_or_reread_messages() {
-    let logs = Logs::capture();
+    let logs = capture_logs();
     let test = "offset_reset_warns_about_skipped_or_reread_messages";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let warned = |part: &str| {
@@ -234,7 +235,7 @@ async fn offset_reset_warns_about_skipped_or_reread_messages() {
 
 #[tokio::test]
 async fn static_member_whose_id_is_in_use_logs_that_it_waits() {
-    let logs = Logs::capture();
+    let logs = capture_logs();
     let test = "static_member_whose_id_is_in_use_logs_that_it_waits";
     let Some(mut topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     topic.use_consumer_protocol().await.unwrap();

@@ -13,6 +13,7 @@ mod amqp_queue_checks;
 #[cfg(feature = "amqp-tls")]
 mod amqp_secure;
 mod amqp_setups;
+mod capture;
 #[cfg(feature = "secure")]
 mod kafka_secure;
 mod kafka_setups;

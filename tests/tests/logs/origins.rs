@@ -13,12 +13,13 @@ use einmal_services::{Service, address_or_skip};
 use einmal_tests::amqp::Queue;
 use einmal_tests::amqp_broker::DedicatedBroker;
 use einmal_tests::kafka::Topic;
-use einmal_tests::logs::Logs;
 use einmal_tests::running::{BrokerWorker, Running, Runs};
 use rdkafka::mocking::MockCluster;
 
+use crate::capture::capture_logs;
+
 fn warnings(scope: &str) -> Vec<String> {
-    Logs::capture().lines(&["WARN", "different origins", &format!("the scope {scope:?}")])
+    capture_logs().lines(&["WARN", "different origins", &format!("the scope {scope:?}")])
 }
 
 fn start_kafka_worker(topic: &Topic, scope: &str, store: impl DedupStore) -> Running<KafkaWorker> {
@@ -59,7 +60,7 @@ async fn assert_degraded_by<W: BrokerWorker>(running: Running<W>, scope: &str, p
 
 /// Gives each worker its own connection to the store, so that they share no memory, like separate processes.
 async fn assert_reported_across_processes<S: DedupStore>(test: &str, connect: impl AsyncFn() -> S) {
-    Logs::capture();
+    capture_logs();
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let Some(queue) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
     stop_after_one_message(start_kafka_worker(&topic, test, connect().await)).await;
@@ -102,7 +103,7 @@ async fn topic_and_queue_in_one_scope_are_reported_through_redis() {
 async fn another_kafka_cluster_is_reported_and_another_bootstrap_list_is_not() {
     let (test, _, store) = (
         "another_kafka_cluster_is_reported_and_another_bootstrap_list_is_not",
-        Logs::capture(),
+        capture_logs(),
         MemoryStore::default(),
     );
     let Some(mut topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
@@ -127,7 +128,7 @@ async fn another_kafka_cluster_is_reported_and_another_bootstrap_list_is_not() {
 async fn another_rabbitmq_cluster_is_reported_and_another_address_is_not() {
     let (test, _, store) = (
         "another_rabbitmq_cluster_is_reported_and_another_address_is_not",
-        Logs::capture(),
+        capture_logs(),
         MemoryStore::default(),
     );
     let Some(other_cluster_queue) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };

@@ -64,7 +64,7 @@ async fn book(Json([id]): Json<[usize; 1]>, State(bank): State<Bank>) -> anyhow:
 
 impl Bank {
     fn new() -> Self {
-        Self { disk: Disk::new(), topic: Arc::default(), ledger: Arc::default() }
+        Self { disk: Disk::default(), topic: Arc::default(), ledger: Arc::default() }
     }
 
     fn parts(&self) -> (Service<Disk>, Consumer<CustomSource>, SocketAddr) {

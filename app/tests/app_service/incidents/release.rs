@@ -40,7 +40,7 @@ struct Bug {
 
 impl Bug {
     fn new(delay: Option<Duration>) -> Self {
-        let disk = Disk::new();
+        let disk = Disk::default();
         let operator = Operator::new(disk.clone()).with_clock(disk.clock.clone());
         Self { disk, topic: Arc::default(), operator, delay, is_fixed: Arc::default(), done: Arc::default() }
     }

@@ -68,7 +68,7 @@ struct Shop {
 
 impl Shop {
     fn new() -> Self {
-        let (disk, (payments, is_fixed, done)) = (Disk::new(), Default::default());
+        let (disk, (payments, is_fixed, done)) = (Disk::default(), Default::default());
         let operator = Operator::new(disk.clone()).with_clock(disk.clock.clone());
         Self { disk, payments, operator, is_fixed, done }
     }

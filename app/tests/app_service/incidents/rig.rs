@@ -107,7 +107,7 @@ impl Incident {
     }
 
     pub(super) async fn run(&self, new_service: fn(Disk) -> Service<Disk>) -> Figures {
-        let (disk, topic, ledger) = (Disk::new(), Arc::<Topic>::default(), Ledger::default());
+        let (disk, topic, ledger) = (Disk::default(), Arc::<Topic>::default(), Ledger::default());
         let until = |time: Duration| sleep(time.saturating_sub(disk.clock.monotonic()));
         let produce = async {
             for event in &self.events {

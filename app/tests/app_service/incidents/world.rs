@@ -7,16 +7,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::claim::{
-    ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
-};
+use einmal::claim::{SettleAnswer, SettleRequest};
 use einmal::store::LocalState;
 use einmal::store::queue::{Counts, QueueStore};
 use einmal::worker::{Ack, Assignment, Incoming, Source};
-use einmal::{
-    Capabilities, Clock, DedupKey, DedupStore, Delivery, MemoryConfig, MemoryStore, Purged, Stats,
-    StoreError, Timestamp,
-};
+use einmal::{Capabilities, Clock, DedupStore, Delivery, MemoryConfig, MemoryStore, StoreError, Timestamp};
+use einmal_test_support::hooks::{Hooked, Hooks};
 use futures_util::future::BoxFuture;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -51,18 +47,22 @@ impl Clock for PausedClock {
 }
 
 /// Stands in for sled, whose threads a paused clock would not wait for.
+pub(super) type Disk = Hooked<DiskState>;
+
 #[derive(Clone, Debug)]
-pub(super) struct Disk {
+pub(super) struct DiskState {
     store: MemoryStore,
     pub(super) clock: Arc<dyn Clock>,
 }
 
-impl Disk {
-    pub(super) fn new() -> Self {
+impl Default for DiskState {
+    fn default() -> Self {
         let clock: Arc<dyn Clock> = Arc::new(PausedClock(Instant::now(), AtomicU64::new(0)));
         Self { store: MemoryStore::new(MemoryConfig::default(), clock.clone()), clock }
     }
+}
 
+impl DiskState {
     pub(super) async fn dead_letters(&self) -> usize {
         let queues = self.queue().unwrap().look().await.unwrap();
         queues.iter().map(Counts::dead_letters).sum::<u64>().try_into().unwrap()
@@ -70,7 +70,11 @@ impl Disk {
 }
 
 #[async_trait]
-impl DedupStore for Disk {
+impl Hooks for DiskState {
+    fn wrapped(&self) -> &dyn DedupStore {
+        &self.store
+    }
+
     fn capabilities(&self) -> Capabilities {
         self.store.capabilities().durable(true)
     }
@@ -83,37 +87,9 @@ impl DedupStore for Disk {
         self.store.queue()
     }
 
-    async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
-        self.store.claim_many(requests).await
-    }
-
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
         sleep(Duration::from_millis(2)).await;
         self.store.settle_many(requests).await
-    }
-
-    async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
-        self.store.get(key).await
-    }
-
-    async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
-        self.store.forget(key).await
-    }
-
-    async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
-        self.store.force(key, retention).await
-    }
-
-    async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError> {
-        self.store.expired_claims(limit).await
-    }
-
-    async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError> {
-        self.store.purge_expired(limit).await
-    }
-
-    async fn stats(&self) -> Result<Stats, StoreError> {
-        self.store.stats().await
     }
 }
 

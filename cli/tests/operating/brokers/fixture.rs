@@ -13,28 +13,13 @@ use einmal::worker::Summary;
 use einmal::{
     Context, DedupKey, DedupStore, Delivery, Failure, MessageId, Scope, SledConfig, SledStore, Timestamp,
 };
+use einmal_test_support::logs::Logs;
 use futures_util::StreamExt;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
 use crate::harness::{id, until};
-
-/// The warnings that the workers of this process have logged.
-static WARNINGS: Mutex<Vec<u8>> = Mutex::new(Vec::new());
-
-/// A log writer that appends to [`WARNINGS`].
-struct Warnings;
-
-impl Write for Warnings {
-    fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
-        WARNINGS.lock().unwrap().write(line)
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
-}
 
 /// A handler that rejects every message until it is fixed. From then on, its effect is to record each delivery.
 #[derive(Clone, Default)]
@@ -85,8 +70,7 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) async fn new() -> Self {
-        let warnings = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false);
-        let _ = warnings.with_writer(|| Warnings).try_init();
+        Logs::warnings();
         let folder = tempfile::tempdir().unwrap();
         let store = SledStore::open(SledConfig::new(folder.path()).unwrap()).await.unwrap();
         let name = format!("collect-{:x}", SystemTime::UNIX_EPOCH.elapsed().unwrap().as_nanos());
@@ -241,7 +225,7 @@ impl Fixture {
     /// Asserts that the log reports this fixture's dead letters as published, and has no unexpected warning about
     /// them.
     pub(super) fn assert_no_false_warning(&self) {
-        let log = String::from_utf8_lossy(&WARNINGS.lock().unwrap()).into_owned();
+        let log = Logs::warnings().text();
         let (published, others): (Vec<_>, Vec<_>) = log
             .lines()
             .filter(|line| line.contains(&self.name))

@@ -10,5 +10,5 @@
 mod real;
 mod support;
 mod without_broker;
-#[path = "../../../tests/common/worker.rs"]
-mod worker;
+
+use einmal_test_support::example as worker;

@@ -27,8 +27,6 @@ mod broker;
 mod catch_up;
 mod checks;
 mod control;
-#[path = "../worker/common/database.rs"]
-mod database;
 mod expiry;
 mod faults;
 mod format;
@@ -50,6 +48,7 @@ use std::time::Duration;
 
 use einmal::{Clock, SystemClock};
 use einmal_services::short_or_long;
+use einmal_test_support::database;
 use inbox::Inbox;
 use retries::Ending;
 use world::World;

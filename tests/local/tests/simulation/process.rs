@@ -14,6 +14,7 @@ use einmal::{
     Backoff, Context, DeadLetter, DeadLetterError, DeadLetters, Failure, InvalidSetting, Policy, Reply,
     Settings,
 };
+use einmal_test_support::hooks::Hooked;
 use einmal_testkit::{Faults, FaultyStore};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -42,7 +43,7 @@ pub(crate) struct Process {
 
 #[derive(Default)]
 pub(crate) struct ProcessState {
-    store: Option<FaultyStore<Connection>>,
+    store: Option<FaultyStore<Hooked<Connection>>>,
     inbox: Option<Client>,
     pub(crate) worker: Option<Running<Worker>>,
     pub(crate) relay: Option<Running<Relay>>,
@@ -97,8 +98,11 @@ impl fmt::Display for Process {
 pub(crate) fn start(world: &Arc<World>, slot: usize) {
     let number = world.history.lock().unwrap().next_process();
     let process = Arc::new_cyclic(|process| {
-        let connection =
-            Connection { world: Arc::clone(world), process: process.clone(), local: LocalState::default() };
+        let connection = Hooked(Connection {
+            world: Arc::clone(world),
+            process: process.clone(),
+            local: LocalState::default(),
+        });
         let store = FaultyStore::new(connection);
         let (faults, state) =
             (store.faults(), ProcessState { store: Some(store), ..ProcessState::default() });
@@ -248,7 +252,7 @@ impl App {
         parse_id(context.delivery().data().unwrap())
     }
 
-    fn worker(&self, store: FaultyStore<Connection>) -> Worker {
+    fn worker(&self, store: FaultyStore<Hooked<Connection>>) -> Worker {
         let scenario = self.world.scenario;
         let policy = Policy::builder()
             .lease(scenario.lease)

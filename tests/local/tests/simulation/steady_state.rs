@@ -5,9 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use einmal::claim::{
-    ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
-};
 use einmal::operator::{Operator, Projection};
 use einmal::store::LocalState;
 use einmal::store::queue::{ListKind, QueueName, QueueStore};
@@ -15,6 +12,7 @@ use einmal::{
     Capabilities, Clock, DedupKey, DedupStore, Idempotent, MemoryConfig, MemoryStore, MessageId, Policy,
     Purged, Scope, Settings, Stats, StoreError, Timestamp,
 };
+use einmal_test_support::hooks::{Hooked, Hooks};
 use tokio::time::{Instant, sleep};
 
 use crate::world::SECOND;
@@ -59,50 +57,37 @@ struct Replica {
     max_bytes: Option<u64>,
 }
 
-macro_rules! store {
-    ({ $($items:tt)* } $($method:ident($($arg:ident: $kind:ty),*) -> $result:ty;)+) => {
-        #[async_trait::async_trait]
-        impl DedupStore for Replica {
-            $($items)*
-            $(async fn $method(&self, $($arg: $kind),*) -> $result { self.store.$method($($arg),*).await })+
-        }
-    };
-}
-
-store! {
-    {
-        fn capabilities(&self) -> Capabilities {
-            self.store.capabilities().shared(true)
-        }
-
-        fn local_state(&self) -> Option<&LocalState> {
-            Some(&self.local)
-        }
-
-        fn queue(&self) -> Option<&dyn QueueStore> {
-            self.store.queue()
-        }
-
-        async fn purge_expired(&self, limit: usize) -> Result<Purged> {
-            self.largest_batch.fetch_max(limit as u64, Ordering::Relaxed);
-            let purged = self.store.purge_expired(limit).await?;
-            sleep(self.cost_per_purge + self.cost_per_record * u32::try_from(purged.removed).unwrap()).await;
-            Ok(purged)
-        }
-
-        async fn stats(&self) -> Result<Stats> {
-            let mut stats = self.store.stats().await?;
-            let used = 50_000_000 + 200 * stats.keys;
-            (stats.bytes_on_disk, stats.bytes_left) = (Some(used), self.max_bytes.map(|max| max - used));
-            Ok(stats)
-        }
+#[async_trait::async_trait]
+impl Hooks for Replica {
+    fn wrapped(&self) -> &dyn DedupStore {
+        &self.store
     }
-    claim_many(requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer>>;
-    settle_many(requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer>>;
-    get(key: &DedupKey) -> Result<Option<Record>>;
-    forget(key: &DedupKey) -> Result<ForgetAnswer>;
-    force(key: &DedupKey, retention: Duration) -> Result<ForceAnswer>;
-    expired_claims(limit: usize) -> Result<Vec<(DedupKey, Record)>>;
+
+    fn capabilities(&self) -> Capabilities {
+        self.store.capabilities().shared(true)
+    }
+
+    fn local_state(&self) -> Option<&LocalState> {
+        Some(&self.local)
+    }
+
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        self.store.queue()
+    }
+
+    async fn purge_expired(&self, limit: usize) -> Result<Purged> {
+        self.largest_batch.fetch_max(limit as u64, Ordering::Relaxed);
+        let purged = self.store.purge_expired(limit).await?;
+        sleep(self.cost_per_purge + self.cost_per_record * u32::try_from(purged.removed).unwrap()).await;
+        Ok(purged)
+    }
+
+    async fn stats(&self) -> Result<Stats> {
+        let mut stats = self.store.stats().await?;
+        let used = 50_000_000 + 200 * stats.keys;
+        (stats.bytes_on_disk, stats.bytes_left) = (Some(used), self.max_bytes.map(|max| max - used));
+        Ok(stats)
+    }
 }
 
 impl Replica {
@@ -124,7 +109,7 @@ impl Replica {
         let policy = Policy::builder().lease(3 * SECOND).retention(retention).build().unwrap();
         let settings = Settings::new(scope.clone()).clock(self.clock.clone()).policy(policy);
         let replica = Self { local: LocalState::default(), ..self.clone() };
-        Service { scope, idempotent: Idempotent::without_handler(replica, settings).unwrap() }
+        Service { scope, idempotent: Idempotent::without_handler(Hooked(replica), settings).unwrap() }
     }
 
     async fn keys(&self) -> u64 {
@@ -138,7 +123,7 @@ impl Replica {
 
 struct Service {
     scope: Scope,
-    idempotent: Idempotent<Replica, ()>,
+    idempotent: Idempotent<Hooked<Replica>, ()>,
 }
 
 impl Service {

@@ -5,13 +5,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::claim::{
-    ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
-};
+use einmal::claim::{ClaimAnswer, ClaimRequest, SettleAnswer, SettleRequest};
 use einmal::store::LocalState;
 use einmal::store::queue::QueueStore;
 use einmal::store::steps::StepStore;
-use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError};
+use einmal::{Capabilities, DedupStore, Purged, StoreError};
+use einmal_test_support::hooks::Hooks;
 use tokio::time::sleep;
 
 use crate::checks;
@@ -76,7 +75,11 @@ async fn claim(
 }
 
 #[async_trait]
-impl DedupStore for Connection {
+impl Hooks for Connection {
+    fn wrapped(&self) -> &dyn DedupStore {
+        &self.world.store
+    }
+
     fn capabilities(&self) -> Capabilities {
         self.world.store.capabilities().shared(true)
     }
@@ -111,22 +114,6 @@ impl DedupStore for Connection {
         responses
     }
 
-    async fn get(&self, key: &DedupKey) -> Result<Option<Record>> {
-        self.world.store.get(key).await
-    }
-
-    async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer> {
-        self.world.store.forget(key).await
-    }
-
-    async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer> {
-        self.world.store.force(key, retention).await
-    }
-
-    async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>> {
-        self.world.store.expired_claims(limit).await
-    }
-
     async fn purge_expired(&self, limit: usize) -> Result<Purged> {
         if self.world.outages().expiry_is_behind > 0 {
             // Some of these calls time out.
@@ -134,9 +121,5 @@ impl DedupStore for Connection {
             return Ok(Purged { removed: 1, more: true });
         }
         self.world.store.purge_expired(limit).await
-    }
-
-    async fn stats(&self) -> Result<Stats> {
-        self.world.store.stats().await
     }
 }

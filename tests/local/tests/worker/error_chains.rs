@@ -4,7 +4,6 @@ use std::error::Error;
 use std::{fmt, io};
 
 use crate::common::inbox::MemoryInbox;
-use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
 use einmal::operator::{Filter, Operator};
 use einmal::relay::Undelivered;
@@ -14,6 +13,7 @@ use einmal::{
     Answers, BatchHandler, Context, DeadLetterError, DedupStore, Disposition, ErrorChain, Failure,
     Idempotent, MAX_REASON_LEN, MemoryStore, NotNow, Password, StoreError, StoreErrorKind, Unsettled,
 };
+use einmal_test_support::logs::TraceCapture;
 use einmal_testkit::{ManualClock, Settlement};
 use tokio_util::sync::CancellationToken;
 

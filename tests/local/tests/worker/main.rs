@@ -1,7 +1,7 @@
 //! Tests of the worker, jobs, relay and operator API without a real broker.
 //!
 //! Most tests push deliveries into a `manual_source`, advance a manual clock, and inject faults into an in-memory
-//! store. The fixtures are in the `common` module. A test that makes a key run in isolation belongs in
+//! store. The fixtures are in `tests/support`. A test that makes a key run in isolation belongs in
 //! `worker_isolation.rs`.
 
 #![allow(
@@ -12,8 +12,6 @@
     clippy::cast_sign_loss,
     reason = "a test reports a fault by failing"
 )]
-
-mod common;
 
 mod after_completion;
 mod background_writes;
@@ -66,3 +64,5 @@ mod stored_messages;
 mod unusable_messages;
 mod webhook_ids;
 mod wide_numbers;
+
+use einmal_test_support::worker as common;

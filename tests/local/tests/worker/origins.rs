@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
 use einmal::check::Severity;
 use einmal::jobs::{Job, Jobs};
@@ -14,6 +13,7 @@ use einmal::{
     Context, DedupStore, Delivery, Failure, IdSource, Idempotent, Identify, MemoryStore, Mode, Origin,
     Position, Scope, Settings, SledConfig, SledStore,
 };
+use einmal_test_support::logs::TraceCapture;
 use einmal_testkit::ManualClock;
 use tokio_util::sync::CancellationToken;
 

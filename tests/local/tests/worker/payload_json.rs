@@ -3,13 +3,13 @@
 //! Such a message gets the same ID as in earlier releases, and a warning is logged. With `strict_json`, the payload
 //! is either read correctly or refused.
 
-use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
 use bytes::Bytes;
 use einmal::{
     Context, Delivery, Disposition, Failure, FingerprintPolicy, IdSource, Idempotent, Identify,
     MissingIdPolicy, Position, Settled,
 };
+use einmal_test_support::logs::TraceCapture;
 use einmal_testkit::ManualClock;
 use tokio_util::sync::CancellationToken;
 

@@ -6,6 +6,7 @@
 use crate::common::*;
 use einmal::worker::{Lanes, Limits, WorkerError};
 use einmal::{DedupStore, StoreError, StoreErrorKind, Unsettled};
+use einmal_test_support::hooks::{Hooked, Hooks};
 use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 
 #[tokio::test]
@@ -197,10 +198,11 @@ impl PoisonableStore {
 }
 
 #[async_trait::async_trait]
-impl DedupStore for PoisonableStore {
-    fn capabilities(&self) -> einmal::Capabilities {
-        self.inner.capabilities()
+impl Hooks for PoisonableStore {
+    fn wrapped(&self) -> &dyn DedupStore {
+        &self.inner
     }
+
     async fn claim_many(
         &self,
         requests: Vec<einmal::claim::ClaimRequest>,
@@ -210,6 +212,7 @@ impl DedupStore for PoisonableStore {
             None => self.inner.claim_many(requests).await,
         }
     }
+
     async fn settle_many(
         &self,
         requests: Vec<einmal::claim::SettleRequest>,
@@ -219,33 +222,12 @@ impl DedupStore for PoisonableStore {
             None => self.inner.settle_many(requests).await,
         }
     }
-    async fn get(&self, key: &einmal::DedupKey) -> Result<Option<einmal::claim::Record>, StoreError> {
-        self.inner.get(key).await
-    }
-    async fn forget(&self, key: &einmal::DedupKey) -> Result<einmal::claim::ForgetAnswer, StoreError> {
-        self.inner.forget(key).await
-    }
-    async fn force(
-        &self,
-        key: &einmal::DedupKey,
-        retention: std::time::Duration,
-    ) -> Result<einmal::claim::ForceAnswer, StoreError> {
-        self.inner.force(key, retention).await
-    }
-    async fn expired_claims(
-        &self,
-        limit: usize,
-    ) -> Result<Vec<(einmal::DedupKey, einmal::claim::Record)>, StoreError> {
-        self.inner.expired_claims(limit).await
-    }
+
     async fn purge_expired(&self, limit: usize) -> Result<einmal::Purged, StoreError> {
         match self.errors_if_poisoned(1).and_then(|mut errors: Vec<_>| errors.pop()) {
             Some(error) => error,
             None => self.inner.purge_expired(limit).await,
         }
-    }
-    async fn stats(&self) -> Result<einmal::Stats, StoreError> {
-        self.inner.stats().await
     }
 }
 
@@ -259,7 +241,7 @@ async fn permanent_store_failure_stops_the_worker() {
         (Lanes::Partition, "idle"),
     ] {
         let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
-        let store = PoisonableStore { inner: store(&clock), is_poisoned: Default::default() };
+        let store = Hooked(PoisonableStore { inner: store(&clock), is_poisoned: Default::default() });
         gates.close("a");
         let mut running = start(
             store.clone(),

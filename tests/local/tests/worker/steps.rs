@@ -8,11 +8,11 @@ mod runs;
 use einmal::claim::Counters;
 use einmal::worker::Lanes;
 use einmal::{Answer, Clock, Context, DedupStore, Delivery, Failure, Idempotent, Mode, Settings, Steps};
+use einmal_test_support::logs::TraceCapture;
 use einmal_testkit::{ManualClock, Method, Settlement};
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 
-use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
 
 /// The state that a test shares with its handler. The message's ID is always "a".

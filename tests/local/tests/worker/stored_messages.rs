@@ -9,12 +9,12 @@ use einmal::operator::{Actor, Erasure, Operator};
 use einmal::outbox::Bound;
 use einmal::worker::{CircuitBreaker, DurableRetries, Limits, RateLimit};
 use einmal::{Answers, Backoff, Context, DeadLetter, Failure, OnLate, Policy, Reply, Timestamp};
+use einmal_test_support::logs::*;
 use einmal_testkit::Method;
 use tokio::time::sleep;
 
 use self::world::*;
 use crate::common::controlled::{MINUTE, assert_degraded, health};
-use crate::common::trace_capture::*;
 use crate::common::*;
 use crate::jobs::RunningJobWorker;
 

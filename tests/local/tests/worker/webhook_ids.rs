@@ -1,10 +1,10 @@
 //! Tests of webhook IDs in bodies with a byte order mark, and of two senders that share an endpoint name.
 
-use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
 use bytes::Bytes;
 use einmal::{Context, Failure, Handler, MemoryStore};
 use einmal_http::webhook::{Provider, Verified, WebhookReceiver};
+use einmal_test_support::logs::TraceCapture;
 use http::{Request, StatusCode};
 use http_body_util::Full;
 use tower::ServiceExt;

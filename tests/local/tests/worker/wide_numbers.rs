@@ -1,9 +1,6 @@
 //! Tests of wide numbers: JSON numbers with more digits than an `f64` can hold. Canonical JSON fingerprints must
 //! compare all their digits, on every store.
 
-#[path = "../../../shared/wide_numbers.rs"]
-mod cases;
-
 use self::cases::*;
 use crate::common::*;
 use bytes::Bytes;
@@ -12,6 +9,7 @@ use einmal::{
     MemoryStore, Position, Settled, SledConfig, SledStore, Timestamp,
 };
 use einmal_http::{Fingerprints, IdempotencyLayer};
+use einmal_test_support::wide_numbers as cases;
 use einmal_testkit::ManualClock;
 use http::Request;
 use tokio_util::sync::CancellationToken;

@@ -12,16 +12,15 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use bytes::Bytes;
-use einmal::claim::{
-    Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Token,
-};
+use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, SettleAnswer, SettleRequest, Token};
 use einmal::store::LocalState;
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History, InOrderQueue,
     ListKind, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
     TakenBatch, Verdict,
 };
-use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, TransactionalStore, TxAnswer};
+use einmal::{DedupKey, DedupStore, StoreError, TransactionalStore, TxAnswer};
+use einmal_test_support::hooks::{Hooks, TxHooks};
 use futures_util::{StreamExt, stream};
 use http::{Method, StatusCode};
 use http_body_util::BodyExt;
@@ -122,9 +121,9 @@ impl<S: DedupStore> HaltingStore<S> {
 }
 
 #[async_trait]
-impl<S: DedupStore> DedupStore for HaltingStore<S> {
-    fn capabilities(&self) -> Capabilities {
-        self.store.capabilities()
+impl<S: DedupStore> Hooks for HaltingStore<S> {
+    fn wrapped(&self) -> &dyn DedupStore {
+        &self.store
     }
 
     fn local_state(&self) -> Option<&LocalState> {
@@ -141,61 +140,23 @@ impl<S: DedupStore> DedupStore for HaltingStore<S> {
         self.store.claim_many(requests).await
     }
 
-    async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
-        self.store.settle_many(requests).await
-    }
-
-    async fn sync_starts(&self, claims: &[Claim]) -> Result<(), StoreError> {
-        if self.syncs_starts { self.store.sync_starts(claims).await } else { Ok(()) }
-    }
-
-    async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
-        self.store.get(key).await
-    }
-
-    async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
-        self.store.forget(key).await
-    }
-
-    async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
-        self.store.force(key, retention).await
-    }
-
-    async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError> {
-        self.store.expired_claims(limit).await
-    }
-
-    async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError> {
-        self.store.purge_expired(limit).await
-    }
-
-    async fn stats(&self) -> Result<Stats, StoreError> {
-        self.store.stats().await
+    fn syncs_starts(&self) -> bool {
+        self.syncs_starts
     }
 }
 
 #[async_trait]
-impl<S: TransactionalStore> TransactionalStore for HaltingStore<S> {
-    type Tx = S::Tx;
+impl<S: TransactionalStore> TxHooks for HaltingStore<S> {
+    type Store = S;
 
-    async fn begin(&self, claim: &Claim) -> Result<S::Tx, StoreError> {
-        self.store.begin(claim).await
+    fn transactional(&self) -> &S {
+        &self.store
     }
 
-    async fn commit(&self, tx: S::Tx, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {
-        let response = self.store.commit(tx, claim, result).await?;
+    async fn after_commit(&self, claim: &Claim, response: &TxAnswer) {
         if matches!(response, TxAnswer::Settled(SettleAnswer::Applied(_))) {
             self.halt.halt_if_selected(Step::AfterCommit, std::slice::from_ref(&claim.key)).await;
         }
-        Ok(response)
-    }
-
-    async fn commit_alone(&self, tx: S::Tx) -> Result<bool, StoreError> {
-        self.store.commit_alone(tx).await
-    }
-
-    async fn attach(&self, tx: &mut S::Tx, changes: QueueChanges) -> Result<(), StoreError> {
-        self.store.attach(tx, changes).await
     }
 }
 

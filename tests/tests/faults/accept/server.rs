@@ -20,6 +20,7 @@ use einmal::{
 };
 use einmal_http::{Accept, Accepting, Cancelled, IdempotencyLayer, Inbox, Operation, Progress, Respond};
 use einmal_postgres::{PostgresConfig, PostgresStore};
+use einmal_test_support::hooks::Hooked;
 use einmal_tests::power::subject::Embedded;
 use einmal_tests::running::POLL_INTERVAL;
 use http::StatusCode;
@@ -114,7 +115,7 @@ struct App<S> {
 async fn order<S: Ledger>(
     State(app): State<Arc<App<S>>>,
     Extension(operation): Extension<Operation>,
-    Extension(inbox): Extension<Inbox<HaltingStore<S>>>,
+    Extension(inbox): Extension<Inbox<Hooked<HaltingStore<S>>>>,
     Extension(progress): Extension<Progress>,
     body: String,
 ) -> Response {
@@ -191,8 +192,11 @@ async fn serve<S: Ledger>(config: ServerConfig, store: S) {
     // Read the phase before the worker can change it.
     let initial_phase = record(&store, config.inspect_key.as_deref().unwrap_or("nothing")).await;
     let halt = Arc::new(Halt(config.halt_at.clone(), config.halted_file()));
-    let halting =
-        HaltingStore { store: store.clone(), halt: Arc::clone(&halt), syncs_starts: config.syncs_starts };
+    let halting = Hooked(HaltingStore {
+        store: store.clone(),
+        halt: Arc::clone(&halt),
+        syncs_starts: config.syncs_starts,
+    });
     let layer = IdempotencyLayer::builder_in_tx(halting).unscoped().lease(config.lease).retention(RETENTION);
     let runs = OpenOptions::new().create(true).append(true).open(config.folder.join("runs")).unwrap();
     let app = Arc::new(App { config, store, halt: Arc::clone(&halt), runs });

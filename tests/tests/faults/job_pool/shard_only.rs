@@ -3,63 +3,47 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::claim::{
-    ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Token,
-};
+use einmal::claim::{SettleAnswer, SettleRequest, Token};
 use einmal::store::LocalState;
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest, Page,
     Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
-use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError};
+use einmal::{DedupStore, StoreError};
+use einmal_test_support::hooks::Hooks;
 
 type Result<T> = std::result::Result<T, StoreError>;
 
 #[derive(Debug)]
 pub(super) struct ShardOnly(pub(super) super::Store);
 
-/// Implements a trait with the given items, and forwards the listed methods to `target`.
+impl Hooks for ShardOnly {
+    fn wrapped(&self) -> &dyn DedupStore {
+        &self.0
+    }
+
+    fn local_state(&self) -> Option<&LocalState> {
+        self.0.local_state()
+    }
+
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        Some(self)
+    }
+}
+
+/// Implements `QueueStore` with only the listed methods.
 macro_rules! forward {
-    ($name:ident { $($items:tt)* } |$store:ident| $target:expr; $($method:ident($($arg:ident: $kind:ty),*) -> $result:ty;)+) => {
+    ($($method:ident($($arg:ident: $kind:ty),*) -> $result:ty;)+) => {
         #[async_trait::async_trait]
-        impl $name for ShardOnly {
-            $($items)*
+        impl QueueStore for ShardOnly {
             $(async fn $method(&self, $($arg: $kind),*) -> $result {
-                let $store = &self.0;
-                $target.$method($($arg),*).await
+                self.0.queue().unwrap().$method($($arg),*).await
             })+
         }
     };
 }
 
 forward! {
-    DedupStore {
-        fn capabilities(&self) -> Capabilities {
-            self.0.capabilities()
-        }
-
-        fn local_state(&self) -> Option<&LocalState> {
-            self.0.local_state()
-        }
-
-        fn queue(&self) -> Option<&dyn QueueStore> {
-            Some(self)
-        }
-    }
-    |store| store;
-    claim_many(requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer>>;
-    settle_many(requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer>>;
-    get(key: &DedupKey) -> Result<Option<Record>>;
-    forget(key: &DedupKey) -> Result<ForgetAnswer>;
-    force(key: &DedupKey, retention: Duration) -> Result<ForceAnswer>;
-    expired_claims(limit: usize) -> Result<Vec<(DedupKey, Record)>>;
-    purge_expired(limit: usize) -> Result<Purged>;
-    stats() -> Result<Stats>;
-}
-
-forward! {
-    QueueStore {}
-    |store| store.queue().unwrap();
     settle_with(requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>>;
     push(entries: Vec<Entry>) -> Result<()>;
     accept(requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>>;

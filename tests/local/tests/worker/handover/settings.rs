@@ -7,10 +7,10 @@ use einmal::defaults::Defaults;
 use einmal::outbox::Bound;
 use einmal::worker::{DurableRetries, Lanes, WorkerBuilder};
 use einmal::{Context, Failure, FjallConfig, FjallStore, FjallTx, Policy, Reply, TxHandler};
+use einmal_test_support::logs::TraceCapture;
 
 use super::fixture::{Scene, push};
 use crate::common::controlled::Rig;
-use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
 
 fn recommended(scene: &Scene) -> WorkerBuilder<Rig> {

@@ -12,6 +12,7 @@ use einmal::Timestamp;
 use einmal::claim::Token;
 use einmal::operator::{Reading, Task};
 use einmal::store::queue::{Entry, EntryId, History, ListKind, Listed, QueueName, QueueStore, Take, Verdict};
+use einmal_test_support::hooks::Hooked;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -58,7 +59,8 @@ impl Incident {
 
     /// Returns an operator with nothing cached, as in a new process.
     fn operator(&self, access: Access) -> Operator {
-        let store = CountingStore { inner: self.store.clone(), access, reads: Arc::clone(&self.reads) };
+        let store =
+            Hooked(CountingStore { inner: self.store.clone(), access, reads: Arc::clone(&self.reads) });
         Operator::new(store).with_clock(self.clock.shared())
     }
 

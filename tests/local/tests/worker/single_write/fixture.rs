@@ -11,9 +11,9 @@ use einmal::{
     Answers, BatchTxHandler, Context, Failure, Idempotent, InboxMode, MemoryConfig, MemoryStore, Reply,
     Settings, StoreError, StoreErrorKind, TxHandler,
 };
+use einmal_test_support::database::{Client, Database, Network, Tx, connection_lost, is_commit};
 use einmal_testkit::{ManualClock, Settlement};
 
-use crate::common::database::{Client, Database, Network, Tx, connection_lost, is_commit};
 use crate::common::*;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

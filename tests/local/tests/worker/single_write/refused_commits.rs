@@ -6,10 +6,10 @@ use std::time::Duration;
 use einmal::operator::{Operator, Period};
 use einmal::worker::{CircuitBreaker, Lanes};
 use einmal::{InboxMode, Policy};
+use einmal_test_support::logs::TraceCapture;
 
 use super::fixture::{Probe, Server, Style, variants};
 use crate::common::controlled::*;
-use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
 
 const MODES: [InboxMode; 3] = [InboxMode::ClaimFirst, InboxMode::SingleWrite, InboxMode::DeferredFsync];

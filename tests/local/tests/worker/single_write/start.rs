@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use einmal::worker::{CircuitBreaker, Lanes, Overrides, PauseSwitch, RateLimit, WorkerBuilder};
 use einmal::{Clock, Idempotent, InboxMode, OnExpired, Policy};
+use einmal_test_support::database::Client;
 use tokio_util::sync::CancellationToken;
 
 use super::fixture::{Probe, Server, Style, variants};
 use crate::common::controlled::*;
-use crate::common::database::Client;
 use crate::common::late_tx::LateTx;
 use crate::common::*;
 

@@ -2,6 +2,7 @@
 
 use async_trait::async_trait;
 use einmal::{Position, Reply, TxHandler};
+use einmal_test_support::database;
 
 use super::*;
 use crate::common::inbox::MemoryInbox;

@@ -12,8 +12,8 @@ use einmal::store::queue::{
     NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
     Verdict,
 };
-use einmal::store::{Capabilities, Purged, Stats};
-use einmal::{DedupKey, DedupStore, MemoryStore, StoreError, StoreErrorKind};
+use einmal::{DedupStore, MemoryStore, StoreError, StoreErrorKind};
+use einmal_test_support::hooks::Hooks;
 
 type Result<T> = std::result::Result<T, StoreError>;
 
@@ -52,24 +52,14 @@ macro_rules! forward {
     };
 }
 
-forward! {
-    DedupStore {
-        fn capabilities(&self) -> Capabilities {
-            self.inner.capabilities()
-        }
-
-        fn queue(&self) -> Option<&dyn QueueStore> {
-            Some(self)
-        }
+impl Hooks for CountingStore {
+    fn wrapped(&self) -> &dyn DedupStore {
+        &self.inner
     }
-    claim_many(requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer>>;
-    settle_many(requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer>>;
-    get(key: &DedupKey) -> Result<Option<Record>>;
-    forget(key: &DedupKey) -> Result<ForgetAnswer>;
-    force(key: &DedupKey, retention: Duration) -> Result<ForceAnswer>;
-    expired_claims(limit: usize) -> Result<Vec<(DedupKey, Record)>>;
-    purge_expired(limit: usize) -> Result<Purged>;
-    stats() -> Result<Stats>;
+
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        Some(self)
+    }
 }
 
 forward! {

@@ -1,17 +1,15 @@
 //! A store wrapper that records the order in which outcomes are stored, and that can delay or fail their writes.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::claim::{
-    ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, Refusal, SettleAnswer, SettleRequest,
-    Transition,
-};
+use einmal::claim::{ClaimAnswer, ClaimRequest, Refusal, SettleAnswer, SettleRequest, Transition};
 use einmal::store::LocalState;
 use einmal::store::steps::StepStore;
-use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind};
+use einmal::{Capabilities, DedupKey, DedupStore, MemoryStore, StoreError, StoreErrorKind};
 use tokio::sync::watch;
+
+use crate::hooks::{Hooked, Hooks};
 
 /// How the write of one outcome fails.
 #[derive(Clone, Copy, Debug)]
@@ -26,9 +24,11 @@ pub enum WriteFault {
     Refused(Refusal),
 }
 
+pub type RecordingStore = Hooked<Recorder>;
+
 #[derive(Clone, Debug)]
-pub struct RecordingStore<S> {
-    pub inner: S,
+pub struct Recorder {
+    pub inner: MemoryStore,
     outcomes: Arc<Mutex<Vec<String>>>,
     write_fault: Arc<Mutex<Option<(String, WriteFault)>>>,
     unreadable: Arc<Mutex<Option<String>>>,
@@ -40,9 +40,9 @@ pub struct RecordingStore<S> {
     has_queue: bool,
 }
 
-impl<S: DedupStore> RecordingStore<S> {
-    pub fn new(inner: S) -> Self {
-        Self {
+impl RecordingStore {
+    pub fn new(inner: MemoryStore) -> Self {
+        Self(Recorder {
             inner,
             outcomes: Arc::default(),
             write_fault: Arc::default(),
@@ -51,18 +51,20 @@ impl<S: DedupStore> RecordingStore<S> {
             max_batch: Arc::new(Mutex::new(usize::MAX)),
             local: None,
             has_queue: false,
-        }
+        })
     }
 
     /// Wraps `inner` as one process's connection to a store that several processes share.
-    pub fn shared(inner: S) -> Self {
-        Self { local: Some(LocalState::default()), ..Self::new(inner) }
+    pub fn shared(inner: MemoryStore) -> Self {
+        Self(Recorder { local: Some(LocalState::default()), ..Self::new(inner).0 })
     }
 
     pub fn with_queue(self) -> Self {
-        Self { has_queue: true, ..self }
+        Self(Recorder { has_queue: true, ..self.0 })
     }
+}
 
+impl Recorder {
     /// Sets whether writes of completed outcomes are held back. They continue when the stall ends.
     pub fn stall(&self, stalled: bool) {
         self.stalled.send_replace(stalled);
@@ -106,7 +108,11 @@ impl<S: DedupStore> RecordingStore<S> {
 }
 
 #[async_trait]
-impl<S: DedupStore> DedupStore for RecordingStore<S> {
+impl Hooks for Recorder {
+    fn wrapped(&self) -> &dyn DedupStore {
+        &self.inner
+    }
+
     fn capabilities(&self) -> Capabilities {
         self.inner.capabilities().shared(self.local.is_some())
     }
@@ -178,29 +184,5 @@ impl<S: DedupStore> DedupStore for RecordingStore<S> {
             }
         }
         responses
-    }
-
-    async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
-        self.inner.get(key).await
-    }
-
-    async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
-        self.inner.forget(key).await
-    }
-
-    async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
-        self.inner.force(key, retention).await
-    }
-
-    async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError> {
-        self.inner.expired_claims(limit).await
-    }
-
-    async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError> {
-        self.inner.purge_expired(limit).await
-    }
-
-    async fn stats(&self) -> Result<Stats, StoreError> {
-        self.inner.stats().await
     }
 }

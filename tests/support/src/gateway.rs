@@ -15,27 +15,27 @@ use einmal_services::wait::until_async;
 use einmal_testkit::ManualClock;
 use futures_util::future::join_all;
 
-pub(crate) const MIB: u64 = 1 << 20;
-pub(crate) const LIMIT: u64 = 16 * MIB;
+pub const MIB: u64 = 1 << 20;
+pub const LIMIT: u64 = 16 * MIB;
 const HOUR: Duration = Duration::from_secs(3600);
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
-pub(crate) const READING: &[u8] = &[7; 2048];
+pub const TIMEOUT: Duration = Duration::from_secs(30);
+pub const READING: &[u8] = &[7; 2048];
 
 /// Where a handler puts its reading.
 #[derive(Clone, Copy)]
-pub(crate) enum Target {
+pub enum Target {
     Outbox,
     Tree,
     Result,
 }
 
-pub(crate) struct Gateway<E: Engine> {
-    pub(crate) store: EmbeddedStore<E>,
+pub struct Gateway<E: Engine> {
+    pub store: EmbeddedStore<E>,
     config: EmbeddedConfig<E>,
     clock: ManualClock,
 }
 
-pub(crate) fn new_key() -> DedupKey {
+pub fn new_key() -> DedupKey {
     DedupKey::new(
         Scope::new("readings").unwrap(),
         MessageId::new(rand::random::<u64>().to_string().as_str()).unwrap(),
@@ -46,7 +46,7 @@ fn uplink() -> QueueName {
     QueueName::new("uplink").unwrap()
 }
 
-pub(crate) fn entry(body: Bytes) -> Entry {
+pub fn entry(body: Bytes) -> Entry {
     Entry {
         queue: uplink(),
         id: EntryId::from_bytes(rand::random()),
@@ -57,7 +57,7 @@ pub(crate) fn entry(body: Bytes) -> Entry {
 }
 
 impl<E: Engine> Gateway<E> {
-    pub(crate) async fn open(path: &Path, max_bytes: Option<u64>) -> Self {
+    pub async fn open(path: &Path, max_bytes: Option<u64>) -> Self {
         let clock = ManualClock::default();
         let mut config = EmbeddedConfig::builder(path).clock(clock.shared()).durability(Durability::Flush);
         if let Some(max_bytes) = max_bytes {
@@ -67,13 +67,13 @@ impl<E: Engine> Gateway<E> {
         Self { store: EmbeddedStore::open(config.clone()).await.unwrap(), config, clock }
     }
 
-    pub(crate) async fn restart(&mut self, meanwhile: impl FnOnce()) {
+    pub async fn restart(&mut self, meanwhile: impl FnOnce()) {
         self.store.close().await.unwrap();
         meanwhile();
         self.store = EmbeddedStore::open(self.config.clone()).await.unwrap();
     }
 
-    pub(crate) async fn handle(&self, target: Target) -> Result<(), StoreError> {
+    pub async fn handle(&self, target: Target) -> Result<(), StoreError> {
         let rules = Rules {
             lease: HOUR,
             retention: HOUR,
@@ -104,7 +104,7 @@ impl<E: Engine> Gateway<E> {
     }
 
     /// Handles readings until one is refused for `cause`, and returns how many were accepted.
-    pub(crate) async fn fill(&self, target: Target, cause: &str) -> usize {
+    pub async fn fill(&self, target: Target, cause: &str) -> usize {
         let mut accepted = 0;
         loop {
             let results = join_all((0..32).map(|_| self.handle(target))).await;
@@ -120,7 +120,7 @@ impl<E: Engine> Gateway<E> {
     }
 
     /// Fills the outbox with more than `min` readings. It retries like a worker, because space returns in steps.
-    pub(crate) async fn refill(&self, min: usize, cause: &str) -> usize {
+    pub async fn refill(&self, min: usize, cause: &str) -> usize {
         let mut accepted = 0;
         until_async("enough accepted readings", TIMEOUT, async || {
             accepted += self.fill(Target::Outbox, cause).await;
@@ -131,7 +131,7 @@ impl<E: Engine> Gateway<E> {
     }
 
     /// Forwards the whole outbox, and returns its length.
-    pub(crate) async fn drain(&self) -> usize {
+    pub async fn drain(&self) -> usize {
         let (holder, mut forwarded) = (Token::random(), 0);
         let held = self.store.hold(holder, vec![(uplink(), HOUR)]).await.unwrap().remove(0);
         loop {
@@ -148,17 +148,17 @@ impl<E: Engine> Gateway<E> {
         }
     }
 
-    pub(crate) async fn expire_all(&self) {
+    pub async fn expire_all(&self) {
         self.expire_after(2 * HOUR).await;
     }
 
-    pub(crate) async fn expire_after(&self, time: Duration) {
+    pub async fn expire_after(&self, time: Duration) {
         self.clock.advance(time);
         while self.store.purge_expired(1000).await.unwrap().more {}
     }
 
     /// Makes the calls of an idle worker until the store is healthy and has space.
-    pub(crate) async fn recover(&self) {
+    pub async fn recover(&self) {
         until_async("free space", TIMEOUT, async || {
             self.store.purge_expired(1000).await.unwrap();
             let stats = self.store.stats().await.unwrap();
@@ -167,15 +167,15 @@ impl<E: Engine> Gateway<E> {
         .await;
     }
 
-    pub(crate) fn health(&self) -> String {
+    pub fn health(&self) -> String {
         self.store.local_state().unwrap().health().read().reasons.concat()
     }
 
-    pub(crate) fn doctor(&self) -> String {
+    pub fn doctor(&self) -> String {
         check_capacity(self.config.path()).to_string()
     }
 
-    pub(crate) async fn assert_within_limit(&self) {
+    pub async fn assert_within_limit(&self) {
         // fjall's temporary copies do not count.
         until_async("files within max_bytes", TIMEOUT, async || {
             self.store.stats().await.unwrap().bytes_on_disk <= Some(LIMIT)
@@ -184,6 +184,8 @@ impl<E: Engine> Gateway<E> {
     }
 }
 
+/// Runs each generic test on sled and on fjall.
+#[macro_export]
 macro_rules! on_both_engines {
     ($($test:ident,)*) => {$(
         mod $test {
@@ -199,4 +201,4 @@ macro_rules! on_both_engines {
         }
     )*};
 }
-pub(crate) use on_both_engines;
+pub use on_both_engines;

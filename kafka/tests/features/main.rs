@@ -31,5 +31,4 @@ fn setting_that_needs_a_feature_is_accepted_only_with_it() {
 }
 
 #[cfg(not(feature = "zstd"))]
-#[path = "features/without_zstd.rs"]
 mod without_zstd;

@@ -12,45 +12,45 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) async fn until(description: &str, condition: impl FnMut() -> bool) {
+pub async fn until(description: &str, condition: impl FnMut() -> bool) {
     einmal_services::wait::until(description, TIMEOUT, condition).await;
 }
 
 /// A service that runs on its own task.
-pub(crate) struct Running {
-    pub(crate) shutdown: CancellationToken,
+pub struct Running {
+    pub shutdown: CancellationToken,
     task: JoinHandle<anyhow::Result<()>>,
 }
 
 impl Running {
-    pub(crate) fn start<S: DedupStore + Clone>(service: Service<S>) -> Self {
+    pub fn start<S: DedupStore + Clone>(service: Service<S>) -> Self {
         let shutdown = CancellationToken::new();
         Self { task: tokio::spawn(service.run_until(shutdown.clone().cancelled_owned())), shutdown }
     }
 
-    pub(crate) async fn stop(self) -> anyhow::Result<()> {
+    pub async fn stop(self) -> anyhow::Result<()> {
         self.shutdown.cancel();
         self.ended().await
     }
 
-    pub(crate) async fn ended(self) -> anyhow::Result<()> {
+    pub async fn ended(self) -> anyhow::Result<()> {
         tokio::time::timeout(TIMEOUT, self.task).await.unwrap().unwrap()
     }
 }
 
 /// Returns the error with which `service` refuses to start, including its causes.
-pub(crate) async fn refusal<S: DedupStore + Clone>(service: Service<S>) -> String {
+pub async fn refusal<S: DedupStore + Clone>(service: Service<S>) -> String {
     format!("{:#}", service.run_until(async {}).await.unwrap_err())
 }
 
 /// A destination that collects its messages.
 #[derive(Clone, Default)]
-pub(crate) struct Collect(Arc<Mutex<Vec<Outgoing>>>);
+pub struct Collect(Arc<Mutex<Vec<Outgoing>>>);
 
 impl Collect {
-    pub(crate) fn messages(&self) -> Vec<Outgoing> {
+    pub fn messages(&self) -> Vec<Outgoing> {
         self.0.lock().unwrap().clone()
     }
 }
@@ -64,13 +64,13 @@ impl Destination for Collect {
 }
 
 /// A handler that sends one message to the destination `out`.
-pub(crate) async fn forward(context: Context) -> Result<(), Failure> {
+pub async fn forward(context: Context) -> Result<(), Failure> {
     context.send(Message::to("out").json(&"sent")?)?;
     Ok(())
 }
 
 /// Returns the queue `work`, with one job for each ID.
-pub(crate) async fn jobs_with(store: &(impl DedupStore + Clone), ids: &[&str]) -> Jobs {
+pub async fn jobs_with(store: &(impl DedupStore + Clone), ids: &[&str]) -> Jobs {
     let jobs = Jobs::builder(store.clone(), "work").build().unwrap();
     for id in ids {
         jobs.enqueue(Job::new(*id, "1")).await.unwrap();
@@ -78,14 +78,14 @@ pub(crate) async fn jobs_with(store: &(impl DedupStore + Clone), ids: &[&str]) -
     jobs
 }
 
-pub(crate) fn listener() -> (TcpListener, SocketAddr) {
+pub fn listener() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
 }
 
 /// Sends a request without a body. `line` is the method and path, and each of `headers` ends with CRLF.
-pub(crate) async fn send(address: SocketAddr, line: &str, headers: &str) -> TcpStream {
+pub async fn send(address: SocketAddr, line: &str, headers: &str) -> TcpStream {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = format!(
         "{line} HTTP/1.1\r\nHost: {address}\r\n{headers}Content-Length: 0\r\nConnection: close\r\n\r\n"
@@ -95,12 +95,12 @@ pub(crate) async fn send(address: SocketAddr, line: &str, headers: &str) -> TcpS
 }
 
 /// Returns the status and the whole text of the response.
-pub(crate) async fn response(mut stream: TcpStream) -> (u16, String) {
+pub async fn response(mut stream: TcpStream) -> (u16, String) {
     let mut text = String::new();
     stream.read_to_string(&mut text).await.unwrap();
     (text.split(' ').nth(1).unwrap().parse().unwrap(), text)
 }
 
-pub(crate) async fn get(address: SocketAddr, path: &str) -> (u16, String) {
+pub async fn get(address: SocketAddr, path: &str) -> (u16, String) {
     response(send(address, &format!("GET {path}"), "").await).await
 }

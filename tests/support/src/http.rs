@@ -1,8 +1,5 @@
 //! Shared test helpers: a loopback server, an HTTP client that can disconnect, and a handler that counts its effects.
 
-#![allow(dead_code, unreachable_pub, reason = "not every test uses every helper")]
-
-pub mod logs;
 pub mod process;
 
 use std::net::SocketAddr;
@@ -33,7 +30,7 @@ pub fn store(clock: &ManualClock) -> TestStore {
 }
 
 /// Returns the messages queued for the destination `out`.
-pub async fn outbox_messages(store: &impl DedupStore) -> Vec<Outgoing> {
+pub async fn outbox_messages(store: &dyn DedupStore) -> Vec<Outgoing> {
     let page =
         store.queue().unwrap().list(&QueueName::new("out").unwrap(), ListKind::Waiting, None, 100).await;
     page.unwrap().entries.iter().map(|listed| Outgoing::from_listed(listed).unwrap()).collect()

@@ -1,6 +1,19 @@
 //! Handlers and checks that the tests of all brokers share.
 
-pub(crate) mod relay;
+#![allow(
+    missing_docs,
+    missing_debug_implementations,
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    clippy::missing_panics_doc,
+    clippy::missing_errors_doc,
+    clippy::must_use_candidate,
+    reason = "this is test code, which reports a fault by panicking"
+)]
+
+pub mod relay;
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -11,15 +24,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use einmal::{Context, Failure, Handler};
-use einmal_tests::kill_points::KillPoint;
-use einmal_tests::kill_test::KillTest;
-use einmal_tests::log_broker::{id_of, is_rejected};
-use einmal_tests::running::Runs;
+
+use crate::kill_points::KillPoint;
+use crate::kill_test::KillTest;
+use crate::log_broker::{id_of, is_rejected};
+use crate::running::Runs;
 
 const SIGKILL: i32 = 9;
 
 /// Returns a handler that records its start in `runs`, and then sleeps for `duration`.
-pub(crate) fn sleeping(duration: Duration, runs: &Runs) -> impl Handler + use<> {
+pub fn sleeping(duration: Duration, runs: &Runs) -> impl Handler + use<> {
     let runs = runs.clone();
     move |context: Context| {
         runs.note(context.key().id().as_str());
@@ -32,11 +46,7 @@ pub(crate) fn sleeping(duration: Duration, runs: &Runs) -> impl Handler + use<> 
 
 /// Returns a handler that records its end in `runs`. Each run sleeps for `duration`, until `faults_ended` is set. So
 /// the worker is under load during all faults, and finishes quickly afterwards.
-pub(crate) fn slow_until(
-    faults_ended: &Arc<AtomicBool>,
-    duration: Duration,
-    runs: &Runs,
-) -> impl Handler + use<> {
+pub fn slow_until(faults_ended: &Arc<AtomicBool>, duration: Duration, runs: &Runs) -> impl Handler + use<> {
     let (runs, faults_ended) = (runs.clone(), Arc::clone(faults_ended));
     move |context: Context| {
         let (runs, faults_ended) = (runs.clone(), Arc::clone(&faults_ended));
@@ -51,7 +61,7 @@ pub(crate) fn slow_until(
 }
 
 /// Returns a handler that rejects any payload that is not JSON.
-pub(crate) fn parses_json(runs: &Runs) -> impl Handler + use<> {
+pub fn parses_json(runs: &Runs) -> impl Handler + use<> {
     let runs = runs.clone();
     move |context: Context| {
         runs.note(context.key().id().as_str());
@@ -60,7 +70,7 @@ pub(crate) fn parses_json(runs: &Runs) -> impl Handler + use<> {
 }
 
 /// Returns a handler that rejects the first run of each ID and then succeeds, as if a bug had been fixed.
-pub(crate) fn rejects_first_run(runs: &Runs) -> impl Handler + use<> {
+pub fn rejects_first_run(runs: &Runs) -> impl Handler + use<> {
     let runs = runs.clone();
     move |context: Context| {
         let id = context.key().id().as_str();
@@ -74,14 +84,14 @@ pub(crate) fn rejects_first_run(runs: &Runs) -> impl Handler + use<> {
 }
 
 /// Shuts a worker process down by closing its standard input, and asserts that it exits successfully.
-pub(crate) fn stop_gracefully(mut worker: Child) {
+pub fn stop_gracefully(mut worker: Child) {
     drop(worker.stdin.take());
     assert!(worker.wait().unwrap().success());
 }
 
 /// Starts three workers in turn. Each is killed the nth time that it reaches `point`, with n taken from
 /// `occurrences`.
-pub(crate) fn kill_at(kill_test: &KillTest, point: KillPoint, occurrences: [usize; 3]) {
+pub fn kill_at(kill_test: &KillTest, point: KillPoint, occurrences: [usize; 3]) {
     for nth in occurrences {
         let mut worker = kill_test.spawn(Some((point, nth))).unwrap();
         // `wait` would close standard input, which shuts the worker down.
@@ -92,7 +102,7 @@ pub(crate) fn kill_at(kill_test: &KillTest, point: KillPoint, occurrences: [usiz
 }
 
 /// Returns how often the handler has started for each ID.
-pub(crate) fn run_counts(kill_test: &KillTest) -> HashMap<String, usize> {
+pub fn run_counts(kill_test: &KillTest) -> HashMap<String, usize> {
     let mut runs = HashMap::new();
     for start in kill_test.dir.read_starts().unwrap() {
         *runs.entry(start.id).or_default() += 1;
@@ -100,14 +110,14 @@ pub(crate) fn run_counts(kill_test: &KillTest) -> HashMap<String, usize> {
     runs
 }
 
-pub(crate) fn assert_each_id_ran_once(kill_test: &KillTest, messages: usize) {
+pub fn assert_each_id_ran_once(kill_test: &KillTest, messages: usize) {
     let runs = run_counts(kill_test);
     assert!((0..messages).all(|number| runs.get(&id_of(number)) == Some(&1)), "each ID must run once");
 }
 
 /// Checks the dead letters that `arrived` after the three kills of [`kill_at`]. Each rejected message must have a
 /// dead letter with a stable ID, and neither its handler nor any effect may be repeated. `header` reads a header as text.
-pub(crate) fn check_dead_letters_after_kills<M>(
+pub fn check_dead_letters_after_kills<M>(
     kill_test: &KillTest,
     point: KillPoint,
     messages: usize,
@@ -134,7 +144,7 @@ pub(crate) fn check_dead_letters_after_kills<M>(
 }
 
 /// Runs a worker at trace level until `wait_until_done` returns, and returns its log.
-pub(crate) fn trace_log(kill_test: &KillTest, wait_until_done: impl FnOnce(&mut Child)) -> String {
+pub fn trace_log(kill_test: &KillTest, wait_until_done: impl FnOnce(&mut Child)) -> String {
     let path = kill_test.dir.0.join("log");
     // The trace output of these libraries shows payloads, as docs/operations/monitoring.md explains.
     let logging = ("trace,sled=warn,async_nats=warn,aws_=warn", File::create(&path).unwrap());
@@ -145,7 +155,7 @@ pub(crate) fn trace_log(kill_test: &KillTest, wait_until_done: impl FnOnce(&mut 
 }
 
 /// Checks that `log` contains no payload, and names the ID, scope, position and attempt of each rejected message.
-pub(crate) fn check_log(log: &str, messages: usize) {
+pub fn check_log(log: &str, messages: usize) {
     assert!(!log.contains("payload of"), "a payload is in the log");
     for id in (0..messages).map(id_of).filter(|id| is_rejected(id)) {
         for text in ["the handler rejected the message", "dead letter published"] {

@@ -1,7 +1,5 @@
 //! Shared test helpers: a dedicated Redis or Valkey server, optionally with a fake clock.
 
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of the helpers")]
-
 use std::path::Path;
 use std::time::Duration;
 
@@ -10,8 +8,13 @@ use einmal::claim::{ClaimRequest, Token};
 use einmal::{DedupKey, MessageId, Policy, Scope};
 use einmal_redis::{RedisConfig, RedisConfigBuilder, RedisStore};
 use einmal_services::redis::Server;
+use einmal_services::wait::until_async;
 use redis::FromRedisValue;
 use tempfile::TempDir;
+use tokio::task::JoinHandle;
+
+/// The deadline for a test, and for any condition that it waits for.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// A server with its own data folder.
 pub struct Node {
@@ -85,6 +88,61 @@ impl Node {
         let (seconds, micros): (u64, u64) = self.query("TIME").await;
         seconds * 1_000_000 + micros
     }
+
+    /// Returns one field of `INFO`.
+    pub async fn info(&self, field: &str) -> String {
+        let info: String = self.query("INFO").await;
+        let value = info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        value.unwrap_or_default().to_owned()
+    }
+
+    /// Stops the server from syncing. The server must have been started with `CONFIG` renamed to `hidden`.
+    pub async fn stop_syncs(&self) {
+        self.query::<()>("hidden SET appendfsync no").await;
+    }
+
+    pub async fn resume_syncs(&self) {
+        self.query::<()>("hidden SET appendfsync always").await;
+    }
+
+    /// Returns `true` once the server has `waiting` blocked clients, or `false` if `call` finishes first.
+    pub async fn blocks<T>(&self, call: &JoinHandle<T>, waiting: u32) -> bool {
+        until_async("the call to block or finish", WAIT_TIMEOUT, async || {
+            call.is_finished() || self.info("blocked_clients").await == waiting.to_string()
+        })
+        .await;
+        !call.is_finished()
+    }
+
+    /// Returns whether the server has an outcome for `id`, synced or not.
+    pub async fn has_outcome(&self, id: &str) -> bool {
+        // Byte 1 of a record is its phase, and 4 means completed.
+        self.query::<Vec<u8>>(&format!("GETRANGE {} 1 1", record_name(id))).await == [4]
+    }
+
+    /// Moves the clock by more than 5 s and waits for the change, because Valkey only reads the wall clock
+    /// periodically.
+    pub async fn move_clock(&self, time: &str) {
+        let before = self.now().await;
+        self.set_clock(time);
+        until_async("the clock to move", WAIT_TIMEOUT, async || {
+            self.now().await.abs_diff(before) > 5_000_000
+        })
+        .await;
+    }
+
+    pub async fn follow(&self, primary: &Self) {
+        self.query::<()>(&format!("REPLICAOF 127.0.0.1 {}", primary.server.port)).await;
+        until_async("the replication link", WAIT_TIMEOUT, async || {
+            self.info("master_link_status").await == "up"
+        })
+        .await;
+    }
+}
+
+/// Returns the Redis key of a record.
+pub fn record_name(id: &str) -> String {
+    format!("{{einmal}}:1:s:{id}")
 }
 
 pub fn key(id: &str) -> DedupKey {

@@ -36,7 +36,7 @@ pub fn text(message: &Outgoing) -> String {
     String::from_utf8(message.payload().map(Bytes::as_ref).unwrap_or_default().to_vec()).unwrap()
 }
 
-pub async fn list(store: &impl DedupStore, list_kind: ListKind) -> Vec<Listed> {
+pub async fn list(store: &dyn DedupStore, list_kind: ListKind) -> Vec<Listed> {
     store
         .queue()
         .unwrap()
@@ -47,11 +47,11 @@ pub async fn list(store: &impl DedupStore, list_kind: ListKind) -> Vec<Listed> {
 }
 
 /// Returns the messages that are queued for the destination "out".
-pub async fn waiting(store: &impl DedupStore) -> Vec<Outgoing> {
+pub async fn waiting(store: &dyn DedupStore) -> Vec<Outgoing> {
     list(store, ListKind::Waiting).await.iter().map(|listed| Outgoing::from_listed(listed).unwrap()).collect()
 }
 
-pub async fn waiting_texts(store: &impl DedupStore) -> Vec<String> {
+pub async fn waiting_texts(store: &dyn DedupStore) -> Vec<String> {
     waiting(store).await.iter().map(text).collect()
 }
 

@@ -19,9 +19,9 @@ use proptest::test_runner::TestRunner;
 use tokio::runtime::Runtime;
 
 /// The maximum size of a stored result in this test, in bytes.
-pub(crate) const MAX_RESULT: usize = 4;
+pub const MAX_RESULT: usize = 4;
 /// The time at which each test case starts, in microseconds since the Unix epoch.
-pub(crate) const START: u64 = 4_000_000_000_000_000;
+pub const START: u64 = 4_000_000_000_000_000;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -42,7 +42,7 @@ fn seconds(n: u64) -> Duration {
 
 /// Returns one of three rule sets, as three versions of a program might use. In the last one, the retention is
 /// shorter than the lease.
-pub(crate) fn rules(index: u8) -> Rules {
+pub fn rules(index: u8) -> Rules {
     let (lease, retention, max_failures, max_crashes, max_delay) = match index {
         0 => (30, 100, 3, 2, 20),
         1 => (10, 200, 2, 1, 5),
@@ -114,7 +114,8 @@ struct Comparison<'a, S> {
 }
 
 /// A store under test, whose clock only moves when the test sets it.
-pub(crate) trait Server: Sized {
+#[expect(async_fn_in_trait, reason = "the futures are never spawned")]
+pub trait Server: Sized {
     type Store: DedupStore;
 
     fn store(&self) -> &Self::Store;
@@ -268,7 +269,7 @@ async fn run(server: &impl Server, steps: Vec<Step>) -> Result<(), TestCaseError
 }
 
 /// Runs the property test against `server`.
-pub(crate) fn check(runtime: &Runtime, server: &impl Server) {
+pub fn check(runtime: &Runtime, server: &impl Server) {
     // Set PROPTEST_CASES for a longer run.
     let cases = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(64);
     let config =

@@ -4,21 +4,21 @@ use einmal::claim::{ClaimAnswer, ClaimRequest, Token};
 use einmal::jobs::{Enqueued, Job, Jobs};
 use einmal::{DedupKey, DedupStore, DedupStoreExt, Fingerprint, MessageId, Policy, Scope};
 
-pub(super) const ACCOUNT: &str = r#"{"account":1234567890123456789,"n":1}"#;
-pub(super) const NEXT_ACCOUNT: &str = r#"{"account":1234567890123456790,"n":1}"#;
+pub const ACCOUNT: &str = r#"{"account":1234567890123456789,"n":1}"#;
+pub const NEXT_ACCOUNT: &str = r#"{"account":1234567890123456790,"n":1}"#;
 /// The same content as `ACCOUNT`, with another member order and other spellings of its numbers.
-pub(super) const RESPELLED: &str = r#"{"n": 1.0, "account": 12345678901234567890e-1}"#;
-pub(super) const SMALL: &str = r#"{"account":7,"n":1}"#;
+pub const RESPELLED: &str = r#"{"n": 1.0, "account": 12345678901234567890e-1}"#;
+pub const SMALL: &str = r#"{"account":7,"n":1}"#;
 /// `ACCOUNT` rounded to an `f64`. Its fingerprint is the one that earlier releases computed for `ACCOUNT`,
 /// `NEXT_ACCOUNT` and `RESPELLED`.
-pub(super) const ROUNDED: &str = r#"{"account":1.2345678901234568e18,"n":1}"#;
+pub const ROUNDED: &str = r#"{"account":1.2345678901234568e18,"n":1}"#;
 
-pub(super) fn json(text: &str) -> Fingerprint {
+pub fn json(text: &str) -> Fingerprint {
     Fingerprint::canonical_json(Some(text.as_bytes()), &["/sent".to_owned()])
 }
 
 /// The stored payload, the duplicate's payload, and whether they conflict.
-pub(super) const CASES: [(&str, &str, bool); 6] = [
+pub const CASES: [(&str, &str, bool); 6] = [
     (ACCOUNT, NEXT_ACCOUNT, true),
     (ACCOUNT, RESPELLED, false),
     (ROUNDED, ACCOUNT, false),
@@ -27,7 +27,7 @@ pub(super) const CASES: [(&str, &str, bool); 6] = [
     (ACCOUNT, SMALL, true),
 ];
 
-pub(super) async fn assert_compares_exactly(store: impl DedupStore + Clone) {
+pub async fn assert_compares_exactly(store: impl DedupStore + Clone) {
     let jobs = Jobs::builder(store.clone(), "q").build().unwrap();
     for (case, (stored, duplicate, conflicts)) in CASES.into_iter().enumerate() {
         let request = |id: &str, text| ClaimRequest {

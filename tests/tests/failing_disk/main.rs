@@ -7,10 +7,6 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports a fault by failing")]
 
-#[allow(dead_code, clippy::expect_used, reason = "the test kit's tests share this module")]
-#[path = "../shared/gateway.rs"]
-mod gateway;
-#[path = "failing_disk/small_disks.rs"]
 mod small_disks;
 
 use std::fs::{self, File};
@@ -21,6 +17,7 @@ use std::time::Duration;
 use einmal::claim::ClaimAnswer;
 use einmal::{DedupStore, DedupStoreExt, Durability, FjallStore, SledStore, StoreError, StoreErrorKind};
 use einmal_services::wait::until;
+use einmal_test_support::gateway;
 use einmal_tests::failing_disk::{Fault, FaultyDisk};
 use einmal_tests::kill_test::{KillTest, wait, wait_until};
 use einmal_tests::power::acks::{self, Acks};

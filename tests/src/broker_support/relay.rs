@@ -10,16 +10,17 @@ use einmal::store::queue::{ListKind, Listed, QueueName};
 use einmal::{
     Backoff, Context, DedupKey, DedupStore, Failure, Idempotent, MemoryStore, MessageId, Scope, Settings,
 };
-use einmal_tests::running::{POLL_INTERVAL, WAIT_TIMEOUT, until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::running::{POLL_INTERVAL, WAIT_TIMEOUT, until};
+
 const DESTINATION: &str = "out";
-pub(crate) const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+pub const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
 /// Returns a delivery policy under which one counted attempt produces a dead letter, so that the tests notice each
 /// counted attempt.
-pub(crate) fn single_attempt() -> DeliveryPolicy {
+pub fn single_attempt() -> DeliveryPolicy {
     let backoff =
         Backoff { initial: Duration::from_millis(50), factor: 2.0, max: Duration::from_millis(400) };
     DeliveryPolicy {
@@ -30,21 +31,21 @@ pub(crate) fn single_attempt() -> DeliveryPolicy {
     }
 }
 
-pub(crate) fn unlimited_attempts() -> DeliveryPolicy {
+pub fn unlimited_attempts() -> DeliveryPolicy {
     DeliveryPolicy { max_attempts: u32::MAX, ..single_attempt() }
 }
 
-pub(crate) fn message() -> Message {
+pub fn message() -> Message {
     Message::to(DESTINATION)
 }
 
 /// Returns messages that are spread over `keys` ordering keys, each with the payload `<key> <number>`.
-pub(crate) fn numbered(numbers: std::ops::Range<usize>, keys: usize) -> impl Iterator<Item = Message> {
+pub fn numbered(numbers: std::ops::Range<usize>, keys: usize) -> impl Iterator<Item = Message> {
     numbers.map(move |n| message().in_order_of((n % keys).to_string()).payload(format!("{} {n}", n % keys)))
 }
 
 /// Asserts that `read`, ignoring duplicate IDs, holds exactly `numbered(0..count, keys)`, in order within each key.
-pub(crate) fn assert_in_order(read: impl IntoIterator<Item = (String, Vec<u8>)>, count: usize, keys: usize) {
+pub fn assert_in_order(read: impl IntoIterator<Item = (String, Vec<u8>)>, count: usize, keys: usize) {
     let (mut ids, mut by_key) = (HashSet::new(), BTreeMap::<usize, Vec<usize>>::new());
     for (_, payload) in read.into_iter().filter(|(id, _)| ids.insert(id.clone())) {
         let text = String::from_utf8(payload).unwrap();
@@ -54,14 +55,14 @@ pub(crate) fn assert_in_order(read: impl IntoIterator<Item = (String, Vec<u8>)>,
     assert_eq!(by_key, (0..keys).map(|key| (key, (key..count).step_by(keys).collect())).collect());
 }
 
-pub(crate) struct TestRelay {
+pub struct TestRelay {
     store: Arc<MemoryStore>,
     relay: Arc<Relay>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl TestRelay {
-    pub(crate) fn start(destination: impl Destination) -> Self {
+    pub fn start(destination: impl Destination) -> Self {
         let store = Arc::new(MemoryStore::default());
         let relay = Arc::new(
             Relay::builder(Arc::clone(&store)).destination(DESTINATION, destination).build().unwrap(),
@@ -72,7 +73,7 @@ impl TestRelay {
     }
 
     /// Adds the messages to the outbox as part of one outcome, and returns their IDs.
-    pub(crate) async fn send(&self, messages: impl IntoIterator<Item = Message>) -> Vec<String> {
+    pub async fn send(&self, messages: impl IntoIterator<Item = Message>) -> Vec<String> {
         let scope = Scope::new("test").unwrap();
         let settings = Settings::new(scope.clone()).outbox(Outbox::new([DESTINATION]));
         let unused = |_: Context| async { Ok::<(), Failure>(()) };
@@ -88,13 +89,13 @@ impl TestRelay {
     }
 
     /// Returns the number of messages that the destination has confirmed.
-    pub(crate) fn sent(&self) -> u64 {
+    pub fn sent(&self) -> u64 {
         self.relay.summary()[0].sent
     }
 
     /// Waits until at least `count` messages are confirmed and exactly `dead` are dead-lettered. Fails if more are
     /// dead-lettered.
-    pub(crate) async fn until_sent(&self, count: u64, dead: u64) {
+    pub async fn until_sent(&self, count: u64, dead: u64) {
         let done = || {
             let summary = &self.relay.summary()[0];
             anyhow::ensure!(summary.buried <= dead, "too many messages were dead-lettered");
@@ -107,7 +108,7 @@ impl TestRelay {
     }
 
     /// Waits for a health issue that contains `expected`, and returns its full text.
-    pub(crate) async fn until_health_issue(&self, expected: &str) -> String {
+    pub async fn until_health_issue(&self, expected: &str) -> String {
         let find_issue =
             || self.relay.health().read().reasons.into_iter().find(|reason| reason.contains(expected));
         let mut found = None;
@@ -119,12 +120,12 @@ impl TestRelay {
         found.unwrap()
     }
 
-    pub(crate) async fn until_healthy(&self) {
+    pub async fn until_healthy(&self) {
         until("good health", || Ok(self.relay.health().read().reasons.is_empty())).await.unwrap();
     }
 
     /// Returns whether the relay is ready and has not paused its destination. Single messages may still be postponed.
-    pub(crate) fn is_delivering(&self) -> bool {
+    pub fn is_delivering(&self) -> bool {
         let health = self.relay.health().read();
         health.ready && !health.reasons.iter().any(|reason| reason.starts_with("the destination "))
     }
@@ -135,7 +136,7 @@ impl TestRelay {
     }
 
     /// Waits until the last error of the message with this ID contains `expected`.
-    pub(crate) async fn until_error(&self, kind: ListKind, id: &str, expected: &str) -> Listed {
+    pub async fn until_error(&self, kind: ListKind, id: &str, expected: &str) -> Listed {
         let has_error = |listed: &Listed| {
             listed.id.to_string() == id
                 && listed.history.last_error.as_ref().is_some_and(|error| error.contains(expected))

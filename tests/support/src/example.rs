@@ -15,12 +15,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 /// Waits for a condition, with the timeout of these tests.
-pub(crate) fn until(description: &str, condition: impl FnMut() -> bool) {
+pub fn until(description: &str, condition: impl FnMut() -> bool) {
     until_blocking(description, Duration::from_secs(120), condition);
 }
 
 /// Returns a command that does not inherit the test's `EINMAL_*` and `RUST_LOG` variables.
-pub(crate) fn program(path: &str) -> Command {
+pub fn program(path: &str) -> Command {
     let mut command = Command::new(path);
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("EINMAL_")) {
         command.env_remove(name);
@@ -30,22 +30,22 @@ pub(crate) fn program(path: &str) -> Command {
 }
 
 /// Runs `produce --json`, and returns its summary, which a worker's bookings must match.
-pub(crate) fn produced(produce: &mut Command) -> Value {
+pub fn produced(produce: &mut Command) -> Value {
     let output = produce.output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
 /// A running `consume` process, which is killed on drop.
-pub(crate) struct Worker {
+pub struct Worker {
     child: Child,
     /// The process's standard error so far.
-    pub(crate) log: Arc<Mutex<String>>,
+    pub log: Arc<Mutex<String>>,
     reading: Option<JoinHandle<()>>,
 }
 
 impl Worker {
-    pub(crate) fn spawn(command: &mut Command) -> Self {
+    pub fn spawn(command: &mut Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let pipe = BufReader::new(child.stderr.take().unwrap());
         let log = Arc::<Mutex<String>>::default();
@@ -60,16 +60,16 @@ impl Worker {
         Self { child, log, reading: Some(reading) }
     }
 
-    pub(crate) fn has_logged(&self, text: &str) -> bool {
+    pub fn has_logged(&self, text: &str) -> bool {
         self.log.lock().unwrap().contains(text)
     }
 
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
     /// Waits for a condition, and fails if the worker exits first.
-    pub(crate) fn until(&mut self, description: &str, mut condition: impl FnMut(&Self) -> bool) {
+    pub fn until(&mut self, description: &str, mut condition: impl FnMut(&Self) -> bool) {
         until(description, || {
             let ended = self.child.try_wait().unwrap();
             assert!(ended.is_none(), "the worker exited while the test waited for {description}: {ended:?}");
@@ -79,7 +79,7 @@ impl Worker {
 
     /// Waits for the process to exit. Returns its exit code, which is `None` after a fatal signal, and its standard
     /// output.
-    pub(crate) fn wait_for_exit(mut self) -> (Option<i32>, String) {
+    pub fn wait_for_exit(mut self) -> (Option<i32>, String) {
         until("the worker to exit", || self.child.try_wait().unwrap().is_some());
         let mut out = String::new();
         self.child.stdout.take().unwrap().read_to_string(&mut out).unwrap();
@@ -88,7 +88,7 @@ impl Worker {
     }
 
     /// Shuts the worker down gracefully with a signal, and returns the counts from its last line.
-    pub(crate) fn shut_down(self, signal: Signal) -> Value {
+    pub fn shut_down(self, signal: Signal) -> Value {
         let log = Arc::clone(&self.log);
         self.signal(signal);
         let (code, out) = self.wait_for_exit();
@@ -98,7 +98,7 @@ impl Worker {
     }
 
     /// Returns the status and body of a page of the monitoring endpoint, or `None` if the endpoint is not up yet.
-    pub(crate) fn get(&self, page: &str) -> Option<(u16, String)> {
+    pub fn get(&self, page: &str) -> Option<(u16, String)> {
         let log = self.log.lock().unwrap().clone();
         let address = log.split("metrics at http://").nth(1)?.split("/metrics").next()?;
         let mut stream = TcpStream::connect(address).ok()?;
@@ -109,7 +109,7 @@ impl Worker {
         Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
     }
 
-    pub(crate) fn metrics(&self) -> Metrics {
+    pub fn metrics(&self) -> Metrics {
         Metrics(self.get("/metrics").map(|(_, body)| body).unwrap_or_default())
     }
 }
@@ -123,28 +123,28 @@ impl Drop for Worker {
 }
 
 /// The body of the `/metrics` page.
-pub(crate) struct Metrics(pub(crate) String);
+pub struct Metrics(pub String);
 
 impl Metrics {
     /// Returns the sum of a metric's samples whose labels contain `label`.
-    pub(crate) fn sum(&self, name: &str, label: &str) -> u64 {
+    pub fn sum(&self, name: &str, label: &str) -> u64 {
         let samples = self.0.lines().filter_map(|line| line.strip_prefix(name));
         let samples = samples.filter(|rest| rest.starts_with(['{', ' ']) && rest.contains(label));
         samples.map(|rest| rest.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
     }
 
-    pub(crate) fn received(&self) -> u64 {
+    pub fn received(&self) -> u64 {
         self.sum("einmal_received_total", "")
     }
 
     /// Returns the number of deliveries that have reached their final result.
-    pub(crate) fn finished_deliveries(&self) -> u64 {
+    pub fn finished_deliveries(&self) -> u64 {
         self.sum("einmal_answered_total", "")
     }
 
     /// Asserts that nothing is in flight, that every delivery has exactly one result, and that the metrics match the
     /// worker's final counts.
-    pub(crate) fn assert_matches_counts(&self, counts: &Value) {
+    pub fn assert_matches_counts(&self, counts: &Value) {
         assert_eq!(
             (self.received(), self.sum("einmal_in_flight", "")),
             (self.finished_deliveries(), 0),
@@ -164,7 +164,7 @@ impl Metrics {
 }
 
 /// Returns how often each ID occurs in the ledger, and the sum of all amounts. Every line must be complete.
-pub(crate) fn ledger(path: &Path) -> (HashMap<String, usize>, i64) {
+pub fn ledger(path: &Path) -> (HashMap<String, usize>, i64) {
     let (mut ids, mut cents) = (HashMap::new(), 0);
     for line in std::fs::read_to_string(path).unwrap_or_default().lines() {
         let line: Value = serde_json::from_str(line).unwrap();
@@ -175,6 +175,6 @@ pub(crate) fn ledger(path: &Path) -> (HashMap<String, usize>, i64) {
 }
 
 /// Returns the number of complete lines in a ledger that may still be written to.
-pub(crate) fn lines(path: &Path) -> usize {
+pub fn lines(path: &Path) -> usize {
     std::fs::read(path).unwrap_or_default().iter().filter(|byte| **byte == b'\n').count()
 }

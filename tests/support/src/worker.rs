@@ -2,28 +2,12 @@
 //!
 //! The fixtures use a `ManualClock`, so time passes only when a test advances it.
 
-#![allow(
-    dead_code,
-    missing_docs,
-    missing_debug_implementations,
-    unreachable_pub,
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::expect_used,
-    clippy::missing_panics_doc,
-    clippy::missing_errors_doc,
-    clippy::must_use_candidate,
-    reason = "each test program uses only some fixtures, and tests may panic"
-)]
-
 pub mod controlled;
-pub mod database;
 pub mod fixture;
 pub mod inbox;
 pub mod late_tx;
 pub mod outbox;
 pub mod recording_store;
-pub mod trace_capture;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,7 +22,7 @@ use einmal::{
 use einmal_services::wait::until_yielding;
 pub use einmal_testkit::MemoryDeadLetters;
 use einmal_testkit::{FaultyStore, ManualClock, SourceController, manual_source};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, LocalBoxFuture};
 use recording_store::RecordingStore;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -68,7 +52,7 @@ pub fn delivery_from(partition: i32, offset: i64, id: &str) -> Delivery {
         .with_headers(vec![header("message-id", id)])
 }
 
-pub type TestStore = FaultyStore<RecordingStore<MemoryStore>>;
+pub type TestStore = FaultyStore<RecordingStore>;
 
 /// Returns an in-memory store that uses `clock`, records the order of its outcomes, and accepts injected faults.
 pub fn store(clock: &ManualClock) -> TestStore {
@@ -146,8 +130,12 @@ pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Yields to other tasks until `condition` is true, without advancing the clock.
-pub async fn yield_until(mut condition: impl FnMut() -> bool) {
-    until_yielding("a test condition", TIMEOUT, async || condition()).await;
+pub fn yield_until<'a>(condition: impl FnMut() -> bool + 'a) -> LocalBoxFuture<'a, ()> {
+    yield_until_boxed(Box::new(condition))
+}
+
+fn yield_until_boxed<'a>(mut condition: Box<dyn FnMut() -> bool + 'a>) -> LocalBoxFuture<'a, ()> {
+    Box::pin(until_yielding("a test condition", TIMEOUT, async move || condition()))
 }
 
 /// Yields often enough for all runnable tasks to finish their work, without advancing the clock.
@@ -158,8 +146,15 @@ pub async fn run_until_idle() {
 }
 
 /// Advances the clock from one timer to the next until `future` completes.
-pub async fn drive<T>(clock: &ManualClock, future: impl Future<Output = T>) -> T {
-    tokio::pin!(future);
+pub fn drive<'a, T: 'a>(
+    clock: &'a ManualClock,
+    future: impl Future<Output = T> + 'a,
+) -> LocalBoxFuture<'a, T> {
+    Box::pin(drive_boxed(clock, Box::pin(future)))
+}
+
+/// The future is boxed so that this is compiled once for each output type, and not for each call.
+async fn drive_boxed<T>(clock: &ManualClock, mut future: LocalBoxFuture<'_, T>) -> T {
     let driven = async {
         loop {
             for _ in 0..64 {

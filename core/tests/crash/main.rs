@@ -3,8 +3,6 @@
 #![allow(clippy::duplicate_mod, reason = "the same suite runs on each engine")]
 
 #[cfg(feature = "fjall")]
-#[path = "crash/on_fjall.rs"]
 mod on_fjall;
 #[cfg(feature = "sled")]
-#[path = "crash/on_sled.rs"]
 mod on_sled;

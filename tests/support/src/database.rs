@@ -27,23 +27,23 @@ use futures_util::FutureExt;
 
 type Result<T> = std::result::Result<T, StoreError>;
 
-pub(crate) fn connection_lost() -> StoreError {
+pub fn connection_lost() -> StoreError {
     StoreError::new(StoreErrorKind::Unavailable, "the connection was lost")
 }
 
 /// Runs a call to a `MemoryStore`, which never waits.
-pub(crate) fn now_or_panic<T>(call: impl Future<Output = T>) -> T {
+pub fn now_or_panic<T>(call: impl Future<Output = T>) -> T {
     tokio::task::unconstrained(call).now_or_never().unwrap()
 }
 
 /// Returns whether `call` commits a handler's transaction.
-pub(crate) fn is_commit(call: &str) -> bool {
+pub fn is_commit(call: &str) -> bool {
     ["update", "commit", "defer"].iter().any(|name| call.starts_with(name))
 }
 
 /// Observes, delays and fails the calls of one client.
 #[async_trait]
-pub(crate) trait Network: Debug + Send + Sync {
+pub trait Network: Debug + Send + Sync {
     /// Runs before the server receives `call`, which is the call's name followed by its message IDs.
     async fn request(&self, call: &str) -> Result<()>;
     /// Runs after the server has applied `call`.
@@ -54,8 +54,7 @@ pub(crate) trait Network: Debug + Send + Sync {
 
 /// A network without delays or faults.
 #[derive(Debug)]
-#[allow(dead_code, reason = "not every test program uses it")]
-pub(crate) struct Direct;
+pub struct Direct;
 
 #[async_trait]
 impl Network for Direct {
@@ -73,7 +72,7 @@ impl Network for Direct {
 }
 
 #[derive(Debug)]
-pub(crate) struct Database {
+pub struct Database {
     clock: Arc<dyn Clock>,
     /// Only its queue is used.
     outbox: MemoryStore,
@@ -102,12 +101,12 @@ struct OpenTx {
 }
 
 impl Database {
-    pub(crate) fn new(clock: Arc<dyn Clock>, outbox: MemoryStore) -> Arc<Self> {
+    pub fn new(clock: Arc<dyn Clock>, outbox: MemoryStore) -> Arc<Self> {
         Arc::new(Self { clock, outbox, tables: Mutex::default() })
     }
 
     /// Returns the store of one process.
-    pub(crate) fn connect(self: &Arc<Self>, network: Arc<dyn Network>) -> Client {
+    pub fn connect(self: &Arc<Self>, network: Arc<dyn Network>) -> Client {
         Client {
             database: Arc::clone(self),
             network,
@@ -118,7 +117,7 @@ impl Database {
     }
 
     /// Crashes and restarts the server.
-    pub(crate) fn crash(&self) {
+    pub fn crash(&self) {
         let tables = &mut *self.tables();
         tables.deferred.drain(..).for_each(|key| drop(tables.records.remove(&key)));
         tables.rows.truncate(tables.durable_rows);
@@ -126,34 +125,29 @@ impl Database {
         tables.markers.clear();
     }
 
-    pub(crate) fn deferred_commits(&self) -> usize {
+    pub fn deferred_commits(&self) -> usize {
         self.tables().deferred.len()
     }
 
-    pub(crate) fn durable_record(&self, key: &DedupKey) -> Option<Record> {
+    pub fn durable_record(&self, key: &DedupKey) -> Option<Record> {
         let tables = self.tables();
         tables.records.get(key).filter(|_| !tables.deferred.contains(key)).cloned()
     }
 
-    pub(crate) fn durable_rows(&self) -> Vec<String> {
+    pub fn durable_rows(&self) -> Vec<String> {
         let tables = self.tables();
         tables.rows[..tables.durable_rows].to_vec()
     }
 
     /// Accepts a key without storing its entry. Returns `None` if its row is locked.
-    #[allow(dead_code, reason = "not every test program uses it")]
-    pub(crate) fn accept(&self, request: &AcceptRequest) -> Option<AcceptAnswer> {
+    pub fn accept(&self, request: &AcceptRequest) -> Option<AcceptAnswer> {
         let mut tables = self.tables();
         let fence = tables.next_number();
         let decision = queue::accept(tables.records.get(&request.key), request, self.clock.wall(), fence);
         (!tables.is_locked(&request.key)).then(|| tables.apply(&request.key, decision))
     }
 
-    #[allow(dead_code, reason = "not every test program uses it")]
-    pub(crate) fn settle_with(
-        &self,
-        requests: &[(SettleRequest, QueueChanges)],
-    ) -> Vec<Result<SettleAnswer>> {
+    pub fn settle_with(&self, requests: &[(SettleRequest, QueueChanges)]) -> Vec<Result<SettleAnswer>> {
         let (mut tables, mut groups) = (self.tables(), Groups::default());
         let respond = |(request, changes): &(SettleRequest, QueueChanges)| {
             if groups.is_behind(request.group) {
@@ -244,8 +238,8 @@ impl Tables {
 }
 
 #[derive(Debug)]
-pub(crate) struct Tx {
-    pub(crate) rows: Vec<String>,
+pub struct Tx {
+    pub rows: Vec<String>,
     savepoint: Option<usize>,
     queue_changes: Vec<QueueChanges>,
     number: Fence,
@@ -261,18 +255,18 @@ impl Drop for Tx {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Client {
+pub struct Client {
     database: Arc<Database>,
     network: Arc<dyn Network>,
     local: LocalState,
     capacity: Option<TxCapacity>,
     /// Replaces the direct access to the queue.
-    pub(crate) queue: Option<Arc<dyn QueueStore>>,
+    pub queue: Option<Arc<dyn QueueStore>>,
 }
 
 impl Client {
     /// Takes the transactions from a user's pool of this size.
-    pub(crate) fn with_pool(self, size: usize, reserves: bool) -> Self {
+    pub fn with_pool(self, size: usize, reserves: bool) -> Self {
         if reserves {
             self.local.reserve_connections();
         }

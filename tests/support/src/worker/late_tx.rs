@@ -8,7 +8,7 @@ use einmal::claim::Claim;
 use einmal::{Context, Effect, Failure, InTx, Reply, Run, TxHandler};
 
 use super::Journal;
-use super::database::{Client, Tx};
+use crate::database::{Client, Tx};
 
 /// Behaves like a handler with a `prepare` step if `has_step` is set, and otherwise like one inside middleware.
 pub struct LateTx {
@@ -17,7 +17,7 @@ pub struct LateTx {
 }
 
 impl LateTx {
-    pub(crate) fn new(store: &Client, runs: &Journal, has_step: bool) -> Self {
+    pub fn new(store: &Client, runs: &Journal, has_step: bool) -> Self {
         Self { inner: InTx::new(Arc::new(store.clone()), Record(runs.clone())), has_step }
     }
 }

@@ -20,6 +20,7 @@ pub struct TraceCapture {
     pub spans: Arc<Mutex<Vec<(&'static str, Fields)>>>,
     /// The fields that were recorded in an attempt's span after its creation.
     pub recorded: Arc<Mutex<Fields>>,
+    lines: Arc<Mutex<String>>,
     /// Events and spans that are less severe than this level are filtered out.
     min_level: Arc<Mutex<Option<Level>>>,
 }
@@ -76,10 +77,20 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for Ca
             fields.extend(span.extensions().get::<Fields>().cloned().unwrap_or_default());
         }
         event.record(&mut Visitor(&mut fields));
+        event.record(&mut |_: &Field, value: &dyn fmt::Debug| {
+            let line = format!("{} {value:?}\n", event.metadata().level());
+            CAPTURE.with(|capture| capture.lines.lock().unwrap().push_str(&line));
+        });
         if event.metadata().target().starts_with("einmal") {
             CAPTURE.with(|capture| capture.events.lock().unwrap().push(fields));
         }
     }
+}
+
+/// Returns what this thread's [`TraceCapture`] has received since the last call. Each field of an event is one line,
+/// which starts with the event's level.
+pub fn take_lines() -> String {
+    CAPTURE.with(|capture| std::mem::take(&mut *capture.lines.lock().unwrap()))
 }
 
 impl TraceCapture {
@@ -96,6 +107,7 @@ impl TraceCapture {
         });
         CAPTURE.with(|capture| {
             capture.events.lock().unwrap().clear();
+            capture.lines.lock().unwrap().clear();
             capture.recorded.lock().unwrap().clear();
             capture.spans.lock().unwrap().clear();
             *capture.min_level.lock().unwrap() = Some(min_level);

@@ -1,24 +1,21 @@
 //! An in-memory `TransactionalStore` with one application table, whose transactions can be made to fail.
 
-#![allow(clippy::panic, reason = "the tests include a handler that panics")]
-
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use einmal::claim::{
-    Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
-};
+use einmal::claim::{Claim, SettleAnswer, SettleRequest};
 use einmal::store::steps::StepStore;
 use einmal::{
-    Capabilities, Context, DedupKey, DedupStore, DedupStoreExt, Failure, Purged, Reply, Stats, StoreError,
-    StoreErrorKind, TransactionalStore, TxAnswer, TxHandler,
+    Capabilities, Context, DedupStore, DedupStoreExt, Failure, Reply, StoreError, StoreErrorKind,
+    TransactionalStore, TxAnswer, TxHandler,
 };
 use einmal_testkit::ManualClock;
 
 use super::{Gates, Journal, TestStore, store};
+use crate::hooks::{Hooked, Hooks};
 
 /// How a commit fails. A `Before` fault happens before the transaction is applied, and an `After` fault after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,8 +28,10 @@ pub enum CommitFault {
 }
 
 /// An in-memory store with an application table that counts how often each row was committed.
+pub type MemoryInbox = Hooked<InboxState>;
+
 #[derive(Clone, Debug)]
-pub struct MemoryInbox {
+pub struct InboxState {
     pub dedup: TestStore,
     pub table: Arc<Mutex<BTreeMap<String, u32>>>,
     pub commit_faults: Arc<Mutex<VecDeque<CommitFault>>>,
@@ -45,14 +44,14 @@ pub struct MemoryInbox {
 
 impl MemoryInbox {
     pub fn new(clock: &ManualClock) -> Self {
-        Self {
+        Self(InboxState {
             dedup: store(clock),
             table: Arc::default(),
             commit_faults: Arc::default(),
             begin_errors: Arc::default(),
             gates: Gates::default(),
             time_limits: Journal::default(),
-        }
+        })
     }
 
     pub fn fail_commits(&self, commits: &[CommitFault]) {
@@ -141,37 +140,17 @@ impl TransactionalStore for MemoryInbox {
     }
 }
 
-#[async_trait]
-impl DedupStore for MemoryInbox {
+impl Hooks for InboxState {
+    fn wrapped(&self) -> &dyn DedupStore {
+        &self.dedup
+    }
+
     fn capabilities(&self) -> Capabilities {
         self.dedup.capabilities().transactional(true)
     }
+
     fn steps(&self) -> Option<&dyn StepStore> {
         self.dedup.steps()
-    }
-    async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
-        self.dedup.claim_many(requests).await
-    }
-    async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
-        self.dedup.settle_many(requests).await
-    }
-    async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
-        self.dedup.get(key).await
-    }
-    async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
-        self.dedup.forget(key).await
-    }
-    async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
-        self.dedup.force(key, retention).await
-    }
-    async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError> {
-        self.dedup.expired_claims(limit).await
-    }
-    async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError> {
-        self.dedup.purge_expired(limit).await
-    }
-    async fn stats(&self) -> Result<Stats, StoreError> {
-        self.dedup.stats().await
     }
 }
 

@@ -8,9 +8,7 @@
     reason = "a test reports a fault by failing"
 )]
 
-#[path = "docs/dashboards.rs"]
 mod dashboards;
-#[path = "docs/settings.rs"]
 mod settings;
 
 use std::path::{Path, PathBuf};

@@ -1,0 +1,155 @@
+//! The store wrapper of the tests. A test overrides the calls that it delays, fails or records.
+
+use std::fmt::Debug;
+use std::ops::Deref;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use einmal::claim::{
+    Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
+};
+use einmal::store::LocalState;
+use einmal::store::queue::{QueueChanges, QueueStore};
+use einmal::store::steps::StepStore;
+use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, TransactionalStore, TxAnswer};
+use futures_util::future::BoxFuture;
+
+type Result<T> = std::result::Result<T, StoreError>;
+
+/// A store whose calls go through `H`. It dereferences to `H`, so that a test can control its hooks.
+#[derive(Clone, Debug, Default)]
+pub struct Hooked<H>(pub H);
+
+impl<H> Deref for Hooked<H> {
+    type Target = H;
+
+    fn deref(&self) -> &H {
+        &self.0
+    }
+}
+
+/// Defines methods of an `#[async_trait]` trait that return the target's future, so that no future is compiled for
+/// each wrapper.
+macro_rules! forward {
+    ($target:path: $($name:ident$(<$life:lifetime>)?($($argument:ident: $type:ty),*) -> $output:ty;)*) => {$(
+        fn $name<'a, $($life,)? 'future>(&'a self, $($argument: $type),*) -> BoxFuture<'future, $output>
+        where
+            'a: 'future,
+            $($life: 'future,)?
+            Self: 'future,
+        {
+            $target(self).$name($($argument),*)
+        }
+    )*};
+}
+
+/// Replaces methods of [`DedupStore`]. Implement it with `#[async_trait]`.
+///
+/// By default, the required methods go to the wrapped store, and the optional ones are missing, as in a minimal
+/// custom store.
+pub trait Hooks: Debug + Send + Sync + 'static {
+    fn wrapped(&self) -> &dyn DedupStore;
+
+    fn capabilities(&self) -> Capabilities {
+        self.wrapped().capabilities()
+    }
+
+    fn local_state(&self) -> Option<&LocalState> {
+        None
+    }
+
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        None
+    }
+
+    fn steps(&self) -> Option<&dyn StepStore> {
+        None
+    }
+
+    /// Returns whether `sync_starts` reaches the wrapped store.
+    fn syncs_starts(&self) -> bool {
+        false
+    }
+
+    forward! {
+        Self::wrapped:
+        claim_many(requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer>>;
+        settle_many(requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer>>;
+        purge_expired(limit: usize) -> Result<Purged>;
+        stats() -> Result<Stats>;
+    }
+}
+
+#[async_trait]
+impl<H: Hooks> DedupStore for Hooked<H> {
+    fn capabilities(&self) -> Capabilities {
+        self.0.capabilities()
+    }
+
+    fn local_state(&self) -> Option<&LocalState> {
+        self.0.local_state()
+    }
+
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        self.0.queue()
+    }
+
+    fn steps(&self) -> Option<&dyn StepStore> {
+        self.0.steps()
+    }
+
+    async fn sync_starts(&self, claims: &[Claim]) -> Result<()> {
+        if self.syncs_starts() { self.wrapped().sync_starts(claims).await } else { Ok(()) }
+    }
+
+    forward! {
+        Self::deref:
+        claim_many(requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer>>;
+        settle_many(requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer>>;
+        purge_expired(limit: usize) -> Result<Purged>;
+        stats() -> Result<Stats>;
+    }
+
+    forward! {
+        H::wrapped:
+        get<'key>(key: &'key DedupKey) -> Result<Option<Record>>;
+        forget<'key>(key: &'key DedupKey) -> Result<ForgetAnswer>;
+        force<'key>(key: &'key DedupKey, retention: Duration) -> Result<ForceAnswer>;
+        expired_claims(limit: usize) -> Result<Vec<(DedupKey, Record)>>;
+    }
+}
+
+/// Gives a [`Hooked`] store the transactions of the store that it wraps.
+#[async_trait]
+pub trait TxHooks: Hooks {
+    type Store: TransactionalStore;
+
+    fn transactional(&self) -> &Self::Store;
+
+    /// Runs after a commit, before its caller receives `response`.
+    async fn after_commit(&self, claim: &Claim, response: &TxAnswer);
+}
+
+#[async_trait]
+impl<H: TxHooks> TransactionalStore for Hooked<H> {
+    type Tx = <H::Store as TransactionalStore>::Tx;
+
+    async fn begin(&self, claim: &Claim) -> Result<Self::Tx> {
+        self.transactional().begin(claim).await
+    }
+
+    async fn commit(&self, tx: Self::Tx, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer> {
+        let response = self.transactional().commit(tx, claim, result).await?;
+        self.after_commit(claim, &response).await;
+        Ok(response)
+    }
+
+    async fn commit_alone(&self, tx: Self::Tx) -> Result<bool> {
+        self.transactional().commit_alone(tx).await
+    }
+
+    async fn attach(&self, tx: &mut Self::Tx, changes: QueueChanges) -> Result<()> {
+        self.transactional().attach(tx, changes).await
+    }
+}
