@@ -4,7 +4,7 @@
 //! a worker finds the failed key, and dead-letters the entry.
 
 use super::{ChangedRetries, MAX_PAGE_SIZE, StoredEntry, user_queue};
-use crate::claim::{Failing, Phase, SettleAnswer, Stage, Transition};
+use crate::claim::{Failing, Phase, Record, SettleAnswer, Stage, Transition};
 use crate::error::{InvalidSetting, StoreError};
 use crate::message::id::DedupKey;
 use crate::operator::{Actor, Operator, Result, join_calls};
@@ -53,13 +53,19 @@ impl Operator {
         stored: &StoredEntry,
         reason: &FailReason,
     ) -> Result<bool, StoreError> {
-        if let Some(key) = &stored.key
-            && !self.end_key(key, reason).await?
-        {
-            return Ok(false);
-        }
         // A placeholder has its dead letter already.
-        let verdict = if stored.is_placeholder() {
+        let mut is_leftover = stored.is_placeholder();
+        if let Some(key) = stored.key.as_ref().filter(|_| !is_leftover)
+            && let Some(record) = self.call(self.store.get(key)).await?
+        {
+            match &record.phase {
+                Phase::Completed(_) => is_leftover = true,
+                Phase::Failed(failed) => is_leftover = failed.reason == FailReason::cancelled(),
+                _ if self.fail_key(key, &record, reason).await? => {}
+                _ => return Ok(false),
+            }
+        }
+        let verdict = if is_leftover {
             Verdict::Done
         } else {
             let history = history(stored.listed.history.failures, reason.detail());
@@ -68,12 +74,14 @@ impl Operator {
         self.finish_entry(queue, stored, verdict).await.map(|()| true)
     }
 
-    /// Marks `key` as failed, unless it has ended. Returns `false` if it is claimed.
-    async fn end_key(&self, key: &DedupKey, reason: &FailReason) -> Result<bool, StoreError> {
-        let record = self.call(self.store.get(key)).await?;
-        let open = record.filter(|record| !matches!(record.phase, Phase::Completed(_) | Phase::Failed(_)));
-        let Some(record) = open else { return Ok(true) };
-        let Ok(mut claim) = self.claim_for_change(key, &record).await? else { return Ok(false) };
+    /// Returns `false` if `key` is claimed.
+    async fn fail_key(
+        &self,
+        key: &DedupKey,
+        record: &Record,
+        reason: &FailReason,
+    ) -> Result<bool, StoreError> {
+        let Ok(mut claim) = self.claim_for_change(key, record).await? else { return Ok(false) };
         if claim.stage == Stage::Run {
             self.call(self.store.settle(&claim, Transition::Fail(Failing::ForGood(reason.clone())))).await?;
         }
