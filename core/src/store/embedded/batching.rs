@@ -46,9 +46,7 @@ impl Batcher {
                     // Polls, reads and lease renewals rarely write, so they overtake the held jobs.
                     WriterJob::Queue { .. } | WriterJob::Steps { .. } if bytes == 0 => return vec![job],
                     WriterJob::Write { .. } if writes == 0 => return vec![job],
-                    _ if is_urgent(&job) => {
-                        self.due = self.due.min(SystemClock.monotonic() + URGENT_DELAY);
-                    }
+                    _ if is_urgent(&job) => self.hurry(),
                     _ => {}
                 }
             }
@@ -62,9 +60,10 @@ impl Batcher {
         std::mem::take(&mut self.held)
     }
 
-    /// Skips the current interval. Of the transactions that update one value, only one per batch succeeds.
-    pub(super) const fn hurry(&mut self) {
-        self.due = Duration::ZERO;
+    /// Shortens the current interval. Of the transactions that update one value, only one per batch succeeds. Without
+    /// any delay, the first of them would be written alone and start a new interval.
+    pub(super) fn hurry(&mut self) {
+        self.due = self.due.min(SystemClock.monotonic() + URGENT_DELAY);
     }
 
     fn time_left(&self) -> Duration {
