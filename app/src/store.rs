@@ -55,7 +55,7 @@ fn open_fjall(path: &std::path::Path) -> anyhow::Result<Opening<einmal::FjallSto
 
 /// The future is boxed so that it is compiled in this crate, instead of in the user's.
 #[cfg(any(feature = "sled", feature = "fjall"))]
-type Opening<S> = futures_util::future::BoxFuture<'static, Result<S, einmal::StoreError>>;
+type Opening<S> = std::pin::Pin<Box<dyn Future<Output = Result<S, einmal::StoreError>> + Send + Sync>>;
 
 /// The size limit carries several hundred messages a second on sled for the default retention of eight days.
 #[cfg(any(feature = "sled", feature = "fjall"))]

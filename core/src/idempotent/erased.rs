@@ -71,6 +71,7 @@ pub(crate) fn checked_flow(
     flow.single_write = SingleWrite::new(&flow, inbox_mode, handler)?;
     if chosen_mode == Some(InboxMode::SingleWrite) && flow.single_write.is_none() {
         tracing::warn!(
+            target: "einmal::idempotent",
             scope = %flow.identifier.scope,
             "`inbox_mode` has no effect: single writes need a PostgreSQL store and a handler that runs entirely in \
              its transaction, without `recover` or `OnUnknown::Park`"
@@ -142,10 +143,15 @@ fn warn_of_unused_batching(flow: &Flow, handler: &dyn Run) {
     let (scope, policy, default) = (&flow.identifier.scope, &flow.policy, Policy::default());
     let takes_batches = handler.batch(&default).is_some();
     if policy.batch() != default.batch() && !takes_batches {
-        tracing::warn!(%scope, "`batch` has no effect, because the handler or router takes one message at a time");
+        tracing::warn!(
+            target: "einmal::idempotent",
+            %scope,
+            "`batch` has no effect, because the handler or router takes one message at a time"
+        );
     }
     if policy.shared_tx() > 1 && (takes_batches || handler.batch(policy).is_none()) {
         tracing::warn!(
+            target: "einmal::idempotent",
             %scope,
             "`shared_tx` has no effect: it needs a transactional handler of single messages, without a router or `prepare`"
         );

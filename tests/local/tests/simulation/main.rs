@@ -124,7 +124,9 @@ fn number_from_env(name: &str) -> Option<u64> {
 
 #[test]
 fn overlapping_faults_break_no_safety_or_liveness_rule() {
-    run_seeds(simulate, 0..Inbox::VARIANTS * short_or_long(1, 4));
+    // The further seeds have the remaining inboxes with durable retries, and expiry in a rebuild.
+    let short = (0..Inbox::VARIANTS).chain([15, 19, 23, 32]);
+    run_seeds(simulate, short_or_long(Vec::from_iter(short), Vec::from_iter(0..4 * Inbox::VARIANTS)));
 }
 
 /// Runs `default_seeds`, unless the environment selects others.
