@@ -161,25 +161,29 @@ impl<'a> Share<'a> {
             || slow_lanes.permits.as_ref().is_some_and(|permits| permits.available_permits() == 0)
     }
 
-    /// Waits until a take is worthwhile. A saturated worker lets the others poll first, or it would take keys
-    /// for which they have idle handlers. It does not pause between short runs, which would limit their rate.
-    pub(super) async fn wait_for_turn(&mut self) {
-        let flow = &self.shared.flow;
-        if let Some(pause) = self.look_ahead.pause.take() {
-            timeout(&*flow.clock, pause, self.usage.freed.notified()).await;
+    /// Returns whether another worker may have an idle handler for what this one would take.
+    fn should_yield(&self) -> bool {
+        self.shared.flow.client.store.capabilities().shared
+            && self.is_saturated()
+            && self.runs() + self.shared.broker_lanes.load(Relaxed) >= self.handlers()
+    }
+
+    /// Delays a take that would find nothing to start, unless a run ends.
+    pub(super) async fn wait_for_demand(&mut self) {
+        let slow_poll = (self.was_drained && self.should_yield()).then_some(POLL_BACKOFF.max);
+        if let Some(pause) = self.look_ahead.pause.take().or(slow_poll) {
+            timeout(&*self.shared.flow.clock, pause, self.usage.freed.notified()).await;
         }
-        if !flow.client.store.capabilities().shared {
-            return;
-        }
-        let is_full =
-            || self.is_saturated() && self.runs() + self.shared.broker_lanes.load(Relaxed) >= self.handlers();
-        if self.was_drained && is_full() {
-            timeout(&*flow.clock, POLL_BACKOFF.max, self.usage.freed.notified()).await;
-        }
+    }
+
+    /// Lets other workers take the keys that a saturated worker has handed back. It does not pause after short runs,
+    /// which would limit their rate.
+    pub(super) async fn yield_to_others(&self) {
+        let clock = &*self.shared.flow.clock;
         if self.usage.had_long_run.swap(false, Relaxed) {
-            let end = flow.clock.monotonic() + POLL_BACKOFF.max;
-            while is_full() && flow.clock.monotonic() < end {
-                timeout(&*flow.clock, SATURATION_CHECK_INTERVAL, self.usage.freed.notified()).await;
+            let end = clock.monotonic() + POLL_BACKOFF.max;
+            while self.should_yield() && clock.monotonic() < end {
+                timeout(clock, SATURATION_CHECK_INTERVAL, self.usage.freed.notified()).await;
             }
         }
     }

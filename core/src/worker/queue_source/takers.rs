@@ -148,7 +148,10 @@ impl QueueSource<'_> {
             taken.withdraw_unstarted(flow.clock.monotonic());
         }
         self.hand_back().await?;
-        share.wait_for_turn().await;
+        share.wait_for_demand().await;
+        // A run may have ended meanwhile.
+        self.hand_back().await?;
+        share.yield_to_others().await;
         let free = share.free_slots();
         let need = match share.room(Amount::default()) {
             _ if flow.pause.is_paused() => Need::Resumption,

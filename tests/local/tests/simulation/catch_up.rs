@@ -1,6 +1,6 @@
 //! Runs a busy consumer through an incident. Each seed draws the load, the handlers, the keys and the kind of failure.
 //!
-//! - No handler stays idle while a stored message may run that has never failed.
+//! - A stored message that has never failed does not wait while every worker has an idle handler.
 //! - Retries use at most half of the handlers.
 //! - Messages that stay in the store are reported.
 //! - The backlog clears within twice the time that the spare capacity allows, plus the delay of a probe.
@@ -71,9 +71,7 @@ impl Incident {
         let (setup, busy) = (self.setup, self.setup.run_time.div_duration_f64(self.gap));
         let time = |parts, spare: f64| setup.run_time.mul_f64(consumer.largest_backlog(parts) as f64 / spare);
         let spare = setup.capacity() as f64 - busy;
-        // A key runs in one worker at a time, beside that worker's new messages.
-        let serial =
-            |parts: usize| time(parts, (1.0 - busy / parts as f64).min(spare / setup.workers as f64));
+        let serial = |parts: usize| time(parts, 1.0 - busy / parts as f64);
         time(1, spare).max(match setup.lanes {
             Lanes::Partition => serial(setup.partitions),
             Lanes::Key => serial(self.keys),
@@ -131,7 +129,7 @@ pub(crate) fn simulate(seed: u64) -> Report {
 #[test]
 fn busy_consumer_catches_up_after_any_incident() {
     // The short list has each kind of lane, fault and limit, one and two workers, and a reserve.
-    crate::run_seeds(simulate, einmal_services::short_or_long(vec![0, 1, 3, 5, 14], (0..48).collect()));
+    crate::run_seeds(simulate, einmal_services::short_or_long(vec![0, 1, 3, 5, 14, 27], (0..48).collect()));
 }
 
 fn recovery(seed: u64, incident: Incident) -> Duration {

@@ -58,6 +58,8 @@ struct Pending {
     fault: Fault,
     failures: u32,
     is_running: bool,
+    /// The worker of its last attempt.
+    worker: usize,
     stored_at: Option<Duration>,
 }
 
@@ -73,6 +75,8 @@ struct State {
 pub(super) struct Consumer {
     pub(super) world: Arc<World>,
     setup: Setup,
+    /// The worker whose handler this is.
+    worker: usize,
     assignment: Assignment,
     state: Arc<Mutex<State>>,
 }
@@ -130,8 +134,9 @@ impl Consumer {
     pub(super) fn start(seed: u64, setup: Setup) -> Self {
         let inbox = Inbox::from_seed(seed % 2 * 4);
         let world = World::with_variant(seed, Some(inbox), None);
-        let consumer = Self { world, setup, assignment: Assignment::default(), state: Arc::default() };
-        for _ in 0..setup.workers {
+        let consumer =
+            Self { world, setup, worker: 0, assignment: Assignment::default(), state: Arc::default() };
+        for worker in 0..setup.workers {
             let world = Arc::clone(&consumer.world);
             let mut store = world.database.connect(Arc::new(Direct));
             store.queue =
@@ -144,7 +149,7 @@ impl Consumer {
             let builder = WorkerBuilder::new(consumer.clone(), config)
                 .inbox_mode(inbox.mode)
                 .durable_retries(DurableRetries::default());
-            let worker = Arc::new(builder.build_in_tx(store, consumer.clone()).unwrap());
+            let worker = Arc::new(builder.build_in_tx(store, Self { worker, ..consumer.clone() }).unwrap());
             let (sender, source) = mpsc::channel(100_000);
             consumer.state().workers.push((Arc::downgrade(&worker), sender));
             tokio::spawn(async move { worker.run(source, CancellationToken::new()).await });
@@ -160,7 +165,9 @@ impl Consumer {
         let mut state = self.state();
         let (id, partition) = (state.sent, key % self.setup.partitions);
         state.sent += 1;
-        state.pending.insert(id, Pending { key, fault, failures: 0, is_running: false, stored_at: None });
+        state
+            .pending
+            .insert(id, Pending { key, fault, failures: 0, is_running: false, worker: 0, stored_at: None });
         let position = Position::in_log("log", partition.try_into().unwrap(), id.try_into().unwrap());
         let delivery = Delivery::new(position, Some("{}".into()))
             .with_key(Some(key.to_string().into()))
@@ -178,7 +185,7 @@ impl Consumer {
             self.world.violation(format!("m{id} runs twice"));
             return Fault::None;
         };
-        message.is_running = true;
+        (message.is_running, message.worker) = (true, self.worker);
         let Pending { key, fault, failures, .. } = *message;
         self.world.log(format_args!("m{id} of key {key} starts after {failures} failures"));
         if self.setup.lanes != Lanes::None && pending.range(..id).any(|(_, earlier)| earlier.key == key) {
@@ -232,7 +239,11 @@ impl Consumer {
                 world.violation("retries use more than half of the handlers".to_owned());
             }
 
-            let has_idle_handler = running().count() < setup.capacity();
+            // Like a new message, it stays with the worker that has taken it.
+            let has_idle_handler = (0..setup.workers).all(|worker| {
+                running().filter(|message| message.worker == worker).count()
+                    < setup.capacity() / setup.workers
+            });
             passed_over = (state.pending.iter())
                 .filter(|(_, message)| has_idle_handler && keys.insert(message.key))
                 .filter(|(_, head)| head.stored_at.is_some() && head.failures == 0 && !head.is_running)
