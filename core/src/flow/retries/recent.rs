@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::flow::Message;
 use crate::store::queue::History;
@@ -53,11 +53,23 @@ pub(crate) struct RecentFailures {
     streak: usize,
 }
 
-/// Hashes an error without the words that contain digits, such as IDs. Each error is probed separately, so that poison
-/// messages don't hide the end of an outage.
+/// Hashes an error with its HTTP status, but without other words that contain digits, such as IDs. Each error is probed
+/// separately, so that poison messages don't hide the end of an outage.
 fn error_hash(history: &History) -> u64 {
-    let words = history.last_error.as_deref().unwrap_or_default().split_whitespace();
-    xxh3_64(words.filter(|word| !word.contains(char::is_numeric)).collect::<String>().as_bytes())
+    let error = history.last_error.as_deref().unwrap_or_default();
+    let text: String = error.split_whitespace().filter(|word| !word.contains(char::is_numeric)).collect();
+    xxh3_64_with_seed(text.as_bytes(), http_status(error).unwrap_or_default())
+}
+
+/// Requires a label, because an ID can look like a status.
+fn http_status(error: &str) -> Option<u64> {
+    const LABELS: [&str; 6] = ["code", "error", "http", "responded", "returned", "status"];
+    let words = error.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
+    words
+        .clone()
+        .zip(words.skip(1))
+        .filter(|(before, _)| LABELS.iter().any(|label| before.eq_ignore_ascii_case(label)))
+        .find_map(|(_, word)| word.parse().ok().filter(|status| (400..600).contains(status)))
 }
 
 impl RecentFailures {
@@ -101,10 +113,9 @@ impl RecentFailures {
         }
     }
 
-    /// A success starts other retries early, so it takes the place of a probe.
-    pub(super) fn record_recovery(&mut self, order: u64, now: Duration) {
+    /// A success does not postpone the next probe, or a trickle of transient failures would prevent all probes.
+    pub(super) fn record_recovery(&mut self, order: u64) {
         self.recovered_error = self.keys.remove(&order).map(|key| key.error);
-        self.no_probe_before = now + PROBE_INTERVAL;
     }
 
     /// Returns up to `max` keys that have the same error as the last successful retry had.

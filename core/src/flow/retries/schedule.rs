@@ -128,7 +128,7 @@ impl Schedule {
     }
 
     pub(crate) fn record_recovery(&self, order: u64) {
-        self.recent().record_recovery(order, self.clock.monotonic());
+        self.recent().record_recovery(order);
         let mut state = self.lock();
         state.recoveries = state.recoveries.saturating_add(1);
         self.tried.notify_one();

@@ -101,7 +101,6 @@ impl<E: Engine> InOrderQueue for EmbeddedStore<E> {
         self.access(0, move |access| Ok(access.count_blocked_keys(&queue))).await
     }
 
-    /// Wakes many keys in several batches, so that other writes do not wait for all of them.
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
         let queue = queue.clone();
         self.access(0, move |access| {
@@ -111,6 +110,7 @@ impl<E: Engine> InOrderQueue for EmbeddedStore<E> {
         .await
     }
 
+    /// Wakes many keys in several batches, so that other writes do not wait for all of them.
     async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {
         let steps: Vec<_> = match keys {
             Wake::Soonest(limit) if limit > MAX_WRITES => {

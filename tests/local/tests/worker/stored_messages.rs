@@ -148,15 +148,36 @@ async fn snoozed_message_passes_the_due_retries() {
 
 #[tokio::test(start_paused = true)]
 async fn poison_messages_do_not_hide_the_end_of_an_outage() {
-    for minutes in [3, 8] {
+    // The errors of the second pair differ only in their status.
+    for (poison, down) in [("poison", "down"), ("invalid", "overloaded")] {
+        for minutes in [3, 8] {
+            let world = World::new(QUICK);
+            let mut running = world.start(world.builder());
+            send_many(&mut running, poison, 30);
+            send_many(&mut running, down, 5);
+            sleep(minutes * MINUTE).await;
+            world.fix();
+            sleep(20 * SECOND).await;
+            assert_eq!(world.completed().len(), 5, "{down} for {minutes} minutes");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn transient_failures_do_not_hide_the_end_of_an_outage() {
+    for seconds in [300, 320, 340] {
         let world = World::new(QUICK);
         let mut running = world.start(world.builder());
-        send_many(&mut running, "poison", 30);
-        send_many(&mut running, "down", 5);
-        sleep(minutes * MINUTE).await;
-        world.fix();
-        sleep(20 * SECOND).await;
-        assert_eq!(world.completed().len(), 5);
+        send_many(&mut running, "down", 2);
+        for second in (0..seconds + 20).step_by(5) {
+            if second == seconds {
+                world.fix();
+            }
+            let id = format!("flaky{second}");
+            send(&mut running, &id, &id);
+            sleep(5 * SECOND).await;
+        }
+        assert_eq!(world.calls("down").iter().filter(|call| call.succeeds).count(), 2, "after {seconds} s");
     }
 }
 
@@ -175,14 +196,18 @@ async fn run_that_delays_nobody_is_claimed_once() {
 
 #[tokio::test(start_paused = true)]
 async fn transient_failures_do_not_hammer_a_poison_message() {
-    let world = World::new(QUICK);
-    let mut running = world.start(world.builder());
-    send(&mut running, "bug", "bug");
-    for id in (0..600).map(|number| format!("flaky{number}")) {
-        send(&mut running, &id, &id);
-        sleep(SECOND / 2).await;
-    }
-    assert!(world.calls("bug").len() < 25, "{:?}", world.calls("bug"));
+    let tries_beside = async |prefix| {
+        let world = World::new(QUICK);
+        let mut running = world.start(world.builder());
+        send(&mut running, "bug", "bug");
+        for id in (0..600).map(|number| format!("{prefix}{number}")) {
+            send(&mut running, &id, &id);
+            sleep(SECOND / 2).await;
+        }
+        world.calls("bug").len()
+    };
+    let (with_probes_only, tries) = (tries_beside("good").await, tries_beside("flaky").await);
+    assert!(tries <= with_probes_only + 10, "{tries} instead of {with_probes_only}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -102,6 +102,10 @@ impl World {
             "throttled" if is_broken => Err(Failure::retry_after(20 * MINUTE)),
             "flaky" if context.attempt() == 1 => Err(Failure::retry("a glitch")),
             "poison" => Err(Failure::retry(format!("{id} is poison"))),
+            "invalid" => Err(Failure::retry(format!("the request for {id} failed: status=422"))),
+            "overloaded" if is_broken => {
+                Err(Failure::retry(format!("the request for {id} failed: status=503")))
+            }
             "rejected" => Err(Failure::reject("invalid")),
             _ => Ok(()),
         };
