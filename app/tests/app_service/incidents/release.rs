@@ -34,6 +34,8 @@ struct Bug {
     operator: Operator,
     /// The delay that a failing handler requests, instead of the backoff.
     delay: Option<Duration>,
+    /// Whether the deployments without `overtake` have `dead_letter_holds_key`.
+    holds_keys: bool,
     is_fixed: Arc<AtomicBool>,
     done: Arc<Mutex<Vec<u32>>>,
 }
@@ -42,7 +44,8 @@ impl Bug {
     fn new(delay: Option<Duration>) -> Self {
         let disk = Disk::default();
         let operator = Operator::new(disk.clone()).with_clock(disk.clock.clone());
-        Self { disk, topic: Arc::default(), operator, delay, is_fixed: Arc::default(), done: Arc::default() }
+        let (topic, holds_keys, is_fixed, done) = Default::default();
+        Self { disk, topic, operator, delay, holds_keys, is_fixed, done }
     }
 
     fn deploy(&self, overtake: bool) -> (Running, Faults) {
@@ -63,6 +66,8 @@ impl Bug {
         let mut consumer = Consumer::from_source(self.topic.subscribe(usize::MAX), "ledger").id_at("/id");
         if overtake {
             consumer = consumer.durable_retries(DurableRetries::default().overtake(true));
+        } else if self.holds_keys {
+            consumer = consumer.durable_retries(DurableRetries::default().dead_letter_holds_key(true));
         }
         let store = FaultyStore::new(self.disk.clone());
         let faults = store.faults();
@@ -116,14 +121,24 @@ fn by_key(ids: impl IntoIterator<Item = u32>) -> BTreeMap<u32, Vec<u32>> {
 
 #[tokio::test(start_paused = true)]
 async fn advised_command_releases_held_messages_in_order_and_a_deploy_does_not() {
-    let (bug, has_bug) = (Bug::new(None), |id: u32| id < 30 || id.is_multiple_of(13));
+    follow_the_advice(Bug::new(None), "`DurableRetries::overtake` and").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn advice_also_works_if_dead_letters_hold_their_keys() {
+    let bug = Bug { holds_keys: true, ..Bug::new(None) };
+    follow_the_advice(bug, "`DurableRetries::overtake` instead of `dead_letter_holds_key`").await;
+}
+
+async fn follow_the_advice(bug: Bug, setting: &str) {
+    let has_bug = |id: u32| id < 30 || id.is_multiple_of(13);
     let (running, _) = bug.deploy(false);
     for round in 0..40 {
         bug.send(30 * round..30 * (round + 1), 30, has_bug);
         sleep(3 * SECOND).await;
     }
     let health = bug.health().await;
-    assert!(health.contains("DurableRetries::overtake") && health.contains(COMMAND), "{health}");
+    assert!(health.contains(setting) && health.contains(COMMAND), "{health}");
 
     running.stop().await.unwrap();
     let (running, _) = bug.deploy(true);

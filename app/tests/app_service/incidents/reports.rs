@@ -317,20 +317,29 @@ async fn flood_of_dead_letters_is_reported_until_the_failure_is_fixed() {
 
 #[tokio::test(start_paused = true)]
 async fn empty_key_is_named_and_holds_no_new_messages_under_order_by_key() {
-    let shop = Shop::new();
-    let replica = shop.start("payments", |ledger| ledger).await;
-    shop.send(0, "", true);
-    sleep(SECOND).await;
-    (1..10).for_each(|id| shop.send(id, "", false));
-    sleep(34 * SECOND).await;
-    assert_says(&replica.health(), &["9 held", r#"the empty key of "payments""#, "`order_by_key()`"]);
-    replica.stop().await;
-    let replica = shop.start("payments", |ledger| ledger.order_by_key()).await;
-    (10..20).for_each(|id| shop.send(id, "", false));
-    sleep(15 * SECOND).await;
-    assert_eq!(shop.done.lock().unwrap().len(), 10);
-    shop.dead_letter_all().await;
-    shop.assert_recovers(replica, 19).await;
+    for releases in [false, true] {
+        let shop = Shop::new();
+        let replica = shop.start("payments", |ledger| ledger).await;
+        shop.send(0, "", true);
+        sleep(SECOND).await;
+        (1..10).for_each(|id| shop.send(id, "", false));
+        sleep(34 * SECOND).await;
+        assert_says(&replica.health(), &["9 held", r#"the empty key of "payments""#, "`order_by_key()`"]);
+        replica.stop().await;
+        let replica = shop.start("payments", |ledger| ledger.order_by_key()).await;
+        (10..20).for_each(|id| shop.send(id, "", false));
+        sleep(15 * SECOND).await;
+        assert_eq!(shop.done.lock().unwrap().len(), 10);
+        if releases {
+            assert_says(&replica.health(), &["`einmal queue release consumer:ledger`"]);
+            einmal::__private::release_held(&shop.operator, QUEUE, &ada()).await.unwrap();
+            sleep(40 * SECOND).await;
+            assert_eq!(shop.done.lock().unwrap().len(), 19);
+            assert!(!replica.health().contains("empty key"), "{}", replica.health());
+        }
+        shop.dead_letter_all().await;
+        shop.assert_recovers(replica, 19).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -490,7 +499,8 @@ async fn stranded_messages_are_dead_lettered_without_a_worker_and_can_be_redrive
     shop.fix();
     let renamed = shop.start("payments", |ledger| ledger.scope("books")).await;
     sleep(60 * SECOND).await;
-    assert_says(&renamed.health(), &["`einmal queue dead-letter consumer:ledger --all --without-worker`"]);
+    let advice = "`einmal queue dead-letter consumer:ledger --all --without-worker` and archive";
+    assert_says(&renamed.health(), &[advice]);
     assert_eq!((retire(QUEUE).await.unwrap().changed, shop.disk.dead_letters().await), (520, 520));
     shop.assert_recovers(renamed, 0).await;
 

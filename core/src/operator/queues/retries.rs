@@ -99,7 +99,8 @@ impl fmt::Display for RetryCounts {
         }
         match (self.waits_for.obstacle(), self.ready.saturating_add(self.due)) {
             (Some(obstacle), _) => write!(f, "; all wait for {obstacle}"),
-            (None, count @ 1..) if self.unsubscribed == 0 => {
+            (None, 1) if self.unsubscribed == 0 => f.write_str("; 1 is running or waits for a handler"),
+            (None, count @ 2..) if self.unsubscribed == 0 => {
                 write!(f, "; {count} are running or wait for a handler")
             }
             _ => Ok(()),

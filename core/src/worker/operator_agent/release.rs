@@ -39,8 +39,9 @@ impl OperatorAgent<'_> {
             let instead =
                 if flow.dead_letter_holds_key() { " instead of `dead_letter_holds_key`" } else { "" };
             format!(
-                "most new messages are held behind an earlier one of their key, so if their order does not matter, \
-                 deploy `DurableRetries::overtake`{instead} and then run `{command}`"
+                "most new messages are held behind an earlier one of their key: after an outage they catch up by \
+                 themselves, but if only some messages fail and their order does not matter, deploy \
+                 `DurableRetries::overtake`{instead} and then run `{command}`"
             )
         })
     }

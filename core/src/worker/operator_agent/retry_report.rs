@@ -10,6 +10,7 @@ use super::stored_gauges::StoredGauges;
 use super::unattended::{SubscriptionWatch, UnattendedQueues};
 use crate::health::IssueKind;
 use crate::operator::queues::release::HeldKeySearch;
+use crate::operator::queues::shell_word;
 use crate::operator::queues::stranded::stranded_remedy;
 use crate::operator::queues::waits::Reason;
 use crate::operator::{Result, Retries};
@@ -150,6 +151,8 @@ fn empty_key_advice(retries: &Retries) -> Option<String> {
     let source = retries.empty_key_source.as_ref().filter(|_| is_due)?;
     Some(format!(
         "the empty key of {source:?} holds messages of all partitions: under `order_by_key()`, an empty key counts as \
-         no key for new messages, and the stored ones run when their first has succeeded or is dead-lettered"
+         no key for new messages, and the stored ones run when their first has succeeded or is dead-lettered; if no \
+         key of this queue needs its order, `einmal queue release {}` runs them now",
+        shell_word(&retries.counts.queue)
     ))
 }
