@@ -11,6 +11,7 @@ use anyhow::{Result, ensure};
 
 use super::graph::names;
 use crate::command::{capture, cargo};
+use crate::test::{ALL_CLIENT_FEATURES, DEFAULT_MEMBERS, WITHOUT_C_LIBRARIES};
 
 /// The optional crates that need a C build.
 const C_LIBRARIES: [&str; 7] =
@@ -67,15 +68,40 @@ pub(super) fn run(root: &Path) -> Result<()> {
             "the features {features:?} of {package} pull in {found:?}, but should pull in {expected:?}"
         );
     }
-    let format = ["tree", "--workspace", "--prefix=none", "--format={p} {f}"];
-    let tree = capture(cargo(root).args(format).args(crate::test::WITHOUT_C_LIBRARIES))?;
-    ensure!(
-        !tree.lines().any(|line| line.starts_with("rdkafka ") && line.contains("zstd")),
-        "the tests without zstd would be built with it: update `WITHOUT_C_LIBRARIES`"
-    );
+    compare_test_builds(root)?;
     ensure!(
         !std::fs::read_to_string(root.join("app/Cargo.toml"))?.contains("?/"),
         "a weak feature of einmal-app puts its dependency's pins into the lock files of users who don't enable it"
+    );
+    Ok(())
+}
+
+/// Checks that the second test build has no zstd, and shares `core` with the first. Optimising `core` takes minutes.
+fn compare_test_builds(root: &Path) -> Result<()> {
+    // Returns each crate's name and version, with its features.
+    let crates = |selection: &[&str]| -> Result<BTreeSet<(String, String)>> {
+        let options = ["tree", "--prefix=none", "--format={p}|{f}|"];
+        let tree = capture(cargo(root).args(options).args(selection))?;
+        let columns = tree.lines().filter_map(|line| line.rsplit_once('|')?.0.split_once('|'));
+        Ok(columns.map(|(package, features)| (package.to_owned(), features.to_owned())).collect())
+    };
+    let excluded = DEFAULT_MEMBERS.map(|package| format!("--exclude={package}"));
+    let in_ci: Vec<_> = excluded.iter().map(String::as_str).chain(["--workspace"]).collect();
+    let first = crates(&[&in_ci[..], &["--features", ALL_CLIENT_FEATURES]].concat())?;
+    let second = crates(&[&in_ci[..], &WITHOUT_C_LIBRARIES].concat())?;
+    ensure!(
+        !second
+            .iter()
+            .any(|(package, features)| package.starts_with("rdkafka ") && features.contains("zstd")),
+        "the tests without zstd would be built with it: update `WITHOUT_C_LIBRARIES`"
+    );
+    let core = crates(&["--package=einmal", "--all-features", "--edges=normal,build"])?;
+    let is_in_core = |package: &String| core.iter().any(|(other, _)| other == package);
+    let different: Vec<_> = second.difference(&first).filter(|(package, _)| is_in_core(package)).collect();
+    ensure!(
+        different.is_empty(),
+        "the tests without zstd would build `core` again, because they have other features of {different:?}: enable \
+         the missing features in the dev-dependencies of einmal-kafka"
     );
     Ok(())
 }
