@@ -90,8 +90,20 @@ async fn commit<S: TransactionalStore>(
     Ok(matches!(finished, Finished::Committed(_)))
 }
 
+/// Gives `records` free pages. Concurrent inserts wait for the one that extends the table, and on a busy machine that
+/// can exceed the 10 ms after which a single write falls back to a claim.
+async fn preallocate_pages(ledger: &Ledger) {
+    let fill = "BEGIN;
+        INSERT INTO @.records SELECT 0, 0, 0, 0, 0, 0, NULL, 0, 0, 0, 0, 0, 0, NULL, int4send(n) FROM generate_series(1, 500) n;
+        ROLLBACK";
+    for sql in ["ALTER TABLE @.records SET (vacuum_truncate = false)", fill, "VACUUM @.records"] {
+        ledger.schema.run(sql).await;
+    }
+}
+
 async fn new_messages_are_stored_without_a_claim<D: Driver>() {
     let Some((ledger, store)) = open::<D>().await else { return };
+    preallocate_pages(&ledger).await;
     for mode in SINGLE_WRITE_MODES {
         for case @ (style, lanes) in Style::with_lanes() {
             ledger.clear().await;

@@ -91,7 +91,18 @@ async fn settings_that_were_not_read_are_unchecked() {
 async fn no_refusal_that_blocks_a_worker_passes_the_check() {
     use Severity::{Failed, Unchecked};
 
-    let case = async |operation, fault, severity, text| {
+    // The cases run one after the other, because creating a gateway blocks the thread while a check's timeout runs.
+    for (operation, fault, severity, text) in [
+        ("GetQueueUrl", DENIED, Failed, "sqs:GetQueueUrl"),
+        ("GetQueueUrl", Fault::Refuse(400, "QueueDoesNotExist"), Failed, "does not exist"),
+        ("GetQueueUrl", Fault::Refuse(403, "InvalidClientTokenId"), Failed, "credentials"),
+        ("GetQueueAttributes", Fault::Respond(""), Failed, "endpoint"),
+        ("ReceiveMessage", DENIED, Unchecked, "sqs:ReceiveMessage"),
+        ("ReceiveMessage", Fault::Refuse(400, "KmsDisabled"), Unchecked, "kms:Decrypt"),
+        ("DeleteMessageBatch", DENIED, Unchecked, "sqs:DeleteMessage"),
+        ("ChangeMessageVisibilityBatch", DENIED, Unchecked, "sqs:ChangeMessageVisibility"),
+        ("SendMessage", DENIED, Unchecked, "sqs:SendMessage"),
+    ] {
         let Some(queue) = new_queue(false).await else { return };
         queue.set("VisibilityTimeout", "5").await;
         publish(&queue, 0..1).await;
@@ -105,17 +116,5 @@ async fn no_refusal_that_blocks_a_worker_passes_the_check() {
         let is_reported = || Ok(running.worker().health().read().reasons.concat().contains(text));
         running.until(text, is_reported).await.unwrap();
         running.abandon().await;
-    };
-    let case = |operation, fault, severity, text| Box::pin(case(operation, fault, severity, text));
-    tokio::join!(
-        case("GetQueueUrl", DENIED, Failed, "sqs:GetQueueUrl"),
-        case("GetQueueUrl", Fault::Refuse(400, "QueueDoesNotExist"), Failed, "does not exist"),
-        case("GetQueueUrl", Fault::Refuse(403, "InvalidClientTokenId"), Failed, "credentials"),
-        case("GetQueueAttributes", Fault::Respond(""), Failed, "endpoint"),
-        case("ReceiveMessage", DENIED, Unchecked, "sqs:ReceiveMessage"),
-        case("ReceiveMessage", Fault::Refuse(400, "KmsDisabled"), Unchecked, "kms:Decrypt"),
-        case("DeleteMessageBatch", DENIED, Unchecked, "sqs:DeleteMessage"),
-        case("ChangeMessageVisibilityBatch", DENIED, Unchecked, "sqs:ChangeMessageVisibility"),
-        case("SendMessage", DENIED, Unchecked, "sqs:SendMessage"),
-    );
+    }
 }

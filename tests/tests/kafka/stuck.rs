@@ -34,6 +34,7 @@ struct Fixture {
     producer: ThreadedProducer<DefaultProducerContext>,
     store: MemoryStore,
     lanes: Lanes,
+    retry_delay: Duration,
     release: CancellationToken,
     seen: Arc<Mutex<Seen>>,
     expected: BTreeMap<(usize, Bytes), Vec<usize>>,
@@ -47,7 +48,8 @@ impl Fixture {
         let producer =
             topic.client().set("enable.idempotence", "true").set("max.in.flight", "1").create().unwrap();
         let (store, release, seen, expected) = Default::default();
-        Some(Self { topic, producer, store, lanes, release, seen, expected, ends: vec![0; partitions] })
+        let (retry_delay, ends) = (Duration::from_secs(8), vec![0; partitions]);
+        Some(Self { topic, producer, store, lanes, retry_delay, release, seen, expected, ends })
     }
 
     /// Sends messages whose payloads start with their offset.
@@ -63,7 +65,7 @@ impl Fixture {
     }
 
     fn start(&self) -> Running {
-        let (seen, release) = (Arc::clone(&self.seen), self.release.clone());
+        let (seen, release, retry_delay) = (Arc::clone(&self.seen), self.release.clone(), self.retry_delay);
         let handler = move |context: Context| {
             let (seen, release) = (Arc::clone(&seen), release.clone());
             async move {
@@ -78,7 +80,7 @@ impl Fixture {
                             .unwrap()
                             .payloads
                             .insert(partition, context.delivery().payload().unwrap().clone());
-                        return Err(Failure::retry_after(Duration::from_secs(8)));
+                        return Err(Failure::retry_after(retry_delay));
                     }
                     release.cancelled().await;
                 }
@@ -163,6 +165,8 @@ async fn healthy_partition_runs_beside_199_stuck_ones_which_complete_after_a_reb
 async fn large_messages_of_199_stuck_partitions_leave_memory_and_are_counted_once() {
     const SIZE: usize = 900_000;
     let Some(mut fixture) = Fixture::new(200, Lanes::Partition).await else { return };
+    // Each retry fetches its message again. This keeps that traffic within what a busy machine can fetch.
+    fixture.retry_delay = Duration::from_secs(30);
     let running = fixture.start();
     fixture.block(&running, RETRIES, |partition| if partition == 1 { 50 } else { 2 }, SIZE).await;
     fixture.run_healthy(&running, 0, 100, SIZE).await;

@@ -135,8 +135,9 @@ fn doctor_trusts_the_given_certificate() {
         return einmal_services::skip("operating", "openssl", ": install openssl");
     };
     assert!(made.status.success(), "{made:?}");
-    let server =
-        Server::start(&program, &format!("tls {{ cert_file: {certificate:?}, key_file: {key:?} }}")).unwrap();
+    // By default, the server ends a handshake after two seconds, which a busy machine can exceed.
+    let tls = format!("tls {{ cert_file: {certificate:?}, key_file: {key:?}, timeout: 30 }}");
+    let server = Server::start(&program, &tls).unwrap();
     let url = ("NATS_URL", &*server.address().replace("nats:", "tls:"));
     let names = ["nats", "--stream", "s", "--consumer", "c", "--declare-stream", "s"];
     doctor(&names, &[url, ("NATS_CA", &certificate)], 0);
