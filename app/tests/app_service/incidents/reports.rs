@@ -499,8 +499,8 @@ async fn stranded_messages_are_dead_lettered_without_a_worker_and_can_be_redrive
     shop.fix();
     let renamed = shop.start("payments", |ledger| ledger.scope("books")).await;
     sleep(60 * SECOND).await;
-    let advice = "`einmal queue dead-letter consumer:ledger --all --without-worker` and archive";
-    assert_says(&renamed.health(), &[advice]);
+    let command = "`einmal queue dead-letter consumer:ledger --all --without-worker`";
+    assert_says(&renamed.health(), &[command, "if it has read them again, also archive"]);
     assert_eq!((retire(QUEUE).await.unwrap().changed, shop.disk.dead_letters().await), (520, 520));
     shop.assert_recovers(renamed, 0).await;
 

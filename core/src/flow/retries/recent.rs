@@ -63,7 +63,7 @@ fn error_hash(history: &History) -> u64 {
 
 /// Requires a label, because an ID can look like a status.
 fn http_status(error: &str) -> Option<u64> {
-    const LABELS: [&str; 6] = ["code", "error", "http", "responded", "returned", "status"];
+    const LABELS: [&str; 7] = ["code", "error", "http", "responded", "returned", "status", "with"];
     let words = error.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
     words
         .clone()

@@ -25,8 +25,8 @@ pub fn stranded_remedy(counts: &RetryCounts) -> Option<String> {
         Reason::Worker => Some(format!(
             "if their consumer is stopped, run it in the mode `Enforce`; if it was renamed and has handled no message \
              since, set `.scope({scope:?})` on it; if it has read them again, as a new Kafka group does, or is gone \
-             permanently, run `einmal queue dead-letter {} --all --without-worker` and archive the dead letters, \
-             because a redrive would run again what the new consumer has already run",
+             permanently, run `einmal queue dead-letter {} --all --without-worker`; if it has read them again, also \
+             archive the dead letters, because a redrive would run them twice",
             shell_word(&counts.queue)
         )),
         _ => None,

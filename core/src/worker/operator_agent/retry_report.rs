@@ -151,8 +151,8 @@ fn empty_key_advice(retries: &Retries) -> Option<String> {
     let source = retries.empty_key_source.as_ref().filter(|_| is_due)?;
     Some(format!(
         "the empty key of {source:?} holds messages of all partitions: under `order_by_key()`, an empty key counts as \
-         no key for new messages, and the stored ones run when their first has succeeded or is dead-lettered; if no \
-         key of this queue needs its order, `einmal queue release {}` runs them now",
+         no key for new messages, and the stored ones run when their first has succeeded or is dead-lettered; if that \
+         one keeps failing and no key of this queue needs its order, run `einmal queue release {}`",
         shell_word(&retries.counts.queue)
     ))
 }
