@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use einmal::check::{Finding, with_skipped};
+use tokio_util::sync::CancellationToken;
 
 use crate::client::access_checks::{self, CONNECTION, PERMISSIONS, TOPIC};
 use crate::client::health::topics::is_pattern;
@@ -84,6 +85,7 @@ async fn examine(
         let topics = [existing.as_slice(), &missing].concat();
         TopicChecks::new(&config, Expectations { outcome_retention: retention, dead_letters }).run(
             &topics,
+            &CancellationToken::new(),
             &mut |topic, finding| {
                 if !missing.iter().any(|name| name == topic) {
                     findings.push(finding);

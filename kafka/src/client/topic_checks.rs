@@ -13,6 +13,7 @@ use einmal::check::Finding;
 use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, OwnedResourceSpecifier, ResourceSpecifier};
 use rdkafka::consumer::Consumer;
 use rdkafka::error::RDKafkaErrorCode as Code;
+use tokio_util::sync::CancellationToken;
 
 use crate::client::auxiliary::{self, AuxiliaryConsumer};
 use crate::client::context::LogContext;
@@ -44,15 +45,24 @@ impl<'a> TopicChecks<'a> {
         Self { config, expectations }
     }
 
-    /// Checks `topics` and their dead-letter topics, and reports each finding with its topic. This blocks.
-    pub(crate) fn run(&self, topics: &[String], report: &mut dyn FnMut(&str, Finding)) {
+    /// Checks `topics` and their dead-letter topics, and reports each finding with its topic. This blocks, but
+    /// returns early if `stopped` is cancelled while it waits for the settings.
+    pub(crate) fn run(
+        &self,
+        topics: &[String],
+        stopped: &CancellationToken,
+        report: &mut dyn FnMut(&str, Finding),
+    ) {
         if topics.is_empty() {
             return;
         }
         let Expectations { outcome_retention, dead_letters } = &self.expectations;
         let target_of = |topic: &String| dead_letters.as_ref().map(|naming| naming.for_source(topic));
         let names: BTreeSet<_> = topics.iter().cloned().chain(topics.iter().filter_map(target_of)).collect();
-        let described = describe_configs(self.config, &names);
+        let described = describe_configs(self.config, &names, stopped);
+        if stopped.is_cancelled() {
+            return;
+        }
         let settings = |topic: &str| {
             let all = described.as_ref().map_err(String::as_str)?;
             all.get(topic).ok_or("the broker returned no settings, which need a DESCRIBE_CONFIGS ACL")
@@ -114,6 +124,7 @@ impl<'a> TopicChecks<'a> {
 fn describe_configs(
     config: &KafkaConfig,
     topics: &BTreeSet<String>,
+    stopped: &CancellationToken,
 ) -> Result<BTreeMap<String, ConfigResource>, String> {
     if config.tokens.is_some() {
         // rdkafka's admin client never serves its token callback, so it would never connect.
@@ -127,8 +138,10 @@ fn describe_configs(
     let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(|error| error.to_string())?;
     let resources: Vec<_> = topics.iter().map(|topic| ResourceSpecifier::Topic(topic)).collect();
     let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
-    let described =
-        runtime.block_on(admin.describe_configs(&resources, &options)).map_err(|error| error.to_string())?;
+    // A cluster without a controller never responds, and the shutdown waits for this thread.
+    let response =
+        runtime.block_on(stopped.run_until_cancelled(admin.describe_configs(&resources, &options)));
+    let described = response.ok_or("the consumer stopped")?.map_err(|error| error.to_string())?;
     // rdkafka does not pass on the error of a single topic. Such a topic has no entries instead.
     let by_name = described.into_iter().flatten().filter_map(|settings| match &settings.specifier {
         OwnedResourceSpecifier::Topic(topic) if !settings.entries.is_empty() => {
@@ -289,6 +302,20 @@ fn retention(cleanup_policy: Option<&str>, retention_ms: Option<&str>) -> Retent
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shutdown_interrupts_the_request_for_settings() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut client = rdkafka::ClientConfig::new();
+        client.set("bootstrap.servers", silent.local_addr().unwrap().to_string()).set("group.id", "ledger");
+        let config = KafkaConfig::builder(client).topics(["orders"]).build().unwrap();
+        let stopped = CancellationToken::new();
+        let described = std::thread::scope(|scope| {
+            scope.spawn(|| (silent.accept(), stopped.cancel()));
+            describe_configs(&config, &BTreeSet::from(["orders".to_owned()]), &stopped)
+        });
+        assert_eq!(described.unwrap_err(), "the consumer stopped");
+    }
 
     #[test]
     fn retention_follows_cleanup_policy_and_retention_ms() {

@@ -102,7 +102,7 @@ fn run(
             checked_topics.retain(|topic| !new.contains(topic));
             continue;
         }
-        checks.run(&new, &mut |topic, finding| {
+        checks.run(&new, stopped, &mut |topic, finding| {
             if !logged.insert(finding.found.clone()) {
                 return;
             }
