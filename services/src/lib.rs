@@ -1,4 +1,4 @@
-//! Support for tests that need Kafka, RabbitMQ, NATS, Mosquitto, SQS, PostgreSQL or Redis.
+//! Support for tests that need Kafka, RabbitMQ, NATS, Mosquitto, SQS, PostgreSQL, MariaDB, MongoDB or Redis.
 //!
 //! `cargo xtask services` finds or starts the shared servers, and tests read their addresses from the environment
 //! with [`address_or_skip`]. A test that needs to stop or kill a server starts its own, with the module [`postgres`],
@@ -9,11 +9,14 @@ pub mod faketime;
 mod folder;
 pub mod images;
 mod long_suite;
+pub mod mariadb;
+pub mod mongodb;
 pub mod mosquitto;
 pub mod nats;
 mod ports;
 pub mod postgres;
 pub mod probe;
+mod process;
 mod programs;
 #[cfg(feature = "tokio")]
 pub mod proxy;

@@ -4,12 +4,12 @@
 use std::fs;
 use std::io::{Error, Result, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::{NamedTempFile, TempDir};
 
+use crate::process::Process;
 use crate::{free_port, server_folder, skip, which};
 
 /// Returns the path of the broker's binary, if the broker and its clients are installed.
@@ -26,16 +26,6 @@ pub fn program_or_skip() -> Option<PathBuf> {
         skip(std::thread::current().name().unwrap_or("mqtt"), "mosquitto", ": run `cargo xtask setup`");
     }
     program
-}
-
-/// A child process that is killed when it is dropped.
-#[derive(Debug)]
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = (self.0.kill(), self.0.wait());
-    }
 }
 
 /// A broker process. Dropping it kills the process and removes its data.
@@ -93,22 +83,11 @@ impl Server {
     /// If the broker exits or does not start. The error contains its log.
     pub fn restart(&mut self) -> Result<()> {
         self.kill();
-        let log = fs::File::create(self.folder.path().join("mosquitto.log"))?;
         let mut command = Command::new(&self.program);
         command.arg("-c").arg(self.folder.path().join("mosquitto.conf"));
-        let mut process = Process(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn()?);
-        // Wait for up to a minute.
-        for _ in 0..6000 {
-            if process.0.try_wait()?.is_some() {
-                break;
-            }
-            if self.log().lines().any(|line| line.ends_with(" running")) {
-                self.process = Some(process);
-                return Ok(());
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        Err(Error::other(format!("the broker did not start: {}", self.log())))
+        let log = self.folder.path().join("mosquitto.log");
+        self.process = Some(Process::start(&mut command, &log, " running\n")?);
+        Ok(())
     }
 
     /// Kills the broker with SIGKILL.

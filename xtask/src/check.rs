@@ -15,7 +15,7 @@ use std::process::Command;
 use anyhow::{Result, bail};
 
 use crate::command::{capture, cargo, run as run_command, timed, without_c_builds};
-use crate::test::ALL_CLIENT_FEATURES;
+use crate::test::{ALL_CLIENT_FEATURES, LONG_SUITE_FEATURES};
 use crate::{api, bench};
 
 /// The feature that starts services in Docker. No test builds it, because the machine may have no Docker.
@@ -105,7 +105,8 @@ fn lints(root: &Path) -> Result<()> {
         "--features",
         DOCKER_FEATURE,
     ];
-    run_command(cargo(root).args(all).args(without_c_builds()?).args(["--", "-D", "warnings"]))
+    let long = einmal_services::is_long_suite().then_some(LONG_SUITE_FEATURES);
+    run_command(cargo(root).args(all).args(long).args(without_c_builds()?).args(["--", "-D", "warnings"]))
 }
 
 /// The arguments for `cargo doc`. The examples and the CLI are included so that the dependencies get the same

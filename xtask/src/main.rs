@@ -75,7 +75,7 @@ fn run(task: &Task) -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("xtask has no parent folder")?;
     match task {
         Task::Test(args) => test::run(root, args),
-        Task::Setup => setup::run(root, None),
+        Task::Setup => setup::run(root, None, einmal_services::is_long_suite()),
         Task::Api(args) => api::run(root, args),
         Task::Simulate(args) => simulate::run(root, args),
         Task::Check(args) => check::run(root, args),

@@ -19,10 +19,11 @@ const NO_INSTALL_HINT: &str =
     "`cargo xtask test --no-install` runs the tests that this machine can run as it is";
 
 /// Installs the missing programs. If `postgres_18` is given, PostgreSQL 18 is also installed into that directory.
-pub(crate) fn run(root: &Path, postgres_18: Option<&Path>) -> Result<()> {
+/// `is_long` adds the programs of the long suite.
+pub(crate) fn run(root: &Path, postgres_18: Option<&Path>, is_long: bool) -> Result<()> {
     let allowlist = SkipAllowlist::from_env();
     let (available, unavailable): (Vec<_>, Vec<_>) =
-        needs::missing(root, postgres_18).into_iter().partition(|need| need.source.is_available());
+        needs::missing(root, postgres_18, is_long).into_iter().partition(|need| need.source.is_available());
     require(&unavailable, &allowlist)
         .context("the tests need programs that can't be installed on this machine")?;
     for need in &unavailable {
@@ -34,7 +35,8 @@ pub(crate) fn run(root: &Path, postgres_18: Option<&Path>) -> Result<()> {
     consent::ask(&describe(&available)).map_err(|error| anyhow!("{error:#}. {NO_INSTALL_HINT}."))?;
     interrupt::catch()?;
     install(root, &available)?;
-    require(&needs::missing(root, postgres_18), &allowlist).context("the installation left programs missing")
+    require(&needs::missing(root, postgres_18, is_long), &allowlist)
+        .context("the installation left programs missing")
 }
 
 fn require(missing: &[Need], allowlist: &SkipAllowlist) -> Result<()> {

@@ -33,7 +33,7 @@ pub(crate) struct Args {
     #[arg(long)]
     servers_only: bool,
     /// Run the long suite, in which chaos tests run for longer and scenarios are repeated more often.
-    #[arg(long)]
+    #[arg(long, default_value_t = einmal_services::is_long_suite())]
     long: bool,
     /// Only build the tests. Nothing is installed or started.
     #[arg(long)]
@@ -64,18 +64,23 @@ pub(crate) const DEFAULT_MEMBERS: [&str; 6] =
 const APP: &str = "einmal-app";
 
 /// All optional features of the clients. Some of them build C libraries.
-pub(crate) const ALL_CLIENT_FEATURES: &str =
-    "einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls,einmal-cli/kafka";
+pub(crate) const ALL_CLIENT_FEATURES: &str = "einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls,einmal-cli/kafka,einmal-client-tests/sqlx-0_9";
+
+/// The clients that take minutes to build, so that only the long suite tests and lints them.
+pub(crate) const LONG_SUITE_FEATURES: &str =
+    "--features=einmal-client-tests/mongodb,einmal-client-tests/sea-orm-2";
 
 /// Selects a build of librdkafka without TLS, SASL and zstd. It leaves out the packages that enable `einmal-app/kafka`,
 /// which includes zstd. The other features let it share `core` with the build that has `ALL_CLIENT_FEATURES`.
-pub(crate) const WITHOUT_C_LIBRARIES: [&str; 6] = [
+pub(crate) const WITHOUT_C_LIBRARIES: [&str; 8] = [
     "--exclude=einmal-examples",
+    "--exclude=einmal-existing-examples",
     "--exclude=einmal-orders",
     "--exclude=einmal-service-example",
     "--exclude=einmal-sqlx-example",
     "--exclude=einmal-tests",
     "--features=einmal-postgres/tls,einmal-postgres/sqlx-0_8,einmal-postgres/sqlx-0_9,einmal-kafka/schema-registry",
+    "--features=einmal-client-tests/sqlx-0_9,einmal-app/actix-web",
 ];
 
 /// The variable through which cargo runs `xtask/rustc.sh`. Changing it does not make cargo rebuild anything, so other
@@ -93,7 +98,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let postgres_18 = scratch.path().join("postgres-18");
     if !args.no_install {
         let is_wanted = args.all_versions && named_postgres.is_none();
-        setup::run(root, is_wanted.then_some(&postgres_18))?;
+        setup::run(root, is_wanted.then_some(&postgres_18), args.long)?;
     }
     let postgres_18 = named_postgres.or_else(|| Some(postgres_18.join("bin")).filter(|bin| bin.is_dir()));
     ensure!(
@@ -187,7 +192,12 @@ impl Args {
     }
 
     fn features(&self) -> &'static [&'static str] {
-        if self.tests_all_features() { &["--features", ALL_CLIENT_FEATURES] } else { &[] }
+        match (self.tests_all_features(), self.long) {
+            (true, true) => &["--features", ALL_CLIENT_FEATURES, LONG_SUITE_FEATURES],
+            (true, false) => &["--features", ALL_CLIENT_FEATURES],
+            (false, true) => &[LONG_SUITE_FEATURES],
+            (false, false) => &[],
+        }
     }
 
     fn add_to(&self, mut command: Command) -> Command {

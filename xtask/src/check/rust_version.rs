@@ -1,11 +1,16 @@
-//! Checks that no dependency needs a newer Rust than the workspace's `rust-version`.
+//! Checks that the published crates, the quickstart and plain `cargo test` have no dependency that needs a newer Rust than
+//! the workspace's `rust-version`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
 
 use crate::command::{capture, cargo};
+
+/// These features are enabled only by users who already have that library, and the Rust that it needs.
+const EXEMPT_FEATURES: [&str; 3] = ["actix-web", "sea-orm-2", "sqlx-0_9"];
 
 #[derive(Deserialize)]
 struct Metadata {
@@ -19,6 +24,10 @@ struct Package {
     name: String,
     version: String,
     rust_version: Option<String>,
+    /// An empty list for an unpublished package.
+    publish: Option<Vec<String>>,
+    #[serde(default)]
+    features: BTreeMap<String, Vec<String>>,
 }
 
 type Version = (u64, u64, u64);
@@ -32,12 +41,30 @@ pub(super) fn run(root: &Path) -> Result<()> {
         // Also fail if the lock file does not match the manifests.
         "--locked",
     ]))?;
-    let metadata = serde_json::from_str(&json).context("cannot read `cargo metadata`")?;
+    let mut metadata: Metadata = serde_json::from_str(&json).context("cannot read `cargo metadata`")?;
+    let tree = ["tree", "--target=all", "--prefix=none", "--format=|{p} "];
+    let built =
+        capture(cargo(root).args(tree).args(built_by_users(&metadata)))? + &capture(cargo(root).args(tree))?;
+    ensure!(built.contains("|sled v"), "`cargo tree` did not list sled; has its output changed?");
+    metadata.packages.retain(|package| built.contains(&format!("|{} v{} ", package.name, package.version)));
     let newer = newer_than_declared(&metadata)?;
     if !newer.is_empty() {
         bail!("these dependencies need a newer Rust than the workspace's rust-version: {}", newer.join(", "));
     }
     Ok(())
+}
+
+/// Returns the arguments that select the quickstart, and the published crates with all features that are not exempt.
+fn built_by_users(metadata: &Metadata) -> Vec<String> {
+    let mut arguments = vec!["--edges=normal,build".to_owned(), "--package=einmal-examples".to_owned()];
+    for Package { id, name, publish, features, .. } in &metadata.packages {
+        if publish.is_none() && metadata.workspace_members.contains(id) {
+            arguments.push(format!("--package={name}"));
+            let checked = features.keys().filter(|feature| !EXEMPT_FEATURES.contains(&feature.as_str()));
+            arguments.extend(checked.map(|feature| format!("--features={name}/{feature}")));
+        }
+    }
+    arguments
 }
 
 fn newer_than_declared(metadata: &Metadata) -> Result<Vec<String>> {
@@ -54,11 +81,7 @@ fn newer_than_declared(metadata: &Metadata) -> Result<Vec<String>> {
     let declared = declared.context("the workspace has no members")?;
 
     let mut newer = Vec::new();
-    // sqlx 0.9 is exempt. Its feature is enabled only by users who already have sqlx 0.9 and the Rust that it needs.
-    for package in dependencies
-        .into_iter()
-        .filter(|package| !(package.name.starts_with("sqlx") && package.version.starts_with("0.9.")))
-    {
+    for package in dependencies {
         if required_version(package)?.is_some_and(|version| version > declared) {
             let requirement = package.rust_version.as_deref().unwrap_or_default();
             newer.push(format!("{} {} ({requirement})", package.name, package.version));
@@ -92,6 +115,8 @@ mod tests {
             name: name.to_owned(),
             version: "1.2.3".to_owned(),
             rust_version: rust_version.map(str::to_owned),
+            publish: None,
+            features: BTreeMap::new(),
         }
     }
 

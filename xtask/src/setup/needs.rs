@@ -6,7 +6,7 @@ use std::process::Command;
 
 use einmal_services::rabbitmq::{Release, V4_PACKAGE};
 use einmal_services::redis::Flavour;
-use einmal_services::{nats, which};
+use einmal_services::{mongodb, nats, which};
 
 use crate::command::succeeds;
 use crate::services::{ALL_JARS, Jars, missing_packages};
@@ -63,6 +63,7 @@ const PROGRAMS: &[(&str, &str, &str)] = &[
     ("openssl", "openssl", "openssl"),
     ("curl", "curl", "curl"),
     ("pgbouncer", "pgbouncer", "pgbouncer"),
+    ("mariadb", "mariadbd", "mariadb-server-core"),
     ("mosquitto", "mosquitto", "mosquitto"),
     ("mosquitto", "mosquitto_pub", "mosquitto-clients"),
     ("chromium", "chromium", "chromium"),
@@ -79,7 +80,7 @@ const LIBRARIES: [(&str, &str); 2] = [("zlib", "zlib1g-dev"), ("openssl", "libss
 
 /// Returns the missing requirements. The servers' programs are needed even with Docker or a given address, because
 /// tests that stop a server start their own.
-pub(super) fn missing(root: &Path, postgres_18: Option<&Path>) -> Vec<Need> {
+pub(super) fn missing(root: &Path, postgres_18: Option<&Path>, is_long: bool) -> Vec<Need> {
     let required = |name, source| Need { name, source, is_optional: false };
     let optional = |name, source| Need { name, source, is_optional: true };
     let mut needs = Vec::new();
@@ -107,6 +108,9 @@ pub(super) fn missing(root: &Path, postgres_18: Option<&Path>) -> Vec<Need> {
     for flavour in Flavour::ALL.into_iter().filter(|flavour| flavour.program().is_none()) {
         let (_, name, package) = flavour.names();
         needs.push(required(name, Source::CondaForge(package, flavour.folder())));
+    }
+    if is_long && mongodb::program().is_none() {
+        needs.push(required("mongodb", Source::CondaForge("mongodb", mongodb::folder())));
     }
     if nextest(root).is_none() {
         needs.push(optional(NEXTEST, Source::CondaForge(NEXTEST, root.join("target").join(NEXTEST))));
