@@ -5,8 +5,8 @@
 //! | `sled(path)` | `sled` | a directory; it needs no server | one |
 //! | `fjall(path)` | `fjall` | a directory; it is faster and smaller than sled | one |
 //! | `postgres(url)` | `postgres` | PostgreSQL; handlers write through a `PostgresTx` | any number |
-//! | `inbox(pool)` | `sqlx` | PostgreSQL; handlers write through a transaction of your sqlx pool | any number |
-//! | `inbox_with(pool, configure)` | `sqlx` | the same, with other limits or settings | any number |
+//! | `inbox(pool)` | `sqlx` (0.8), `sqlx-0_9`, `sea-orm-1` or `sea-orm-2` | PostgreSQL; handlers write through a transaction of your pool | any number |
+//! | `inbox_with(pool, configure)` | the same | the same, with other limits or settings | any number |
 //! | `redis(url)` | `redis` | Redis or Valkey; it has no transaction for handlers | any number |
 //!
 //! For other settings, or for another store, open the store yourself and pass it to
@@ -14,7 +14,7 @@
 
 use einmal::DedupStore;
 use einmal::defaults::Defaults;
-#[cfg(feature = "sqlx")]
+#[cfg(feature = "postgres")]
 pub use einmal_postgres::{inbox, inbox_with};
 
 /// Opens the sled store in the directory `path`, and creates it if it does not exist.

@@ -255,7 +255,7 @@ fn tls_remedy(text: &str) -> Option<&'static str> {
 pub(crate) const READ_ONLY_REMEDY: &str = "unless a failover is in progress, connect to the primary (the writer endpoint), \
     and check default_transaction_read_only, which some providers turn on when the disk is full";
 
-pub(crate) const IDLE_REMEDY: &str = "set a longer lease, or make slow calls before the first statement (with sqlx or \
+pub(crate) const IDLE_REMEDY: &str = "set a longer lease, or make slow calls before the first statement (with sqlx, SeaORM or \
     a custom `TxPool`, the time before the first statement counts too)";
 
 pub(crate) const ABORTED_REMEDY: &str = "the handler continued after a failed statement, which aborts the transaction: \
@@ -269,7 +269,7 @@ pub(crate) fn describe_server_error(state: &str, message: &str) -> String {
             "; unless a stricter idle_in_transaction_session_timeout of your own ended it, {IDLE_REMEDY}"
         ),
         "25P04" => {
-            "; raise the server's transaction_timeout, or make slow calls before the first statement (with sqlx or a \
+            "; raise the server's transaction_timeout, or make slow calls before the first statement (with sqlx, SeaORM or a \
              custom `TxPool`, the time before the first statement counts too)"
         }
         _ if refuses_options(state, message) => {

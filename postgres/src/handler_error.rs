@@ -38,7 +38,7 @@ fn server(state: &str, message: &str) -> ClientError {
     ClientError::Server { state: state.into(), message: message.into() }
 }
 
-/// Recognizes the source of `sqlx::Error::Database`.
+/// Recognizes the source of `sqlx::Error::Database`, also inside SeaORM's errors.
 #[allow(unused_variables, reason = "sqlx is optional")]
 pub(crate) fn as_sqlx_error(error: &DynError) -> Option<ClientError> {
     #[cfg(feature = "sqlx-0_8")]
@@ -48,6 +48,14 @@ pub(crate) fn as_sqlx_error(error: &DynError) -> Option<ClientError> {
     #[cfg(feature = "sqlx-0_9")]
     if let Some(error) = error.downcast_ref::<Box<dyn sqlx_0_9::error::DatabaseError>>() {
         return Some(server(&error.code()?, error.message()));
+    }
+    #[cfg(feature = "sea-orm-1")]
+    if let Some(error) = crate::inbox::sea_orm::v1::as_server_error(error) {
+        return Some(error);
+    }
+    #[cfg(feature = "sea-orm-2")]
+    if let Some(error) = crate::inbox::sea_orm::v2::as_server_error(error) {
+        return Some(error);
     }
     None
 }

@@ -1,4 +1,4 @@
-//! The inbox for handlers that use another client, such as sqlx or diesel-async, with the user's own connection pool.
+//! The inbox for handlers that use another client, such as sqlx or SeaORM, with the user's own connection pool.
 
 mod begin;
 #[cfg(feature = "diesel-async")]
@@ -6,6 +6,8 @@ pub(crate) mod diesel;
 mod errors;
 mod isolation;
 mod pool;
+#[cfg(any(feature = "sea-orm-1", feature = "sea-orm-2"))]
+pub(crate) mod sea_orm;
 mod single_write;
 #[cfg(any(feature = "sqlx-0_8", feature = "sqlx-0_9"))]
 mod sqlx;
@@ -66,7 +68,7 @@ const SETTLE: &str = "SELECT 1 FROM @@settle(
 /// use the store's connections.
 ///
 /// Handlers return their client's errors with `?`. Errors are classified, and timeouts apply, in the same way as for
-/// a [`PostgresTx`](crate::PostgresTx). With sqlx, the idle timeout already runs before the handler's first
+/// a [`PostgresTx`](crate::PostgresTx). With sqlx or SeaORM, the idle timeout already runs before the handler's first
 /// statement.
 ///
 /// A connection is closed, so that the pool replaces it, if it is read-only, leads to a different server than the
@@ -142,8 +144,8 @@ impl<P> fmt::Debug for Inbox<P> {
     }
 }
 
-/// Creates an [`Inbox`] in the database of a sqlx pool, and creates or updates the schema `einmal` if the role may do
-/// so.
+/// Creates an [`Inbox`] in the database of a sqlx `PgPool` or a SeaORM `DatabaseConnection`, and creates or updates
+/// the schema `einmal` if the role may do so.
 ///
 /// The store opens four connections of its own, with the pool's address and login. Unlike sqlx, it verifies
 /// the server's certificate under `sslmode=require`. For other settings, use [`inbox_with`].
@@ -173,17 +175,21 @@ pub async fn inbox_with<P: TxPool>(
     pool: P,
     configure: impl FnOnce(PostgresConfigBuilder) -> PostgresConfigBuilder,
 ) -> Result<Inbox<P>, StoreError> {
-    let misuse = |problem: String| {
+    let config = pool.store_config().ok_or_else(|| {
         StoreError::new(
             StoreErrorKind::Misuse,
-            format!("{problem}; connect a `PostgresStore`, and call `Inbox::new`"),
+            "this pool does not reveal its address, or does not connect to PostgreSQL; for PostgreSQL, connect a \
+             `PostgresStore` and call `Inbox::new`, and for another database, use `Steps::transaction`",
         )
-    };
-    let config =
-        pool.store_config().ok_or_else(|| misuse("this pool does not reveal its address".to_owned()))?;
+    })?;
     let mut config = configure(config.clone()).build().map_err(|error| match config.build() {
         Ok(_) => StoreError::new(StoreErrorKind::Misuse, error.to_string()),
-        Err(_) => misuse(format!("the pool's settings can't be used: {error}")),
+        Err(_) => StoreError::new(
+            StoreErrorKind::Misuse,
+            format!(
+                "the pool's settings can't be used: {error}; connect a `PostgresStore`, and call `Inbox::new`"
+            ),
+        ),
     })?;
     let pool = Arc::new(pool);
     // The next steps report why a pool can't connect.

@@ -87,6 +87,7 @@
 //! |---|---|
 //! | `tls` | addresses with `sslmode=require`, through rustls; off by default |
 //! | `sqlx-0_8`, `sqlx-0_9` | an [`Inbox`] on a `sqlx::PgPool` of that version |
+//! | `sea-orm-1`, `sea-orm-2` | an [`Inbox`] on a `sea_orm::DatabaseConnection` of that version |
 //! | `diesel-async` | an [`Inbox`] on a diesel-async 0.10 pool |
 
 #![cfg_attr(docsrs, feature(doc_cfg))]

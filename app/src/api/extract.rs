@@ -33,8 +33,8 @@ use crate::{Json, Steps};
 /// PostgreSQL aborts a transaction at its first error. To succeed after an error, use a savepoint or `ON CONFLICT`, or
 /// call `LazyTx::roll_back`.
 ///
-/// If the transaction loses its connection or deadlocks, no response is stored, and a retry runs again. With sqlx or
-/// Diesel, Einmal can't tell a deadlock from other SQL errors, so under `ResponsePolicy::Everything`, add `DoNotKeep`
+/// If the transaction loses its connection or deadlocks, no response is stored, and a retry runs again. With your own
+/// pool, Einmal can't tell a deadlock from other SQL errors, so under `ResponsePolicy::Everything`, add `DoNotKeep`
 /// to that response.
 pub struct Tx<T>(Box<dyn DerefMut<Target = T> + Send>);
 

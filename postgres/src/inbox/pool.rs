@@ -9,8 +9,16 @@ use crate::config::PostgresConfigBuilder;
 use crate::error::describe_server_error;
 use crate::isolation::Isolation;
 
-/// A connection pool of any PostgreSQL client, for an [`Inbox`](crate::Inbox). This crate implements it for sqlx and
-/// diesel-async, behind features.
+/// A connection pool of any PostgreSQL client, for an [`Inbox`](crate::Inbox). This crate implements it for sqlx,
+/// SeaORM and diesel-async, behind features.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a PostgreSQL pool that Einmal's enabled features support",
+    label = "Einmal's feature must match this client's version",
+    note = "for sqlx 0.9, enable the feature `sqlx-0_9` instead of `sqlx`",
+    note = "for sqlx 0.8, enable the feature `sqlx` (`sqlx-0_8` in einmal-postgres)",
+    note = "for SeaORM, enable the feature `sea-orm-1` or `sea-orm-2`",
+    note = "pass a clone of the pool, not a reference; for MySQL or SQLite, use `Steps::transaction`"
+)]
 #[async_trait]
 pub trait TxPool: Send + Sync + 'static {
     /// The transaction that handlers write through. Dropping it must roll it back.

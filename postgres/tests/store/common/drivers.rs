@@ -57,6 +57,50 @@ macro_rules! sqlx_driver {
 sqlx_driver!(Sqlx08, "sqlx-0_8", sqlx);
 sqlx_driver!(Sqlx09, "sqlx-0_9", sqlx_0_9);
 
+/// Only the long suite enables both versions. The short suite tests SeaORM in `tests/clients`.
+#[cfg(all(feature = "sea-orm-1", feature = "sea-orm-2"))]
+mod with_sea_orm {
+    use einmal_postgres::{Inbox, PostgresStore, TxPool};
+
+    use super::{Driver, POOL_SIZE, Sql};
+
+    macro_rules! driver {
+        ($orm:ident) => {
+            impl Driver for $orm::Database {
+                type Store = Inbox<$orm::DatabaseConnection>;
+                const SEES_FIRST_STATEMENT: bool = false;
+
+                async fn wrap(store: PostgresStore, address: &str) -> Self::Store {
+                    let mut options = $orm::ConnectOptions::new(address);
+                    options.max_connections(POOL_SIZE.try_into().unwrap());
+                    Inbox::new(store, Self::connect(options).await.unwrap()).await.unwrap()
+                }
+            }
+
+            #[async_trait::async_trait]
+            impl Sql for $orm::DatabaseTransaction {
+                async fn run(&mut self, sql: String) -> Result<(), einmal::Failure> {
+                    Ok(<$orm::DatabaseConnection as TxPool>::execute(self, &sql, &[]).await.map(drop)?)
+                }
+            }
+        };
+    }
+
+    driver!(sea_orm);
+    driver!(sea_orm_2);
+
+    #[tokio::test]
+    async fn inbox_guarantees_hold() {
+        async fn check<D: Driver>() {
+            let Some(ledger) = crate::common::ledger::Ledger::create().await else { return };
+            let inbox = D::wrap(ledger.schema.store().await, ledger.schema.address()).await;
+            crate::clients::assert_inbox_guarantees(&ledger, inbox).await;
+        }
+        check::<sea_orm::Database>().await;
+        check::<sea_orm_2::Database>().await;
+    }
+}
+
 #[cfg(feature = "diesel-async")]
 pub(crate) struct Diesel;
 
@@ -96,6 +140,18 @@ macro_rules! test_every_driver {
             #[tokio::test]
             async fn sqlx_0_9() {
                 super::$name::<drivers::Sqlx09>().await;
+            }
+
+            #[cfg(all(feature = "sea-orm-1", feature = "sea-orm-2"))]
+            #[tokio::test]
+            async fn sea_orm_1() {
+                super::$name::<sea_orm::Database>().await;
+            }
+
+            #[cfg(all(feature = "sea-orm-1", feature = "sea-orm-2"))]
+            #[tokio::test]
+            async fn sea_orm_2() {
+                super::$name::<sea_orm_2::Database>().await;
             }
 
             #[cfg(feature = "diesel-async")]
