@@ -65,6 +65,7 @@
 //! | Amazon SQS | `Sqs::from_env().await?.queue("payments")` | `sqs.destination("receipts")?` |
 //! | MQTT | `Mqtt::from_env()?.subscribe("payments/#", "ledger")` | `mqtt.destination("receipts")?` |
 //! | jobs in the store | `Consumer::jobs(&jobs)` | none; send [`Jobs::message`] |
+//! | your own rdkafka or lapin loop | [`Consumer::from_loop`] | the broker's, as above |
 //! | another broker | [`Consumer::from_adapter`] | a [`relay::Destination`] |
 //! | webhooks, idempotent routes | none; call `Service::webhook` or `Service::api` | |
 //!
@@ -73,6 +74,7 @@
 //! the [`testing`] harness runs one without a broker.
 //!
 //! **The [`Service`]** runs any number of consumers, and your own axum router or [tasks](Service::task) next to them.
+//! An application that already has a server [starts](Service::start) the service, and mounts its routes.
 //!
 //! # Changing the broker
 //!
@@ -137,7 +139,7 @@
 //!
 //! # Logs
 //!
-//! If the program has no `tracing` subscriber when the service starts, a plain one is installed. It writes to
+//! If the program has no `tracing` subscriber when it calls `run` or `run_until`, a plain one is installed. It writes to
 //! standard error at the level `info`, or as `RUST_LOG` says. With your own subscriber and RabbitMQ, add the filter
 //! `lapin=off`: that library logs an error for each queue argument that Einmal probes.
 //! For NATS, add `async_nats=off`, and for SQS, `aws_=warn`: these libraries log payloads at the level `trace`.
@@ -148,8 +150,9 @@
 //! |---|---|
 //! | `sled` (default), `fjall` | the embedded stores |
 //! | `postgres`, `postgres-tls` | the PostgreSQL store |
-//! | `sqlx` | `store::inbox`, for a pool of sqlx 0.8 |
-//! | `sqlx-0_9`, `diesel-async` | other clients for `postgres::Inbox` |
+//! | `sqlx`, `sqlx-0_9` | `store::inbox` and transactional steps, for a pool of sqlx 0.8 or 0.9 |
+//! | `sea-orm-1`, `sea-orm-2` | `store::inbox`, for a SeaORM connection |
+//! | `diesel-async` | a Diesel pool for `postgres::Inbox` |
 //! | `redis`, `redis-tls` | the Redis store |
 //! | `kafka`, `kafka-tls` | `Kafka`; it builds librdkafka, which needs a C compiler, and OpenSSL for TLS or SCRAM |
 //! | `schema-registry` | `kafka::SchemaRegistry`, the format for Avro, Protobuf and JSON Schema |
@@ -162,6 +165,7 @@
 //! | `webhook-keys`, `webhook-fetch` | providers that sign with a key pair, and a fetcher for their keys |
 //! | `webhook-destination` | a destination that sends webhooks |
 //! | `ops` | `Service::serve_ops`: `/live`, `/ready` and `/metrics` |
+//! | `actix-web` | `actix_route`, which mounts a service's routes on your actix-web server |
 //! | `admin` | `Service::admin`, the admin page |
 //! | `opentelemetry` | `Service::continue_traces` |
 //! | `testkit` | a manual clock and source, and a store that injects faults |
@@ -180,6 +184,8 @@ pub mod extract;
 mod handler;
 pub mod middleware;
 mod route;
+#[cfg(any(feature = "sqlx", feature = "sqlx-0_9"))]
+pub mod step_table;
 pub mod testing;
 
 // The runner
@@ -191,7 +197,7 @@ pub mod store;
 pub use bytes::Bytes;
 pub use einmal;
 pub use einmal::outbox::{Message, Producer, Sender};
-pub use einmal::{Context, Failure, MessageId, Reply, Step, StepError};
+pub use einmal::{Context, Failure, MessageId, Reply, Step, StepDatabase, StepError, StepRow, StepTx};
 pub use error::{HandlerError, ResultExt};
 pub use extract::{Attempt, FromContext, Headers, Json, Prepared, State, Steps};
 pub use handler::{HandlerFn, IntoHandler, IntoReply, Plain, handler};
@@ -215,9 +221,16 @@ pub use einmal::{SledConfig, SledStore, SledTx, SledView};
 #[cfg(feature = "testkit")]
 pub use einmal_testkit as testkit;
 
-/// The store that [`store::inbox`] returns for a pool of sqlx 0.8.
+/// The store that [`store::inbox`] returns for a pool of sqlx 0.8, or of sqlx 0.9 if only the feature `sqlx-0_9` is on.
+///
+/// A library should write `postgres::Inbox<PgPool>`, which does not depend on the features of other crates.
 #[cfg(feature = "sqlx")]
 pub type SqlxStore = einmal_postgres::Inbox<sqlx::PgPool>;
+/// The store that [`store::inbox`] returns for a pool of sqlx 0.9, or of sqlx 0.8 if the feature `sqlx` is also on.
+///
+/// A library should write `postgres::Inbox<PgPool>`, which does not depend on the features of other crates.
+#[cfg(all(feature = "sqlx-0_9", not(feature = "sqlx")))]
+pub type SqlxStore = einmal_postgres::Inbox<sqlx_0_9::PgPool>;
 
 pub use consumer::Consumer;
 pub use einmal::InboxMode;
@@ -233,9 +246,13 @@ pub use einmal_postgres as postgres;
 #[cfg(feature = "redis")]
 pub use einmal_redis as redis;
 pub use service::Service;
+#[cfg(feature = "actix-web")]
+pub use service::actix::actix_route;
+pub use service::handle::{RunningService, ServiceHandle};
 pub use service::publisher::Publisher;
 pub use source::Source;
 pub use source::custom::CustomSource;
+pub use source::own_loop::Processor;
 pub use tokio_util::sync::CancellationToken;
 #[cfg(feature = "http")]
 pub use {axum, service::http::Listen};

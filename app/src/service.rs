@@ -5,13 +5,20 @@
 // - `wiring` is what the service passes to each part when it is built.
 // - `http`, `ops`, `metrics` and `webhook` are the HTTP servers, and `traces` and `logs` the telemetry.
 // - `environment` reads the `EINMAL_` variables.
+// - `handle`, `mounted` and `actix` are for an application that owns `main` and the server.
+#[cfg(feature = "actix-web")]
+pub(crate) mod actix;
 pub(crate) mod environment;
 pub(crate) mod failure;
+pub(crate) mod handle;
+mod health;
 #[cfg(feature = "http")]
 pub(crate) mod http;
 mod logs;
 #[cfg(feature = "ops")]
 mod metrics;
+#[cfg(any(feature = "api", feature = "webhook"))]
+mod mounted;
 #[cfg(feature = "ops")]
 mod ops;
 mod plan;
@@ -75,10 +82,11 @@ use crate::source::Source;
 /// | `/ready` fails. Consumers and HTTP servers take no new work, and running handlers finish. | 15 s (60 %) |
 /// | Handlers that still run are cancelled. Consumers settle their messages and disconnect. | 20 s (80 %) |
 /// | The relay gets up to 2 s to empty the outbox, and finishes its deliveries in flight. | 23 s (92 %) |
+/// | Handlers outside the service that share its embedded store finish. | 23 s (92 %) |
 /// | The store is closed. | 25 s |
 ///
 /// Under Kubernetes, HTTP servers and tasks stop [5 s later](Self::shutdown_delay). Their first step then ends after
-/// 20 s, and the next two steps after 22 s and 24 s.
+/// 20 s, and the next steps after 22 s and 24 s.
 ///
 /// No step loses a message if it is cut short. The broker redelivers what was not settled, and the outbox is durable.
 #[must_use = "a service does nothing until `run` is awaited"]
@@ -215,7 +223,7 @@ impl<S: DedupStore + Clone> Service<S> {
     }
 
     /// Like [`run`](Self::run), but shuts down when `shutdown` completes, and does not handle signals. Use it in
-    /// tests, or in a program that handles signals itself.
+    /// tests, or in a program that handles signals itself. If the program has its own server, use [`start`](Self::start).
     ///
     /// # Errors
     /// The same as for [`run`](Self::run).

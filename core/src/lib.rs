@@ -7,7 +7,7 @@
 //! - **To run a single worker**, use an adapter, such as `einmal-kafka` or `einmal-amqp`. It connects the broker
 //!   to this crate's [`Worker`](worker::Worker).
 //! - **In your own consumer loop**, pass each delivery to [`Idempotent::process`], and settle it only if the result
-//!   is [`Disposition::Settle`].
+//!   is [`Disposition::Settle`]. `Consumer::from_loop` in `einmal-app` does the retrying for you.
 //! - **For code that must not run twice**, call [`Idempotent::run`].
 //!
 //! The main items of this crate are:
@@ -142,16 +142,21 @@ pub mod worker;
 #[doc(hidden)]
 pub mod __private {
     pub use crate::flow::stored_content::StoredJob;
+    pub use crate::handler::step_row;
     pub use crate::idempotent::erased::ErasedIdempotent;
     pub use crate::jobs::dead_letters::identify_dead_letters;
     pub use crate::jobs::decode::enqueue_events;
+    pub use crate::message::delivery_id::{delivery_id_header, keep_delivery_id};
     pub use crate::message::expiry::{expiry_header, with_ttl};
     pub use crate::message::format::event::with_union_branches;
+    pub use crate::message::identify::with_id_choices;
     pub use crate::message::origin::with_topic_filters;
     pub use crate::operator::queues::release::{count_held_keys, release_held};
     pub use crate::operator::queues::retire::dead_letter_stranded;
     pub use crate::operator::queues::stranded::{check_stored_messages, stranded_remedy};
-    pub use crate::settings::ignore_ordering_key;
+    pub use crate::settings::{ignore_ordering_key, warn_if_offsets_are_needed};
+    pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
+    pub use crate::store::local::closing::StoreUsers;
     pub use crate::worker::builder::{build_worker, orders_by_key};
 }
 
@@ -176,7 +181,7 @@ pub use flow::disposition::{Disposition, Later, Settled, Unsettled};
 pub use flow::single_write::InboxMode;
 pub use handler::{
     Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx, Context, Effect, Failure, Handler, InTx,
-    Recovered, Reply, Run, Step, StepError, Steps, TxHandler,
+    Recovered, Reply, Run, Step, StepDatabase, StepError, StepRow, StepTx, Steps, TxHandler,
 };
 pub use idempotent::{Answer, Idempotent, RunError};
 pub use message::delivery::{Delivery, Header, KeptOriginal, Position};

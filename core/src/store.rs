@@ -21,6 +21,7 @@ mod pagination;
 pub mod queue;
 pub(crate) mod queued_entry;
 mod record_query;
+mod reruns;
 pub mod single_write;
 #[cfg(feature = "sled")]
 pub mod sled;
@@ -293,6 +294,12 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     async fn close_store(&self) -> Result<(), StoreError> {
         Ok(())
     }
+
+    /// For `einmal-app`: returns whether `close_store` would leave the store open for its other owners.
+    #[doc(hidden)]
+    fn __has_other_owners(&self) -> bool {
+        false
+    }
 }
 
 /// Single-key convenience methods, built on the batch methods of [`DedupStore`]. Every store has them.
@@ -473,6 +480,10 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
     async fn close_store(&self) -> Result<(), StoreError> {
         // Another owner, such as a second service, may still use the store.
         if Self::strong_count(self) == 1 { (**self).close_store().await } else { Ok(()) }
+    }
+
+    fn __has_other_owners(&self) -> bool {
+        Self::strong_count(self) > 1 || (**self).__has_other_owners()
     }
 }
 

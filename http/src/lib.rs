@@ -202,3 +202,13 @@ pub use replay::REPLAYED;
 pub use response_policy::{DoNotKeep, ResponsePolicy};
 pub use service::IdempotencyService;
 pub use writes::Writes;
+
+/// Items for Einmal's other crates. They are exempt from the compatibility promise.
+#[doc(hidden)]
+pub mod __private {
+    /// Returns the 503 of a server that is shutting down.
+    #[must_use]
+    pub fn draining<B>() -> http::Response<crate::body::Body<B>> {
+        crate::problem::draining().response(None)
+    }
+}

@@ -2,10 +2,13 @@
 
 use anyhow::Context as _;
 use axum::Router;
+use axum::extract::{Request, State};
 use axum::http::Uri;
-use axum::middleware::map_request;
+use axum::middleware::{Next, from_fn_with_state, map_request};
+use axum::response::{IntoResponse, Response};
 use einmal::{DedupStore, InvalidSetting, TransactionalStore};
 use einmal_http::{Accept, Accepting, IdempotencyLayer, IdempotencyLayerBuilder};
+use tokio_util::task::TaskTracker;
 
 use super::Api;
 use super::extract::offer_tx;
@@ -18,7 +21,7 @@ use crate::service::wiring::Wiring;
 impl<S: DedupStore + Clone> Service<S> {
     /// Serves [idempotent routes](crate::api) on the first address that the service [serves](Self::serve). Their
     /// handlers may send to the service's destinations and job queues. A shutdown waits for them, even if their
-    /// clients have disconnected.
+    /// clients have disconnected. For your own server, see [`start`](Self::start).
     ///
     /// The layers of the served router do not apply to these routes; see [`Api::layer`]. That router must not have the
     /// same method and path, because axum panics on overlapping routes.
@@ -63,15 +66,38 @@ impl Api {
                 (router.route_layer(layer.clone()), layer)
             }
         };
+        let requests = TaskTracker::new();
+        let routes = match wiring.hands_out_routes {
+            true => routes.route_layer(from_fn_with_state(requests.clone(), track)),
+            false => routes,
+        };
         let routes = outer_layers.into_iter().fold(routes, |routes, wrap| wrap(routes));
         wiring.mounts.push(Mount {
             purpose: "serve an API",
             // In this order, unknown paths still pass through the layers of the served router.
             add_to: Box::new(|served| routes.merge(served)),
-            drain: Box::new(move |timeout| Box::pin(async move { layer.drain(timeout).await })),
+            drain: Box::new(move |timeout| {
+                Box::pin(async move {
+                    requests.close();
+                    let (handlers, _) =
+                        tokio::join!(layer.drain(timeout), tokio::time::timeout(timeout, requests.wait()));
+                    handlers.max(requests.len())
+                })
+            }),
         });
         Ok(())
     }
+}
+
+/// Lets a shutdown refuse and await the requests that the idempotency layer passes through, such as those without a
+/// key. On the service's own server, the server's shutdown does that.
+async fn track(State(requests): State<TaskTracker>, request: Request, next: Next) -> Response {
+    // Register before checking, so that a concurrent drain either sees this request or is seen here.
+    let _running = requests.token();
+    if requests.is_closed() {
+        return einmal_http::__private::draining::<axum::body::Body>().into_response();
+    }
+    next.run(request).await
 }
 
 /// Adds the worker of long-running operations, and returns their routes together with those that clients poll.

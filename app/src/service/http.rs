@@ -86,34 +86,53 @@ impl<S: DedupStore + Clone> Service<S> {
     ///
     /// After the [shutdown delay](Self::shutdown_delay), the server stops accepting connections, and requests in
     /// flight get the same drain period as handlers. Call this once for each address. APIs and webhook receivers are
-    /// mounted on the first.
+    /// mounted on the first, unless you call [`start`](Self::start).
     pub fn serve(mut self, address: impl Into<Listen>, router: Router) -> Self {
         self.plan.servers.push((address.into(), router));
         self
     }
 }
 
-/// Routes that the service adds to its first server.
+/// Routes that the service adds to its first server, or hands to the application.
 #[cfg_attr(not(any(feature = "api", feature = "webhook")), allow(dead_code, reason = "nothing is mounted"))]
 pub(crate) struct Mount {
     /// Completes the sentence "`serve` must be called to".
     pub(crate) purpose: &'static str,
     pub(crate) add_to: Box<dyn FnOnce(Router) -> Router + Send>,
-    /// Waits for the handlers whose clients have disconnected, and returns how many still run after the timeout.
-    pub(crate) drain: Box<dyn FnOnce(Duration) -> BoxFuture<'static, usize> + Send>,
+    pub(crate) drain: Drain,
+}
+
+/// Refuses new handlers, and waits for the running ones, whose clients may have disconnected. Returns how many still
+/// run after the timeout.
+type Drain = Box<dyn FnOnce(Duration) -> BoxFuture<'static, usize> + Send>;
+
+pub(super) fn take_mounts(mut router: Router, wiring: &mut Wiring) -> (Router, Vec<Drain>) {
+    let mut drains = Vec::new();
+    for mount in wiring.mounts.drain(..) {
+        router = (mount.add_to)(router);
+        drains.push(mount.drain);
+    }
+    (router, drains)
+}
+
+pub(super) async fn drain_all(drains: Vec<Drain>, timeout: Duration) {
+    let draining: Vec<_> = drains.into_iter().map(|drain| drain(timeout)).collect();
+    let running: usize = join_all(draining).await.iter().sum();
+    if running > 0 {
+        tracing::warn!(running, "the drain period has ended, and some HTTP handlers are still running");
+    }
 }
 
 pub(super) fn add_servers(servers: Vec<(Listen, Router)>, wiring: &mut Wiring) -> anyhow::Result<()> {
     if let Some(Mount { purpose, .. }) = wiring.mounts.first().filter(|_| servers.is_empty()) {
-        let problem = format!("must be called to {purpose}, as in `serve(\"0.0.0.0:8080\", Router::new())`");
+        let problem = format!(
+            "must be called to {purpose}, as in `serve(\"0.0.0.0:8080\", Router::new())`; to use your own \
+             server, call `start` instead of `run`"
+        );
         return Err(InvalidSetting::new("serve", problem).into());
     }
-    for (listen, mut router) in servers {
-        let mut drains = Vec::new();
-        for mount in wiring.mounts.drain(..) {
-            router = (mount.add_to)(router);
-            drains.push(mount.drain);
-        }
+    for (listen, router) in servers {
+        let (router, drains) = take_mounts(router, wiring);
         let (listener, address) = listen.bind("serve")?;
         let router = router.layer(map_response_with_state(wiring.stop.clone(), close_if_stopping));
         let (stop, drain) = (wiring.stop_serving.clone(), wiring.drain);
@@ -132,12 +151,7 @@ pub(super) fn add_servers(servers: Vec<(Listen, Router)>, wiring: &mut Wiring) -
                 tracing::warn!(%address, "the drain period has ended, and some HTTP requests are still in flight");
                 Ok(())
             })?;
-            let time_left = deadline.saturating_duration_since(Instant::now());
-            let draining: Vec<_> = drains.into_iter().map(|drain| drain(time_left)).collect();
-            let running: usize = join_all(draining).await.iter().sum();
-            if running > 0 {
-                tracing::warn!(running, "the drain period has ended, and some HTTP handlers are still running");
-            }
+            drain_all(drains, deadline.saturating_duration_since(Instant::now())).await;
             Ok(())
         });
     }

@@ -8,14 +8,16 @@ use std::io::{Write, stderr};
 use einmal::connect::unquoted;
 use tracing::Level;
 
+use super::plan::Owner;
+
 const HIDDEN: &str =
     "RUST_LOG hides Einmal's errors and warnings, such as a misspelt variable: add `einmal=warn` to it";
 
-pub(super) fn start(is_json: bool) {
-    let filter = std::env::var("RUST_LOG").ok();
+pub(super) fn start(is_json: bool, owner: Owner) {
+    let filter = std::env::var("RUST_LOG").ok().filter(|_| owner == Owner::Service);
     let filter = filter.as_deref().map(unquoted).filter(|filter| !filter.is_empty());
     #[cfg(feature = "logs")]
-    let is_installed = subscriber::install_once(filter, is_json);
+    let is_installed = owner == Owner::Service && subscriber::install_once(filter, is_json);
     #[cfg(not(feature = "logs"))]
     let is_installed = false;
     if is_json && !is_installed {

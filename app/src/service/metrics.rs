@@ -1,12 +1,13 @@
 //! Installs the Prometheus recorder, with the buckets and descriptions of Einmal's metrics.
 
-use std::convert::Infallible;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use einmal::names;
 use metrics::{describe_counter, describe_gauge, describe_histogram};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+
+use super::wiring::Part;
 
 /// Histogram buckets in seconds, from a quick look-up to the default `time_limit` of a handler.
 const BUCKETS: [f64; 15] =
@@ -32,14 +33,17 @@ pub(super) fn recorder() -> Option<&'static PrometheusHandle> {
     RECORDER.get_or_init(install).as_ref()
 }
 
-pub(super) async fn run_upkeep(recorder: Option<&PrometheusHandle>) -> Infallible {
-    loop {
-        tokio::time::sleep(UPKEEP_INTERVAL).await;
-        recorder.into_iter().for_each(PrometheusHandle::run_upkeep);
-    }
+pub(super) fn upkeep(recorder: &'static PrometheusHandle) -> Part {
+    let run = async move {
+        loop {
+            tokio::time::sleep(UPKEEP_INTERVAL).await;
+            recorder.run_upkeep();
+        }
+    };
+    ("the metrics recorder".to_owned(), Box::pin(run))
 }
 
-fn describe_all() {
+pub(super) fn describe_all() {
     describe_histogram!(names::HANDLER_SECONDS, "Duration of a handler run");
     describe_histogram!(names::SETTLE_SECONDS, "Time from receiving a delivery to settling it");
     describe_histogram!(names::RELAY_SECONDS, "Time from storing an outgoing message to its confirmation");

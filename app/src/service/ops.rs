@@ -8,14 +8,15 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use einmal::worker::{Health, HealthCell};
+use einmal::worker::Health;
 use einmal::{DedupStore, InvalidSetting};
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::net::TcpListener;
-use tokio_util::sync::CancellationToken;
 
+use super::handle::ServiceHandle;
+use super::health::Probes;
 use super::http::Listen;
-use super::wiring::{Part, Wiring};
+use super::wiring::Part;
 use super::{Service, metrics};
 
 impl<S: DedupStore + Clone> Service<S> {
@@ -35,6 +36,16 @@ impl<S: DedupStore + Clone> Service<S> {
     #[doc(alias("health", "metrics", "prometheus", "probes"))]
     pub fn serve_ops(mut self, address: impl Into<Listen>) -> Self {
         self.plan.ops.listen = Some(address.into());
+        self.install_recorder()
+    }
+
+    /// Installs a global Prometheus recorder when the service [starts](Self::start), which adds `/metrics` to
+    /// [`ServiceHandle::ops_routes`].
+    ///
+    /// A program that has a recorder for the `metrics` crate does not need this. Its recorder stays, and gets Einmal's
+    /// metrics if it is installed before the service starts.
+    pub const fn install_recorder(mut self) -> Self {
+        self.plan.ops.installs_recorder = true;
         self
     }
 
@@ -54,21 +65,42 @@ impl<S: DedupStore + Clone> Service<S> {
     }
 }
 
+impl ServiceHandle {
+    /// Returns the `/live` and `/ready` of [`Service::serve_ops`] for your own server, and `/metrics` if the service
+    /// has [installed the recorder](Service::install_recorder). They have no authentication.
+    pub fn ops_routes(&self) -> Router {
+        self.recorder.into_iter().fold(probe_routes(&self.probes), |routes, recorder| {
+            routes.route("/metrics", get(async move || render(Some(recorder))))
+        })
+    }
+}
+
 /// The settings of the operations server.
 #[derive(Default)]
 pub(super) struct Ops {
     listen: Option<Listen>,
+    installs_recorder: bool,
     admin: Option<Result<Router, InvalidSetting>>,
 }
 
 impl Ops {
-    /// Binds the address and installs the metrics recorder. Returns `None` if there is no address.
-    pub(super) fn bind(self) -> anyhow::Result<Option<BoundOps>> {
+    /// Installs the recorder if the user has asked for it. Otherwise it only describes the metrics to the program's own.
+    pub(super) fn recorder(&self) -> Option<&'static PrometheusHandle> {
+        if self.installs_recorder {
+            return metrics::recorder();
+        }
+        metrics::describe_all();
+        None
+    }
+
+    /// Binds the address. Returns `None` if there is no address.
+    pub(super) fn bind(&mut self) -> anyhow::Result<Option<BoundOps>> {
         let admin = self
             .admin
+            .take()
             .transpose()
             .map_err(|error| anyhow::Error::new(error).context("the admin page can't start"))?;
-        let Some(listen) = self.listen else {
+        let Some(listen) = self.listen.take() else {
             let problem = "must be called, because the admin page is served on its address";
             return if admin.is_some() {
                 Err(InvalidSetting::new("serve_ops", problem).into())
@@ -77,7 +109,7 @@ impl Ops {
             };
         };
         let (listener, address) = listen.bind("serve_ops")?;
-        Ok(Some(BoundOps { listener, address, admin, recorder: metrics::recorder() }))
+        Ok(Some(BoundOps { listener, address, admin }))
     }
 }
 
@@ -85,29 +117,17 @@ pub(super) struct BoundOps {
     listener: TcpListener,
     address: SocketAddr,
     admin: Option<Router>,
-    recorder: Option<&'static PrometheusHandle>,
 }
 
 impl BoundOps {
-    pub(super) fn server(self, wiring: &Wiring) -> Part {
-        let Self { listener, address, admin, recorder } = self;
-        let probes = Arc::new(Probes { parts: wiring.health.clone(), stopping: wiring.stop.clone() });
-        let probe = |passes: fn(&Health) -> bool| {
-            let probes = Arc::clone(&probes);
-            get(async move || probes.respond(passes))
-        };
-        let router = Router::new()
-            .route("/live", probe(|health| health.live))
-            .route("/ready", probe(|health| health.ready))
-            .route("/metrics", get(async move || render(recorder)));
+    pub(super) fn server(self, handle: &ServiceHandle) -> Part {
+        let (Self { listener, address, admin }, recorder) = (self, handle.recorder);
+        let router = probe_routes(&handle.probes).route("/metrics", get(async move || render(recorder)));
         let router = admin.into_iter().fold(router, |router, admin| router.nest_service("/admin", admin));
         let run = async move {
             tracing::info!("serving /live, /ready and metrics at http://{address}/metrics");
             let server = axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>());
-            tokio::select! {
-                ended = server.into_future() => Ok(ended?),
-                never = metrics::run_upkeep(recorder) => match never {},
-            }
+            Ok(server.await?)
         };
         (format!("the operations server on {address}"), Box::pin(run))
     }
@@ -121,35 +141,16 @@ fn render(recorder: Option<&PrometheusHandle>) -> Response {
     }
 }
 
-struct Probes {
-    parts: Vec<(String, HealthCell)>,
-    stopping: CancellationToken,
+fn probe_routes(probes: &Arc<Probes>) -> Router {
+    let probe = |passes: fn(&Health) -> bool| {
+        let probes = Arc::clone(probes);
+        get(async move || respond(&probes.read(), passes))
+    };
+    Router::new().route("/live", probe(|health| health.live)).route("/ready", probe(|health| health.ready))
 }
 
-impl Probes {
-    fn read(&self) -> Health {
-        let is_stopping = self.stopping.is_cancelled();
-        let reasons = is_stopping.then(|| "the service is shutting down".to_owned()).into_iter().collect();
-        let (mut all, mut seen) = (Health { live: true, ready: !is_stopping, reasons }, Vec::new());
-        for (name, cell) in &self.parts {
-            let health = cell.read();
-            (all.live, all.ready) = (all.live && health.live, all.ready && health.ready);
-            // Each worker repeats the issues of the store, which comes first.
-            let is_new = |reason: &&String| !seen.contains(*reason);
-            all.reasons
-                .extend(health.reasons.iter().filter(is_new).map(|reason| format!("{name}: {reason}")));
-            if name == super::wiring::STORE {
-                seen = health.reasons;
-            }
-        }
-        all
-    }
-
-    fn respond(&self, passes: fn(&Health) -> bool) -> Response {
-        let health = self.read();
-        let status = if passes(&health) { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-        let body =
-            serde_json::json!({ "live": health.live, "ready": health.ready, "reasons": health.reasons });
-        (status, [(CONTENT_TYPE, "application/json")], body.to_string()).into_response()
-    }
+fn respond(health: &Health, passes: fn(&Health) -> bool) -> Response {
+    let status = if passes(health) { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let body = serde_json::json!({ "live": health.live, "ready": health.ready, "reasons": health.reasons });
+    (status, [(CONTENT_TYPE, "application/json")], body.to_string()).into_response()
 }

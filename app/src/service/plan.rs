@@ -10,10 +10,13 @@ use anyhow::Context as _;
 use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
 use einmal::relay::{Destination, Relay};
+use einmal::store::LocalState;
 use einmal::{Clock, DedupStore, InvalidSetting};
 use futures_util::future::BoxFuture;
 
 use super::environment::Variables;
+use super::handle::ServiceHandle;
+use super::health::Probes;
 #[cfg(feature = "http")]
 use super::http;
 #[cfg(feature = "ops")]
@@ -32,6 +35,17 @@ impl ErasedStore {
     pub(super) fn new(store: impl DedupStore + Clone) -> Self {
         Self { to_close: Box::new(store.clone()), for_parts: Arc::new(store) }
     }
+
+    pub(super) fn local_state(&self) -> Option<LocalState> {
+        self.for_parts.local_state().cloned()
+    }
+}
+
+/// Who sets up the logs, and serves the webhooks and APIs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Owner {
+    Service,
+    Application,
 }
 
 pub(super) struct Plan {
@@ -81,7 +95,7 @@ impl Plan {
 
     /// This stays generic, because `shutdown` need not be `Send`.
     pub(super) async fn run_until(self, store: ErasedStore, shutdown: impl Future) -> anyhow::Result<()> {
-        let mut running = self.start(store).await?;
+        let (mut running, _) = self.start(store, Owner::Service).await?;
         let failure = tokio::select! {
             _ = shutdown => None,
             error = running.first_failure() => Some(error),
@@ -89,10 +103,14 @@ impl Plan {
         running.shut_down(failure).await
     }
 
-    fn start(self, store: ErasedStore) -> BoxFuture<'static, anyhow::Result<Running>> {
+    pub(super) fn start(
+        self,
+        store: ErasedStore,
+        owner: Owner,
+    ) -> BoxFuture<'static, anyhow::Result<(Running, ServiceHandle)>> {
         Box::pin(async move {
-            match self.build(store.for_parts) {
-                Ok(parts) => Ok(parts.start(store.to_close)),
+            match self.build(store.for_parts, owner) {
+                Ok((parts, handle)) => Ok((parts.start(store.to_close), handle)),
                 Err(error) => {
                     // The cause of the failed start matters more than an error from closing.
                     let _ = store.to_close.close_store().await;
@@ -102,9 +120,9 @@ impl Plan {
         })
     }
 
-    fn build(mut self, store: Arc<dyn DedupStore>) -> anyhow::Result<Parts> {
+    fn build(mut self, store: Arc<dyn DedupStore>, owner: Owner) -> anyhow::Result<(Parts, ServiceHandle)> {
         let mut variables = Variables::from_process(self.defaults);
-        logs::start(variables.json_logs());
+        logs::start(variables.json_logs(), owner);
         variables.check(self.defaults)?;
         crate::store::apply_defaults(&*store, self.defaults);
         #[cfg(feature = "http")]
@@ -114,11 +132,18 @@ impl Plan {
         let deadline = Deadline::new(self.shutdown_timeout, self.shutdown_delay, serves_http)?;
         // The recorder comes first, because a part registers some of its metrics when it is built.
         #[cfg(feature = "ops")]
-        let ops = std::mem::take(&mut self.ops).bind()?;
+        let (ops, recorder) = (self.ops.bind()?, self.ops.recorder());
         let outbox = self.build_outbox();
         let mut wiring = Wiring::new(store, self.defaults, variables, outbox, deadline.drain(), self.traces);
         wiring.clock = self.clock;
+        #[cfg(any(feature = "api", feature = "webhook"))]
+        {
+            wiring.hands_out_routes = owner == Owner::Application;
+        }
         self.parts.into_iter().try_for_each(|build| build(&mut wiring))?;
+        #[cfg(any(feature = "api", feature = "webhook"))]
+        let routes =
+            if wiring.hands_out_routes { super::mounted::hand_out(&mut wiring) } else { axum::Router::new() };
         #[cfg(feature = "http")]
         http::add_servers(self.servers, &mut wiring)?;
         wiring.variables.check(wiring.defaults)?;
@@ -129,18 +154,31 @@ impl Plan {
             let problem = "has nothing to run: call `consume`, `destination`, `serve` or `task`";
             return Err(InvalidSetting::new("service", problem).into());
         }
+        let handle = ServiceHandle {
+            probes: Arc::new(Probes::new(&wiring)),
+            #[cfg(any(feature = "api", feature = "webhook"))]
+            routes,
+            #[cfg(feature = "ops")]
+            recorder,
+            auto_traits: std::marker::PhantomData,
+        };
         #[cfg(feature = "ops")]
-        let ops = ops.map(|ops| ops.server(&wiring));
+        let ops = ops
+            .map(|ops| ops.server(&handle))
+            .into_iter()
+            .chain(recorder.map(super::metrics::upkeep))
+            .collect();
         #[cfg(not(feature = "ops"))]
-        let ops = None;
-        Ok(Parts {
+        let ops = Vec::new();
+        let parts = Parts {
             intake: wiring.parts,
             stop_intake: wiring.stop,
             stop_serving: wiring.stop_serving,
             relay,
             ops,
             deadline,
-        })
+        };
+        Ok((parts, handle))
     }
 
     /// Returns `None` if nothing can be sent, so that such a service needs no queue in its store.

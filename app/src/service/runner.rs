@@ -2,11 +2,15 @@
 //!
 //! Invariant: A service drains its handlers, then its relay, and then closes its store.
 //! Tested by `shutdown_drains_the_handler_then_relays_its_message_then_closes_the_store`.
+//!
+//! Invariant: Before it closes an embedded store, a service also waits for the handlers that it does not own.
+//! Tested by `one_token_for_server_and_service_repeats_no_effect_of_a_separate_receiver`.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use einmal::__private::StoreUsers;
 use einmal::relay::Relay;
 use einmal::{DedupStore, InvalidSetting};
 use futures_util::future::BoxFuture;
@@ -21,7 +25,7 @@ pub(super) const RELAY: &str = "the relay";
 /// How long the relay may work on the outbox after the last handler has finished. The wait must be bounded, because
 /// other processes can keep filling the outbox of a shared store.
 const MAX_FLUSH: Duration = Duration::from_secs(2);
-const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Kubernetes sends SIGTERM while it is still removing the pod from its load balancers.
 const KUBERNETES_DELAY: Duration = Duration::from_secs(5);
 
@@ -82,8 +86,8 @@ pub(super) struct Parts {
     pub(super) stop_serving: CancellationToken,
     /// The relay, and the names of its destinations.
     pub(super) relay: Option<(Relay, Vec<String>)>,
-    /// The server of the probes. It responds until the very end.
-    pub(super) ops: Option<Part>,
+    /// The server of the probes, and the upkeep of the metrics. They run until the very end.
+    pub(super) ops: Vec<Part>,
     pub(super) deadline: Deadline,
 }
 
@@ -181,7 +185,9 @@ impl Running {
             );
         }
 
+        let paused_claims = wait_for_other_users(&*store, relay_deadline).await;
         let closed = timeout_at(started + deadline.timeout, store.close_store()).await;
+        drop(paused_claims);
         let closed = closed.context("`shutdown_timeout` has passed").and_then(|closed| Ok(closed?));
         if let Err(error) = closed {
             errors.report(error.context("the store could not be closed"));
@@ -193,6 +199,29 @@ impl Running {
     }
 }
 
+/// Waits until no handler in this process needs the store. No new handler starts while the result lives.
+async fn wait_for_other_users(store: &dyn DedupStore, deadline: Instant) -> Option<DropGuard> {
+    let users = store.local_state().map(StoreUsers)?;
+    if !users.fail_after_close() || store.__has_other_owners() {
+        return None;
+    }
+    let idle = || async {
+        while users.held_keys() > 0 && users.fatal_error().is_none() {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    // Claims continue at first, because a running handler may need another claim to finish, as `Producer::send` does.
+    let _ = tokio::time::timeout(deadline.saturating_duration_since(Instant::now()) / 2, idle()).await;
+    let paused = users.pause_claims();
+    if timeout_at(deadline, idle()).await.is_err() {
+        tracing::warn!(
+            running = users.held_keys(),
+            "closing the store while handlers still run, so they will run again; if they need longer, raise `shutdown_timeout`"
+        );
+    }
+    Some(paused)
+}
+
 /// Completes when no message waits for one of `destinations`, or when the store can't tell.
 async fn outbox_emptied(store: &dyn DedupStore, destinations: &[String]) {
     let Some(queue) = store.queue() else { return };
@@ -200,7 +229,7 @@ async fn outbox_emptied(store: &dyn DedupStore, destinations: &[String]) {
     while let Ok(queues) = queue.look().await
         && queues.iter().any(|counts| counts.waiting > 0 && is_ours(counts.queue.as_str()))
     {
-        sleep(FLUSH_POLL_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

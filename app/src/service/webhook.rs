@@ -17,7 +17,7 @@ use crate::service::failure::without_repeats;
 
 impl<S: DedupStore + Clone> Service<S> {
     /// Receives webhooks at `path` on the first address that the service [serves](Self::serve), and runs `handler`
-    /// once for each event while the sender waits.
+    /// once for each event while the sender waits. For your own server, see [`start`](Self::start).
     ///
     /// An event that fails or is rejected gets a 500, so that its sender retries it. For retries and dead letters in
     /// the store, use [`accept_webhook`](Self::accept_webhook).

@@ -67,6 +67,9 @@ pub(crate) struct Wiring {
     pub(crate) scopes: Scopes,
     #[cfg(feature = "http")]
     pub(crate) mounts: Vec<super::http::Mount>,
+    /// Whether the routes are mounted on a server that the service can't stop.
+    #[cfg(any(feature = "api", feature = "webhook"))]
+    pub(crate) hands_out_routes: bool,
     /// The paths of the webhooks and long-running operations so far.
     #[cfg(any(feature = "api", feature = "webhook"))]
     pub(crate) paths: std::collections::BTreeSet<String>,
@@ -97,6 +100,8 @@ impl Wiring {
             scopes: Scopes::default(),
             #[cfg(feature = "http")]
             mounts: Vec::new(),
+            #[cfg(any(feature = "api", feature = "webhook"))]
+            hands_out_routes: false,
             #[cfg(any(feature = "api", feature = "webhook"))]
             paths: std::collections::BTreeSet::new(),
         }

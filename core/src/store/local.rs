@@ -7,8 +7,10 @@
 //! - `forecast` warns hours before the store is full.
 //! - `growth` records the rate of new IDs, from which `projection` derives the steady size days ahead.
 //! - `writes` tracks outcomes that are not stored yet.
+//! - `closing` lets a service wait for the other users of its store.
 //! - `origins` detects scopes that receive messages from several sources.
 
+pub(crate) mod closing;
 mod forecast;
 pub(crate) mod growth;
 mod key_table;

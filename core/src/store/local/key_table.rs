@@ -26,6 +26,8 @@ pub(super) struct Keys(Mutex<Table>);
 pub(super) struct Table {
     holders: KeyMap<Holder>,
     unconfirmed: KeyMap<Unconfirmed>,
+    /// While the store is being closed, new claims wait until this is cancelled.
+    resumed: Option<CancellationToken>,
 }
 
 /// The task that holds a key or is claiming it.
@@ -70,7 +72,7 @@ struct Unconfirmed {
 pub(super) enum Contended {
     /// This process holds the key. Contains the response for the duplicate.
     Held(Box<ClaimAnswer>),
-    /// Another task is claiming the key. Try again when the token is cancelled.
+    /// Another task is claiming the key, or claims are paused. Try again when the token is cancelled.
     Reserved(CancellationToken),
 }
 
@@ -82,6 +84,18 @@ impl Keys {
 }
 
 impl Table {
+    pub(super) fn held(&self) -> usize {
+        self.holders.len()
+    }
+
+    pub(super) fn pause_until(&mut self, resumed: CancellationToken) {
+        self.resumed = Some(resumed);
+    }
+
+    pub(super) fn pause(&self) -> Option<Contended> {
+        self.resumed.clone().filter(|resumed| !resumed.is_cancelled()).map(Contended::Reserved)
+    }
+
     /// Returns why [`reserve`](Table::reserve) would fail, if it would.
     pub(super) fn contention(&mut self, request: &ClaimRequest) -> Option<Contended> {
         let holder = self.holders.get_mut(&request.key)?;

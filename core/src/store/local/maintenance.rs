@@ -60,6 +60,12 @@ impl Maintenance {
         handles.push(Arc::downgrade(handle));
     }
 
+    /// Returns whether any user of the store is in `Enforce` mode.
+    pub(super) fn is_enforced(&self) -> bool {
+        let handles = self.lock().handles.clone();
+        handles.iter().filter_map(Weak::upgrade).any(|handle| handle.mode.get().is_enforced())
+    }
+
     pub(super) fn purge_error(&self) -> Option<StoreError> {
         self.lock().purge_error.clone()
     }

@@ -137,7 +137,7 @@ impl TrackedStore {
     fn reserve(&self, requests: &mut Vec<ClaimRequest>) -> Result<Reserved<'_>, Contended> {
         let mut table = self.local.0.keys.lock();
         let head = requests.first().filter(|first| first.group.is_some() || requests.len() == 1);
-        if let Some(contention) = head.and_then(|head| table.contention(head)) {
+        if let Some(contention) = table.pause().or_else(|| table.contention(head?)) {
             return Err(contention);
         }
         let mut reservations = Vec::with_capacity(requests.len());

@@ -1,0 +1,59 @@
+//! Hands the routes of webhooks and APIs to the application's own server, and drains them at shutdown.
+//!
+//! Invariant: The store stays open until the running requests of mounted routes have finished.
+//! Tested by `shutdown_waits_for_mounted_requests_and_refuses_later_ones`.
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use tokio::runtime::Handle;
+use tokio::task::JoinError;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument;
+
+use super::handle::ServiceHandle;
+use super::http::{drain_all, take_mounts};
+use super::wiring::Wiring;
+
+impl ServiceHandle {
+    /// Returns the routes of all webhooks and APIs. Merge them into your axum router after its `with_state`, or pass
+    /// them to `actix_route`.
+    ///
+    /// **The layers that your router already has do not cover merged routes**, so add authentication with `Api::layer`.
+    /// Each request runs on a task of its own, which has the request's extensions and span, but no task-local values.
+    ///
+    /// They respond with 503 once the shutdown has begun and its [delay](crate::Service::shutdown_delay) has passed.
+    /// Only a webhook in `accept` mode whose sender never retries is still stored, for as long as the store is open.
+    pub fn routes(&self) -> Router {
+        self.routes.clone()
+    }
+}
+
+/// Takes the routes from `wiring`, and adds the part that drains them.
+pub(super) fn hand_out(wiring: &mut Wiring) -> Router {
+    let (routes, drains) = take_mounts(Router::new(), wiring);
+    if drains.is_empty() {
+        return routes;
+    }
+    let (stop, timeout) = (wiring.stop_serving.clone(), wiring.drain);
+    wiring.add_part("the mounted routes".to_owned(), async move {
+        stop.cancelled().await;
+        drain_all(drains, timeout).await;
+        Ok(())
+    });
+    routes.route_layer(from_fn_with_state(Handle::current(), run_on))
+}
+
+/// Moves a request to the service's runtime. Each worker of actix-web has a runtime that ends with the worker, which
+/// would cancel the handlers, lease renewals and store connections that were started on it.
+///
+/// A disconnect still cancels the request, but not the handler that the request has spawned.
+async fn run_on(State(runtime): State<Handle>, request: Request, next: Next) -> Response {
+    let task = AbortOnDropHandle::new(runtime.spawn(next.run(request).in_current_span()));
+    match task.await.map_err(JoinError::try_into_panic) {
+        Ok(response) => response,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        Err(Err(_cancelled)) => einmal_http::__private::draining::<axum::body::Body>().into_response(),
+    }
+}
