@@ -100,9 +100,16 @@ pub use dead_letter::{AmqpDeadLetters, DeadLetterQueue};
 pub use destination::{AmqpDestination, AmqpDestinationBuilder};
 pub use einmal::{Password, Tls};
 pub use error::{AmqpError, AmqpErrorKind};
+pub use lapin::ExchangeKind;
 pub use message::{AmqpMessage, delivery_of};
 pub use source::{AmqpAck, AmqpSource};
 pub use worker::{AmqpWorker, AmqpWorkerBuilder, AmqpWorkerError};
+
+/// Items for Einmal's own crates. They are not part of the public API, and can change in any release.
+#[doc(hidden)]
+pub mod __private {
+    pub use crate::message::stored::storing_properties;
+}
 
 /// The AMQP client library, whose types appear in this crate's API.
 pub use lapin;

@@ -56,7 +56,8 @@ impl std::fmt::Debug for AmqpMessage {
     }
 }
 
-/// Converts a lapin message into a [`Delivery`], for your own loop around [`Idempotent::process`].
+/// Converts a lapin message into a [`Delivery`], for your own loop around `einmal_app::Processor` or
+/// [`Idempotent::process`].
 ///
 /// The delivery exposes the properties as headers, so that message IDs are found in them, and has everything that a
 /// dead letter or a reply needs. The payload and properties are moved out of `message`, and its acker stays usable.
@@ -64,13 +65,11 @@ impl std::fmt::Debug for AmqpMessage {
 /// [`Idempotent::process`]: einmal::Idempotent::process
 ///
 /// # What your loop must do
-/// Publish dead letters with `AmqpDeadLetters`. Besides concurrency, replies and delays, your loop has these
-/// responsibilities:
-///
 /// - Call `basic_qos` before `basic_consume`, and treat the end of the stream as an error.
 /// - Acknowledge once with `message.ack`, never with `channel.basic_ack`.
 /// - Reconnect with backoff. lapin's `enable_auto_recover` redelivers silently and can stall unnoticed.
-/// - Wait on `Later`, because a requeued message returns immediately and can count against the delivery limit.
+/// - With `Idempotent`, publish dead letters with `AmqpDeadLetters`. Also wait on `Later`, because a requeued message
+///   returns immediately and can count against the delivery limit.
 /// - Finish all prefetched messages, including their backoffs, within the broker's `consumer_timeout`.
 #[doc(alias = "to_delivery")]
 pub fn delivery_of(queue: impl Into<Arc<str>>, message: &mut LapinDelivery) -> Delivery {

@@ -8,6 +8,7 @@ pub(crate) mod kafka;
 pub(crate) mod mqtt;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
+pub(crate) mod own_loop;
 #[cfg(feature = "amqp")]
 pub(crate) mod rabbitmq;
 #[cfg(feature = "sqs")]

@@ -31,6 +31,8 @@ pub struct Defaults {
     pub merges_settings: bool,
     /// Whether a transaction's timeouts follow `time_limit`, and an embedded store has only the key limits that are set.
     pub derives_store_limits: bool,
+    /// Whether the limits on messages in flight follow `batch`.
+    pub derives_batch_limits: bool,
     /// Whether a router without a fallback dead-letters a message that has no type.
     pub dead_letters_missing_type: bool,
     /// Whether different handlers that share a scope prevent the start, instead of degrading the health.
@@ -74,6 +76,7 @@ impl Defaults {
         retention: DAY,
         merges_settings: false,
         derives_store_limits: false,
+        derives_batch_limits: false,
         dead_letters_missing_type: false,
         refuses_shared_scopes: false,
         refuses_invalid_variables: false,
@@ -113,6 +116,7 @@ impl Defaults {
         retention: LOG_RETENTION,
         merges_settings: true,
         derives_store_limits: true,
+        derives_batch_limits: true,
         dead_letters_missing_type: true,
         refuses_shared_scopes: true,
         refuses_invalid_variables: true,
@@ -152,9 +156,19 @@ pub const HTTP_RETENTION: Duration = DAY;
 pub const OPERATION_TIME_LIMIT: Duration = HOUR;
 /// The attempts of a long HTTP operation.
 pub const OPERATION_ATTEMPTS: u32 = 1;
+/// How long the open circuit breaker of the user's own loop counts no attempts. It is within Kafka's poll interval.
+pub const OWN_LOOP_MAX_OPEN: Duration = Duration::from_secs(180);
 /// The backoff of the test harness.
 pub const HARNESS_BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(1), factor: 1.0, max: Duration::from_millis(1) };
+
+/// Returns the policy of the user's own loop, which waits for each message. Five attempts, their backoffs and the lease
+/// of a killed process fit into Kafka's default poll interval of five minutes.
+#[must_use]
+pub fn own_loop() -> Policy {
+    let policy = Policy::builder().time_limit(Duration::from_secs(50)).lease(Duration::from_secs(10));
+    policy.build().unwrap_or_default()
+}
 
 /// Returns the retention of a webhook whose sender redelivers for `redelivery_period`.
 #[must_use]

@@ -41,7 +41,8 @@
 //!
 //! # Writing your own consumer loop
 //! [`KafkaConsumer::start`] returns a [`KafkaSource`] of deliveries, each with a [`KafkaAck`]. You can settle them in
-//! any order. The committed offset is that of the first unsettled message.
+//! any order. The committed offset is that of the first unsettled message. For a loop on rdkafka's own consumer, use
+//! [`delivery_of`].
 //!
 //! # Sending
 //! [`KafkaDestination`] publishes the messages of a [relay](einmal::relay) to a topic.
@@ -107,6 +108,7 @@ pub use dead_letter::{DeadLetterTopic, KafkaDeadLetters};
 pub use destination::{KafkaDestination, KafkaDestinationBuilder};
 pub use einmal::{Password, Tls};
 pub use error::{KafkaError, KafkaErrorKind};
+pub use message::delivery_of;
 pub use source::{KafkaAck, KafkaSource};
 pub use token::{Token, TokenProvider};
 pub use worker::{KafkaBuildError, KafkaWorker, KafkaWorkerBuilder, KafkaWorkerError};

@@ -5,13 +5,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use einmal::{Delivery, Header, Position, Timestamp};
-use rdkafka::message::{BorrowedMessage, Headers, Message};
+use rdkafka::message::{Headers, Message};
 
 /// The placeholder for a header name that is not UTF-8.
 pub(crate) const UNREADABLE_HEADER_NAME: &str = "\u{fffd}";
 
+/// Copies an rdkafka message into a [`Delivery`], for your own loop around `einmal_app::Processor` or
+/// [`Idempotent::process`](einmal::Idempotent::process).
+///
+/// By default, librdkafka commits the offsets of messages that you have not processed yet. Set `enable.auto.commit` or
+/// `enable.auto.offset.store` to `false`, and commit or store each offset afterwards.
+#[doc(alias = "to_delivery")]
+pub fn delivery_of(message: &impl Message) -> Delivery {
+    detach(message.topic().into(), message)
+}
+
 /// Copies `message` into a delivery. Holding the borrowed message would keep its whole fetch response in memory.
-pub(crate) fn detach(topic: Arc<str>, message: &BorrowedMessage<'_>) -> Delivery {
+pub(crate) fn detach(topic: Arc<str>, message: &impl Message) -> Delivery {
     let bytes = |bytes: &[u8]| Bytes::copy_from_slice(bytes);
     let position = Position::in_log(topic, message.partition(), message.offset());
     // A tombstone has no payload. That differs from an empty payload, which is a value and deletes nothing.

@@ -5,13 +5,18 @@
 //! that lapin can't parse are retained too.
 
 use amq_protocol::protocol::basic::gen_properties;
-use einmal::{Delivery, KeptOriginal};
+use einmal::{Delivery, KeptOriginal, Settings};
 use lapin::BasicProperties;
 
 use crate::message::properties::{Properties, Reader, encoded_length};
 use crate::message::{AmqpMessage, republish_properties};
 
 const VERSION: u8 = 1;
+
+/// Makes dead letters in the store retain their [`AmqpMessage`] for a redrive.
+pub const fn storing_properties(settings: Settings) -> Settings {
+    settings.originals(to_stored, from_stored)
+}
 
 /// Encodes `message`, with the raw `properties` in place of its own.
 pub(crate) fn encode(message: &AmqpMessage, properties: &[u8]) -> KeptOriginal {

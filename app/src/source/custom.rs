@@ -14,8 +14,8 @@ type Start = Box<dyn FnOnce(CancellationToken) -> Started + Send>;
 type BuildWorker<'a> = Box<dyn FnOnce(Settings) -> Result<Worker, InvalidSetting> + 'a>;
 type Join<L> = Box<dyn FnOnce(Chosen<L>, BuildWorker<'_>) -> anyhow::Result<Start> + Send>;
 
-/// The [`Source`] of [`Consumer::from_adapter`] and [`Consumer::from_source`]. `L` is the adapter's setting for
-/// [dead letters](Adapter::Letters).
+/// The [`Source`] of [`Consumer::from_adapter`], [`Consumer::from_source`] and [`Consumer::from_loop`]. `L` is the
+/// adapter's setting for [dead letters](Adapter::Letters).
 pub struct CustomSource<L = ()> {
     scope: String,
     join: Join<L>,

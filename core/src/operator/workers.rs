@@ -192,7 +192,7 @@ impl Report {
 }
 
 impl Operator {
-    /// Returns the status of the workers on this store, sorted by scope. HTTP routes and your own consumer loops are
+    /// Returns the status of the workers on this store, sorted by scope. HTTP routes and calls of `Idempotent` are
     /// not included.
     ///
     /// This stores a request, to which workers respond once a second for 30 seconds. The first call therefore takes

@@ -25,7 +25,10 @@ pub(crate) const MAX_DELAY: Duration = Duration::from_secs(10 * 365 * 24 * 3600)
 #[non_exhaustive]
 pub enum SendError {
     /// No outbox is configured.
-    #[error("nothing can be sent without an outbox: call `outbox(Outbox::new([…]))` on the builder")]
+    #[error(
+        "nothing can be sent without an outbox: call `destination` on the service, or without a service call \
+         `outbox(Outbox::new([…]))` on the builder and run a relay"
+    )]
     NoOutbox,
     /// The outbox does not declare this destination.
     #[error("the destination {destination:?} is not declared; the outbox has {declared:?}")]
