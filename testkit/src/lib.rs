@@ -4,6 +4,7 @@
 //!   suite](conformance::queue) checks its queue. [`mutants`] has deliberately broken stores that test the suite
 //!   itself.
 //! - For adapters: the [conformance suite for sources](sources).
+//! - For the database of a transactional step: [`check_step_database`].
 //! - For workers and handlers: [`FaultyStore`] injects store faults, [`manual_source`] creates a source that the test
 //!   controls, and [`Duplicator`] simulates at-least-once delivery.
 //! - For all tests: [`ManualClock`] replaces real time, and [`MemoryDeadLetters`] records dead letters.
@@ -53,12 +54,14 @@ mod manual_source;
 pub mod mutants;
 mod released_names;
 pub mod sources;
+mod step_database;
 
 pub use clock::{ManualClock, START};
 pub use dead_letters::MemoryDeadLetters;
 pub use duplicator::{Duplicator, Redelivered};
 pub use faulty::{Fault, Faults, FaultyStore, Method};
 pub use manual_source::{Handle, ManualAck, ManualSource, Settlement, SourceController, manual_source};
+pub use step_database::check_step_database;
 
 /// What the macros expand to. It is exempt from the compatibility promise.
 #[doc(hidden)]

@@ -14,12 +14,14 @@ use crate::claim::{Refusal, SettleAnswer, SettleRequest, Transition};
 use crate::handler::HeldClaim;
 use crate::mode::Mode;
 use crate::names;
+use crate::policy::Policy;
 use crate::task;
 
 /// The claims that a flow holds.
 #[derive(Debug)]
 pub(crate) struct Leases {
     pub(crate) client: StoreClient,
+    pub(crate) policy: Policy,
     /// If set, a claim whose effect may have happened is left to expire instead of being released, so that the next
     /// attempt learns of the interruption.
     pub(super) tracks_interruptions: bool,
@@ -42,8 +44,8 @@ struct Entry {
 }
 
 impl Leases {
-    pub(crate) fn new(client: StoreClient, tracks_interruptions: bool) -> Arc<Self> {
-        Arc::new(Self { client, tracks_interruptions, table: Mutex::default() })
+    pub(crate) fn new(client: StoreClient, policy: Policy, tracks_interruptions: bool) -> Arc<Self> {
+        Arc::new(Self { client, policy, tracks_interruptions, table: Mutex::default() })
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {

@@ -1,12 +1,15 @@
 //! [`Steps`], the parts of a handler whose results are stored so that a retry skips them.
 //!
 //! This file has the generic API. `call` takes one step from its start to its stored result, and `journal` has the
-//! state that the steps of a claim share.
+//! state that the steps of a claim share. `database`, `transaction` and `rows` add transactional steps.
 
 mod call;
+mod database;
 mod encode;
 mod error;
 mod journal;
+mod rows;
+mod transaction;
 
 use std::any::Any;
 use std::fmt;
@@ -18,6 +21,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::call::Call;
+pub use self::database::{StepDatabase, StepRow, StepTx, step_row};
 use self::encode::encode;
 pub use self::error::StepError;
 pub(crate) use self::journal::Journal;
@@ -51,7 +55,8 @@ type Convert = fn(&mut dyn Any) -> Option<Failure>;
 /// - A result contains no value like `Some(())` or `Some(None)`, which JSON turns into `None`.
 /// - A step does not [send](super::Context::send) or call [`after_completion`](super::Context::after_completion), and
 ///   neither does another task while a step runs. A failed attempt discards both, and its retry would skip the step.
-/// - No step runs during the handler's transaction, or while the handler [is rebuilding](super::Context::is_rebuilding).
+/// - No step runs during the handler's transaction, inside a [transactional step](Self::transaction), or while the
+///   handler [is rebuilding](super::Context::is_rebuilding).
 ///
 /// # Examples
 ///
@@ -186,19 +191,18 @@ impl Steps {
                 Err(error) => return call.record_failure(&step).await.and(Err(error)),
             }
         }
-        let json = call.result(size_of::<T>() == 0 && serde_json::from_slice::<T>(b"null").is_ok())?;
-        serde_json::from_slice(&json).map_err(|error| call.undecodable(&error, std::any::type_name::<T>()))
+        decode(call)
     }
 
     /// Calls the user's function, and tells the journal whenever its code is executing.
-    async fn invoke<T, E, F, Fut>(&self, call: &Call<'_>, step: Step, function: F) -> Result<T, StepError>
+    async fn invoke<A, T, E, F, Fut>(&self, call: &Call<'_>, argument: A, function: F) -> Result<T, StepError>
     where
         E: AnyError,
-        F: FnOnce(Step) -> Fut,
+        F: FnOnce(A) -> Fut,
         Fut: Future<Output = Result<T, E>>,
     {
         call.enter();
-        let mut future = pin!(function(step));
+        let mut future = pin!(function(argument));
         let result = std::future::poll_fn(|context| {
             call.enter();
             let poll = future.as_mut().poll(context);
@@ -219,6 +223,12 @@ impl Steps {
     pub fn converting(self, convert: Convert) -> Self {
         Self { convert: Some(convert), ..self }
     }
+}
+
+/// Returns the result of a step that is done.
+fn decode<T: DeserializeOwned>(mut call: Call<'_>) -> Result<T, StepError> {
+    let json = call.result(size_of::<T>() == 0 && serde_json::from_slice::<T>(b"null").is_ok())?;
+    serde_json::from_slice(&json).map_err(|error| call.undecodable(&error, std::any::type_name::<T>()))
 }
 
 impl fmt::Debug for Steps {

@@ -112,18 +112,24 @@ impl Operator {
         ))
     }
 
-    /// For the `einmal` command: precedes `force` and `forget`. Removes the leftovers of a completed run, and otherwise
-    /// returns the argument for [`reset_steps`](Self::reset_steps).
+    /// For the `einmal` command: precedes `force` and `forget`. Lets all steps of a completed message run again, and
+    /// otherwise returns the argument for [`reset_steps`](Self::reset_steps).
     #[doc(hidden)]
     pub async fn prepare_step_reset(&self, key: &DedupKey) -> Result<Option<Fence>> {
         let steps = unless_damaged(self.store.steps_of(key).await)?;
-        let Some(up_to) = steps.as_deref().map_or(Some(ANY_FENCE), last_fence) else { return Ok(None) };
+        let up_to = steps.as_deref().map_or(Some(ANY_FENCE), last_fence);
         match unless_damaged(self.call(self.store.get(key)).await)?.flatten() {
             Some(Record { phase: Phase::Completed(_), fence, .. }) => {
-                self.store.remove_steps_of(vec![(key.clone(), fence)]).await?;
+                self.store.remove_steps_of(up_to.iter().map(|_| (key.clone(), fence)).collect()).await?;
+                self.store.request_rerun(key).await?;
                 Ok(None)
             }
-            record => Ok(Some(record.map_or(up_to, |record| record.fence))),
+            // The rows of transactional steps can outlive the record.
+            None if up_to.is_none() => {
+                self.store.request_rerun(key).await?;
+                Ok(None)
+            }
+            record => Ok(up_to.map(|up_to| record.map_or(up_to, |record| record.fence))),
         }
     }
 
@@ -136,6 +142,9 @@ impl Operator {
         decision: Decision,
     ) -> Result<bool> {
         let Some(up_to) = up_to else { return Ok(false) };
+        if decision == Decision::Forget {
+            self.store.request_rerun(key).await?;
+        }
         // They are read again, because a started step could finish until the decision was applied.
         let Some(mut steps) = unless_damaged(self.store.steps_of(key).await)? else {
             if decision == Decision::Forget {
@@ -143,9 +152,7 @@ impl Operator {
             }
             return Ok(decision == Decision::Forget);
         };
-        steps.retain(|step| {
-            step.fence <= up_to && (decision == Decision::Forget || step.state() == Some(StepState::Started))
-        });
+        steps.retain(|step| step.fence <= up_to && (decision == Decision::Forget || step.needs_operator()));
         self.remove_durably(key, &steps).await?;
         Ok(!steps.is_empty())
     }

@@ -39,6 +39,12 @@ impl StoredStep {
         StepState::of(&self.value)
     }
 
+    /// Returns whether the step was interrupted, and has stored nothing with which it could find out its effect.
+    pub(crate) fn needs_operator(&self) -> bool {
+        StepValue::decode(&self.value)
+            .is_some_and(|value| value.state == StepState::Started && value.result.is_empty())
+    }
+
     /// Returns the result of a finished step as JSON. It is as private as a payload.
     #[must_use]
     pub fn result(&self) -> Option<Bytes> {

@@ -19,6 +19,7 @@
 //! | `einmal:origins` | a topic or queue that feeds a scope | JSON |
 //! | `einmal:unsubscribed` | stored messages whose topics no worker of their scope consumes | JSON |
 //! | `einmal:rebuilds` | the position at which a scope took over from another | JSON |
+//! | `einmal:reruns` | an operator's request to repeat the transactional steps of a message | JSON |
 //! | `einmal:archive` | an archived dead letter, with its queue and time | postcard |
 //! | `einmal:redriven` | a batch of redriven messages, with their earlier errors | JSON |
 //! | `einmal:index:<queue>` | a segment of the index of a queue's dead letters | see `operator/index/segment.rs` |

@@ -25,6 +25,7 @@ mod long_running;
 mod mutants;
 mod released_capacity;
 mod sled_clock;
+mod step_databases;
 mod step_mutants;
 mod waiting_messages;
 

@@ -33,6 +33,7 @@ pub mod redis;
 pub mod sequences;
 #[cfg(feature = "app")]
 pub mod service;
+pub mod step_database;
 pub mod wide_numbers;
 #[cfg(feature = "worker")]
 pub mod worker;

@@ -14,6 +14,7 @@ use futures_util::future::BoxFuture;
 
 use super::encode::Encoded;
 use super::journal::{Entry, Fault, Progress, RunState};
+use super::transaction::IN_TRANSACTION;
 use super::{Step, StepError, Steps};
 use crate::clock::jittered;
 use crate::error::{StoreError, StoreErrorKind};
@@ -24,7 +25,7 @@ use crate::store::step_value::{StepState, StepValue};
 use crate::store::steps::{StepStore, StepWrite};
 
 const MAX_NAME_LEN: usize = 255;
-const MAX_RESULT_BYTES: usize = 256 << 10;
+pub(super) const MAX_RESULT_BYTES: usize = 256 << 10;
 const MAX_TOTAL_BYTES: usize = 4 << 20;
 const MAX_STEPS: usize = 1000;
 const KEY_LEN: usize = 32;
@@ -36,7 +37,7 @@ type Pending<'a, T = ()> = BoxFuture<'a, Result<T, StepError>>;
 
 pub(super) struct Call<'a> {
     steps: &'a Steps,
-    name: &'a str,
+    pub(super) name: &'a str,
     /// Whether this call has reserved its name, and frees it when dropped.
     holds_name: bool,
     entry: Option<Entry>,
@@ -73,6 +74,8 @@ impl<'a> Call<'a> {
         let problem = self.with_run(|run| {
             Some(if run.is_in_tx || is_provisional {
                 "can't run in a transaction: run it before the transaction begins, for example in `prepare`"
+            } else if IN_TRANSACTION.try_get().is_ok() {
+                "can't run inside a transactional step, whose rollback it would survive: run it before or after that step"
             } else if run.is_rebuilding {
                 "would repeat its effect in a rebuild: skip it if `Context::is_rebuilding` is true"
             } else if run.calls.contains_key(name) {
@@ -155,6 +158,11 @@ impl<'a> Call<'a> {
 
     pub(super) fn was_interrupted(&self) -> bool {
         self.state() == Some(StepState::Started)
+    }
+
+    /// Returns what an interrupted step has stored with its start.
+    pub(super) fn stored_start(&self) -> Option<Bytes> {
+        self.entry.as_ref().filter(|_| self.was_interrupted()).map(|entry| entry.result.clone())
     }
 
     /// Returns the argument for the user's function, if that may still start.
@@ -243,7 +251,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    async fn write(&mut self, state: StepState, result: Bytes) -> Result<(), StepError> {
+    pub(super) async fn write(&mut self, state: StepState, result: Bytes) -> Result<(), StepError> {
         let outer: Vec<_> = self
             .with_run(|run| {
                 let executing = run.calls.iter().filter(|(_, progress)| **progress == Progress::Executing);
@@ -307,7 +315,7 @@ impl<'a> Call<'a> {
     }
 
     /// Returns `None` if steps are not recorded.
-    fn leases(&self) -> Result<Option<Arc<Leases>>, StepError> {
+    pub(super) fn leases(&self) -> Result<Option<Arc<Leases>>, StepError> {
         let state = self.steps.journal().lock();
         state.lease.as_ref().map(|(leases, _)| leases.upgrade().ok_or_else(ended)).transpose()
     }
@@ -335,7 +343,7 @@ impl<'a> Call<'a> {
         fault.map_or(Ok(()), |failure| Err(StepError::new(failure)))
     }
 
-    fn fail(&self, fault: Fault) -> StepError {
+    pub(super) fn fail(&self, fault: Fault) -> StepError {
         let error = StepError::new(fault.to_failure());
         self.with_run(|run| {
             run.fault.get_or_insert_with(|| Box::new(fault));
@@ -343,7 +351,7 @@ impl<'a> Call<'a> {
         error
     }
 
-    fn park(&self, problem: &str) -> StepError {
+    pub(super) fn park(&self, problem: &str) -> StepError {
         self.fail(Fault::Park(format!("the step {:?} {problem}", self.name)))
     }
 

@@ -48,7 +48,7 @@ pub(super) struct RunState {
     /// The steps whose function was called.
     pub(super) executed: BTreeSet<String>,
     pub(super) fault: Option<Box<Fault>>,
-    /// The error of a write that is being retried.
+    /// The error of a write that is being retried, or of a call to a step's database if it never returns.
     pub(super) outage: Option<Box<StoreError>>,
 }
 
@@ -76,6 +76,8 @@ pub(super) enum Progress {
 pub(super) enum Fault {
     Park(String),
     Store(StoreError),
+    /// The database of a transactional step is unavailable.
+    Database(String),
 }
 
 impl Fault {
@@ -83,6 +85,7 @@ impl Fault {
         match self {
             Self::Park(reason) => Failure::park(reason.as_str()),
             Self::Store(error) => error.clone().into(),
+            Self::Database(cause) => Failure::unavailable(cause.as_str()),
         }
     }
 }
@@ -260,6 +263,9 @@ impl Steps {
         self.journal().lock().run.fault.as_deref().map(|fault| match fault {
             Fault::Park(reason) => StoreError::new(StoreErrorKind::Misuse, reason.clone()).without_advice(),
             Fault::Store(error) => error.clone(),
+            Fault::Database(cause) => {
+                StoreError::new(StoreErrorKind::Unavailable, cause.clone()).without_advice()
+            }
         })
     }
 }

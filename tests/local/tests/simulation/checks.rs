@@ -47,6 +47,7 @@ pub(crate) struct History {
     last_outbox_progress: Duration,
     /// The effects of steps, by message ID and name.
     pub(crate) steps: BTreeMap<(usize, &'static str), steps::Effects>,
+    pub(crate) step_database: einmal_test_support::step_database::MemoryDatabase,
 }
 
 struct FinishedRun {

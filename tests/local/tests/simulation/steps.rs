@@ -1,8 +1,9 @@
-//! Outside inboxes and rebuilds, the handler of every third message starts with two steps. These rules apply:
+//! Outside inboxes and rebuilds, the handler of every third message starts with three steps. These rules apply:
 //!
 //! - A step does not run again once the store has its result, and the handler gets only that result.
 //! - Every run of a step has the same key.
 //! - A step that must not be repeated has at most one effect.
+//! - A transactional step commits exactly once, and the handler gets the result of that run.
 //! - Steps are removed only after their message has completed.
 
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use bytes::Bytes;
 use einmal::claim::{Claim, Fence, Refusal};
 use einmal::store::steps::{StepPage, StepStore, StepWrite, StoredStep};
 use einmal::{Context, DedupKey, DedupStore, Failure, Recovered, Step, StoreError};
+use einmal_test_support::step_database::Fault;
 use tokio::time::sleep;
 
 use crate::FAULT_PHASE;
@@ -79,7 +81,29 @@ pub(crate) async fn run(world: &World, context: &Context, id: usize) -> Result<(
     check_result("reserve", steps.run("reserve", |step| call(world, id, "reserve", step)).await?);
     let charge = steps.run_or_recover("charge", |step| call(world, id, "charge", step), find_charge);
     check_result("charge", charge.await?);
-    Ok(())
+    book(world, context, id).await
+}
+
+async fn book(world: &World, context: &Context, id: usize) -> Result<(), Failure> {
+    let (steps, database) = (context.steps(), world.history.lock().unwrap().step_database.clone());
+    let step = steps.transaction(&database, "book", |tx| {
+        Box::pin(async {
+            let entry = format!("m{id} at {:?}", world.now());
+            tx.writes.extend([format!("m{id}"), entry.clone()]);
+            sleep(world.millis(0..100)).await;
+            if world.now() < FAULT_PHASE && world.chance(20) {
+                let fault = if world.chance(50) { Fault::CommitIsLost } else { Fault::ReplyIsLost };
+                world.log(format_args!("step book of m{id} meets the fault {fault:?}"));
+                database.state().fault = Some(fault);
+            }
+            Ok::<_, Failure>(entry)
+        })
+    });
+    let (result, commits) = (step.await, database.count(&format!("m{id}")));
+    if commits > 1 || result.as_ref().is_ok_and(|entry| database.count(entry) != 1) {
+        world.violation(format!("step book of m{id} has {commits} commits, and returns {result:?}"));
+    }
+    Ok(result.map(drop)?)
 }
 
 #[async_trait]

@@ -4,6 +4,7 @@ mod batches;
 mod interruptions;
 mod refusals;
 mod runs;
+mod transactions;
 
 use einmal::claim::Counters;
 use einmal::worker::Lanes;

@@ -1,0 +1,321 @@
+//! The protocol of a transactional step. Nothing here is generic.
+//!
+//! ```text
+//! store: start ─▶ database: insert the row, run the function, save the result, commit ─▶ store: result
+//! ```
+//!
+//! The row alone prevents a second write. The start in the store says that a row may exist, so that a purged row is not
+//! mistaken for a rollback. The start is withdrawn when no commit was sent.
+//!
+//! Steps purge the table themselves, because only they know the database, and a program may have no worker.
+//!
+//! Invariant: A step whose row may have been purged does not run again.
+//! Tested by `interrupted_commit_is_parked_once_its_row_may_be_purged`.
+//!
+//! Invariant: The lease is checked while the row is locked, so a former owner can't commit once its successor has
+//! found no row.
+//! Tested by `former_owner_does_not_commit`.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use serde::de::DeserializeOwned;
+
+use super::call::{Call, MAX_RESULT_BYTES};
+use super::encode::Encoded;
+use super::error::chain;
+use super::journal::Fault;
+use super::rows::{self, Content, Horizon, Start};
+use super::{StepError, StepRow, Steps};
+use crate::clock::{Clock, SystemClock, timeout};
+use crate::error::{ErrorChain, StoreError, StoreErrorKind};
+use crate::handler::{Failure, FailureKind};
+use crate::policy::Policy;
+use crate::store::step_value::StepState;
+use crate::store::timed::TimedStore;
+
+/// A step purges if the ID of its row sorts before this, which is one step in 64. That needs no state, and keeps up
+/// with any rate in any number of databases.
+const PURGES_BELOW: &str = "04";
+const PURGE_LIMIT: u32 = 256;
+
+tokio::task_local! {
+    /// Set while the function of a transactional step is polled.
+    pub(super) static IN_TRANSACTION: ();
+}
+
+/// A [`StepDatabase`](super::StepDatabase) with its open transaction and the step's function.
+#[async_trait]
+pub(super) trait Session: Send {
+    async fn begin(&mut self, row: &StepRow) -> Result<Vec<u8>, Failure>;
+    async fn work(&mut self, call: &Call<'_>) -> Result<Encoded, StepError>;
+    async fn commit(&mut self, row: &StepRow) -> Result<(), Failure>;
+    /// Does nothing unless a transaction is open.
+    async fn rollback(&mut self) -> Result<(), Failure>;
+    async fn purge(&mut self, before: i64, limit: u32) -> Result<(), Failure>;
+    fn is_transient(&self, error: &(dyn Error + 'static)) -> bool;
+}
+
+/// Returns the call once it has its result.
+pub(super) fn run<'a>(
+    steps: &'a Steps,
+    name: &'a str,
+    session: Box<dyn Session + 'a>,
+) -> BoxFuture<'a, Result<Call<'a>, StepError>> {
+    Box::pin(async move {
+        let call = Call::open(steps, name).await?;
+        if call.is_done() {
+            return Ok(call);
+        }
+        let mut step = Transaction::new(steps, call, session).await?;
+        let result = match step.find_interrupted().await? {
+            Some(result) => result,
+            None => step.execute().await?,
+        };
+        step.call.record_result(Ok(result)).await?;
+        if step.id.as_str() < PURGES_BELOW
+            && let Err(failure) = step.purge().await
+        {
+            let cause = failure.chain().unwrap_or_default();
+            tracing::warn!(step = name, %cause, "old rows of transactional steps were not purged; a later step tries again");
+        }
+        Ok(step.call)
+    })
+}
+
+struct Limits {
+    steps: Steps,
+    clock: Arc<dyn Clock>,
+    /// The timeout of Einmal's own calls. It is below the handler's time limit, so that the error names the step.
+    call: Duration,
+    idle: Duration,
+}
+
+impl Limits {
+    async fn apply<T>(&self, call: BoxFuture<'_, Result<T, Failure>>) -> Result<T, Failure> {
+        // No attempt is counted if the handler reaches its time limit during the call.
+        let outage =
+            StoreError::new(StoreErrorKind::Unavailable, "the database of a step did not respond in time");
+        self.steps.journal().lock().run.outage = Some(Box::new(outage));
+        let response = timeout(&*self.clock, self.call, call).await;
+        self.steps.journal().lock().run.outage = None;
+        response.unwrap_or_else(|| Err(Failure::unavailable(format!("no response within {:?}", self.call))))
+    }
+
+    fn row(&self, id: &str, value: Vec<u8>, keep_until: i64) -> StepRow {
+        StepRow { id: id.to_owned(), value, keep_until, lock_timeout: self.call / 3, idle_timeout: self.idle }
+    }
+
+    fn horizon_row(&self, horizon: &Horizon) -> StepRow {
+        self.row(Horizon::ID, rows::encode(horizon), i64::MAX)
+    }
+}
+
+enum Prepared {
+    /// The row has the result of an earlier run.
+    Found(Vec<u8>),
+    /// The function has returned this result, and the transaction is open.
+    Ran(Vec<u8>),
+}
+
+struct Transaction<'a> {
+    steps: &'a Steps,
+    call: Call<'a>,
+    session: Box<dyn Session + 'a>,
+    /// `None` if steps are not recorded.
+    store: Option<TimedStore>,
+    limits: Limits,
+    id: String,
+    start: Start,
+}
+
+impl<'a> Transaction<'a> {
+    async fn new(
+        steps: &'a Steps,
+        call: Call<'a>,
+        session: Box<dyn Session + 'a>,
+    ) -> Result<Self, StepError> {
+        let (leases, key) = (call.leases()?, call.step()?.key);
+        let policy = leases.as_ref().map_or_else(Policy::default, |leases| leases.policy);
+        let store = leases.map(|leases| leases.client.timed());
+        let (id, clock, at, retention) = match &store {
+            Some(store) => {
+                let now =
+                    store.call(store.store_time()).await.map_err(|error| call.fail(Fault::Store(error)))?;
+                let retention =
+                    steps.held.queued.as_ref().map_or(policy.rules().retention, |entry| entry.retention);
+                (key, Arc::clone(&store.clock), now, retention)
+            }
+            // Duplicates run too, so each run has a row of its own.
+            None => {
+                let id = format!("{:032x}", rand::random::<u128>());
+                (id, Arc::new(SystemClock) as Arc<dyn Clock>, steps.held.claim.first_at, Duration::ZERO)
+            }
+        };
+        let limits = Limits {
+            steps: steps.clone(),
+            clock,
+            call: policy.rules().lease.min(policy.time_limit() / 2),
+            idle: policy.time_limit(),
+        };
+        let start = Start { nonce: rand::random(), at, expires_at: at.after(retention) };
+        Ok(Self { steps, call, session, store, limits, id, start })
+    }
+
+    /// Returns the result of an interrupted try if that has committed, and `None` if it certainly has not.
+    async fn find_interrupted(&mut self) -> Result<Option<Vec<u8>>, StepError> {
+        let Some(stored) = self.call.stored_start() else { return Ok(None) };
+        // The start of an at-most-once step is empty.
+        let earlier: Start = rows::decode(&stored).ok_or_else(|| self.call.unknown_effect())?;
+        let content: Content = self.read(self.row(None)).await?;
+        if content.start == earlier {
+            return self.result_in(content).map(Some);
+        }
+        // The horizon is read second, so it covers every purge that could have removed the row.
+        let horizon: Horizon = self.read(self.limits.horizon_row(&Horizon::new(self.start.at))).await?;
+        if earlier.keep_until() < horizon.purged_before {
+            // `force` removes only an empty start.
+            self.call.write(StepState::Started, Bytes::new()).await?;
+            return Err(self.call.park(
+                "was interrupted so long ago that its row may have been purged: if your database lacks its writes, run \
+                 `einmal force` for this ID and redrive; if it has them, finish the work by hand",
+            ));
+        }
+        Ok(None)
+    }
+
+    async fn execute(&mut self) -> Result<Vec<u8>, StepError> {
+        self.call.write(StepState::Started, rows::encode(&self.start).into()).await?;
+        match self.prepare().await {
+            Ok(Prepared::Found(result)) => Ok(result),
+            Ok(Prepared::Ran(result)) => {
+                let row = self.row(self.store.is_some().then(|| result.clone()));
+                let Err(failure) = self.limits.apply(self.session.commit(&row)).await else {
+                    return Ok(result);
+                };
+                Err(match &failure.kind {
+                    FailureKind::Park(reason) => self.call.park(&format!("can't commit: {reason}")),
+                    FailureKind::Unavailable => self.unavailable(failure.chain()),
+                    _ => self.classify(self.call.own_error(failure), false),
+                })
+            }
+            Err(error) => {
+                let is_broken = self.limits.apply(self.session.rollback()).await.is_err();
+                let error = self.classify(error, is_broken);
+                self.call.write(StepState::Failed, Bytes::new()).await?;
+                Err(error)
+            }
+        }
+    }
+
+    /// Does everything that precedes the commit.
+    async fn prepare(&mut self) -> Result<Prepared, StepError> {
+        let (mut content, mut obsolete) = (self.begin::<Content>(self.row(None)).await?, None);
+        while content.start != self.start && Some(content.start) != obsolete {
+            // The store may share its pool with the database, so it is not called during the transaction.
+            drop(self.limits.apply(self.session.rollback()).await);
+            if !self.is_obsolete(content.start).await? {
+                let result = self.result_in(content)?;
+                tracing::warn!(
+                    key = %self.steps.held.claim.key,
+                    "a step was skipped because of a row that the store knows nothing about, so the handler's messages \
+                     may be sent again under new IDs; check that the store persists, and that replicas share it"
+                );
+                return Ok(Prepared::Found(result));
+            }
+            obsolete = Some(content.start);
+            content = self.begin(self.row(None)).await?;
+        }
+        self.call.mark_executed();
+        let problem = match IN_TRANSACTION.scope((), self.session.work(&self.call)).await? {
+            Ok(json) if json.len() <= MAX_RESULT_BYTES || self.store.is_none() => {
+                // This fails if the lease has expired, or the function has broken a rule.
+                return self.call.step().map(|_| Prepared::Ran(json));
+            }
+            Ok(_) => "is larger than 256 KiB",
+            Err(problem) => problem,
+        };
+        Err(self.call.park(&format!(
+            "was rolled back, because its result {problem}: change it, and redrive the message"
+        )))
+    }
+
+    /// Returns whether the store has forgotten the run that began with `other` on purpose.
+    async fn is_obsolete(&mut self, other: Start) -> Result<bool, StepError> {
+        let Some(store) = self.store.as_ref().filter(|_| self.start.at < other.expires_at) else {
+            return Ok(true);
+        };
+        let has_rerun = store.has_rerun_since(&self.steps.held.claim.key, other.at).await;
+        has_rerun.map_err(|error| self.call.fail(Fault::Store(error)))
+    }
+
+    fn result_in(&self, content: Content) -> Result<Vec<u8>, StepError> {
+        let fingerprints = content.fingerprint.zip(self.steps.journal().fingerprint());
+        if fingerprints.is_some_and(|(old, own)| old.conflicts_with(&own)) {
+            return Err(self.call.park(
+                "ran for a message with the same ID but different content: use a new ID, or run `einmal forget`, after \
+                 which all steps run again",
+            ));
+        }
+        content.result.ok_or_else(|| {
+            self.call.park(
+                "has committed part of its writes itself, for example with TRUNCATE on MySQL: remove that statement, \
+                 undo the writes, and run `einmal forget` for this ID and redrive",
+            )
+        })
+    }
+
+    /// Deletes some old rows, in the transaction that records the horizon.
+    async fn purge(&mut self) -> Result<(), Failure> {
+        let (limits, session, now) = (&self.limits, &mut self.session, self.start.at);
+        let purge = async move {
+            let stored = session.begin(&limits.horizon_row(&Horizon::new(now))).await?;
+            let horizon: Horizon =
+                rows::decode(&stored).ok_or_else(|| Failure::retry("the table has an unknown format"))?;
+            let horizon = horizon.advance(now);
+            // A clock that was ahead may have left the horizon in the future.
+            session.purge(horizon.purged_before.min(rows::seconds(now)), PURGE_LIMIT).await?;
+            session.commit(&limits.horizon_row(&horizon)).await
+        };
+        limits.apply(Box::pin(purge)).await
+    }
+
+    fn row(&self, result: Option<Vec<u8>>) -> StepRow {
+        let content = Content { start: self.start, fingerprint: self.steps.journal().fingerprint(), result };
+        self.limits.row(&self.id, rows::encode(&content), self.start.keep_until())
+    }
+
+    async fn begin<T: DeserializeOwned>(&mut self, row: StepRow) -> Result<T, StepError> {
+        let value = self.limits.apply(self.session.begin(&row)).await;
+        rows::decode(&value.map_err(|failure| self.unavailable(failure.chain()))?).ok_or_else(|| {
+            self.call.park("has a row in an unknown format: upgrade this worker, and redrive the message")
+        })
+    }
+
+    /// Reads by inserting, which waits for a commit that is still in flight.
+    async fn read<T: DeserializeOwned>(&mut self, row: StepRow) -> Result<T, StepError> {
+        let value = self.begin(row).await;
+        drop(self.limits.apply(self.session.rollback()).await);
+        value
+    }
+
+    /// Turns `error` into an outage if the database is at fault.
+    fn classify(&self, error: StepError, is_broken: bool) -> StepError {
+        let is_retry = StepError::find(&error).is_some_and(Failure::is_retry);
+        let is_outage =
+            (is_broken && is_retry) || chain(&error).any(|cause| self.session.is_transient(cause));
+        if is_outage && self.steps.journal().fault().is_none() {
+            return self.unavailable(Some(ErrorChain::new(&error)));
+        }
+        error
+    }
+
+    fn unavailable(&self, cause: Option<ErrorChain>) -> StepError {
+        let (name, cause) = (self.call.name, cause.unwrap_or_default());
+        self.call.fail(Fault::Database(format!("the step {name:?} is waiting for its database: {cause}")))
+    }
+}
