@@ -527,4 +527,8 @@ impl<P: TxPool> DedupStore for Inbox<P> {
     async fn close_store(&self) -> Result<(), StoreError> {
         self.store.close_store().await
     }
+
+    fn __has_other_owners(&self) -> bool {
+        false
+    }
 }

@@ -483,4 +483,8 @@ impl DedupStore for PostgresStore {
         self.rest().await;
         Ok(())
     }
+
+    fn __has_other_owners(&self) -> bool {
+        false
+    }
 }

@@ -291,4 +291,8 @@ impl DedupStore for RedisStore {
         // The connections close when the last clone is dropped.
         Ok(())
     }
+
+    fn __has_other_owners(&self) -> bool {
+        false
+    }
 }

@@ -205,6 +205,10 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
     async fn close_store(&self) -> Result<(), StoreError> {
         self.inner.close_store().await
     }
+
+    fn __has_other_owners(&self) -> bool {
+        self.inner.__has_other_owners()
+    }
 }
 
 /// Converts to a trait object, like any other store.

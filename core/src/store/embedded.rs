@@ -368,4 +368,8 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
     async fn close_store(&self) -> Result<(), StoreError> {
         self.close().await
     }
+
+    fn __has_other_owners(&self) -> bool {
+        false
+    }
 }

@@ -10,7 +10,12 @@ use tracing_subscriber::{EnvFilter, Layer};
 
 /// The adapters report the real errors of these libraries. A directive that names one in `RUST_LOG` takes precedence.
 /// RabbitMQ reveals a queue's arguments only in its refusals of other arguments, and lapin logs each as an error.
-const QUIET: &str = "lapin=off,async_nats=off";
+/// SeaORM makes sqlx log every statement at the level `info`.
+const QUIET: &str = if cfg!(any(feature = "sea-orm-1", feature = "sea-orm-2")) {
+    "lapin=off,async_nats=off,sqlx::query=warn"
+} else {
+    "lapin=off,async_nats=off"
+};
 
 /// The prefixes of libraries that log payloads or credentials below the level `warn`. `RUST_LOG` can't enable that.
 const REVEALING: [&str; 7] =
