@@ -71,7 +71,7 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
 /// point, and redelivers the message until it is settled.
 ///
 /// - A crash at each suspension, which is an `.await` that has to wait.
-/// - A crash on each side of each write of a step.
+/// - A crash on each side of each write of a step. For a transactional step, that includes both sides of its commit.
 /// - A crash on each side of each [`mock_call`], and a timeout of that call, both with and without its effect.
 /// - A crash after the handler has returned, before its outcome is committed.
 ///
@@ -80,7 +80,7 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
 ///
 /// Leave random values and times out of the effects, and deduplicate those that may repeat. A key made from the time in
 /// seconds passes, because the redelivery is immediate. For a transactional handler, open or connect the store in
-/// `setup`, and empty your tables there.
+/// `setup`, and empty your tables there. For a transactional step, also empty `einmal_step_results`.
 ///
 /// ```
 /// use std::sync::Arc;
