@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use einmal::connect::trimmed;
 use einmal::{InvalidSetting, Password, Tls};
+use lapin::ExchangeKind;
 use lapin::types::ShortString;
 
+use crate::client::bindings::Bindings;
 use crate::client::queues::{Delays, Queues};
 use crate::config::address::Address;
 
 const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum length of a queue name. AMQP allows 255 bytes, and the rest is reserved for Einmal's suffixes.
 const MAX_QUEUE_NAME_BYTES: usize = 220;
 
@@ -41,9 +44,12 @@ pub struct AmqpConfig {
     pub(crate) limits: Limits,
     pub(crate) name: String,
     pub(crate) queues: Option<Queues>,
+    pub(crate) bindings: Bindings,
     pub(crate) delays: Option<Delays>,
     pub(crate) order_key: OrderKey,
     pub(crate) replies: bool,
+    /// Whether the worker identifies messages by their delivery, so that a requeued copy must carry that ID.
+    pub(crate) keeps_delivery_ids: bool,
     pub(crate) tls: Tls,
 }
 
@@ -59,6 +65,7 @@ pub(crate) struct Login {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     pub(crate) prefetch: u16,
+    pub(crate) is_prefetch_set: bool,
     /// The timeout for connecting and for each response of the broker.
     pub(crate) connect: Duration,
     /// The timeout for closing the consumer.
@@ -101,7 +108,8 @@ impl AmqpConfig {
     pub fn builder(address: impl Into<String>, queue: impl Into<String>) -> AmqpConfigBuilder {
         let limits = Limits {
             prefetch: 256,
-            connect: SECOND * 10,
+            is_prefetch_set: false,
+            connect: CONNECT_TIMEOUT,
             close: SECOND * 20,
             consumer_timeout: SECOND * 1800,
         };
@@ -112,6 +120,7 @@ impl AmqpConfig {
             limits,
             name: None,
             queues: None,
+            bindings: Bindings::default(),
             delays: None,
             order_key: OrderKey::default(),
             replies: false,
@@ -158,6 +167,7 @@ impl fmt::Debug for AmqpConfig {
         let mut debug = f.debug_struct("AmqpConfig");
         debug.field("broker", &format_args!("{}", address.shown(address.nodes())));
         debug.field("queue", queue).field("limits", limits).field("queues", queues).field("delays", delays);
+        debug.field("bindings", &self.bindings);
         debug.field("order_key", order_key).field("replies", replies).finish_non_exhaustive()
     }
 }
@@ -172,6 +182,7 @@ pub struct AmqpConfigBuilder {
     limits: Limits,
     name: Option<String>,
     queues: Option<Queues>,
+    bindings: Bindings,
     delays: Option<Delays>,
     order_key: OrderKey,
     replies: bool,
@@ -214,6 +225,7 @@ impl AmqpConfigBuilder {
     /// prefetch below the worker's number of handlers leaves some handlers idle.
     pub const fn prefetch(mut self, messages: u16) -> Self {
         self.limits.prefetch = messages;
+        self.limits.is_prefetch_set = true;
         self
     }
 
@@ -256,6 +268,24 @@ impl AmqpConfigBuilder {
     /// nothing is declared, and the consumer waits for the queue to appear.
     pub fn declare(mut self, queues: Queues) -> Self {
         self.queues = Some(queues);
+        self
+    }
+
+    /// Binds the queue to `exchange` with `key`, which is a pattern such as `order.*` on a topic exchange. Call it once
+    /// for each binding. The user needs write permission on the queue, and read permission on the exchange.
+    ///
+    /// The consumer binds before it subscribes and again every 30 s, so a binding returns after its queue or its
+    /// exchange was deleted. While the broker refuses a binding, the consumer reports the health issue `bindings`,
+    /// and keeps consuming. It never removes a binding.
+    pub fn bind(mut self, exchange: impl Into<String>, key: impl Into<String>) -> Self {
+        self.bindings.keys.push((exchange.into(), key.into()));
+        self
+    }
+
+    /// Declares a durable exchange whenever the queue is [bound](Self::bind), which needs configure permission on the
+    /// exchange. An existing exchange is used as it is, and is reported if it has another type.
+    pub fn declare_exchange(mut self, name: impl Into<String>, kind: ExchangeKind) -> Self {
+        self.bindings.exchanges.push((name.into(), kind));
         self
     }
 
@@ -315,7 +345,9 @@ impl AmqpConfigBuilder {
     /// Fails if a setting is missing or out of range, or needs a feature of this crate that is not enabled. The error
     /// names the setting, and never shows the address, which contains a password.
     pub fn build(self) -> Result<AmqpConfig, InvalidSetting> {
-        let Self { address, login, queue, limits, name, queues, delays, order_key, replies, tls } = self;
+        let Self { address, login, queue, limits, name, queues, bindings, delays, order_key, replies, tls } =
+            self;
+        bindings.check()?;
         let within = InvalidSetting::unless_within::<Duration>;
         InvalidSetting::unless_within("prefetch", &limits.prefetch, 1..=u16::MAX)?;
         within("connect_timeout", &limits.connect, SECOND..=SECOND * 300)?;
@@ -348,9 +380,11 @@ impl AmqpConfigBuilder {
             limits,
             name,
             queues,
+            bindings,
             delays,
             order_key,
             replies,
+            keeps_delivery_ids: false,
             tls,
         })
     }

@@ -114,7 +114,8 @@ impl AmqpAck {
     /// `failed` is true if an attempt to handle it has just failed.
     async fn requeue(&mut self, delay: Duration, failed: bool) -> bool {
         let requeuer = &self.ack_context.requeuer;
-        if requeuer.uses_broker_delays() {
+        // Only a copy can carry the ID of a message that is identified by its delivery.
+        if requeuer.uses_broker_delays() && einmal::__private::delivery_id_header(&self.delivery).is_none() {
             // If the nack is lost with its channel, the broker redelivers the message anyway.
             if let Some(tag) = self.tag.take() {
                 self.mailbox.requeue(tag, failed);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use einmal::__private::fit_to_batches;
 use einmal::worker::{
     Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
 };
@@ -199,16 +200,21 @@ impl Adapter for AmqpConfig {
     }
 
     fn join(
-        self,
+        mut self,
         chosen: Chosen<DeadLetterQueue>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<AmqpWorker, InvalidSetting> {
+        let limits = &mut self.limits;
+        let prefetch = fit_to_batches(&chosen, "prefetch", limits.prefetch.into(), limits.is_prefetch_set);
+        limits.prefetch = u16::try_from(prefetch).unwrap_or(u16::MAX);
         let Chosen { mut settings, policy, letters: dead_letters, worker: worker_config, .. } = chosen;
         self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
         let queue = self.queue().to_owned();
         if self.order_key == crate::OrderKey::RoutingKey {
             einmal::__private::ignore_ordering_key(&mut settings, &queue);
         }
+        einmal::__private::warn_if_offsets_are_needed(&settings, "RabbitMQ");
+        self.keeps_delivery_ids = settings.id_sources().missing() == einmal::MissingIdPolicy::AtLeastOnce;
         settings = settings.consuming(move |source| source == queue).sending_replies(self.replies);
         let publisher = Arc::new(Publisher::new(Broker::new(&self)));
         let in_order = worker_config.lanes != Lanes::None;

@@ -1,5 +1,7 @@
 //! [`Consumer`], the settings of one worker of a service, for every kind of source.
 
+mod ids;
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +13,8 @@ use einmal::worker::{
     WorkerConfig,
 };
 use einmal::{
-    DedupStore, FingerprintPolicy, IdSource, Identify, InboxMode, InvalidSetting, Mode, ModeSwitch, Policy,
-    Scope, Settings,
+    DedupStore, FingerprintPolicy, IdSource, Identify, InboxMode, InvalidSetting, MissingIdPolicy, Mode,
+    ModeSwitch, Policy, Scope, Settings,
 };
 
 use crate::service::environment::PartKind;
@@ -66,6 +68,7 @@ pub struct Consumer<K: Source> {
     pub(crate) id_sources: Vec<IdSource>,
     /// The first header among `id_sources`.
     pub(crate) id_header: Option<String>,
+    missing_id: Option<MissingIdPolicy>,
     has_identify: bool,
     drain: Option<Duration>,
     changes: Vec<Change<K>>,
@@ -85,6 +88,7 @@ impl<K: Source> Consumer<K> {
             scope: None,
             id_sources: Vec::new(),
             id_header: None,
+            missing_id: None,
             has_identify: false,
             drain: None,
             changes: Vec::new(),
@@ -110,7 +114,9 @@ impl<K: Source> Consumer<K> {
     /// Reads the message ID from the JSON payload, at a JSON pointer such as `/id` or `/order/number`.
     ///
     /// This and [`id_header`](Self::id_header) replace the default sources. If you call them several times, the first
-    /// source that has an ID is used. A message without an ID is dead-lettered.
+    /// source that has an ID is used: to combine fields, call [`id_from_fields`](Self::id_from_fields). A message
+    /// without an ID is dead-lettered, unless you choose [`id_from_content`](Self::id_from_content) or
+    /// [`at_least_once`](Self::at_least_once).
     pub fn id_at(mut self, pointer: &str) -> Self {
         self.id_sources.push(IdSource::json_pointer(pointer));
         self
@@ -123,7 +129,7 @@ impl<K: Source> Consumer<K> {
         self
     }
 
-    /// Sets any other way to find message IDs, overriding [`id_at`](Self::id_at) and [`id_header`](Self::id_header).
+    /// Sets any other way to find message IDs, overriding [`id_at`](Self::id_at) and the other ID settings.
     ///
     /// `identify` is used as it is, whereas the other ID settings of a consumer are [strict](Identify::strict_json).
     /// A program that moves to `Service` therefore keeps its IDs if it passes its previous value here.
@@ -293,10 +299,10 @@ impl<K: Source> Consumer<K> {
 
     /// Adds the settings that apply to a single delivery to those of a test harness.
     pub(crate) fn apply_to(self, mut settings: Settings) -> Settings {
-        let Self { source, id_sources, changes, .. } = self;
+        let Self { source, id_sources, missing_id, changes, .. } = self;
         let (is_jobs, identify) = (source.job_queue().is_some(), settings.id_sources().clone());
-        if !id_sources.is_empty() {
-            settings = settings.identify(Identify::new(id_sources).strict_json());
+        if let Some(chosen) = ids::chosen(id_sources, missing_id) {
+            settings = settings.identify(chosen.strict_json());
         }
         let settings = WorkerBuilder::new(source, WorkerConfig::default()).apply_to(settings, |builder| {
             changes.into_iter().fold(builder, |builder, change| change(builder))
@@ -313,10 +319,13 @@ impl<K: Source> Consumer<K> {
 
     /// Builds the worker, and adds it to the service.
     fn build(self, wiring: &mut Wiring, handler: ErasedHandler) -> anyhow::Result<()> {
-        let Self { source, dead_letters, scope, id_sources, has_identify, drain, changes, .. } = self;
+        let Self {
+            source, dead_letters, scope, id_sources, missing_id, has_identify, drain, changes, ..
+        } = self;
         source.check()?;
         let (name, is_jobs, hook) = (source.describe(), source.job_queue().is_some(), source.span_fields());
-        warn_of_unused(&name, is_jobs, scope.as_deref(), has_identify, &id_sources);
+        let identify = ids::chosen(id_sources, missing_id);
+        warn_of_unused(&name, is_jobs, scope.as_deref(), has_identify, identify.is_some());
         let scope = scope.filter(|_| !is_jobs);
         let declared_scope = scope.as_deref().unwrap_or(source.scope()).to_owned();
         let drain = drain.unwrap_or(wiring.drain);
@@ -334,9 +343,7 @@ impl<K: Source> Consumer<K> {
             builder = builder.scope(scope?);
         }
         if !is_jobs {
-            let identify =
-                if id_sources.is_empty() { Identify::default() } else { Identify::new(id_sources) };
-            builder = builder.identify(identify.strict_json());
+            builder = builder.identify(identify.unwrap_or_default().strict_json());
             // A store without a queue can't hold dead letters, so they need the broker's destination.
             builder = match wiring.store.queue() {
                 Some(_) => builder.dead_letters(dead_letters).store_dead_letters(),
@@ -377,22 +384,18 @@ fn cannot_start(error: anyhow::Error, name: &str) -> anyhow::Error {
     error.context(format!("{name} can't start"))
 }
 
-fn warn_of_unused(
-    name: &str,
-    is_jobs: bool,
-    scope: Option<&str>,
-    has_identify: bool,
-    id_sources: &[IdSource],
-) {
+fn warn_of_unused(name: &str, is_jobs: bool, scope: Option<&str>, has_identify: bool, has_id_settings: bool) {
     if is_jobs && scope.is_some() {
         tracing::warn!("`scope` has no effect on {name}: enqueue through `Jobs::in_scope` instead");
     }
-    if is_jobs && (has_identify || !id_sources.is_empty()) {
+    if is_jobs && (has_identify || has_id_settings) {
         tracing::warn!(
-            "`id_at`, `id_header` and `identify` have no effect on {name}, because each job has its own ID"
+            "ID settings such as `id_at`, `id_header` and `identify` have no effect on {name}, because each job has its own ID"
         );
-    } else if has_identify && !id_sources.is_empty() {
-        tracing::warn!("`id_at` and `id_header` have no effect on {name}, because `identify` overrides them");
+    } else if has_identify && has_id_settings {
+        tracing::warn!(
+            "ID settings such as `id_at` and `id_header` have no effect on {name}, because `identify` overrides them"
+        );
     }
 }
 

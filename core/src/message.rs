@@ -2,6 +2,7 @@
 
 pub(crate) mod cloud_event;
 pub(crate) mod delivery;
+pub(crate) mod delivery_id;
 pub(crate) mod expiry;
 pub(crate) mod fingerprint;
 pub mod format;

@@ -121,6 +121,17 @@ pub fn ignore_ordering_key(settings: &mut Settings, key: &str) {
     settings.ignored_key = Some(key.into());
 }
 
+/// For the adapter of a `broker` whose messages have no offset: warns of a setting that identifies messages by it.
+pub fn warn_if_offsets_are_needed(settings: &Settings, broker: &str) {
+    if let Some(setting) = settings.identify.needs_offsets(settings.tombstones) {
+        tracing::warn!(
+            scope = settings.scope.as_ref().map(display),
+            "`{setting}` has no effect, because {broker} messages have no offset, so a message without an ID does not \
+             run: use `MissingIdPolicy::AtLeastOnce` or `MissingIdPolicy::Content`"
+        );
+    }
+}
+
 impl Settings {
     /// Creates settings for `scope`, with [`Identify::default`], [`FingerprintPolicy::Message`], the default
     /// [`Policy`], no dead-letter queue, and the mode [`Enforce`](crate::Mode::Enforce).
@@ -420,7 +431,7 @@ impl Settings {
             queue,
             origins,
             recover: self.recover,
-            leases: Leases::new(client.clone(), recovers),
+            leases: Leases::new(client.clone(), self.policy, recovers),
             client,
             observer: Observer::new(&scope_label),
             dead_letters: Publisher::new(routes, self.originals),

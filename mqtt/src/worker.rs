@@ -52,6 +52,7 @@ impl Adapter for MqttConfig {
             // The queue already provides this order.
             chosen.worker.lanes = Lanes::None;
         }
+        einmal::__private::warn_if_offsets_are_needed(&chosen.settings, "MQTT");
         let intake = JobIntake::join("mqtt:", self.bound, chosen, worker)?;
         let reason = format!("connecting to the MQTT broker {}", self.connection.address());
         intake.worker().health().issue(IssueKind::MqttBroker).fail_readiness(reason);

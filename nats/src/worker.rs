@@ -90,8 +90,10 @@ impl Adapter for NatsConfig {
         settings = settings.consuming(move |source| source.starts_with(&prefix));
         einmal::__private::ignore_ordering_key(&mut settings, &self.stream);
         settings = settings.reading_log(NatsLog(self.clone()));
-        let source =
-            Source::new(self, dead_letters.clone(), Some(chosen.policy), settings.id_sources().clone());
+        einmal::__private::warn_if_offsets_are_needed(&settings, "NATS");
+        // The source skips the server's delete markers, unless they have an ID of their own.
+        let identify = settings.id_sources().clone().or(einmal::MissingIdPolicy::DeadLetter);
+        let source = Source::new(self, dead_letters.clone(), Some(chosen.policy), identify);
         if let Some(subject) = dead_letters {
             subject::check("dead_letters", &subject)?;
             settings = settings.dead_letters(Publisher { connector: Arc::clone(&source.connector), subject });

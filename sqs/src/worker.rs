@@ -70,6 +70,7 @@ impl Adapter for SqsConfig {
         let policy = chosen.policy.or_retention(DEFAULT_RETENTION);
         let queue = self.queue().to_owned();
         let mut settings = chosen.settings.policy(policy).consuming(move |source| source == queue);
+        einmal::__private::warn_if_offsets_are_needed(&settings, "SQS");
         if let Some(queue) = &chosen.letters {
             settings = settings.dead_letters(SqsDeadLetters::new(&self, queue.clone())?);
         }

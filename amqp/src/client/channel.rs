@@ -150,6 +150,7 @@ impl ConsumerState {
         // Ask again on each connection, because the permissions or the broker may have changed.
         self.inspection().are_stats_refused = false;
         Box::pin(self.inspect(&monitor_channel)).await?;
+        let is_bound = self.bind(connection).await?;
         // Set the prefetch before subscribing, or the broker would deliver the whole queue.
         let prefetch = self.ack_context.window.start_channel();
         self.broker.with_timeout(channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
@@ -175,6 +176,7 @@ impl ConsumerState {
             ended = self.dispatch_and_acknowledge(&mut deliveries) => ended,
             lost = self.subscribe_while_store_is_available(&channel, &subscription, consumers) => Err(lost),
             lost = self.monitor(connection, &monitor_channel, &subscription) => Err(lost),
+            lost = self.keep_bound(connection, is_bound) => Err(lost),
         };
         self.clear_channel_issues();
         deliveries.mailbox.end();
@@ -282,6 +284,10 @@ impl ConsumerState {
         let delivery =
             message::take(Arc::clone(&self.config.queue), &self.config.order_key, &mut lapin_delivery);
         let delivery = self.origin.get().cloned().into_iter().fold(delivery, Delivery::with_origin);
+        let delivery = match self.config.keeps_delivery_ids {
+            true => einmal::__private::keep_delivery_id(delivery),
+            false => delivery,
+        };
         deliveries.acks.delivered(lapin_delivery.acker);
         deliveries.subscription.count_delivery();
         let (risk, previous_rescue) =

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use einmal::__private::delivery_id_header;
 use einmal::Delivery;
 use lapin::BasicProperties;
 use tokio::time::{Instant, sleep};
@@ -70,13 +71,15 @@ impl Requeuer {
     /// Publishes a copy to the delay queue that [`Delays::choose`] selects for `delay`, and returns whether the
     /// broker confirmed it.
     pub(crate) async fn publish_to_delay_queue(&self, delivery: &Delivery, delay: Duration) -> bool {
-        let Some(delays) = self.delays.as_ref().filter(|_| self.may_republish()) else { return false };
+        let has_queues = self.may_republish() && !self.uses_broker_delays();
+        let Some(delays) = self.delays.as_ref().filter(|_| has_queues) else { return false };
         let paused_until = || self.paused_until.lock().unwrap_or_else(PoisonError::into_inner);
         if paused_until().is_some_and(|until| Instant::now() < until) {
             return false;
         }
         let to = Delays::queue(&self.queue, delays.choose(delay));
-        let publish = self.publish(&to, delivery, republish_properties(delivery, Vec::new())).await;
+        let properties = republish_properties(delivery, delivery_id_header(delivery));
+        let publish = self.publish(&to, delivery, properties).await;
         if let Err(error) = &publish {
             tracing::warn!(queue = %self.queue, %error, "a message could not be published to its delay queue, and waits in the worker");
             *paused_until() = Some(Instant::now() + FAILURE_PAUSE);
@@ -86,7 +89,7 @@ impl Requeuer {
 
     /// Publishes a copy to the end of the message's own queue, which resets its delivery count.
     pub(crate) async fn republish_to_tail(&self, delivery: &Delivery) -> Result<(), PublishError> {
-        let mut properties = republish_properties(delivery, Vec::new());
+        let mut properties = republish_properties(delivery, delivery_id_header(delivery));
         let message = delivery.original::<AmqpMessage>();
         if let Some(expiration) = message.and_then(|message| message.properties.expiration().clone()) {
             properties = properties.with_expiration(expiration);

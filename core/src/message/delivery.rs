@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::clock::Timestamp;
+use crate::message::delivery_id::DeliveryId;
 use crate::message::format::{Event, OriginalId, Part, View};
 use crate::message::origin::Origin;
 use crate::message::{expiry, trace_context};
@@ -100,6 +101,7 @@ pub struct Delivery(Arc<Parts>);
 
 #[derive(Clone)]
 struct Parts {
+    id: DeliveryId,
     size: usize,
     payload: Option<Bytes>,
     json: Option<Bytes>,
@@ -137,6 +139,7 @@ impl Delivery {
         let (key, headers, attempt_hint, sent_at, original) = (None, Vec::new(), None, None, None);
         let size = payload.as_ref().map_or(0, Bytes::len);
         Self(Arc::new(Parts {
+            id: DeliveryId::new(),
             size,
             payload,
             json: None,
@@ -233,6 +236,15 @@ impl Delivery {
     #[must_use]
     pub fn with_json(self, json: Bytes) -> Self {
         self.change(|parts| parts.json = Some(json))
+    }
+
+    pub(super) fn delivery_id(&self) -> DeliveryId {
+        self.0.id
+    }
+
+    pub(super) fn with_delivery_id(mut self, id: DeliveryId) -> Self {
+        Arc::make_mut(&mut self.0).id = id;
+        self
     }
 
     pub(crate) fn with_position(self, position: Position) -> Self {

@@ -5,7 +5,7 @@
 
 mod canonical;
 mod decoded;
-mod event_type;
+pub(super) mod event_type;
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;

@@ -2,6 +2,7 @@
 //! determine what happens to messages without an ID or without a payload.
 
 mod decoded;
+mod derived;
 mod event_id;
 mod frameworks;
 mod identity;
@@ -77,6 +78,36 @@ pub enum MissingIdPolicy {
     Position,
     /// Stop the worker with an error, and leave the message unsettled.
     Fail,
+    /// Use a hash of the content, so that equal messages are duplicates. **A message that is repeated on purpose
+    /// within the retention is dropped**, such as a second `{"state":"ON"}`.
+    ///
+    /// The content is the payload's bytes, the [key](Delivery::key), the Kafka or SNS topic, and a header that
+    /// [states a type](crate::FingerprintPolicy::Message). The key is the MQTT topic, the routing key or the NATS
+    /// subject. An event in a list is identified by its own data.
+    Content,
+    /// Give each delivery an ID of its own. The message keeps it through retries, the store's queue, dead letters and
+    /// redrives, but **a message that is sent twice runs twice**.
+    ///
+    /// A redelivery has the same ID on Kafka, NATS and SQS. On RabbitMQ and MQTT, a message that was not acknowledged
+    /// before a crash or a lost connection returns with a new ID. On RabbitMQ, a message that kills its process is
+    /// therefore not recognized as a crash loop.
+    ///
+    /// In your own loop, retry with the same [`Delivery`] or a clone of it.
+    #[doc(alias = "PerDelivery")]
+    AtLeastOnce,
+}
+
+impl MissingIdPolicy {
+    const fn derives_id(self) -> bool {
+        matches!(self, Self::Content | Self::AtLeastOnce)
+    }
+}
+
+/// Replaces the advice in the error for a message without an ID, for a receiver that has other settings than a consumer.
+#[must_use]
+pub const fn with_id_choices(mut identify: Identify, choices: &'static str) -> Identify {
+    identify.choices = Some(choices);
+    identify
 }
 
 /// Extracts message IDs by trying a list of sources in order. The first source that contains an ID is used.
@@ -108,6 +139,8 @@ pub struct Identify {
     shared_across_origins: bool,
     normalized: bool,
     strict_json: bool,
+    /// See [`with_id_choices`].
+    choices: Option<&'static str>,
 }
 
 /// Uses the locations where common producers put an ID by default:
@@ -164,6 +197,7 @@ impl Identify {
             shared_across_origins: false,
             normalized: false,
             strict_json: false,
+            choices: None,
         }
     }
 
@@ -244,10 +278,29 @@ impl Identify {
         self.missing
     }
 
+    /// Returns whether `delivery` is certain to have the same ID after its broker has requeued it.
+    pub(crate) fn keeps_id_in_requeue(&self, delivery: &Delivery) -> bool {
+        self.missing != MissingIdPolicy::AtLeastOnce || delivery.survives_requeue()
+    }
+
+    /// Names the setting that works only for messages with an offset, if there is one.
+    pub(crate) fn needs_offsets(&self, tombstones: Tombstones) -> Option<&'static str> {
+        if self.missing == MissingIdPolicy::Position {
+            Some("MissingIdPolicy::Position")
+        } else if self.missing.derives_id() {
+            None
+        } else if self.sources.iter().any(|source| matches!(source, IdSource::Position)) {
+            Some("IdSource::Position")
+        } else {
+            (tombstones == Tombstones::Run).then_some("Tombstones::Run")
+        }
+    }
+
     /// Rejects sources that can never yield an ID, because every message would be dead-lettered.
     pub(crate) fn check(&self) -> Result<(), InvalidSetting> {
         let problem = |problem: String| Err(InvalidSetting::new("identify", problem));
-        if self.sources.is_empty() && self.missing != MissingIdPolicy::Position {
+        if self.sources.is_empty() && self.missing != MissingIdPolicy::Position && !self.missing.derives_id()
+        {
             return problem("must have at least one source of message IDs".to_owned());
         }
         for source in &self.sources {
@@ -260,6 +313,11 @@ impl Identify {
                 {
                     return problem(format!("{INVALID_POINTER}, not {pointer:?}"));
                 }
+                IdSource::JsonFields(pointers)
+                    if pointers.is_empty() || !pointers.iter().all(|pointer| is_pointer(pointer)) =>
+                {
+                    return problem(format!("{INVALID_POINTER}, not {pointers:?}"));
+                }
                 _ => {}
             }
         }
@@ -269,11 +327,14 @@ impl Identify {
     /// Returns the ID of `delivery`.
     ///
     /// # Errors
-    /// Fails if no source contains an ID and the [`MissingIdPolicy`] is not to use the position, if a source contains
+    /// Fails if no source contains an ID and the [`MissingIdPolicy`] provides none either, if a source contains
     /// an unusable ID, or if a [lookup](IdSource::lookup) does not complete immediately.
     pub fn identify(&self, delivery: &Delivery) -> Result<MessageId, NoId> {
         match self.find(delivery, self.missing).now_or_never() {
-            Some(Ok(found)) => found.map(|found| found.id),
+            Some(Ok(found)) => found.map(|found| found.id).map_err(|no_id| {
+                let choices = self.choices.filter(|_| identity::never_had_id(&no_id, delivery));
+                no_id.with_hint(choices)
+            }),
             Some(Err(not_now)) => Err(NoId::NotNow(not_now)),
             None => Err(NoId::NotNow(NotNow::new("the lookup did not complete immediately"))),
         }

@@ -20,7 +20,13 @@ use crate::flow::Message;
 use crate::flow::batch::BatchMember;
 use crate::flow::claim::Claimed;
 use crate::flow::disposition::{Later, Settled, Unsettled};
+use crate::policy::Field;
+use crate::store::queue::MAX_RUN;
+use crate::store::queued_entry::EntryKind;
 use crate::unwind::caught_at;
+
+/// How long a batch waits for the other entries that were taken from the store with its first.
+const RUN_LINGER: Duration = Duration::from_millis(10);
 
 /// A message with its ack and its share of the budget. If it is dropped without being settled, it is counted as
 /// unsettled.
@@ -110,8 +116,16 @@ impl InFlight {
     pub(super) async fn wait_for_batch(&mut self, batch_len: usize, arrived: &Notify) -> bool {
         let (flow, closing) = (&self.shared.flow, self.closing());
         let Some((max, wait)) = self.shared.batch(flow.mode.get()) else { return false };
+        if batch_len >= max {
+            return false;
+        }
+        // The store hands out a key's next entries only after these, so lingering would add none.
+        let run = self.message.queued().filter(|entry| entry.run.lane.is_some());
+        let wait = if run.is_some() { wait.min(RUN_LINGER) } else { wait };
         let left = (self.received_at + wait).saturating_sub(flow.clock.monotonic());
-        if batch_len >= max || left.is_zero() {
+        if left.is_zero() {
+            let is_full_run = batch_len >= MAX_RUN && run.is_some_and(|entry| entry.kind == EntryKind::Job);
+            self.warn_if_capped(max, is_full_run);
             return false;
         }
         let _scheduled = flow.client.activity.progressing();
@@ -121,6 +135,25 @@ impl InFlight {
             () = flow.clock.sleep(left) => true,
             () = closing.requested() => false,
         }
+    }
+
+    /// Reports the limits that are not known in advance to keep a batch from reaching the size that the user has set.
+    fn warn_if_capped(&self, max: usize, is_full_run: bool) {
+        let Shared { flow, budget, small_batch_warning, .. } = &*self.shared;
+        if !flow.policy.is_set(Field::Batch) || small_batch_warning.is_completed() {
+            return;
+        }
+        let (in_flight, bytes, _) = budget.usage();
+        let cause = if is_full_run {
+            "ordered jobs and MQTT messages are read 32 for each key at a time: lower `batch`"
+        } else if in_flight < max && bytes >= budget.limits().bytes {
+            "fewer fit into `limits.bytes`: raise that limit, or lower `batch`"
+        } else {
+            return;
+        };
+        small_batch_warning.call_once(|| {
+            tracing::warn!(scope = %flow.identifier.scope, "batches can't reach {max} messages, because {cause}");
+        });
     }
 
     /// Returns the signal that no more work may start for this delivery.
@@ -174,8 +207,10 @@ impl InFlight {
     /// Requeues the delivery at its broker, to be redelivered after about `delay`. Returns whether the broker
     /// accepted that.
     pub(super) async fn return_later(&mut self, reason: Later, delay: Duration) -> bool {
+        // Under a new ID, its attempts would start again, and never end.
+        let keeps_id = self.shared.flow.identifier.identify.keeps_id_in_requeue(&self.message.delivery);
         // An entry of the store needs its delay even if the rest of its run was handed back.
-        let may_return = self.message.is_queued() || !self.assignment.closing.is_cancelled();
+        let may_return = self.message.is_queued() || keeps_id && !self.assignment.closing.is_cancelled();
         let Some(ack) = self.ack.as_mut().filter(|_| may_return) else {
             return false;
         };

@@ -22,11 +22,24 @@ const EPOCH: &str = "@1970-01-02 00:00:00";
 
 const FULL: &str = "the disk is almost full";
 const INVALID: [&str; 4] =
-    [" ", "not JSON", r#"{"id":"no sensor"}"#, r#"{"id":"huge","sensor":"0","value":1.7e308}"#];
+    [" ", "not JSON", r#"{"id":"text","value":"hot"}"#, r#"{"id":"huge","sensor":"0","value":1.7e308}"#];
 
 #[test]
 fn guide_shows_this_program() {
     assert!(include_str!("../../../docs/guides/edge.md").contains(include_str!("../src/main.rs")));
+}
+
+#[test]
+fn equal_readings_without_an_id_are_all_forwarded_in_order() {
+    let Some(program) = mosquitto::program_or_skip() else { return };
+    let (broker, directory) = (broker(&program), tempfile::tempdir().unwrap());
+    let uplink = broker.subscribe("readings", "%p").unwrap();
+    let mut gateway = Gateway::start(directory.path(), &broker, &broker.address(), None);
+    gateway.until("the subscription", |_| broker.log().contains("sensors/#"));
+    let sent = [r#"{"contact":true,"linkquality":87}"#, r#"{"contact":false,"linkquality":87}"#].repeat(40);
+    broker.publish("sensors/door", &sent, &[]).unwrap();
+    gateway.until("the readings", |_| uplink.lines().len() >= sent.len());
+    assert_eq!(uplink.lines(), sent);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -81,7 +94,8 @@ async fn check(disk: &Path, received: &[usize], count: usize) {
         let sent: Vec<_> = (sensor..count).step_by(SENSORS).collect();
         let arrived: Vec<_> = received.iter().copied().filter(|number| number % SENSORS == sensor).collect();
         assert_eq!(arrived, sent, "the readings of sensor {sensor}");
-        let totals = store.view("totals").unwrap().get(sensor.to_string().as_bytes()).unwrap().unwrap();
+        let totals =
+            store.view("totals").unwrap().get(format!("sensors/{sensor}").as_bytes()).unwrap().unwrap();
         let totals: (usize, f64) = serde_json::from_slice(&totals).unwrap();
         assert_eq!(totals, (sent.len(), sent.iter().sum::<usize>() as f64), "the totals of sensor {sensor}");
     }

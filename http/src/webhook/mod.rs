@@ -25,7 +25,7 @@ pub use events::Event;
 #[cfg(feature = "webhook-keys")]
 pub use fetch::{Fetch, FetchError};
 pub use providers::Provider;
-pub use receiver::{WebhookReceiver, WebhookReceiverBuilder};
+pub use receiver::{TENANT_HEADER, WebhookReceiver, WebhookReceiverBuilder};
 pub use response::Answer;
 pub use verify::{Refused, Verified, Webhook};
 

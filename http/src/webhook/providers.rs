@@ -11,7 +11,7 @@ mod custom;
 mod discord;
 mod event_grid;
 mod hubspot;
-mod ids;
+pub(super) mod ids;
 mod legacy_json;
 mod meta;
 #[cfg(feature = "webhook-keys")]
@@ -38,7 +38,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::connect::{trimmed, unquoted};
-use einmal::{Clock, InvalidSetting};
+use einmal::{Clock, InvalidSetting, MissingIdPolicy};
 use http::{Method, StatusCode};
 
 use self::ids::hash;
@@ -50,7 +50,7 @@ pub(super) const HOUR: Duration = Duration::from_secs(3600);
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The timeout for an async check. Few senders wait longer, and any unauthenticated request can start a check.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The function that verifies a webhook and extracts its events.
 #[derive(Clone)]
@@ -98,6 +98,7 @@ pub struct Provider {
     pub(crate) comes_back: bool,
     pub(crate) max_body: usize,
     body_as_id: bool,
+    pub(super) missing_id: MissingIdPolicy,
     strict_json: bool,
     /// The minute in which the warning about a fallback ID was last logged. See `legacy_json`.
     warned_in_minute: Arc<AtomicU64>,
@@ -253,6 +254,7 @@ impl Provider {
             comes_back: true,
             max_body: 1 << 20,
             body_as_id: false,
+            missing_id: MissingIdPolicy::DeadLetter,
             strict_json: false,
             warned_in_minute: Arc::default(),
             result_content_type: None,
@@ -304,7 +306,18 @@ impl Provider {
     /// body from the sender is unique.
     #[must_use]
     pub const fn or_body_as_id(mut self) -> Self {
-        self.body_as_id = true;
+        (self.body_as_id, self.missing_id) = (true, MissingIdPolicy::DeadLetter);
+        self
+    }
+
+    /// Gives each delivery of an event without an ID its own ID, so that **a sender's retry runs again**. Use this if
+    /// different events have equal bodies, as Mollie's do, and let the handler fetch the current state.
+    ///
+    /// In `accept` mode, the event keeps its ID through retries, dead letters and redrives. In `wait` mode, each
+    /// request is a first attempt. Of this and [`or_body_as_id`](Self::or_body_as_id), the last call applies.
+    #[must_use]
+    pub const fn or_at_least_once(mut self) -> Self {
+        (self.body_as_id, self.missing_id) = (false, MissingIdPolicy::AtLeastOnce);
         self
     }
 

@@ -12,6 +12,7 @@ mod ordering;
 mod origin;
 mod redrive;
 mod refusals;
+mod tenants;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -24,8 +25,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use einmal::worker::HealthCell;
 use einmal::{
-    Clock, DeadLetter, DeadLetterReason, DeadLetters, Delivery, Disposition, Header, Later, Mode, ModeSwitch,
-    Origin, Position, Settled, Unsettled, UnusableMessages,
+    Clock, DeadLetter, DeadLetterReason, DeadLetters, Delivery, Disposition, Header, IdSource, Identify,
+    Later, Mode, ModeSwitch, Origin, Position, Settled, Unsettled, UnusableMessages,
 };
 use futures_util::future::BoxFuture;
 use http::request::Parts;
@@ -36,6 +37,8 @@ use tracing::Instrument;
 
 use self::accept::Admission;
 pub use self::builder::WebhookReceiverBuilder;
+pub use self::tenants::TENANT_HEADER;
+use self::tenants::{Sender, Tenants};
 use super::cloud_events;
 use super::events::Event;
 use super::providers::Provider;
@@ -99,7 +102,8 @@ pub struct WebhookReceiver(Arc<ReceiverState>);
 
 /// The state shared by all clones of a receiver.
 struct ReceiverState {
-    provider: Provider,
+    provider: Arc<Provider>,
+    tenants: Option<Arc<Tenants>>,
     position: Position,
     clock: Arc<dyn Clock>,
     max_body: usize,
@@ -124,6 +128,17 @@ type ProcessEvent = dyn Fn(Delivery) -> BoxFuture<'static, Disposition> + Send +
 
 /// Carries the ID that the provider extracted to the `IdSource` that identifies the delivery.
 struct EventId(String);
+
+/// Returns where the events of `provider` have their ID.
+fn id_sources(provider: &Provider) -> Identify {
+    let source = match provider.cloud_events {
+        true => IdSource::cloud_events(),
+        false => IdSource::custom(|delivery| delivery.original::<EventId>().map(|EventId(id)| id.clone())),
+    };
+    let choices = "if these events have no ID, add `.or_body_as_id()` to the provider, which drops equal bodies, or \
+        `.or_at_least_once()`, which runs every delivery";
+    einmal::__private::with_id_choices(Identify::new([source]).or(provider.missing_id), choices)
+}
 
 impl fmt::Debug for WebhookReceiver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -171,10 +186,9 @@ async fn receive<B>(endpoint: Arc<ReceiverState>, request: Request<B>) -> Result
 where
     B: http_body::Body<Data = Bytes> + Send,
 {
-    let provider = &endpoint.provider;
     let (parts, body) = request.into_parts();
     if parts.method != Method::POST {
-        return handle_other_method(&endpoint, &parts);
+        return handle_other_method(&endpoint, &parts).await;
     }
     // 1. Buffer the body exactly as it was signed.
     let body = match body::read(body, endpoint.max_body, pending()).await {
@@ -188,6 +202,8 @@ where
     // 2. Verify the sender.
     let webhook =
         Webhook { uri: &parts.uri, headers: &parts.headers, body: &body, at: endpoint.clock.wall() };
+    let sender = Sender::find(&endpoint, &webhook).await?;
+    let provider = &*sender.provider;
     let verified = provider.verify(&webhook, &*endpoint.clock).await;
     if matches!(verified, Ok(Verified::Event(_) | Verified::Events(_))) {
         metrics::counter!(names::WEBHOOKS_VERIFIED, "scope" => Arc::clone(endpoint.position.source()))
@@ -200,11 +216,7 @@ where
         Ok(Verified::Handshake(reply)) => return Ok(reply.response()),
         Err(Refused::Events) => {
             endpoint.unusable.record(&Refused::Events.to_string());
-            let whole = delivery(
-                Event::new(None, body),
-                &endpoint.position,
-                &forwarded_headers(provider, &parts.headers),
-            );
+            let whole = delivery(Event::new(None, body), &endpoint.position, &sender.headers(&parts.headers));
             return dead_letter_whole_body(&endpoint, whole).await.map(|()| provider.received.response());
         }
         Err(refused) => return Err(refuse(&endpoint, refused)),
@@ -213,9 +225,12 @@ where
     // In `accept` mode, a webhook whose sender does not retry is lost if it is refused. Such a webhook is accepted
     // even during a drain.
     let is_only_delivery = !provider.comes_back && matches!(endpoint.receiver_mode, ReceiverMode::Accept(_));
-    let (headers, origin) =
-        (forwarded_headers(provider, &parts.headers), origin::from_path(parts.uri.path()));
-    let processed = process_events(Arc::clone(&endpoint), events, headers, origin, is_only_delivery).await;
+    let headers = sender.headers(&parts.headers);
+    let origin =
+        if sender.tenant.is_some() { origin::of_tenants() } else { origin::from_path(parts.uri.path()) };
+    let processed =
+        process_events(Arc::clone(&endpoint), sender.clone(), events, headers, origin, is_only_delivery)
+            .await;
     if let (Err(problem), true) = (&processed, is_only_delivery) {
         accept::report_lost(&endpoint, problem);
     }
@@ -225,6 +240,7 @@ where
 /// Stores or handles the events on a separate task, which a disconnect does not cancel.
 async fn process_events(
     endpoint: Arc<ReceiverState>,
+    sender: Sender,
     events: Vec<Event>,
     headers: Vec<Header>,
     origin: Origin,
@@ -243,12 +259,14 @@ async fn process_events(
     };
     let work = async move {
         let _guards = (permit, task_token);
-        let events = events
-            .into_iter()
-            .map(|event| delivery(event, &endpoint.position, &headers).with_origin(origin.clone()));
+        let events = events.into_iter().map(|event| {
+            sender.qualify(delivery(event, &endpoint.position, &headers)).with_origin(origin.clone())
+        });
         match &endpoint.receiver_mode {
             ReceiverMode::Wait(process) => handle(process, events).await,
-            ReceiverMode::Accept(admission) => admission.accept(&endpoint, events).await.map(|()| None),
+            ReceiverMode::Accept(admission) => {
+                admission.accept(&endpoint, &sender, events).await.map(|()| None)
+            }
         }
     };
     tokio::spawn(work.instrument(tracing::Span::current())).await.map_err(|_| problem::draining())?
@@ -274,12 +292,15 @@ async fn handle(
 }
 
 /// Responds to a request that is not a POST: either a handshake, or 405.
-fn handle_other_method<B>(endpoint: &ReceiverState, parts: &Parts) -> Result<Response<Body<B>>, Problem> {
-    let provider = &endpoint.provider;
+async fn handle_other_method<B>(
+    endpoint: &ReceiverState,
+    parts: &Parts,
+) -> Result<Response<Body<B>>, Problem> {
+    let (body, at) = (&Bytes::new(), endpoint.clock.wall());
+    let webhook = Webhook { uri: &parts.uri, headers: &parts.headers, body, at };
+    let provider = Sender::find(endpoint, &webhook).await?.provider;
     if let Some((_, handshake)) = provider.handshakes.iter().find(|(method, _)| *method == parts.method) {
-        let (body, at) = (&Bytes::new(), endpoint.clock.wall());
-        let result = handshake(&Webhook { uri: &parts.uri, headers: &parts.headers, body, at });
-        return result.map(|reply| reply.response()).map_err(|refused| {
+        return handshake(&webhook).map(|reply| reply.response()).map_err(|refused| {
             refusals::report(endpoint, "handshake", refused);
             refusal_problem(refused)
         });

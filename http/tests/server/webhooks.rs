@@ -10,6 +10,7 @@ mod harness;
 mod presets;
 #[cfg(feature = "webhook-keys")]
 mod public_keys;
+mod tenants;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -2,13 +2,16 @@
 
 use std::future::ready;
 
-use einmal::{Context, Failure, MemoryStore};
+use einmal::{Context, Failure, Identify, MemoryStore, MissingIdPolicy};
 use einmal_mqtt::MqttWorker;
+use einmal_test_support::logs::Logs;
+use einmal_testkit::{Fault, FaultyStore, Method};
+use einmal_tests::running::Runs;
 use tokio_util::sync::CancellationToken;
 
 use crate::fixture::{
-    Handled, config, connections, reading, send, server, start, subscribed, until_acked, until_cleared,
-    until_reported,
+    Handled, builder, config, connections, reading, send, server, start, subscribed, until_acked,
+    until_cleared, until_reported,
 };
 
 #[tokio::test]
@@ -111,4 +114,33 @@ async fn message_with_qos_0_is_handled_and_reported() {
     server.publish("sensors/b", [reading(1)], &["-q", "0"]).unwrap();
     handled.assert_becomes(&gateway, 0..2).await;
     gateway.until_degraded(r#""sensors/b" arrived with QoS 0"#).await.unwrap();
+}
+
+#[tokio::test]
+async fn messages_without_an_id_follow_the_policy_even_if_their_write_is_repeated() {
+    use MissingIdPolicy::{AtLeastOnce, Content, Position};
+    for (policy, expected) in [(AtLeastOnce, 4), (Content, 3), (Position, 0)] {
+        let Some(server) = server("") else { return };
+        let (logs, runs) = (Logs::default(), Runs::default());
+        let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+        let store = FaultyStore::new(MemoryStore::default());
+        store.faults().at(Method::SettleMany, 1, Fault::ErrorAfter);
+        let builder = builder(config(server.address())).identify(Identify::new([]).or(policy));
+        let gateway = subscribed(builder.build(store, runs.counter()).unwrap()).await;
+        assert_eq!(logs.count(&["MQTT messages have no offset"]), usize::from(policy == Position));
+        for (topic, payload) in
+            [("sensors/a", "ON"), ("sensors/a", "ON"), ("sensors/b", "ON"), ("sensors/a", "")]
+        {
+            server.publish(topic, [payload], &[]).unwrap();
+        }
+        until_acked(&gateway, &server, 4).await;
+        gateway.until("the handler", || Ok(runs.ids() >= expected)).await.unwrap();
+        let summary = gateway.stop().await.unwrap();
+        // The repeated write finds the messages that it has stored already.
+        assert_eq!(
+            (runs.ids(), runs.again(), summary.duplicate > 0),
+            (expected, 0, expected > 0),
+            "{policy:?}"
+        );
+    }
 }

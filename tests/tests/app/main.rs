@@ -7,6 +7,7 @@
     reason = "tests report failures by panicking"
 )]
 
+mod batches;
 mod brokers;
 mod environment;
 mod http_on_redis;
@@ -16,8 +17,10 @@ mod postgres_handlers;
 mod pull;
 mod rebuild;
 mod retries;
+mod routing_keys;
 mod settings;
 mod wide_numbers;
+mod without_ids;
 
 use einmal_test_support::handlers as handler_common;
 use einmal_test_support::http as http_common;

@@ -45,11 +45,13 @@ on_both_brokers! {
     first_run_of_a_plain_handler_on_sled_logs_only_its_dead_letter
     extractors_on_redis_run_once_with_the_brokers_retention
     batch_handler_on_fjall_gets_each_message_once
+    batch_fills_beyond_the_default_limits
     postgres_transactions_write_each_row_once
     retry_holds_back_the_later_messages_of_its_lane
     missing_queue_fails_only_readiness_until_it_exists
     paused_consumer_shows_its_lag_and_resumes_at_its_rate_limit
     stored_dead_letter_is_redriven_once
+    message_without_ids_has_no_position_but_keeps_its_delivery_id
 }
 
 const IDS: u32 = 20;
@@ -240,4 +242,17 @@ async fn stored_dead_letter_is_redriven_once(broker: &impl Broker) {
     until("the redrive", || seen.lock().unwrap().contains(&7)).await;
     running.stop().await.unwrap();
     assert_each_once(&seen);
+}
+
+async fn batch_fills_beyond_the_default_limits(broker: &impl Broker) {
+    use crate::batches::{SIZE, policy, sizes};
+    let queue = broker.queue_with("", (0..).take(SIZE)).await;
+    let consumer = broker.consumer(&queue).id_at("/id").policy(policy(SIZE));
+    assert_eq!(sizes(MemoryStore::default(), consumer, SIZE).await, [SIZE]);
+}
+
+async fn message_without_ids_has_no_position_but_keeps_its_delivery_id(broker: &impl Broker) {
+    let queue = broker.queue_with("", [7, 7].into_iter()).await;
+    crate::without_ids::assert_ids_survive_a_requeue(broker.consumer(&queue)).await;
+    crate::without_ids::assert_warns_of_the_position(broker.consumer(&queue)).await;
 }

@@ -37,6 +37,15 @@ pub(super) fn stated(delivery: &Delivery) -> Option<EventType<'_>> {
         return Some([header(delivery, "eventbridge-source").unwrap_or_default(), name]);
     }
     [NATS_MARKER, SQS_MARKER, "sns-TopicArn"].into_iter().find_map(|marker| header(delivery, marker))?;
+    in_header(delivery)
+}
+
+/// Returns the stated and the implied type of a message from any broker. They are part of IDs by content.
+pub(in crate::message) fn all(delivery: &Delivery) -> [[&[u8]; 2]; 2] {
+    [stated(delivery).or_else(|| in_header(delivery)), implied(delivery)].map(Option::unwrap_or_default)
+}
+
+fn in_header(delivery: &Delivery) -> Option<EventType<'_>> {
     let candidates = delivery.headers().iter().filter_map(|(name, value)| {
         let name = name.strip_prefix(['x', 'X']).unwrap_or(name);
         let letters =

@@ -19,14 +19,15 @@ type IdResult = Result<Option<MessageId>, IdError>;
 pub(super) fn read(source: &IdSource, delivery: &Delivery, normalized: bool) -> Option<(IdResult, bool)> {
     let event = delivery.event()?;
     match (source, delivery.event_index()) {
-        (IdSource::JsonPointer(pointer), None) => Some(match at_pointer(delivery.original_json(), pointer) {
-            Ok(None) => (at_pointer(event.id_data(), pointer), true),
-            found => (found, false),
-        }),
-        (IdSource::JsonPointer(pointer), Some(_)) => Some(match at_pointer(event.id_data(), pointer) {
-            Ok(None) => (at_pointer(delivery.original_json(), pointer), false),
-            found => (found, true),
-        }),
+        _ if source.reads_json() => {
+            let mut is_of_event = false;
+            let found = source.read_pointers(normalized, |pointer| {
+                let (value, is_in_event) = member(delivery, event, pointer);
+                is_of_event |= is_in_event;
+                value
+            });
+            Some((found, is_of_event))
+        }
         (IdSource::CloudEvents, Some(_)) => {
             let is_cloud_event =
                 event.id().is_some_and(|id| id.starts_with("ce:") || id.starts_with("ce-sha256:"));
@@ -39,6 +40,17 @@ pub(super) fn read(source: &IdSource, delivery: &Delivery, normalized: bool) -> 
             Some((found, is_own))
         }
         _ => None,
+    }
+}
+
+/// Returns the value at `pointer`, and whether it was read from the event.
+fn member(delivery: &Delivery, event: &Event, pointer: &str) -> (IdResult, bool) {
+    let read = |in_event: bool| {
+        (at_pointer(if in_event { event.id_data() } else { delivery.original_json() }, pointer), in_event)
+    };
+    match read(delivery.event_index().is_some()) {
+        (Ok(None), in_event) => read(!in_event),
+        found => found,
     }
 }
 

@@ -13,6 +13,9 @@ use crate::message::id::{DedupKey, Scope};
 use crate::message::identify::{IdSource, Identify, MissingIdPolicy, NoId, NotNow, Tombstones};
 use crate::message::payload;
 
+const CHOICES: &str = "if these messages have no ID, add `.id_from_content()` to the consumer, which drops equal \
+    messages, or `.at_least_once()`, which runs every delivery (see `MissingIdPolicy`)";
+
 /// The operation that a delivery belongs to, and the fingerprint of its content.
 ///
 /// Later steps use this value and never identify the message again. An ID function that returned something else the
@@ -62,14 +65,19 @@ impl Identifier {
         }
         let missing = match self.tombstones {
             _ if delivery.data().is_some() => self.identify.missing(),
-            Tombstones::RunWithId => self.identify.missing(),
-            Tombstones::Run => MissingIdPolicy::Position,
+            Tombstones::Run if delivery.position().offset().is_some() => MissingIdPolicy::Position,
+            Tombstones::Run | Tombstones::RunWithId => self.identify.missing(),
             Tombstones::PassOver | Tombstones::DeadLetter => return Ok(Err(NoId::Tombstone)),
         };
         self.warn_of_early_task(delivery);
         let found = self.identify.find(delivery, missing).await?;
-        Ok(found.map_err(|no_id| no_id.with_hint(self.advice(delivery))).map(|found| {
-            on_found(found.is_position || self.identify.per_topic);
+        let with_advice = |no_id: NoId| {
+            let choices = self.identify.choices.unwrap_or(CHOICES);
+            let advice = self.advice(delivery).or_else(|| never_had_id(&no_id, delivery).then_some(choices));
+            no_id.with_hint(advice)
+        };
+        Ok(found.map_err(with_advice).map(|found| {
+            on_found(found.is_position || found.is_derived || self.identify.per_topic);
             let key = DedupKey::new(self.scope.clone(), found.id);
             if let Some(problem) = &found.skipped_payload {
                 self.warn_of_skipped_payload(&key, delivery, problem);
@@ -179,5 +187,15 @@ impl Identifier {
     /// policy or the format skips it.
     pub(crate) fn is_skipped_tombstone(&self, no_id: &NoId) -> bool {
         *no_id == NoId::Skipped || *no_id == NoId::Tombstone && self.tombstones == Tombstones::PassOver
+    }
+}
+
+/// Returns whether the message is intact but has no ID, as is the case for plain text such as `online`.
+pub(super) fn never_had_id(no_id: &NoId, delivery: &Delivery) -> bool {
+    let text = || str::from_utf8(delivery.data()?).ok();
+    match no_id {
+        NoId::Missing { .. } => true,
+        NoId::Unreadable { .. } => text().is_some_and(|text| text.starts_with(char::is_alphanumeric)),
+        _ => false,
     }
 }

@@ -1,5 +1,7 @@
 //! The errors for a message that has no usable ID.
 
+use std::sync::Arc;
+
 use super::NotNow;
 use crate::message::id::{InvalidId, MAX_LEN};
 
@@ -60,6 +62,16 @@ pub enum NoId {
 }
 
 impl NoId {
+    /// Returns whether no ID was found, as opposed to one that is incomplete or invalid.
+    pub(super) const fn is_absence(&self) -> bool {
+        matches!(
+            self,
+            Self::Missing { .. }
+                | Self::Unreadable { .. }
+                | Self::Invalid { problem: InvalidId::Empty { .. }, .. }
+        )
+    }
+
     /// Adds advice on the setting that would find an ID.
     pub(super) fn with_hint(mut self, hint: Option<&'static str>) -> Self {
         match (&mut self, hint) {
@@ -80,6 +92,8 @@ impl NoId {
 pub(crate) enum IdError {
     Invalid(InvalidId),
     Malformed(&'static str),
+    /// This field of an ID with several fields has no value.
+    Incomplete(Arc<str>),
     Unreadable(String),
     Panicked,
     Ambiguous,
@@ -93,6 +107,10 @@ impl IdError {
         match self {
             Self::Invalid(problem) => NoId::Invalid { place, problem },
             Self::Malformed(problem) => NoId::Malformed { place, problem },
+            Self::Incomplete(pointer) => NoId::Malformed {
+                place: format!("{place} at {pointer:?}"),
+                problem: "that field is missing or empty, and the ID needs all of its fields",
+            },
             Self::Unreadable(problem) => NoId::Unreadable { looked_in: place, problem },
             Self::Panicked => NoId::Panicked,
             Self::Ambiguous => NoId::Ambiguous { place },

@@ -7,7 +7,8 @@
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{IdError, source};
+use super::source::id_at_pointer;
+use super::{IdError, IdSource};
 use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
 use crate::message::payload;
@@ -50,17 +51,19 @@ impl PayloadReader {
         None
     }
 
-    /// Returns the ID at the JSON `pointer`. A payload that is encoded twice is recorded as skipped.
-    pub(super) fn at_pointer(
+    /// Returns the ID at the JSON pointers of `source`. A payload that is encoded twice is recorded as skipped.
+    pub(super) fn at_pointers(
         &mut self,
         delivery: &Delivery,
-        pointer: &str,
+        source: &IdSource,
+        normalized: bool,
     ) -> Result<Option<MessageId>, IdError> {
         let pick = |value: Value| {
             let is_encoded_twice = || payload::is_encoded_twice(&value);
             let double_encoded_error =
                 || is_encoded_twice().then(|| Err(IdError::Unreadable(payload::DOUBLE_ENCODED.to_owned())));
-            source::id_at_pointer(&value, pointer).transpose().or_else(double_encoded_error)
+            let found = source.read_pointers(normalized, |pointer| id_at_pointer(&value, pointer));
+            found.transpose().or_else(double_encoded_error)
         };
         match self.find(delivery, pick) {
             Some(Err(IdError::Unreadable(problem))) => {

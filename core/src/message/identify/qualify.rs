@@ -49,7 +49,7 @@ pub(super) fn with_event_index(id: &MessageId, index: u32) -> Result<MessageId, 
     hash_if_too_long(&format!("{}#{index}", id.as_str()))
 }
 
-fn hash_if_too_long(id: &str) -> Result<MessageId, InvalidId> {
+pub(super) fn hash_if_too_long(id: &str) -> Result<MessageId, InvalidId> {
     if id.len() <= MAX_LEN {
         MessageId::new(id)
     } else {

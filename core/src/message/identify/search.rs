@@ -15,8 +15,8 @@ use serde_json::Value;
 use super::payload_reader::PayloadReader;
 use super::source::{extract_id, id_from_position};
 use super::{
-    IdError, IdSource, Identify, MissingIdPolicy, NoId, NotNow, decoded, is_envelope, lookup, normalize,
-    qualify,
+    IdError, IdSource, Identify, MissingIdPolicy, NoId, NotNow, decoded, derived, is_envelope, lookup,
+    normalize, qualify,
 };
 use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
@@ -27,6 +27,8 @@ const FORMAT_SOURCE: &str = "the consumer's format";
 pub(super) struct FoundId {
     pub(super) id: MessageId,
     pub(super) is_position: bool,
+    /// Whether the ID comes from the content or the delivery, so that no other origin can reuse it.
+    pub(super) is_derived: bool,
     /// The unwrapped delivery, if the ID was found in the second pass or, in strict mode, in wrapped JSON.
     pub(super) unwrapped: Option<Delivery>,
     /// Why the payload, which might have given a different ID, was skipped.
@@ -42,6 +44,7 @@ impl FoundId {
         Self {
             id,
             is_position: false,
+            is_derived: false,
             unwrapped: None,
             skipped_payload: None,
             is_from_payload: false,
@@ -100,7 +103,7 @@ impl Identify {
                         }
                         // `false` disables normalization: a user's function gets the original delivery.
                         IdSource::Custom(_) => extract_id(source, original, false),
-                        IdSource::JsonPointer(pointer) => reader.at_pointer(delivery, pointer),
+                        _ if source.reads_json() => reader.at_pointers(delivery, source, self.normalized),
                         source => extract_id(source, delivery, self.normalized),
                     };
                     (result, false)
@@ -133,10 +136,26 @@ impl Identify {
         {
             return Ok(Ok(FoundId { is_position: true, ..FoundId::new(id) }));
         }
-        Ok(self.second_pass(delivery, failed_source).or_else(|no_id| {
+        let found = self.second_pass(delivery, failed_source).or_else(|no_id| {
             let has_no_other_id = is_missing || matches!(no_id, NoId::Unreadable { .. });
             self.format_id(original).filter(|_| has_no_other_id).unwrap_or(Err(no_id))
+        });
+        Ok(found.or_else(|no_id| {
+            let derived = (is_missing && no_id.is_absence()).then(|| self.derived_id(original, missing));
+            let found = derived.flatten().ok_or(no_id)?;
+            // Plain text such as `online` has no ID, whereas JSON in another encoding may hide one.
+            reader
+                .skipped_payload
+                .take_if(|_| payload::hidden_json(original.payload().map(AsRef::as_ref)).is_none());
+            Ok(found)
         }))
+    }
+
+    fn derived_id(&self, delivery: &Delivery, missing: MissingIdPolicy) -> Option<FoundId> {
+        let (id, is_content) =
+            (derived::from_policy(missing, delivery)?, missing == MissingIdPolicy::Content);
+        let id = if self.per_topic && is_content { qualify::with_topic(&id, delivery).ok()? } else { id };
+        Some(FoundId { is_derived: true, is_of_event: is_content, ..FoundId::new(id) })
     }
 
     /// Returns whether another source may have identified this message before the format was added. That ID then takes
@@ -166,9 +185,8 @@ impl Identify {
             Some((source, _)) => vec![*source],
             None => self.sources.iter().chain(&self.fallback).collect(),
         };
-        let is_exhausted = |source: &IdSource| {
-            source.is_function() || delivery.is_decoded() && matches!(source, IdSource::JsonPointer(_))
-        };
+        let is_exhausted =
+            |source: &IdSource| source.is_function() || delivery.is_decoded() && source.reads_json();
         for source in sources.into_iter().filter(|source| !is_exhausted(source)) {
             match self.qualify_id(extract_id(source, &unwrapped, self.normalized), source, &unwrapped) {
                 Ok(Some(found)) => return Ok(FoundId { unwrapped: Some(unwrapped), ..found }),
@@ -195,7 +213,7 @@ impl Identify {
         let mut reader = PayloadReader::new(self.strict_json);
         let id = qualify::with_retry_count(id, source, delivery, &mut reader)?;
         let id = if self.per_topic && !is_position { qualify::with_topic(&id, delivery)? } else { id };
-        let is_from_payload = matches!(source, IdSource::JsonPointer(_) | IdSource::Decoded(..));
+        let is_from_payload = source.reads_json() || matches!(source, IdSource::Decoded(..));
         Ok(Some(FoundId {
             is_position,
             skipped_payload: reader.skipped_payload,
@@ -206,7 +224,11 @@ impl Identify {
 
     /// Names the ID sources of a message that the format can't read.
     pub(super) fn format_sources(&self) -> String {
-        if self.uses_format_id { FORMAT_SOURCE.to_owned() } else { self.looked_in() }
+        if self.uses_format_id || self.sources.is_empty() && self.missing.derives_id() {
+            FORMAT_SOURCE.to_owned()
+        } else {
+            self.looked_in()
+        }
     }
 
     /// Lists all ID sources, for an error message.
@@ -221,7 +243,7 @@ impl Identify {
         let has_source = |predicate: fn(&IdSource) -> bool| self.sources.iter().any(predicate);
         let problem = if bytes.is_some() && has_source(|source| matches!(source, IdSource::Decoded(..))) {
             None
-        } else if bytes.is_none() || has_source(|source| matches!(source, IdSource::JsonPointer(_))) {
+        } else if bytes.is_none() || has_source(IdSource::reads_json) {
             match payload::json::<Value>(bytes) {
                 Ok(value) if payload::is_encoded_twice(&value) => Some(payload::DOUBLE_ENCODED.to_owned()),
                 read => read.err(),

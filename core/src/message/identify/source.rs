@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use serde_json::Value;
 
-use super::{Decode, IdError, LookupId, NotNow, Undecoded, event_id, frameworks, normalize};
+use super::{Decode, IdError, LookupId, NotNow, Undecoded, derived, event_id, frameworks, normalize};
 use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
 use crate::message::{cloud_event, payload};
@@ -62,6 +62,8 @@ pub enum IdSource {
     Lookup(LookupId),
     /// The member at a JSON pointer, after a function has decoded the payload. See [`IdSource::decoded`].
     Decoded(Arc<str>, Decode),
+    /// The values at all of these JSON pointers together. See [`IdSource::json_fields`].
+    JsonFields(Arc<[Arc<str>]>),
 }
 
 /// The function type of [`IdSource::Custom`].
@@ -75,6 +77,7 @@ impl fmt::Debug for IdSource {
             Self::DebeziumOutbox(name) => write!(f, "DebeziumOutbox({name:?})"),
             Self::MassTransit => f.write_str("MassTransit"),
             Self::JsonPointer(pointer) => write!(f, "JsonPointer({pointer:?})"),
+            Self::JsonFields(pointers) => write!(f, "JsonFields({pointers:?})"),
             Self::RecordKey => f.write_str("RecordKey"),
             Self::Position => f.write_str("Position"),
             Self::Custom(_) => f.write_str("Custom"),
@@ -145,6 +148,17 @@ impl IdSource {
         Self::JsonPointer(pointer.into())
     }
 
+    /// Uses several members of a JSON payload together, such as `["/order", "/event"]`. Each is read as by
+    /// [`IdSource::JsonPointer`]. A message that has only some of them has no usable ID.
+    ///
+    /// The ID is the values joined by `/`, as in `42/shipped`, with `/` and `%` percent-encoded in each value. If that
+    /// is too long, the ID is `sha256:` followed by its hash.
+    #[doc(alias("composite", "compound"))]
+    #[must_use]
+    pub fn json_fields(pointers: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        Self::JsonFields(pointers.into_iter().map(|pointer| Arc::from(pointer.as_ref())).collect())
+    }
+
     /// Uses the ID that `function` returns.
     #[must_use]
     pub fn custom(function: impl Fn(&Delivery) -> Option<String> + Send + Sync + 'static) -> Self {
@@ -187,6 +201,23 @@ impl IdSource {
         Self::Decoded(pointer.into(), Arc::new(move |delivery| decode(delivery).boxed()))
     }
 
+    pub(super) const fn reads_json(&self) -> bool {
+        matches!(self, Self::JsonPointer(_) | Self::JsonFields(_))
+    }
+
+    /// For a source that [reads JSON](Self::reads_json): returns its ID, from the values that `read` finds at a pointer.
+    pub(super) fn read_pointers(
+        &self,
+        normalized: bool,
+        mut read: impl FnMut(&str) -> Result<Option<MessageId>, IdError>,
+    ) -> Result<Option<MessageId>, IdError> {
+        match self {
+            Self::JsonPointer(pointer) => read(pointer),
+            Self::JsonFields(pointers) => derived::from_fields(pointers, normalized, read),
+            _ => Ok(None),
+        }
+    }
+
     /// Returns whether this source is a user's function. Such a source is called only once, with the original
     /// delivery.
     pub(super) const fn is_function(&self) -> bool {
@@ -221,7 +252,7 @@ pub(super) fn extract_id(
         }
         IdSource::DebeziumOutbox(name) => frameworks::debezium(delivery, name),
         IdSource::MassTransit => frameworks::mass_transit(delivery),
-        IdSource::JsonPointer(pointer) => id_from_json(delivery, pointer),
+        IdSource::JsonPointer(_) | IdSource::JsonFields(_) => id_from_json(delivery, source, normalized),
         IdSource::RecordKey => id_from_bytes(delivery.key().map(AsRef::as_ref)),
         IdSource::Position => id_from_position(delivery).transpose(),
         IdSource::Custom(function) => {
@@ -237,9 +268,14 @@ fn id_from_bytes(bytes: Option<&[u8]>) -> Result<Option<MessageId>, IdError> {
     Ok(bytes.map(MessageId::from_bytes).transpose()?)
 }
 
-fn id_from_json(delivery: &Delivery, pointer: &str) -> Result<Option<MessageId>, IdError> {
+fn id_from_json(
+    delivery: &Delivery,
+    source: &IdSource,
+    normalized: bool,
+) -> Result<Option<MessageId>, IdError> {
     let payload = delivery.payload().map(AsRef::as_ref).unwrap_or_default();
-    payload::read_rejecting_bom(payload).map_or(Ok(None), |value| id_at_pointer(&value, pointer))
+    let Ok(value) = payload::read_rejecting_bom(payload) else { return Ok(None) };
+    source.read_pointers(normalized, |pointer| id_at_pointer(&value, pointer))
 }
 
 pub(super) fn id_at_pointer(value: &Value, pointer: &str) -> Result<Option<MessageId>, IdError> {

@@ -157,11 +157,14 @@ impl Candidate {
     pub(super) async fn new(
         operator: &Operator,
         row: &Listed,
-        stored: StoredDeadLetter,
+        mut stored: StoredDeadLetter,
         as_id: Option<MessageId>,
         flow: Option<&Flow>,
     ) -> Result<Option<Self>, StoreError> {
         let Some(own) = stored.key() else { return Ok(None) };
+        // If it is identified by its delivery, a redrive that was interrupted must find the same ID again.
+        let name = format!("{} {}", row.number, stored.id().unwrap_or_default());
+        stored.delivery = stored.delivery.known_as(&name);
         let reason = row.reason.clone().unwrap_or_default();
         let (key, key_source, flow) = if as_id.is_none() && stored.metadata.is_operation {
             (own, KeySource::Own, flow)

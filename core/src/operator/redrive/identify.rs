@@ -41,6 +41,8 @@ pub(super) async fn identify(
         FOREIGN => {
             !identifier.identify.is_per_topic()
                 && identifier.identify.missing() != MissingIdPolicy::Position
+                && (identifier.identify.missing() != MissingIdPolicy::Content
+                    || delivery.position().offset().is_none())
                 && delivery.payload().is_some()
         }
         "bad_id" | "conflict" | "tombstone" => is_own_message,

@@ -149,7 +149,8 @@ impl Pulled {
         delivery_count: Option<u32>,
     ) -> Self {
         let delivery = delivery.with_attempt_hint(delivery_count).with_redelivered(delivery_count != Some(1));
-        Self { broker_id: broker_id.into(), receipt: receipt.into(), delivery, sequence: None }
+        let broker_id: Arc<str> = broker_id.into();
+        Self { delivery: delivery.known_as(&broker_id), broker_id, receipt: receipt.into(), sequence: None }
     }
 }
 

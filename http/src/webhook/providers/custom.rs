@@ -33,7 +33,8 @@ impl Provider {
         custom.with_generous_limits()
     }
 
-    /// Like [`custom`](Self::custom), but with an async check, which can fetch a key or a tenant's secret.
+    /// Like [`custom`](Self::custom), but with an async check, which can fetch a key. For a tenant's secret, use
+    /// [`WebhookReceiver::per_tenant`](crate::webhook::WebhookReceiver::per_tenant).
     ///
     /// If that fails, return [`Refused::Unavailable`], and the sender gets 503. The sender also gets 503 if the check
     /// takes more than 10 s.

@@ -32,7 +32,7 @@ pub(super) fn from_object(event: &Webhook<'_>, changing: &[&str]) -> Option<Stri
 
 /// Qualifies an `id` that is unique only within `source`. Different pairs give different IDs, and an ID that would be
 /// too long is hashed.
-pub(super) fn qualified(source: &str, id: &str) -> Option<String> {
+pub(in crate::webhook) fn qualified(source: &str, id: &str) -> Option<String> {
     let both = format!("{source}/{}", id.replace('%', "%25").replace('/', "%2F"));
     (!id.is_empty()).then(|| if both.len() > MAX_LEN { hash(both.as_bytes()) } else { both })
 }

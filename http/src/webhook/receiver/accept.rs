@@ -14,7 +14,7 @@ use einmal::{
 use futures_util::future::join_all;
 
 use super::ordering::OrderingKey;
-use super::{ReceiverState, in_progress, publish, unsettled_problem};
+use super::{ReceiverState, Sender, in_progress, publish, unsettled_problem};
 use crate::names;
 use crate::problem::{self, Problem};
 
@@ -34,15 +34,16 @@ impl Admission {
     pub(super) async fn accept(
         &self,
         endpoint: &ReceiverState,
+        sender: &Sender,
         events: impl Iterator<Item = Delivery>,
     ) -> Result<(), Problem> {
         let events: Vec<_> = events.collect();
         let (mut decoder, mut batch, mut bytes) = (self.decoder.as_ref(), Vec::new(), 0);
         let mut total = 0;
         for whole in events {
-            for event in decode(endpoint, &mut decoder, whole).await? {
+            for event in decode(sender, &mut decoder, whole).await? {
                 if bytes >= JobDecoder::WRITE_BYTES || total >= MAX_JOB {
-                    self.store(endpoint, std::mem::take(&mut batch)).await?;
+                    self.store(endpoint, sender, std::mem::take(&mut batch)).await?;
                     (bytes, total) = (0, 0);
                 }
                 bytes += JobDecoder::write_size(&event);
@@ -51,17 +52,22 @@ impl Admission {
                 batch.push(event);
             }
         }
-        self.store(endpoint, batch).await
+        self.store(endpoint, sender, batch).await
     }
 
     /// Enqueues `events`, in several writes if the store is too small for one.
-    async fn store(&self, endpoint: &ReceiverState, events: Vec<Delivery>) -> Result<(), Problem> {
+    async fn store(
+        &self,
+        endpoint: &ReceiverState,
+        sender: &Sender,
+        events: Vec<Delivery>,
+    ) -> Result<(), Problem> {
         let (mut identified, mut dead_letters) = (Vec::new(), Vec::new());
         let dead_letter = |event, reason| DeadLetter::from_message(event, reason, endpoint.clock.wall());
         for event in events {
             let key = self.ordering_key.as_ref().and_then(|key| key.extract(&event));
             let key = key.map(Into::into).or_else(|| event.ordering_key().cloned());
-            let event = event.with_key(key);
+            let event = event.with_key(key.map(|key| sender.ordering_key(key)));
             match self.identify.identify(&event) {
                 Ok(id) => identified.push((id, event)),
                 Err(no_id) => {
@@ -105,7 +111,7 @@ impl Admission {
 /// Returns the events of `whole`. If there are none, it is stored as it is, and its worker decides. The same applies to
 /// the rest of a webhook whose `decoder` is unavailable, if its sender does not retry.
 async fn decode(
-    endpoint: &ReceiverState,
+    sender: &Sender,
     decoder: &mut Option<&JobDecoder>,
     whole: Delivery,
 ) -> Result<Vec<Delivery>, Problem> {
@@ -113,7 +119,7 @@ async fn decode(
         match available.decode(&whole).await {
             Ok(events) if events.iter().all(|event| event.event().is_some()) => return Ok(events),
             Ok(_) => {}
-            Err(not_now) if endpoint.provider.comes_back => {
+            Err(not_now) if sender.provider.comes_back => {
                 return Err(unsettled_problem(&Unsettled::NoIdNow(not_now)));
             }
             Err(_) => *decoder = None,

@@ -10,9 +10,9 @@ use einmal::jobs::{JobDecoder, JobLetters, JobWorker, JobWorkerBuilder, Jobs};
 use einmal::outbox::{Bound, Outbox};
 use einmal::worker::{DurableRetries, InCode, Overrides, WorkerConfig, log_settings};
 use einmal::{
-    Clock, Context, DeadLetters, DedupStore, Delivery, Failure, FingerprintPolicy, Handler, IdSource,
-    Identify, InTx, InboxMode, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope, Settings,
-    SystemClock, TransactionalStore, TxHandler, UnusableMessages,
+    Clock, Context, DeadLetters, DedupStore, Delivery, Failure, FingerprintPolicy, Handler, Identify, InTx,
+    InboxMode, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope, Settings, SystemClock,
+    TransactionalStore, TxHandler, UnusableMessages,
 };
 use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
@@ -21,7 +21,8 @@ use tracing::Span;
 
 use super::ordering::OrderingKey;
 use super::{
-    Admission, EventId, ProcessEvent, ReceiverMode, ReceiverState, WebhookReceiver, with_json_from_form,
+    Admission, ProcessEvent, ReceiverMode, ReceiverState, Tenants, WebhookReceiver, id_sources,
+    with_json_from_form,
 };
 use crate::tasks::Tasks;
 use crate::webhook::providers::Provider;
@@ -36,6 +37,7 @@ impl WebhookReceiver {
         WebhookReceiverBuilder {
             max_body: provider.max_body,
             provider,
+            tenants: None,
             endpoint: endpoint.into(),
             fingerprint: FingerprintPolicy::Unchecked,
             format: None,
@@ -91,6 +93,7 @@ impl fmt::Debug for AnyFormat {
 #[must_use]
 pub struct WebhookReceiverBuilder {
     provider: Provider,
+    pub(super) tenants: Option<Arc<Tenants>>,
     endpoint: String,
     fingerprint: FingerprintPolicy,
     format: Option<AnyFormat>,
@@ -473,7 +476,7 @@ impl WebhookReceiverBuilder {
         let worker = build_worker(worker, store, handler)?.preparing(with_json_from_form);
         einmal::__private::identify_dead_letters(
             &worker,
-            super::redrive::identify(&self.provider, &self.clock),
+            super::redrive::identify(&self.provider, self.tenants.as_ref(), &self.clock),
         );
         let admission = Admission {
             decoder: JobDecoder::new(&worker),
@@ -500,12 +503,7 @@ impl WebhookReceiverBuilder {
     }
 
     fn identify(&self) -> Identify {
-        let identify = Identify::new([match self.provider.cloud_events {
-            true => IdSource::cloud_events(),
-            false => {
-                IdSource::custom(|delivery| delivery.original::<EventId>().map(|EventId(id)| id.clone()))
-            }
-        }]);
+        let identify = id_sources(&self.provider);
         if self.is_shared_across_origins { identify.shared_across_origins() } else { identify }
     }
 
@@ -521,11 +519,12 @@ impl WebhookReceiverBuilder {
         receiver_mode: ReceiverMode,
         unusable: Arc<UnusableMessages>,
     ) -> WebhookReceiver {
-        let Self { provider, clock, max_body, dead_letters, mode, max_running, .. } = self;
+        let Self { provider, tenants, clock, max_body, dead_letters, mode, max_running, .. } = self;
         let (position, running) = (Position::in_queue(scope.as_str()), Arc::new(Semaphore::new(max_running)));
         let (tasks, mode) = (Tasks::default(), mode.unwrap_or_default());
         WebhookReceiver(Arc::new(ReceiverState {
-            provider,
+            provider: Arc::new(provider),
+            tenants,
             position,
             clock,
             max_body,

@@ -8,6 +8,11 @@ use sha2::{Digest, Sha256};
 /// hash.
 const MAX_SEGMENT_LEN: usize = 15;
 
+/// The paths of tenants need no tracking, because their IDs are separate.
+pub(super) fn of_tenants() -> Origin {
+    Origin::new("webhook endpoint", ["the paths of its tenants"])
+}
+
 pub(super) fn from_path(path: &str) -> Origin {
     let redact = |segment: &str| match Sha256::digest(segment).as_slice() {
         [a, b, c, ..] if segment.len() > MAX_SEGMENT_LEN => format!("…{a:02x}{b:02x}{c:02x}"),

@@ -9,21 +9,48 @@ use einmal::__private::StoredJob;
 use einmal::{Clock, Delivery, IdSource, Identify, NotNow};
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
+use super::{EventId, TENANT_HEADER, Tenants};
 use crate::webhook::providers::Provider;
 use crate::webhook::verify::{Refused, Verified, Webhook};
 
 /// An ID counts only if it is the same for both of these, because the real URL is unknown.
 const URIS: [&str; 2] = ["/1/1/1/1/1/1/1/1?1", "/2/2/2/2/2/2/2/2?2"];
 
-pub(super) fn identify(provider: &Provider, clock: &Arc<dyn Clock>) -> Identify {
+pub(super) fn identify(
+    provider: &Provider,
+    tenants: Option<&Arc<Tenants>>,
+    clock: &Arc<dyn Clock>,
+) -> Identify {
     if provider.cloud_events {
-        return Identify::new([IdSource::cloud_events()]);
+        return Identify::new([IdSource::cloud_events()]).or(provider.missing_id);
     }
-    let shared = (Arc::new(provider.clone()), Arc::clone(clock));
+    let shared = (Arc::new(provider.clone()), tenants.cloned(), Arc::clone(clock));
     Identify::new([IdSource::lookup(move |delivery| {
-        let (provider, clock) = shared.clone();
-        async move { find_id(&provider, &*clock, &delivery).await }
+        let (provider, tenants, clock) = shared.clone();
+        async move {
+            match tenants.filter(|_| matches!(delivery.original(), Some(StoredJob::Arrived(_)))) {
+                Some(tenants) => find_tenant_id(&tenants, &*clock, delivery).await,
+                None => find_id(&provider, &*clock, &delivery).await,
+            }
+        }
     })])
+    .or(provider.missing_id)
+}
+
+async fn find_tenant_id(
+    tenants: &Tenants,
+    clock: &dyn Clock,
+    delivery: Delivery,
+) -> Result<Option<String>, NotNow> {
+    let name = delivery
+        .header(TENANT_HEADER)
+        .flatten()
+        .last()
+        .map(|name| String::from_utf8_lossy(name).into_owned());
+    let Some(name) = name else { return Ok(None) };
+    let Some(sender) = tenants.look_up(name, clock).await? else { return Ok(None) };
+    let id = find_id(&sender.provider, clock, &delivery).await?;
+    Ok(sender.tenant_id(&id.map(EventId).into_iter().fold(delivery, Delivery::with_original)))
 }
 
 async fn find_id(

@@ -35,7 +35,7 @@ pub(super) fn report(endpoint: &ReceiverState, reason: &'static str, problem: im
     }
 }
 
-fn is_warning_due(endpoint: &ReceiverState, reason: &'static str) -> bool {
+pub(super) fn is_warning_due(endpoint: &ReceiverState, reason: &'static str) -> bool {
     let now = endpoint.clock.monotonic();
     let mut warned_at = endpoint.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
     let is_due = warned_at.get(reason).is_none_or(|at| now.saturating_sub(*at) >= LOG_INTERVAL);

@@ -112,11 +112,14 @@ async fn each_event_gets_its_own_id() {
         Some(serde_json::from_slice::<Value>(delivery.data()?).ok()?["id"].as_str()?.to_owned())
     });
     let copied_header = vec![header("einmal-event", "1:0123456789abcdef")];
+    let no_id = "no message id was found in [JsonPointer(\"/typo\")]; if these messages have no ID, add \
+        `.id_from_content()` to the consumer, which drops equal messages, or `.at_least_once()`, which runs every \
+        delivery (see `MissingIdPolicy`)";
     for (identify, delivery, expected) in [
         (Identify::default(), bare(ONE), "u"),
         (Identify::default().per_topic(), bare(ONE), "topic:1:t:u"),
         (id_at("/nr").or(MissingIdPolicy::Position), bare(ONE), "1"),
-        (id_at("/typo"), bare(ONE), r#"no message id was found in [JsonPointer("/typo")]"#),
+        (id_at("/typo"), bare(ONE), no_id),
         (Identify::default(), named(LIST), "u v"),
         (Identify::default(), bare(LIST).with_headers(copied_header), "u v"),
         (Identify::default(), named("[{},{},{}]"), "m#0 m#1 m#2"),

@@ -22,6 +22,7 @@ mod circuit_breaker;
 mod claims;
 mod dead_letters;
 mod decoded_events;
+mod derived_ids;
 mod deferrals;
 mod error_chains;
 mod format_paths;

@@ -1,0 +1,173 @@
+//! Determines who has sent a request: the receiver's only provider, or a tenant whose provider is looked up.
+//!
+//! Invariant: Tenants share neither event IDs nor ordering keys.
+//! Tested by `tenants_have_their_own_secrets_and_ids_in_both_modes`.
+
+use std::error::Error;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use einmal::{Clock, Delivery, ErrorChain, Header, MessageId, NotNow};
+use futures_util::future::BoxFuture;
+use http::HeaderMap;
+
+use super::{
+    EventId, ReceiverMode, ReceiverState, WebhookReceiver, WebhookReceiverBuilder, forwarded_headers,
+    id_sources, refusal_problem, refusals, refuse,
+};
+use crate::problem::Problem;
+use crate::timeout::with_timeout;
+use crate::webhook::providers::ids::qualified;
+use crate::webhook::providers::{CHECK_TIMEOUT, Provider};
+use crate::webhook::verify::{Refused, Webhook};
+
+/// The header in which a handler finds the verified tenant of a receiver [per tenant](WebhookReceiver::per_tenant).
+/// That receiver removes a sender's own header of this name.
+pub const TENANT_HEADER: &str = "webhook-tenant";
+
+type NameFn = dyn Fn(&Webhook<'_>) -> Option<String> + Send + Sync;
+type LookupResult = Result<Option<Provider>, Box<dyn Error + Send + Sync>>;
+type LookupFn = dyn Fn(String) -> BoxFuture<'static, LookupResult> + Send + Sync;
+
+impl WebhookReceiver {
+    /// Like [`builder`](Self::builder), for an endpoint on which each tenant has its own secret.
+    ///
+    /// `tenant` reads the tenant's name from the unverified request, and `provider` looks up its secret and returns
+    /// any [`Provider`]. Both run for every request, and nothing is cached. The handler finds the name in the header
+    /// [`TENANT_HEADER`].
+    ///
+    /// ```
+    /// use einmal_http::webhook::{Provider, WebhookReceiver};
+    ///
+    /// # async fn secret_of(_: &str) -> std::io::Result<Option<String>> { Ok(None) }
+    /// let builder = WebhookReceiver::per_tenant(
+    ///     "payments",
+    ///     |webhook| webhook.query("shop"),
+    ///     |shop| async move {
+    ///         let Some(secret) = secret_of(&shop).await? else { return Ok(None) };
+    ///         Ok(Some(Provider::stripe([secret])?))
+    ///     },
+    /// );
+    /// ```
+    ///
+    /// The sender gets 401 if either function returns `None`, and 503 if the lookup fails or takes more than 10 s. The
+    /// lookup's error is logged, so keep secrets out of it.
+    ///
+    /// The scope is `webhook:tenants/<endpoint>`, and event IDs and ordering keys start with `<tenant>/`. The name is
+    /// therefore stored and logged, and the lookup should accept only one spelling of it.
+    ///
+    /// The receiver's limits can't follow a provider that it does not know yet. By default, the retention is 31 days,
+    /// [`max_body`](WebhookReceiverBuilder::max_body) is 10 MiB, and the [queue](WebhookReceiverBuilder::bound) has no
+    /// reserve for senders that never retry.
+    #[doc(alias = "multi_tenant")]
+    pub fn per_tenant<Fut>(
+        endpoint: impl Into<String>,
+        tenant: impl Fn(&Webhook<'_>) -> Option<String> + Send + Sync + 'static,
+        provider: impl Fn(String) -> Fut + Send + Sync + 'static,
+    ) -> WebhookReceiverBuilder
+    where
+        Fut: Future<Output = Result<Option<Provider>, Box<dyn Error + Send + Sync>>> + Send + 'static,
+    {
+        Tenants { name: Box::new(tenant), lookup: Box::new(move |name| Box::pin(provider(name))) }
+            .into_builder(endpoint.into())
+    }
+}
+
+pub(super) struct Tenants {
+    name: Box<NameFn>,
+    lookup: Box<LookupFn>,
+}
+
+impl fmt::Debug for Tenants {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Tenants")
+    }
+}
+
+impl Tenants {
+    fn into_builder(self, endpoint: String) -> WebhookReceiverBuilder {
+        // This provider supplies only the scope and the limits.
+        let mut builder =
+            WebhookReceiver::builder(Provider::custom("tenants", |_| Err(Refused::Signature)), endpoint);
+        builder.tenants = Some(Arc::new(self));
+        builder
+    }
+
+    /// Returns `None` for an unknown tenant.
+    pub(super) async fn look_up(&self, name: String, clock: &dyn Clock) -> Result<Option<Sender>, NotNow> {
+        let failed =
+            |cause: String| NotNow::new(format!("the lookup of the tenant {name:?} failed: {cause}"));
+        let found = with_timeout(clock, CHECK_TIMEOUT, (self.lookup)(name.clone()))
+            .await
+            .ok_or_else(|| failed(format!("no response within {CHECK_TIMEOUT:?}")))?
+            .map_err(|error| failed(ErrorChain::new(&*error).to_string()))?;
+        let Some(provider) = found else { return Ok(None) };
+        provider.check_settings().map_err(|error| failed(error.to_string()))?;
+        Ok(Some(Sender { provider: Arc::new(provider), tenant: Some(name) }))
+    }
+}
+
+/// The sender of one request.
+#[derive(Clone)]
+pub(super) struct Sender {
+    pub(super) provider: Arc<Provider>,
+    pub(super) tenant: Option<String>,
+}
+
+impl Sender {
+    /// Returns whom `webhook` claims to be from. It has yet to be verified.
+    pub(super) async fn find(endpoint: &ReceiverState, webhook: &Webhook<'_>) -> Result<Self, Problem> {
+        let Some(tenants) = &endpoint.tenants else {
+            return Ok(Self { provider: Arc::clone(&endpoint.provider), tenant: None });
+        };
+        let unknown = || refuse(endpoint, Refused::Unexpected("tenant"));
+        let name = (tenants.name)(webhook).filter(|name| MessageId::new(name).is_ok()).ok_or_else(unknown)?;
+        let found = tenants.look_up(name, &*endpoint.clock).await.map_err(|not_now| {
+            refusals::report(endpoint, refusals::reason(Refused::Unavailable), not_now);
+            refusal_problem(Refused::Unavailable)
+        })?;
+        let sender = found.ok_or_else(unknown)?;
+        if sender.provider.result_content_type.is_some()
+            && matches!(endpoint.receiver_mode, ReceiverMode::Accept(_))
+            && refusals::is_warning_due(endpoint, "reading")
+        {
+            tracing::warn!(
+                endpoint = %endpoint.position,
+                "a tenant's provider reads the handler's result, but accept mode only acknowledges: use wait mode, or \
+                 call `not_reading`"
+            );
+        }
+        Ok(sender)
+    }
+
+    /// Returns the headers for handlers and dead letters.
+    pub(super) fn headers(&self, headers: &HeaderMap) -> Vec<Header> {
+        let mut headers = forwarded_headers(&self.provider, headers);
+        if let Some(tenant) = &self.tenant {
+            headers.retain(|(name, _)| &**name != TENANT_HEADER);
+            headers.push((TENANT_HEADER.into(), Some(tenant.clone().into())));
+        }
+        headers
+    }
+
+    /// Returns the ID that the provider gives `event`, with the tenant in front.
+    pub(super) fn tenant_id(&self, event: &Delivery) -> Option<String> {
+        qualified(self.tenant.as_deref()?, id_sources(&self.provider).identify(event).ok()?.as_str())
+    }
+
+    /// Replaces the ID of a tenant's `event`. It never keeps an ID that lacks the tenant.
+    pub(super) fn qualify(&self, event: Delivery) -> Delivery {
+        match self.tenant_id(&event) {
+            Some(id) => event.with_original(EventId(id)),
+            None if self.tenant.is_some() => event.with_original(()),
+            None => event,
+        }
+    }
+
+    /// Prefixes `key`, so that one tenant's failing event holds no event of another.
+    pub(super) fn ordering_key(&self, key: Bytes) -> Bytes {
+        let Some(tenant) = self.tenant.as_ref().filter(|_| !key.is_empty()) else { return key };
+        [tenant.replace('%', "%25").replace('/', "%2F").as_bytes(), b"/", &key].concat().into()
+    }
+}

@@ -1,0 +1,208 @@
+//! Tests of receivers with a secret for each tenant, and of events without an ID.
+
+use std::future::{pending, ready};
+use std::sync::atomic::AtomicBool;
+
+use einmal::jobs::Jobs;
+use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
+use einmal_http::webhook::TENANT_HEADER;
+use einmal_test_support::worker::{Journal, drive};
+use tokio_util::sync::CancellationToken;
+use tower::ServiceExt;
+
+use super::compatibility::{hex, sha256};
+use super::*;
+
+/// The tenant is the path, and its secret is its name followed by `-secret`.
+fn tenants() -> WebhookReceiverBuilder {
+    WebhookReceiver::per_tenant(
+        "shops",
+        |webhook| webhook.uri.path().strip_prefix('/').map(str::to_owned),
+        |shop| async move {
+            let secrets = [format!("{shop}-secret")];
+            Ok(Some(match &*shop {
+                "unknown" => return Ok(None),
+                "down" => return Err("the database is down".into()),
+                "hangs" => pending().await,
+                "empty" => Provider::github([""])?,
+                "meta" => Provider::meta(secrets, "token")?,
+                "cloud" => Provider::cloud_events(secrets)?.or_body_as_id(),
+                _ => Provider::github(secrets)?,
+            }))
+        },
+    )
+}
+
+fn request(tenant: &str, signer: &str, id: &str, body: &str) -> Request<Full<Bytes>> {
+    let secret = format!("{signer}-secret");
+    Request::post(format!("/{tenant}"))
+        .header("x-hub-signature-256", format!("sha256={}", hex(sha256(&secret, body))))
+        .header("authorization", format!("Bearer {secret}"))
+        .header("x-github-delivery", id)
+        .header("ce-specversion", "1.0")
+        .header("ce-source", "s")
+        .header("ce-id", id)
+        .header(TENANT_HEADER, "another")
+        .body(Full::from(body.to_owned()))
+        .unwrap()
+}
+
+/// A receiver whose handler records its tenants and its ID. The body `fails` always fails, and `rejected` is rejected.
+struct Endpoint {
+    clock: ManualClock,
+    store: TestStore,
+    runs: Journal,
+    receiver: WebhookReceiver,
+    jobs: Option<Jobs>,
+}
+
+impl Endpoint {
+    fn new(builder: WebhookReceiverBuilder, accepts: bool) -> Self {
+        let (clock, runs) = (ManualClock::new(), Journal::default());
+        let (store, noted, builder) = (store(&clock), runs.clone(), builder.clock(clock.shared()));
+        let handler = move |context: Context| {
+            let tenants = context.delivery().header(TENANT_HEADER).flatten();
+            let tenants: String = tenants.map(|name| String::from_utf8_lossy(name)).collect();
+            noted.append(format!("{tenants} {}", context.key().id().as_str()));
+            ready(match context.payload() {
+                b"fails" => Err(Failure::retry_after(Duration::from_secs(60))),
+                b"rejected" => Err(Failure::reject("a bug")),
+                _ => Ok(()),
+            })
+        };
+        if !accepts {
+            return Self {
+                receiver: builder.build(store.clone(), handler).unwrap(),
+                clock,
+                store,
+                runs,
+                jobs: None,
+            };
+        }
+        let (receiver, worker) = builder.build_accepting(store.clone(), handler).unwrap();
+        let jobs = Some(worker.jobs().clone());
+        tokio::spawn(async move { worker.run(CancellationToken::new()).await });
+        Self { clock, store, runs, receiver, jobs }
+    }
+
+    async fn fetch(&self, request: Request<Full<Bytes>>) -> Reply {
+        Reply::collect(drive(&self.clock, self.receiver.clone().oneshot(request)).await.unwrap()).await
+    }
+
+    async fn post(&self, tenant: &str, id: &str, body: &str) -> StatusCode {
+        self.fetch(request(tenant, tenant, id, body)).await.status
+    }
+
+    /// Lets some seconds pass on the manual clock, and returns the runs in sorted order.
+    async fn runs(&self) -> Vec<String> {
+        einmal_test_support::worker::advance_time(&self.clock, Duration::from_secs(20)).await;
+        let mut runs = self.runs.lines();
+        runs.sort();
+        runs
+    }
+
+    async fn redrive_all(&self) {
+        let operator = Operator::new(self.store.clone()).with_clock(self.clock.shared());
+        let all = operator.select(&Filter::default()).await.unwrap();
+        operator.redrive(&all, &RedriveOptions::default(), &Actor::new("ada", "fixed")).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn tenants_have_their_own_secrets_and_ids_in_both_modes() {
+    for accepts in [false, true] {
+        let logs = Logs::default();
+        let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::DEBUG));
+        let endpoint = Endpoint::new(tenants(), accepts);
+        assert_eq!(endpoint.fetch(request("a", "b", "2", "{}")).await.status, 401);
+        for tenant in ["a", "b", "cloud", "a", "b", "cloud"] {
+            assert_eq!(endpoint.post(tenant, "1", "{}").await, 200);
+        }
+        // An event whose ID is unusable must not run under an ID without its tenant.
+        assert_eq!(endpoint.post("cloud", "", "{}").await, if accepts { 200 } else { 400 });
+        assert_eq!(endpoint.runs().await, ["a a/%2F1", "b b/%2F1", "cloud cloud/ce:1:s:1"]);
+        assert_eq!((logs.count(&["different origins"]), logs.count(&["-secret"])), (0, 0));
+    }
+}
+
+#[tokio::test]
+async fn unknown_tenant_gets_401_and_a_failed_lookup_503() {
+    for accepts in [false, true] {
+        let logs = Logs::default();
+        let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+        let (endpoint, long) = (Endpoint::new(tenants(), accepts), "x".repeat(256));
+        for (tenant, status) in
+            [("unknown", 401), ("", 401), (&long, 401), ("down", 503), ("hangs", 503), ("empty", 503)]
+        {
+            let reply = endpoint.fetch(request(tenant, tenant, "1", "{}")).await;
+            assert_eq!(
+                (reply.status.as_u16(), reply.header("retry-after").is_some()),
+                (status, status == 503)
+            );
+            assert!(!String::from_utf8_lossy(&reply.body).contains("database"));
+        }
+        assert_eq!(endpoint.runs().await.len(), 0);
+        assert_eq!(logs.count(&[r#"the tenant "down" failed: the database is down"#]), 1);
+    }
+}
+
+#[tokio::test]
+async fn tenants_provider_responds_to_its_handshake() {
+    let handshake = Request::get("/meta?hub.mode=subscribe&hub.verify_token=token&hub.challenge=42");
+    let reply = Endpoint::new(tenants(), false).fetch(handshake.body(Full::default()).unwrap()).await;
+    assert_eq!(reply.body, "42");
+}
+
+#[tokio::test]
+async fn failing_event_holds_the_ordering_key_of_its_own_tenant_only() {
+    let endpoint = Endpoint::new(tenants().ordering_key(|_| Some("order-1".into())), true);
+    for (tenant, id, body) in [("a", "1", "fails"), ("a", "2", "{}"), ("b", "3", "{}")] {
+        assert_eq!(endpoint.post(tenant, id, body).await, 200);
+    }
+    assert_eq!(endpoint.runs().await, ["a a/%2F1", "b b/%2F3"]);
+}
+
+fn without_ids() -> Provider {
+    Provider::custom("mollie", |_| Ok(Verified::Event(None)))
+}
+
+#[tokio::test]
+async fn equal_bodies_run_for_each_delivery_only_on_request() {
+    for accepts in [false, true] {
+        let provider = without_ids().or_body_as_id().or_at_least_once();
+        let endpoint = Endpoint::new(WebhookReceiver::builder(provider, "payments"), accepts);
+        for _ in 0..2 {
+            assert_eq!(endpoint.post("", "", "id=tr_1").await, 200);
+        }
+        assert_eq!(endpoint.runs().await.len(), 2);
+
+        let endpoint = Endpoint::new(WebhookReceiver::builder(without_ids(), "payments"), accepts);
+        let reply = endpoint.fetch(request("", "", "", "id=tr_1")).await;
+        let error = match &endpoint.jobs {
+            Some(jobs) => jobs.dead_letters(1).await.unwrap().remove(0).history.last_error.unwrap(),
+            None => String::from_utf8_lossy(&reply.body).into_owned(),
+        };
+        assert!(error.contains(".or_body_as_id()") && error.contains(".or_at_least_once()"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn redrive_looks_up_the_tenant_and_later_redrives_keep_the_id() {
+    static IS_FIXED: AtomicBool = AtomicBool::new(false);
+    let provider = |_| async {
+        Ok(Some(if IS_FIXED.load(Ordering::SeqCst) {
+            without_ids().or_at_least_once()
+        } else {
+            without_ids()
+        }))
+    };
+    let endpoint = Endpoint::new(WebhookReceiver::per_tenant("shops", |_| Some("a".into()), provider), true);
+    assert_eq!((endpoint.post("a", "", "rejected").await.as_u16(), endpoint.runs().await.len()), (200, 0));
+    IS_FIXED.store(true, Ordering::SeqCst);
+    for count in 1..=2 {
+        endpoint.redrive_all().await;
+        let runs = endpoint.runs().await;
+        assert!(runs[0].starts_with("a a/delivery:"), "{runs:?}");
+        assert_eq!(runs, vec![runs[0].clone(); count]);
+    }
+}
