@@ -393,9 +393,10 @@ impl PolicyBuilder {
     /// Duplicates are removed first, and an ordered batch comes from one lane, which is a single key with `Lanes::Key`.
     /// A `Router` forms no batches.
     ///
-    /// A batch can't exceed the number of messages in flight. For large batches, raise `limits.deliveries`, which all
-    /// Kafka partitions share, and RabbitMQ's `prefetch`. A transaction of an embedded store is limited to 1,024 reads
-    /// and writes, and to 1 MiB.
+    /// A batch can't exceed the number of messages in flight. `Service::builder` raises `limits.deliveries`,
+    /// `limits.waiting`, RabbitMQ's `prefetch` and Kafka's `max_span` to fit `max`, unless you have set them. A limit
+    /// that keeps batches from filling causes a warning. No limit is raised for a transaction of an embedded store,
+    /// which is limited to 1,024 reads and writes, and to 1 MiB.
     ///
     /// Keep `time_limit` below a third of the broker's deadline, because a message can time out in its batch, in a
     /// half, and by itself.

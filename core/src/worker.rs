@@ -46,7 +46,7 @@ mod watchdog;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -244,6 +244,8 @@ struct Shared {
     handover: Option<handover::Handovers>,
     /// The handler's batch size and linger time; `None` if it takes one message at a time.
     batch: Option<(usize, Duration)>,
+    /// Limits the warning about batches that can't fill.
+    small_batch_warning: Once,
     /// The total number of slots.
     handlers: usize,
     counters: Counters,
@@ -303,6 +305,7 @@ impl Worker {
         let batch = handler.batch(&flow.policy);
         let shared = Shared {
             batch,
+            small_batch_warning: Once::new(),
             order_rule: order_rule.clone(),
             blocked_partitions: (order_rule == OrderRule::PartitionByDefault && batch.is_none())
                 .then(BlockedPartitions::default),

@@ -64,6 +64,8 @@ pub(crate) struct Limits {
     pub(crate) queue_bytes: usize,
     pub(crate) pause_after: Duration,
     pub(crate) max_span: usize,
+    pub(crate) is_span_set: bool,
+    pub(crate) batch: Option<einmal::__private::BatchNeeds>,
     pub(crate) broker_session_timeout: Option<Duration>,
 }
 
@@ -78,6 +80,8 @@ impl Default for Limits {
             queue_bytes: 16 * 1024 * 1024,
             pause_after: Duration::from_millis(500),
             max_span: 10_000,
+            is_span_set: false,
+            batch: None,
             broker_session_timeout: None,
         }
     }
@@ -394,6 +398,7 @@ impl KafkaConfigBuilder {
     /// A stuck message pauses its own partition at this limit, and does not affect other partitions.
     pub const fn max_span(mut self, messages: usize) -> Self {
         self.limits.max_span = messages;
+        self.limits.is_span_set = true;
         self
     }
 

@@ -7,6 +7,7 @@
 //! Invariant: A committed offset never passes an unsettled message, and never goes backwards.
 //! Tested by `commit_never_passes_an_unsettled_message_or_goes_backwards`.
 
+mod batches;
 pub(crate) mod lag;
 pub(crate) mod ledger;
 mod offloaded;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use einmal::__private::{batch_needs, fit_to_batches};
 use einmal::worker::{
     Adapter, Chosen, HealthCell, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
 };
@@ -176,11 +177,18 @@ impl Adapter for KafkaConfig {
         self.group()
     }
 
+    fn has_partition_quotas(&self) -> bool {
+        true
+    }
+
     fn join(
         mut self,
         chosen: Chosen<DeadLetterTopic>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<KafkaWorker, KafkaBuildError> {
+        let limits = &mut self.limits;
+        limits.max_span = fit_to_batches(&chosen, "max_span", limits.max_span, limits.is_span_set);
+        limits.batch = batch_needs(&chosen);
         let Chosen { mut settings, policy, letters: dead_letters, worker: worker_config, .. } = chosen;
         self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
         let topics = self.topics.clone();

@@ -117,9 +117,15 @@ pub(crate) fn consumer(config: &NatsConfig, settings: &ConsumerConfig, policy: &
     };
 
     let text = found(&format!("has MaxAckPending {max_ack_pending}, which all workers share"));
+    let (batch, _) = policy.batch();
     let pending = match max_ack_pending {
         // 1 is deliberate: it is the only way to get a strict order.
         2..256 => Finding::warning("max_ack_pending", text, "raise it to at least 1000"),
+        256.. if usize::try_from(*max_ack_pending).is_ok_and(|limit| limit < batch) => {
+            let fix =
+                format!("batches can't reach {batch} messages, so raise it to {} for each worker", 2 * batch);
+            Finding::warning("max_ack_pending", text, fix)
+        }
         _ => Finding::passed("max_ack_pending", text),
     };
 

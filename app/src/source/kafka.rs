@@ -229,6 +229,10 @@ impl Adapter for KafkaTopics {
         false
     }
 
+    fn has_partition_quotas(&self) -> bool {
+        true
+    }
+
     fn join(
         self,
         chosen: Chosen<DeadLetterTopic>,

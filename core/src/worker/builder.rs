@@ -1,6 +1,7 @@
 //! [`WorkerBuilder`], the builder that all adapters share, and the [`Adapter`] trait through which they add their
 //! broker.
 
+pub(crate) mod batches;
 mod report;
 mod resolve;
 mod retries;
@@ -60,6 +61,12 @@ pub trait Adapter: Sized {
     /// process that has a different store.
     fn has_broker(&self) -> bool {
         true
+    }
+
+    /// Returns whether the adapter divides `limits.deliveries` among partitions.
+    #[doc(hidden)]
+    fn has_partition_quotas(&self) -> bool {
+        false
     }
 
     /// Validates `chosen` against the adapter's own settings and adds the dead-letter destination. It then calls
@@ -425,6 +432,7 @@ pub fn build_worker<A: Adapter>(
     };
     chosen.settings.scope = Some(scope.clone());
     chosen.resolve();
+    chosen.fit_batches(&*handler, &*store, adapter.has_partition_quotas());
     let (config, explicit) = (chosen.worker, chosen.explicit);
     let parts = WorkerParts { store, handler, scope, rebuild, default_lanes, config, explicit, has_broker };
     adapter.join(chosen, |settings| parts.build(settings))

@@ -99,7 +99,8 @@ impl KafkaConsumer {
         let worker_config = worker.as_ref().map(|(_, worker_config)| *worker_config);
         let waiting =
             Amount { messages: BACKLOG_FACTOR * config.limits.queue_len, bytes: config.limits.queue_bytes };
-        let ledger = Ledger::new(AckSender::new(commands.clone()), worker_config, waiting);
+        let ledger = Ledger::new(AckSender::new(commands.clone()), worker_config, waiting)
+            .with_batches(config.limits.batch);
         let mut state = ConsumerState::new(ledger, queue.clone(), config, received, health.clone());
         let expectations = worker.map(|(expectations, _)| expectations);
         let threads = Threads::default();

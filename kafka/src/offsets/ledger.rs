@@ -9,14 +9,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::__private::BatchNeeds;
 use einmal::Delivery;
 use einmal::worker::quota::{Amount, Quota};
-use einmal::worker::{Incoming, WorkerConfig};
+use einmal::worker::{Incoming, Lanes, WorkerConfig};
 use tokio::sync::oneshot;
 
 use crate::client::commit::OffsetCommit;
 use crate::names;
 use crate::offsets::NextOffset;
+use crate::offsets::batches::PartitionBatches;
 use crate::offsets::partition::{Partition, StartCheck};
 use crate::offsets::sharing::Sharing;
 use crate::source::{AckSender, Epoch, KafkaAck, Ticket, TopicPartition};
@@ -31,6 +33,7 @@ pub(crate) struct Ledger {
     acks: AckSender,
     /// The settings that limit the deliveries in flight, unless this is a custom consumer loop.
     worker: Option<WorkerConfig>,
+    batches: Option<PartitionBatches>,
     /// The received messages that wait to be dispatched.
     waiting: Quota,
     waiting_limit: Amount,
@@ -47,11 +50,18 @@ impl Ledger {
             last_epoch: Epoch(0),
             acks,
             worker,
+            batches: None,
             waiting: Quota::new(waiting_limit),
             waiting_limit,
             now: Duration::ZERO,
             turn: 0,
         }
+    }
+
+    pub(crate) fn with_batches(mut self, needs: Option<BatchNeeds>) -> Self {
+        let worker = self.worker.filter(|worker| worker.lanes == Lanes::Partition);
+        self.batches = needs.zip(worker).map(|(needs, worker)| PartitionBatches::new(needs, worker.limits));
+        self
     }
 
     /// Adds an assigned partition and starts a new epoch for it.
@@ -128,8 +138,9 @@ impl Ledger {
     /// Dispatches waiting messages round-robin, within each partition's quota, until `capacity` is used up.
     /// Offloaded content goes to the worker directly, and so needs none of `capacity`.
     pub(crate) fn dispatch(&mut self, mut capacity: Amount) -> Vec<Incoming<KafkaAck>> {
-        let (mut sharing, mut dispatched) = (Sharing::new(self.worker, self.iter()), Vec::new());
-        let Self { partitions, waiting, turn, now, .. } = self;
+        let count = self.partition_count();
+        let (mut sharing, mut dispatched) = (self.sharing(), Vec::new());
+        let Self { partitions, waiting, turn, now, batches, .. } = self;
         let all = partitions.values_mut().flat_map(BTreeMap::values_mut);
         let mut all: VecDeque<_> = all.filter(|partition| partition.waiting().messages > 0).collect();
         all.rotate_left(*turn % all.len().max(1));
@@ -137,6 +148,10 @@ impl Ledger {
         while let Some(partition) = all.pop_front() {
             let before = (partition.in_flight(), partition.waiting());
             if !sharing.may_load(partition) {
+                // The worker itself reports the limits of a single partition.
+                if let Some(batches) = batches.as_mut().filter(|_| count > 1) {
+                    batches.record_refusal(partition, count);
+                }
                 continue;
             }
             if !partition.restore(*now) {
@@ -156,6 +171,18 @@ impl Ledger {
         // Rotate the first partition, so that all get a turn even if there is only capacity for one message.
         *turn = turn.wrapping_add(usize::from(any_served));
         dispatched
+    }
+
+    fn partition_count(&self) -> usize {
+        self.partitions.values().map(BTreeMap::len).sum()
+    }
+
+    fn sharing(&self) -> Sharing {
+        let Some((worker, batches)) = self.worker.zip(self.batches.as_ref()) else {
+            return Sharing::new(self.worker, None, self.iter());
+        };
+        let (limits, per_partition) = batches.divide(self.partition_count());
+        Sharing::new(Some(WorkerConfig { limits, ..worker }), per_partition, self.iter())
     }
 
     fn has_single_partition(&self) -> bool {
@@ -238,7 +265,7 @@ impl Ledger {
     /// size among the partitions that have offloaded deliveries.
     pub(crate) fn maintain(&mut self, now: Duration) {
         self.now = now;
-        let sharing = Sharing::new(self.worker, self.iter());
+        let sharing = self.sharing();
         let is_held_back =
             |partition: &Partition| !partition.offloaded.is_empty() && sharing.is_held_back(partition);
         let is_blocked = |partition: &Partition| {

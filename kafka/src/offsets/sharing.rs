@@ -18,6 +18,8 @@ const OFFLOADED_FACTOR: usize = 16;
 pub(crate) struct Sharing {
     /// `None` for a custom consumer loop, which has no limit and does not offload.
     worker: Option<WorkerConfig>,
+    /// The limit on the deliveries of each partition, if it has capacity of its own.
+    per_partition: Option<usize>,
     all: Quota,
     /// The same usage as in `all`, for partitions that grow beyond their quota to fill handler slots.
     extended: Scheduler,
@@ -30,6 +32,7 @@ pub(crate) struct Sharing {
 impl Sharing {
     pub(crate) fn new<'a>(
         worker: Option<WorkerConfig>,
+        per_partition: Option<usize>,
         partitions: impl Iterator<Item = &'a Partition>,
     ) -> Self {
         let limit = worker.map_or_else(Amount::default, |WorkerConfig { limits, .. }| Amount {
@@ -37,7 +40,8 @@ impl Sharing {
             bytes: limits.bytes,
         });
         let (all, empty) = (Quota::new(limit), Scheduler::new(limit));
-        let mut sharing = Self { worker, all, extended: empty, slow: empty, offloaded: 0, partitions: 0 };
+        let mut sharing =
+            Self { worker, per_partition, all, extended: empty, slow: empty, offloaded: 0, partitions: 0 };
         for partition in partitions {
             sharing.take(partition, partition.in_flight());
             sharing.offloaded += partition.offloaded.len();
@@ -58,6 +62,10 @@ impl Sharing {
     pub(crate) fn may_load(&self, partition: &Partition) -> bool {
         let Some(WorkerConfig { lanes, limits, .. }) = self.worker else { return true };
         let usage = partition.in_flight();
+        // Offloaded content may always return, and holds back new deliveries itself.
+        if self.per_partition.is_some_and(|limit| usage.messages >= limit) && partition.offloaded.is_empty() {
+            return false;
+        }
         if self.partitions == 1 {
             return self.all.may_take(usage, true);
         }

@@ -116,3 +116,15 @@ async fn missing_stream_is_named_as_the_cause_and_has_no_durability() {
     assert_eq!(findings.iter().map(|found| found.check).collect::<Vec<_>>(), ["connection", "consumer"]);
     assert!(findings[1].to_string().contains("declare_stream"), "{findings:?}");
 }
+
+#[tokio::test]
+async fn max_ack_pending_below_the_batch_size_is_reported() {
+    let Some(nats) = Nats::start("").await else { return };
+    nats.create_consumer(json!({ "max_ack_pending": 1000 })).await;
+    for (size, is_reported) in [(1000, false), (1001, true)] {
+        let policy = Policy::builder().batch(size, SECOND).build().unwrap();
+        let findings = check(&nats.config().build().unwrap(), &policy, None).await;
+        let finding = findings.iter().find(|found| found.check == "max_ack_pending").unwrap();
+        assert_eq!(finding.severity == Warning, is_reported, "{finding}");
+    }
+}

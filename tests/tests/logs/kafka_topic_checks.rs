@@ -250,3 +250,33 @@ async fn static_member_whose_id_is_in_use_logs_that_it_waits() {
     second.stop().await.unwrap();
     first.stop().await.unwrap();
 }
+
+#[tokio::test]
+async fn limits_that_keep_partitions_from_filling_their_batches_are_reported() {
+    use einmal::worker::Limits;
+    use einmal_app::{Bytes, Kafka, Service, handler};
+
+    let (logs, default) = (capture_logs(), Limits::default());
+    for (limits, max_span, warning) in [
+        (
+            Limits { deliveries: 30, ..default },
+            1000,
+            "2 partitions share `limits.deliveries`: raise that limit to 60",
+        ),
+        (Limits { bytes: 100, ..default }, 1000, "2 partitions share `limits.bytes`"),
+        (default, 19, "`max_span` is 19"),
+    ] {
+        let Some(topic) = Topic::for_test("small-batches", 2, &[]).await.unwrap() else { return };
+        topic.produce(0..40).unwrap();
+        let policy = Policy::builder().batch(20, Duration::from_secs(60)).build().unwrap();
+        let consumer = Kafka::new(&topic.brokers).subscribe(&topic.name, &topic.name).policy(policy);
+        let consumer = consumer.limits(limits).configure_client(move |config| config.max_span(max_span));
+        let service =
+            Service::builder(MemoryStore::default()).consume(consumer, handler(|_: Vec<Bytes>| async {}));
+        let running = einmal_test_support::service::Running::start(service);
+        let count = || logs.count(&["WARN", "can't reach 20", warning, &topic.name]);
+        until(warning, || Ok(count() > 0)).await.unwrap();
+        running.stop().await.unwrap();
+        assert_eq!(count(), 1);
+    }
+}

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::batches::BatchNeeds;
 use super::{Adapter, Chosen, WorkerBuilder};
 use crate::flow::control::{CircuitBreaker, RateLimit};
 use crate::policy::{Field, Policy};
@@ -20,6 +21,7 @@ pub(crate) struct Explicit {
     pub(super) limits: Limits,
     pub(super) drain: Option<Duration>,
     pub(super) stalled_after: Option<Duration>,
+    pub(super) batch_needs: Option<BatchNeeds>,
     pub(super) has_breaker_choice: bool,
     /// `Some(None)` turns durable retries off.
     pub(super) retries: Option<Option<DurableRetries>>,
