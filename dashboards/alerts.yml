@@ -181,7 +181,7 @@ groups:
           or (einmal_amqp_queue_deletions_total unless last_over_time(einmal_amqp_queue_deletions_total[1d] offset 15m))
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.queue }} was deleted, and is declared again without its messages and bindings. Bind it to its exchanges, and have the producers resend what was lost."
+          summary: "{{ $labels.queue }} was deleted, and is declared again without its messages. Restore the bindings that the service does not make itself, and have the producers resend what was lost."
 
       - alert: EinmalNotConsuming
         expr: max by (broker, queue) (einmal_pull_consuming) == 0

@@ -10,6 +10,7 @@
 //! | `monitor`, `lag`, `starvation` | poll the queue, count its waiting messages, and detect a consumer that receives nothing |
 //! | `prefetch` | adapts the prefetch count to the consumer timeout |
 //! | `queues`, `deletion` | declare queues, and report one that was deleted |
+//! | `bindings` | declares exchanges, and keeps the queue bound to them |
 //! | `inspect`, `arguments` | read the arguments of queues that Einmal did not declare |
 //! | `loss_checks` | finds the ways in which those queues lose messages |
 //! | `check` | reports what a worker would find, without changing anything |
@@ -23,6 +24,7 @@
 //! | `dead_letter_reader` | reads a dead-letter queue for the collector |
 
 pub(crate) mod arguments;
+pub(crate) mod bindings;
 pub(crate) mod channel;
 pub(crate) mod channel_error;
 pub(crate) mod check;

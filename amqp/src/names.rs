@@ -22,5 +22,5 @@ pub const REPLIES: &str = "einmal_amqp_replies_total";
 pub const RETURNS: &str = "einmal_amqp_returns_total";
 /// Counter: messages that lapin can't parse, and that were dead-lettered unchanged.
 pub const UNREADABLE: &str = "einmal_amqp_unreadable_total";
-/// Counter: times that a queue which the consumer had declared was found deleted. It is declared again without bindings.
+/// Counter: times that a queue which the consumer had declared was found deleted.
 pub const QUEUE_DELETIONS: &str = "einmal_amqp_queue_deletions_total";

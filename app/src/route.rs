@@ -1,5 +1,7 @@
 //! [`Router`], which chooses a handler by the type of each message.
 
+#[cfg(feature = "amqp")]
+mod pattern;
 mod selector;
 
 use std::any::TypeId;
@@ -20,7 +22,7 @@ use crate::error::Classifier;
 use crate::handler::{Classify, IntoHandler};
 use crate::middleware::{Layered, Next};
 
-/// Chooses a handler by the type of each message: its topic, a header, its event type, or a JSON field.
+/// Chooses a handler by the type of each message: its topic, its routing key, a header, its event type, or a JSON field.
 ///
 /// A router must end with [`unknown`](Router::unknown) or [`fallback`](Router::fallback), which decide about messages
 /// whose type has no route. [`missing_type`](Router::missing_type) decides about messages that have no type at all.
@@ -123,6 +125,16 @@ impl Router {
         Self::new(Selector::Topic)
     }
 
+    /// Routes by the routing key with which a RabbitMQ message was published, also after a retry or a redrive.
+    ///
+    /// A route can be a pattern, in which `*` stands for one word and `#` for any number of words. An exact route
+    /// wins, and otherwise the first pattern that matches. In a [`Harness`](crate::testing::Harness), put the key in
+    /// the header `einmal-routing-key`.
+    #[cfg(feature = "amqp")]
+    pub const fn by_routing_key() -> Self {
+        Self::new(Selector::RoutingKey)
+    }
+
     /// Routes by the last header with this name, which is case-insensitive.
     pub fn by_header(name: impl Into<String>) -> Self {
         Self::new(Selector::Header(name.into()))
@@ -212,8 +224,7 @@ impl<Routes, Fallback> Router<Routes, Fallback> {
     /// Returns the index of the message's route.
     fn select(&self, context: &Context) -> Result<Option<usize>, Failure> {
         let message_type = self.selector.read(context)?;
-        let route =
-            message_type.as_ref().and_then(|found| self.types.iter().position(|known| known == found));
+        let route = message_type.as_ref().and_then(|found| self.selector.find(&self.types, found));
         let is_missing = route.is_none()
             && message_type.is_none_or(|found| found.is_empty())
             && context.delivery().data().is_some();

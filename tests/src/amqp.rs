@@ -164,6 +164,26 @@ impl Queue {
         Ok(())
     }
 
+    /// Publishes a message whose ID is `key` to `exchange`, and returns whether a queue has received it.
+    ///
+    /// # Errors
+    /// If the exchange does not exist.
+    pub async fn route(&self, exchange: &str, key: &str) -> Result<bool> {
+        let channel = self.connection.create_channel().await?;
+        channel.confirm_select(ConfirmSelectOptions::default()).await?;
+        let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
+        let sent =
+            channel.basic_publish(exchange.into(), key.into(), options, b"{}", properties(key)).await?;
+        let confirmation = sent.await?;
+        Ok(confirmation.is_ack() && confirmation.take_message().is_none())
+    }
+
+    /// Returns a channel for other requests, which the broker must accept.
+    #[must_use]
+    pub const fn channel(&self) -> &Channel {
+        &self.channel
+    }
+
     /// Returns the number of ready messages in `queue`. Unacknowledged messages are not counted.
     ///
     /// # Errors

@@ -325,7 +325,7 @@ fn exclusive(queue: &str) -> Finding {
 }
 
 /// Returns the code and text with which the broker rejected a request. Any other failure remains an error.
-fn rejection<T>(response: Result<T, BrokerError>) -> Result<Option<(u16, String)>, BrokerError> {
+pub(crate) fn rejection<T>(response: Result<T, BrokerError>) -> Result<Option<(u16, String)>, BrokerError> {
     let Err(error) = response else { return Ok(None) };
     match error.reply() {
         Some((code @ (ACCESS_REFUSED | NOT_FOUND | RESOURCE_LOCKED | PRECONDITION_FAILED), text)) => {

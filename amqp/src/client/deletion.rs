@@ -1,7 +1,7 @@
 //! Reports that a queue which Einmal declares was deleted.
 //!
-//! Declaring it again does not restore its bindings, so its exchanges drop messages while the consumer looks idle. AMQP
-//! can't list bindings, so only a delivery shows that they are back.
+//! Only the bindings from `bind` return with it. Without the others, its exchanges drop messages while the consumer
+//! looks idle. AMQP can't list bindings, so only a delivery shows that they are back.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -43,9 +43,13 @@ impl ConsumerState {
         self.deletion.is_declared.store(false, Relaxed);
         self.deletion.is_reported.store(true, Relaxed);
         metrics::counter!(names::QUEUE_DELETIONS, "queue" => Arc::clone(queue)).increment(1);
+        let bindings = match self.config.bindings.keys.is_empty() {
+            true => "without bindings: bind it to its exchanges",
+            false => "with the bindings from `bind`: restore any others",
+        };
         self.health.issue(IssueKind::AmqpQueueDeleted).degrade(format!(
-            "the queue {queue:?} was deleted with its messages, and is declared again without bindings: bind it to \
-             its exchanges, and have the producers resend what was lost"
+            "the queue {queue:?} was deleted with its messages, and is declared again {bindings}, and have the \
+             producers resend what was lost"
         ));
     }
 

@@ -165,18 +165,23 @@ impl AmqpConfig {
     /// Declares the queues configured with [`declare`](crate::AmqpConfigBuilder::declare) now, for a producer or a
     /// deployment that needs them before a worker starts.
     ///
-    /// Pass the same `dead_letters` as to the worker. This does nothing if no queues are configured.
+    /// Pass the same `dead_letters` as to the worker. The configured exchanges and bindings are created too.
     ///
     /// # Errors
-    /// Fails if a queue exists with other arguments, or if the broker is unreachable.
+    /// Fails if a queue exists with other arguments, if a binding is refused, or if the broker is unreachable.
     pub async fn declare_queues(&self, dead_letters: Option<&DeadLetterQueue>) -> Result<(), AmqpError> {
-        let Some(queues) = &self.queues else { return Ok(()) };
+        if self.queues.is_none() && self.bindings.is_empty() {
+            return Ok(());
+        }
         let broker = Broker::new(self);
         let declared = async {
             let connection = broker.connect("declaring").await?;
-            queues.declare(&broker, &connection, self, dead_letters).await?;
+            if let Some(queues) = &self.queues {
+                queues.declare(&broker, &connection, self, dead_letters).await?;
+            }
+            let problem = Box::pin(self.bindings.apply(&broker, &connection, &self.queue)).await?;
             broker.close(connection).await;
-            Ok(())
+            problem.map_or(Ok(()), |problem| Err(DeclareError::Broker(BrokerError::Other(problem))))
         };
         declared.await.map_err(|undeclared| match undeclared {
             DeclareError::Mismatch(error) => error,

@@ -17,6 +17,8 @@ const STRUCTURED_MODE: &str = "application/cloudevents";
 #[derive(Clone, Debug)]
 pub(super) enum Selector {
     Topic,
+    #[cfg(feature = "amqp")]
+    RoutingKey,
     Header(String),
     EventType,
     CloudEventType,
@@ -24,6 +26,17 @@ pub(super) enum Selector {
 }
 
 impl Selector {
+    /// Returns the index of the route for `message_type`.
+    pub(super) fn find(&self, routes: &[String], message_type: &str) -> Option<usize> {
+        match (self, routes.iter().position(|route| route == message_type)) {
+            #[cfg(feature = "amqp")]
+            (Self::RoutingKey, None) => {
+                routes.iter().position(|route| super::pattern::matches(route, message_type))
+            }
+            (_, exact) => exact,
+        }
+    }
+
     /// Returns the message's type, or `None` if it has none.
     pub(super) fn read<'a>(&self, context: &'a Context) -> Result<Option<Cow<'a, str>>, Failure> {
         let header = |name: &str| std::str::from_utf8(last_header(context.delivery(), name)?).ok();
@@ -35,6 +48,14 @@ impl Selector {
         let decoded = context.delivery().event().and_then(Event::event_type);
         Ok(match self {
             Self::Topic => Some(Cow::Borrowed(context.delivery().position().source())),
+            #[cfg(feature = "amqp")]
+            Self::RoutingKey => {
+                let message = context.delivery().original::<einmal_amqp::AmqpMessage>();
+                message
+                    .map(|message| &*message.routing_key)
+                    .or_else(|| header("einmal-routing-key"))
+                    .map(Cow::Borrowed)
+            }
             Self::Header(name) => header(name).map(Cow::Borrowed),
             Self::EventType => decoded.map(Cow::Borrowed),
             Self::CloudEventType if is_structured() => match decoded {
@@ -64,6 +85,8 @@ impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Topic => f.write_str("the message's topic or queue"),
+            #[cfg(feature = "amqp")]
+            Self::RoutingKey => f.write_str("the RabbitMQ routing key"),
             Self::Header(name) => write!(f, "the header `{name}`"),
             Self::EventType => f.write_str("the event from the consumer's `format`"),
             Self::CloudEventType => f.write_str("the CloudEvents type"),

@@ -7,7 +7,7 @@ use einmal::worker::{Adapter, Chosen, Lanes, Worker};
 use einmal::{InvalidSetting, Password, Settings, Tls};
 use einmal_amqp::{
     AmqpConfig, AmqpConfigBuilder, AmqpDestination, AmqpDestinationBuilder, AmqpWorker, DeadLetterQueue,
-    OrderKey, Queues,
+    ExchangeKind, OrderKey, Queues,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -218,13 +218,28 @@ impl Consumer<RabbitMqQueue> {
         self.configure_client(|config| config.declare(queues))
     }
 
+    /// Binds the queue to `exchange` with `key`, and keeps it bound. See [`AmqpConfigBuilder::bind`].
+    ///
+    /// ```
+    /// # let rabbitmq = einmal_app::RabbitMq::new("amqp://localhost");
+    /// let billing = rabbitmq.queue("billing").declare().bind("orders", "order.*").bind("refunds", "#");
+    /// ```
+    pub fn bind(self, exchange: impl Into<String>, key: impl Into<String>) -> Self {
+        self.configure_client(|config| config.bind(exchange, key))
+    }
+
+    /// Declares a durable exchange if it does not exist. See [`AmqpConfigBuilder::declare_exchange`].
+    pub fn declare_exchange(self, name: impl Into<String>, kind: ExchangeKind) -> Self {
+        self.configure_client(|config| config.declare_exchange(name, kind))
+    }
+
     /// Also publishes dead letters to `queue`, which must exist or be declared.
     pub fn dead_letter_queue(mut self, queue: impl Into<String>) -> Self {
         self.dead_letters = Some(DeadLetterQueue::Fixed(queue.into()));
         self
     }
 
-    /// Sets the maximum number of unacknowledged deliveries. The default is 256.
+    /// Sets the maximum number of unacknowledged deliveries. The default is 256, or two full batches if that is more.
     pub fn prefetch(self, messages: u16) -> Self {
         self.configure_client(|config| config.prefetch(messages))
     }

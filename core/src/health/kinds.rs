@@ -93,6 +93,7 @@ kinds! {
         AmqpDeadLetterQueue = "dead-letter queue",
         AmqpQueueFull = "queue full",
         AmqpQueueDeleted = "queue deleted",
+        AmqpBindings = "bindings",
 
         // NATS and SQS
         Broker = "broker",

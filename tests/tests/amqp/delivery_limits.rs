@@ -240,6 +240,7 @@ async fn limit_from_a_policy_and_missing_write_permission_lose_no_message() {
         dropped_by_the_broker_can_be_redriven(&broker, "read-only", Lanes::None, ("reader", "secret")),
         reply_health_issue_clears_when_its_channel_ends(&broker),
         crate::check::on_rabbitmq_4(&broker),
+        Box::pin(crate::bindings::on_rabbitmq_4(&broker)),
     );
 }
 

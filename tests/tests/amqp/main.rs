@@ -8,6 +8,7 @@
 )]
 
 mod arguments;
+mod bindings;
 mod broker_delays;
 mod broker_restart;
 mod check;
