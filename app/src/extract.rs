@@ -14,6 +14,8 @@
 //!
 //! If the consumer has a [format](crate::Consumer::format), `Json<T>` and `Bytes` read the decoded data.
 //!
+//! With the feature `http`, axum's `Json` and `State` work in the same way.
+//!
 //! Implement [`FromContext`] to write your own.
 
 use std::ops::Deref;
@@ -45,7 +47,8 @@ use crate::error::to_failure;
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an extractor",
-    note = "use `Json<T>` for the payload and `State<T>` for shared state, or implement `FromContext`"
+    note = "axum's `Json` and `State` need the feature `http` of einmal-app and axum 0.8; otherwise, and for actix-web's `Json` and `Data`, use `einmal_app::Json` and `einmal_app::State`",
+    note = "use `einmal_app::Json<T>` for the payload and `einmal_app::State<T>` for shared state, or implement `FromContext`"
 )]
 pub trait FromContext<S>: Sized + Send + 'static {
     /// Extracts the value.
@@ -85,6 +88,13 @@ impl<S, T: DeserializeOwned + Send + 'static> FromContext<S> for Json<T> {
     }
 }
 
+#[cfg(feature = "http")]
+impl<S, T: DeserializeOwned + Send + 'static> FromContext<S> for axum::Json<T> {
+    fn from_context(context: &Context, _: &S) -> Result<Self, Failure> {
+        context.json().map(Self)
+    }
+}
+
 /// The value passed to [`with_state`](crate::HandlerFn::with_state). It is cloned for every message, so put large
 /// state in an `Arc`.
 ///
@@ -108,6 +118,13 @@ impl<S, T: DeserializeOwned + Send + 'static> FromContext<S> for Json<T> {
 pub struct State<T>(pub T);
 
 impl<T: Clone + Send + 'static> FromContext<T> for State<T> {
+    fn from_context(_: &Context, state: &T) -> Result<Self, Failure> {
+        Ok(Self(state.clone()))
+    }
+}
+
+#[cfg(feature = "http")]
+impl<T: Clone + Send + 'static> FromContext<T> for axum::extract::State<T> {
     fn from_context(_: &Context, state: &T) -> Result<Self, Failure> {
         Ok(Self(state.clone()))
     }
@@ -227,7 +244,11 @@ pub struct Steps(einmal::Steps);
 impl From<einmal::Steps> for Steps {
     fn from(steps: einmal::Steps) -> Self {
         // Boxing an `anyhow::Error`, as the core crate would, hides the type of its error from classifiers.
-        Self(steps.converting(|error| error.downcast_mut::<Option<anyhow::Error>>()?.take().map(to_failure)))
+        Self(steps.converting(|error| {
+            #[cfg(any(feature = "sqlx", feature = "sqlx-0_9"))]
+            crate::step_table::redact::redact(error);
+            error.downcast_mut::<Option<anyhow::Error>>()?.take().map(to_failure)
+        }))
     }
 }
 

@@ -40,7 +40,7 @@ impl Returned for () {
 /// The result of a successful handler, which is stored and replayed to duplicates.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be stored as the result of a handler",
-    note = "return `Ok(())`, or `Ok(Json(value))` to store a value for duplicates"
+    note = "return `Ok(())`, or `Ok(einmal_app::Json(value))` to store a value for duplicates"
 )]
 pub trait IntoReply {
     /// Converts the value.
@@ -75,6 +75,13 @@ impl IntoReply for String {
 }
 
 impl<T: Serialize> IntoReply for Json<T> {
+    fn into_reply(self) -> Result<Reply, Failure> {
+        Reply::json(&self.0)
+    }
+}
+
+#[cfg(feature = "http")]
+impl<T: Serialize> IntoReply for axum::Json<T> {
     fn into_reply(self) -> Result<Reply, Failure> {
         Reply::json(&self.0)
     }

@@ -21,7 +21,8 @@ pub trait Function<Args> {}
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be an argument of a handler",
     label = "this function takes `{Self}`",
-    note = "use `Json<T>` for the payload (`T` must implement `Deserialize`) and `State<T>` for state (`T` must implement `Clone`, and there is one state type)",
+    note = "use `einmal_app::Json<T>` for the payload (`T` must implement `Deserialize`) and `einmal_app::State<T>` for state (`T` must implement `Clone`, and there is one state type)",
+    note = "axum's `Json` and `State` need the feature `http` of einmal-app and axum 0.8; otherwise, and for actix-web's `Json` and `Data`, use `einmal_app::Json` and `einmal_app::State`",
     note = "the other extractors are `Bytes`, `MessageId`, `Headers`, `Attempt`, `Sender`, `Steps`, `Context`, and your implementations of `FromContext`",
     note = "a transaction is taken as `&mut Tx`, and a batch as a `Vec` of extractors"
 )]
@@ -112,6 +113,8 @@ impl<St, T> Argument<Prepared<T>, St> for Prepared<T> {}
 pub trait SharedByBatch {}
 
 impl<T> SharedByBatch for State<T> {}
+#[cfg(feature = "http")]
+impl<T> SharedByBatch for axum::extract::State<T> {}
 
 /// The state that a handler has been given, if it is the state that the handler needs.
 #[diagnostic::on_unimplemented(

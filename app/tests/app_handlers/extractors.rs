@@ -99,3 +99,20 @@ async fn undecodable_payload_is_dead_lettered_with_the_path_but_no_content() {
         assert!(reason.ends_with(end) && !reason.contains("secret"), "{payload}: {reason}");
     }
 }
+
+#[tokio::test]
+async fn json_and_state_of_axum_work_in_single_and_batch_handlers() {
+    use einmal_app::axum::extract::{Json, State};
+
+    async fn add(State(fee): State<u8>, Json(cents): Json<u8>) -> anyhow::Result<Json<u8>> {
+        Ok(Json(cents + fee))
+    }
+    let settings = Settings::new(Scope::new("test").unwrap());
+    let idempotent = Idempotent::new(MemoryStore::default(), handler(add).with_state(3), settings).unwrap();
+    let done = idempotent.process(&delivery("a", "4", &[]), &CancellationToken::new()).await;
+    assert!(matches!(done, Disposition::Settle(Settled::Ran { result: Some(result) }) if result == "7"));
+
+    let test = Harness::new(handler(|_: Vec<Json<u8>>, _: State<u8>| async {}).with_state(3));
+    assert_eq!(test.deliver("a", &4).await, Outcome::Handled);
+    assert_eq!(test.deliver("b", "four").await, Outcome::DeadLettered);
+}
