@@ -70,7 +70,7 @@ pages! {
     guides_rebuilding: "../../docs/guides/rebuilding.md",
     guides_edge: "../../docs/guides/edge.md",
     guides_testing: "../../docs/guides/testing.md",
-    guides_migrating: "../../docs/guides/migrating.md",
+    guides_existing_application: "../../docs/guides/existing-application.md",
     operations_checklist: "../../docs/operations/checklist.md",
     operations_deploying: "../../docs/operations/deploying.md",
     operations_connecting: "../../docs/operations/connecting.md",
