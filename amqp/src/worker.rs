@@ -212,6 +212,10 @@ impl Adapter for AmqpConfig {
         let queue = self.queue().to_owned();
         if self.order_key == crate::OrderKey::RoutingKey {
             einmal::__private::ignore_ordering_key(&mut settings, &queue);
+        } else if settings.id_sources().missing() == einmal::MissingIdPolicy::Content {
+            let problem = "by content can't be combined with ordering by a header, because equal messages with different \
+                           routing keys would be duplicates: use `id_from_fields`, or order by the routing key";
+            return Err(InvalidSetting::new("identify", problem));
         }
         einmal::__private::warn_if_offsets_are_needed(&settings, "RabbitMQ");
         self.keeps_delivery_ids = settings.id_sources().missing() == einmal::MissingIdPolicy::AtLeastOnce;

@@ -75,3 +75,12 @@ async fn consumers_id_settings_replace_the_default_sources_and_combine() {
         assert_eq!((ran, harness.dead_letters().len()), (runs, 0));
     }
 }
+
+#[tokio::test]
+async fn content_id_that_would_ignore_the_routing_key_is_refused() {
+    let address = format!("amqp://127.0.0.1:{}", einmal_services::free_port().unwrap());
+    let consumer = RabbitMq::new(address).queue("orders").order_by_header("order").id_from_content();
+    let service = Service::builder(MemoryStore::default()).consume(consumer, handler(|| async {}));
+    let error = format!("{:#}", service.run_until(async {}).await.unwrap_err());
+    assert!(error.contains("different routing keys would be duplicates"), "{error}");
+}
