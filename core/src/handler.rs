@@ -33,7 +33,7 @@ pub use recover::Recovered;
 pub(crate) use run::{Batch, Effects};
 pub use run::{InTx, Run};
 pub(crate) use steps::Journal;
-pub use steps::{Step, StepDatabase, StepError, StepRow, StepTx, Steps, step_row};
+pub use steps::{Step, StepDatabase, StepError, StepRow, StepTx, Steps, is_in_transactional_step, step_row};
 pub(crate) use timer::{AttemptTimer, Hold, TxGate};
 
 /// Handles one message. Any async function that takes a [`Context`] is a handler.

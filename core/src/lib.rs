@@ -142,7 +142,7 @@ pub mod worker;
 #[doc(hidden)]
 pub mod __private {
     pub use crate::flow::stored_content::StoredJob;
-    pub use crate::handler::step_row;
+    pub use crate::handler::{is_in_transactional_step, step_row};
     pub use crate::idempotent::erased::ErasedIdempotent;
     pub use crate::jobs::dead_letters::identify_dead_letters;
     pub use crate::jobs::decode::enqueue_events;
@@ -155,8 +155,8 @@ pub mod __private {
     pub use crate::operator::queues::retire::dead_letter_stranded;
     pub use crate::operator::queues::stranded::{check_stored_messages, stranded_remedy};
     pub use crate::settings::{ignore_ordering_key, warn_if_offsets_are_needed};
-    pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::store::local::closing::StoreUsers;
+    pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::worker::builder::{build_worker, orders_by_key};
 }
 

@@ -1,5 +1,5 @@
-//! Removes quoted values, as in MySQL's `Duplicate entry '…'`, from the text of a step's error. Only the text changes, so
-//! handlers and classifiers can still inspect the error.
+//! Removes quoted values, as in MySQL's `Duplicate entry '…'`, from the text of a transactional step's error. Only the
+//! text changes, so handlers and classifiers can still inspect the error.
 
 use std::any::Any;
 use std::borrow::Cow;
@@ -10,6 +10,10 @@ type DynError = dyn Error + Send + Sync;
 
 /// Redacts the `sqlx::Error` in an `Option<E>`, if `E` is that error or an `anyhow::Error` or a box around it.
 pub(crate) fn redact(error: &mut dyn Any) {
+    // Released programs may classify the errors of ordinary steps by their text.
+    if !einmal::__private::is_in_transactional_step() {
+        return;
+    }
     #[cfg(feature = "sqlx")]
     find(error).into_iter().for_each(redact_0_8);
     #[cfg(feature = "sqlx-0_9")]
@@ -26,18 +30,25 @@ fn find<E: Error + Send + Sync + 'static>(error: &mut dyn Any) -> Option<&mut E>
     }
 }
 
-fn without_values(text: String, code: &str) -> String {
-    match text.split_once('\'') {
-        // This class has unknown tables and columns.
-        Some((before, _)) if !code.starts_with("42S") => format!("{before}'…'"),
-        _ => text,
-    }
+/// A value can contain quotes, so everything from its start is removed, except for a closing name.
+fn without_values(text: &str) -> String {
+    const BEFORE_NAMES: [&str; 7] = ["column", "constraint", "field", "file", "key", "table", "user"];
+    let is_value = |&(at, _): &(usize, &str)| {
+        let word = text.split_at(at).0.rsplit(' ').next().unwrap_or_default();
+        !BEFORE_NAMES.iter().any(|known| known.eq_ignore_ascii_case(word))
+    };
+    let Some((at, _)) = text.match_indices(" '").find(is_value) else { return text.to_owned() };
+    let (before, quoted) = text.split_at(at);
+    let name = quoted.rfind("' for key ").max(quoted.rfind("' for column "));
+    format!("{before} '…{}", name.map_or("'", |at| quoted.split_at(at).1))
 }
 
 #[derive(thiserror::Error)]
 #[error("{text}")]
 struct Redacted<E> {
     text: String,
+    /// `None` for PostgreSQL, whose message is redacted wherever Einmal reads it.
+    message: Option<String>,
     inner: E,
 }
 
@@ -53,13 +64,15 @@ macro_rules! implement {
             let postgres = einmal_postgres::__private::redacted_text(error);
             *error = match std::mem::replace(error, $sqlx::Error::PoolClosed) {
                 $sqlx::Error::Database(inner) => {
-                    let text = match postgres
+                    let (text, message) = match postgres
                         .filter(|_| inner.as_error().is::<$sqlx::postgres::PgDatabaseError>())
                     {
-                        Some(text) => text.trim_start_matches("error returned from database: ").to_owned(),
-                        None => without_values(inner.to_string(), &inner.code().unwrap_or_default()),
+                        Some(text) => {
+                            (text.trim_start_matches("error returned from database: ").to_owned(), None)
+                        }
+                        None => (without_values(&inner.to_string()), Some(without_values(inner.message()))),
                     };
-                    Redacted { text, inner }.into()
+                    Redacted { text, message, inner }.into()
                 }
                 other => other,
             };
@@ -67,7 +80,7 @@ macro_rules! implement {
 
         impl $sqlx::error::DatabaseError for Redacted<Box<dyn $sqlx::error::DatabaseError>> {
             fn message(&self) -> &str {
-                self.inner.message()
+                self.message.as_deref().unwrap_or(self.inner.message())
             }
             fn code(&self) -> Option<Cow<'_, str>> {
                 self.inner.code()

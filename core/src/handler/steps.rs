@@ -25,6 +25,7 @@ pub use self::database::{StepDatabase, StepRow, StepTx, step_row};
 use self::encode::encode;
 pub use self::error::StepError;
 pub(crate) use self::journal::Journal;
+pub use self::transaction::is_in_transactional_step;
 use super::adapt::AnyError;
 use super::{Failure, HeldClaim, Recovered};
 

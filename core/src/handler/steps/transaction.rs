@@ -48,6 +48,12 @@ tokio::task_local! {
     pub(super) static IN_TRANSACTION: ();
 }
 
+/// For `einmal-app`: returns whether the caller is the function of a transactional step, or converts its error.
+#[must_use]
+pub fn is_in_transactional_step() -> bool {
+    IN_TRANSACTION.try_with(|()| ()).is_ok()
+}
+
 /// A [`StepDatabase`](super::StepDatabase) with its open transaction and the step's function.
 #[async_trait]
 pub(super) trait Session: Send {
