@@ -31,7 +31,7 @@ pub struct Defaults {
     pub merges_settings: bool,
     /// Whether a transaction's timeouts follow `time_limit`, and an embedded store has only the key limits that are set.
     pub derives_store_limits: bool,
-    /// Whether the limits on messages in flight follow `batch`.
+    /// Whether the limits on messages in flight follow `batch`, so that the size which the user has set takes effect.
     pub derives_batch_limits: bool,
     /// Whether a router without a fallback dead-letters a message that has no type.
     pub dead_letters_missing_type: bool,

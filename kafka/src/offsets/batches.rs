@@ -1,4 +1,4 @@
-//! Gives each assigned partition the capacity for one full batch, and reports a limit that prevents it.
+//! Gives each assigned partition the capacity for up to two full batches, and reports a limit that allows none.
 
 use einmal::__private::BatchNeeds;
 use einmal::worker::Limits;
@@ -32,7 +32,8 @@ impl PartitionBatches {
         } else {
             // A stuck partition then holds nothing that another needs, so only bytes are a reason to offload.
             // Offloaded messages return a few at a time, which would break up the batches of a slow handler.
-            (Limits { deliveries: UNSHARED, waiting: UNSHARED, ..self.limits }, Some(size))
+            let own = size.saturating_mul(2).min(self.limits.deliveries / partitions.max(1));
+            (Limits { deliveries: UNSHARED, waiting: UNSHARED, ..self.limits }, Some(own))
         }
     }
 
