@@ -148,6 +148,15 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
         tests = tests.and(captured.show("tests of librdkafka without TLS, SASL and zstd"));
     }
     interrupt::check()?;
+    if args.long && args.filter.is_empty() {
+        // This is a separate build, because MongoDB's driver changes the order of serde_json's maps.
+        let mut command = runner.command(root);
+        command.args(["--package=einmal-client-tests", "--package=einmal-postgres", LONG_SUITE_FEATURES]);
+        command.args(["--test=clients", "--test=store"]);
+        let mut command = configure(command);
+        command.args(["mongodb", "sea_orm"]);
+        tests = tests.and(timed("tests of MongoDB and SeaORM", || run_command(&mut command)));
+    }
     if let Some(bin) = postgres_18.filter(|_| args.all_versions) {
         tests = tests.and(timed("tests on PostgreSQL 18", || on_other_postgres(root, args, &skips, &bin)));
     }
@@ -192,12 +201,7 @@ impl Args {
     }
 
     fn features(&self) -> &'static [&'static str] {
-        match (self.tests_all_features(), self.long) {
-            (true, true) => &["--features", ALL_CLIENT_FEATURES, LONG_SUITE_FEATURES],
-            (true, false) => &["--features", ALL_CLIENT_FEATURES],
-            (false, true) => &[LONG_SUITE_FEATURES],
-            (false, false) => &[],
-        }
+        if self.tests_all_features() { &["--features", ALL_CLIENT_FEATURES] } else { &[] }
     }
 
     fn add_to(&self, mut command: Command) -> Command {

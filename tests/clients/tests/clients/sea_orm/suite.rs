@@ -149,7 +149,6 @@ async fn transaction_that_cannot_commit_stores_no_outcome() {
         }
         tx.execute_unprepared(BAD_VALUE).await.unwrap_err();
         if fault == "ended" {
-            // A nested `begin` that fails rolls back the whole transaction.
             tx.begin().await.unwrap_err();
         }
         Ok(())
@@ -160,7 +159,8 @@ async fn transaction_that_cannot_commit_stores_no_outcome() {
     for mode in MODES {
         let test =
             Harness::with_store(inbox.clone(), handler(book)).settings(|settings| settings.inbox_mode(mode));
-        for (fault, cause) in [("deferred", "23505"), ("aborted", "25P02"), ("ended", "ended_in_its_handler")]
+        for (fault, cause) in
+            [("deferred", "23505"), ("aborted", "25P02"), ("ended", super::AFTER_FAILED_BEGIN)]
         {
             let outcome = test.deliver(&format!("{mode:?}-{fault}"), fault).await;
             let error = test.last_error().unwrap_or_default();

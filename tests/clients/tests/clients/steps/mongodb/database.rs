@@ -19,23 +19,12 @@ impl MongoSteps {
         rows.create_index(IndexModel::builder().keys(doc! { "keep_until": 1 }).build()).await?;
         Ok(Self(rows))
     }
-}
 
-fn fields(row: &StepRow) -> Document {
-    let value = Binary { subtype: BinarySubtype::Generic, bytes: row.value.clone() };
-    doc! { "value": value, "keep_until": row.keep_until }
-}
-
-// The row's timeouts are not needed: a write conflict fails immediately, and the server ends a transaction after 60 s.
-#[async_trait::async_trait]
-impl StepDatabase for MongoSteps {
-    type Tx = Box<ClientSession>;
-
-    async fn begin(&self, row: &StepRow) -> Result<(Self::Tx, Vec<u8>), Failure> {
+    async fn lock(self, row: StepRow) -> Result<(Box<ClientSession>, Vec<u8>), Failure> {
         let mut tx = Box::new(self.0.client().start_session().await?);
         tx.start_transaction().write_concern(WriteConcern::majority()).await?;
         // Only a change locks an existing document.
-        let update = doc! { "$setOnInsert": fields(row), "$inc": { "locks": 1_i64 } };
+        let update = doc! { "$setOnInsert": fields(&row), "$inc": { "locks": 1_i64 } };
         let upsert = self.0.find_one_and_update(doc! { "_id": &row.id }, update).upsert(true);
         let stored =
             upsert.return_document(ReturnDocument::After).session(&mut *tx).await?.unwrap_or_default();
@@ -50,13 +39,33 @@ impl StepDatabase for MongoSteps {
         Ok((tx, value))
     }
 
-    async fn commit(&self, mut tx: Self::Tx, row: &StepRow) -> Result<(), Failure> {
-        self.0.update_one(doc! { "_id": &row.id }, doc! { "$set": fields(row) }).session(&mut *tx).await?;
+    async fn save(self, mut tx: Box<ClientSession>, row: StepRow) -> Result<(), Failure> {
+        self.0.update_one(doc! { "_id": &row.id }, doc! { "$set": fields(&row) }).session(&mut *tx).await?;
         Ok(tx.commit_transaction().await?)
+    }
+}
+
+fn fields(row: &StepRow) -> Document {
+    let value = Binary { subtype: BinarySubtype::Generic, bytes: row.value.clone() };
+    doc! { "value": value, "keep_until": row.keep_until }
+}
+
+// The row's timeouts are not needed: a write conflict fails immediately, and the server ends a transaction after 60 s.
+// The driver does not abort a transaction whose first or last operation is cancelled, so those run on their own tasks.
+#[async_trait::async_trait]
+impl StepDatabase for MongoSteps {
+    type Tx = Box<ClientSession>;
+
+    async fn begin(&self, row: &StepRow) -> Result<(Self::Tx, Vec<u8>), Failure> {
+        tokio::spawn(self.clone().lock(row.clone())).await?
+    }
+
+    async fn commit(&self, tx: Self::Tx, row: &StepRow) -> Result<(), Failure> {
+        tokio::spawn(self.clone().save(tx, row.clone())).await?
     }
 
     async fn rollback(&self, mut tx: Self::Tx) -> Result<(), Failure> {
-        Ok(tx.abort_transaction().await?)
+        Ok(tokio::spawn(async move { tx.abort_transaction().await }).await??)
     }
 
     async fn purge(&self, tx: &mut Self::Tx, before: i64, limit: u32) -> Result<(), Failure> {
