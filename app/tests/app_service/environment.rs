@@ -27,6 +27,9 @@ async fn start_and_stop(constructor: &str) {
         .consume(jobs("exports").policy(policy), handler(nothing))
         .accept_webhook("/a", receiver("shop"), handler(nothing))
         .webhook("/w", receiver("billing"), handler(nothing));
+    if constructor == "start" {
+        return service.start().await.unwrap().1.run_until(async {}).await.unwrap();
+    }
     if let Err(error) = service.serve(listener().0, axum::Router::new()).run_until(async {}).await {
         eprintln!("refused: {error:#}");
     }
@@ -88,6 +91,7 @@ fn mistakes_are_named() {
         ("builder", "EINMAL_CONCURRENCY_EXPORT=7", "\"JOBS_EXPORTS\""),
         ("builder", "EINMAL_CONCURRENCY_BILLING=7", "EINMAL_CONCURRENCY_BILLING has no effect"),
         ("builder", "RUST_LOG=shop=debug", "RUST_LOG hides"),
+        ("start", "RUST_LOG=info", "has no `tracing` subscriber"),
         ("new", "RUST_LOG=einmal_app=info", "RUST_LOG hides"),
     ] {
         let log = log(constructor, variables);

@@ -22,6 +22,8 @@ pub(super) fn from_fields(
     normalized: bool,
     mut read: impl FnMut(&str) -> Result<Option<MessageId>, IdError>,
 ) -> Result<Option<MessageId>, IdError> {
+    const INCOMPLETE: &str = "that field is missing or empty, and the ID needs all of its fields";
+    let in_field = |pointer: &Arc<str>, error| IdError::InField(Arc::clone(pointer), Box::new(error));
     let (mut values, mut absent) = (Vec::new(), None);
     for pointer in pointers {
         match read(pointer) {
@@ -29,13 +31,13 @@ pub(super) fn from_fields(
                 let value = if normalized { normalize_id(value.as_str()) } else { value.as_str().into() };
                 values.push(value.replace('%', "%25").replace('/', "%2F"));
             }
-            Err(error) if error != IdError::EMPTY => return Err(error),
+            Err(error) if error != IdError::EMPTY => return Err(in_field(pointer, error)),
             _ => absent = absent.or(Some(pointer)),
         }
     }
     match absent {
         _ if values.is_empty() => Ok(None),
-        Some(pointer) => Err(IdError::Incomplete(Arc::clone(pointer))),
+        Some(pointer) => Err(in_field(pointer, IdError::Malformed(INCOMPLETE))),
         None => Ok(Some(hash_if_too_long(&values.join("/"))?)),
     }
 }

@@ -92,8 +92,8 @@ impl NoId {
 pub(crate) enum IdError {
     Invalid(InvalidId),
     Malformed(&'static str),
-    /// This field of an ID with several fields has no value.
-    Incomplete(Arc<str>),
+    /// This field of an ID with several fields has no usable value.
+    InField(Arc<str>, Box<Self>),
     Unreadable(String),
     Panicked,
     Ambiguous,
@@ -107,10 +107,7 @@ impl IdError {
         match self {
             Self::Invalid(problem) => NoId::Invalid { place, problem },
             Self::Malformed(problem) => NoId::Malformed { place, problem },
-            Self::Incomplete(pointer) => NoId::Malformed {
-                place: format!("{place} at {pointer:?}"),
-                problem: "that field is missing or empty, and the ID needs all of its fields",
-            },
+            Self::InField(pointer, error) => error.into_no_id(format!("{place} at {pointer:?}")),
             Self::Unreadable(problem) => NoId::Unreadable { looked_in: place, problem },
             Self::Panicked => NoId::Panicked,
             Self::Ambiguous => NoId::Ambiguous { place },

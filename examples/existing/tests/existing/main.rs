@@ -1,10 +1,10 @@
 //! Runs the example applications against real servers.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
-mod kafka_loop;
-mod lapin_mysql;
-mod mqtt_sqlite;
 mod actix_route;
 mod actix_stripe;
 mod axum_server;
+mod kafka_loop;
+mod lapin_mysql;
+mod mqtt_sqlite;
 mod web;

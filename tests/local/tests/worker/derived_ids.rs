@@ -59,6 +59,12 @@ fn derived_ids_match_golden_values() {
 }
 
 #[test]
+fn error_names_the_unusable_field() {
+    let error = id(&fields(), &message(r#"{"a":1,"b":1700000000.25}"#));
+    assert!(error.contains(r#" at "/b""#), "{error}");
+}
+
+#[test]
 fn different_fields_give_different_ids() {
     let long = "x".repeat(255);
     let values = ["a", "ab", "bc", "c", "a/", "/c", "a%2F", "/", "%", &long];
