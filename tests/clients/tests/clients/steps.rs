@@ -250,6 +250,10 @@ async fn error_quotes_no_value(rig: &Rig) {
     assert_eq!(replica.deliver("a", &["INSERT INTO ledger VALUES ('ada@example.com')"]).await, Retry);
     let error = replica.last_error();
     assert!(error.starts_with("booking") && error.contains("integer") && !error.contains("ada@"), "{error}");
+    assert_eq!(replica.deliver("b", &["INSERT INTO ledger VALUES ('d''Arcy')"]).await, Retry);
+    assert!(!replica.last_error().contains("Arcy"), "{}", replica.last_error());
+    assert_eq!(replica.deliver("c", &["SELECT misspelt FROM ledger"]).await, Retry);
+    assert!(replica.last_error().contains("misspelt"), "{}", replica.last_error());
 }
 
 async fn webhook_writes_once(rig: &Rig) {
