@@ -43,6 +43,10 @@ pub struct ManualClock {
     sleepers: watch::Sender<usize>,
 }
 
+// Tokio's types lose these traits under its feature `parking_lot`, which actix-web enables.
+impl std::panic::UnwindSafe for ManualClock {}
+impl std::panic::RefUnwindSafe for ManualClock {}
+
 #[derive(Debug)]
 struct ClockState {
     wall: Timestamp,

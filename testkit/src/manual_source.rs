@@ -39,6 +39,10 @@ struct Tracker {
     changed: watch::Sender<()>,
 }
 
+// Tokio's types lose these traits under its feature `parking_lot`, which actix-web enables.
+impl std::panic::UnwindSafe for Tracker {}
+impl std::panic::RefUnwindSafe for Tracker {}
+
 #[derive(Debug, Default)]
 struct SourceState {
     /// The settlement of each delivery, in push order.

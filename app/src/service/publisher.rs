@@ -31,8 +31,15 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub struct Publisher<S> {
     store: S,
-    outbox: watch::Receiver<OutboxState>,
+    outbox: OutboxWatch,
 }
+
+#[derive(Clone, Debug)]
+struct OutboxWatch(watch::Receiver<OutboxState>);
+
+// Tokio's types lose these traits under its feature `parking_lot`, which actix-web enables.
+impl std::panic::UnwindSafe for OutboxWatch {}
+impl std::panic::RefUnwindSafe for OutboxWatch {}
 
 #[derive(Debug, Default)]
 enum OutboxState {
@@ -66,7 +73,7 @@ impl<S: DedupStore + Clone> Service<S> {
     /// soon as the service runs.
     #[must_use]
     pub fn publisher(&self) -> Publisher<S> {
-        Publisher { store: self.store.clone(), outbox: self.plan.publishers.0.subscribe() }
+        Publisher { store: self.store.clone(), outbox: OutboxWatch(self.plan.publishers.0.subscribe()) }
     }
 }
 
@@ -80,7 +87,7 @@ impl<S: DedupStore> Publisher<S> {
     }
 
     async fn producer(&self) -> anyhow::Result<Producer> {
-        let mut outbox = self.outbox.clone();
+        let mut outbox = self.outbox.0.clone();
         let started = outbox.wait_for(|state| matches!(state, OutboxState::Started(_)));
         drop(tokio::time::timeout(START_TIMEOUT, started).await);
         match &*outbox.borrow() {

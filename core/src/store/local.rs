@@ -47,6 +47,10 @@ pub(crate) use tracked_store::TrackedStore;
 #[derive(Clone, Default)]
 pub struct LocalState(Arc<State>);
 
+// Tokio's types lose these traits under its feature `parking_lot`, which actix-web enables.
+impl std::panic::UnwindSafe for LocalState {}
+impl std::panic::RefUnwindSafe for LocalState {}
+
 #[derive(Default)]
 struct State {
     id: std::sync::OnceLock<u64>,

@@ -18,6 +18,10 @@ use crate::error::{StoreError, StoreErrorKind};
 #[derive(Clone, Debug)]
 pub struct TxCapacity(Arc<Inner>);
 
+// Tokio's types lose these traits under its feature `parking_lot`, which actix-web enables.
+impl std::panic::UnwindSafe for TxCapacity {}
+impl std::panic::RefUnwindSafe for TxCapacity {}
+
 /// The size of a pool, and who else uses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PoolSize {

@@ -80,6 +80,10 @@ pub struct Faults {
     released: Arc<Notify>,
 }
 
+// Tokio's types lose these traits under its feature `parking_lot`, which actix-web enables.
+impl std::panic::UnwindSafe for Faults {}
+impl std::panic::RefUnwindSafe for Faults {}
+
 #[derive(Debug, Default)]
 struct Plan {
     calls: BTreeMap<Method, u64>,

@@ -62,6 +62,10 @@ pub struct SocketStore {
     has_steps: bool,
 }
 
+// Tokio's types lose these traits under its feature `parking_lot`, which actix-web enables.
+impl std::panic::UnwindSafe for SocketStore {}
+impl std::panic::RefUnwindSafe for SocketStore {}
+
 struct ConnectionPool {
     directory: PathBuf,
     timeout: Duration,
