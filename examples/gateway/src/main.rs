@@ -8,6 +8,7 @@ use einmal_app::{Headers, SledConfig, SledStore, SledTx, mqtt::TOPIC_HEADER};
 
 #[derive(serde::Deserialize)]
 struct Reading {
+    sensor: Option<String>,
     value: Option<f64>,
 }
 
@@ -18,7 +19,8 @@ async fn add(
     out: Sender,
     tx: &mut SledTx,
 ) -> Result<()> {
-    let sensor = headers.bytes(TOPIC_HEADER).context("the reading has no topic")?;
+    let topic = headers.bytes(TOPIC_HEADER).context("the reading has no topic")?;
+    let sensor = &reading.sensor.map_or_else(|| topic.clone(), Bytes::from);
     out.send(Message::to("uplink").in_order_of(sensor).header("sensor", sensor).payload(payload))?;
     let Some(value) = reading.value else { return Ok(()) };
     if value.abs() > 1e12 {

@@ -94,8 +94,7 @@ async fn check(disk: &Path, received: &[usize], count: usize) {
         let sent: Vec<_> = (sensor..count).step_by(SENSORS).collect();
         let arrived: Vec<_> = received.iter().copied().filter(|number| number % SENSORS == sensor).collect();
         assert_eq!(arrived, sent, "the readings of sensor {sensor}");
-        let totals =
-            store.view("totals").unwrap().get(format!("sensors/{sensor}").as_bytes()).unwrap().unwrap();
+        let totals = store.view("totals").unwrap().get(sensor.to_string().as_bytes()).unwrap().unwrap();
         let totals: (usize, f64) = serde_json::from_slice(&totals).unwrap();
         assert_eq!(totals, (sent.len(), sent.iter().sum::<usize>() as f64), "the totals of sensor {sensor}");
     }
