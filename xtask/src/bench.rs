@@ -29,15 +29,11 @@ pub(crate) enum Task {
     Outbox(BenchArgs),
     /// An axum handler behind the `Idempotency-Key` layer, compared with the bare handler.
     Http(BenchArgs),
-    /// Requests that are accepted with 202 and completed by a worker, on fjall and PostgreSQL.
-    Accepted(BenchArgs),
     /// The Redis store, compared with the bare client.
     Redis(BenchArgs),
-    /// A worker on the embedded stores, sled and fjall.
-    Store(BenchArgs),
     /// The operator's queries on a million dead letters.
     DeadLetters(BenchArgs),
-    /// A worker on each store while IDs expire, compared with a prototype.
+    /// A worker on each store while IDs expire.
     Sustained(BenchArgs),
     /// A whole service for 30 minutes. It fails unless its resources are level and each effect happens once.
     Soak(BenchArgs),
@@ -80,13 +76,6 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         Task::Http(BenchArgs { args }) => {
             run_benchmark(root, "http", &[NO_DEFAULT_FEATURES, "--features=http"], &[], args)
         }
-        Task::Accepted(BenchArgs { args }) => run_benchmark(
-            root,
-            "accepted",
-            &[NO_DEFAULT_FEATURES, "--features=http,postgres"],
-            &[Postgres],
-            args,
-        ),
         Task::Redis(BenchArgs { args }) => {
             crate::test::fetch_redis_servers()?;
             run_benchmark(root, "redis", &[NO_DEFAULT_FEATURES, "--features=redis"], &[], args)
@@ -114,7 +103,6 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         Task::Soak(BenchArgs { args }) => {
             run_benchmark(root, "soak", &[NO_DEFAULT_FEATURES, "--features=soak"], &[], args)
         }
-        Task::Store(BenchArgs { args }) => run_benchmark(root, "store", &[NO_DEFAULT_FEATURES], &[], args),
     }
 }
 

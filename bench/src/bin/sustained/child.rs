@@ -10,7 +10,7 @@ use einmal::Stats;
 use einmal_bench::{now, process};
 use serde::{Deserialize, Serialize};
 
-use crate::{Subject, latency, prototype, worker};
+use crate::{Subject, latency, worker};
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Task {
@@ -79,11 +79,6 @@ impl Drop for Child {
 }
 
 pub(crate) fn serve(task: &Task) -> Result<()> {
-    if task.subject == Subject::Prototype {
-        let task = task.clone();
-        std::thread::spawn(move || exit_early(prototype::run(&task)));
-        return print_samples(|| Ok(prototype::stats()));
-    }
     let runtime = tokio::runtime::Runtime::new()?;
     let store = runtime.block_on(worker::start(task))?;
     print_samples(|| Ok(runtime.block_on(store.stats())?))

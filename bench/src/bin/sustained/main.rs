@@ -5,7 +5,6 @@
 
 mod child;
 mod latency;
-mod prototype;
 mod report;
 mod server;
 mod worker;
@@ -33,7 +32,7 @@ struct Args {
     /// The length of a run, in retentions. It may have a fraction. Expiry begins after the first.
     #[arg(long, default_value_t = 4.0)]
     retentions: f64,
-    /// The messages per second. The default is as many as the worker accepts. The prototype ignores it.
+    /// The messages per second. The default is as many as the worker accepts.
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     rate: Option<u32>,
     /// Runs 64 handlers without any order, instead of six partitions in order.
@@ -49,7 +48,7 @@ struct Args {
     #[arg(long)]
     keep: bool,
     /// What to measure.
-    #[arg(default_values = ["prototype", "fjall", "sled", "postgres", "redis"])]
+    #[arg(default_values = ["fjall", "sled", "postgres", "redis"])]
     subjects: Vec<Subject>,
     #[arg(long, hide = true)]
     child: Option<String>,
@@ -57,7 +56,6 @@ struct Args {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize, serde::Deserialize)]
 enum Subject {
-    Prototype,
     Fjall,
     Sled,
     Postgres,
@@ -94,8 +92,8 @@ fn main() -> Result<()> {
 fn retention(args: &Args, subject: Subject) -> Result<u32> {
     let Some(ids) = args.ids else { return Ok(args.retention) };
     let rate = match args.rate {
-        Some(rate) if subject != Subject::Prototype => f64::from(rate),
-        _ => {
+        Some(rate) => f64::from(rate),
+        None => {
             println!("\nA trial run finds the retention for {ids} IDs.");
             measure(args, subject, TRIAL_RETENTION, 2.0)?.steady().map_or(0.0, |window| window.rate())
         }
@@ -133,9 +131,7 @@ fn measure(args: &Args, subject: Subject, retention: u32, retentions: f64) -> Re
         run.push(sample(&mut child, server.as_ref(), dir.path())?);
     }
     drop(child);
-    if subject != Subject::Prototype {
-        run.reopened = Some(reopen(&task, server.as_mut())?);
-    }
+    run.reopened = Some(reopen(&task, server.as_mut())?);
     Ok(run)
 }
 

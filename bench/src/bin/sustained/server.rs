@@ -25,7 +25,7 @@ impl Server {
                 server.start()?;
                 Some(Self::Redis(server))
             }
-            Subject::Prototype | Subject::Fjall | Subject::Sled => None,
+            Subject::Fjall | Subject::Sled => None,
         })
     }
 

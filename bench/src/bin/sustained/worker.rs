@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
@@ -113,7 +113,6 @@ pub(crate) async fn start(task: &Task) -> Result<Arc<dyn DedupStore>> {
             spawn(Worker::new(&once, config)?, task.rate);
             return Ok(Arc::new(store));
         }
-        Subject::Prototype => bail!("the prototype has no worker"),
     };
     let once = Idempotent::new(Arc::clone(&store), handle, settings)?;
     spawn(Worker::new(&once, config)?, task.rate);
