@@ -5,7 +5,10 @@
 //! change is compatible if every line of those listings is still in the current listing. `#[doc(hidden)]` items are
 //! listed like all others, so hiding an item is compatible, and removing a hidden item is not. Only items whose
 //! name starts with `__private` are exempt: they serve Einmal's own crates, which require each other's exact version.
+//!
+//! The same JSON shows whether the front page of `einmal_app` has grown past its limit.
 
+mod front_page;
 mod listing;
 mod render;
 #[cfg(test)]
@@ -27,6 +30,8 @@ use listing::Listing;
 const LISTINGS_DIR: &str = "tests/released/api";
 /// Lists the exceptions: released lines that may be missing today, because no program can notice the change.
 const COMPATIBLE_CHANGES_FILE: &str = "tests/released/api-compatible.txt";
+/// The maximum number of names on the front page of `einmal_app`.
+const MAX_FRONT_PAGE_NAMES: usize = 48;
 const RUSTDOC_FLAGS: [&str; 3] = ["-Zunstable-options", "--output-format=json", "--document-hidden-items"];
 
 #[derive(clap::Args)]
@@ -63,7 +68,7 @@ struct Target {
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let Some(version) = &args.record else { return check(root, cargo(root)) };
     let checkout = args.checkout.as_deref().unwrap_or(root);
-    let lines = generate(root, checkout, cargo(checkout))?.lines;
+    let (Listing { lines, .. }, _) = generate(root, checkout, cargo(checkout))?;
     let file = root.join(LISTINGS_DIR).join(format!("{version}.txt"));
     let text: String = lines.into_iter().map(|line| line + "\n").collect();
     fs::write(&file, text).with_context(|| file.display().to_string())
@@ -71,7 +76,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
 
 pub(crate) fn check(root: &Path, cargo: Command) -> Result<()> {
     let read = |file: &Path| fs::read_to_string(file).with_context(|| file.display().to_string());
-    let mut current = generate(root, root, cargo)?;
+    let (mut current, json_dir) = generate(root, root, cargo)?;
     current.lines.extend(read(&root.join(COMPATIBLE_CHANGES_FILE))?.lines().map(str::to_owned));
 
     let mut files =
@@ -95,7 +100,7 @@ pub(crate) fn check(root: &Path, cargo: Command) -> Result<()> {
         "the public API differs from a release's, as listed above. Restore it, or add the old line to {COMPATIBLE_CHANGES_FILE} if no \
          program can notice the change"
     );
-    Ok(())
+    front_page::check(&json_dir.join("einmal_app.json"), MAX_FRONT_PAGE_NAMES)
 }
 
 /// Returns the released lines that are not in the current listing.
@@ -112,8 +117,8 @@ fn similar<'a>(line: &str, current: &'a BTreeSet<String>) -> impl Iterator<Item 
     current.iter().filter(move |other| !expected.ends_with(" impl") && start(other) == expected)
 }
 
-/// Returns the listing of all published libraries in `checkout`, with all features.
-fn generate(root: &Path, checkout: &Path, mut doc: Command) -> Result<Listing> {
+/// Returns the listing of all published libraries in `checkout`, with all features, and the folder of their JSON files.
+fn generate(root: &Path, checkout: &Path, mut doc: Command) -> Result<(Listing, PathBuf)> {
     let metadata = capture(cargo(checkout).args(["metadata", "--no-deps", "--format-version=1"]))?;
     let Metadata { packages, target_directory } = serde_json::from_str(&metadata)?;
     let published = packages.iter().filter(|package| package.publish.is_none());
@@ -133,10 +138,11 @@ fn generate(root: &Path, checkout: &Path, mut doc: Command) -> Result<Listing> {
     doc.args(without_c_builds()?).env("RUSTDOC", root.join("xtask/rustdoc-json.sh"));
     run_command(doc.env("RUSTDOCFLAGS", RUSTDOC_FLAGS.join(" ")))?;
 
+    let json_dir = target_directory.join("doc");
     let mut listing = Listing::default();
     for (_, library) in libraries {
-        let file = target_directory.join("doc").join(format!("{}.json", library.name));
+        let file = json_dir.join(format!("{}.json", library.name));
         listing.add_crate(&file).with_context(|| file.display().to_string())?;
     }
-    Ok(listing)
+    Ok((listing, json_dir))
 }

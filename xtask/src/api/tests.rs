@@ -21,16 +21,22 @@ const RELEASED: &str = "
     #[doc(hidden)] pub mod __private { pub fn for_siblings() {} }
 ";
 
+/// Returns a folder that has the rustdoc JSON of `source` in `lib.json`.
+fn document(source: &str) -> tempfile::TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("lib.rs"), source).unwrap();
+    let mut rustdoc = Command::new("rustdoc");
+    rustdoc.args(["lib.rs", "--edition=2024"]).args(RUSTDOC_FLAGS).arg("-o").arg(folder.path());
+    capture(rustdoc.current_dir(folder.path()).env("RUSTC_BOOTSTRAP", "1")).unwrap();
+    folder
+}
+
 fn listing_after(changes: &[(&str, &str)]) -> Listing {
     let change = |source: String, (from, to): &(&str, &str)| {
         assert!(source.contains(from), "{from}");
         source.replace(from, to)
     };
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("lib.rs"), changes.iter().fold(RELEASED.to_owned(), change)).unwrap();
-    let mut rustdoc = Command::new("rustdoc");
-    rustdoc.args(["lib.rs", "--edition=2024"]).args(RUSTDOC_FLAGS).arg("-o").arg(folder.path());
-    capture(rustdoc.current_dir(folder.path()).env("RUSTC_BOOTSTRAP", "1")).unwrap();
+    let folder = document(&changes.iter().fold(RELEASED.to_owned(), change));
     let mut listing = Listing::default();
     listing.add_crate(&folder.path().join("lib.json")).unwrap();
     listing
@@ -133,4 +139,28 @@ fn each_breaking_change_is_reported() {
         "lib::spawn fn<T>(T) where T: Send",
     ];
     assert_eq!(broken_by(&changes), expected);
+}
+
+#[test]
+fn front_page_is_refused_if_its_visible_names_exceed_the_limit() {
+    let folder = document(
+        "pub mod module { pub struct A; pub struct B; pub struct C; }
+        mod private { pub struct D; }
+        pub use {module::A, private::D, std::time::Duration};
+        impl D { pub fn method() {} }
+        pub fn function() {}
+        #[doc(hidden)] pub use {module::{B, C}, std::time::Instant};
+        #[doc(hidden)] pub fn hidden() {}",
+    );
+    let file = folder.path().join("lib.json");
+    front_page::check(&file, 5).unwrap();
+    let error = front_page::check(&file, 4).unwrap_err().to_string();
+    assert!(error.contains("lib has 5 names, and its limit is 4"), "{error}");
+}
+
+#[test]
+fn front_page_with_a_glob_re_export_is_refused() {
+    let folder = document("pub use std::time::*;");
+    let error = front_page::check(&folder.path().join("lib.json"), 5).unwrap_err().to_string();
+    assert!(error.contains("`std::time::*`"), "{error}");
 }
