@@ -1,4 +1,4 @@
-# The services that Einmal's tests use, for Docker users. Run `docker compose up --wait`, then:
+# The services that Einmal's tests and examples use, for Docker users. Run `docker compose up --wait`, then:
 #
 #   export EINMAL_KAFKA_BROKERS=127.0.0.1:9092
 #   export EINMAL_AMQP_URL=amqp://guest:guest@127.0.0.1:5672/%2f
@@ -90,6 +90,33 @@ services:
       - "127.0.0.1:9324:9324"
     healthcheck:
       test: ["CMD", "wget", "-q", "-O", "/dev/null", "http://127.0.0.1:9324/?Action=ListQueues"]
+      interval: 2s
+      timeout: 5s
+      retries: 30
+
+  # Only the examples use the services below, which start when you name them.
+  mosquitto:
+    profiles: [examples]
+    image: eclipse-mosquitto:2.0
+    command: ["mosquitto", "-c", "/mosquitto-no-auth.conf"]
+    ports:
+      - "127.0.0.1:1883:1883"
+    healthcheck:
+      test: ["CMD", "mosquitto_pub", "-h", "127.0.0.1", "-t", "health", "-n"]
+      interval: 2s
+      timeout: 5s
+      retries: 30
+
+  mysql:
+    profiles: [examples]
+    image: mariadb:11.8
+    ports:
+      - "127.0.0.1:3306:3306"
+    environment:
+      MARIADB_ALLOW_EMPTY_ROOT_PASSWORD: "1"
+      MARIADB_DATABASE: app
+    healthcheck:
+      test: ["CMD", "healthcheck.sh", "--connect", "--innodb_initialized"]
       interval: 2s
       timeout: 5s
       retries: 30

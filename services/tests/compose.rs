@@ -24,7 +24,8 @@ fn compose_file_uses_the_images_of_the_tests() {
         assert!(section(service).contains(&expected.as_str()), "compose.yaml: {service} lacks `{expected}`");
     }
     let images = COMPOSE.lines().filter(|line| line.trim_start().starts_with("image:")).count();
-    assert_eq!(images, IMAGES.len());
+    let only_for_examples = COMPOSE.matches("profiles: [examples]").count();
+    assert_eq!(images - only_for_examples, IMAGES.len());
 }
 
 #[test]

@@ -74,7 +74,7 @@ pub(crate) const LONG_SUITE_FEATURES: &str =
 /// which includes zstd. The other features let it share `core` with the build that has `ALL_CLIENT_FEATURES`.
 pub(crate) const WITHOUT_C_LIBRARIES: [&str; 8] = [
     "--exclude=einmal-examples",
-    "--exclude=einmal-existing-examples",
+    "--exclude=example-*",
     "--exclude=einmal-orders",
     "--exclude=einmal-service-example",
     "--exclude=einmal-sqlx-example",

@@ -1,4 +1,13 @@
-//! Adds each MQTT reading to its sensor's totals, and forwards it to an uplink.
+//! Adds each MQTT reading to its sensor's totals, and forwards it to an uplink. Set `MQTT_URL` and `UPLINK_URL`.
+//!
+//! ```toml
+//! [dependencies]
+//! anyhow = "1"
+//! einmal-app = { path = "../einmal/app", features = ["mqtt"] }
+//! serde = { version = "1", features = ["derive"] }
+//! serde_json = "1"
+//! tokio = { version = "1", features = ["macros", "rt"] }
+//! ```
 
 use std::time::Duration;
 

@@ -25,11 +25,6 @@ const INVALID: [&str; 4] =
     [" ", "not JSON", r#"{"id":"text","value":"hot"}"#, r#"{"id":"huge","sensor":"0","value":1.7e308}"#];
 
 #[test]
-fn guide_shows_this_program() {
-    assert!(include_str!("../../../docs/guides/edge.md").contains(include_str!("../src/main.rs")));
-}
-
-#[test]
 fn equal_readings_without_an_id_are_all_forwarded_in_order() {
     let Some(program) = mosquitto::program_or_skip() else { return };
     let (broker, directory) = (broker(&program), tempfile::tempdir().unwrap());

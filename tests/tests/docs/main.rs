@@ -9,6 +9,7 @@
 )]
 
 mod dashboards;
+mod examples;
 mod settings;
 
 use std::path::{Path, PathBuf};
@@ -61,7 +62,7 @@ fn resolves(page: &Path, link: &str) -> bool {
 #[test]
 fn every_relative_link_resolves() {
     let (mut links, mut broken) = (0, Vec::new());
-    for page in ["", "bench", "dashboards"].into_iter().flat_map(pages).chain(manual()) {
+    for page in ["", "bench", "dashboards", "examples"].into_iter().flat_map(pages).chain(manual()) {
         let text = read(&page);
         let found = prose(&text).flat_map(|line| line.split("](").skip(1));
         for link in found.filter_map(|rest| rest.split(')').next()).filter(|link| !link.contains("://")) {
@@ -79,7 +80,7 @@ fn every_relative_link_resolves() {
 #[test]
 fn every_page_is_in_the_readme_and_compiled() {
     let readme = read(&root().join("README.md"));
-    let examples_source = read(&root().join("examples/src/lib.rs"));
+    let examples_source = read(&root().join("examples/more/src/lib.rs"));
     for page in manual() {
         let path = page.strip_prefix(root()).unwrap().display();
         let is_ignored = |line: &str| line.starts_with("```") && line.contains("ignore");
@@ -87,7 +88,7 @@ fn every_page_is_in_the_readme_and_compiled() {
         assert!(readme.contains(&format!("({path})")), "README.md does not name {path}");
         assert!(
             examples_source.contains(&format!("/{path}\"")),
-            "examples/src/lib.rs does not compile {path}"
+            "examples/more/src/lib.rs does not compile {path}"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The README's program with one line changed. `examples/service` runs it unchanged, on Kafka.
+//! The README's program with one line changed. `examples/more/service` runs it unchanged, on Kafka.
 
 use std::fs::File;
 use std::process::{Child, Command};

@@ -1,0 +1,41 @@
+//! Writes each payment from Kafka to PostgreSQL exactly once. Set `KAFKA_BROKERS` and `DATABASE_URL`.
+//!
+//! ```toml
+//! [dependencies]
+//! anyhow = "1"
+//! einmal-app = { path = "../einmal/app", features = ["kafka", "sqlx"] }
+//! serde = { version = "1", features = ["derive"] }
+//! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }
+//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! ```
+
+use einmal_app::{Json, Kafka, Service, handler, store};
+use sqlx::PgTransaction;
+use sqlx::postgres::PgPoolOptions;
+
+#[derive(serde::Deserialize)]
+struct Payment {
+    account: i64,
+    cents: i64,
+}
+
+/// Einmal commits the row together with the record that the message was handled.
+async fn record(Json(payment): Json<Payment>, tx: &mut PgTransaction<'static>) -> anyhow::Result<()> {
+    sqlx::query("INSERT INTO ledger (account, cents) VALUES ($1, $2)")
+        .bind(payment.account)
+        .bind(payment.cents)
+        .execute(&mut **tx)
+        .await?;
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    let url = std::env::var("DATABASE_URL")?;
+    let pool = PgPoolOptions::new().max_connections(20).connect(&url).await?;
+    let schema = "CREATE TABLE IF NOT EXISTS public.ledger (account bigint, cents bigint)";
+    sqlx::query(schema).execute(&pool).await?;
+
+    let payments = Kafka::from_env()?.topic("payments").group("ledger").id_at("/id").order_by_key();
+    Service::builder(store::inbox(pool).await?).consume(payments, handler(record)).run().await
+}

@@ -1,0 +1,29 @@
+//! Handles each payment in the Kafka topic `payments` once. Set `KAFKA_BROKERS`.
+//!
+//! ```toml
+//! [dependencies]
+//! anyhow = "1"
+//! einmal-app = { path = "../einmal/app", features = ["kafka"] }
+//! serde = { version = "1", features = ["derive"] }
+//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! ```
+
+use einmal_app::{Json, Kafka, Service, handler, store};
+
+#[derive(serde::Deserialize)]
+struct Payment {
+    id: String,
+    cents: i64,
+}
+
+async fn book(Json(payment): Json<Payment>) -> anyhow::Result<()> {
+    println!("booked {}: {} cents", payment.id, payment.cents);
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    // A message is a duplicate if its field `id` is already in the store, which is a directory.
+    let payments = Kafka::from_env()?.topic("payments").group("ledger").id_at("/id").order_by_key();
+    Service::builder(store::sled("kafka-store").await?).consume(payments, handler(book)).run().await
+}

@@ -1,0 +1,70 @@
+//! Books each payment from Kafka exactly once in PostgreSQL, with an rdkafka loop. It reads `KAFKA_BROKERS`,
+//! `KAFKA_GROUP_ID`, `TOPIC`, `DATABASE_URL` and `REPLICA`, a name that is unique and survives restarts.
+//!
+//! ```toml
+//! [dependencies]
+//! anyhow = "1"
+//! einmal-app = { path = "../einmal/app", features = ["kafka", "sqlx"] }
+//! rdkafka = "0.39"
+//! serde = { version = "1", features = ["derive"] }
+//! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }
+//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! tracing-subscriber = "0.3"
+//! ```
+
+use std::env;
+
+use anyhow::Result;
+use einmal_app::{Consumer, Json, Processor, Service, handler, kafka, store};
+use rdkafka::ClientConfig;
+use rdkafka::consumer::{CommitMode, Consumer as _, StreamConsumer};
+use rdkafka::error::KafkaError;
+use sqlx::{PgPool, PgTransaction};
+
+#[derive(serde::Deserialize)]
+struct Payment {
+    id: String,
+    account: i64,
+    cents: i64,
+}
+
+async fn book(Json(payment): Json<Payment>, tx: &mut PgTransaction<'static>) -> Result<()> {
+    let insert = sqlx::query("INSERT INTO bookings (payment, account, cents) VALUES ($1, $2, $3)");
+    insert.bind(payment.id).bind(payment.account).bind(payment.cents).execute(&mut **tx).await?;
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let pool = PgPool::connect(&env::var("DATABASE_URL")?).await?;
+    let schema = "CREATE TABLE IF NOT EXISTS public.bookings (payment text, account bigint, cents bigint)";
+    sqlx::query(schema).execute(&pool).await?;
+    let store = store::inbox(pool).await?;
+    let (payments, ledger) = Consumer::from_loop("bookings");
+    let (_, running) = Service::builder(store).consume(payments.id_at("/id"), handler(book)).start().await?;
+    running.run_until(consume(ledger)).await?
+}
+
+async fn consume(ledger: Processor) -> Result<()> {
+    let consumer: StreamConsumer = ClientConfig::new()
+        .set("bootstrap.servers", env::var("KAFKA_BROKERS")?)
+        .set("group.id", env::var("KAFKA_GROUP_ID")?)
+        // With this ID, a restart after a crash does not wait for the old session to time out.
+        .set("group.instance.id", env::var("REPLICA")?)
+        .set("auto.offset.reset", "earliest")
+        .set("enable.auto.commit", "false")
+        .create()?;
+    consumer.subscribe(&[&env::var("TOPIC")?])?;
+    loop {
+        match consumer.recv().await {
+            Ok(message) => {
+                ledger.process(kafka::delivery_of(&message)).await?;
+                consumer.commit_message(&message, CommitMode::Async)?;
+            }
+            // The client recovers from these errors, which include an exceeded poll interval.
+            Err(KafkaError::MessageConsumption(error)) => eprintln!("Kafka: {error}"),
+            Err(fatal) => return Err(fatal.into()),
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! Handles each payment in a RabbitMQ queue once. Set `AMQP_URL`.
+//!
+//! ```toml
+//! [dependencies]
+//! anyhow = "1"
+//! einmal-app = { path = "../einmal/app", features = ["amqp"] }
+//! serde = { version = "1", features = ["derive"] }
+//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! ```
+
+use einmal_app::{Json, RabbitMq, Service, handler, store};
+
+#[derive(serde::Deserialize)]
+struct Payment {
+    id: String,
+    cents: i64,
+}
+
+async fn book(Json(payment): Json<Payment>) -> anyhow::Result<()> {
+    println!("booked {}: {} cents", payment.id, payment.cents);
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    let queue = std::env::var("QUEUE").unwrap_or_else(|_| "payments".into());
+    // A message is a duplicate if its field `id` is already in the store, which is a directory.
+    let payments = RabbitMq::from_env()?.queue(&queue).declare().id_at("/id");
+    Service::builder(store::sled("rabbitmq-store").await?).consume(payments, handler(book)).run().await
+}

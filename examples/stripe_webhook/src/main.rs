@@ -1,0 +1,39 @@
+//! Verifies Stripe webhooks, and handles each event once. Set `STRIPE_WEBHOOK_SECRET`.
+//!
+//! ```toml
+//! [dependencies]
+//! anyhow = "1"
+//! einmal-app = { path = "../einmal/app", features = ["webhook"] }
+//! serde = { version = "1", features = ["derive"] }
+//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! ```
+
+use std::env::var;
+
+use anyhow::{Context, Result};
+use einmal_app::axum::Router;
+use einmal_app::webhook::{Provider, WebhookReceiver};
+use einmal_app::{Json, Service, handler, store};
+
+#[derive(serde::Deserialize)]
+struct Event {
+    id: String,
+    r#type: String,
+}
+
+async fn on_event(Json(event): Json<Event>) -> Result<()> {
+    println!("handled {}: {}", event.id, event.r#type);
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let address = var("LISTEN").unwrap_or_else(|_| "127.0.0.1:8080".into());
+    // To rotate the secret, list both the new and the old one.
+    let stripe = Provider::stripe([var("STRIPE_WEBHOOK_SECRET").context("set STRIPE_WEBHOOK_SECRET")?])?;
+    Service::builder(store::sled("webhook-store").await?)
+        .accept_webhook("/stripe", WebhookReceiver::builder(stripe, "payments"), handler(on_event))
+        .serve(address, Router::new())
+        .run()
+        .await
+}

@@ -1,0 +1,11 @@
+//! Runs the examples against servers.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
+mod actix_route;
+mod actix_stripe;
+mod axum_server;
+mod duplicates;
+mod kafka_loop;
+mod lapin_mysql;
+mod mqtt_sqlite;
+mod web;

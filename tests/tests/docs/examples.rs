@@ -1,0 +1,124 @@
+//! Checks that the index lists every example, that the guides show the same programs, and that each example's header
+//! names the dependencies that it is built with.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{read, root};
+
+/// Code that needs a feature of a dependency. A workspace build unifies features, so it would not notice a missing one.
+const NEEDS: [(&str, &str, &str); 20] = [
+    ("Kafka::", "einmal-app", "kafka"),
+    ("kafka::", "einmal-app", "kafka"),
+    ("RabbitMq::", "einmal-app", "amqp"),
+    ("amqp::", "einmal-app", "amqp"),
+    ("Mqtt::", "einmal-app", "mqtt"),
+    ("webhook::", "einmal-app", "webhook"),
+    ("api::", "einmal-app", "api"),
+    ("ops_routes", "einmal-app", "ops"),
+    ("actix_route", "einmal-app", "actix-web"),
+    ("sea_orm::", "einmal-app", "sea-orm-1"),
+    ("sea_orm::", "sea-orm", "sqlx-postgres"),
+    ("sqlx::", "einmal-app", "sqlx"),
+    ("sqlx::", "sqlx", "runtime-tokio"),
+    ("PgPool", "sqlx", "postgres"),
+    ("MySqlPool", "sqlx", "mysql"),
+    ("SqlitePool", "sqlx", "sqlite"),
+    ("derive(serde::", "serde", "derive"),
+    ("tokio::main", "tokio", "macros"),
+    ("tokio::main]", "tokio", "rt-multi-thread"),
+    ("tokio::signal", "tokio", "signal"),
+];
+
+struct Example {
+    folder: String,
+    manifest: String,
+    /// The TOML block of the header.
+    dependencies: String,
+    code: String,
+}
+
+fn example(folder: &str) -> Example {
+    let [source, manifest] =
+        ["src/main.rs", "Cargo.toml"].map(|file| read(&root().join("examples").join(folder).join(file)));
+    let (header, code) = source.split_once("//! ```\n\n").unwrap_or_else(|| panic!("{folder} has no header"));
+    let dependencies = header.split_once("```toml\n").unwrap().1.replace("//! ", "");
+    Example { folder: folder.to_owned(), manifest, dependencies, code: code.to_owned() }
+}
+
+fn examples() -> Vec<Example> {
+    let entries = std::fs::read_dir(root().join("examples")).unwrap().map(Result::unwrap);
+    let programs = entries.filter(|entry| entry.path().join("src/main.rs").exists());
+    let all: Vec<_> = programs.map(|entry| example(entry.file_name().to_str().unwrap())).collect();
+    assert!(all.len() >= 10);
+    all
+}
+
+/// Returns the keys and values of a TOML table whose entries are on one line each.
+fn table<'a>(toml: &'a str, heading: &str) -> BTreeMap<&'a str, &'a str> {
+    let lines =
+        toml.lines().skip_while(|line| *line != heading).skip(1).take_while(|line| !line.starts_with('['));
+    let entries = lines.filter_map(|line| line.split_once(" = "));
+    entries.map(|(key, value)| (key.trim_end_matches(".workspace"), value)).collect()
+}
+
+fn first_string(value: &str) -> &str {
+    value.split('"').nth(1).unwrap()
+}
+
+fn features(dependency: &str) -> BTreeSet<&str> {
+    dependency.split_once('[').unwrap_or_default().1.split('"').skip(1).step_by(2).collect()
+}
+
+#[test]
+fn header_of_each_example_names_its_dependencies() {
+    let workspace = read(&root().join("Cargo.toml"));
+    let workspace = table(&workspace, "[workspace.dependencies]");
+    for Example { folder, manifest, dependencies, code } in examples() {
+        let [named, built] = [&dependencies, &manifest].map(|toml| table(toml, "[dependencies]"));
+        assert!(named.keys().eq(built.keys()), "{folder} names {named:?}, but is built with {built:?}");
+        for (name, value) in &named {
+            assert!(code.contains(&format!("{}::", name.replace('-', "_"))), "{folder} does not use {name}");
+            let (own, inherited) = (features(built[name]), features(workspace[name]));
+            assert_eq!(&features(value) | &inherited, &own | &inherited, "{folder}: the features of {name}");
+            // This is a version, or the path of `einmal-app`.
+            let source = first_string(value).trim_start_matches("../einmal/");
+            let is_same = format!("{}.", first_string(workspace[name])).starts_with(&format!("{source}."));
+            assert!(is_same, "{folder}: the workspace has {name} = {}", workspace[name]);
+        }
+        for (_, name, feature) in NEEDS.iter().filter(|(text, ..)| code.contains(text)) {
+            assert!(features(named[name]).contains(feature), "{folder} needs {name}/{feature}");
+        }
+    }
+}
+
+#[test]
+fn each_example_is_a_short_service_with_a_command_in_the_index() {
+    let index = read(&root().join("examples/README.md"));
+    for Example { folder, manifest, code, .. } in examples() {
+        assert!(code.contains("Service::builder(") && code.lines().count() <= 70, "{folder}");
+        let link = format!("({folder}/src/main.rs)");
+        let command = format!("`cargo run -p {}`", first_string(table(&manifest, "[package]")["name"]));
+        assert!(
+            index.lines().any(|row| row.contains(&link) && row.contains(&command)),
+            "the index lacks {command}"
+        );
+    }
+}
+
+#[test]
+fn guides_show_the_examples() {
+    for (folder, guide) in [
+        ("kafka", "kafka"),
+        ("rabbitmq", "rabbitmq"),
+        ("stripe_webhook", "webhooks"),
+        ("inbox", "inbox"),
+        ("gateway", "edge"),
+    ] {
+        let Example { dependencies, code, .. } = example(folder);
+        let blocks = format!("```toml\n{dependencies}```\n\n```rust,no_run\n{code}```");
+        assert!(
+            read(&root().join(format!("docs/guides/{guide}.md"))).contains(&blocks),
+            "{guide}.md lacks:\n{blocks}"
+        );
+    }
+}
