@@ -19,7 +19,7 @@ use futures_util::stream::FuturesUnordered;
 use tracing::{Instrument, Span};
 
 use super::attempt::{AbortGuard, classify_failure, stop_reason, unless_stopped, wait_for_stop};
-use super::claim::{Claimed, Unclaimed};
+use super::claim::{Claimed, NoLease};
 use super::commit::{self, Contents};
 use super::disposition::Unsettled;
 use super::end::AttemptEnd;
@@ -100,7 +100,7 @@ pub(crate) fn awaits_run(claimed: &Claimed) -> bool {
 /// `Behind`.
 pub(crate) fn take_completion(claimed: &mut Claimed) -> Option<Completion> {
     claimed.as_ref().is_ok_and(has_succeeded).then_some(())?;
-    let mut lease = std::mem::replace(claimed, Err(Unclaimed::Behind)).ok()?;
+    let mut lease = std::mem::replace(claimed, Err(NoLease::Behind)).ok()?;
     let BatchRole::Ran(ran) = std::mem::take(&mut lease.batch_role) else { return None };
     let (reply, context) = ran.ok()?;
     Some(Completion::new(lease, reply.into(), Some(context)))
@@ -191,10 +191,8 @@ pub(crate) async fn run(
 /// Replaces the provisional claims of `batch` with ordinary ones, and returns the permit with which they start.
 async fn promote_batch(flow: &Flow, batch: &mut [&mut BatchMember<'_>], order: Order) -> RunPermit {
     let permit = RunPermit::shared().await;
-    let leases = batch
-        .iter_mut()
-        .flat_map(|member| std::mem::replace(member.claimed, Err(Unclaimed::Behind)))
-        .collect();
+    let leases =
+        batch.iter_mut().flat_map(|member| std::mem::replace(member.claimed, Err(NoLease::Behind))).collect();
     let promoted = promote::many(flow, leases, Purpose::RunBatch(order)).await;
     batch.iter_mut().zip(promoted).for_each(|(member, claimed)| *member.claimed = claimed);
     permit
@@ -257,7 +255,7 @@ fn form_batch<'m, 'a>(
                     break;
                 }
             }
-            Err(Unclaimed::Completed(_) | Unclaimed::Failed(_) | Unclaimed::Duplicate(_)) => {}
+            Err(NoLease::Completed(_) | NoLease::Failed(_) | NoLease::Duplicate(_)) => {}
             _ if order == Order::Strict || batch.is_empty() => break,
             _ => {}
         }
@@ -485,7 +483,7 @@ fn record_end(flow: &Flow, claimed: &mut Claimed) {
             }
             lease.batch_role = batch_role;
         }
-        Err(Unclaimed::Committed(_)) => AttemptEnd::Succeeded.record(flow),
+        Err(NoLease::SettledByBatch(_)) => AttemptEnd::Succeeded.record(flow),
         Err(_) => {}
     }
 }
@@ -519,7 +517,7 @@ async fn commit(flow: &Flow, batch: &mut [&mut BatchMember<'_>], tx: Box<dyn Com
     for (mut completion, member) in completions {
         completion.lease.set_effect_possible(committed.is_err() && !is_refused);
         *member.claimed = match committed {
-            Ok(CommitResult::Committed) => Err(Unclaimed::Committed(completion.finish(flow))),
+            Ok(CommitResult::Committed) => Err(NoLease::SettledByBatch(completion.finish(flow))),
             _ => Ok(completion.lease),
         };
     }

@@ -18,19 +18,19 @@ use crate::names;
 use crate::outcome::{Failed, Outcome};
 use crate::store::queued_entry::QueuedEntry;
 
-/// The result of claiming one key.
-pub(crate) type Claimed = Result<Lease, Unclaimed>;
+/// The lease on one key, or the reason why there is none.
+pub(crate) type Claimed = Result<Lease, NoLease>;
 
-/// Why no claim was granted.
-pub(crate) enum Unclaimed {
+/// Why there is no lease to run a handler under: none was granted, or it has ended. Only `Error` is a failed call.
+pub(crate) enum NoLease {
     Completed(Outcome),
     Failed(Failed),
     Conflict,
     /// The message duplicates an earlier one in its ordered batch. If that one completes, its outcome is put in this
     /// cell.
     Duplicate(Arc<OnceLock<Outcome>>),
-    /// The message has already run in a [batch](super::batch) whose transaction is committed.
-    Committed(Settled),
+    /// The lease ended when a [batch](super::batch) committed the message's outcome. Only the acknowledgement is left.
+    SettledByBatch(Settled),
     /// The key is claimed elsewhere, or its next attempt is not due. The claim can be tried again after this time.
     Wait(Later, Duration),
     /// The claim was not tried: an earlier message in the order is blocked, or the key is held in this process.
@@ -99,7 +99,7 @@ pub(crate) async fn many(
     }
     let mut claims = claims.into_iter();
     let claimed = |subject| (!must_wait(subject)).then(|| claims.next()).flatten();
-    let later = || Err(Unclaimed::Wait(Later::NotYet, Duration::from_secs(1)));
+    let later = || Err(NoLease::Wait(Later::NotYet, Duration::from_secs(1)));
     subjects.iter().map(claimed).map(|claimed| claimed.unwrap_or_else(later)).collect()
 }
 
@@ -118,7 +118,7 @@ async fn request_claims(
     };
     let handled = match handled {
         Ok(handled) => handled,
-        Err(error) => return subjects.iter().map(|_| Err(Unclaimed::Error(error.clone()))).collect(),
+        Err(error) => return subjects.iter().map(|_| Err(NoLease::Error(error.clone()))).collect(),
     };
     // A queued message has its record already.
     if mode.is_enforced() && subjects.iter().any(|subject| subject.queued().is_none()) {
@@ -164,7 +164,7 @@ async fn request_claims(
 
     let (mut responses, mut kinds) = (responses.into_iter(), kinds.into_iter());
     let claimed = |(index, subject): (usize, &Subject<'_>)| {
-        let response = subject.key().and_then(|_| responses.next()).ok_or(Unclaimed::StoreNotCalled);
+        let response = subject.key().and_then(|_| responses.next()).ok_or(NoLease::StoreNotCalled);
         let (claim, kind) =
             (response.and_then(|response| granted(flow, response)), kinds.next().unwrap_or_default());
         if claim.as_ref().is_ok_and(|claim| claim.fence == claim.generation) {
@@ -214,13 +214,12 @@ async fn is_single_duplicate(flow: &Flow, subjects: &[Subject<'_>]) -> bool {
 /// another call to the store.
 fn link_duplicates(subjects: &[Subject<'_>], claims: &mut [Claimed]) {
     for (index, subject) in subjects.iter().enumerate() {
-        if let Some((earlier, [duplicate @ Err(Unclaimed::Wait(Later::InProgress, _)), ..])) =
+        if let Some((earlier, [duplicate @ Err(NoLease::Wait(Later::InProgress, _)), ..])) =
             claims.split_at_mut_checked(index)
             && let Some(original) =
                 earlier.iter_mut().flatten().rfind(|lease| Some(&lease.claim().key) == subject.key())
         {
-            *duplicate =
-                Err(Unclaimed::Duplicate(Arc::clone(original.shared_outcome.get_or_insert_default())));
+            *duplicate = Err(NoLease::Duplicate(Arc::clone(original.shared_outcome.get_or_insert_default())));
         }
     }
 }
@@ -230,7 +229,7 @@ pub(crate) async fn one(flow: &Flow, mode: Mode, subject: Subject<'_>, permit: O
     many(flow, mode, &[subject], Order::Any, permit.map(|permit| (permit, 1)))
         .await
         .pop()
-        .unwrap_or(Err(Unclaimed::Behind))
+        .unwrap_or(Err(NoLease::Behind))
 }
 
 fn new_lease(
@@ -255,7 +254,7 @@ fn new_lease(
 }
 
 /// Returns the claim in `response`, or why there is none.
-pub(super) fn granted(flow: &Flow, response: Result<ClaimAnswer, StoreError>) -> Result<Claim, Unclaimed> {
+pub(super) fn granted(flow: &Flow, response: Result<ClaimAnswer, StoreError>) -> Result<Claim, NoLease> {
     Err(match response {
         Ok(ClaimAnswer::Acquired(claim)) => {
             if flow.takeovers.record(&claim) {
@@ -263,12 +262,12 @@ pub(super) fn granted(flow: &Flow, response: Result<ClaimAnswer, StoreError>) ->
             }
             return Ok(claim);
         }
-        Ok(ClaimAnswer::Completed(outcome)) => Unclaimed::Completed(outcome),
-        Ok(ClaimAnswer::Failed(failed)) => Unclaimed::Failed(failed),
-        Ok(ClaimAnswer::Conflict) => Unclaimed::Conflict,
-        Ok(ClaimAnswer::InProgress { retry_after }) => Unclaimed::Wait(Later::InProgress, retry_after),
-        Ok(ClaimAnswer::NotYet { retry_after, .. }) => Unclaimed::Wait(Later::NotYet, retry_after),
-        Ok(ClaimAnswer::Behind) => Unclaimed::Behind,
-        Err(error) => Unclaimed::Error(error),
+        Ok(ClaimAnswer::Completed(outcome)) => NoLease::Completed(outcome),
+        Ok(ClaimAnswer::Failed(failed)) => NoLease::Failed(failed),
+        Ok(ClaimAnswer::Conflict) => NoLease::Conflict,
+        Ok(ClaimAnswer::InProgress { retry_after }) => NoLease::Wait(Later::InProgress, retry_after),
+        Ok(ClaimAnswer::NotYet { retry_after, .. }) => NoLease::Wait(Later::NotYet, retry_after),
+        Ok(ClaimAnswer::Behind) => NoLease::Behind,
+        Err(error) => NoLease::Error(error),
     })
 }

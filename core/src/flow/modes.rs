@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
-use super::claim::{Claimed, Subject, Unclaimed};
+use super::claim::{Claimed, NoLease, Subject};
 use super::disposition::{Disposition, Later, Settled, Unsettled};
 use super::observed::Observation;
 use super::{AttemptError, Flow, Lease, Message};
@@ -64,9 +64,9 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
         }
         (Ok(lease), _) if lease.claim().stage == Stage::Run => Observation::Run,
         (Ok(_), _) => Observation::DeadLetter,
-        (Err(Unclaimed::Behind | Unclaimed::Duplicate(_) | Unclaimed::Committed(_)), _) => return claimed,
-        (Err(Unclaimed::Completed(_) | Unclaimed::Failed(_)), _) => Observation::Duplicate,
-        (Err(Unclaimed::Conflict), _) => {
+        (Err(NoLease::Behind | NoLease::Duplicate(_) | NoLease::SettledByBatch(_)), _) => return claimed,
+        (Err(NoLease::Completed(_) | NoLease::Failed(_)), _) => Observation::Duplicate,
+        (Err(NoLease::Conflict), _) => {
             let key = subject.key().map(tracing::field::display);
             tracing::warn!(
                 key,
@@ -75,10 +75,10 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
             );
             Observation::Conflict
         }
-        (Err(Unclaimed::Wait(Later::NotYet, _)), _) => Observation::NotYet,
-        (Err(Unclaimed::Wait(..)), _) => Observation::InProgress,
-        (Err(Unclaimed::StoreNotCalled), _) => Observation::Unknown,
-        (Err(Unclaimed::Error(error)), _) => {
+        (Err(NoLease::Wait(Later::NotYet, _)), _) => Observation::NotYet,
+        (Err(NoLease::Wait(..)), _) => Observation::InProgress,
+        (Err(NoLease::StoreNotCalled), _) => Observation::Unknown,
+        (Err(NoLease::Error(error)), _) => {
             bypass_store(flow, error);
             if error.kind() == StoreErrorKind::Undecodable {
                 Observation::DeadLetter

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::claim::Unclaimed;
+use super::claim::NoLease;
 use super::disposition::{Disposition, Later, Settled, Unsettled};
 use super::{Flow, Message, dead_letters, stored_content};
 use crate::dead_letter::DeadLetterReason;
@@ -19,25 +19,25 @@ pub(crate) async fn reject(flow: &Flow, message: &Message, problem: &str) -> Dis
     Box::pin(dead_letters::publish_unclaimed(flow, message, reason)).await
 }
 
-pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Unclaimed) -> Disposition {
+pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: NoLease) -> Disposition {
     let Some(Identity { key, content, .. }) = message.identity() else {
         return match unclaimed {
-            Unclaimed::Error(error) => Disposition::Unsettled(Unsettled::Store(error)),
+            NoLease::Error(error) => Disposition::Unsettled(Unsettled::Store(error)),
             _ => dispose_without_key(flow, message).await,
         };
     };
     // The store does not compare fingerprints that have different format versions, so an older record would match any
     // content. Compare them here instead.
-    if let (Unclaimed::Completed(_) | Unclaimed::Failed(_), Some(content)) = (&unclaimed, content) {
+    if let (NoLease::Completed(_) | NoLease::Failed(_), Some(content)) = (&unclaimed, content) {
         match Box::pin(flow.client.get(key)).await.map(|record| record?.fingerprint) {
-            Ok(Some(stored)) if stored.conflicts_with(content) => unclaimed = Unclaimed::Conflict,
+            Ok(Some(stored)) if stored.conflicts_with(content) => unclaimed = NoLease::Conflict,
             Ok(_) => {}
-            Err(error) => unclaimed = Unclaimed::Error(error),
+            Err(error) => unclaimed = NoLease::Error(error),
         }
     }
-    if message.is_queued() && matches!(unclaimed, Unclaimed::Completed(_) | Unclaimed::Failed(_)) {
+    if message.is_queued() && matches!(unclaimed, NoLease::Completed(_) | NoLease::Failed(_)) {
         match Box::pin(stored_content::has_foreign_outcome(flow, message)).await {
-            Ok(true) => unclaimed = Unclaimed::Conflict,
+            Ok(true) => unclaimed = NoLease::Conflict,
             Ok(false) => {}
             Err(unsettled) => return Disposition::Unsettled(unsettled),
         }
@@ -46,26 +46,26 @@ pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Uncla
     let retry_now = Disposition::Later { why: Later::InProgress, retry_after: Duration::ZERO };
     let duplicate = |outcome| Disposition::Settle(settle_duplicate(flow, message, outcome));
     let reason = match unclaimed {
-        Unclaimed::Completed(outcome) => return duplicate(outcome),
-        Unclaimed::Duplicate(outcome) => return outcome.get().cloned().map_or(retry_now, duplicate),
-        Unclaimed::Committed(settled) => return Disposition::Settle(settled),
-        Unclaimed::Failed(failed) => {
+        NoLease::Completed(outcome) => return duplicate(outcome),
+        NoLease::Duplicate(outcome) => return outcome.get().cloned().map_or(retry_now, duplicate),
+        NoLease::SettledByBatch(settled) => return Disposition::Settle(settled),
+        NoLease::Failed(failed) => {
             trace_duplicate(flow, message, failed.attempts);
             return Disposition::Settle(Settled::FailedBefore(failed));
         }
-        Unclaimed::Wait(why, retry_after) => return Disposition::Later { why, retry_after },
-        Unclaimed::Behind | Unclaimed::StoreNotCalled => return retry_now,
-        Unclaimed::Conflict => {
+        NoLease::Wait(why, retry_after) => return Disposition::Later { why, retry_after },
+        NoLease::Behind | NoLease::StoreNotCalled => return retry_now,
+        NoLease::Conflict => {
             let hint = hint(&message.delivery);
             tracing::error!(%key, %position, hint, "the message ID was already used for a message with different content");
             record_unusable(flow, message, "its ID was already used for a message with different content");
             DeadLetterReason::Conflict
         }
-        Unclaimed::Error(error) if error.kind() == StoreErrorKind::Undecodable => {
+        NoLease::Error(error) if error.kind() == StoreErrorKind::Undecodable => {
             tracing::error!(%key, %position, %error, "the key's record can't be read, so the message is dead-lettered");
             DeadLetterReason::Undecodable
         }
-        Unclaimed::Error(error) => return Disposition::Unsettled(Unsettled::Store(error)),
+        NoLease::Error(error) => return Disposition::Unsettled(Unsettled::Store(error)),
     };
     Box::pin(dead_letters::publish_unclaimed(flow, message, reason)).await
 }

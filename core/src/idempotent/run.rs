@@ -18,7 +18,7 @@ use super::Idempotent;
 use crate::claim::{Claim, Phase, Stage};
 use crate::clock::jittered;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::flow::claim::{self, Subject, Unclaimed};
+use crate::flow::claim::{self, NoLease, Subject};
 use crate::flow::disposition::{Later, Unsettled};
 use crate::flow::writer::WaitLimit;
 use crate::flow::{self, CommitResult, Completion, Flow, Lease};
@@ -298,21 +298,21 @@ async fn start_work(
             Ok(lease) => break lease,
             // Retry once here, with the same token. The caller's retry may reach another process, which would
             // have to wait for this claim's lease.
-            Err(Unclaimed::Error(error)) if error.kind() == StoreErrorKind::Unavailable && !has_retried => {
+            Err(NoLease::Error(error)) if error.kind() == StoreErrorKind::Unavailable && !has_retried => {
                 has_retried = true;
                 continue;
             }
-            Err(Unclaimed::Error(error)) => NotStarted::Store(error),
-            Err(Unclaimed::Completed(outcome)) => NotStarted::Completed(outcome.result),
-            Err(Unclaimed::Failed(failed)) => NotStarted::Failed(failed.reason),
-            Err(Unclaimed::Conflict) => NotStarted::Conflict,
-            Err(Unclaimed::Wait(Later::NotYet, retry_after)) => NotStarted::NotYet(retry_after),
-            Err(Unclaimed::Wait(_, retry_after)) => NotStarted::InProgress(retry_after),
+            Err(NoLease::Error(error)) => NotStarted::Store(error),
+            Err(NoLease::Completed(outcome)) => NotStarted::Completed(outcome.result),
+            Err(NoLease::Failed(failed)) => NotStarted::Failed(failed.reason),
+            Err(NoLease::Conflict) => NotStarted::Conflict,
+            Err(NoLease::Wait(Later::NotYet, retry_after)) => NotStarted::NotYet(retry_after),
+            Err(NoLease::Wait(_, retry_after)) => NotStarted::InProgress(retry_after),
             Err(
-                Unclaimed::Behind
-                | Unclaimed::StoreNotCalled
-                | Unclaimed::Duplicate(_)
-                | Unclaimed::Committed(_),
+                NoLease::Behind
+                | NoLease::StoreNotCalled
+                | NoLease::Duplicate(_)
+                | NoLease::SettledByBatch(_),
             ) => NotStarted::InProgress(Duration::ZERO),
         });
     };

@@ -7,7 +7,7 @@ use super::decode::TOO_LARGE_FOR_STORE;
 use super::{Enqueued, Job, JobDecoder, JobError, JobLetters, JobWorker, Jobs, Write};
 use crate::cancellation::Stop;
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
-use crate::flow::claim::Unclaimed;
+use crate::flow::claim::NoLease;
 use crate::flow::disposition::{Disposition, Unsettled};
 use crate::flow::{self, Flow, Message};
 use crate::health::IssueKind;
@@ -141,7 +141,7 @@ impl JobIntake {
                 }
                 match job {
                     Some(job) => identified.push((job, message)),
-                    None => unusable.push((message, Unclaimed::StoreNotCalled)),
+                    None => unusable.push((message, NoLease::StoreNotCalled)),
                 }
                 if bytes >= JobDecoder::WRITE_BYTES {
                     duplicates +=
@@ -162,7 +162,7 @@ impl JobIntake {
     async fn store(
         &self,
         identified: Vec<(Job, Message)>,
-        unusable: &mut Vec<(Message, Unclaimed)>,
+        unusable: &mut Vec<(Message, NoLease)>,
         oversized: &mut Vec<Message>,
     ) -> Result<usize, Unsettled> {
         let (jobs, messages): (Vec<_>, Vec<_>) = identified.into_iter().unzip();
@@ -172,7 +172,7 @@ impl JobIntake {
                 None => oversized.push(message),
                 Some(Enqueued::New) => {}
                 Some(Enqueued::Known(_)) => duplicates += 1,
-                Some(Enqueued::Conflict) => unusable.push((message, Unclaimed::Conflict)),
+                Some(Enqueued::Conflict) => unusable.push((message, NoLease::Conflict)),
                 Some(Enqueued::InProgress) => {
                     let problem = "another consumer of the scope is handling a message with the same ID";
                     return Err(store_error(StoreErrorKind::Unavailable, problem));
@@ -195,13 +195,13 @@ impl JobIntake {
                 let whole = whole.with_view(View::Unreadable(TOO_LARGE_FOR_STORE.to_owned()));
                 let mut message = Message::new(whole).without_origin_tracking();
                 message.identify(flow).await.map_err(Unsettled::NoIdNow)?;
-                self.dispose(vec![(message, Unclaimed::StoreNotCalled)]).await?;
+                self.dispose(vec![(message, NoLease::StoreNotCalled)]).await?;
             }
         }
         Ok(())
     }
 
-    async fn dispose(&self, unusable: Vec<(Message, Unclaimed)>) -> Result<(), Unsettled> {
+    async fn dispose(&self, unusable: Vec<(Message, NoLease)>) -> Result<(), Unsettled> {
         let (flow, mut writes, mut bytes) = (self.flow(), Vec::new(), 0);
         for (message, why) in unusable {
             bytes += message.delivery.size();

@@ -36,7 +36,7 @@ use super::pipeline::{PendingOutcome, Pipeline};
 use super::task_queues::TaskQueues;
 use super::wait::{key_release_token, settle_or_wait};
 use crate::claim::Failing;
-use crate::flow::claim::{Claimed, Unclaimed};
+use crate::flow::claim::{Claimed, NoLease};
 use crate::flow::disposition::{Disposition, Later};
 use crate::flow::{self, AttemptError, Caller, Handled, Lease, Order, batch};
 use crate::message::delivery::Position;
@@ -138,10 +138,10 @@ impl Lane<'_> {
             match self.claims.as_slice().first()? {
                 _ if self.window.front().is_some_and(InFlight::is_offloaded) => break,
                 claimed if self.window.front().is_some_and(|head| must_follow(head, claimed)) => break,
-                Err(Unclaimed::Behind) if handled_count > 0 => return None,
+                Err(NoLease::Behind) if handled_count > 0 => return None,
                 // It may be a duplicate of an outcome that is still in flight.
-                Err(Unclaimed::Wait(Later::InProgress, _)) if any_ran => break,
-                Err(Unclaimed::Duplicate(outcome)) if outcome.get().is_none() => {
+                Err(NoLease::Wait(Later::InProgress, _)) if any_ran => break,
+                Err(NoLease::Duplicate(outcome)) if outcome.get().is_none() => {
                     if let Some(duplicate) =
                         self.pipeline.push_duplicate(self.window.pop_front()?, Arc::clone(outcome))
                     {
@@ -326,7 +326,7 @@ impl Caller for LaneCaller<'_, '_> {
 
     fn next_lease(&mut self) -> Option<&mut Lease> {
         let is_duplicate = |claimed: &Claimed| {
-            matches!(claimed, Err(Unclaimed::Completed(_) | Unclaimed::Failed(_) | Unclaimed::Duplicate(_)))
+            matches!(claimed, Err(NoLease::Completed(_) | NoLease::Failed(_) | NoLease::Duplicate(_)))
         };
         self.later_claims.iter_mut().find(|claimed| !is_duplicate(claimed))?.as_mut().ok()
     }

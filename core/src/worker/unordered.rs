@@ -21,7 +21,7 @@ use super::task_queues::TaskQueues;
 use super::tasks::Spawner;
 use super::wait::{key_release_token, settle_or_wait};
 use crate::clock::timeout;
-use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
+use crate::flow::claim::{self, Claimed, NoLease, Subject};
 use crate::flow::control::Admission;
 use crate::flow::disposition::Disposition;
 use crate::flow::{self, Completion, Handled, Lease, Order, RunPermit};
@@ -249,10 +249,7 @@ impl Unordered {
             // Messages that need no handler are finished first, so that they don't wait for one.
             for (mut item, claimed) in std::mem::take(&mut remaining) {
                 if let Err(
-                    Unclaimed::Behind
-                    | Unclaimed::Wait(..)
-                    | Unclaimed::Completed(_)
-                    | Unclaimed::Committed(_),
+                    NoLease::Behind | NoLease::Wait(..) | NoLease::Completed(_) | NoLease::SettledByBatch(_),
                 ) = claimed
                 {
                     let handled = self.handle(&mut item, claimed, None).await;
@@ -332,7 +329,7 @@ impl Unordered {
 
     async fn handle(&self, item: &mut InFlight, mut claimed: Claimed, mut slot: Option<Slot<'_>>) -> Handled {
         let Shared { flow, handler, .. } = &*self.shared;
-        if matches!(claimed, Err(Unclaimed::Behind)) && slot.is_some() && !flow.pause.is_paused() {
+        if matches!(claimed, Err(NoLease::Behind)) && slot.is_some() && !flow.pause.is_paused() {
             // A duplicate of this message was being claimed, in this batch or another.
             claimed =
                 Box::pin(claim::one(flow, flow.mode.get(), Subject::Message(&item.message), None)).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::claim::{ClaimAnswer, ClaimRequest};
-use crate::flow::claim::{Claimed, Unclaimed, granted};
+use crate::flow::claim::{Claimed, NoLease, granted};
 use crate::flow::{Flow, Lease, Order};
 use crate::mode::Mode;
 use crate::policy::Backoff;
@@ -25,7 +25,7 @@ pub(in crate::flow) async fn one(flow: &Flow, lease: Lease, purpose: Purpose) ->
     if !lease.is_provisional() {
         return Ok(lease);
     }
-    Box::pin(many(flow, vec![lease], purpose)).await.pop().unwrap_or(Err(Unclaimed::Behind))
+    Box::pin(many(flow, vec![lease], purpose)).await.pop().unwrap_or(Err(NoLease::Behind))
 }
 
 /// Returns one result for each lease. The keys stay locked in this process meanwhile, so that no local duplicate

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 
 use super::Handovers;
 use crate::error::StoreError;
-use crate::flow::claim::{Claimed, Unclaimed};
+use crate::flow::claim::{Claimed, NoLease};
 use crate::flow::disposition::Later;
 use crate::flow::{Flow, Lease};
 use crate::queue_format::entry_id;
@@ -53,9 +53,9 @@ async fn check(flow: &Flow, candidates: Vec<(EntryId, &mut InFlight, &mut Claime
         match result {
             Ok(false) => {}
             Ok(true) => {
-                stored.extend(std::mem::replace(claimed, Err(Unclaimed::Wait(Later::NotYet, Duration::ZERO))))
+                stored.extend(std::mem::replace(claimed, Err(NoLease::Wait(Later::NotYet, Duration::ZERO))))
             }
-            Err(error) => unknown.extend(std::mem::replace(claimed, Err(Unclaimed::Error(error)))),
+            Err(error) => unknown.extend(std::mem::replace(claimed, Err(NoLease::Error(error)))),
         }
     }
     Lease::release_retaining(stored, Some(UNTIL_OUTCOME)).await;
