@@ -5,6 +5,7 @@ mod change;
 pub(crate) mod deliveries;
 mod detach;
 mod erase;
+mod inspect;
 pub(crate) mod release;
 pub(crate) mod retire;
 mod retries;
@@ -13,7 +14,6 @@ pub(crate) mod stranded;
 pub(crate) mod subscriptions;
 pub(crate) mod waits;
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,17 +23,16 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::blocked::StoredMessage;
 use self::blocked::{Block, BlockedScan};
-use self::deliveries::Attempt;
+use self::inspect::Inspected;
 pub use self::retries::{Retries, RetryCounts, RetryGroup};
 pub use self::retry_actions::{ChangedRetries, RetryAction};
 use super::{Operator, Result, join_calls};
-use crate::claim::{Phase, Record};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError};
 use crate::flow::retries::placeholder;
 use crate::message::id::DedupKey;
 use crate::queue_format::{DecodedEntry, order_hash};
-use crate::store::queue::{Listed, NoteRequest, QueueName};
+use crate::store::queue::{Listed, QueueName};
 use crate::store::system_tables::{is_consumer_queue, is_internal};
 
 /// The dead-letter reason of an outbox message that an operator has cancelled.
@@ -200,14 +199,6 @@ impl StoredEntry {
     }
 }
 
-struct Inspected {
-    stored: StoredEntry,
-    entry: QueueEntry,
-    record: Option<Record>,
-    has_note: bool,
-    refusal: Option<&'static str>,
-}
-
 impl Operator {
     /// Returns up to `limit` entries of a [queue](super::Queue), starting at the cursor `after`.
     ///
@@ -326,73 +317,6 @@ impl Operator {
         Ok(Some(
             self.inspect_entry(queue, stored, self.call(self.store.store_time()).await?, &in_flight).await?,
         ))
-    }
-
-    async fn inspect_entry(
-        &self,
-        queue: &QueueName,
-        mut stored: StoredEntry,
-        store_time: Timestamp,
-        in_flight: &HashSet<Attempt>,
-    ) -> Result<Inspected, StoreError> {
-        let mut held_by = None;
-        if stored.key.is_some() && stored.block.is_none() && stored.delay.is_zero() {
-            match self.first_entry(queue, stored.order()).await? {
-                Some(first) if first.listed.number == stored.listed.number => stored = first,
-                first => held_by = first.as_ref().map(StoredEntry::id),
-            }
-        }
-        let Listed { id, body, age, history, .. } = &stored.listed;
-        let (record, note) = match &stored.key {
-            Some(key) => (
-                self.call(self.store.get(key)).await?,
-                self.call(self.queue()?.note(*id, NoteRequest::Read)).await?,
-            ),
-            None => (None, None),
-        };
-        let block_delay = stored.block.map(|block| block.delay).unwrap_or_default();
-        let delay = match &record {
-            _ if stored.block.is_some() && stored.awaits_retry() || !block_delay.is_zero() => block_delay,
-            _ if held_by.is_some() => Duration::ZERO,
-            // A record's time can be later than `store_time` only because it was read later.
-            Some(Record { phase: Phase::Released { not_before }, first_at, .. }) if not_before > first_at => {
-                not_before.since(store_time).max(stored.delay)
-            }
-            _ => stored.delay,
-        };
-        let awaits_retry = stored.key.is_none() && (history.failures > 0 || history.postponed > 0);
-        let state = match &record {
-            Some(record) if record.is_live(store_time) => EntryState::Running,
-            None if in_flight.contains(&Attempt::new(stored.listed.number, history)) => EntryState::Running,
-            _ if awaits_retry || !delay.is_zero() => EntryState::Scheduled,
-            _ => EntryState::Waiting,
-        };
-        let has_note = note.is_some();
-        let (refusal, cancel_requested) =
-            (stored.refusal(has_note, state), note.is_some_and(|note| note.cancel));
-        let entry = QueueEntry {
-            id: stored.id(),
-            handle: stored.handle.clone(),
-            key: stored.key.clone(),
-            state,
-            since: stored.delay.is_zero().then(|| self.now_minus(*age)),
-            due_at: (!delay.is_zero()).then(|| self.now().after(delay)),
-            failed_attempts: record
-                .as_ref()
-                .map_or(0, |record| record.counters.attempts())
-                .max(history.failures),
-            last_error: history.last_error.clone(),
-            bytes: body.len(),
-            cancel_requested,
-            can_cancel: refusal.is_none() && !cancel_requested && !stored.is_message,
-            can_run_now: refusal.is_none() && state == EntryState::Scheduled,
-            can_dead_letter: !stored.is_placeholder()
-                && state != EntryState::Running
-                && (stored.awaits_retry() || has_note && held_by.is_some()),
-            dead_letter_pending: record.as_ref().is_some_and(|record| matches!(record.phase, Phase::Owed(_))),
-            held_by,
-        };
-        Ok(Inspected { stored, entry, record, has_note, refusal })
     }
 }
 

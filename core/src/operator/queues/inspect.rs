@@ -1,0 +1,147 @@
+//! Derives what an operator sees of one entry.
+//!
+//! No state is stored with an entry. [`Progress`] derives it from the record of the entry's key if there is one, and
+//! otherwise from the queue and the relays' reports.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use super::deliveries::Attempt;
+use super::{EntryState, QueueEntry, StoredEntry};
+use crate::claim::{Phase, Record};
+use crate::clock::Timestamp;
+use crate::error::StoreError;
+use crate::operator::Operator;
+use crate::store::queue::{Listed, NoteRequest, QueueName};
+
+/// An entry, with what the store knows about its key.
+pub(super) struct Inspected {
+    pub(super) stored: StoredEntry,
+    pub(super) entry: QueueEntry,
+    pub(super) record: Option<Record>,
+    pub(super) has_note: bool,
+    pub(super) refusal: Option<&'static str>,
+}
+
+/// An entry's state, and the time until it is due. The time is zero if it has passed or is not known.
+struct Progress {
+    state: EntryState,
+    delay: Duration,
+}
+
+impl Progress {
+    /// For an entry that has no record, such as an outbox message or a job that has never been claimed.
+    fn without_record(stored: &StoredEntry, in_flight: &HashSet<Attempt>) -> Self {
+        let Listed { number, history, .. } = &stored.listed;
+        let delay = block_delay(stored).unwrap_or(stored.delay);
+        // Only the relay knows when it retries an outbox message.
+        let awaits_relay = stored.key.is_none() && (history.failures > 0 || history.postponed > 0);
+        if in_flight.contains(&Attempt::new(*number, history)) {
+            Self { state: EntryState::Running, delay }
+        } else if awaits_relay {
+            Self { state: EntryState::Scheduled, delay }
+        } else {
+            Self::due_in(delay)
+        }
+    }
+
+    /// For an entry whose key has been claimed. `is_held` is whether it waits behind another entry.
+    fn with_record(stored: &StoredEntry, record: &Record, is_held: bool, store_time: Timestamp) -> Self {
+        let delay = if is_held {
+            Duration::ZERO
+        } else {
+            block_delay(stored).unwrap_or_else(|| backoff(record, store_time).max(stored.delay))
+        };
+        if record.is_live(store_time) {
+            Self { state: EntryState::Running, delay }
+        } else {
+            Self::due_in(delay)
+        }
+    }
+
+    const fn due_in(delay: Duration) -> Self {
+        Self { state: if delay.is_zero() { EntryState::Waiting } else { EntryState::Scheduled }, delay }
+    }
+}
+
+/// Returns the delay of the ordering key that `stored` blocks, if that decides when the entry is due.
+fn block_delay(stored: &StoredEntry) -> Option<Duration> {
+    let delay = stored.block?.delay;
+    (stored.awaits_retry() || !delay.is_zero()).then_some(delay)
+}
+
+/// Returns the time until `record` allows the next attempt.
+fn backoff(record: &Record, store_time: Timestamp) -> Duration {
+    match record.phase {
+        // Without a backoff, the record's time can be later than `store_time` only because it was read later.
+        Phase::Released { not_before } if not_before > record.first_at => not_before.since(store_time),
+        _ => Duration::ZERO,
+    }
+}
+
+impl Operator {
+    /// Reads the record and the note of `stored`, and describes it. `in_flight` is what the relays are delivering.
+    pub(super) async fn inspect_entry(
+        &self,
+        queue: &QueueName,
+        stored: StoredEntry,
+        store_time: Timestamp,
+        in_flight: &HashSet<Attempt>,
+    ) -> Result<Inspected, StoreError> {
+        let (stored, held_by) = self.place_in_order(queue, stored).await?;
+        let Listed { id, body, age, history, .. } = &stored.listed;
+        let (record, note) = match &stored.key {
+            Some(key) => (
+                self.call(self.store.get(key)).await?,
+                self.call(self.queue()?.note(*id, NoteRequest::Read)).await?,
+            ),
+            None => (None, None),
+        };
+        let Progress { state, delay } = record.as_ref().map_or_else(
+            || Progress::without_record(&stored, in_flight),
+            |record| Progress::with_record(&stored, record, held_by.is_some(), store_time),
+        );
+        let has_note = note.is_some();
+        let cancel_requested = note.is_some_and(|note| note.cancel);
+        let refusal = stored.refusal(has_note, state);
+        let entry = QueueEntry {
+            id: stored.id(),
+            handle: stored.handle.clone(),
+            key: stored.key.clone(),
+            state,
+            since: stored.delay.is_zero().then(|| self.now_minus(*age)),
+            due_at: (!delay.is_zero()).then(|| self.now().after(delay)),
+            failed_attempts: record
+                .as_ref()
+                .map_or(0, |record| record.counters.attempts())
+                .max(history.failures),
+            last_error: history.last_error.clone(),
+            bytes: body.len(),
+            cancel_requested,
+            can_cancel: refusal.is_none() && !cancel_requested && !stored.is_message,
+            can_run_now: refusal.is_none() && state == EntryState::Scheduled,
+            can_dead_letter: !stored.is_placeholder()
+                && state != EntryState::Running
+                && (stored.awaits_retry() || has_note && held_by.is_some()),
+            dead_letter_pending: record.as_ref().is_some_and(|record| matches!(record.phase, Phase::Owed(_))),
+            held_by,
+        };
+        Ok(Inspected { stored, entry, record, has_note, refusal })
+    }
+
+    /// Looks up whether the ordering key of a due entry is blocked. The key's first entry is returned with its block,
+    /// and a later one with the ID of the first.
+    async fn place_in_order(
+        &self,
+        queue: &QueueName,
+        stored: StoredEntry,
+    ) -> Result<(StoredEntry, Option<String>), StoreError> {
+        if stored.key.is_none() || stored.block.is_some() || !stored.delay.is_zero() {
+            return Ok((stored, None));
+        }
+        Ok(match self.first_entry(queue, stored.order()).await? {
+            Some(first) if first.listed.number == stored.listed.number => (first, None),
+            first => (stored, first.as_ref().map(StoredEntry::id)),
+        })
+    }
+}
