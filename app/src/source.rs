@@ -1,6 +1,7 @@
 //! [`Source`], the trait that lets one [`Consumer`](crate::Consumer) type serve all brokers and job queues.
 
 pub(crate) mod custom;
+mod forward;
 mod jobs;
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka;
@@ -20,6 +21,8 @@ mod tls;
 use einmal::connect::environment;
 use einmal::worker::{Adapter, HealthCell, Lanes, Summary};
 use einmal::{Delivery, InvalidSetting};
+#[cfg(any(feature = "kafka", feature = "nats"))]
+use einmal::{defaults::LOG_RETENTION, worker::Chosen};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
@@ -71,4 +74,12 @@ fn system_field(system: &'static str) -> SpanFields {
     Box::new(move |span, _| {
         span.record("messaging.system", system);
     })
+}
+
+/// Applies the default retention for a broker that keeps messages after they are acknowledged.
+#[cfg(any(feature = "kafka", feature = "nats"))]
+fn with_log_retention<L>(mut chosen: Chosen<L>) -> Chosen<L> {
+    chosen.policy = chosen.policy.or_retention(LOG_RETENTION);
+    chosen.settings = chosen.settings.policy(chosen.policy);
+    chosen
 }

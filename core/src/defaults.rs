@@ -32,7 +32,7 @@ pub struct Defaults {
     /// Whether a transaction's timeouts follow `time_limit`, and an embedded store has only the key limits that are set.
     pub derives_store_limits: bool,
     /// Whether the limits on messages in flight follow `batch`, so that the size which the user has set takes effect.
-    pub derives_batch_limits: bool,
+    pub(crate) derives_batch_limits: bool,
     /// Whether a router without a fallback dead-letters a message that has no type.
     pub dead_letters_missing_type: bool,
     /// Whether different handlers that share a scope prevent the start, instead of degrading the health.
@@ -156,19 +156,9 @@ pub const HTTP_RETENTION: Duration = DAY;
 pub const OPERATION_TIME_LIMIT: Duration = HOUR;
 /// The attempts of a long HTTP operation.
 pub const OPERATION_ATTEMPTS: u32 = 1;
-/// How long the open circuit breaker of the user's own loop counts no attempts. It is within Kafka's poll interval.
-pub const OWN_LOOP_MAX_OPEN: Duration = Duration::from_secs(180);
 /// The backoff of the test harness.
 pub const HARNESS_BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(1), factor: 1.0, max: Duration::from_millis(1) };
-
-/// Returns the policy of the user's own loop, which waits for each message. Five attempts, their backoffs and the lease
-/// of a killed process fit into Kafka's default poll interval of five minutes.
-#[must_use]
-pub fn own_loop() -> Policy {
-    let policy = Policy::builder().time_limit(Duration::from_secs(50)).lease(Duration::from_secs(10));
-    policy.build().unwrap_or_default()
-}
 
 /// Returns the retention of a webhook whose sender redelivers for `redelivery_period`.
 #[must_use]
@@ -192,4 +182,20 @@ pub fn waiting_webhook(has_dead_letters: bool, max_result: usize) -> Policy {
 pub fn accepted_webhook(max_result: usize) -> Policy {
     let backoff = Backoff { max: HOUR, ..Backoff::default() };
     Policy::builder().max_result(max_result).backoff(backoff).max_attempts(30).build().unwrap_or_default()
+}
+
+/// Defaults for Einmal's own crates. They are not part of the public API.
+pub mod __private {
+    use super::{Duration, Policy};
+
+    /// How long the open circuit breaker of the user's own loop counts no attempts. It is within Kafka's poll interval.
+    pub const OWN_LOOP_MAX_OPEN: Duration = Duration::from_secs(180);
+
+    /// Returns the policy of the user's own loop, which waits for each message. Five attempts, their backoffs and the
+    /// lease of a killed process fit into Kafka's default poll interval of five minutes.
+    #[must_use]
+    pub fn own_loop() -> Policy {
+        let policy = Policy::builder().time_limit(Duration::from_secs(50)).lease(Duration::from_secs(10));
+        policy.build().unwrap_or_default()
+    }
 }

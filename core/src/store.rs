@@ -297,7 +297,7 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
 
     /// For `einmal-app`: returns whether `close_store` would leave the store open for its other owners.
     #[doc(hidden)]
-    fn __has_other_owners(&self) -> bool {
+    fn __private_has_other_owners(&self) -> bool {
         false
     }
 }
@@ -482,8 +482,8 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
         if Self::strong_count(self) == 1 { (**self).close_store().await } else { Ok(()) }
     }
 
-    fn __has_other_owners(&self) -> bool {
-        Self::strong_count(self) > 1 || (**self).__has_other_owners()
+    fn __private_has_other_owners(&self) -> bool {
+        Self::strong_count(self) > 1 || (**self).__private_has_other_owners()
     }
 }
 

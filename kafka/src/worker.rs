@@ -177,7 +177,7 @@ impl Adapter for KafkaConfig {
         self.group()
     }
 
-    fn has_partition_quotas(&self) -> bool {
+    fn __private_has_partition_quotas(&self) -> bool {
         true
     }
 

@@ -528,7 +528,7 @@ impl<P: TxPool> DedupStore for Inbox<P> {
         self.store.close_store().await
     }
 
-    fn __has_other_owners(&self) -> bool {
+    fn __private_has_other_owners(&self) -> bool {
         false
     }
 }

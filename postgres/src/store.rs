@@ -484,7 +484,7 @@ impl DedupStore for PostgresStore {
         Ok(())
     }
 
-    fn __has_other_owners(&self) -> bool {
+    fn __private_has_other_owners(&self) -> bool {
         false
     }
 }

@@ -206,8 +206,8 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
         self.inner.close_store().await
     }
 
-    fn __has_other_owners(&self) -> bool {
-        self.inner.__has_other_owners()
+    fn __private_has_other_owners(&self) -> bool {
+        self.inner.__private_has_other_owners()
     }
 }
 

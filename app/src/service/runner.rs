@@ -202,7 +202,7 @@ impl Running {
 /// Waits until no handler in this process needs the store. No new handler starts while the result lives.
 async fn wait_for_other_users(store: &dyn DedupStore, deadline: Instant) -> Option<DropGuard> {
     let users = store.local_state().map(StoreUsers)?;
-    if !users.fail_after_close() || store.__has_other_owners() {
+    if !users.fail_after_close() || store.__private_has_other_owners() {
         return None;
     }
     let idle = || async {

@@ -1,13 +1,11 @@
 //! A job queue in the store as the source of a consumer.
 
 use einmal::InvalidSetting;
-use einmal::jobs::{JobWorker, Jobs};
+use einmal::jobs::Jobs;
 use einmal::worker::Lanes;
-use tokio_util::sync::CancellationToken;
 
-use super::{Source, SpanFields, Started, system_field};
+use super::{Source, SpanFields, forward, system_field};
 use crate::consumer::Consumer;
-use crate::service::failure::without_repeats;
 
 impl Consumer<Jobs> {
     /// Creates a consumer of a job queue, which must be in the service's store.
@@ -49,10 +47,5 @@ impl Source for Jobs {
         error.into()
     }
 
-    fn start(worker: JobWorker, shutdown: CancellationToken) -> Started {
-        (
-            worker.health().clone(),
-            Box::pin(async move { worker.run(shutdown).await.map_err(without_repeats) }),
-        )
-    }
+    forward::start!();
 }

@@ -2,7 +2,6 @@
 
 use std::fmt;
 
-use einmal::defaults::LOG_RETENTION;
 use einmal::worker::{Adapter, Chosen, Lanes, Worker};
 use einmal::{InvalidSetting, Password, Settings, Tls};
 use einmal_kafka::environment::Connection;
@@ -11,12 +10,10 @@ use einmal_kafka::{
     DeadLetterTopic, KafkaBuildError, KafkaConfig, KafkaConfigBuilder, KafkaDestination,
     KafkaDestinationBuilder, KafkaWorker, TokenProvider,
 };
-use tokio_util::sync::CancellationToken;
 
 use super::environment::Environment;
-use super::{Source, SpanFields, Started};
+use super::{Source, SpanFields, forward, with_log_retention};
 use crate::consumer::Consumer;
-use crate::service::failure::without_repeats;
 
 /// The connection settings of a Kafka cluster. It creates consumers and destinations, and does not connect itself.
 ///
@@ -229,7 +226,7 @@ impl Adapter for KafkaTopics {
         false
     }
 
-    fn has_partition_quotas(&self) -> bool {
+    fn __private_has_partition_quotas(&self) -> bool {
         true
     }
 
@@ -246,7 +243,7 @@ impl KafkaTopics {
     /// Takes a boxed function so that it is compiled in this crate, instead of in the user's.
     fn join_boxed(
         self,
-        mut chosen: Chosen<DeadLetterTopic>,
+        chosen: Chosen<DeadLetterTopic>,
         worker: Box<dyn FnOnce(Settings) -> Result<Worker, InvalidSetting> + '_>,
     ) -> Result<KafkaWorker, KafkaBuildError> {
         let Self { kafka: Kafka { client, password, tokens, tls }, topics, changes } = self;
@@ -254,9 +251,7 @@ impl KafkaTopics {
         let config = password.into_iter().fold(config, KafkaConfigBuilder::password);
         let config = tokens.into_iter().fold(config, KafkaConfigBuilder::token_provider);
         let config = changes.into_iter().fold(config, |config, change| change(config)).build()?;
-        chosen.policy = chosen.policy.or_retention(LOG_RETENTION);
-        chosen.settings = chosen.settings.policy(chosen.policy);
-        config.join(chosen, worker)
+        config.join(with_log_retention(chosen), worker)
     }
 }
 
@@ -292,10 +287,5 @@ impl Source for KafkaTopics {
         }
     }
 
-    fn start(worker: KafkaWorker, shutdown: CancellationToken) -> Started {
-        (
-            worker.health().clone(),
-            Box::pin(async move { worker.run(shutdown).await.map_err(without_repeats) }),
-        )
-    }
+    forward::start!();
 }

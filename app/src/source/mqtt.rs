@@ -1,18 +1,16 @@
 //! [`Mqtt`], the connection settings of a broker, and its topics as the source of a consumer.
 
+use einmal::InvalidSetting;
 use einmal::connect::environment::{Environment, Names, both_set, missing, read_file};
 use einmal::jobs::JobLetters;
-use einmal::worker::{Adapter, Chosen, Lanes, Worker};
-use einmal::{InvalidSetting, Settings};
+use einmal::worker::Lanes;
 use einmal_mqtt::{
     MqttConfig, MqttConfigBuilder, MqttConnection, MqttDestination, MqttDestinationBuilder, MqttWorker,
 };
-use tokio_util::sync::CancellationToken;
 
 use super::tls::read_tls;
-use super::{Source, SpanFields, Started, system_field};
+use super::{Source, SpanFields, forward, system_field};
 use crate::consumer::Consumer;
-use crate::service::failure::without_repeats;
 
 const URL: Names = &["MQTT_URL", "EINMAL_MQTT_URL"];
 
@@ -157,27 +155,7 @@ impl Consumer<MqttTopics> {
     }
 }
 
-impl Adapter for MqttTopics {
-    type Letters = JobLetters;
-    type Worker = MqttWorker;
-    type Error = InvalidSetting;
-
-    fn scope(&self) -> &str {
-        &self.name
-    }
-
-    fn has_broker(&self) -> bool {
-        false
-    }
-
-    fn join(
-        self,
-        chosen: Chosen<JobLetters>,
-        worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
-    ) -> Result<MqttWorker, InvalidSetting> {
-        self.config.build()?.join(chosen, worker)
-    }
-}
+forward::adapter!(MqttTopics, scope: name, letters: JobLetters, worker: MqttWorker);
 
 impl Source for MqttTopics {
     const LANES: Lanes = Lanes::Key;
@@ -194,10 +172,5 @@ impl Source for MqttTopics {
         error.into()
     }
 
-    fn start(worker: MqttWorker, shutdown: CancellationToken) -> Started {
-        (
-            worker.health().clone(),
-            Box::pin(async move { worker.run(shutdown).await.map_err(without_repeats) }),
-        )
-    }
+    forward::start!();
 }

@@ -1,20 +1,17 @@
 //! [`Nats`], the connection settings of a server, and its JetStream consumers as the source of a consumer.
 
+use einmal::InvalidSetting;
 use einmal::connect::environment::{Environment, Names, both_set, missing, read_file};
 use einmal::connect::trimmed;
-use einmal::defaults::LOG_RETENTION;
-use einmal::worker::{Adapter, Chosen, Lanes, Worker};
-use einmal::{InvalidSetting, Settings};
+use einmal::worker::Lanes;
 use einmal_nats::{
     DeadLetterSubject, NatsConfig, NatsConfigBuilder, NatsConnection, NatsDestination,
     NatsDestinationBuilder, NatsWorker,
 };
-use tokio_util::sync::CancellationToken;
 
 use super::tls::read_tls;
-use super::{Source, SpanFields, Started};
+use super::{Source, SpanFields, forward, with_log_retention};
 use crate::consumer::Consumer;
-use crate::service::failure::without_repeats;
 
 const URL: Names = &["NATS_URL", "EINMAL_NATS_URL"];
 const USER: Names = &["NATS_USER", "NATS_USERNAME"];
@@ -197,30 +194,7 @@ impl Consumer<NatsStream> {
     }
 }
 
-impl Adapter for NatsStream {
-    type Letters = DeadLetterSubject;
-    type Worker = NatsWorker;
-    type Error = InvalidSetting;
-
-    fn scope(&self) -> &str {
-        &self.scope
-    }
-
-    /// Suppresses the warning about an embedded store, which a single replica can't act on. `Consumer` logs a note.
-    fn has_broker(&self) -> bool {
-        false
-    }
-
-    fn join(
-        self,
-        mut chosen: Chosen<DeadLetterSubject>,
-        worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
-    ) -> Result<NatsWorker, InvalidSetting> {
-        chosen.policy = chosen.policy.or_retention(LOG_RETENTION);
-        chosen.settings = chosen.settings.policy(chosen.policy);
-        self.config.build()?.join(chosen, worker)
-    }
-}
+forward::adapter!(NatsStream, scope: scope, letters: DeadLetterSubject, worker: NatsWorker, defaults: with_log_retention);
 
 impl Source for NatsStream {
     const LANES: Lanes = Lanes::None;
@@ -240,10 +214,5 @@ impl Source for NatsStream {
         error.into()
     }
 
-    fn start(worker: NatsWorker, shutdown: CancellationToken) -> Started {
-        (
-            worker.health().clone(),
-            Box::pin(async move { worker.run(shutdown).await.map_err(without_repeats) }),
-        )
-    }
+    forward::start!();
 }

@@ -12,7 +12,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use einmal::defaults::{OWN_LOOP_MAX_OPEN, own_loop};
+use einmal::defaults::__private::{OWN_LOOP_MAX_OPEN, own_loop};
 use einmal::worker::{Ack, Adapter, Assignment, Chosen, CircuitBreaker, Incoming, Worker};
 use einmal::{Delivery, InvalidSetting, Position, Settings};
 use tokio::sync::{mpsc, oneshot, watch};

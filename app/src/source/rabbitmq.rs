@@ -3,19 +3,17 @@
 use std::fmt;
 
 use einmal::connect::trimmed;
-use einmal::worker::{Adapter, Chosen, Lanes, Worker};
-use einmal::{InvalidSetting, Password, Settings, Tls};
+use einmal::worker::Lanes;
+use einmal::{InvalidSetting, Password, Tls};
 use einmal_amqp::{
     AmqpConfig, AmqpConfigBuilder, AmqpDestination, AmqpDestinationBuilder, AmqpWorker, DeadLetterQueue,
     ExchangeKind, OrderKey, Queues,
 };
-use tokio_util::sync::CancellationToken;
 
 use super::environment::{Environment, Names, both_set, missing, read_file};
 use super::tls::read_tls;
-use super::{Source, SpanFields, Started, system_field};
+use super::{Source, SpanFields, forward, system_field};
 use crate::consumer::Consumer;
-use crate::service::failure::without_repeats;
 
 const URL: Names = &["AMQP_URL", "RABBITMQ_URL", "CLOUDAMQP_URL", "EINMAL_AMQP_URL"];
 const URL_FILE: Names = &["AMQP_URL_FILE", "RABBITMQ_URL_FILE", "EINMAL_AMQP_URL_FILE"];
@@ -257,28 +255,7 @@ impl Consumer<RabbitMqQueue> {
     }
 }
 
-impl Adapter for RabbitMqQueue {
-    type Letters = DeadLetterQueue;
-    type Worker = AmqpWorker;
-    type Error = InvalidSetting;
-
-    fn scope(&self) -> &str {
-        &self.queue
-    }
-
-    /// Suppresses the warning about an embedded store, which a single replica can't act on. `Consumer` logs a note.
-    fn has_broker(&self) -> bool {
-        false
-    }
-
-    fn join(
-        self,
-        chosen: Chosen<DeadLetterQueue>,
-        worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
-    ) -> Result<AmqpWorker, InvalidSetting> {
-        self.config.build()?.join(chosen, worker)
-    }
-}
+forward::adapter!(RabbitMqQueue, scope: queue, letters: DeadLetterQueue, worker: AmqpWorker);
 
 impl Source for RabbitMqQueue {
     const LANES: Lanes = Lanes::None;
@@ -295,10 +272,5 @@ impl Source for RabbitMqQueue {
         error.into()
     }
 
-    fn start(worker: AmqpWorker, shutdown: CancellationToken) -> Started {
-        (
-            worker.health().clone(),
-            Box::pin(async move { worker.run(shutdown).await.map_err(without_repeats) }),
-        )
-    }
+    forward::start!();
 }

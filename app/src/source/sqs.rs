@@ -2,17 +2,15 @@
 
 use std::fmt;
 
-use einmal::worker::{Adapter, Chosen, Lanes, Worker};
-use einmal::{InvalidSetting, Settings};
+use einmal::InvalidSetting;
+use einmal::worker::Lanes;
 use einmal_sqs::aws_sdk_sqs::Client;
 use einmal_sqs::{
     DeadLetterQueue, SqsConfig, SqsConfigBuilder, SqsDestination, SqsDestinationBuilder, SqsWorker,
 };
-use tokio_util::sync::CancellationToken;
 
-use super::{Source, SpanFields, Started, system_field};
+use super::{Source, SpanFields, forward, system_field};
 use crate::consumer::Consumer;
-use crate::service::failure::without_repeats;
 
 /// A client of Amazon SQS, which creates consumers and destinations. It is tested on ElasticMQ, and has not been run
 /// against AWS.
@@ -137,28 +135,7 @@ impl Consumer<SqsQueue> {
     }
 }
 
-impl Adapter for SqsQueue {
-    type Letters = DeadLetterQueue;
-    type Worker = SqsWorker;
-    type Error = InvalidSetting;
-
-    fn scope(&self) -> &str {
-        &self.name
-    }
-
-    /// Suppresses the warning about an embedded store, which a single replica can't act on. `Consumer` logs a note.
-    fn has_broker(&self) -> bool {
-        false
-    }
-
-    fn join(
-        self,
-        chosen: Chosen<DeadLetterQueue>,
-        worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
-    ) -> Result<SqsWorker, InvalidSetting> {
-        self.config.build()?.join(chosen, worker)
-    }
-}
+forward::adapter!(SqsQueue, scope: name, letters: DeadLetterQueue, worker: SqsWorker);
 
 impl Source for SqsQueue {
     const LANES: Lanes = Lanes::None;
@@ -179,10 +156,5 @@ impl Source for SqsQueue {
         error.into()
     }
 
-    fn start(worker: SqsWorker, shutdown: CancellationToken) -> Started {
-        (
-            worker.health().clone(),
-            Box::pin(async move { worker.run(shutdown).await.map_err(without_repeats) }),
-        )
-    }
+    forward::start!();
 }

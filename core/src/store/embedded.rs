@@ -369,7 +369,7 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
         self.close().await
     }
 
-    fn __has_other_owners(&self) -> bool {
+    fn __private_has_other_owners(&self) -> bool {
         false
     }
 }

@@ -65,7 +65,7 @@ pub trait Adapter: Sized {
 
     /// Returns whether the adapter divides `limits.deliveries` among partitions.
     #[doc(hidden)]
-    fn has_partition_quotas(&self) -> bool {
+    fn __private_has_partition_quotas(&self) -> bool {
         false
     }
 
@@ -432,7 +432,7 @@ pub fn build_worker<A: Adapter>(
     };
     chosen.settings.scope = Some(scope.clone());
     chosen.resolve();
-    chosen.fit_batches(&*handler, &*store, adapter.has_partition_quotas());
+    chosen.fit_batches(&*handler, &*store, adapter.__private_has_partition_quotas());
     let (config, explicit) = (chosen.worker, chosen.explicit);
     let parts = WorkerParts { store, handler, scope, rebuild, default_lanes, config, explicit, has_broker };
     adapter.join(chosen, |settings| parts.build(settings))
