@@ -292,7 +292,7 @@ impl DedupStore for RedisStore {
         Ok(())
     }
 
-    fn __has_other_owners(&self) -> bool {
+    fn __private_has_other_owners(&self) -> bool {
         false
     }
 }
