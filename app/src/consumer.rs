@@ -24,8 +24,9 @@ use crate::source::Source;
 
 type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
 
-/// What a [`Service`](crate::Service) consumes, and how. Get one from `Kafka::topic`, `RabbitMq::queue`,
-/// `Nats::consumer`, `Sqs::queue`, `Mqtt::subscribe` or [`Consumer::jobs`], and pass it to
+/// What a [`Service`](crate::Service) consumes, and how.
+///
+/// Get one from a broker's [`subscribe`](crate#changing-the-broker) or from [`Consumer::jobs`], and pass it to
 /// [`Service::consume`](crate::Service::consume).
 ///
 #[cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
@@ -33,8 +34,7 @@ type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
 /// use einmal_app::{Kafka, RateLimit};
 ///
 /// let payments = Kafka::new("localhost:9092")
-///     .topic("payments")
-///     .group("ledger")
+///     .subscribe("payments", "ledger")
 ///     .id_at("/payment/id")
 ///     .order_by_key()
 ///     .concurrency(16)
@@ -45,16 +45,15 @@ type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
 /// | setting | Kafka | RabbitMQ | NATS | SQS | jobs |
 /// |---|---|---|---|---|---|
 /// | [order](Self::order_by_key) | by partition | none | none | FIFO: by group | none |
-/// | [scope](Self::scope) | the group | the queue | `<stream>.<consumer>` | the queue | the queue |
+/// | [scope](Self::scope), unless `subscribe` names it | the group | the queue | `<stream>.<consumer>` | the queue | the queue |
 /// | [message ID](Self::id_at) | [well-known headers](Identify::default) | the same, or `message_id` | the same, or `Nats-Msg-Id` | the same, in attributes | the job's ID |
 ///
 /// MQTT messages run as jobs, ordered by topic. Their scope is the subscription's name, and their ID is in a well-known
 /// user property.
 ///
-/// Outcomes are [retained](Self::policy) for eight days. Under `Service::new`, that is five days on SQS, and one day
-/// on RabbitMQ and for jobs. Up to 64 handlers run concurrently. With [durable retries](Self::durable_retries), a
-/// failing message is retried for 18 hours. Without them, it gets five attempts, and the
-/// [circuit breaker](Self::circuit_breaker) is on.
+/// Outcomes are [retained](Self::policy) for eight days. Up to 64 handlers run concurrently, each for at most five
+/// minutes. A failing message is retried for 18 hours, unless [durable retries](Self::durable_retries) are off.
+/// [`Service::new`](crate::Service::new) has older defaults.
 ///
 /// Dead letters are stored in the store, with their payloads, where the admin page and the `einmal` command can
 /// redrive them. To publish them to the broker as well, see `dead_letter_topic`, `dead_letter_queue` and
@@ -208,8 +207,8 @@ impl<K: Source> Consumer<K> {
         self.configure(move |builder| builder.concurrency(handlers))
     }
 
-    /// Sets all limits on what is in flight. An earlier [`concurrency`](Self::concurrency) remains if
-    /// [`Limits::handlers`] has its default value.
+    /// Sets all limits on what is in flight. To limit only the handlers, call [`concurrency`](Self::concurrency).
+    /// An earlier concurrency remains if [`Limits::handlers`] has its default value.
     pub fn limits(self, limits: Limits) -> Self {
         self.configure(move |builder| builder.limits(limits))
     }
@@ -226,9 +225,11 @@ impl<K: Source> Consumer<K> {
     ///
     #[cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
     #[cfg_attr(any(not(doctest), feature = "kafka"), doc = "```")]
-    /// use einmal_app::{InboxMode, Kafka};
+    /// use einmal_app::{Kafka, einmal::InboxMode};
     ///
-    /// let payments = Kafka::new("localhost:9092").topic("payments").inbox_mode(InboxMode::DeferredFsync);
+    /// let payments = Kafka::new("localhost:9092")
+    ///     .subscribe("payments", "ledger")
+    ///     .inbox_mode(InboxMode::DeferredFsync);
     /// ```
     pub fn inbox_mode(self, mode: InboxMode) -> Self {
         self.configure(move |builder| builder.inbox_mode(mode))
@@ -249,6 +250,10 @@ impl<K: Source> Consumer<K> {
     ///
     /// The store holds the only copy of a waiting message. So `Service::builder` turns them on only for jobs, an inbox,
     /// an embedded store, and a store that loses nothing in a failover. On other stores, this call accepts the risk.
+    /// They are also off by default with [`strict_partition_order`](Self::strict_partition_order), with RabbitMQ's
+    /// replies, and in [your own loop](Self::from_loop).
+    ///
+    /// Without them, a message gets five [attempts](Self::policy), and the [circuit breaker](Self::circuit_breaker) is on.
     pub fn durable_retries(self, retries: impl Into<Option<DurableRetries>>) -> Self {
         let retries = retries.into();
         self.configure(move |builder| builder.durable_retries(retries))

@@ -33,7 +33,8 @@ use crate::error::to_failure;
 /// [`prepare`](crate::HandlerFn::prepare) function.
 ///
 /// ```
-/// use einmal_app::{Context, Failure, FromContext, Headers};
+/// use einmal_app::extract::{FromContext, Headers};
+/// use einmal_app::{Context, Failure};
 ///
 /// struct Tenant(String);
 ///
@@ -95,8 +96,9 @@ impl<S, T: DeserializeOwned + Send + 'static> FromContext<S> for axum::Json<T> {
     }
 }
 
-/// The value passed to [`with_state`](crate::HandlerFn::with_state). It is cloned for every message, so put large
-/// state in an `Arc`.
+/// The value passed to [`with_state`](crate::HandlerFn::with_state).
+///
+/// It is cloned for every message, so put large state in an `Arc`.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -137,7 +139,7 @@ pub struct Prepared<T>(pub T);
 /// The number of this attempt, starting at 1.
 ///
 /// ```
-/// use einmal_app::{Attempt, handler};
+/// use einmal_app::{extract::Attempt, handler};
 ///
 /// async fn notify(Attempt(attempt): Attempt) {
 ///     let gateway = if attempt < 3 { "primary" } else { "backup" };
@@ -159,7 +161,7 @@ impl<S> FromContext<S> for Attempt {
 /// The message's headers. Names are case-insensitive, and if a name occurs several times, the last one counts.
 ///
 /// ```
-/// use einmal_app::{Failure, Headers};
+/// use einmal_app::{Failure, extract::Headers};
 ///
 /// async fn import(headers: Headers) -> Result<(), Failure> {
 ///     let tenant = headers.get("tenant").ok_or_else(|| Failure::reject("the tenant header is missing"))?;
@@ -219,8 +221,9 @@ impl<S> FromContext<S> for Sender {
     }
 }
 
-/// Runs parts of a handler as steps, whose results are stored so that a retry skips them. [`einmal::Steps`] has the
-/// rules.
+/// Runs parts of a handler as steps, whose results are stored so that a retry skips them.
+///
+/// [`einmal::Steps`] has the rules.
 ///
 /// This is also an axum extractor for the routes of an `Api`. Steps can't run in a transaction, so a transactional
 /// handler runs them in its [`prepare`](crate::HandlerFn::prepare) function, and a route before `LazyTx::begin`.

@@ -37,11 +37,11 @@ pub trait IntoHandler<S: DedupStore>: Send + 'static {
     fn into_run(self, store: &S) -> Self::Run;
 }
 
-/// Adapts an [`einmal::Handler`].
+/// Adapts an existing [`einmal::Handler`]. For a new handler, use [`handler`].
 ///
 #[cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
 #[cfg_attr(any(not(doctest), feature = "kafka"), doc = "```")]
-/// use einmal_app::{Context, Failure, Kafka, Plain, Service};
+/// use einmal_app::{Context, Failure, Kafka, Service, types::Plain};
 ///
 /// async fn record(context: Context) -> Result<(), Failure> {
 ///     println!("{} bytes", context.payload().len());
@@ -49,7 +49,7 @@ pub trait IntoHandler<S: DedupStore>: Send + 'static {
 /// }
 ///
 /// # let store = einmal::MemoryStore::default();
-/// let payments = Kafka::new("localhost:9092").topic("payments").group("ledger");
+/// let payments = Kafka::new("localhost:9092").subscribe("payments", "ledger");
 /// let service = Service::builder(store).consume(payments, Plain(record));
 /// ```
 #[derive(Clone, Debug)]
@@ -63,18 +63,20 @@ impl<S: DedupStore, H: Handler> IntoHandler<S> for Plain<H> {
     }
 }
 
-/// Turns an async function into a handler. The function's arguments decide which kind of handler it is:
+/// Turns an async function into a handler.
 ///
-/// | arguments | kind | builder method |
-/// |---|---|---|
-/// | up to eight [extractors](crate::extract) | plain | `build` |
-/// | extractors, then `&mut Tx` | transactional | `build_in_tx` |
-/// | `Vec<extractor>`, optionally `State<T>` | batch | `build_batch` |
-/// | `Vec<extractor>`, optionally `State<T>`, then `&mut Tx` | transactional batch | `build_batch_in_tx` |
+/// The function's arguments decide which kind of handler it is:
+///
+/// | arguments | kind |
+/// |---|---|
+/// | up to eight [extractors](crate::extract) | plain |
+/// | extractors, then `&mut Tx` | transactional |
+/// | `Vec<extractor>`, optionally `State<T>` | batch |
+/// | `Vec<extractor>`, optionally `State<T>`, then `&mut Tx` | transactional batch |
 ///
 /// `Tx` is the store's transaction, such as `SledTx` or sqlx's `PgTransaction<'static>`. Writes to it are committed
-/// together with the message's outcome. `Service` accepts every kind. The last column names the method that accepts it
-/// on the builders of the adapters.
+/// together with the message's outcome. [`Service::consume`](crate::Service::consume) accepts every kind. Without a
+/// service, a worker's builder takes them in `build`, `build_in_tx`, `build_batch` and `build_batch_in_tx`.
 ///
 /// The function returns a `Result` of `()` or another [reply](IntoReply). Its error can be `anyhow::Error`, a boxed
 /// error, any `Error`, or a [`Failure`]. An error is retried, unless it is [marked](crate::ResultExt) or

@@ -57,17 +57,13 @@
 //! **The [`Consumer`]** says where messages come from, which [format](mod@format) they have, where their ID is, and
 //! which of them are ordered:
 //!
-//! | source | consumer | destination for [`Service::destination`] |
-//! |---|---|---|
-//! | Kafka | `Kafka::from_env()?.topic("payments").group("ledger")` | `kafka.destination("receipts")?` |
-//! | RabbitMQ | `RabbitMq::from_env()?.queue("payments").declare()` | `rabbitmq.destination("receipts")?` |
-//! | NATS JetStream | `Nats::from_env()?.consumer("payments", "ledger").declare()` | `nats.destination("receipts")?` |
-//! | Amazon SQS | `Sqs::from_env().await?.queue("payments")` | `sqs.destination("receipts")?` |
-//! | MQTT | `Mqtt::from_env()?.subscribe("payments/#", "ledger")` | `mqtt.destination("receipts")?` |
-//! | jobs in the store | `Consumer::jobs(&jobs)` | none; send [`Jobs::message`] |
-//! | your own rdkafka or lapin loop | [`Consumer::from_loop`] | the broker's, as above |
-//! | another broker | [`Consumer::from_adapter`] | a [`relay::Destination`] |
-//! | webhooks, idempotent routes | none; call `Service::webhook` or `Service::api` | |
+//! | source | consumer |
+//! |---|---|
+//! | [Kafka, RabbitMQ, NATS JetStream, Amazon SQS or MQTT](#changing-the-broker) | `broker.subscribe("payments", "ledger")` |
+//! | jobs in the store | [`Consumer::jobs`] |
+//! | your own rdkafka or lapin loop | [`Consumer::from_loop`] |
+//! | another broker | [`Consumer::from_adapter`] |
+//! | webhooks, idempotent routes | none; call `Service::webhook` or `Service::api` |
 //!
 //! **The [`handler()`]** is an async function whose arguments are [extractors](extract), optionally followed by the
 //! store's transaction. A [`Router`] chooses among several handlers by message type, [`middleware`] wraps them, and
@@ -96,13 +92,14 @@
 //!
 //! | the handler | the message |
 //! |---|---|
-//! | returns an error, panics or times out | is retried with a backoff, and dead-lettered after five [attempts](Consumer::policy) |
-//! | fails for several messages in a row | waits while the [circuit breaker](Consumer::circuit_breaker) is open |
+//! | returns an error, panics or times out | is retried for 18 hours, and then dead-lettered |
 //! | marks its error as [`unavailable`](ResultExt::unavailable) | is retried without counting an attempt |
 //! | marks its error as [`permanent`](ResultExt::permanent) | is dead-lettered immediately |
 //! | can't be called, because the ID is missing or the JSON does not fit | is dead-lettered immediately |
 //!
-//! A retry runs the whole handler again, except for the [`Steps`] that have finished.
+//! The message waits in the store, for delays that grow from one second to ten minutes. In an ordered consumer, later
+//! messages with its key wait behind it, and all others continue. A retry runs the whole handler again, except for the
+//! [`Steps`] that have finished. [`Consumer::durable_retries`] says which stores and settings have shorter retries.
 //!
 //! Dead letters are in the store. Inspect and redrive them with the `einmal` command, or on the admin page.
 //! `Service::webhook` leaves retries to the sender instead, and responds with 500 to an event that fails.
@@ -171,8 +168,24 @@
 //! | `testkit` | a manual clock and source, and a store that injects faults |
 //! | `logs` (default) | the plain `tracing` subscriber |
 //!
-//! The underlying crates are re-exported as [`einmal`], `kafka`, `amqp`, `mqtt`, `nats`, `sqs`, `postgres`, `redis`,
-//! `webhook` and `admin`, so your `Cargo.toml` needs none of them.
+//! # Where the rest is
+//!
+//! The lists below have what most applications need. Further handler arguments are in [`extract`], and the types in
+//! this crate's signatures are in [`types`]. Rarer settings, the other embedded store and the operator's functions are
+//! documented in the core crate, [`einmal`]. Many of these also have a short path, such as `einmal_app::Lanes`.
+//!
+//! Your `Cargo.toml` needs none of the underlying crates. With their features, you can import them from `einmal_app`:
+#![cfg_attr(feature = "kafka", doc = "[`kafka`],")]
+#![cfg_attr(feature = "amqp", doc = "[`amqp`],")]
+#![cfg_attr(feature = "nats", doc = "[`nats`],")]
+#![cfg_attr(feature = "sqs", doc = "[`sqs`],")]
+#![cfg_attr(feature = "mqtt", doc = "[`mqtt`],")]
+#![cfg_attr(feature = "postgres", doc = "[`postgres`],")]
+#![cfg_attr(feature = "redis", doc = "[`redis`],")]
+#![cfg_attr(feature = "admin", doc = "[`admin`],")]
+#![cfg_attr(feature = "testkit", doc = "[`testkit`],")]
+#![cfg_attr(feature = "http", doc = "[`axum`],")]
+//! [`einmal`]. The same goes for [`Bytes`] and [`CancellationToken`].
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -194,32 +207,40 @@ mod service;
 mod source;
 pub mod store;
 
-pub use bytes::Bytes;
-pub use einmal;
-pub use einmal::outbox::{Message, Producer, Sender};
-pub use einmal::{Context, Failure, MessageId, Reply, Step, StepDatabase, StepError, StepRow, StepTx};
-pub use error::{HandlerError, ResultExt};
-pub use extract::{Attempt, FromContext, Headers, Json, Prepared, State, Steps};
-pub use handler::{HandlerFn, IntoHandler, IntoReply, Plain, handler};
-pub use route::{Router, Unknown};
+pub mod types;
 
-// The rest of the core crate that programs use.
-#[cfg(any(feature = "sled", feature = "fjall"))]
-pub use einmal::Durability;
-pub use einmal::{
-    Answer, Backoff, Clock, DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters, DedupKey, DedupStore,
-    DedupStoreExt, Delivery, Disposition, Fingerprint, FingerprintPolicy, Handler, Header, IdSource,
-    Idempotent, Identify, InvalidSetting, Later, MemoryConfig, MemoryStore, MissingIdPolicy, Mode,
-    ModeSwitch, OnExpired, OnLate, OnUnknown, Origin, Password, PolicyBuilder, Position, Recovered, RunError,
-    Scope, Settings, Settled, StoreError, StoreErrorKind, Timestamp, Tls, Tombstones, TransactionalStore,
-    Unsettled, format, jobs, operator, outbox, relay, worker,
-};
-#[cfg(feature = "fjall")]
-pub use einmal::{FjallConfig, FjallStore, FjallTx, FjallView};
+// The front page has only what most applications need. `cargo xtask api` limits the number of its names.
+pub use consumer::Consumer;
+pub use einmal;
+pub use einmal::jobs::{Job, Jobs};
+pub use einmal::outbox::{Message, Sender};
+pub use einmal::worker::{DurableRetries, RateLimit};
+pub use einmal::{Context, Failure, MemoryStore, Policy, Step, format};
 #[cfg(feature = "sled")]
-pub use einmal::{SledConfig, SledStore, SledTx, SledView};
-#[cfg(feature = "testkit")]
-pub use einmal_testkit as testkit;
+pub use einmal::{SledStore, SledTx};
+#[cfg(feature = "webhook")]
+pub use einmal_http::webhook;
+pub use error::{HandlerError, ResultExt};
+#[doc(inline)]
+pub use extract::{Json, State, Steps};
+pub use handler::{IntoHandler, handler};
+pub use route::{Router, Unknown};
+pub use service::Service;
+#[cfg(feature = "actix-web")]
+pub use service::actix::actix_route;
+pub use service::handle::{RunningService, ServiceHandle};
+pub use service::publisher::Publisher;
+#[cfg(feature = "kafka")]
+pub use source::kafka::Kafka;
+#[cfg(feature = "mqtt")]
+pub use source::mqtt::Mqtt;
+#[cfg(feature = "nats")]
+pub use source::nats::Nats;
+pub use source::own_loop::Processor;
+#[cfg(feature = "amqp")]
+pub use source::rabbitmq::RabbitMq;
+#[cfg(feature = "sqs")]
+pub use source::sqs::Sqs;
 
 /// The store that [`store::inbox`] returns for a pool of sqlx 0.8, or of sqlx 0.9 if only the feature `sqlx-0_9` is on.
 ///
@@ -232,52 +253,84 @@ pub type SqlxStore = einmal_postgres::Inbox<sqlx::PgPool>;
 #[cfg(all(feature = "sqlx-0_9", not(feature = "sqlx")))]
 pub type SqlxStore = einmal_postgres::Inbox<sqlx_0_9::PgPool>;
 
-pub use consumer::Consumer;
-pub use einmal::InboxMode;
-pub use einmal::Policy;
-pub use einmal::jobs::{Job, Jobs};
-pub use einmal::worker::{CircuitBreaker, DurableRetries, Lanes, PauseSwitch, RateLimit, Rebuild};
+// Other crates, which the text of the front page lists.
+#[cfg(feature = "http")]
+#[doc(hidden)]
+pub use axum;
 #[cfg(feature = "admin")]
+#[doc(hidden)]
 pub use einmal_admin as admin;
-#[cfg(feature = "webhook")]
-pub use einmal_http::webhook;
+#[cfg(feature = "amqp")]
+#[doc(hidden)]
+pub use einmal_amqp as amqp;
+#[cfg(feature = "kafka")]
+#[doc(hidden)]
+pub use einmal_kafka as kafka;
+#[cfg(feature = "mqtt")]
+#[doc(hidden)]
+pub use einmal_mqtt as mqtt;
+#[cfg(feature = "nats")]
+#[doc(hidden)]
+pub use einmal_nats as nats;
 #[cfg(feature = "postgres")]
+#[doc(hidden)]
 pub use einmal_postgres as postgres;
 #[cfg(feature = "redis")]
+#[doc(hidden)]
 pub use einmal_redis as redis;
-pub use service::Service;
-#[cfg(feature = "actix-web")]
-pub use service::actix::actix_route;
-pub use service::handle::{RunningService, ServiceHandle};
-pub use service::publisher::Publisher;
-pub use source::Source;
-pub use source::custom::CustomSource;
-pub use source::own_loop::Processor;
-pub use tokio_util::sync::CancellationToken;
-#[cfg(feature = "http")]
-pub use {axum, service::http::Listen};
-#[cfg(feature = "amqp")]
-pub use {
-    einmal_amqp as amqp,
-    source::rabbitmq::{RabbitMq, RabbitMqQueue},
-};
-#[cfg(feature = "kafka")]
-pub use {
-    einmal_kafka as kafka,
-    source::kafka::{Kafka, KafkaTopics},
-};
-#[cfg(feature = "mqtt")]
-pub use {
-    einmal_mqtt as mqtt,
-    source::mqtt::{Mqtt, MqttTopics},
-};
-#[cfg(feature = "nats")]
-pub use {
-    einmal_nats as nats,
-    source::nats::{Nats, NatsStream},
-};
 #[cfg(feature = "sqs")]
-pub use {
-    einmal_sqs as sqs,
-    source::sqs::{Sqs, SqsQueue},
+#[doc(hidden)]
+pub use einmal_sqs as sqs;
+#[cfg(feature = "testkit")]
+#[doc(hidden)]
+pub use einmal_testkit as testkit;
+
+// Short paths of items that are documented in a module, or in their own crate. They are released, so they stay.
+#[doc(hidden)]
+pub use bytes::Bytes;
+#[cfg(any(feature = "sled", feature = "fjall"))]
+#[doc(hidden)]
+pub use einmal::Durability;
+#[doc(hidden)]
+pub use einmal::outbox::Producer;
+#[doc(hidden)]
+pub use einmal::worker::{CircuitBreaker, Lanes, PauseSwitch, Rebuild};
+#[doc(hidden)]
+pub use einmal::{
+    Answer, Backoff, Clock, DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters, DedupKey, DedupStore,
+    DedupStoreExt, Delivery, Disposition, Fingerprint, FingerprintPolicy, Handler, Header, IdSource,
+    Idempotent, Identify, InboxMode, InvalidSetting, Later, MemoryConfig, MessageId, MissingIdPolicy, Mode,
+    ModeSwitch, OnLate, OnUnknown, Origin, Password, PolicyBuilder, Position, Recovered, Reply, RunError,
+    Scope, Settings, Settled, StepError, StoreError, StoreErrorKind, Timestamp, Tls, Tombstones,
+    TransactionalStore, Unsettled, jobs, operator, outbox, relay, worker,
 };
+#[cfg(feature = "fjall")]
+#[doc(hidden)]
+pub use einmal::{FjallConfig, FjallStore, FjallTx, FjallView};
+#[cfg(feature = "sled")]
+#[doc(hidden)]
+pub use einmal::{SledConfig, SledView};
+#[doc(hidden)]
+pub use extract::{Attempt, FromContext, Headers, Prepared};
+#[doc(hidden)]
+pub use tokio_util::sync::CancellationToken;
+#[cfg(feature = "kafka")]
+#[doc(hidden)]
+pub use types::KafkaTopics;
+#[cfg(feature = "http")]
+#[doc(hidden)]
+pub use types::Listen;
+#[cfg(feature = "mqtt")]
+#[doc(hidden)]
+pub use types::MqttTopics;
+#[cfg(feature = "nats")]
+#[doc(hidden)]
+pub use types::NatsStream;
+#[cfg(feature = "amqp")]
+#[doc(hidden)]
+pub use types::RabbitMqQueue;
+#[cfg(feature = "sqs")]
+#[doc(hidden)]
+pub use types::SqsQueue;
+#[doc(hidden)]
+pub use types::{CustomSource, HandlerFn, IntoReply, Plain, Source};

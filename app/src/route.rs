@@ -73,7 +73,8 @@ pub enum Unknown {
     Skip,
     /// Retries the message, because a newer version of the program may know its type. As for an
     /// [unavailable](Failure::unavailable) dependency, no attempt is counted, and the consumer's health is degraded.
-    /// The message blocks its ordered lane until it has a route, or is dead-lettered at the policy's `max_age`.
+    /// Until it has a route or its retries end, the message delays the later messages of its key. Without
+    /// [durable retries](crate::Consumer::durable_retries), it blocks its whole ordered lane.
     Retry,
     /// Dead-letters the message immediately.
     DeadLetter,

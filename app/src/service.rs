@@ -64,8 +64,9 @@ use crate::source::Source;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let orders = RabbitMq::from_env()?.subscribe("orders", "shipping").declare().id_at("/id");
 /// Service::builder(store::sled("shipping-store").await?)
-///     .consume(RabbitMq::from_env()?.queue("orders").declare().id_at("/id"), handler(ship))
+///     .consume(orders, handler(ship))
 ///     .serve_ops("0.0.0.0:9464")
 ///     .run()
 ///     .await?;
@@ -113,8 +114,10 @@ impl<S: DedupStore + Clone> Service<S> {
         Self { store, plan: Plan::new(&Defaults::RECOMMENDED) }
     }
 
-    /// Like [`builder`](Self::builder), but with the defaults of version 0.1.2, for programs that rely on them.
-    /// `docs/reference/upgrading.md` lists the differences.
+    /// Use [`builder`](Self::builder) instead, unless your program relies on the defaults of version 0.1.2.
+    ///
+    /// With these, [durable retries](Consumer::durable_retries) are off, and outcomes are retained for five days on SQS,
+    /// and for one day on RabbitMQ and for jobs. `docs/reference/upgrading.md` lists all differences.
     pub fn new(store: S) -> Self {
         Self { store, plan: Plan::new(&Defaults::SERVICE) }
     }

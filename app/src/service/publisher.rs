@@ -14,8 +14,9 @@ use super::wiring::Wiring;
 /// How long a call waits for a service that is starting on another task.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Sends messages and enqueues jobs from any code, also in a transaction that you commit yourself. Get it from
-/// [`Service::publisher`]. It is cheap to clone.
+/// Sends messages and enqueues jobs from any code, also in a transaction that you commit yourself.
+///
+/// Get it from [`Service::publisher`]. It is cheap to clone.
 ///
 #[cfg_attr(all(doctest, not(feature = "sqlx")), doc = "```text")]
 #[cfg_attr(any(not(doctest), feature = "sqlx"), doc = "```")]

@@ -32,9 +32,10 @@ impl<S: DedupStore + Clone> Service<S> {
         self
     }
 
-    /// Like [`continue_traces`](Self::continue_traces), and also exports spans under the names of OpenTelemetry's
-    /// semantic conventions: `process orders` instead of `einmal.attempt`, and `send invoices` instead of
-    /// `einmal.deliver`. Under [`Service::builder`], `continue_traces` already does this.
+    /// Use [`continue_traces`](Self::continue_traces) instead, which does the same under [`Service::builder`].
+    ///
+    /// Under [`Service::new`], only this method also exports spans under the names of OpenTelemetry's semantic
+    /// conventions: `process orders` instead of `einmal.attempt`, and `send invoices` instead of `einmal.deliver`.
     pub fn conventional_span_names(mut self) -> Self {
         self.plan.traces =
             Some(TraceHooks { on_delivery: name_delivery, on_outgoing: name_outgoing, headers });

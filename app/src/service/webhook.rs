@@ -59,7 +59,7 @@ impl<S: DedupStore + Clone> Service<S> {
     /// Like [`webhook`](Self::webhook), but in [`accept` mode](WebhookReceiverBuilder::build_accepting): the sender
     /// gets its response as soon as the event is stored, and a worker runs `handler` afterwards.
     ///
-    /// That worker has the service's circuit breaker and drain period.
+    /// That worker has the same [durable retries](crate::Consumer::durable_retries) and drain period as a consumer.
     ///
     /// Receivers with the same provider and endpoint name share one queue. If their handlers differ, the service
     /// refuses to start. Under [`Service::new`], it reports that in its health instead.

@@ -20,7 +20,7 @@ use crate::consumer::Consumer;
 /// ```no_run
 /// # fn example() -> anyhow::Result<()> {
 /// let kafka = einmal_app::Kafka::from_env()?;
-/// let payments = kafka.topic("payments").group("ledger").id_at("/id");
+/// let payments = kafka.subscribe("payments", "ledger").id_at("/id");
 /// let receipts = kafka.destination("receipts")?;
 /// # Ok(())
 /// # }
@@ -63,7 +63,7 @@ impl Kafka {
     /// | `KAFKA_GROUP_ID` | `EINMAL_GROUP` | the group of consumers that don't set their own |
     /// | `KAFKA_CLIENT_ID` | | the client's name in the broker's logs |
     /// | `KAFKA_SECURITY_PROTOCOL` | | `PLAINTEXT`, `SSL`, `SASL_PLAINTEXT` or `SASL_SSL` |
-    /// | `KAFKA_SASL_MECHANISM` | `KAFKA_SASL_MECHANISMS` | `PLAIN`, `SCRAM-SHA-256` or `SCRAM-SHA-512` |
+    /// | `KAFKA_SASL_MECHANISM` | `KAFKA_SASL_MECHANISMS` | `PLAIN`, `SCRAM-SHA-256`, `SCRAM-SHA-512` or `OAUTHBEARER` |
     /// | `KAFKA_SASL_USERNAME` | `KAFKA_USERNAME` | the user |
     /// | `KAFKA_SASL_PASSWORD` | `KAFKA_PASSWORD` | the password |
     /// | `KAFKA_SASL_PASSWORD_FILE` | `KAFKA_PASSWORD_FILE` | a file with the password, read again after a rotation |
@@ -123,7 +123,7 @@ impl Kafka {
         self
     }
 
-    /// Creates a consumer of a topic. It needs a [`group`](Consumer::group).
+    /// Creates a consumer of a topic. It needs a [`group`](Consumer::group); [`subscribe`](Self::subscribe) sets both.
     pub fn topic(&self, topic: impl Into<String>) -> Consumer<KafkaTopics> {
         self.topics([topic])
     }
@@ -156,7 +156,7 @@ impl Kafka {
     }
 }
 
-/// Kafka topics as the [`Source`] of a [`Consumer`]. See [`Kafka::topic`].
+/// Kafka topics as the [`Source`] of a [`Consumer`]. See [`Kafka::subscribe`].
 pub struct KafkaTopics {
     kafka: Kafka,
     topics: Vec<String>,

@@ -22,7 +22,7 @@ const PASSWORD: Names = &["NATS_PASSWORD"];
 /// ```no_run
 /// # fn example() -> anyhow::Result<()> {
 /// let nats = einmal_app::Nats::from_env()?;
-/// let orders = nats.consumer("orders", "billing").declare().filter("orders.paid.*");
+/// let orders = nats.subscribe("orders", "billing").filter("orders.paid.*");
 /// let invoices = nats.destination("invoices.made")?;
 /// # Ok(())
 /// # }
@@ -96,7 +96,7 @@ impl Nats {
     }
 
     /// Reads the durable pull consumer `name` of `stream`. Unless you call `declare` on the result, it waits until that
-    /// consumer exists.
+    /// consumer exists. [`subscribe`](Self::subscribe) declares it, and has the scope `name` instead of `<stream>.<name>`.
     pub fn consumer(&self, stream: impl Into<String>, name: impl Into<String>) -> Consumer<NatsStream> {
         let (stream, name) = (stream.into(), name.into());
         let config = NatsConfig::builder(self.connection(), &stream, &name);
@@ -175,7 +175,7 @@ impl Consumer<NatsStream> {
     }
 
     /// Handles the messages of each subject in order. That order holds neither across replicas nor after a crash,
-    /// unless the consumer's `MaxAckPending` is 1.
+    /// unless the consumer's `MaxAckPending` is 1. Prefer [`order_by_key`](Self::order_by_key), which every broker has.
     pub fn order_by_subject(self) -> Self {
         self.lanes(Lanes::Key)
     }

@@ -24,7 +24,7 @@ const TLS: [Names; 3] = [&["RABBITMQ_SSL_CACERTFILE"], &["RABBITMQ_SSL_CERTFILE"
 /// ```no_run
 /// # fn example() -> anyhow::Result<()> {
 /// let rabbitmq = einmal_app::RabbitMq::from_env()?;
-/// let orders = rabbitmq.queue("orders").declare().id_at("/id");
+/// let orders = rabbitmq.subscribe("orders", "billing").declare().id_at("/id");
 /// let shipments = rabbitmq.destination("shipments")?;
 /// # Ok(())
 /// # }
@@ -113,8 +113,8 @@ impl RabbitMq {
         self
     }
 
-    /// Creates a consumer of a queue. Unless you `declare` the queue, the consumer waits until
-    /// it exists.
+    /// Creates a consumer of a queue. Unless you `declare` the queue, the consumer waits until it exists.
+    /// [`subscribe`](Self::subscribe) also names the scope, which is otherwise the queue.
     ///
     /// A message whose properties the client library can't parse can't be stored as a dead letter. It needs a
     /// `dead_letter_queue`, and stays in its queue without one.

@@ -18,7 +18,7 @@ use crate::consumer::Consumer;
 /// ```no_run
 /// # async fn example() -> anyhow::Result<()> {
 /// let sqs = einmal_app::Sqs::from_env().await?;
-/// let orders = sqs.queue("orders.fifo").id_at("/id");
+/// let orders = sqs.subscribe("orders.fifo", "billing").id_at("/id");
 /// let shipments = sqs.destination("shipments")?;
 /// # Ok(())
 /// # }
@@ -75,7 +75,7 @@ impl Sqs {
     }
 
     /// Creates a consumer of the queue with this name or URL, which waits until the queue exists. Each message group of
-    /// a FIFO queue is handled in order.
+    /// a FIFO queue is handled in order. [`subscribe`](Self::subscribe) also names the scope, which is otherwise the queue.
     pub fn queue(&self, queue: impl Into<String>) -> Consumer<SqsQueue> {
         let queue = queue.into();
         let name = queue.rsplit(['/', '@']).next().unwrap_or_default().to_owned();

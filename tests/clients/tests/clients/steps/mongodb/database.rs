@@ -2,7 +2,7 @@
 //!
 //! The step's function gets the session, and must pass it to every operation: `.session(&mut **tx)`.
 
-use einmal_app::{Failure, StepDatabase, StepRow};
+use einmal_app::einmal::{Failure, StepDatabase, StepRow};
 use mongodb::bson::spec::BinarySubtype;
 use mongodb::bson::{Binary, Document, doc};
 use mongodb::error::{Error, TRANSIENT_TRANSACTION_ERROR, UNKNOWN_TRANSACTION_COMMIT_RESULT};

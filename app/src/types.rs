@@ -1,0 +1,21 @@
+//! Types that appear in signatures, and that a program rarely has to name.
+//!
+//! A function that returns a [`Consumer`](crate::Consumer) names its source, as in `Consumer<KafkaTopics>`. One that
+//! configures any consumer has the bound [`Source`]. The methods of a handler, such as `with_state`, are on
+//! [`HandlerFn`].
+
+pub use crate::handler::{HandlerFn, IntoReply, Plain};
+#[cfg(feature = "http")]
+pub use crate::service::http::Listen;
+pub use crate::source::Source;
+pub use crate::source::custom::CustomSource;
+#[cfg(feature = "kafka")]
+pub use crate::source::kafka::KafkaTopics;
+#[cfg(feature = "mqtt")]
+pub use crate::source::mqtt::MqttTopics;
+#[cfg(feature = "nats")]
+pub use crate::source::nats::NatsStream;
+#[cfg(feature = "amqp")]
+pub use crate::source::rabbitmq::RabbitMqQueue;
+#[cfg(feature = "sqs")]
+pub use crate::source::sqs::SqsQueue;
