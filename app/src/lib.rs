@@ -25,7 +25,11 @@
 //!     cents: i64,
 //! }
 //!
-//! async fn record(Json(payment): Json<Payment>, out: Sender, tx: &mut SledTx) -> anyhow::Result<()> {
+//! async fn record(
+//!     Json(payment): Json<Payment>,
+//!     out: Sender,
+//!     tx: &mut SledTx,
+//! ) -> anyhow::Result<()> {
 //!     tx.append("ledger", format!("{} {}", payment.account, payment.cents))?;
 //!     out.send(Message::to("receipts").json(&payment.id)?)?;
 //!     Ok(())
@@ -34,8 +38,9 @@
 //! #[tokio::main]
 //! async fn main() -> anyhow::Result<()> {
 //!     let broker = einmal_app::Kafka::from_env()?;
+//!     let payments = broker.subscribe("payments", "ledger").id_at("/id").order_by_key();
 //!     Service::builder(store::sled("ledger-store").await?)
-//!         .consume(broker.subscribe("payments", "ledger").id_at("/id").order_by_key(), handler(record))
+//!         .consume(payments, handler(record))
 //!         .destination("receipts", broker.destination("receipts")?)
 //!         .serve_ops("0.0.0.0:9464")
 //!         .run()
@@ -171,7 +176,7 @@
 //! # Where the rest is
 //!
 //! The lists below have what most applications need. Further handler arguments are in [`extract`], and the types in
-//! this crate's signatures are in [`types`]. Rarer settings, the other embedded store and the operator's functions are
+//! this crate's signatures are in [`types`]. Rarer settings, the fjall store and the operator's functions are
 //! documented in the core crate, [`einmal`]. Many of these also have a short path, such as `einmal_app::Lanes`.
 //!
 //! Your `Cargo.toml` needs none of the underlying crates. With their features, you can import them from `einmal_app`:

@@ -51,6 +51,10 @@ use crate::source::Source;
 
 /// Runs consumers, job workers, the outbox relay and HTTP servers on one store, and shuts them down gracefully.
 ///
+/// Begin with [`builder`](Self::builder), add parts with [`consume`](Self::consume) and
+/// [`destination`](Self::destination), and end with [`run`](Self::run). An application that has its own server ends with
+/// [`start`](Self::start) instead.
+///
 /// The methods only collect the parts, in any order. [`run`](Self::run) validates and builds all of them before it
 /// starts any. See the [crate's front page](crate) for a complete program.
 ///

@@ -149,7 +149,7 @@ fn with_login(
     }
 }
 
-/// A JetStream stream as the [`Source`] of a [`Consumer`]. See [`Nats::consumer`].
+/// A JetStream stream as the [`Source`] of a [`Consumer`]. See [`Nats::subscribe`].
 #[derive(Debug)]
 pub struct NatsStream {
     scope: String,

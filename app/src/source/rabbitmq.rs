@@ -195,7 +195,7 @@ fn read_url(environment: &Environment) -> Result<String, InvalidSetting> {
     }
 }
 
-/// A RabbitMQ queue as the [`Source`] of a [`Consumer`]. See [`RabbitMq::queue`].
+/// A RabbitMQ queue as the [`Source`] of a [`Consumer`]. See [`RabbitMq::subscribe`].
 #[derive(Debug)]
 pub struct RabbitMqQueue {
     queue: String,

@@ -104,7 +104,7 @@ impl Sqs {
     }
 }
 
-/// An SQS queue as the [`Source`] of a [`Consumer`]. See [`Sqs::queue`].
+/// An SQS queue as the [`Source`] of a [`Consumer`]. See [`Sqs::subscribe`].
 #[derive(Debug)]
 pub struct SqsQueue {
     name: String,
