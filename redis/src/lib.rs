@@ -48,6 +48,7 @@ mod batch;
 mod claim;
 mod client;
 mod config;
+mod expire;
 mod keys;
 mod list;
 pub mod names;

@@ -21,8 +21,8 @@ use crate::client::check::Guarantees;
 use crate::client::error::CallError;
 use crate::client::monitor;
 use crate::config::{Placement, RedisConfig};
-use crate::scripts::{EXPIRE, FORCE, FORGET, GET};
-use crate::{list, record};
+use crate::scripts::{FORCE, FORGET, GET};
+use crate::{expire, list, record};
 
 /// A Redis or Valkey store that any number of processes can share.
 ///
@@ -205,17 +205,7 @@ impl DedupStore for RedisStore {
     }
 
     async fn expire_completed(&self, request: ExpireRequest) -> StoreResult<ExpiredPage> {
-        let (records, mut page) = request.select(list::page(&self.client, &request.query()).await?);
-        let completed_by = record::micros(request.completed_by.since(Timestamp::MIN));
-        let argument = [&record::NO_GROUP[..], &completed_by.to_be_bytes()].concat();
-        let calls = records
-            .iter()
-            .map(|(key, _)| batch::call_one(&self.client, &EXPIRE, key, argument.clone(), true));
-        for ((key, _), found) in records.iter().zip(join_all(calls).await) {
-            let found = found?;
-            page.expired += u64::from(found.verify_change(key, request.decide(found.record.as_ref()))?);
-        }
-        Ok(page)
+        expire::step(&self.client, request).await
     }
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> StoreResult<ForceAnswer> {

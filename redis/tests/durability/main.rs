@@ -31,6 +31,7 @@ mod data_loss;
 mod disk;
 mod doctor;
 mod duplicates;
+mod expiry;
 mod failover;
 mod fast_path;
 mod helpers;
