@@ -378,7 +378,7 @@ impl<K: Source> Consumer<K> {
         }
         let (health, run) = K::start(worker, wiring.stop.clone());
         wiring.scopes.add(user, &health, wiring.defaults)?;
-        wiring.add_worker(name, health, run);
+        wiring.add_worker(name, health, !is_jobs, run);
         Ok(())
     }
 }
@@ -406,6 +406,6 @@ fn warn_of_unused(name: &str, is_jobs: bool, scope: Option<&str>, has_identify: 
 
 fn log_local_store(name: &str) {
     tracing::info!(
-        "{name} records its outcomes in this process only: run one replica, or use a shared store such as PostgreSQL"
+        "{name} uses a store that other processes can't share: run one replica, or use a shared store such as PostgreSQL"
     );
 }

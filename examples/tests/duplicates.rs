@@ -47,6 +47,7 @@ fn kafka_example_skips_the_duplicate() {
     send(program(env!("CARGO_BIN_EXE_kafka_sender")).envs(variables));
     let log = stop_after_duplicate(start(env!("CARGO_BIN_EXE_kafka_consumer"), &folder, &variables));
     assert_eq!(log.matches("booked p1: 100 cents").count(), 1);
+    assert!(log.contains("uses a store that other processes can't share"), "{log}");
 }
 
 #[tokio::test]
@@ -97,5 +98,8 @@ fn stripe_example_skips_the_duplicate_and_refuses_another_secret() {
     assert_eq!(send(sender.envs(variables)), "sent evt_1: 200\n".repeat(2));
     assert_eq!(send(sender.env("STRIPE_WEBHOOK_SECRET", "another")), "sent evt_1: 401\n".repeat(2));
     let handled = "handled evt_1: payment_intent.succeeded";
-    assert_eq!(stop_after(example, handled).matches(handled).count(), 1);
+    let log = stop_after(example, handled);
+    assert_eq!(log.matches(handled).count(), 1);
+    let summary = log.lines().find(|line| line.contains("/stripe has stopped")).unwrap();
+    assert!(summary.contains("succeeded=1") && !summary.contains("duplicates"), "{summary}");
 }

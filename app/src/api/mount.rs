@@ -136,6 +136,7 @@ fn add_operations(
         return Err(InvalidSetting::new("name", problem));
     }
     let (health, stop) = (worker.health().clone(), wiring.stop_serving.clone());
-    wiring.add_worker(name, health, Box::pin(async move { worker.run(stop).await.map_err(without_repeats) }));
+    let run = Box::pin(async move { worker.run(stop).await.map_err(without_repeats) });
+    wiring.add_worker(name, health, false, run);
     Ok((routes.nest_service(path, operations), layer))
 }

@@ -107,7 +107,7 @@ fn accepting(
         let user = ScopeUser::webhook(path, worker.jobs().name(), handler_type);
         wiring.scopes.add(user, &health, wiring.defaults)?;
         let run = Box::pin(async move { worker.run(stop).await.map_err(without_repeats) });
-        wiring.add_worker(format!("the worker of the webhook {path}"), health, run);
+        wiring.add_worker(format!("the worker of the webhook {path}"), health, false, run);
         Ok(receiver)
     })
 }

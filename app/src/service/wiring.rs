@@ -132,11 +132,13 @@ impl Wiring {
         self.parts.push((name, Box::pin(run)));
     }
 
-    /// Adds a worker, which must run until the shutdown.
+    /// Adds a worker, which must run until the shutdown. The worker of a queue in the store logs no count of
+    /// duplicates, because they are skipped before they are queued.
     pub(crate) fn add_worker(
         &mut self,
         name: String,
         health: HealthCell,
+        sees_duplicates: bool,
         run: BoxFuture<'static, anyhow::Result<Summary>>,
     ) {
         self.health.push((name.clone(), health));
@@ -144,7 +146,8 @@ impl Wiring {
         self.add_part(name.clone(), async move {
             let Summary { received, ran_ok, duplicate, .. } = run.await?;
             anyhow::ensure!(stop.is_cancelled(), "its source of messages has ended");
-            tracing::info!(received, succeeded = ran_ok, duplicates = duplicate, "{name} has stopped");
+            let duplicates = sees_duplicates.then_some(duplicate);
+            tracing::info!(received, succeeded = ran_ok, duplicates, "{name} has stopped");
             Ok(())
         });
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use einmal_app::{Bytes, Failure, HandlerError, Json, Message, Mqtt, Policy, Sender, Service, handler};
-use einmal_app::{Headers, SledConfig, SledStore, SledTx, mqtt::TOPIC_HEADER};
+use einmal_app::{SledConfig, SledStore, SledTx, extract::Headers, mqtt::TOPIC_HEADER};
 
 #[derive(serde::Deserialize)]
 struct Reading {

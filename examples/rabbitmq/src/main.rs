@@ -25,6 +25,7 @@ async fn book(Json(payment): Json<Payment>) -> anyhow::Result<()> {
 async fn main() -> anyhow::Result<()> {
     let queue = std::env::var("QUEUE").unwrap_or_else(|_| "payments".into());
     // A message is a duplicate if its field `id` is already in the store, which is a directory.
-    let payments = RabbitMq::from_env()?.queue(&queue).declare().id_at("/id");
+    // The second argument is the scope, in which message IDs are remembered.
+    let payments = RabbitMq::from_env()?.subscribe(&queue, &queue).declare().id_at("/id");
     Service::builder(store::sled("rabbitmq-store").await?).consume(payments, handler(book)).run().await
 }

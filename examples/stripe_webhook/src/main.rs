@@ -1,4 +1,5 @@
 //! Verifies Stripe webhooks, and handles each event once. Set `STRIPE_WEBHOOK_SECRET`.
+//! It listens on `127.0.0.1:8080`, or on the address in `LISTEN`.
 //!
 //! ```toml
 //! [dependencies]

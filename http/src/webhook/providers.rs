@@ -285,7 +285,7 @@ impl Provider {
     fn validate_keys(self) -> Result<Self, InvalidSetting> {
         let none = self.keys.secrets.is_empty() && self.keys.public.is_empty();
         if none || self.keys.secrets.iter().any(Vec::is_empty) {
-            return Err(InvalidSetting::new("secrets", "must be set and not empty"));
+            return Err(InvalidSetting::new("secrets", "of the webhook provider must be set and not empty"));
         }
         Ok(self)
     }
@@ -362,7 +362,7 @@ fn decode_all<T: AsRef<str>, K>(
     problem: &'static str,
     read: impl Fn(&str) -> Option<K>,
 ) -> Result<Vec<K>, InvalidSetting> {
-    let missing = || InvalidSetting::new(field, "must be set and not empty");
+    let missing = || InvalidSetting::new(field, "of the webhook provider must be set and not empty");
     let one = |text: T| match unquoted(text.as_ref()).split_whitespace().collect::<String>() {
         text if text.is_empty() => Err(missing()),
         text => read(&text).ok_or_else(|| InvalidSetting::new(field, problem)),

@@ -19,7 +19,7 @@ impl Tokens {
         let tokens: Vec<String> =
             tokens.into_iter().map(|token| trimmed(unquoted(token.as_ref())).to_owned()).collect();
         if tokens.is_empty() || tokens.iter().any(String::is_empty) {
-            return Err(InvalidSetting::new(field, "must be set and not empty"));
+            return Err(InvalidSetting::new(field, "of the webhook provider must be set and not empty"));
         }
         Ok(Self(tokens))
     }

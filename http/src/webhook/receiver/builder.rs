@@ -292,7 +292,8 @@ impl WebhookReceiverBuilder {
     /// in one atomic write. The returned worker runs `handler` afterwards, in no particular order unless the events
     /// have an [ordering key](Self::ordering_key).
     ///
-    /// Unless the [`policy`](Self::policy) says otherwise, an event gets 30 attempts, up to an hour apart. Unless
+    /// Unless the [`policy`](Self::policy) says otherwise, an event gets 30 attempts, up to an hour apart. Under
+    /// `einmal_app::Service::builder`, it is retried for 18 hours instead. Unless
     /// [`dead_letters`](Self::dead_letters) is set, dead letters [stay in the
     /// store](einmal::jobs::Jobs::dead_letters).
     ///

@@ -281,4 +281,8 @@ fn invalid_setting_names_its_field_but_not_its_value() {
         let error = provider.unwrap_err();
         assert!(error.field() == field && !error.to_string().contains("hush"), "{error}");
     }
+    for provider in [Provider::stripe([""]), Provider::adyen([""]), Provider::event_grid([""])] {
+        let error = provider.unwrap_err().to_string();
+        assert!(error.contains("of the webhook provider must be set and not empty"), "{error}");
+    }
 }

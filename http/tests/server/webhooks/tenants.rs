@@ -183,6 +183,7 @@ async fn equal_bodies_run_for_each_delivery_only_on_request() {
             None => String::from_utf8_lossy(&reply.body).into_owned(),
         };
         assert!(error.contains(".or_body_as_id()") && error.contains(".or_at_least_once()"), "{error}");
+        assert!(error.contains("no message id was found in the webhook;"), "{error}");
     }
 }
 
