@@ -290,7 +290,7 @@ pub use einmal_sqs as sqs;
 #[doc(hidden)]
 pub use einmal_testkit as testkit;
 
-// Short paths of items that are documented in a module, or in their own crate. They are released, so they stay.
+// Short paths of items that are documented in a module, or in their own crate. Programs and guides use them.
 #[doc(hidden)]
 pub use bytes::Bytes;
 #[cfg(any(feature = "sled", feature = "fjall"))]
@@ -305,9 +305,9 @@ pub use einmal::{
     Answer, Backoff, Clock, DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters, DedupKey, DedupStore,
     DedupStoreExt, Delivery, Disposition, Fingerprint, FingerprintPolicy, Handler, Header, IdSource,
     Idempotent, Identify, InboxMode, InvalidSetting, Later, MemoryConfig, MessageId, MissingIdPolicy, Mode,
-    ModeSwitch, OnLate, OnUnknown, Origin, Password, PolicyBuilder, Position, Recovered, Reply, RunError,
-    Scope, Settings, Settled, StepError, StoreError, StoreErrorKind, Timestamp, Tls, Tombstones,
-    TransactionalStore, Unsettled, jobs, operator, outbox, relay, worker,
+    ModeSwitch, OnExpired, OnLate, OnUnknown, Origin, Password, PolicyBuilder, Position, Recovered, Reply,
+    RunError, Scope, Settings, Settled, StepDatabase, StepError, StepRow, StepTx, StoreError, StoreErrorKind,
+    Timestamp, Tls, Tombstones, TransactionalStore, Unsettled, jobs, operator, outbox, relay, worker,
 };
 #[cfg(feature = "fjall")]
 #[doc(hidden)]
