@@ -1,6 +1,5 @@
 //! Creates, fills and deletes the Kafka topic of a benchmark, and provides the client settings.
 
-use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -26,16 +25,31 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct TopicSpec<'a> {
     /// The number of messages, including duplicates.
     pub messages: u64,
-    /// The payload size in bytes.
-    pub size: usize,
-    /// The number of partitions. A duplicate goes to the same partition as its original.
+    /// The number of partitions.
     pub partitions: i32,
     /// The producer's `compression.type`.
     pub compression: &'a str,
-    /// The number of distinct record keys, if the messages have keys. It should be a multiple of `partitions`.
-    pub keys: Option<NonZeroU64>,
-    /// Maps the number of a duplicate to that of its original, and any other number to itself.
-    pub original: fn(u64) -> u64,
+}
+
+/// A message to produce.
+#[derive(Debug)]
+pub struct Record {
+    /// The value of the ID header.
+    pub id: Option<String>,
+    /// The record key.
+    pub key: Option<String>,
+    /// This number, modulo the number of partitions, is its partition.
+    pub shard: u64,
+    /// The payload.
+    pub payload: Vec<u8>,
+}
+
+impl Record {
+    /// Returns a message of `size` random bytes, with an ID header and without a key.
+    #[must_use]
+    pub fn numbered(number: u64, size: usize) -> Self {
+        Self { id: Some(message_id_for(number)), key: None, shard: number, payload: payload(number, size) }
+    }
 }
 
 /// Returns the settings that all clients share.
@@ -64,7 +78,7 @@ pub fn consumer_config(brokers: &str, topic: &str) -> ClientConfig {
 ///
 /// # Errors
 /// Fails if the broker does not create the topic or does not store every message.
-pub fn create_topic(spec: &TopicSpec<'_>, brokers: &str) -> Result<String> {
+pub fn create_topic(spec: &TopicSpec<'_>, brokers: &str, record: impl Fn(u64) -> Record) -> Result<String> {
     ensure!(
         spec.messages > 0 && spec.partitions > 0,
         "the topic needs at least one message and one partition"
@@ -77,7 +91,7 @@ pub fn create_topic(spec: &TopicSpec<'_>, brokers: &str) -> Result<String> {
             other => bail!("the topic was not created: {other:?}"),
         }
     })?;
-    fill(spec, brokers, &topic)?;
+    fill(spec, brokers, &topic, record)?;
     let reader: BaseConsumer = client_config(brokers).create()?;
     let mut sum = 0;
     for partition in 0..spec.partitions {
@@ -106,7 +120,7 @@ fn options() -> AdminOptions {
     AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT)).operation_timeout(Some(REQUEST_TIMEOUT))
 }
 
-fn fill(spec: &TopicSpec<'_>, brokers: &str, topic: &str) -> Result<()> {
+fn fill(spec: &TopicSpec<'_>, brokers: &str, topic: &str, record: impl Fn(u64) -> Record) -> Result<()> {
     let context = FailureCounter::default();
     let failed = Arc::clone(&context.0);
     let mut client = client_config(brokers);
@@ -114,12 +128,10 @@ fn fill(spec: &TopicSpec<'_>, brokers: &str, topic: &str) -> Result<()> {
     // The producer's own retries must not create duplicates.
     client.set("enable.idempotence", "true");
     let producer: ThreadedProducer<FailureCounter> = client.create_with_context(context)?;
-    for number in (0..spec.messages).map(spec.original) {
-        let (id, payload) = (message_id_for(number), payload(number, spec.size));
-        let headers = OwnedHeaders::new().insert(Header { key: ID_HEADER, value: Some(&id) });
-        let partition = i32::try_from(number % u64::try_from(spec.partitions)?)?;
-        let key = spec.keys.map(|keys| (number % keys).to_string());
-        let mut record = BaseRecord::to(topic).partition(partition).payload(&payload).headers(headers);
+    for Record { id, key, shard, payload } in (0..spec.messages).map(record) {
+        let partition = i32::try_from(shard % u64::try_from(spec.partitions)?)?;
+        let mut record = BaseRecord::to(topic).partition(partition).payload(&payload);
+        record.headers = id.map(|id| OwnedHeaders::new().insert(Header { key: ID_HEADER, value: Some(&id) }));
         record.key = key.as_ref();
         while let Err((error, returned)) = producer.send(record) {
             let full = error.rdkafka_error_code() == Some(RDKafkaErrorCode::QueueFull);

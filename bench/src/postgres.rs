@@ -13,6 +13,13 @@ use tempfile::TempDir;
 /// The server settings that the benchmarks override. All other settings have PostgreSQL's defaults.
 const SETTINGS: [&str; 3] = ["shared_buffers=1GB", "max_wal_size=8GB", "autovacuum_naptime=10s"];
 
+/// Opens a connection to the server at `address`.
+pub async fn client(address: &str) -> Result<Client> {
+    let (client, connection) = connect(address, NoTls).await?;
+    tokio::spawn(connection);
+    Ok(client)
+}
+
 /// A PostgreSQL server that is stopped on drop.
 #[derive(Debug)]
 pub struct Server {
@@ -45,9 +52,7 @@ impl Server {
 
     /// Opens a new connection.
     pub async fn client(&self) -> Result<Client> {
-        let (client, connection) = connect(&self.cluster.address(), NoTls).await?;
-        tokio::spawn(connection);
-        Ok(client)
+        client(&self.address()).await
     }
 
     /// Migrates the schema, and connects a store with durable claims.
@@ -55,11 +60,6 @@ impl Server {
         let config = PostgresConfig::builder(self.cluster.address()).durable_claims(true).build()?;
         migrate(&config).await?;
         Ok(PostgresStore::connect(config).await?)
-    }
-
-    /// Returns the CPU time of all the server's processes in seconds, including those that have exited.
-    pub fn cpu_seconds(&self) -> Result<f64> {
-        Ok(crate::process::family_cpu_seconds(self.pid()?))
     }
 
     /// Returns the ID of the server's main process.

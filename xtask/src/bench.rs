@@ -23,8 +23,9 @@ pub(crate) enum Task {
     Nats(BenchArgs),
     /// An SQS worker on ElasticMQ, compared with bare loops on the SDK's client.
     Sqs(BenchArgs),
-    /// From Kafka into the inbox on PostgreSQL, compared with a prototype and hand-written loops.
-    Inbox(BenchArgs),
+    /// A service on Kafka, in each order and inbox mode, compared with hand-written loops.
+    #[command(alias = "inbox")]
+    Service(BenchArgs),
     /// The outbox, from fjall and PostgreSQL into Kafka.
     Outbox(BenchArgs),
     /// An axum handler behind the `Idempotency-Key` layer, compared with the bare handler.
@@ -68,9 +69,10 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         Task::Sqs(BenchArgs { args }) => {
             run_benchmark(root, "sqs_throughput", &[NO_DEFAULT_FEATURES, "--features=sqs"], &[Sqs], args)
         }
-        Task::Inbox(BenchArgs { args }) => {
-            let feature = args.iter().any(|arg| arg == "--allocations").then_some("--features=allocations");
-            run_benchmark(root, "inbox", feature.as_slice(), &[Kafka, Postgres], args)
+        Task::Service(BenchArgs { args }) => {
+            let counts = args.iter().any(|arg| arg == "--allocations");
+            let features = if counts { "--features=service,allocations" } else { "--features=service" };
+            run_benchmark(root, "service", &[NO_DEFAULT_FEATURES, features], &[Kafka, Postgres], args)
         }
         Task::Outbox(BenchArgs { args }) => run_benchmark(root, "outbox", &[], &[Kafka, Postgres], args),
         Task::Http(BenchArgs { args }) => {

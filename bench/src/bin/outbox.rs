@@ -70,15 +70,8 @@ fn main() -> Result<()> {
         Service::Kafka.address().context("no Kafka broker is set: run `cargo xtask bench outbox`")?;
     let server = Server::start(&args.dir)?;
     // The topic only has to exist, but `create_topic` requires at least one message.
-    let spec = kafka::TopicSpec {
-        messages: 1,
-        size: 100,
-        partitions: 6,
-        compression: "none",
-        keys: None,
-        original: |number| number,
-    };
-    let topic = kafka::create_topic(&spec, &brokers)?;
+    let spec = kafka::TopicSpec { messages: 1, partitions: 6, compression: "none" };
+    let topic = kafka::create_topic(&spec, &brokers, |number| kafka::Record::numbered(number, 100))?;
     let result = tokio::runtime::Runtime::new()?.block_on(compare_stores(&args, &server, &brokers, &topic));
     result.and(kafka::delete_topic(&brokers, &topic))
 }

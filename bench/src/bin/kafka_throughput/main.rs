@@ -97,9 +97,8 @@ fn main() -> Result<()> {
         return Ok(());
     }
     let Args { messages, size, partitions, ref compression, .. } = args;
-    let spec =
-        kafka::TopicSpec { messages, size, partitions, compression, keys: None, original: |number| number };
-    let topic = kafka::create_topic(&spec, &brokers)?;
+    let spec = kafka::TopicSpec { messages, partitions, compression };
+    let topic = kafka::create_topic(&spec, &brokers, |number| kafka::Record::numbered(number, size))?;
     compare_variants(&args, &topic).and(kafka::delete_topic(&brokers, &topic))
 }
 

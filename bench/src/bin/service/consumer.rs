@@ -1,4 +1,4 @@
-//! The consumer loop of the prototype and the hand-written inbox, with one task and one connection per partition.
+//! The consumer loops that Einmal is compared with. Each lane has a task and a connection.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -6,26 +6,26 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use anyhow::{Context, Result, bail};
 use einmal_postgres::tokio_postgres::Client;
 use rdkafka::consumer::{Consumer, StreamConsumer};
-use rdkafka::message::{Headers, OwnedMessage};
+use rdkafka::message::OwnedMessage;
 use rdkafka::{ClientConfig, Message};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::PARTITIONS;
-use crate::cell::Row;
+use crate::payment::Payment;
 use crate::run::{Run, Usage};
+use crate::subject::{Order, Subject, Work};
 
-/// The inbox of one partition.
+/// The inbox of one lane.
 pub(crate) trait Lane: Sized + Send + 'static {
-    async fn prepare(client: Client, row: Row) -> Result<Self>;
+    async fn prepare(client: Client, work: Work) -> Result<Self>;
 
     /// Books the new ones among `messages`, and returns when they are durable.
     fn process(&self, messages: &[OwnedMessage]) -> impl Future<Output = Result<()>> + Send;
 }
 
-pub(crate) fn id(message: &OwnedMessage) -> Result<&str> {
-    let id = message.headers().and_then(|headers| headers.try_get(0)?.value);
-    Ok(str::from_utf8(id.context("a message has no ID")?)?)
+pub(crate) fn parse(message: &impl Message) -> Result<Payment> {
+    Ok(serde_json::from_slice(message.payload().unwrap_or_default())?)
 }
 
 /// Returns the SQL that begins a transaction.
@@ -33,36 +33,38 @@ pub(crate) const fn begin(defers_fsync: bool) -> &'static str {
     if defers_fsync { "BEGIN; SET LOCAL synchronous_commit = off" } else { "BEGIN" }
 }
 
-pub(crate) async fn run<L: Lane>(run: &Run<'_>, row: Row, mut config: ClientConfig) -> Result<Usage> {
+pub(crate) async fn run<L: Lane>(run: &Run, subject: Subject, mut config: ClientConfig) -> Result<Usage> {
     let consumer: Arc<StreamConsumer> = Arc::new(config.set("enable.auto.offset.store", "false").create()?);
     let (has_begun, settled) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-    let (mut tasks, mut partitions) = (JoinSet::<Result<()>>::new(), Vec::new());
-    for _ in 0..PARTITIONS {
+    let (mut tasks, mut lanes) = (JoinSet::<Result<()>>::new(), Vec::new());
+    for _ in 0..if subject.order == Order::Topic { 1 } else { PARTITIONS } {
         // The channel is unbounded, so that a slow partition does not block the others.
         let (sender, mut receiver) = mpsc::unbounded_channel();
-        partitions.push(sender);
-        let lane = L::prepare(run.server.client().await?, row).await?;
+        lanes.push(sender);
+        let lane = L::prepare(einmal_bench::postgres::client(&run.database).await?, subject.work).await?;
         let (consumer, settled) = (Arc::clone(&consumer), Arc::clone(&settled));
         tasks.spawn(async move {
             let mut messages = Vec::new();
-            while receiver.recv_many(&mut messages, row.size()).await > 0 {
+            while receiver.recv_many(&mut messages, subject.work.size()).await > 0 {
                 lane.process(&messages).await?;
-                let last = messages.last().context("the batch is empty")?;
-                consumer.store_offset(last.topic(), last.partition(), last.offset())?;
+                let runs = messages.chunk_by(|one, next| one.partition() == next.partition());
+                for last in runs.filter_map(<[_]>::last) {
+                    consumer.store_offset(last.topic(), last.partition(), last.offset())?;
+                }
                 settled.fetch_add(messages.len() as u64, Ordering::Relaxed);
                 messages.clear();
             }
             Ok(())
         });
     }
-    consumer.subscribe(&[run.topic])?;
+    consumer.subscribe(&[&run.topic])?;
     let has_received = Arc::clone(&has_begun);
     tasks.spawn(async move {
         loop {
             let message = consumer.recv().await?;
             has_received.store(true, Ordering::Relaxed);
-            partitions
-                .get(usize::try_from(message.partition())?)
+            lanes
+                .get(usize::try_from(message.partition())? % lanes.len())
                 .context("a message is from an unknown partition")?
                 .send(message.detach())?;
         }
@@ -74,4 +76,21 @@ pub(crate) async fn run<L: Lane>(run: &Run<'_>, row: Row, mut config: ClientConf
     };
     tasks.shutdown().await;
     usage
+}
+
+/// Only receives and parses the messages.
+pub(crate) async fn run_bare(run: &Run) -> Result<Usage> {
+    let (consumer, count) = (run.consumer_config().create::<StreamConsumer>()?, Arc::new(AtomicU64::new(0)));
+    consumer.subscribe(&[&run.topic])?;
+    let (mut tasks, counted) = (JoinSet::<Result<()>>::new(), Arc::clone(&count));
+    tasks.spawn(async move {
+        loop {
+            std::hint::black_box(parse(&consumer.recv().await?)?);
+            counted.fetch_add(1, Ordering::Relaxed);
+        }
+    });
+    tokio::select! {
+        usage = run.measure(|| (count.load(Ordering::Relaxed) > 0, count.load(Ordering::Relaxed))) => usage,
+        ended = tasks.join_next() => bail!("the loop stopped unexpectedly: {ended:?}"),
+    }
 }

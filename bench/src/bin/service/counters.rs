@@ -1,7 +1,7 @@
-//! Counts this process's allocations and Einmal's single writes.
+//! Counts this process's allocations and Einmal's messages.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
 use anyhow::Result;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
@@ -22,24 +22,23 @@ pub(crate) const fn allocations() -> Option<usize> {
     None
 }
 
-/// A recorder for the counter of single writes. It ignores all other metrics, so that they cost nothing extra.
+/// A recorder for three counters. It ignores all other metrics, so that they cost nothing extra.
 #[derive(Clone, Default)]
-pub(crate) struct SingleWrites(Arc<AtomicU64>);
+pub(crate) struct Counters {
+    pub(crate) received: Arc<AtomicU64>,
+    pub(crate) settled: Arc<AtomicU64>,
+    pub(crate) single_writes: Arc<AtomicU64>,
+}
 
-impl SingleWrites {
+impl Counters {
     pub(crate) fn install() -> Result<Self> {
         let recorder = Self::default();
         metrics::set_global_recorder(recorder.clone())?;
         Ok(recorder)
     }
-
-    /// Returns the count, and resets it.
-    pub(crate) fn take(&self) -> u64 {
-        self.0.swap(0, Ordering::Relaxed)
-    }
 }
 
-impl Recorder for SingleWrites {
+impl Recorder for Counters {
     fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
@@ -47,11 +46,12 @@ impl Recorder for SingleWrites {
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        if key.name() == einmal::names::SINGLE_WRITES {
-            Counter::from_arc(Arc::clone(&self.0))
-        } else {
-            Counter::noop()
-        }
+        Counter::from_arc(Arc::clone(match key.name() {
+            einmal::names::RECEIVED => &self.received,
+            einmal::names::ANSWERED => &self.settled,
+            einmal::names::SINGLE_WRITES => &self.single_writes,
+            _ => return Counter::noop(),
+        }))
     }
 
     fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {

@@ -4,15 +4,15 @@
 
 use std::collections::HashSet;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use einmal_postgres::tokio_postgres::{Client, Statement};
-use rdkafka::Message;
 use rdkafka::message::OwnedMessage;
 
-use crate::cell::Row;
-use crate::consumer::{self, Lane, begin, id};
+use crate::consumer::{self, Lane, begin, parse};
+use crate::payment::Payment;
 use crate::run::{Run, Usage};
-use crate::{BOOK, BOOK_MANY};
+use crate::subject::{Subject, Work};
+use crate::{BOOK, BOOK_MANY, CALL_TIME};
 
 const INSERT_ID: &str = "INSERT INTO public.seen VALUES ($1) ON CONFLICT DO NOTHING";
 const INSERT_IDS: &str =
@@ -20,15 +20,15 @@ const INSERT_IDS: &str =
 /// Waits for the disk. Locking a row writes WAL, without which a commit would not wait.
 const FLUSH: &str = "SELECT FROM public.seen WHERE id = $1 FOR UPDATE";
 
-pub(crate) async fn run(run: &Run<'_>, row: Row) -> Result<Usage> {
+pub(crate) async fn run(run: &Run, subject: Subject) -> Result<Usage> {
     let mut config = run.consumer_config();
     config.set("auto.commit.interval.ms", "100");
-    consumer::run::<HandWritten>(run, row, config).await
+    consumer::run::<HandWritten>(run, subject, config).await
 }
 
 struct HandWritten {
     client: Client,
-    row: Row,
+    work: Work,
     insert_id: Statement,
     insert_ids: Statement,
     flush: Statement,
@@ -37,7 +37,7 @@ struct HandWritten {
 }
 
 impl Lane for HandWritten {
-    async fn prepare(client: Client, row: Row) -> Result<Self> {
+    async fn prepare(client: Client, work: Work) -> Result<Self> {
         Ok(Self {
             insert_id: client.prepare(INSERT_ID).await?,
             insert_ids: client.prepare(INSERT_IDS).await?,
@@ -45,51 +45,55 @@ impl Lane for HandWritten {
             book: client.prepare(BOOK).await?,
             book_many: client.prepare(BOOK_MANY).await?,
             client,
-            row,
+            work,
         })
     }
 
     async fn process(&self, messages: &[OwnedMessage]) -> Result<()> {
-        match self.row {
-            Row::Single | Row::Deferred => self.commit_each(messages).await,
-            Row::Shared | Row::Batch => self.commit_together(messages).await,
+        let payments = messages.iter().map(parse).collect::<Result<Vec<_>>>()?;
+        match self.work {
+            Work::Waiting | Work::Single | Work::Deferred => self.commit_each(&payments).await,
+            Work::Shared | Work::Batch => self.commit_together(&payments).await,
+            Work::Nothing => bail!("this loop always writes"),
         }
     }
 }
 
 impl HandWritten {
-    async fn commit_each(&self, messages: &[OwnedMessage]) -> Result<()> {
-        let (client, defers) = (&self.client, self.row == Row::Deferred);
-        for message in messages {
-            let id = id(message)?;
+    async fn commit_each(&self, payments: &[Payment]) -> Result<()> {
+        let (client, defers) = (&self.client, self.work == Work::Deferred);
+        for Payment { id, cents, .. } in payments {
             client.batch_execute(begin(defers)).await?;
             if client.execute(&self.insert_id, &[&id]).await? == 1 {
-                client.execute(&self.book, &[&id, &message.payload()]).await?;
+                if self.work == Work::Waiting {
+                    tokio::time::sleep(CALL_TIME).await;
+                }
+                client.execute(&self.book, &[id, cents]).await?;
             }
             client.batch_execute("COMMIT").await?;
         }
-        if defers && let Some(last) = messages.last() {
-            client.execute(&self.flush, &[&id(last)?]).await?;
+        if defers && let Some(last) = payments.last() {
+            client.execute(&self.flush, &[&last.id]).await?;
         }
         Ok(())
     }
 
-    async fn commit_together(&self, messages: &[OwnedMessage]) -> Result<()> {
-        let (client, ids) = (&self.client, messages.iter().map(id).collect::<Result<Vec<_>>>()?);
+    async fn commit_together(&self, payments: &[Payment]) -> Result<()> {
+        let (client, ids) = (&self.client, Vec::from_iter(payments.iter().map(|payment| &*payment.id)));
         client.batch_execute("BEGIN").await?;
         let rows = client.query(&self.insert_ids, &[&ids]).await?;
         let mut new: HashSet<&str> = rows.iter().map(|row| row.get(0)).collect();
-        let (ids, payloads): (Vec<_>, Vec<_>) = ids
+        let (ids, amounts): (Vec<_>, Vec<_>) = ids
             .into_iter()
-            .zip(messages.iter().map(Message::payload))
+            .zip(payments.iter().map(|payment| payment.cents))
             .filter(|(id, _)| new.remove(id))
             .unzip();
-        if self.row == Row::Shared {
-            for (id, payload) in ids.iter().zip(&payloads) {
-                client.execute(&self.book, &[id, payload]).await?;
+        if self.work == Work::Shared {
+            for (id, cents) in ids.iter().zip(&amounts) {
+                client.execute(&self.book, &[id, cents]).await?;
             }
         } else {
-            client.execute(&self.book_many, &[&ids, &payloads]).await?;
+            client.execute(&self.book_many, &[&ids, &amounts]).await?;
         }
         Ok(client.batch_execute("COMMIT").await?)
     }

@@ -1,0 +1,71 @@
+//! The messages of the benchmark, and the check that each ID runs once and in the order of its key.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::num::NonZeroU64;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use anyhow::{Result, ensure};
+use einmal_bench::kafka::Record;
+
+#[derive(serde::Deserialize)]
+pub(crate) struct Payment {
+    pub(crate) id: String,
+    number: u64,
+    account: usize,
+    pub(crate) cents: i64,
+}
+
+/// Maps the number of a duplicate to that of its original, and any other number to itself.
+fn original(number: u64) -> u64 {
+    match number % 10 {
+        3 => number - 1,
+        6 => number - 5,
+        9 => original(number / 2),
+        _ => number,
+    }
+}
+
+pub(crate) fn distinct_ids(messages: u64) -> u64 {
+    (0..messages).filter(|number| original(*number) == *number).count() as u64
+}
+
+/// Returns the message with this number. Its ID and its account are random, but the same in every run.
+pub(crate) fn record(number: u64, keys: Option<NonZeroU64>) -> Record {
+    let number = original(number);
+    let random = |salt: u8| BuildHasherDefault::<DefaultHasher>::new().hash_one((number, salt));
+    let id = einmal_bench::uuid(u128::from(random(0)) << 64 | u128::from(random(1)));
+    let (account, cents) = (keys.map_or(number, |keys| random(2) % keys), random(3) % 100_000);
+    let json =
+        format!(r#"{{"id":"{id}","number":{number},"account":{account},"cents":{cents},"unit":"EUR"}}"#);
+    Record { id: None, key: Some(account.to_string()), shard: account, payload: json.into() }
+}
+
+/// The calls of a handler.
+pub(crate) struct Calls {
+    /// For each account, the number after that of its latest payment.
+    next: Vec<AtomicU64>,
+    in_order: AtomicU64,
+    others: AtomicU64,
+}
+
+impl Calls {
+    pub(crate) fn new(accounts: u64) -> Self {
+        Self { next: (0..accounts).map(|_| 0.into()).collect(), in_order: 0.into(), others: 0.into() }
+    }
+
+    pub(crate) fn record(&self, &Payment { number, account, .. }: &Payment) {
+        let is_next =
+            self.next.get(account).is_some_and(|next| next.fetch_max(number + 1, Relaxed) <= number);
+        if is_next { &self.in_order } else { &self.others }.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn check(&self, messages: u64) -> Result<()> {
+        let (ids, in_order, others) =
+            (distinct_ids(messages), self.in_order.load(Relaxed), self.others.load(Relaxed));
+        ensure!(
+            (in_order, others) == (ids, 0),
+            "{in_order} of {ids} IDs ran in order, and {others} ran again or too late"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,49 @@
+//! Collects the measurements of one build, and prints them as Markdown tables.
+
+use std::collections::BTreeMap;
+
+use einmal_bench::format_spread;
+
+use crate::rig::Measurement;
+
+/// The measurements of each subject, in the order of their rounds.
+#[derive(Default)]
+pub(crate) struct Table(BTreeMap<String, Vec<Measurement>>);
+
+impl Table {
+    pub(crate) fn push(&mut self, subject: &str, measurement: Measurement) {
+        self.0.entry(subject.to_owned()).or_default().push(measurement);
+    }
+
+    pub(crate) fn rounds(&self, subject: &str) -> impl Iterator<Item = &Measurement> {
+        self.0.get(subject).into_iter().flatten()
+    }
+
+    pub(crate) fn print(&self, rows: &[[String; 2]]) {
+        println!(
+            "| subject | compared with | ratio of rates | ratio of the workers' CPU |\n|---|---|---|---|"
+        );
+        for [own, other] in rows.iter().filter(|[own, other]| own != other) {
+            // Ratios are taken within each round, because a machine's speed drifts.
+            let pairs =
+                || self.rounds(own).zip(self.rounds(other)).map(|(own, other)| (own.usage, other.usage));
+            let rates = format_spread(pairs().map(|(own, other)| own.rate / other.rate), 2);
+            let cpu = format_spread(pairs().map(|(own, other)| own.worker / other.worker), 2);
+            println!("| {own} | {other} | {rates} | {cpu} |");
+        }
+        println!(
+            "\n| subject | messages/s | worker, µs of CPU per message | server, µs of CPU per message \
+             | rows per commit | allocations per message |\n|---|---|---|---|---|---|"
+        );
+        for (subject, rounds) in &self.0 {
+            let figures = [
+                format_spread(rounds.iter().map(|round| round.usage.rate), 0),
+                format_spread(rounds.iter().map(|round| round.usage.worker), 1),
+                format_spread(rounds.iter().map(|round| round.usage.server), 1),
+                format_spread(rounds.iter().filter_map(|round| round.rows_per_commit), 0),
+                format_spread(rounds.iter().filter_map(|round| round.usage.allocations), 1),
+            ];
+            println!("| {subject} | {} |", figures.join(" | "));
+        }
+    }
+}
