@@ -67,7 +67,7 @@ impl Position {
 
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.source.escape_debug())?;
+        super::id::write_escaped(f, &self.source)?;
         if let Some(partition) = self.partition {
             write!(f, "[{partition}]")?;
         }

@@ -339,13 +339,24 @@ fn part(bytes: &[u8]) -> Option<(&str, &[u8])> {
     Some((std::str::from_utf8(part).ok()?, rest))
 }
 
+/// Writes `text` as `escape_debug` does. Each message's span has three such texts, which rarely need an escape.
+pub(super) fn write_escaped(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
+    let is_plain =
+        |byte: u8| (0x20..0x7f).contains(&byte) & (byte != b'"') & (byte != b'\'') & (byte != b'\\');
+    if text.bytes().fold(true, |plain, byte| plain & is_plain(byte)) {
+        f.write_str(text)
+    } else {
+        write!(f, "{}", text.escape_debug())
+    }
+}
+
 // IDs are escaped when printed. They can contain quotes, bidirectional overrides and similar characters, which must
 // be visible in a log.
 macro_rules! escaped {
     ($($type:ty),*) => {$(
         impl fmt::Display for $type {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{}", self.0.escape_debug())
+                write_escaped(f, &self.0)
             }
         }
         impl fmt::Debug for $type {
@@ -391,6 +402,13 @@ mod tests {
 
     fn key(scope: &str, id: &str) -> DedupKey {
         DedupKey::new(Scope::new(scope).unwrap(), MessageId::new(id).unwrap())
+    }
+
+    #[test]
+    fn printed_id_is_escaped_as_a_debug_string_is() {
+        for id in ('\0'..='\u{ff}').chain(['\u{202e}']).map(|character| format!("a{character}")) {
+            assert_eq!(MessageId(id.as_str().into()).to_string(), id.escape_debug().to_string());
+        }
     }
 
     /// Pins the on-disk encoding. To change it, increment `FORMAT` and keep reading the old format.

@@ -7,6 +7,7 @@ mod event_id;
 mod frameworks;
 mod identity;
 mod lookup;
+mod member;
 mod no_id;
 mod normalize;
 mod payload_reader;

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::source::id_at_pointer;
-use super::{IdError, IdSource};
+use super::{IdError, IdSource, member};
 use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
 use crate::message::payload;
@@ -58,6 +58,11 @@ impl PayloadReader {
         source: &IdSource,
         normalized: bool,
     ) -> Result<Option<MessageId>, IdError> {
+        if let (IdSource::JsonPointer(pointer), Some(json)) = (source, delivery.payload())
+            && let Some(value) = member::find(json, pointer)
+        {
+            return id_at_pointer(&value, "");
+        }
         let pick = |value: Value| {
             let is_encoded_twice = || payload::is_encoded_twice(&value);
             let double_encoded_error =
