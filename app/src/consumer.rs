@@ -172,6 +172,8 @@ impl<K: Source> Consumer<K> {
     /// delays no others while it waits in the store. Messages that are in the store already keep their order. Jobs and
     /// MQTT messages are always ordered by key.
     ///
+    /// A batch or a shared transaction has several keys, so a slow one delays those keys.
+    ///
     /// Of this, [`strict_partition_order`](Self::strict_partition_order) and [`lanes`](Self::lanes), the last call
     /// applies.
     #[doc(alias("order", "ordering"))]
@@ -192,7 +194,8 @@ impl<K: Source> Consumer<K> {
     /// effect on jobs.
     ///
     /// Passing [`Lanes::Partition`] is the same as [`strict_partition_order`](Self::strict_partition_order). Prefer
-    /// [`order_by_key`](Self::order_by_key) to [`Lanes::Key`], under which records without a key are unordered.
+    /// [`order_by_key`](Self::order_by_key) to [`Lanes::Key`], under which records without a key are unordered and a
+    /// batch has only one key.
     pub fn lanes(self, lanes: Lanes) -> Self {
         self.configure(move |builder| builder.lanes(lanes))
     }

@@ -390,8 +390,8 @@ impl PolicyBuilder {
     /// Sets the batch size and linger time of a [batch handler](crate::BatchHandler). A batch has up to `max`
     /// messages (1 to 10,000) that arrived within `wait` (up to 1 min) of the first. The defaults are 100 and 10 ms.
     ///
-    /// Duplicates are removed first, and an ordered batch comes from one lane, which is a single key with `Lanes::Key`.
-    /// A `Router` forms no batches.
+    /// Duplicates are removed first, and an ordered batch comes from one partition. It has several keys with
+    /// `order_by_key`, and one with `Lanes::Key`. A `Router` forms no batches.
     ///
     /// A batch can't exceed the number of messages in flight. `Service::builder` raises `limits.deliveries`,
     /// `limits.waiting`, RabbitMQ's `prefetch` and Kafka's `max_span` to fit `max`, unless you have set them. A limit

@@ -6,7 +6,8 @@
 // The path of a delivery:
 // 1. `intake` receives it, within the limits of `budget`, and wraps it as an `InFlight`. With a format, `decode`
 //    first turns it into events.
-// 2. A `lane`, or the `unordered` dispatcher, passes it to the flow.
+// 2. A `lane`, or the `unordered` dispatcher, passes it to the flow. Under `order_by_key`, `key_gate` chooses
+//    between them.
 // 3. `pipeline` stores its outcome and settles it. If it can't finish yet, `wait` delays it, and step 2 is repeated.
 //    With durable retries, `handover` moves it into the store instead.
 //
@@ -24,6 +25,7 @@ mod handover;
 mod housekeeping;
 mod in_flight;
 mod intake;
+mod key_gate;
 mod lane;
 mod member;
 mod offload;
@@ -231,7 +233,7 @@ struct Shared {
     /// Limits the concurrency. Each running handler holds one permit of this semaphore, called a slot.
     slots: Arc<Semaphore>,
     slow_lanes: SlowLanes,
-    /// The number of lanes that have messages from the broker.
+    /// The number of lanes, and of keys at the gate, that have messages from the broker.
     broker_lanes: AtomicUsize,
     /// Whether each of those, and each run of stored messages, has a handler of its own.
     has_enough_handlers: Arc<AtomicBool>,

@@ -1,5 +1,6 @@
 //! Everyday incidents on a simulated clock, with a service's default settings. `--nocapture` prints their figures.
 
+mod across_keys;
 mod ordering;
 mod release;
 mod reports;

@@ -106,17 +106,23 @@ pub(crate) fn take_completion(claimed: &mut Claimed) -> Option<Completion> {
     Some(Completion::new(lease, reply.into(), Some(context)))
 }
 
+/// Returns whether a batch has left a failure in `claimed`.
+pub(crate) fn has_failed(claimed: &Claimed) -> bool {
+    matches!(claimed, Ok(Lease { batch_role: BatchRole::Ran(ran), .. }) if ran.is_err())
+}
+
 fn has_succeeded(lease: &Lease) -> bool {
     matches!(&lease.batch_role, BatchRole::Ran(ran) if ran.is_ok())
 }
 
 /// Runs the first of `members` in a batch with as many others as possible. Returns when that member has a result, or
-/// has to run by itself.
+/// has to run by itself. From the time `until` on, it also returns instead of calling the handler again.
 pub(crate) async fn run(
     flow: &Arc<Flow>,
     handler: &dyn Run,
     mut members: Vec<BatchMember<'_>>,
     order: Order,
+    until: Option<Duration>,
 ) {
     // A waiting message must not hold a permit, because an isolated run would wait for that permit and block all
     // other handlers meanwhile. So the batch takes one permit, and the others are dropped.
@@ -184,6 +190,9 @@ pub(crate) async fn run(
                     BatchRole::Open
                 });
             }
+        }
+        if until.is_some_and(|until| flow.clock.monotonic() >= until) {
+            return;
         }
     }
 }

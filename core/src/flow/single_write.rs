@@ -69,10 +69,6 @@ pub enum InboxMode {
     /// the next 256 messages after a run that takes a quarter of the lease, or a shared transaction that ends before
     /// half of its messages have run. The metric `einmal_single_writes_total` shows how many messages took a single
     /// write.
-    ///
-    /// With a transaction per message, only partition order gains speed. In one round of
-    /// `cargo xtask bench inbox --lanes`, this mode was 18% slower than `ClaimFirst` with `key`, and 6% slower with
-    /// `none`.
     SingleWrite,
     /// Like `SingleWrite`, but a lane commits consecutive messages without waiting for the disk, and waits once before
     /// it settles them. Batches, unordered messages and handlers that send messages still wait at each commit.

@@ -8,6 +8,7 @@ use tokio::sync::Notify;
 use super::Shared;
 use super::erased::{AnyAck, ErasedIncoming};
 use super::handover::HandoverState;
+use super::key_gate::Ticket;
 use super::offload::Offloaded;
 use super::source::{Assignment, ClaimWatch};
 use super::summary::FinalResult;
@@ -45,6 +46,8 @@ pub(super) struct InFlight {
     pub(super) shared: Arc<Shared>,
     pub(super) received_at: Duration,
     pub(super) budget_index: usize,
+    /// Set while it runs together with the messages of other keys.
+    pub(super) ticket: Option<Ticket>,
 }
 
 impl InFlight {
@@ -68,6 +71,7 @@ impl InFlight {
                 shared,
                 received_at,
                 budget_index,
+                ticket: None,
             }
         };
         arrived.drain(..).zip(indexes).map(item).collect()
@@ -138,7 +142,7 @@ impl InFlight {
     }
 
     /// Reports the limits that are not known in advance to keep a batch from reaching the size that the user has set.
-    fn warn_if_capped(&self, max: usize, is_full_run: bool) {
+    pub(super) fn warn_if_capped(&self, max: usize, is_full_run: bool) {
         let Shared { flow, budget, small_batch_warning, .. } = &*self.shared;
         if !flow.policy.is_set(Field::Batch) || small_batch_warning.is_completed() {
             return;

@@ -1,5 +1,5 @@
-//! Receives deliveries from the source while there is capacity, and routes each to its lane or to the unordered
-//! dispatcher.
+//! Receives deliveries from the source while there is capacity, and routes each to its lane, to the key gate or to
+//! the unordered dispatcher.
 
 use std::sync::Arc;
 
@@ -7,6 +7,7 @@ use tokio::sync::mpsc;
 
 use super::erased::{AnySource, ErasedIncoming};
 use super::in_flight::InFlight;
+use super::key_gate::KeyGate;
 use super::ordering::LaneId;
 use super::quota::Amount;
 use super::task_queues::TaskQueues;
@@ -33,20 +34,26 @@ pub(super) async fn run_intake(
         Arc::new(TaskQueues::new()),
         Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None),
     );
+    let gate = shared.order_rule.orders_by_key().then(|| KeyGate::start(shared, &tasks, &unordered));
     let (mut arrived, mut ordered) = (Vec::new(), Vec::new());
     let mut route = |arrived: &mut Vec<ErasedIncoming>, unordered: &Arc<Unordered>| {
+        let mut gated = Vec::with_capacity(gate.as_ref().map_or(0, |_| arrived.len()));
         let route_to_lane = |item: InFlight| {
             let lane = match item.message.queued() {
                 Some(entry) => entry.run.lane.map(LaneId::of_run),
                 None => shared.order_rule.lane_id(lanes, &item.message.delivery),
             };
             let Some(lane) = lane else { return Some(item) };
-            ordered.push((lane, item));
+            let next = if gate.is_some() && lane.is_record_key() { &mut gated } else { &mut ordered };
+            next.push((lane, item));
             None
         };
         unordered.receive(InFlight::receive(shared, arrived).into_iter().filter_map(route_to_lane).collect());
+        if let Some(gate) = &gate {
+            gate.receive(gated);
+        }
         for id in queues.push(ordered.drain(..)) {
-            tasks.spawn(lane::process(Arc::clone(shared), Arc::clone(&queues), id));
+            tasks.spawn(lane::process(Arc::clone(shared), Arc::clone(&queues), id, None));
         }
     };
     loop {

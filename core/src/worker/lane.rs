@@ -15,6 +15,7 @@
 mod backlog;
 mod batch_size;
 mod failure_streak;
+pub(super) mod mixed;
 mod turn;
 
 use std::collections::VecDeque;
@@ -30,6 +31,7 @@ use self::turn::Interrupted;
 use super::Shared;
 use super::handover::hand_over;
 use super::in_flight::InFlight;
+use super::key_gate::{Ticket, prefers_lane};
 use super::offload::OFFLOAD_AFTER;
 use super::ordering::LaneId;
 use super::pipeline::{PendingOutcome, Pipeline};
@@ -46,32 +48,29 @@ use crate::store::queued_entry::EntryKind;
 /// How long a handler may run before the deferred commits ahead of it are confirmed without it.
 const CONFIRM_AFTER: Duration = Duration::from_millis(100);
 
-/// Processes a lane until it is empty.
-pub(super) async fn process(shared: Arc<Shared>, queues: Arc<TaskQueues<LaneId, InFlight>>, id: LaneId) {
-    let depth = shared.batch.map_or(shared.flow.policy.pipeline(), |(max, _)| max);
+/// Processes a lane until it is empty. The lane of a `gated` key may begin with a reason to wait, and it ends as soon as
+/// the key can run together with others again.
+pub(super) async fn process(
+    shared: Arc<Shared>,
+    queues: Arc<TaskQueues<LaneId, InFlight>>,
+    id: LaneId,
+    gated: Option<(Ticket, Option<Box<Disposition>>)>,
+) {
+    let (ticket, mut first_wait) = gated.map_or((None, None), |(ticket, wait)| (Some(ticket), wait));
     let arrived = queues.arrived(&id);
-    let _counted = id.is_from_broker().then(|| {
+    let _counted = (id.is_from_broker() && ticket.is_none()).then(|| {
         shared.broker_lanes.fetch_add(1, Relaxed);
         scopeguard::guard(&shared.broker_lanes, |lanes| _ = lanes.fetch_sub(1, Relaxed))
     });
-    let mut lane = Lane {
-        shared: &shared,
-        window: VecDeque::new(),
-        backlog: Backlog { queues: &queues, id: &id, clock: &*shared.flow.clock, can_offload: false },
-        is_slow: shared.slow_lanes.contains(&id),
-        claims: Vec::new().into_iter(),
-        depth,
-        batch_size: BatchSize::new(depth),
-        pipeline: Pipeline::new(&shared, Order::Strict),
-        mode: shared.flow.mode.get(),
-        streak: FailureStreak::default(),
-    };
+    let (mut lane, mut last_turn_len) = (Lane::new(&shared, &queues, &id), 0);
     loop {
-        queues.take(&id, depth.saturating_sub(lane.window.len()), |item| lane.window.push_back(item));
-        let (batch_len, mut wait_reason) = (lane.window.len(), None);
+        queues.fill(&id, &mut lane.window, lane.depth);
+        let (batch_len, mut wait_reason) = (lane.window.len(), first_wait.take().map(|reason| *reason));
         if let Some(head) = lane.window.front_mut() {
+            last_turn_len = batch_len;
             lane.backlog.can_offload = head.can_offload();
-            if !lane.pipeline.write_during(head.wait_for_batch(batch_len, &arrived)).await
+            if wait_reason.is_none()
+                && !lane.pipeline.write_during(head.wait_for_batch(batch_len, &arrived)).await
                 && let Err(Interrupted::HeadWaits(reason)) = lane.advance().await
             {
                 wait_reason = Some(reason);
@@ -83,6 +82,14 @@ pub(super) async fn process(shared: Arc<Shared>, queues: Arc<TaskQueues<LaneId, 
                 () = arrived.notified() => {}
             }
         } else if queues.remove_if_empty(&id) {
+            return;
+        }
+        if ticket.is_some()
+            && lane.window.is_empty()
+            && !lane.streak.has_begun()
+            && !prefers_lane(&shared, queues.len(&id).max(last_turn_len))
+            && lane.pipeline.drain_to(0).await
+        {
             return;
         }
         if wait_reason.is_some() || lane.pipeline.has_failed_write() {
@@ -114,6 +121,10 @@ struct Lane<'a> {
     /// The mode in which the outcomes in the pipeline were claimed.
     mode: Mode,
     streak: FailureStreak,
+    /// For how long a [mixed] lane may call the handler.
+    split_after: Option<Duration>,
+    /// Whether its remaining keys must continue in their own lanes.
+    must_split: bool,
 }
 
 /// If the worker is dropped, the results of a finished batch handler are stored along with the pipeline's outcomes.
@@ -125,7 +136,25 @@ impl Drop for Lane<'_> {
     }
 }
 
-impl Lane<'_> {
+impl<'a> Lane<'a> {
+    fn new(shared: &'a Shared, queues: &'a TaskQueues<LaneId, InFlight>, id: &'a LaneId) -> Self {
+        let depth = shared.batch.map_or(shared.flow.policy.pipeline(), |(max, _)| max);
+        Self {
+            shared,
+            window: VecDeque::new(),
+            backlog: Backlog { queues, id, clock: &*shared.flow.clock, can_offload: false },
+            is_slow: shared.slow_lanes.contains(id),
+            claims: Vec::new().into_iter(),
+            depth,
+            batch_size: BatchSize::new(depth),
+            pipeline: Pipeline::new(shared, Order::Strict),
+            mode: shared.flow.mode.get(),
+            streak: FailureStreak::default(),
+            split_after: None,
+            must_split: false,
+        }
+    }
+
     /// Handles the claimed messages in order, until the batch's time is used up. `any_ran` says whether outcomes were
     /// in flight during the claim. Returns why the head must wait, if it must.
     async fn run(&mut self, mut any_ran: bool) -> Option<Disposition> {
@@ -134,7 +163,8 @@ impl Lane<'_> {
         let others = self.depth.saturating_sub(1);
         let max_pending =
             move |claimed: &Claimed| if in_batches && batch::can_join_batch(claimed) { 0 } else { others };
-        loop {
+        let split_at = self.split_after.map(|after| began + after);
+        while !self.check_split(split_at) {
             match self.claims.as_slice().first()? {
                 _ if self.window.front().is_some_and(InFlight::is_offloaded) => break,
                 claimed if self.window.front().is_some_and(|head| must_follow(head, claimed)) => break,
@@ -166,8 +196,11 @@ impl Lane<'_> {
                     let offloading = self.backlog.offload_after(OFFLOAD_AFTER, &mut [], InFlight::offload);
                     tokio::select! {
                         biased;
-                        _ = Box::pin(batch::run(flow, &*self.shared.handler, members, Order::Strict)) => {}
+                        _ = Box::pin(batch::run(flow, &*self.shared.handler, members, Order::Strict, split_at)) => {}
                         never = offloading => match never {},
+                    }
+                    if self.check_split(split_at) {
+                        break;
                     }
                     any_ran = true;
                 }
@@ -192,6 +225,15 @@ impl Lane<'_> {
         }
         self.pipeline.drain_to(0).await;
         None
+    }
+
+    /// Records and returns whether it is too late to call the handler for the head.
+    fn check_split(&mut self, split_at: Option<Duration>) -> bool {
+        self.must_split = split_at.is_some_and(|at| {
+            self.claims.as_slice().first().is_some_and(batch::awaits_run)
+                && self.shared.flow.clock.monotonic() >= at
+        });
+        self.must_split
     }
 
     /// Returns whether this is a run of stored messages that delays nobody. Every new run starts with a full batch, so
@@ -236,6 +278,7 @@ impl Lane<'_> {
                 if let Some(settled) = completion.finish_early() {
                     item.take()?.settle(&settled);
                 }
+                pipeline.reserve(claims.len() + 1);
                 pipeline.push(PendingOutcome::new(completion, item));
             }
             Handled::Decided(Disposition::Settle(settled)) if !shared.needs_placeholder(&settled) => {
@@ -260,15 +303,21 @@ impl Lane<'_> {
         None
     }
 
-    /// Waits until the head can be retried, which blocks the lane. Deliveries whose outcomes were not stored are put
-    /// back first, so that they are processed again in order.
-    async fn wait(&mut self, mut wait_reason: Option<Disposition>) {
+    /// Finishes the pipeline, and puts back the deliveries whose outcomes were not stored, so that they are processed
+    /// again in order. Returns why the first of them must wait.
+    async fn put_back_unstored(&mut self) -> Option<Disposition> {
         self.pipeline.drain_to(0).await;
+        let mut wait_reason = None;
         for (item, reason) in self.pipeline.take_failed().await.into_iter().rev() {
             self.window.push_front(item);
             wait_reason = Some(Disposition::Unsettled(reason));
         }
-        let Some(wait_reason) = wait_reason else { return };
+        wait_reason
+    }
+
+    /// Waits until the head can be retried, which blocks the lane.
+    async fn wait(&mut self, wait_reason: Option<Disposition>) {
+        let Some(wait_reason) = self.put_back_unstored().await.or(wait_reason) else { return };
         let Some(head) = self.window.pop_front() else { return };
         let delay = match wait_reason {
             Disposition::Later { why: Later::NotYet | Later::Failed, retry_after }

@@ -31,12 +31,21 @@ pub enum Lanes {
 }
 
 /// Identifies a lane by its topic or queue, its partition, and, for [`Lanes::Key`], its record key.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct LaneId(Arc<str>, Option<i32>, Option<Bytes>);
 
 impl LaneId {
     pub(super) fn is_from_broker(&self) -> bool {
         !self.0.is_empty()
+    }
+
+    pub(super) fn is_record_key(&self) -> bool {
+        self.is_from_broker() && self.2.is_some()
+    }
+
+    /// Returns the lane of this key's whole partition or queue.
+    pub(super) fn partition(&self) -> Self {
+        Self(Arc::clone(&self.0), self.1, None)
     }
 
     /// Returns the lane of a run of entries from the store's queue. No broker has a source without a name.
@@ -60,6 +69,10 @@ pub(super) enum OrderRule {
 }
 
 impl OrderRule {
+    pub(super) const fn orders_by_key(&self) -> bool {
+        matches!(self, Self::KeyOrPartition | Self::KeyOrUnordered { .. })
+    }
+
     /// Returns the key by which `delivery` is ordered, and which it holds while it waits.
     pub(super) fn key<'a>(&self, delivery: &'a Delivery) -> Option<&'a Bytes> {
         delivery.ordering_key().filter(|key| match self {

@@ -38,10 +38,37 @@ impl<K: Clone + Eq + Hash, T> TaskQueues<K, T> {
         new
     }
 
+    /// Creates a queue, for which the caller must spawn a task.
+    pub(super) fn insert(&self, key: K, items: VecDeque<T>) {
+        self.lock().insert(key, Queue { items, arrived: Arc::default() });
+    }
+
+    /// Removes a queue whose task has ended, and returns its items.
+    pub(super) fn remove(&self, key: &K) -> VecDeque<T> {
+        self.lock().remove(key).map(|queue| queue.items).unwrap_or_default()
+    }
+
+    pub(super) fn len(&self, key: &K) -> usize {
+        self.lock().get(key).map_or(0, |queue| queue.items.len())
+    }
+
     /// Removes up to `max` items from the front of a queue, and passes each to `consume`.
     pub(super) fn take(&self, key: &K, max: usize, consume: impl FnMut(T)) {
         if let Some(Queue { items, .. }) = self.lock().get_mut(key) {
             items.drain(..max.min(items.len())).for_each(consume);
+        }
+    }
+
+    /// Moves items from the front of a queue into `window`, until that has `len` of them.
+    pub(super) fn fill(&self, key: &K, window: &mut VecDeque<T>, len: usize) {
+        match self.lock().get_mut(key) {
+            Some(Queue { items, .. }) if window.is_empty() && items.len() <= len => {
+                std::mem::swap(items, window)
+            }
+            Some(Queue { items, .. }) => {
+                window.extend(items.drain(..len.saturating_sub(window.len()).min(items.len())))
+            }
+            None => {}
         }
     }
 

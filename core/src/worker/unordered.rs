@@ -16,7 +16,9 @@ use self::batch::{Batch, Slot};
 use super::Shared;
 use super::handover::{hand_over, release_stored};
 use super::in_flight::InFlight;
+use super::key_gate::Resume;
 use super::pipeline::{PendingOutcome, Pipeline};
+use super::slow_lanes::SLOW_HANDLER;
 use super::task_queues::TaskQueues;
 use super::tasks::Spawner;
 use super::wait::{key_release_token, settle_or_wait};
@@ -27,14 +29,14 @@ use crate::flow::disposition::Disposition;
 use crate::flow::{self, Completion, Handled, Lease, Order, RunPermit};
 
 /// The maximum numbers of claims and of outcomes in one call to the store.
-const MAX_CLAIM_BATCH: usize = 256;
+pub(super) const MAX_CLAIM_BATCH: usize = 256;
 const MAX_WRITE_BATCH: usize = 1024;
 /// How often deliveries that wait for a slot are checked, and dropped if their assignment is closing. The revocation
 /// of a partition waits until its deliveries are gone.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the dispatcher, once it has a slot, waits for more. This applies to stores on which each claim call is
 /// expensive.
-const SLOT_LINGER: Duration = Duration::from_millis(4);
+pub(super) const SLOT_LINGER: Duration = Duration::from_millis(4);
 /// After this time, a task yields before it runs the next handler.
 const TIME_SLICE: Duration = Duration::from_micros(500);
 
@@ -90,6 +92,9 @@ impl Unordered {
                         Ok(result) => return item.settle_stored(result),
                         Err(wait_reason) => wait_reason,
                     };
+                    if item.ticket.is_some() {
+                        return item.return_to_gate(Resume::InLane(Some(wait_reason)));
+                    }
                     let Some(again) =
                         settle_or_wait(&this.shared, item, wait_reason, key_released.take(), Order::Any)
                             .await
@@ -263,7 +268,7 @@ impl Unordered {
             if members.is_empty() {
                 break;
             }
-            flow::batch::run(flow, &**handler, members, Order::Any).await;
+            flow::batch::run(flow, &**handler, members, Order::Any, None).await;
         }
         let (mut held_back, mut leases) = (Vec::new(), Vec::new());
         for (mut item, claimed) in remaining {
@@ -282,7 +287,7 @@ impl Unordered {
         }
     }
 
-    async fn run_concurrently(
+    pub(super) async fn run_concurrently(
         self: Arc<Self>,
         mut items: Vec<InFlight>,
         slots: OwnedSemaphorePermit,
@@ -306,7 +311,11 @@ impl Unordered {
                 // other tasks depend on them.
                 tokio::spawn(async {});
             }
-            match self.handle(&mut item, claimed, Some(slot)).await {
+            let handled = self.handle(&mut item, claimed, Some(slot)).await;
+            // A slice is so short that it counts as the time of its last handler.
+            let took = clock.monotonic().saturating_sub(slice_start);
+            item.ticket.iter_mut().for_each(|ticket| ticket.was_slow = took >= SLOW_HANDLER);
+            match handled {
                 // This task has nothing else to do, so it can become the writer.
                 Handled::Succeeded(completion) if batch.is_empty() => {
                     if self.queue_for_writer(item, completion) {
@@ -316,7 +325,7 @@ impl Unordered {
                 }
                 handled => woke_another |= self.route_result(item, handled),
             }
-            if clock.monotonic().saturating_sub(slice_start) > TIME_SLICE && !batch.is_empty() {
+            if took > TIME_SLICE && !batch.is_empty() {
                 tokio::task::yield_now().await;
                 slice_start = clock.monotonic();
             }
@@ -350,8 +359,13 @@ impl Unordered {
                 }
                 self.tasks.spawn(Arc::clone(self).run_writer());
             }
-            Handled::Decided(Disposition::Settle(settled)) => item.settle(&settled),
+            Handled::Decided(Disposition::Settle(settled))
+                if item.ticket.is_none() || !self.shared.needs_placeholder(&settled) =>
+            {
+                item.settle(&settled)
+            }
             Handled::Decided(wait_reason) => self.prepare(item, Some(wait_reason)),
+            Handled::HeldBack if item.ticket.is_some() => item.return_to_gate(Resume::InLane(None)),
             Handled::HeldBack => self.enqueue([item]),
         }
         true

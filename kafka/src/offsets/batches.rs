@@ -1,25 +1,26 @@
 //! Gives each assigned partition the capacity for up to two full batches, and reports a limit that allows none.
 
 use einmal::__private::BatchNeeds;
-use einmal::worker::Limits;
 use einmal::worker::quota::Amount;
+use einmal::worker::{Lanes, Limits, WorkerConfig};
 
 use crate::offsets::partition::Partition;
 
 /// A shared limit that partitions with their own capacity never approach.
 const UNSHARED: usize = 10_000_000;
 
-/// The batches of a worker whose lanes are partitions.
+/// The batches of a worker that forms them within each partition.
 #[derive(Debug)]
 pub(crate) struct PartitionBatches {
     needs: BatchNeeds,
     limits: Limits,
+    lanes: Lanes,
     has_warned: bool,
 }
 
 impl PartitionBatches {
-    pub(crate) const fn new(needs: BatchNeeds, limits: Limits) -> Self {
-        Self { needs, limits, has_warned: false }
+    pub(crate) const fn new(needs: BatchNeeds, worker: WorkerConfig) -> Self {
+        Self { needs, limits: worker.limits, lanes: worker.lanes, has_warned: false }
     }
 
     /// Returns the limits that this many partitions share, and the number of deliveries that each has to itself.
@@ -29,6 +30,10 @@ impl PartitionBatches {
             (self.limits, None)
         } else if self.needed(partitions) <= default.deliveries {
             (Limits { deliveries: default.deliveries, ..self.limits }, None)
+        } else if self.lanes == Lanes::Key {
+            // The backlog of a stuck key must be offloaded, or it would take all the capacity of its partition.
+            let deliveries = self.needed(partitions).saturating_mul(2).min(self.limits.deliveries);
+            (Limits { deliveries, ..self.limits }, None)
         } else {
             // A stuck partition then holds nothing that another needs, so only bytes are a reason to offload.
             // Offloaded messages return a few at a time, which would break up the batches of a slow handler.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use einmal::__private::BatchNeeds;
 use einmal::Delivery;
 use einmal::worker::quota::{Amount, Quota};
-use einmal::worker::{Incoming, Lanes, WorkerConfig};
+use einmal::worker::{Incoming, WorkerConfig};
 use tokio::sync::oneshot;
 
 use crate::client::commit::OffsetCommit;
@@ -59,8 +59,8 @@ impl Ledger {
     }
 
     pub(crate) fn with_batches(mut self, needs: Option<BatchNeeds>) -> Self {
-        let worker = self.worker.filter(|worker| worker.lanes == Lanes::Partition);
-        self.batches = needs.zip(worker).map(|(needs, worker)| PartitionBatches::new(needs, worker.limits));
+        let needs = needs.filter(|needs| needs.is_per_partition);
+        self.batches = needs.zip(self.worker).map(|(needs, worker)| PartitionBatches::new(needs, worker));
         self
     }
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::claim::{SettleAnswer, SettleRequest};
+use einmal::claim::{ClaimAnswer, ClaimRequest, SettleAnswer, SettleRequest};
 use einmal::store::LocalState;
 use einmal::store::queue::{Counts, QueueStore};
 use einmal::worker::{Ack, Assignment, Incoming, Source};
@@ -53,12 +53,17 @@ pub(super) type Disk = Hooked<DiskState>;
 pub(super) struct DiskState {
     store: MemoryStore,
     pub(super) clock: Arc<dyn Clock>,
+    pub(super) claim_calls: Arc<AtomicU64>,
 }
 
 impl Default for DiskState {
     fn default() -> Self {
         let clock: Arc<dyn Clock> = Arc::new(PausedClock(Instant::now(), AtomicU64::new(0)));
-        Self { store: MemoryStore::new(MemoryConfig::default(), clock.clone()), clock }
+        Self {
+            store: MemoryStore::new(MemoryConfig::default(), clock.clone()),
+            clock,
+            claim_calls: Arc::default(),
+        }
     }
 }
 
@@ -85,6 +90,11 @@ impl Hooks for DiskState {
 
     fn queue(&self) -> Option<&dyn QueueStore> {
         self.store.queue()
+    }
+
+    async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
+        self.claim_calls.fetch_add(1, Ordering::Relaxed);
+        self.store.claim_many(requests).await
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {

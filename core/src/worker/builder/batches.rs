@@ -21,6 +21,8 @@ pub struct BatchNeeds {
     pub size: usize,
     /// The value to which the adapter's limits on unsettled messages are raised, unless the user has set them.
     in_flight: usize,
+    /// Whether each partition fills batches of its own.
+    pub is_per_partition: bool,
     /// Whether `limits.deliveries` is a ceiling, of which the adapter uses only what its partitions need.
     pub follows_partitions: bool,
 }
@@ -42,8 +44,8 @@ impl<L> Chosen<L> {
         let derives = self.settings.defaults.derives_batch_limits && !is_embedded_tx;
         let (size, limits, default) = (self.policy.batch().0, &mut self.worker.limits, Limits::default());
         let derives_deliveries = derives && limits.deliveries == default.deliveries;
-        let follows_partitions =
-            derives_deliveries && has_partitions && self.worker.lanes == Lanes::Partition;
+        let is_per_partition = self.worker.lanes == Lanes::Partition || self.explicit.orders_by_key;
+        let follows_partitions = derives_deliveries && has_partitions && is_per_partition;
         if derives_deliveries {
             let batches = if follows_partitions { MAX_PARTITION_BATCHES } else { BATCHES_IN_FLIGHT };
             limits.deliveries = (batches * size).clamp(default.deliveries, MAX_DERIVED_DELIVERIES);
@@ -52,7 +54,8 @@ impl<L> Chosen<L> {
             }
         }
         let in_flight = if derives { (BATCHES_IN_FLIGHT * size).min(limits.deliveries) } else { 0 };
-        self.explicit.batch_needs = Some(BatchNeeds { size, in_flight, follows_partitions });
+        self.explicit.batch_needs =
+            Some(BatchNeeds { size, in_flight, is_per_partition, follows_partitions });
         let fix = match is_embedded_tx {
             true => {
                 "lower `batch`, because an embedded store's transaction has at most 1,024 reads and writes"

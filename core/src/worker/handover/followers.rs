@@ -13,10 +13,14 @@ use crate::worker::summary::FinalResult;
 impl InFlight {
     /// Returns whether an earlier message of its key may be waiting in the store, so that it must not start.
     pub(in crate::worker) fn is_follower(&self) -> bool {
+        self.is_key_held() && self.message.key().is_some()
+    }
+
+    /// Like [`is_follower`](Self::is_follower), for a message that may not be identified yet.
+    pub(in crate::worker) fn is_key_held(&self) -> bool {
         let handovers = self.shared.handovers_for(self).filter(|handovers| !handovers.held.is_empty());
         handovers.is_some_and(|handovers| {
-            self.message.key().is_some()
-                && handovers.order(&self.message.delivery).is_some_and(|order| handovers.held.contains(order))
+            handovers.order(&self.message.delivery).is_some_and(|order| handovers.held.contains(order))
         })
     }
 

@@ -20,6 +20,10 @@ pub(super) struct FailureStreak {
 }
 
 impl FailureStreak {
+    pub(super) const fn has_begun(&self) -> bool {
+        self.exhausted > 0
+    }
+
     /// Records a failure of the message at `position`. A single failing message is not a health issue.
     pub(super) fn record_failure(&mut self, shared: &Shared, position: &Position) {
         if self.exhausted == 0 {

@@ -184,6 +184,7 @@ impl<'a> Lane<'a> {
         let wait_reason = self.run(has_pending_outcomes).await;
         self.record_speed(began, runnable_count.saturating_sub(self.runnable_count()));
         let mut claims = std::mem::take(&mut self.claims);
+        self.must_split |= claims.as_slice().iter().any(batch::has_failed);
         // A batch handler may have continued after a failure. The messages that it completed must not run again.
         let mut index = self.window.len().saturating_sub(unclaimed_count + claims.len());
         for claimed in claims.as_mut_slice() {
@@ -238,6 +239,7 @@ impl<'a> Lane<'a> {
         let calls = if self.shared.batch(self.mode).is_some() { run_count.min(1) } else { run_count };
         let took = self.shared.flow.clock.monotonic().saturating_sub(began);
         if let Some(average) = took.checked_div(u32::try_from(calls).unwrap_or(u32::MAX))
+            && self.split_after.is_none()
             && self.is_slow != (average >= SLOW_HANDLER)
         {
             self.is_slow = !self.is_slow;

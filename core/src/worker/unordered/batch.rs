@@ -68,7 +68,8 @@ impl Batch {
         let mut state = self.lock();
         let (item, claimed) = state.remaining.next()?;
         state.running += 1;
-        Some((item, claimed, Slot { batch: self, freed_others: state.free_slots() }))
+        let slot = Slot { batch: self, freed_others: state.free_slots(), is_ordered: item.ticket.is_some() };
+        Some((item, claimed, slot))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -81,6 +82,7 @@ pub(super) struct Slot<'a> {
     batch: &'a Batch,
     /// Whether other slots were freed when this one was taken.
     pub(super) freed_others: bool,
+    is_ordered: bool,
 }
 
 impl Drop for Slot<'_> {
@@ -92,9 +94,10 @@ impl Drop for Slot<'_> {
 }
 
 impl Caller for Option<Slot<'_>> {
-    /// Frees the slot, which is only needed while the handler runs and not while the outcome is written.
-    async fn before_write(&mut self, _: Option<&mut AttemptError>) -> bool {
-        *self = None;
+    /// Frees the slot, which is only needed while the handler runs and not while the outcome is written. An ordered
+    /// message that has failed keeps it, as in a lane, so that the pause after a failure slows down other keys too.
+    async fn before_write(&mut self, failure: Option<&mut AttemptError>) -> bool {
+        self.take_if(|slot| failure.is_none() || !slot.is_ordered);
         true
     }
 }
