@@ -112,7 +112,11 @@ struct Shop {
 
 impl Shop {
     fn start(takes: Takes, settings: Settings) -> Self {
-        let (disk, log, (source, receiver)) = (Disk::default(), SharedLog::default(), mpsc::channel(100_000));
+        Self::start_on(Disk::default(), SharedLog::default(), takes, settings)
+    }
+
+    fn start_on(disk: Disk, log: SharedLog, takes: Takes, settings: Settings) -> Self {
+        let (source, receiver) = mpsc::channel(100_000);
         let consumer = settings(Consumer::from_source(receiver, "across-keys").id_at("/0").order_by_key());
         let service = Service::builder(disk.clone()).clock(disk.clock.clone());
         let running = Running::start(match takes {
@@ -381,11 +385,25 @@ async fn partial_batch_gets_its_turn_while_all_slots_stay_busy() {
     shop.send(0, 60 * SECOND, 0);
     sleep(SECOND).await;
     shop.partition = 1;
-    (0..900).for_each(|id| shop.send(1 + id % 2, SECOND / 2, 0));
+    (0..900).for_each(|id| shop.send(1 + id / 450, SECOND / 2, 0));
     sleep(SECOND / 4).await;
     shop.partition = 0;
     shop.send(9, MILLI, 0);
     sleep(2 * SECOND).await;
     assert!(shop.done().contains(&902));
     shop.finish().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_stays_held_after_a_restart() {
+    for takes in [Takes::One, Takes::Batch] {
+        let shop = Shop::start(takes, DEFAULTS);
+        shop.send(0, MILLI, SNOOZES);
+        sleep(SECOND).await;
+        shop.running.stop().await.unwrap();
+        let shop = Shop::start_on(shop.disk, shop.log, takes, DEFAULTS);
+        shop.log().records[0].failures = 0;
+        (0..3).for_each(|key| shop.send(key, MILLI, 0));
+        shop.finish().await;
+    }
 }
