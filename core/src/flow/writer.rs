@@ -126,10 +126,6 @@ impl<'a, E: WriterEntry> Writer<'a, E> {
         self.entries.push_back(entry);
     }
 
-    pub(crate) fn reserve(&mut self, total: usize) {
-        self.entries.reserve(total.saturating_sub(self.entries.len()));
-    }
-
     pub(crate) const fn entries(&self) -> &VecDeque<E> {
         &self.entries
     }

@@ -64,7 +64,7 @@ pub(super) async fn process(
     });
     let (mut lane, mut last_turn_len) = (Lane::new(&shared, &queues, &id), 0);
     loop {
-        queues.fill(&id, &mut lane.window, lane.depth);
+        queues.take(&id, lane.depth.saturating_sub(lane.window.len()), |item| lane.window.push_back(item));
         let (batch_len, mut wait_reason) = (lane.window.len(), first_wait.take().map(|reason| *reason));
         if let Some(head) = lane.window.front_mut() {
             last_turn_len = batch_len;
@@ -278,7 +278,6 @@ impl<'a> Lane<'a> {
                 if let Some(settled) = completion.finish_early() {
                     item.take()?.settle(&settled);
                 }
-                pipeline.reserve(claims.len() + 1);
                 pipeline.push(PendingOutcome::new(completion, item));
             }
             Handled::Decided(Disposition::Settle(settled)) if !shared.needs_placeholder(&settled) => {

@@ -79,11 +79,6 @@ impl<'a> Pipeline<'a> {
         self.writer.push(pending);
     }
 
-    /// Makes room for `total` outcomes. They are large, so growing step by step would be slow.
-    pub(super) fn reserve(&mut self, total: usize) {
-        self.writer.reserve(total);
-    }
-
     /// Arranges for `duplicate` to be settled with its original. Returns it if the original is not in the pipeline.
     pub(super) fn push_duplicate(
         &mut self,

@@ -59,19 +59,6 @@ impl<K: Clone + Eq + Hash, T> TaskQueues<K, T> {
         }
     }
 
-    /// Moves items from the front of a queue into `window`, until that has `len` of them.
-    pub(super) fn fill(&self, key: &K, window: &mut VecDeque<T>, len: usize) {
-        match self.lock().get_mut(key) {
-            Some(Queue { items, .. }) if window.is_empty() && items.len() <= len => {
-                std::mem::swap(items, window)
-            }
-            Some(Queue { items, .. }) => {
-                window.extend(items.drain(..len.saturating_sub(window.len()).min(items.len())))
-            }
-            None => {}
-        }
-    }
-
     /// Visits a queue from its back until `visit` returns `false`, and returns whether it never did.
     pub(super) fn all_from_back(&self, key: &K, visit: impl FnMut(&mut T) -> bool) -> bool {
         self.lock().get_mut(key).is_none_or(|queue| queue.items.iter_mut().rev().all(visit))
