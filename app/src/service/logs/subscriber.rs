@@ -4,7 +4,9 @@ use std::io::{IsTerminal, stderr};
 use std::sync::OnceLock;
 
 use tracing::Level;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
@@ -34,9 +36,22 @@ fn install(chosen: Option<&str>, is_json: bool) -> bool {
     let output = tracing_subscriber::fmt::layer().with_writer(stderr);
     let output = if is_json {
         output.json().flatten_event(true).boxed()
+    } else if stderr().is_terminal() {
+        output.with_ansi(true).boxed()
     } else {
-        output.with_ansi(stderr().is_terminal()).boxed()
+        output.with_ansi(false).fmt_fields(BufferedFields).boxed()
     };
     let subscriber = tracing_subscriber::registry().with(output).with(limits).with(filter);
     tracing::subscriber::set_global_default(subscriber).is_ok()
+}
+
+/// The default format, written in one piece. The text of each message's span would otherwise grow five times.
+struct BufferedFields;
+
+impl FormatFields<'_> for BufferedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'_>, fields: R) -> std::fmt::Result {
+        let mut text = String::with_capacity(512);
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&text)
+    }
 }
