@@ -44,6 +44,7 @@ macro_rules! pages {
 #[cfg(doctest)]
 pages! {
     readme: "../../../README.md",
+    index: "../../../docs/README.md",
     tutorial: "../../../docs/tutorial.md",
     concepts_how_it_works: "../../../docs/concepts/how-it-works.md",
     concepts_guarantees: "../../../docs/concepts/guarantees.md",

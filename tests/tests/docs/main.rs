@@ -1,4 +1,4 @@
-//! Checks the Markdown documentation: links resolve, the README lists every page, the examples on every page are
+//! Checks the Markdown documentation: links resolve, the index lists every page, the examples on every page are
 //! compiled, and every metric is described. The `dashboards` module checks the Grafana dashboard and the alerts.
 
 #![allow(
@@ -76,21 +76,31 @@ fn every_relative_link_resolves() {
     assert!(broken.is_empty(), "{broken:#?}");
 }
 
-/// Readers can't find a page that the README does not link, and examples that are not compiled go stale.
+/// Readers can't find a page that the index does not link, and examples that are not compiled go stale.
 #[test]
-fn every_page_is_in_the_readme_and_compiled() {
-    let readme = read(&root().join("README.md"));
+fn every_page_is_in_the_index_and_compiled() {
+    let index = read(&root().join("docs/README.md"));
     let examples_source = read(&root().join("examples/more/src/lib.rs"));
     for page in manual() {
         let path = page.strip_prefix(root()).unwrap().display();
         let is_ignored = |line: &str| line.starts_with("```") && line.contains("ignore");
         assert!(!read(&page).lines().any(is_ignored), "{path} has code that is not compiled");
-        assert!(readme.contains(&format!("({path})")), "README.md does not name {path}");
+        let link = format!("({})", page.strip_prefix(root().join("docs")).unwrap().display());
+        assert!(link == "(README.md)" || index.contains(&link), "docs/README.md does not name {path}");
         assert!(
             examples_source.contains(&format!("/{path}\"")),
             "examples/more/src/lib.rs does not compile {path}"
         );
     }
+}
+
+#[test]
+fn readme_has_at_most_six_links_and_one_is_the_index() {
+    let readme = read(&root().join("README.md"));
+    let lines = prose(&readme).filter(|line| !line.starts_with("!["));
+    let links = lines.flat_map(|line| line.matches("](")).count();
+    assert!(links <= 6, "README.md has {links} links; move some to docs/README.md");
+    assert!(readme.contains("](docs/README.md)"), "README.md does not link the index");
 }
 
 /// The code blocks compile in a package that has every crate, so compiling them does not show this.
