@@ -6,6 +6,7 @@ mod features;
 mod graph;
 mod layers;
 mod length;
+mod packages;
 mod profiles;
 mod rust_version;
 
@@ -38,6 +39,7 @@ const QUICK_STEPS: &[Step] = &[
     ("core's layers", layers::run),
     ("the adapters' features", features::run),
     ("build profiles", profiles::run),
+    ("the published packages", packages::run),
     ("rust-version", rust_version::run),
     ("licences, sources, advisories", deny::run),
 ];
