@@ -4,14 +4,22 @@
 # It needs EINMAL_KAFKA_BROKERS, and starts its own PostgreSQL server.
 set -eu
 commit=${1:?usage: rollback.sh COMMIT}
+: "${EINMAL_KAFKA_BROKERS:?is not set; cargo xtask services up --only kafka prints it}"
 cd "$(dirname "$0")/../.."
 
 checkout=$PWD/target/released/$commit
+# All releases share this directory, so that the dependencies that they have in common are built once.
+target=$PWD/target/released/target
 mkdir -p "$checkout/tests/released"
 git archive "$commit" | tar -x -C "$checkout" --exclude=tests/released
 cp -R tests/released/worker "$checkout/tests/released/"
 cp "$checkout/Cargo.lock" "$checkout/tests/released/worker/"
-cargo build --manifest-path "$checkout/tests/released/worker/Cargo.toml" --target-dir "$checkout/target"
+cargo build --manifest-path "$checkout/tests/released/worker/Cargo.toml" --target-dir "$target"
+# The build of another release overwrites the original.
+cp "$target/debug/released-worker" "$checkout/"
 
-export EINMAL_RELEASED_WORKER="$checkout/target/debug/released-worker" EINMAL_REQUIRE_SERVICES=1
-cargo test -p einmal-tests --test app retries::rollback -- --ignored --nocapture
+export EINMAL_RELEASED_WORKER="$checkout/released-worker" EINMAL_REQUIRE_SERVICES=1
+# The packages, features and wrapper are those of `cargo xtask test --services`, so that both share one build.
+export RUSTC_WRAPPER="${RUSTC_WRAPPER-$PWD/xtask/rustc.sh}"
+cargo test --workspace --features einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls,einmal-cli/kafka,einmal-client-tests/sqlx-0_9 \
+    --test app retries::rollback -- --ignored --nocapture

@@ -32,7 +32,7 @@ pub(crate) struct Args {
     /// Leave out what plain `cargo test` runs.
     #[arg(long)]
     servers_only: bool,
-    /// Run the long suite, in which chaos tests run for longer and scenarios are repeated more often.
+    /// Run the long suite: the same tests, with more seeds, larger sizes and longer chaos runs.
     #[arg(long, default_value_t = einmal_services::is_long_suite())]
     long: bool,
     /// Only build the tests. Nothing is installed or started.
@@ -257,6 +257,14 @@ mod tests {
             assert!(excludes(cargo_test(root, &args)) && !excludes(cargo_test(root, &Args::default())));
             assert_eq!(excludes(doc_tests(root, &args)), member != APP);
         }
+    }
+
+    #[test]
+    fn rollback_script_shares_the_build_of_the_tests() {
+        let command = cargo_test(Path::new("/"), &Args { services: true, ..Args::default() });
+        let arguments: Vec<_> = command.get_args().map(|word| word.to_str().unwrap()).collect();
+        let expected = format!("cargo {} ", arguments.join(" "));
+        assert!(include_str!("../../tests/released/rollback.sh").contains(&expected), "{expected}");
     }
 
     #[test]
