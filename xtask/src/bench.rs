@@ -13,11 +13,14 @@ use crate::services::{Provider, Session};
 
 #[derive(Subcommand)]
 pub(crate) enum Task {
-    /// The worker, Kafka, RabbitMQ and HTTP in one table. `--against REVISION` compares with another commit.
+    /// The worker, Kafka, RabbitMQ and HTTP in one table. `--against REVISION` compares with another commit,
+    /// and `--rounds` sets the number of runs.
     Quick(BenchArgs),
     /// A Kafka worker, compared with a bare consumer.
+    /// Options: --only, --messages.
     Kafka(BenchArgs),
     /// A RabbitMQ worker, compared with bare lapin loops.
+    /// Options: --subjects, --prefetch.
     Amqp(BenchArgs),
     /// A NATS JetStream worker, compared with a bare async-nats loop.
     Nats(BenchArgs),
@@ -27,16 +30,21 @@ pub(crate) enum Task {
     #[command(alias = "inbox")]
     Service(BenchArgs),
     /// The outbox, from fjall and PostgreSQL into Kafka.
+    /// Options: --only, --stores, --rounds.
     Outbox(BenchArgs),
     /// An axum handler behind the `Idempotency-Key` layer, compared with the bare handler.
+    /// Options: --subjects, --connections, --seconds.
     Http(BenchArgs),
     /// The Redis store, compared with the bare client.
+    /// Options: --callers.
     Redis(BenchArgs),
     /// The operator's queries on a million dead letters.
     DeadLetters(BenchArgs),
     /// A worker on each store while IDs expire.
+    /// It needs Linux. Options: --retention or --ids, --retentions, --rate.
     Sustained(BenchArgs),
     /// A whole service for 30 minutes. It fails unless its resources are level and each effect happens once.
+    /// It needs Linux. Options: --minutes, --rate.
     Soak(BenchArgs),
 }
 

@@ -32,7 +32,8 @@ pub(crate) enum Task {
     Nats(RunArgs),
     /// Run workers with a PostgreSQL inbox against a standard and a FIFO queue on ElasticMQ, which imitates SQS.
     Sqs(RunArgs),
-    /// Run workers that share a dedicated PostgreSQL server, in all inbox modes concurrently.
+    /// Run workers that share a dedicated PostgreSQL server, which crashes. All inbox modes run concurrently, and share
+    /// --rate.
     Postgres(RunArgs),
     /// Run workers that share a dedicated Redis, which is killed and failed over.
     Redis {

@@ -31,12 +31,12 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Run every test of the workspace, then the doc tests.
+    /// Run every test of the workspace, on real servers, then the doc tests.
     Test(test::Args),
     /// Install everything that the tests need. `test` does this first.
     Setup,
-    /// Run the static checks: format, lints, docs, dependencies, layers, file length, build profiles and the public
-    /// API.
+    /// Run the static checks: format, lints, docs, dependencies, layers, licences, file length, build profiles, the
+    /// published packages and the public API.
     Check(check::Args),
     /// Run `check`, then `test`.
     Ci,
