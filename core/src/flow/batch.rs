@@ -116,14 +116,16 @@ fn has_succeeded(lease: &Lease) -> bool {
 }
 
 /// Runs the first of `members` in a batch with as many others as possible. Returns when that member has a result, or
-/// has to run by itself. From the time `until` on, it also returns instead of calling the handler again.
+/// has to run by itself. From the time `until` on, it also returns instead of retrying a failed batch.
+///
+/// Returns `false` if anything has failed, or the member could not join a batch.
 pub(crate) async fn run(
     flow: &Arc<Flow>,
     handler: &dyn Run,
     mut members: Vec<BatchMember<'_>>,
     order: Order,
     until: Option<Duration>,
-) {
+) -> bool {
     // A waiting message must not hold a permit, because an isolated run would wait for that permit and block all
     // other handlers meanwhile. So the batch takes one permit, and the others are dropped.
     let leases = members.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
@@ -143,10 +145,12 @@ pub(crate) async fn run(
     {
         Box::pin(check_before_batch(flow, &mut members)).await;
     }
+    let mut is_healthy = true;
     while members.first().is_some_and(|first| can_join_batch(first.claimed)) {
         let mut batch = form_batch(flow, &mut members, order);
         if batch.len() < 2 {
-            return members.iter_mut().take(1).for_each(|first| first.set_role(BatchRole::Single));
+            members.iter_mut().take(1).for_each(|first| first.set_role(BatchRole::Single));
+            return false;
         }
         let is_half = batch
             .last()
@@ -154,10 +158,14 @@ pub(crate) async fn run(
         let mut began = flow.clock.monotonic();
         let batch_result =
             match run_handler(flow, handler, &mut batch, order, permit.take(), &mut began).await {
-                BatchEnd::Ran(ran) => record_results(flow, &mut batch, ran).await,
+                BatchEnd::Ran(ran) => {
+                    is_healthy &= ran.effects.results.iter().all(Result::is_ok);
+                    record_results(flow, &mut batch, ran).await
+                }
                 BatchEnd::HeldBack => {
                     let waiting = members.iter_mut().filter(|member| awaits_run(member.claimed));
-                    return waiting.for_each(|member| member.set_role(BatchRole::HeldBack));
+                    waiting.for_each(|member| member.set_role(BatchRole::HeldBack));
+                    return is_healthy;
                 }
                 BatchEnd::Failed(cause) => Err(cause),
                 BatchEnd::Contended => {
@@ -171,6 +179,7 @@ pub(crate) async fn run(
                 }
             };
         if let Err(cause) = batch_result {
+            is_healthy = false;
             let (scope, messages) = (&flow.identifier.scope, batch.len());
             let position =
                 batch.first().map(|first| tracing::field::display(first.message.delivery.position()));
@@ -191,10 +200,11 @@ pub(crate) async fn run(
                 });
             }
         }
-        if until.is_some_and(|until| flow.clock.monotonic() >= until) {
-            return;
+        if !is_healthy && until.is_some_and(|until| flow.clock.monotonic() >= until) {
+            break;
         }
     }
+    is_healthy
 }
 
 /// Replaces the provisional claims of `batch` with ordinary ones, and returns the permit with which they start.

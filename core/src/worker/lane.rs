@@ -43,6 +43,7 @@ use crate::flow::disposition::{Disposition, Later};
 use crate::flow::{self, AttemptError, Caller, Handled, Lease, Order, batch};
 use crate::message::delivery::Position;
 use crate::mode::Mode;
+use crate::policy::Policy;
 use crate::store::queued_entry::EntryKind;
 
 /// How long a handler may run before the deferred commits ahead of it are confirmed without it.
@@ -164,7 +165,9 @@ impl<'a> Lane<'a> {
         let max_pending =
             move |claimed: &Claimed| if in_batches && batch::can_join_batch(claimed) { 0 } else { others };
         let split_at = self.split_after.map(|after| began + after);
-        while !self.check_split(split_at) {
+        // A batch handler may always be slow, whereas the handlers in a shared transaction should be quick.
+        let mut may_split = split_at.is_some() && self.shared.handler.batch(&Policy::default()).is_none();
+        while !(may_split && self.check_split(split_at)) {
             match self.claims.as_slice().first()? {
                 _ if self.window.front().is_some_and(InFlight::is_offloaded) => break,
                 claimed if self.window.front().is_some_and(|head| must_follow(head, claimed)) => break,
@@ -193,13 +196,15 @@ impl<'a> Lane<'a> {
                     let members = self.window.iter_mut().zip(self.claims.as_mut_slice());
                     let members = members.take_while(|(item, claimed)| !must_follow(item, claimed));
                     let members = members.map(|(item, claimed)| item.batch_member(claimed)).collect();
+                    let run =
+                        Box::pin(batch::run(flow, &*self.shared.handler, members, Order::Strict, split_at));
                     let offloading = self.backlog.offload_after(OFFLOAD_AFTER, &mut [], InFlight::offload);
                     tokio::select! {
                         biased;
-                        _ = Box::pin(batch::run(flow, &*self.shared.handler, members, Order::Strict, split_at)) => {}
+                        is_healthy = run => may_split |= !is_healthy,
                         never = offloading => match never {},
                     }
-                    if self.check_split(split_at) {
+                    if may_split && self.check_split(split_at) {
                         break;
                     }
                     any_ran = true;

@@ -153,10 +153,13 @@ impl Shop {
     }
 
     fn deliver(&self, id: usize) {
+        self.deliver_payload(id, format!("[{id}]"));
+    }
+
+    fn deliver_payload(&self, id: usize, payload: String) {
         let (position, key) =
             (Position::in_log("orders", self.partition, id.try_into().unwrap()), self.log().records[id].key);
-        let delivery =
-            Delivery::new(position, Some(format!("[{id}]").into())).with_key(Some(key.to_string().into()));
+        let delivery = Delivery::new(position, Some(payload.into())).with_key(Some(key.to_string().into()));
         let ack = LogAck { delivery: delivery.clone(), _in_flight: Arc::clone(&self.in_flight) };
         assert!(
             self.source.try_send(Incoming { delivery, assignment: self.assignment.clone(), ack }).is_ok()
@@ -406,4 +409,14 @@ async fn key_stays_held_after_a_restart() {
         (0..3).for_each(|key| shop.send(key, MILLI, 0));
         shop.finish().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_batch_that_succeeds_does_not_split_the_messages_behind_it() {
+    let shop = Shop::warm(Takes::Batch, DEFAULTS).await;
+    (0..10).for_each(|key| shop.send(key, 2 * SECOND, 0));
+    // A known ID with other content ends the first batch.
+    shop.deliver_payload(0, "[0] ".to_owned());
+    (10..20).for_each(|key| shop.send(key, 2 * SECOND, 0));
+    assert_eq!(shop.finish().await.iter().map(Vec::len).collect::<Vec<_>>(), [1, 10, 10]);
 }

@@ -15,7 +15,8 @@ use crate::worker::key_gate::Resume;
 use crate::worker::ordering::LaneId;
 use crate::worker::task_queues::TaskQueues;
 
-/// After this time, a mixed lane calls the handler no more, not even to bisect a batch. Its keys continue concurrently.
+/// After this time, a mixed lane neither retries a failed batch nor begins another shared transaction. Its keys
+/// continue concurrently instead.
 const SPLIT_AFTER: Duration = Duration::from_secs(1);
 
 pub(in crate::worker) async fn process(
