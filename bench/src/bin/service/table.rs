@@ -33,7 +33,7 @@ impl Table {
         }
         println!(
             "\n| subject | messages/s | worker, µs of CPU per message | server, µs of CPU per message \
-             | rows per commit | allocations per message |\n|---|---|---|---|---|---|"
+             | rows per transaction or savepoint | allocations per message |\n|---|---|---|---|---|---|"
         );
         for (subject, rounds) in &self.0 {
             let figures = [
