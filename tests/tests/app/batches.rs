@@ -56,11 +56,11 @@ async fn each_kafka_partition_fills_its_batch() {
     let (size, partitions) = short_or_long((SIZE, 4), (5000, 12));
     let Some(topic) = Topic::for_test("batches", partitions, &[]).await.unwrap() else { return };
     topic.produce(0..size * partitions).unwrap();
-    let consumer = |group| {
-        let consumer = Kafka::new(&topic.brokers).subscribe(&topic.name, &unique_name(group));
+    let consumer = || {
+        let consumer = Kafka::new(&topic.brokers).subscribe(&topic.name, &unique_name());
         consumer.policy(policy(size)).identify(Identify::new([IdSource::Position]))
     };
-    for consumer in [consumer("partitions"), consumer("keys").order_by_key()] {
+    for consumer in [consumer(), consumer().order_by_key()] {
         assert_eq!(sizes(MemoryStore::default(), consumer, size * partitions).await, vec![size; partitions]);
     }
 }
