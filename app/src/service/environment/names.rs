@@ -17,8 +17,8 @@ const READ_ELSEWHERE: &str = "ADMIN_TOKEN AMQP_PASSWORD AMQP_TLS_KEY AMQP_URL GR
     STORE_PASSWORD STORE_TLS_KEY";
 
 /// The prefixes of the variables of Einmal's own build and tests.
-const OF_TESTS: &str = "ALLOW_SKIP BUILD_DATE NATS_SERVER POSTGRES_ RABBITMQ_4 REDIS_ REQUIRE_SERVICES SERVICES_RUN \
-    SKIPPED_TESTS SQS_URL TEST_ VALKEY_SERVER";
+const OF_TESTS: &str = "ALLOW_SKIP BUILD_DATE LONG_SUITE NATS_SERVER POSTGRES_ RABBITMQ_4 REDIS_ REQUIRE_SERVICES \
+    SERVICES_RUN SKIPPED_TESTS SQS_URL TEST_ VALKEY_SERVER";
 
 /// Spells `name` as a variable would: `jobs:send-mail` becomes `JOBS_SEND_MAIL`.
 pub(super) fn normalize(name: &str) -> String {
