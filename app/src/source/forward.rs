@@ -7,9 +7,9 @@
 /// field with the default scope, and `defaults` is a function that completes the user's settings.
 #[cfg(any(feature = "amqp", feature = "mqtt", feature = "nats", feature = "sqs"))]
 macro_rules! adapter {
-    ($source:ty, scope: $scope:ident, letters: $letters:ty, worker: $worker:ty $(, defaults: $defaults:path)?) => {
+    ($source:ty, scope: $scope:ident, dead_letters: $dead_letters:ty, worker: $worker:ty $(, defaults: $defaults:path)?) => {
         impl einmal::worker::Adapter for $source {
-            type Letters = $letters;
+            type Letters = $dead_letters;
             type Worker = $worker;
             type Error = einmal::InvalidSetting;
 
@@ -25,7 +25,7 @@ macro_rules! adapter {
 
             fn join(
                 self,
-                chosen: einmal::worker::Chosen<$letters>,
+                chosen: einmal::worker::Chosen<$dead_letters>,
                 worker: impl FnOnce(einmal::Settings) -> Result<einmal::worker::Worker, Self::Error>,
             ) -> Result<$worker, Self::Error> {
                 $(let chosen = $defaults(chosen);)?

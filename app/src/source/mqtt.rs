@@ -155,7 +155,7 @@ impl Consumer<MqttTopics> {
     }
 }
 
-forward::adapter!(MqttTopics, scope: name, letters: JobLetters, worker: MqttWorker);
+forward::adapter!(MqttTopics, scope: name, dead_letters: JobLetters, worker: MqttWorker);
 
 impl Source for MqttTopics {
     const LANES: Lanes = Lanes::Key;

@@ -194,7 +194,7 @@ impl Consumer<NatsStream> {
     }
 }
 
-forward::adapter!(NatsStream, scope: scope, letters: DeadLetterSubject, worker: NatsWorker, defaults: with_log_retention);
+forward::adapter!(NatsStream, scope: scope, dead_letters: DeadLetterSubject, worker: NatsWorker, defaults: with_log_retention);
 
 impl Source for NatsStream {
     const LANES: Lanes = Lanes::None;

@@ -255,7 +255,7 @@ impl Consumer<RabbitMqQueue> {
     }
 }
 
-forward::adapter!(RabbitMqQueue, scope: queue, letters: DeadLetterQueue, worker: AmqpWorker);
+forward::adapter!(RabbitMqQueue, scope: queue, dead_letters: DeadLetterQueue, worker: AmqpWorker);
 
 impl Source for RabbitMqQueue {
     const LANES: Lanes = Lanes::None;

@@ -135,7 +135,7 @@ impl Consumer<SqsQueue> {
     }
 }
 
-forward::adapter!(SqsQueue, scope: name, letters: DeadLetterQueue, worker: SqsWorker);
+forward::adapter!(SqsQueue, scope: name, dead_letters: DeadLetterQueue, worker: SqsWorker);
 
 impl Source for SqsQueue {
     const LANES: Lanes = Lanes::None;

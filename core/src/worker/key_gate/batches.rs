@@ -1,6 +1,6 @@
 //! Forms batches from the ready keys of each partition, and runs each in a [mixed lane](crate::worker::lane::mixed).
 //!
-//! A full batch starts at once. A smaller one waits for its linger time, and then for the partition's running batches,
+//! A full batch starts immediately. A smaller one waits for its linger time, and then for the partition's running batches,
 //! whose keys will fill it up. Otherwise the batches would shrink to one key each.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -16,7 +16,7 @@ use crate::worker::lane::mixed;
 use crate::worker::ordering::LaneId;
 
 /// For how long a running batch can delay a partial batch of other keys, while a slot is free.
-const PATIENCE: Duration = Duration::from_millis(100);
+const MAX_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) struct Batches {
     max: usize,
@@ -67,7 +67,7 @@ impl Partition {
         let received = self.ready.iter().filter_map(|&key| Some(keys.head(key)?.received_at));
         self.oldest = self.oldest.or_else(|| received.min());
         let lingered = self.oldest? + linger;
-        Some(if self.running_batches == 0 { lingered } else { lingered.max(self.last_start + PATIENCE) })
+        Some(if self.running_batches == 0 { lingered } else { lingered.max(self.last_start + MAX_DELAY) })
     }
 
     fn start(&mut self, id: PartitionId, keys: &mut Keys, max: usize, now: Duration) {

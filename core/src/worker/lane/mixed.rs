@@ -34,7 +34,7 @@ pub(in crate::worker) async fn process(
         _ => None,
     };
     let mut wait_reason = lane.put_back_unstored().await.or(wait_reason);
-    // In another batch, the other messages would meet the same fault at once, without a backoff.
+    // In another batch, the other messages would meet the same fault immediately, without a backoff.
     lane.must_split |= matches!(wait_reason, Some(Disposition::Unsettled(_)));
     // A duplicate is put back right behind its original, which may have another key.
     lane.window.make_contiguous().sort_by_key(|item| item.ticket.as_ref().map(|ticket| ticket.place));
