@@ -7,6 +7,7 @@ mod garbage;
 mod open;
 mod repair;
 mod reverse;
+mod small_store;
 #[cfg(test)]
 mod tests;
 mod watchdog;

@@ -1,12 +1,16 @@
 //! Tests that the embedded stores stay within `max_bytes`, and accept work again without help.
 
 use std::fs;
+use std::time::Duration;
 
 use einmal::jobs::{Job, Jobs};
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::store::queue::{AcceptRequest, QueueStore};
-use einmal::{Context, DedupStore, Durability, Failure, StoreErrorKind};
+use einmal::store::sled::Sled;
+use einmal::{Context, DedupStore, Durability, Failure, StoreErrorKind, TransactionalStore};
 use einmal_services::wait::until_async;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
@@ -100,6 +104,34 @@ async fn store_that_is_full_of_sent_jobs_runs_them<E: Engine>() {
     assert_eq!(tokio::join!(worker.run(stop.clone()), recovers).0.unwrap().ran_ok, sent + 1);
 }
 
+/// Cleaning gets only a fifth of the writer's time.
+const CLEANING_TIMEOUT: Duration = TIMEOUT.saturating_mul(5);
+
+/// Sets `keys` of a handler's tree to `value`. It retries like a worker while the store is full.
+async fn put(gateway: &Gateway<Sled>, keys: impl Iterator<Item = u32>, value: &[u8]) {
+    for keys in keys.collect::<Vec<_>>().chunks(50) {
+        until_async("an accepted write", CLEANING_TIMEOUT, async || {
+            let Ok(claim) = gateway.claim().await else { return false };
+            let mut tx = gateway.store.begin(&claim).await.unwrap();
+            keys.iter().for_each(|key| tx.put("devices", &key.to_be_bytes(), value).unwrap());
+            let _ = gateway.store.commit(tx, &claim, None).await.unwrap();
+            true
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn garbage_of_overwritten_values_does_not_keep_sled_full() {
+    let directory = TempDir::new().unwrap();
+    let gateway = Gateway::open(directory.path(), Some(LIMIT)).await;
+    let mut random = StdRng::seed_from_u64(1);
+    for round in 0..12 {
+        put(&gateway, (0..300).map(|_| random.random_range(0..300)), &[round; 6000]).await;
+    }
+    gateway.assert_within_limit().await;
+}
+
 /// Version 0.1.3 left such a file on ZFS.
 #[cfg(unix)]
 #[tokio::test]
@@ -107,7 +139,7 @@ async fn sparse_file_is_not_kept_as_the_reserve() {
     use std::os::unix::fs::MetadataExt;
     let directory = TempDir::new().unwrap();
     let reserve = directory.path().join("einmal.reserve");
-    let mut gateway = Gateway::<einmal::store::sled::Sled>::open(directory.path(), None).await;
+    let mut gateway = Gateway::<Sled>::open(directory.path(), None).await;
     gateway.restart(|| fs::File::create(&reserve).unwrap().set_len(64 << 20).unwrap()).await;
     assert!(reserve.metadata().ok().is_none_or(|file| file.blocks() * 512 >= file.len()));
 }

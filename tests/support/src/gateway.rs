@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::claim::{ClaimAnswer, ClaimRequest, Rules, Token};
+use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Rules, Token};
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine, check_capacity};
 use einmal::store::queue::{Entry, EntryId, QueueName, QueueStore, Take, Verdict};
 use einmal::{
@@ -73,7 +73,7 @@ impl<E: Engine> Gateway<E> {
         self.store = EmbeddedStore::open(self.config.clone()).await.unwrap();
     }
 
-    pub async fn handle(&self, target: Target) -> Result<(), StoreError> {
+    pub async fn claim(&self) -> Result<Claim, StoreError> {
         let rules = Rules {
             lease: HOUR,
             retention: HOUR,
@@ -93,6 +93,11 @@ impl<E: Engine> Gateway<E> {
         let ClaimAnswer::Acquired(claim) = self.store.claim(request).await? else {
             panic!("the ID is not new")
         };
+        Ok(claim)
+    }
+
+    pub async fn handle(&self, target: Target) -> Result<(), StoreError> {
+        let claim = self.claim().await?;
         let (mut tx, mut result) = (self.store.begin(&claim).await.unwrap(), None);
         match target {
             Target::Outbox => self.store.attach(&mut tx, vec![entry(READING.into())].into()).await.unwrap(),

@@ -28,9 +28,19 @@ pub(crate) type Entry = (Bytes, Bytes);
 #[derive(Clone, Copy, Debug)]
 pub enum Space {
     /// The files keep it for new entries. The entries have grown by `net_bytes` since the database was opened.
-    Reused { net_bytes: i64 },
+    Reused { net_bytes: i64, surplus: Option<Surplus> },
     /// The files are replaced by smaller copies. `current_bytes` is their size without unfinished copies.
     Rewritten { current_bytes: u64 },
+}
+
+/// The part of a [reused](Space::Reused) file that is known to exceed what its entries need.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "sled"), allow(dead_code, reason = "only sled reuses its file"))]
+pub enum Surplus {
+    /// A few calls of [`Disk::shrink`] will free it.
+    Garbage,
+    /// It is available for new entries.
+    Free { needed_bytes: u64 },
 }
 
 /// Read access to an ordered key-value store.
@@ -44,7 +54,7 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     fn size(&self) -> Option<u64>;
 
     fn space(&self) -> Space {
-        Space::Reused { net_bytes: 0 }
+        Space::Reused { net_bytes: 0, surplus: None }
     }
 
     /// Takes one short step towards shrinking a [reused](Space::Reused) file. No entry changes.

@@ -5,15 +5,15 @@
 //! running handlers must finish, and because even a deletion is a write. In the original format, `max_bytes` is a
 //! [`SoftLimit`].
 //!
-//! sled rarely shrinks its file, but reuses it. The bytes that were deleted from it therefore count as free. If new
-//! data does not fit there after all, the file grows, which is counted as usual.
+//! sled rarely shrinks its file, but reuses it. The bytes that were deleted from it therefore count as free, and so
+//! does a cleaned [`Surplus`]. If new data does not fit there after all, the file grows, which is counted as usual.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::config::BaseConfig;
-use super::disk::{Disk, Space};
+use super::disk::{Disk, Space, Surplus};
 use super::file_system::{directory_bytes, free_bytes};
 use super::format::StoreFormat;
 use super::journal::{self, Journal};
@@ -203,12 +203,17 @@ impl DiskUsage {
         let (before, space) = (*last, disk.space());
         last.file_bytes = Some(files);
         match space {
-            Space::Reused { net_bytes } => {
+            Space::Reused { net_bytes, surplus } => {
                 let returned = before.file_bytes.unwrap_or(files).saturating_sub(files);
                 let reusable =
                     before.saved.reusable_bytes.saturating_add_signed(before.net_bytes - net_bytes);
                 last.saved.reusable_bytes = reusable.saturating_sub(returned).min(files);
                 (last.used_bytes, last.net_bytes) = (files - last.saved.reusable_bytes, net_bytes);
+                if let Some(Surplus::Free { needed_bytes }) = surplus {
+                    // The surplus is an estimate, so it never admits more than the files may still grow.
+                    let at_least = files.saturating_sub(self.headroom + REUSE_LAG_BYTES);
+                    last.used_bytes = last.used_bytes.min(needed_bytes.max(at_least));
+                }
             }
             Space::Rewritten { current_bytes } => last.used_bytes = current_bytes.min(files),
         }
@@ -398,5 +403,50 @@ impl DiskUsage {
         };
         let (problem, used, fix) = (limit.problem(), used_bytes / MIB, limit.fix());
         format!("{problem}, so the store refuses {refused}: it uses {used} {rest} to finish its work; {fix}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::EmbeddedConfig;
+    use super::super::disk::Entry;
+    use super::super::tests::Any;
+    use super::*;
+
+    #[derive(Debug)]
+    struct ReusedFile(u64, Surplus);
+
+    impl Disk for ReusedFile {
+        fn get(&self, _: &[u8]) -> Result<Option<bytes::Bytes>, StoreError> {
+            Ok(None)
+        }
+
+        fn scan(&self, _: &[u8], _: &[u8], _: usize) -> Result<Vec<Entry>, StoreError> {
+            Ok(Vec::new())
+        }
+
+        fn size(&self) -> Option<u64> {
+            Some(self.0)
+        }
+
+        fn space(&self) -> Space {
+            Space::Reused { net_bytes: 0, surplus: Some(self.1) }
+        }
+    }
+
+    #[test]
+    fn cleaned_surplus_admits_work_but_no_more_than_the_files_may_grow() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = EmbeddedConfig::<Any>::builder(directory.path()).max_bytes(16 * MIB).log_bytes(MIB / 8);
+        let base = config.watch_free_space(false).build().unwrap().base;
+        let (journal, _) = Journal::open(directory.path(), true).unwrap();
+        let free = Surplus::Free { needed_bytes: 7 * MIB };
+        for (file_mib, surplus, left_mib) in
+            [(11, Surplus::Garbage, 0), (11, free, 3), (15, free, 1), (16, free, 0)]
+        {
+            let file = ReusedFile(file_mib * MIB, surplus);
+            let usage = DiskUsage::new(&base, StoreFormat::Compact, &file, &journal);
+            assert_eq!(usage.bytes_left(), left_mib * MIB, "{file:?}");
+        }
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use super::disk::Space;
+use super::disk::{Space, Surplus};
 use super::disk_usage::{DiskUsage, MIB, Measurement};
 use super::file_system::free_bytes;
 use super::handle::StoreHandle;
@@ -71,6 +71,11 @@ impl ReclaimState {
     }
 }
 
+/// The file can grow a little before it shrinks.
+fn has_space_to_shrink(free_bytes: Option<u64>) -> bool {
+    free_bytes.is_none_or(|free| free >= 2 * MIB)
+}
+
 impl StoreHandle {
     /// Measures the disk and acts on the result. This runs after each refusal, and with `stats`, which workers and
     /// relays call every second.
@@ -81,7 +86,14 @@ impl StoreHandle {
         self.local.health().issue(IssueKind::Disk).set_degraded(problem);
 
         let mut state = self.reclaim.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_reused = matches!(disk.space(), Space::Reused { .. });
+        let space = disk.space();
+        let is_reused = matches!(space, Space::Reused { .. });
+        if measured.saved.reached.is_some()
+            && has_space_to_shrink(measured.free_bytes)
+            && matches!(space, Space::Reused { surplus: Some(Surplus::Garbage), .. })
+        {
+            state.steps_left = state.steps_left.max(1);
+        }
         let is_short = usage.is_short() || state.steps_left > 0;
         state.short_since = is_short.then(|| state.short_since.unwrap_or_else(Instant::now));
         let Some(since) = state.short_since else { return Ok(measured) };
@@ -99,9 +111,8 @@ impl StoreHandle {
 
     fn shrink_in_background(&self) -> Option<Arc<OnceLock<Instant>>> {
         let shared = Arc::clone(&self.shared);
-        // The file can grow a little before it shrinks.
         let shrink = move || {
-            let has_room = || free_bytes(&shared.base.path).is_none_or(|free| free >= 2 * MIB);
+            let has_room = || has_space_to_shrink(free_bytes(&shared.base.path));
             if !has_room() {
                 shared.disk_usage.reserve.release();
             }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use sled::IVec;
 
 use super::garbage::DataSize;
+use super::small_store::SmallStore;
 use super::watchdog::FlushWatchdog;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::disk::{self, Change, Database, Disk, Entry, Space, io_cause};
@@ -37,15 +38,16 @@ const MIN_FREE_BYTES_TO_CLEAN: u64 = 2 * super::open::SEGMENT as u64;
 
 /// A sled database, with the file handle that is used to sync it.
 pub(super) struct SledDisk {
-    pub(super) db: sled::Db,
+    db: sled::Db,
     /// A second handle to sled's file. On Linux, sled's `flush` uses `sync_file_range`, which syncs neither the
     /// file's length nor the drive's cache. In tests, a database that was flushed this way did not open after a power
     /// loss. Calling `sync_data` on any handle to the file provides the missing guarantee.
-    pub(super) file: File,
-    pub(super) directory: PathBuf,
-    pub(super) watchdog: FlushWatchdog<sled::Db>,
+    file: File,
+    directory: PathBuf,
+    watchdog: FlushWatchdog<sled::Db>,
     /// See [`Space::Reused`].
-    pub(super) net_bytes: AtomicI64,
+    net_bytes: AtomicI64,
+    small_store: SmallStore,
 }
 
 impl fmt::Debug for SledDisk {
@@ -55,6 +57,31 @@ impl fmt::Debug for SledDisk {
 }
 
 impl SledDisk {
+    pub(super) fn new(
+        db: sled::Db,
+        file: File,
+        directory: PathBuf,
+        watchdog: FlushWatchdog<sled::Db>,
+    ) -> Self {
+        let disk =
+            Self { db, file, directory, watchdog, net_bytes: 0.into(), small_store: SmallStore::default() };
+        // A damaged store must still open for an export. The first flush reports the error.
+        disk.small_store
+            .set_data_bytes(catch_panic(|| disk.data_size()).map_or(u64::MAX, |size| size.current));
+        disk
+    }
+
+    fn file_bytes(&self) -> Result<u64, DiskError> {
+        Ok(self.file.metadata()?.len())
+    }
+
+    fn data_size(&self) -> Result<DataSize, DiskError> {
+        // Opening a tree would create it, even in another program's database.
+        let is_saved = self.db.tree_names().iter().any(|name| name == SIZE_TREE.as_bytes());
+        let saved = if is_saved { self.db.open_tree(SIZE_TREE)?.get([0])? } else { None };
+        Ok(DataSize::restore(saved.as_deref(), self.file_bytes()?))
+    }
+
     fn sync(&self) -> Result<(), DiskError> {
         self.watchdog.flush(&self.db)?;
         Ok(self.file.sync_data()?)
@@ -85,11 +112,10 @@ impl SledDisk {
 
     /// Cleans as much as `changes` writes require, which have added `growth` bytes of data.
     fn collect_garbage(&self, changes: usize, growth: i64) -> Result<(), DiskError> {
-        let file_bytes = self.file.metadata()?.len();
-        let tree = self.db.open_tree(SIZE_TREE)?;
-        let mut size = DataSize::restore(tree.get([0])?.as_deref(), file_bytes);
+        let (mut size, file_bytes) = (self.data_size()?, self.file_bytes()?);
         size.add(growth, file_bytes);
-        tree.insert([0], size.encode())?;
+        self.db.open_tree(SIZE_TREE)?.insert([0], size.encode())?;
+        self.small_store.set_data_bytes(size.current);
         match usize::try_from(size.cleaning_writes(changes as u64, file_bytes)) {
             Ok(0) | Err(_) => Ok(()),
             Ok(writes) => self.clean(writes, MIN_FREE_BYTES_TO_COLLECT),
@@ -105,8 +131,8 @@ impl SledDisk {
     }
 
     /// Returns whether the file could outgrow its disk, and there is still room to clean it.
-    fn is_disk_small(&self) -> io::Result<bool> {
-        let small = MIN_FREE_BYTES_TO_CLEAN..4 * self.file.metadata()?.len();
+    fn is_disk_small(&self) -> Result<bool, DiskError> {
+        let small = MIN_FREE_BYTES_TO_CLEAN..4 * self.file_bytes()?;
         Ok(free_bytes(&self.directory).is_some_and(|free| small.contains(&free)))
     }
 }
@@ -133,7 +159,8 @@ impl Disk for SledDisk {
     }
 
     fn space(&self) -> Space {
-        Space::Reused { net_bytes: self.net_bytes.load(Ordering::Relaxed) }
+        let surplus = self.file_bytes().ok().and_then(|bytes| self.small_store.surplus(bytes));
+        Space::Reused { net_bytes: self.net_bytes.load(Ordering::Relaxed), surplus }
     }
 
     /// Writes about one segment.
@@ -143,6 +170,7 @@ impl Disk for SledDisk {
                 self.clean(super::open::SEGMENT / 4 / 32, MIN_FREE_BYTES_TO_CLEAN)?;
                 self.sync()?;
             }
+            self.small_store.record_cleaning_step();
             Ok(())
         })
     }
@@ -163,6 +191,7 @@ impl Database for SledDisk {
         writes.sort_unstable_by_key(|(key, _)| *key);
         let (mut deleted_bytes, mut uncleaned_bytes) = (0, 0);
         let bytes_before = self.net_bytes.load(Ordering::Relaxed);
+        let file_bytes_before = self.file_bytes()?;
         // Write and sync all other keys first, and then the key `last`.
         for is_last in [false, true] {
             catch_panic(|| {
@@ -187,6 +216,9 @@ impl Database for SledDisk {
                 }
                 self.sync_after_deleting(mem::take(&mut uncleaned_bytes))
             })?;
+        }
+        if self.file_bytes()? > file_bytes_before.next_multiple_of(super::open::SEGMENT as u64) {
+            self.small_store.record_growth();
         }
         Ok(())
     }

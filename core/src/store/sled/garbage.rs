@@ -10,17 +10,18 @@
 /// A file can have this size whatever it holds, because sled reuses a segment only after it has written several more.
 const BASE_FILE_BYTES: u64 = 16 << 20;
 /// The bytes of file per byte of data up to which no extra writes are made.
-const NORMAL_RATIO: u64 = 4;
+pub(super) const NORMAL_RATIO: u64 = 4;
 /// The extra writes per change for each multiple of the data by which the file is larger than that.
 const WRITES_PER_EXCESS: u64 = 2;
 /// A change adds a page to one segment, which ten writes pay for. The rest is for pages that move twice.
 const MAX_WRITES_PER_CHANGE: u64 = 16;
 
 /// An estimate of the size of all keys and values. It misses an interrupted flush, and what older versions write.
-/// An estimate that is too low costs extra writes, and one that is too high allows a larger file.
+/// An estimate that is too low costs extra writes, and can let a [small store](super::small_store) use its headroom.
+/// One that is too high allows a larger file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DataSize {
-    current: u64,
+    pub(super) current: u64,
     /// The size for which the file has grown. What a drained backlog leaves is free space, and needs no cleaning.
     peak: u64,
 }

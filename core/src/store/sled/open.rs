@@ -64,7 +64,7 @@ pub(super) fn open(base: &BaseConfig) -> Result<SledDisk, StoreError> {
         let detail = format!("a thread could not be started ({error})");
         base.error(StoreErrorKind::Unavailable, &detail).with_source(error)
     })?;
-    Ok(SledDisk { db, file, directory: base.path.clone(), watchdog, net_bytes: 0.into() })
+    Ok(SledDisk::new(db, file, base.path.clone(), watchdog))
 }
 
 /// Repairs single damaged bytes in sled's file, and returns their number.

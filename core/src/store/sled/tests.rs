@@ -9,10 +9,14 @@ use super::disk::SledDisk;
 use super::*;
 use crate::claim::ClaimAnswer;
 use crate::error::StoreErrorKind;
-use crate::store::embedded::disk::Database;
+use crate::store::embedded::disk::{Database, Disk, Space, Surplus};
 use crate::store::embedded::tests::on_sled::suite::files::{error, files, fill};
 use crate::store::embedded::tests::on_sled::suite::{is_completed, key, open, request};
 use crate::store::{DedupStore, DedupStoreExt};
+
+fn disk(db: &::sled::Db, file: fs::File) -> SledDisk {
+    SledDisk::new(db.clone(), file, "".into(), super::watchdog::FlushWatchdog::start().unwrap())
+}
 
 #[tokio::test]
 async fn foreign_database_is_refused() {
@@ -46,13 +50,7 @@ fn failed_sync_of_the_sled_file_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let db = ::sled::open(dir.path()).unwrap();
     let file = std::fs::File::options().write(true).open("/dev/null").unwrap();
-    let disk = SledDisk {
-        directory: std::path::PathBuf::new(),
-        db,
-        file,
-        watchdog: super::watchdog::FlushWatchdog::start().unwrap(),
-        net_bytes: 0.into(),
-    };
+    let disk = disk(&db, file);
     let error = disk.write_durably(vec![(b"key", Some(b"value"))], b"key").unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unavailable);
     assert!(error.to_string().contains("the disk failed (Invalid argument"), "{error}");
@@ -64,13 +62,7 @@ fn batch_number_is_written_after_all_other_keys() {
     let dir = tempfile::tempdir().unwrap();
     let db = ::sled::open(dir.path()).unwrap();
     let file = fs::File::open(dir.path().join("db")).unwrap();
-    let disk = SledDisk {
-        directory: std::path::PathBuf::new(),
-        db: db.clone(),
-        file,
-        watchdog: super::watchdog::FlushWatchdog::start().unwrap(),
-        net_bytes: 0.into(),
-    };
+    let disk = disk(&db, file);
     let seen = std::thread::spawn(move || {
         while db.get("mstate").unwrap().is_none() {}
         db.scan_prefix("r").count()
@@ -228,13 +220,7 @@ fn file_levels_off_while_keys_expire_across_restarts() {
     let record = |n: u64| key(b'r', n.wrapping_mul(0x9E37_79B9_7F4A_7C15).swap_bytes());
     for flush in 0..18 * RETAINED / PER_FLUSH {
         // Each flush knows only what is in the database, as after a restart.
-        let disk = SledDisk {
-            directory: std::path::PathBuf::new(),
-            db: db.clone(),
-            file: fs::File::options().write(true).open(dir.path().join("db")).unwrap(),
-            watchdog: super::watchdog::FlushWatchdog::start().unwrap(),
-            net_bytes: 0.into(),
-        };
+        let disk = disk(&db, fs::File::options().write(true).open(dir.path().join("db")).unwrap());
         let mut changes: Vec<(Vec<u8>, Option<&[u8]>)> = Vec::new();
         for n in flush * PER_FLUSH..(flush + 1) * PER_FLUSH {
             changes.push((record(n), Some(&[1; 45])));
@@ -249,4 +235,42 @@ fn file_levels_off_while_keys_expire_across_restarts() {
         let mib = db.size_on_disk().unwrap() >> 20;
         assert!(mib < 42, "the file has {mib} MiB after {flush} flushes");
     }
+}
+
+#[test]
+fn surplus_of_a_small_store_is_free_after_cleaning_until_the_file_grows() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = ::sled::Config::new().path(dir.path().join("sled")).segment_size(super::open::SEGMENT);
+    let db = settings.flush_every_ms(None).open().unwrap();
+    let open = || disk(&db, fs::File::options().write(true).open(dir.path().join("sled/db")).unwrap());
+    let keys: Vec<_> = (0..9000_u32).map(u32::to_be_bytes).collect();
+    let write = |disk: &SledDisk, range: std::ops::Range<usize>, step: usize, len: usize| {
+        let value = vec![1; len];
+        let changes = keys[range].iter().step_by(step).map(|key| (&key[..], Some(&value[..])));
+        disk.write_durably(changes.collect(), b"").unwrap();
+    };
+    let surplus = |disk: &SledDisk| match disk.space() {
+        Space::Reused { surplus, .. } => surplus,
+        Space::Rewritten { .. } => unreachable!(),
+    };
+    let disk = open();
+    write(&disk, 0..9000, 1, 1);
+    assert_eq!(surplus(&disk), None, "cleaning would grow such a small file");
+    // One large value per page fills segments densely.
+    write(&disk, 0..9000, 9, 8000);
+    assert_eq!(surplus(&open()), None, "the data is live");
+    write(&disk, 0..7200, 1, 2);
+
+    let disk = open();
+    for _ in 0..8 {
+        assert_eq!(surplus(&disk), Some(Surplus::Garbage));
+        disk.shrink().unwrap();
+    }
+    write(&disk, 0..900, 9, 2000);
+    assert!(matches!(surplus(&disk), Some(Surplus::Free { .. })));
+    write(&disk, 0..7200, 3, 6000);
+    write(&disk, 0..7200, 3, 2000);
+    assert_eq!(surplus(&disk), None, "sled shrinks the file of so much data by itself");
+    write(&disk, 0..7200, 3, 1);
+    assert_eq!(surplus(&disk), Some(Surplus::Garbage));
 }
