@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use einmal::worker::{Ack, Assignment, Incoming, Refetch};
+use einmal::{MemoryConfig, MemoryStore};
 use einmal_app::{
     Consumer, CustomSource, Delivery, DurableRetries, Failure, Json, Lanes, Policy, Position, Service, State,
     handler,
@@ -16,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::rig::SECOND;
 use super::world::{Disk, pick};
 use crate::common::Running;
+use crate::database::{Database, Direct, Tx};
 
 type Settings = fn(Consumer<CustomSource>) -> Consumer<CustomSource>;
 
@@ -28,6 +30,8 @@ const SNOOZES: u32 = u32::MAX - 1;
 enum Takes {
     One,
     Batch,
+    /// One message in a transaction. The store is a [`Database`] instead of the [`Disk`].
+    OneInTx,
 }
 
 struct Record {
@@ -51,6 +55,10 @@ type SharedLog = Arc<Mutex<Log>>;
 
 async fn one(id: Json<[usize; 1]>, log: State<SharedLog>) -> Result<(), Failure> {
     batch(vec![id], log).await
+}
+
+async fn one_in_tx(id: Json<[usize; 1]>, log: State<SharedLog>, _: &mut Tx) -> Result<(), Failure> {
+    one(id, log).await
 }
 
 async fn batch(ids: Vec<Json<[usize; 1]>>, State(log): State<SharedLog>) -> Result<(), Failure> {
@@ -84,6 +92,7 @@ async fn batch(ids: Vec<Json<[usize; 1]>>, State(log): State<SharedLog>) -> Resu
 /// The ack of a broker that can read a message again.
 struct LogAck {
     delivery: Delivery,
+    refetch_time: Option<Duration>,
     _in_flight: Arc<()>,
 }
 
@@ -95,13 +104,21 @@ impl Ack for LogAck {
     }
 
     fn offload(&mut self) -> Option<Refetch> {
-        Some(Box::pin(std::future::ready(Some(self.delivery.clone()))))
+        let (refetch_time, delivery) = (self.refetch_time?, self.delivery.clone());
+        Some(Box::pin(async move {
+            if !refetch_time.is_zero() {
+                sleep(refetch_time).await;
+            }
+            Some(delivery)
+        }))
     }
 }
 
 struct Shop {
     /// Where the next messages are sent.
     partition: i32,
+    /// How long it takes to fetch the next messages again. With `None`, they are never offloaded.
+    refetch_time: Option<Duration>,
     disk: Disk,
     log: SharedLog,
     source: mpsc::Sender<Incoming<LogAck>>,
@@ -119,12 +136,23 @@ impl Shop {
         let (source, receiver) = mpsc::channel(100_000);
         let consumer = settings(Consumer::from_source(receiver, "across-keys").id_at("/0").order_by_key());
         let service = Service::builder(disk.clone()).clock(disk.clock.clone());
-        let running = Running::start(match takes {
-            Takes::One => service.consume(consumer, handler(one).with_state(Arc::clone(&log))),
-            Takes::Batch => service.consume(consumer, handler(batch).with_state(Arc::clone(&log))),
-        });
+        let running = match takes {
+            Takes::One => {
+                Running::start(service.consume(consumer, handler(one).with_state(Arc::clone(&log))))
+            }
+            Takes::Batch => {
+                Running::start(service.consume(consumer, handler(batch).with_state(Arc::clone(&log))))
+            }
+            Takes::OneInTx => {
+                let outbox = MemoryStore::new(MemoryConfig::default(), disk.clock.clone());
+                let store = Database::new(disk.clock.clone(), outbox).connect(Arc::new(Direct));
+                let service = Service::builder(store).clock(disk.clock.clone());
+                Running::start(service.consume(consumer, handler(one_in_tx).with_state(Arc::clone(&log))))
+            }
+        };
         Self {
             partition: 0,
+            refetch_time: Some(Duration::ZERO),
             disk,
             log,
             source,
@@ -160,7 +188,11 @@ impl Shop {
         let (position, key) =
             (Position::in_log("orders", self.partition, id.try_into().unwrap()), self.log().records[id].key);
         let delivery = Delivery::new(position, Some(payload.into())).with_key(Some(key.to_string().into()));
-        let ack = LogAck { delivery: delivery.clone(), _in_flight: Arc::clone(&self.in_flight) };
+        let ack = LogAck {
+            delivery: delivery.clone(),
+            refetch_time: self.refetch_time,
+            _in_flight: Arc::clone(&self.in_flight),
+        };
         assert!(
             self.source.try_send(Incoming { delivery, assignment: self.assignment.clone(), ack }).is_ok()
         );
@@ -419,4 +451,59 @@ async fn slow_batch_that_succeeds_does_not_split_the_messages_behind_it() {
     shop.deliver_payload(0, "[0] ".to_owned());
     (10..20).for_each(|key| shop.send(key, 2 * SECOND, 0));
     assert_eq!(shop.finish().await.iter().map(Vec::len).collect::<Vec<_>>(), [1, 10, 10]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_of_a_slow_shared_transaction_continue_concurrently() {
+    let sharing: Settings =
+        |consumer| consumer.policy(Policy::builder().shared_tx(32).build().unwrap()).durable_retries(None);
+    let shop = Shop::warm(Takes::OneInTx, sharing).await;
+    (0..10).for_each(|key| shop.send(key, 600 * MILLI, 0));
+    // Two handlers run in sequence. A second has passed by then, so the other eight start together.
+    sleep(1500 * MILLI).await;
+    assert_eq!(shop.done(), [0, 1, 2]);
+    shop.await_done(11, SECOND / 2).await;
+    shop.finish().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_is_not_claimed_again_for_each_of_its_keys_after_a_store_fault() {
+    let shop = Shop::warm(Takes::Batch, DEFAULTS).await;
+    shop.disk.fails_claims.store(true, Relaxed);
+    (0..50).for_each(|key| shop.send(key, MILLI, 0));
+    // The batch lingers for 10 ms, and the first backoff takes at least 25 ms.
+    sleep(30 * MILLI).await;
+    let failed_claims = shop.disk.failed_claims.load(Relaxed);
+    assert!((50..100).contains(&failed_claims), "{failed_claims}");
+    shop.disk.fails_claims.store(false, Relaxed);
+    shop.finish().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn duplicate_keeps_the_order_of_its_own_key_after_a_failed_write() {
+    let shop = Shop::warm(Takes::Batch, DEFAULTS).await;
+    shop.disk.refuses_next_outcomes.store(true, Relaxed);
+    (0..2).for_each(|key| shop.send(key, MILLI, 0));
+    // A duplicate of message 1 follows message 2, and has the key of message 2.
+    shop.log().records.push(Record { key: 1, run_time: MILLI, failures: 0 });
+    shop.deliver_payload(3, "[1]".to_owned());
+    sleep(5 * SECOND).await;
+    // After the failed write, the original waits for its backoff, so the duplicate runs instead.
+    assert_eq!(shop.done(), [0, 1, 2, 2, 1]);
+    shop.running.stop().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn refetch_of_an_offloaded_key_delays_no_other_key() {
+    let mut shop = Shop::warm(Takes::Batch, DEFAULTS).await;
+    (0..2).for_each(|key| shop.send(key, 2 * SECOND, 0));
+    sleep(SECOND / 2).await;
+    // Both keys become ready when the slow batch ends, and only the first key is offloaded by then.
+    for (key, refetch_time) in [(0, Some(5 * SECOND)), (1, None)] {
+        shop.refetch_time = refetch_time;
+        shop.send(key, MILLI, 0);
+    }
+    sleep(2 * SECOND).await;
+    assert_eq!(shop.done(), [0, 1, 2, 4]);
+    shop.finish().await;
 }

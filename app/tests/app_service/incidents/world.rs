@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::claim::{ClaimAnswer, ClaimRequest, SettleAnswer, SettleRequest};
+use einmal::claim::{ClaimAnswer, ClaimRequest, Refusal, SettleAnswer, SettleRequest, Transition};
 use einmal::store::LocalState;
 use einmal::store::queue::{Counts, QueueStore};
 use einmal::worker::{Ack, Assignment, Incoming, Source};
@@ -16,6 +16,8 @@ use einmal_test_support::hooks::{Hooked, Hooks};
 use futures_util::future::BoxFuture;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
+
+use crate::database::connection_lost;
 
 /// Returns a repeatable random number below `limit`.
 pub(super) fn pick(seed: impl Hash, limit: u32) -> u32 {
@@ -54,6 +56,10 @@ pub(super) struct DiskState {
     store: MemoryStore,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) claim_calls: Arc<AtomicU64>,
+    pub(super) fails_claims: Arc<AtomicBool>,
+    pub(super) failed_claims: Arc<AtomicU64>,
+    /// Refuses the next write of outcomes, and leaves their claims in place.
+    pub(super) refuses_next_outcomes: Arc<AtomicBool>,
 }
 
 impl Default for DiskState {
@@ -63,6 +69,9 @@ impl Default for DiskState {
             store: MemoryStore::new(MemoryConfig::default(), clock.clone()),
             clock,
             claim_calls: Arc::default(),
+            fails_claims: Arc::default(),
+            failed_claims: Arc::default(),
+            refuses_next_outcomes: Arc::default(),
         }
     }
 }
@@ -94,11 +103,19 @@ impl Hooks for DiskState {
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
         self.claim_calls.fetch_add(1, Ordering::Relaxed);
+        if self.fails_claims.load(Ordering::Relaxed) {
+            self.failed_claims.fetch_add(requests.len() as u64, Ordering::Relaxed);
+            return vec![Err(connection_lost()); requests.len()];
+        }
         self.store.claim_many(requests).await
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
         sleep(Duration::from_millis(2)).await;
+        let has_outcomes = requests.iter().any(|request| matches!(request.verb, Transition::Complete { .. }));
+        if has_outcomes && self.refuses_next_outcomes.swap(false, Ordering::Relaxed) {
+            return vec![Ok(SettleAnswer::Refused(Refusal::Behind)); requests.len()];
+        }
         self.store.settle_many(requests).await
     }
 }
