@@ -18,7 +18,14 @@ use crate::store::{has_store, may_contain_password};
 pub(crate) fn run(global: &GlobalArgs, command: &OfflineCommand) -> Result<ExitCode> {
     let directory = command.directory();
     if !directory.exists() && may_contain_password(&directory.to_string_lossy()) {
-        bail!("this argument must be a directory; pass an address with --store");
+        match online_equivalent(command) {
+            Some(online) => bail!(
+                "this argument must be a directory; for a server, use `einmal --store ADDRESS {online}`"
+            ),
+            None => bail!(
+                "this argument must be a directory, because this command works only on sled and fjall stores"
+            ),
+        }
     }
     if global.json || global.store.is_some() || global.store_file.is_some() {
         bail!("--store, --store-file and --json can't be used with a directory argument");
@@ -34,18 +41,23 @@ pub(crate) fn run(global: &GlobalArgs, command: &OfflineCommand) -> Result<ExitC
     let is_locked = |error: &anyhow::Error| {
         error.downcast_ref().map(einmal::StoreError::kind) == Some(einmal::StoreErrorKind::Locked)
     };
-    let online = match command {
-        OfflineCommand::Stats { .. } => "stats",
-        OfflineCommand::Show { .. } => "get",
-        OfflineCommand::Forget { .. } => "forget",
-        OfflineCommand::Force { .. } => "force",
-        _ => return result,
-    };
+    let Some(online) = online_equivalent(command) else { return result };
     match result {
         Err(error) if is_locked(&error) => {
             bail!("{error}, or ask that process with `einmal --store {} {online}`", directory.display())
         }
         result => result,
+    }
+}
+
+/// Returns the command that does the same through `--store`.
+const fn online_equivalent(command: &OfflineCommand) -> Option<&'static str> {
+    match command {
+        OfflineCommand::Stats { .. } => Some("stats"),
+        OfflineCommand::Show { .. } => Some("get"),
+        OfflineCommand::Forget { .. } => Some("forget"),
+        OfflineCommand::Force { .. } => Some("force"),
+        _ => None,
     }
 }
 

@@ -129,6 +129,14 @@ async fn offline_commands_inspect_export_import_and_reset_a_store() {
     assert!(expect_exit(0, &["stats", &round_trip]).contains("records        0"));
 }
 
+#[test]
+fn address_in_place_of_a_directory_gets_advice_that_works() {
+    let address = "postgres://app:secret@localhost/shop";
+    assert!(expect_exit(2, &["stats", address]).contains("`einmal --store ADDRESS stats`"));
+    let printed = expect_exit(2, &["import", address, "--from", "backup"]);
+    assert!(printed.contains("only on sled and fjall") && !printed.contains("secret"), "{printed}");
+}
+
 #[tokio::test]
 async fn damaged_or_locked_store_is_reported_and_left_unchanged() {
     let folder = tempfile::tempdir().unwrap();
