@@ -84,7 +84,8 @@ impl DurableRetries {
         self
     }
 
-    /// Limits the messages that wait in the store. At the limit, the consumer applies backpressure.
+    /// Limits the messages that wait in the store. At the limit, the consumer applies backpressure. Messages that
+    /// fail at the same time can exceed the limit, because each is checked before the others are stored.
     ///
     /// The default is a million messages, and a quarter of an embedded store's `max_bytes` or 1 GiB on other stores.
     /// A job queue has its own limit instead.
