@@ -4,8 +4,10 @@
 //! the privileges `SELECT`, `INSERT`, `UPDATE` and `DELETE` on the table.
 
 mod dialect;
+mod errors;
 mod pool;
 pub(crate) mod redact;
+mod stale;
 
 use self::pool::StepPool;
 

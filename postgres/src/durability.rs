@@ -3,7 +3,7 @@
 use crate::record::DEFERRED;
 
 /// An SQL expression for that level.
-pub(crate) const COMMIT_LEVEL: &str =
+pub const COMMIT_LEVEL: &str =
     "CASE current_setting('synchronous_commit') WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END";
 
 /// Returns an SQL expression for a statement that reads outcomes. If the column `flags` marks one as [`DEFERRED`], the

@@ -167,7 +167,7 @@ fn requires_tls(message: &str) -> bool {
 
 /// Classifies a handler's failed statement by what is at fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ErrorClass {
+pub enum ErrorClass {
     /// The message, which would fail the same way on every attempt.
     Message,
     /// The server or another transaction.
@@ -176,7 +176,9 @@ pub(crate) enum ErrorClass {
     Ambiguous,
 }
 
-pub(crate) fn error_class_of_sqlstate(state: &str) -> ErrorClass {
+/// Classifies the SQLSTATE of a handler's failed statement.
+#[must_use]
+pub fn error_class_of_sqlstate(state: &str) -> ErrorClass {
     match sqlstate_class(state) {
         SqlStateClass::Timeout | SqlStateClass::Invalid => ErrorClass::Message,
         SqlStateClass::Ambiguous | SqlStateClass::Corrupt => ErrorClass::Ambiguous,

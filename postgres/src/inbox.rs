@@ -34,7 +34,7 @@ use einmal::{
     TxAnswer,
 };
 
-use self::begin::{IS_WRITABLE, READ_ONLY, StaleStatements};
+use self::begin::{IS_WRITABLE, READ_ONLY};
 use self::errors::explain;
 use self::statements::TextStatements;
 use crate::begin::TimeLimits;
@@ -47,6 +47,7 @@ use crate::queue::attach::AttachArguments;
 use crate::queue::{PoolCheck, remedy};
 use crate::schema::QUEUE_VERSION;
 use crate::single_write::arguments::LockArguments;
+use crate::stale::StaleStatements;
 use crate::store::PostgresStore;
 
 pub use pool::{ClientError, TxPool};

@@ -127,6 +127,7 @@ mod session;
 mod settle;
 mod single_key;
 mod single_write;
+mod stale;
 mod steps;
 mod store;
 mod suspects;
@@ -137,7 +138,10 @@ mod vacuum;
 /// Items for Einmal's own crates. They are not part of the public API, and can change in any release.
 #[doc(hidden)]
 pub mod __private {
+    pub use crate::durability::COMMIT_LEVEL;
+    pub use crate::error::{ErrorClass, error_class_of_sqlstate};
     pub use crate::handler_error::redacted_text;
+    pub use crate::stale::{STALE_PLAN, StaleStatements, end_session, has_older_statements, may_be_stale};
 }
 
 pub use check::check;

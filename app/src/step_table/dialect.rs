@@ -1,18 +1,101 @@
-//! The SQL and the error codes of each database.
+//! The SQL of each database, and the reading of its results.
 //!
 //! An error or the step's function can end the transaction, and later statements then succeed outside of it. A savepoint
 //! detects that, because it ends with the transaction. On PostgreSQL, where savepoints are costly, a setting does.
+//!
+//! The function can also switch to a tenant's schema, so the statement that follows it names the schema of the table.
 
 use std::time::Duration;
 
 use einmal::StepRow;
+use einmal_postgres::__private::{COMMIT_LEVEL, has_older_statements};
 
 pub(super) const PROBE: &str = "SELECT id FROM einmal_step_results WHERE 1 = 0";
 pub(super) const SAVEPOINT: &str = "SAVEPOINT einmal_step";
 pub(super) const RELEASE: &str = "RELEASE SAVEPOINT einmal_step";
-/// MySQL has no settings that end with the transaction.
-pub(super) const RESTORE_MYSQL: &str = "SET autocommit = @einmal_autocommit, \
-    innodb_lock_wait_timeout = @einmal_lock_timeout, wait_timeout = @einmal_idle_timeout";
+/// Fails with this SQLSTATE if PostgreSQL has no open transaction.
+pub(super) const CHAINED_ROLLBACK: (&str, &str) = ("ROLLBACK AND CHAIN", "25P01");
+/// The first warnings are those of the failed statement, which may have rolled back by itself.
+pub(super) const MYSQL_ROLLBACK: &str = "SHOW WARNINGS; ROLLBACK; SHOW WARNINGS";
+/// Selects the settings of each file, including the attached ones.
+pub(super) const SQLITE_SETTINGS: &str = "SELECT name, synchronous, journal_mode, fullfsync \
+    FROM pragma_database_list, pragma_synchronous(name), pragma_journal_mode(name), pragma_fullfsync WHERE file <> ''";
+
+/// The rows that statements have returned, as text.
+pub(super) type Rows = Vec<Vec<String>>;
+
+/// Returns whether the result of [`MYSQL_ROLLBACK`] says that some writes remain.
+pub(super) fn has_incomplete_rollback(warnings: &Rows) -> bool {
+    warnings.iter().any(|warning| warning.get(1).is_some_and(|code| code == "1196"))
+}
+
+/// How to make a commit of SQLite durable, which must be done before `BEGIN`.
+#[derive(Default)]
+pub(super) struct SqliteSync {
+    pub(super) raise: String,
+    pub(super) restore: String,
+    pub(super) durability_problem: Option<&'static str>,
+}
+
+impl SqliteSync {
+    /// Takes the result of [`SQLITE_SETTINGS`].
+    pub(super) fn new(files: &Rows) -> Self {
+        let mut sync = Self::default();
+        for file in files {
+            let [name, level, journal, full_fsync] = file.as_slice() else { continue };
+            // Without a write-ahead log, FULL does not sync the removal of the journal, which is the commit.
+            let wanted = if journal == "wal" { "2" } else { "3" };
+            if level.as_str() < wanted {
+                sync.change(&format!("\"{}\".synchronous", name.replace('"', "\"\"")), level, wanted);
+            }
+            // There, a plain fsync leaves the data in the drive's cache.
+            if cfg!(target_os = "macos") && full_fsync == "0" {
+                sync.change("fullfsync", "0", "1");
+            }
+            if journal == "off" || journal == "memory" {
+                sync.durability_problem = Some("SQLite has no journal on disk; set `journal_mode` to WAL");
+            }
+        }
+        sync
+    }
+
+    fn change(&mut self, pragma: &str, from: &str, to: &str) {
+        self.raise += &format!("PRAGMA {pragma} = {to};");
+        self.restore += &format!("PRAGMA {pragma} = {from};");
+    }
+}
+
+/// The result of [`Dialect::lock`].
+pub(super) struct Locked {
+    pub(super) value: Vec<u8>,
+    /// The quoted schema of the table.
+    pub(super) schema: String,
+    pub(super) durability_problem: Option<&'static str>,
+    pub(super) has_stale_statements: bool,
+}
+
+impl Locked {
+    pub(super) fn new(mut rows: Rows) -> Self {
+        let mut columns = rows.pop().unwrap_or_default().into_iter();
+        let [hex, schema, setting, is_stale] = std::array::from_fn(|_| columns.next().unwrap_or_default());
+        let bytes =
+            hex.as_bytes().chunks(2).map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok());
+        let durability_problem = match setting.as_str() {
+            "redo" => Some("MySQL does not sync its commits; set `innodb_flush_log_at_trx_commit = 1`"),
+            "binlog" => {
+                Some("MySQL rolls back what its binary log lacks after a power loss; set `sync_binlog = 1`")
+            }
+            "fsync" => Some("PostgreSQL runs with `fsync = off`; turn it on"),
+            _ => None,
+        };
+        Self {
+            value: bytes.flatten().collect(),
+            schema,
+            durability_problem,
+            has_stale_statements: is_stale == "t",
+        }
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Dialect {
@@ -48,10 +131,11 @@ impl Dialect {
         }
     }
 
-    /// Returns the statements that insert or lock `row`. The last row of their results has its value.
+    /// Returns the statements that insert or lock `row`. Their result is a [`Locked`]. Prepared statements that are
+    /// older than `stale_age` count as stale.
     ///
     /// They have no parameters, so that they take one round trip. The user's own timeouts apply if they are shorter.
-    pub(super) fn lock(self, row: &StepRow) -> String {
+    pub(super) fn lock(self, row: &StepRow, stale_age: Option<Duration>) -> String {
         let id: String = row.id.chars().filter(char::is_ascii_hexdigit).collect();
         let digits = row.value.iter().flat_map(|byte| [byte >> 4, byte & 15]);
         let hex: String = digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect();
@@ -59,40 +143,65 @@ impl Dialect {
             "INSERT INTO einmal_step_results (id, keep_until, value) VALUES ('{id}', {}",
             row.keep_until
         );
-        let select = format!("SELECT value FROM einmal_step_results WHERE id = '{id}'");
+        let from = format!("FROM einmal_step_results WHERE id = '{id}'");
         let (lock, idle) = (seconds(row.lock_timeout), seconds(row.idle_timeout));
         match self {
-            Self::Sqlite => format!("{insert}, x'{hex}') ON CONFLICT (id) DO NOTHING; {SAVEPOINT}; {select}"),
+            Self::Sqlite => {
+                format!(
+                    "{insert}, x'{hex}') ON CONFLICT (id) DO NOTHING; {SAVEPOINT}; SELECT hex(value) {from}"
+                )
+            }
             // Without autocommit, the statements that follow an ignored deadlock can still be rolled back.
+            // The flush level 3 is MariaDB's, and needs no synced binary log.
             Self::MySql => format!(
                 "SET @einmal_autocommit = @@autocommit, @einmal_lock_timeout = @@innodb_lock_wait_timeout, \
                      @einmal_idle_timeout = @@wait_timeout; \
                  SET autocommit = 0, \
                      innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, {lock}) AS UNSIGNED), \
                      wait_timeout = CAST(LEAST(@@wait_timeout, {idle}) AS UNSIGNED); \
-                 {insert}, x'{hex}') ON DUPLICATE KEY UPDATE id = id; {SAVEPOINT}; {select} FOR UPDATE"
+                 {insert}, x'{hex}') ON DUPLICATE KEY UPDATE id = id; {SAVEPOINT}; \
+                 SELECT HEX(value), CONCAT('`', REPLACE(DATABASE(), '`', '``'), '`'), CASE \
+                     WHEN @@innodb_flush_log_at_trx_commit IN (0, 2) THEN 'redo' \
+                     WHEN @@innodb_flush_log_at_trx_commit = 1 AND @@log_bin AND @@sync_binlog <> 1 THEN 'binlog' END \
+                 {from} FOR UPDATE"
             ),
-            // sqlx reads only the hex format, which `bytea_output` can change.
             Self::Postgres => format!(
-                "SET LOCAL einmal.step = 'open'; \
+                "SELECT set_config('einmal.step', 'open', true), \
+                     set_config('einmal.search_path', current_setting('search_path'), true); \
                  SELECT set_config(name, limited, true) \
                  FROM (VALUES ('lock_timeout', '{lock}s'), ('idle_in_transaction_session_timeout', '{idle}s')) \
                      AS timeouts (name, limited) \
                  WHERE current_setting(name)::interval NOT BETWEEN '1ms' AND limited::interval; \
                  {insert}, decode('{hex}', 'hex')) ON CONFLICT (id) DO UPDATE SET id = excluded.id \
-                 RETURNING chr(92) || 'x' || encode(value, 'hex')"
+                 RETURNING encode(value, 'hex'), \
+                     (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = 'einmal_step_results'::regclass), \
+                     CASE current_setting('fsync') WHEN 'off' THEN 'fsync' END, {}",
+                stale_age.map_or_else(|| "false".to_owned(), |age| has_older_statements(age.as_micros()))
             ),
         }
     }
 
-    /// The value is a parameter, because sqlx and servers log the text of statements.
-    pub(super) const fn update(self) -> &'static str {
+    /// Returns the statement that saves the result. The value is a parameter, because sqlx and servers log the text of
+    /// statements.
+    pub(super) fn update(self, schema: &str) -> String {
         match self {
-            Self::Postgres => {
-                "UPDATE einmal_step_results SET value = $1, keep_until = $2 \
-                 WHERE id = $3 AND current_setting('einmal.step', true) = 'open' RETURNING id"
+            Self::Sqlite => {
+                "UPDATE einmal_step_results SET value = ?, keep_until = ? WHERE id = ?".to_owned()
             }
-            _ => "UPDATE einmal_step_results SET value = ?, keep_until = ? WHERE id = ?",
+            Self::MySql => {
+                format!("UPDATE {schema}.einmal_step_results SET value = ?, keep_until = ? WHERE id = ?")
+            }
+            // The session gets its search path back, or its next step would miss the table. Deferred triggers still see
+            // the function's.
+            Self::Postgres => format!(
+                "UPDATE {schema}.einmal_step_results SET value = $1, keep_until = $2 \
+                 WHERE id = $3 AND current_setting('einmal.step', true) = 'open' \
+                 RETURNING set_config('synchronous_commit', {COMMIT_LEVEL}, true), ( \
+                     SELECT set_config('search_path', own, false) || set_config('search_path', changed, true) \
+                     FROM (SELECT current_setting('einmal.search_path'), current_setting('search_path') OFFSET 0) \
+                         AS paths (own, changed) \
+                     WHERE own <> changed)"
+            ),
         }
     }
 
@@ -109,37 +218,15 @@ impl Dialect {
             }
         }
     }
+}
 
-    /// Returns whether a server's error with this `code` and `text` says nothing about the message.
-    pub(super) fn is_transient(self, code: &str, text: &str) -> bool {
-        match self {
-            // BUSY, LOCKED, NOMEM, READONLY, IOERR, FULL, CANTOPEN and PROTOCOL, with their extended codes.
-            Self::Sqlite => code.parse::<u32>().is_ok_and(|code| matches!(code & 255, 5..=8 | 10 | 13..=15)),
-            // Most errors share one SQLSTATE, and only the text has their number.
-            Self::MySql => matches!(
-                text.split([' ', ':']).next().and_then(|number| number.parse::<u16>().ok()),
-                Some(
-                    1020 | 1205 | 1213 | 1412 | 3101 | 3572 // Conflicts and lock timeouts.
-                    | 1021 | 1040 | 1041 | 1114 | 1203 // Exhausted resources.
-                    | 1047 | 1053 | 1152 | 1158
-                        ..=1161 | 1317 | 1927 | 2006 | 2013 | 4031 // Shutdowns and disconnects.
-                    | 1290 | 1792 | 1836 // A read-only server, as after a failover.
-                )
-            ),
-            // The same four groups.
-            Self::Postgres => ["40001", "40P01", "55P03", "53100", "53300", "080", "25P03", "57P", "25006"]
-                .iter()
-                .any(|prefix| code.starts_with(prefix)),
-        }
-    }
-
-    pub(super) fn is_missing_table(self, code: &str, text: &str) -> bool {
-        match self {
-            Self::Sqlite => text.contains("no such table"),
-            Self::MySql => code == "42S02",
-            Self::Postgres => code == "42P01",
-        }
-    }
+/// Returns the statements that undo the settings of [`Dialect::lock`], because MySQL has none that end with the
+/// transaction. They also return to `schema`, or the connection's next step would miss the table.
+pub(super) fn restore_mysql(schema: &str) -> String {
+    format!(
+        "SET autocommit = @einmal_autocommit, innodb_lock_wait_timeout = @einmal_lock_timeout, \
+         wait_timeout = @einmal_idle_timeout; USE {schema}"
+    )
 }
 
 /// Rounds up to whole seconds, within the range that every server accepts.

@@ -1,7 +1,7 @@
 //! Implements [`StepDatabase`] for the pools of each version of sqlx.
 //!
 //! A step holds its connection instead of a `sqlx::Transaction`, which would return the connection to the pool with
-//! MySQL's changed settings, or in the middle of a statement that hangs.
+//! changed settings, or in the middle of a statement that hangs.
 //!
 //! Invariant: A connection returns to its pool without a transaction, and with its own settings.
 //! Tested by `connection_returns_to_the_pool_unchanged`.
@@ -11,15 +11,6 @@ use einmal::{Failure, StepDatabase};
 use futures_util::future::BoxFuture;
 
 use super::dialect::Dialect;
-
-const MISSING_TABLE: &str = "the table `einmal_step_results` does not exist: call `einmal_app::step_table::create`, or \
-    add the SQL in that module to your migrations";
-const ENDED_EARLY: &str =
-    "its transaction has already ended, because its function committed or ignored an error";
-
-fn may_have_written() -> Failure {
-    Failure::park(format!("{ENDED_EARLY}; undo the writes that it has left before you redrive"))
-}
 
 /// The marker that lets this crate implement [`StepDatabase`] for sqlx's types.
 #[derive(Debug)]
@@ -57,24 +48,28 @@ macro_rules! implement {
         use std::ops::{Deref, DerefMut};
 
         use einmal::StepRow;
+        use einmal_postgres::__private::{STALE_PLAN, end_session, has_older_statements};
+        use scopeguard::ScopeGuard;
         use $manager;
         use $sqlx::database::HasStatementCache;
         use $sqlx::error::DatabaseError;
         use $sqlx::pool::PoolConnection;
         use $sqlx::{ColumnIndex, Connection, Database, Decode, Encode, Error, Executor, IntoArguments, Pool, Row, Type};
 
-        use super::super::dialect::{PROBE, RELEASE, RESTORE_MYSQL, SAVEPOINT};
+        use super::super::dialect::{self, Locked, PROBE, RELEASE, Rows, SAVEPOINT, SqliteSync};
+        use super::super::errors::{self, Cause, EndedEarly, ServerError};
+        use super::super::stale;
         use super::*;
 
         /// A driver of sqlx. This trait states the bounds on its types once.
         pub trait Driver: Database + HasStatementCache {
-            /// Runs statements without parameters, and returns the bytes in their last row, if there is one.
-            fn run<'a>(connection: &'a mut Self::Connection, sql: &'a str) -> BoxFuture<'a, Result<Vec<u8>, Error>>;
+            /// Runs statements without parameters.
+            fn run<'a>(connection: &'a mut Self::Connection, sql: &'a str) -> BoxFuture<'a, Result<Rows, Error>>;
 
             /// Runs a statement whose parameters are the columns of `row`.
             fn update<'a>(
                 connection: &'a mut Self::Connection,
-                sql: &'static str,
+                sql: &'a str,
                 row: StepRow,
             ) -> BoxFuture<'a, Result<Vec<Self::Row>, Error>>;
         }
@@ -82,92 +77,151 @@ macro_rules! implement {
         impl<DB: Database + HasStatementCache> Driver for DB
         where
             for<'c> &'c mut DB::Connection: Executor<'c, Database = DB>,
-            Vec<u8>: Type<DB> + for<'q> Encode<'q, DB> + for<'r> Decode<'r, DB>,
-            String: Type<DB> + for<'q> Encode<'q, DB>,
+            Vec<u8>: Type<DB> + for<'q> Encode<'q, DB>,
+            String: Type<DB> + for<'q> Encode<'q, DB> + for<'r> Decode<'r, DB>,
             i64: Type<DB> + for<'q> Encode<'q, DB>,
             usize: ColumnIndex<DB::Row>,
             $($arguments)+
         {
-            fn run<'a>(connection: &'a mut DB::Connection, sql: &'a str) -> BoxFuture<'a, Result<Vec<u8>, Error>> {
+            fn run<'a>(connection: &'a mut DB::Connection, sql: &'a str) -> BoxFuture<'a, Result<Rows, Error>> {
                 let rows = connection.fetch_all($raw(sql));
-                Box::pin(async move { rows.await?.last().map_or(Ok(Vec::new()), |row| row.try_get_unchecked(0)) })
+                let text = |row: &DB::Row, index: usize| {
+                    row.try_get_unchecked::<Option<String>, _>(index).ok().flatten().unwrap_or_default()
+                };
+                Box::pin(async move {
+                    Ok(rows.await?.iter().map(|row| (0..row.len()).map(|index| text(row, index)).collect()).collect())
+                })
             }
 
             fn update<'a>(
                 connection: &'a mut DB::Connection,
-                sql: &'static str,
+                sql: &'a str,
                 row: StepRow,
             ) -> BoxFuture<'a, Result<Vec<DB::Row>, Error>> {
-                connection.fetch_all($sqlx::query::<DB>(sql).bind(row.value).bind(row.keep_until).bind(row.id))
+                connection.fetch_all($sqlx::query::<DB>($raw(sql)).bind(row.value).bind(row.keep_until).bind(row.id))
             }
+        }
+
+        #[derive(Debug)]
+        struct Session<DB: Driver> {
+            connection: PoolConnection<DB>,
+            /// The statements that give the connection its own settings back.
+            restore: String,
         }
 
         /// A connection with an open transaction.
         #[derive(Debug)]
         pub struct Tx<DB: Driver> {
-            connection: scopeguard::ScopeGuard<PoolConnection<DB>, fn(PoolConnection<DB>)>,
+            session: ScopeGuard<Session<DB>, fn(Session<DB>)>,
             dialect: Dialect,
+            schema: String,
             has_inserted: bool,
+            durability_problem: Option<&'static str>,
         }
 
         impl<DB: Driver> Deref for Tx<DB> {
             type Target = DB::Connection;
 
             fn deref(&self) -> &DB::Connection {
-                &self.connection
+                &self.session.connection
             }
         }
 
         impl<DB: Driver> DerefMut for Tx<DB> {
             fn deref_mut(&mut self) -> &mut DB::Connection {
-                &mut self.connection
+                &mut self.session.connection
             }
         }
 
         impl<DB: Driver> Tx<DB> {
-            fn new(connection: PoolConnection<DB>, dialect: Dialect, on_drop: fn(PoolConnection<DB>)) -> Self {
-                Self { connection: scopeguard::guard(connection, on_drop), dialect, has_inserted: false }
+            fn new(session: Session<DB>, dialect: Dialect, on_drop: fn(Session<DB>)) -> Self {
+                let session = scopeguard::guard(session, on_drop);
+                Self { session, dialect, schema: String::new(), has_inserted: false, durability_problem: None }
             }
 
-            fn close(connection: PoolConnection<DB>) {
-                drop(connection.detach());
+            fn close(session: Session<DB>) {
+                drop(session.connection.detach());
             }
 
-            fn roll_back_sqlite(connection: PoolConnection<DB>) {
-                let tx = Self::new(connection, Dialect::Sqlite, Self::close);
+            fn roll_back_sqlite(session: Session<DB>) {
+                let tx = Self::new(session, Dialect::Sqlite, Self::close);
                 if let Ok(runtime) = tokio::runtime::Handle::try_current() {
                     runtime.spawn(tx.rollback());
                 }
             }
 
             async fn begin(pool: Pool<DB>, dialect: Dialect, row: StepRow) -> Result<(Self, Vec<u8>), Failure> {
-                let on_drop = if dialect == Dialect::Sqlite { Self::roll_back_sqlite } else { Self::close };
-                let mut tx = Self::new(pool.acquire().await?, dialect, Self::close);
+                loop {
+                    let mut tx = Self::open(&pool, dialect).await?;
+                    let sql = dialect.lock(&row, stale::min_age(id(&pool)));
+                    let locked = Locked::new(DB::run(&mut tx, &sql).await.map_err(|error| {
+                        let is_missing = server_error(&error).is_some_and(|error| error.is_missing_table(dialect));
+                        if is_missing { Failure::unavailable(errors::MISSING_TABLE) } else { error.into() }
+                    })?);
+                    if locked.has_stale_statements && !tx.clear_stale_statements(&pool).await? {
+                        end_session(tx, |tx, sql| Box::pin(async move { DB::run(tx, sql).await.is_ok() })).await;
+                        continue;
+                    }
+                    if dialect == Dialect::MySql {
+                        tx.session.restore = dialect::restore_mysql(&locked.schema);
+                    }
+                    tx.durability_problem = tx.durability_problem.or(locked.durability_problem);
+                    (tx.schema, tx.has_inserted) = (locked.schema, locked.value == row.value);
+                    return Ok((tx, locked.value));
+                }
+            }
+
+            async fn open(pool: &Pool<DB>, dialect: Dialect) -> Result<Self, Error> {
+                let session = Session { connection: pool.acquire().await?, restore: String::new() };
+                let mut tx = Self::new(session, dialect, Self::close);
+                if dialect == Dialect::Sqlite && let Err(error) = tx.make_sqlite_durable().await {
+                    tx.release().await;
+                    return Err(error);
+                }
                 // sqlx must know of the transaction, so that a nested one becomes a savepoint.
                 std::mem::forget(Connection::begin(&mut *tx).await?);
-                let mut tx = Self::new(scopeguard::ScopeGuard::into_inner(tx.connection), dialect, on_drop);
-                let value = DB::run(&mut tx, &dialect.lock(&row)).await.map_err(|error| {
-                    let is_missing = check(&error, dialect, Dialect::is_missing_table);
-                    if is_missing { Failure::unavailable(MISSING_TABLE) } else { error.into() }
-                })?;
-                tx.has_inserted = value == row.value;
-                Ok((tx, value))
+                if dialect == Dialect::Sqlite {
+                    tx.session = scopeguard::guard(ScopeGuard::into_inner(tx.session), Self::roll_back_sqlite);
+                }
+                Ok(tx)
+            }
+
+            async fn make_sqlite_durable(&mut self) -> Result<(), Error> {
+                let sync = SqliteSync::new(&DB::run(self, dialect::SQLITE_SETTINGS).await?);
+                (self.session.restore, self.durability_problem) = (sync.restore, sync.durability_problem);
+                if !sync.raise.is_empty() {
+                    DB::run(self, &sync.raise).await?;
+                }
+                Ok(())
+            }
+
+            /// Returns `false` if stale statements remain in the server's session.
+            async fn clear_stale_statements(&mut self, pool: &Pool<DB>) -> Result<bool, Error> {
+                self.clear_cached_statements().await?;
+                let Some(age) = stale::min_age(id(pool)) else { return Ok(true) };
+                let check = format!("DISCARD PLANS; SELECT 1 WHERE {}", has_older_statements(age.as_micros()));
+                Ok(DB::run(self, &check).await?.is_empty())
             }
 
             async fn commit(mut self, row: StepRow) -> Result<(), Failure> {
                 let dialect = self.dialect;
                 if dialect != Dialect::Postgres && let Err(error) = DB::run(&mut self, RELEASE).await {
-                    return Err(if is_transient(&error, dialect) {
-                        error.into()
-                    } else if dialect == Dialect::MySql && self.has_inserted {
-                        // If it was a commit rather than a deadlock, the next attempt finds the row without a result.
-                        Failure::unavailable(ENDED_EARLY)
-                    } else {
-                        may_have_written()
-                    });
+                    if cause(&error, dialect) != Cause::Message {
+                        return Err(error.into());
+                    }
+                    if dialect == Dialect::Sqlite || !self.has_inserted {
+                        return Err(errors::may_have_written());
+                    }
+                    // If it was a commit rather than a rollback, the next attempt finds the row without a result.
+                    return self.rollback().await.and(Err(EndedEarly.into()));
                 }
-                if DB::update(&mut self, dialect.update(), row).await?.is_empty() && dialect == Dialect::Postgres {
-                    return Err(may_have_written());
+                let update = dialect.update(&self.schema);
+                let updated = DB::update(&mut self, &update, row).await.map_err(|error| {
+                    let is_denied = server_error(&error).is_some_and(|error| error.code == "42501");
+                    if is_denied { Failure::retry(errors::CHANGED_ROLE) } else { error.into() }
+                })?;
+                if updated.is_empty() && dialect == Dialect::Postgres {
+                    return Err(errors::may_have_written());
                 }
                 DB::TransactionManager::commit(&mut *self).await?;
                 self.release().await;
@@ -175,37 +229,59 @@ macro_rules! implement {
             }
 
             async fn rollback(mut self) -> Result<(), Failure> {
-                if self.dialect == Dialect::Sqlite {
+                match self.dialect {
                     // If SQLite has rolled back by itself, this begins a transaction for sqlx to end.
-                    DB::run(&mut self, SAVEPOINT).await?;
+                    Dialect::Sqlite => drop(DB::run(&mut self, SAVEPOINT).await?),
+                    Dialect::MySql => {
+                        if dialect::has_incomplete_rollback(&DB::run(&mut self, dialect::MYSQL_ROLLBACK).await?) {
+                            return Err(errors::incomplete_rollback());
+                        }
+                    }
+                    Dialect::Postgres => {
+                        let (sql, no_transaction) = dialect::CHAINED_ROLLBACK;
+                        DB::run(&mut self, sql).await.map_err(|error| {
+                            let has_ended = server_error(&error).is_some_and(|error| error.code == no_transaction);
+                            if has_ended { errors::may_have_written() } else { error.into() }
+                        })?;
+                        // After a migration, a prepared statement can fail for as long as it is cached.
+                        self.clear_cached_statements().await?;
+                    }
                 }
                 DB::TransactionManager::rollback(&mut *self).await?;
-                if self.dialect == Dialect::Postgres {
-                    // After a migration, a prepared statement can fail for as long as it is cached.
-                    self.clear_cached_statements().await?;
-                }
                 self.release().await;
                 Ok(())
             }
 
             async fn release(mut self) {
-                if self.dialect != Dialect::MySql || DB::run(&mut self, RESTORE_MYSQL).await.is_ok() {
-                    drop(scopeguard::ScopeGuard::into_inner(self.connection));
+                let restore = self.session.restore.clone();
+                if restore.is_empty() || DB::run(&mut self, &restore).await.is_ok() {
+                    drop(ScopeGuard::into_inner(self.session));
                 }
             }
         }
 
-        /// Applies `test` to the server's error, which is the `source` of a `sqlx::Error`.
-        fn check(error: &(dyn std::error::Error + 'static), dialect: Dialect, test: fn(Dialect, &str, &str) -> bool) -> bool {
-            let error = error.source().and_then(|source| source.downcast_ref::<Box<dyn DatabaseError>>());
-            error.is_some_and(|error| test(dialect, &error.code().unwrap_or_default(), &error.to_string()))
+        /// Returns a number that a pool shares only with its clones.
+        fn id<DB: Database>(pool: &Pool<DB>) -> usize {
+            std::ptr::from_ref(pool.options()).addr()
         }
 
-        fn is_transient(error: &(dyn std::error::Error + 'static), dialect: Dialect) -> bool {
-            matches!(
-                error.downcast_ref(),
-                Some(Error::Io(_) | Error::Tls(_) | Error::PoolTimedOut | Error::PoolClosed | Error::WorkerCrashed)
-            ) || check(error, dialect, Dialect::is_transient)
+        /// Returns the server's error, which is the `source` of a `sqlx::Error`.
+        fn server_error(error: &(dyn std::error::Error + 'static)) -> Option<ServerError> {
+            let error = error.source()?.downcast_ref::<Box<dyn DatabaseError>>()?;
+            Some(ServerError { code: error.code().unwrap_or_default().into_owned(), text: error.to_string() })
+        }
+
+        fn cause(error: &(dyn std::error::Error + 'static), dialect: Dialect) -> Cause {
+            match (error.downcast_ref(), server_error(error)) {
+                (_, Some(reported)) => reported.cause(dialect),
+                (Some(Error::PoolClosed), _) => Cause::Server,
+                (Some(Error::PoolTimedOut), _) => Cause::POOL,
+                (Some(Error::Io(_) | Error::Tls(_) | Error::WorkerCrashed), _) => Cause::CONNECTION,
+                _ if error.is::<EndedEarly>() => Cause::ENDED_EARLY,
+                // The function may have turned the error into text.
+                _ if dialect == Dialect::Postgres && error.to_string().contains(STALE_PLAN) => Cause::STALE,
+                _ => Cause::Message,
+            }
         }
 
         #[async_trait]
@@ -231,7 +307,19 @@ macro_rules! implement {
             }
 
             fn is_transient(&self, error: &(dyn std::error::Error + 'static)) -> bool {
-                Dialect::from_name(DB::NAME).is_ok_and(|dialect| is_transient(error, dialect))
+                Dialect::from_name(DB::NAME).is_ok_and(|dialect| cause(error, dialect) != Cause::Message)
+            }
+
+            fn __private_diagnose(&self, error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
+                let cause = cause(error, Dialect::from_name(DB::NAME).ok()?);
+                if cause == Cause::STALE {
+                    stale::report(id(self));
+                }
+                if let Cause::Ambiguous(advice) = cause { Some(advice) } else { None }
+            }
+
+            fn __private_durability(&self, tx: &Tx<DB>) -> Option<(usize, Option<&'static str>)> {
+                Some((id(self), tx.durability_problem))
             }
         }
 

@@ -53,6 +53,7 @@ kinds! {
         Rewind = "rewind",
         UnattendedMessages = "unattended messages",
         AttemptsExhausted = "attempts exhausted",
+        StepDurability = "step durability",
 
         // Any store
         Store = "store",

@@ -4,6 +4,7 @@
 //! - `tracked_store` routes claims through that table.
 //! - `maintenance` purges expired records, as fast as `pacing` says.
 //! - `step_sweep` removes the steps that no message needs any more.
+//! - `step_durability` reports a database of transactional steps that can lose commits.
 //! - `forecast` warns hours before the store is full.
 //! - `growth` records the rate of new IDs, from which `projection` derives the steady size days ahead.
 //! - `writes` tracks outcomes that are not stored yet.
@@ -18,6 +19,7 @@ mod maintenance;
 pub(crate) mod origins;
 mod pacing;
 pub(crate) mod projection;
+mod step_durability;
 pub(crate) mod step_sweep;
 mod tracked_store;
 pub(crate) mod writes;
@@ -27,6 +29,7 @@ use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::Notify;
 
@@ -63,6 +66,7 @@ struct State {
     dead_letter_filter: std::sync::OnceLock<step_sweep::DeadLetterFilter>,
     writes: Arc<writes::PendingWrites>,
     health: HealthCell,
+    step_durability: step_durability::StepDurability,
     origins: Registry,
     originals: AssertUnwindSafe<super::originals::Cache>,
     arrivals: Mutex<HashMap<QueueName, Arc<Notify>>>,
@@ -102,6 +106,11 @@ impl LocalState {
     #[doc(hidden)]
     pub fn ignore_downtime(&self) {
         self.timeline().into_iter().for_each(Timeline::ignore_downtime);
+    }
+
+    /// Reports or clears the `problem` that a transactional step has found in its `database`.
+    pub(crate) fn report_step_durability(&self, database: usize, problem: Option<&str>, now: Duration) {
+        self.0.step_durability.update(&self.0.health, database, problem, now);
     }
 
     /// Returns `None` unless the store is embedded.

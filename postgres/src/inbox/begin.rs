@@ -3,8 +3,7 @@
 //! The pool knows nothing of switchovers or schema changes, and would keep handing out the same unusable connection.
 //! So the statement that sets the timeouts also checks the connection, and an unusable one is replaced.
 
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, LazyLock};
 
 use einmal::{StoreError, StoreErrorKind};
 use tokio::time::Instant;
@@ -17,6 +16,7 @@ use crate::begin::TimeLimits;
 use crate::error::error_chain;
 use crate::server::{IDENTITY, timeout_millis};
 use crate::single_write::sql::{NOT_OPEN, needs_claim};
+use crate::stale::{end_session, has_older_statements};
 
 pub(super) const READ_ONLY: &str = "the pool's transactions are read-only: check that its address leads to the primary, \
     and its default_transaction_read_only";
@@ -38,12 +38,10 @@ pub(super) static SET_LIMITS: LazyLock<String> = LazyLock::new(|| {
             set_config('einmal.default_read_only', current_setting('default_transaction_read_only'), true)
         FROM (SELECT {}, {} OFFSET 0) own (idle, statement)
         WHERE current_setting('transaction_read_only') = 'off' AND {IDENTITY} = $5
-            AND CASE WHEN $6::text::int8 < 0 THEN true ELSE NOT EXISTS (
-                SELECT FROM pg_prepared_statements
-                WHERE NOT from_sql AND prepare_time < clock_timestamp() - $6::text::int8 * interval '1 microsecond'
-            ) END",
+            AND CASE WHEN $6::text::int8 < 0 THEN true ELSE NOT {} END",
         timeout_millis("idle_in_transaction_session_timeout"),
         timeout_millis("statement_timeout"),
+        has_older_statements("$6::text::int8"),
     )
 });
 
@@ -66,26 +64,6 @@ const RESUME_TIMEOUTS: &str =
 
 const IS_OLDER_SESSION: &str = "SELECT 1 FROM pg_stat_activity
     WHERE pid = pg_backend_pid() AND backend_start < clock_timestamp() - $1::text::int8 * interval '1 microsecond'";
-
-/// The last time that a handler hit an error that a stale prepared statement can cause.
-#[derive(Debug, Default)]
-pub(super) struct StaleStatements(Mutex<Option<Instant>>);
-
-impl StaleStatements {
-    /// How long connections are checked after such an error, because the check has a cost. A connection that stays
-    /// unused for longer only causes one more error.
-    const CHECKED_FOR: Duration = Duration::from_secs(600);
-
-    pub(super) fn report(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-    }
-
-    /// Returns the age above which a prepared statement may be stale, or `None` if there was no recent error.
-    fn min_age(&self) -> Option<Duration> {
-        let reported = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        reported.map(|at| at.elapsed()).filter(|age| *age < Self::CHECKED_FOR)
-    }
-}
 
 pub(super) fn pause_timeouts<P: TxPool>(tx: &mut P::Tx) {
     P::pause_until_next_use(tx, PAUSE_TIMEOUTS, RESUME_TIMEOUTS);
@@ -220,7 +198,7 @@ impl<P: TxPool> Inbox<P> {
         }
         let is_old =
             selects_row::<P>(&mut tx, IS_OLDER_SESSION, &[started.elapsed().as_micros().to_string()]).await?;
-        close::<P>(tx).await;
+        end_session(tx, |tx, sql| Box::pin(async move { P::execute(tx, sql, &[]).await.is_ok() })).await;
         // Even a new connection is unusable, so opening another one would not help.
         if let Some(reason) = wrong_server.filter(|_| !is_old) {
             // The store, and not the pool, may be the one that is still connected to the old primary.
@@ -272,18 +250,6 @@ impl<P: TxPool> Inbox<P> {
 /// Returns a query that selects a row if the connection leads to the server `$1`.
 pub(super) fn is_server() -> String {
     format!("SELECT 1 WHERE {IDENTITY} = $1")
-}
-
-/// Closes the transaction's connection, so that the pool opens a new one. A 1 ms idle timeout makes the server end
-/// the session, which unlike `pg_terminate_backend` needs no privilege. Closing it from the client is impossible with
-/// sqlx, and behind a pooler would leave the server's session open.
-async fn close<P: TxPool>(mut tx: P::Tx) {
-    for _ in 0..10 {
-        if P::execute(&mut tx, "SET LOCAL idle_in_transaction_session_timeout = 1", &[]).await.is_err() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
 }
 
 async fn selects_row<P: TxPool>(tx: &mut P::Tx, sql: &str, params: &[String]) -> Result<bool, String> {

@@ -8,11 +8,8 @@ use tokio_postgres::error::SqlState;
 use super::{ClientError, Inbox, TxPool};
 use crate::error::{ErrorClass, IDLE_REMEDY, error_chain, error_class_of_sqlstate};
 use crate::handler_error::{PROBE_TIMEOUT, as_sqlx_error, causes, find, join_messages, without_quotations};
+use crate::stale::{STALE_PLAN, may_be_stale};
 
-/// The SQLSTATEs that a prepared statement can cause if it predates a change to a table or type, or if the session
-/// has lost it.
-const MAY_BE_STALE: [&str; 5] = ["0A000", "26000", "42804", "42P05", "XX000"];
-const STALE_PLAN: &str = "cached plan must not change result type";
 pub(super) const POOL_REMEDY: &str = "each running handler holds one connection, so a handler that also uses the pool \
     can find none free: use its transaction instead, make the pool larger than the combined `concurrency`, or use \
     `Service::builder`, which leaves connections free";
@@ -77,7 +74,7 @@ impl<P: TxPool> Inbox<P> {
                 return StoreError::conflict(text);
             }
             ClientError::Server { state, .. } => {
-                if MAY_BE_STALE.contains(&state.as_str()) {
+                if may_be_stale(state) {
                     self.stale.report();
                 }
                 error_class_of_sqlstate(state)

@@ -18,6 +18,7 @@ pub enum Fault {
     ReplyIsLost,
     ReplyHangs,
     PurgeFails,
+    RollbackFails,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,7 +120,7 @@ impl StepDatabase for MemoryDatabase {
         if self.has(Flaw::CommitsOnRollback) {
             self.state().ledger.append(&mut tx.writes);
         }
-        Ok(())
+        Ok(self.pass(&[Fault::RollbackFails]).await?)
     }
 
     async fn purge(&self, tx: &mut Self::Tx, before: i64, limit: u32) -> Result<(), Failure> {

@@ -77,7 +77,9 @@ impl<'a> Call<'a> {
             } else if IN_TRANSACTION.try_get().is_ok() {
                 "can't run inside a transactional step, whose rollback it would survive: run it before or after that step"
             } else if run.is_rebuilding {
-                "would repeat its effect in a rebuild: skip it if `Context::is_rebuilding` is true"
+                "would repeat its effect in a rebuild: skip it if `Context::is_rebuilding` is true. If it writes the \
+                 projection, make those writes instead in a transaction of your own that also inserts the message ID \
+                 under a unique key, as the guide \"Rebuilding a projection\" shows. Then redrive the message"
             } else if run.calls.contains_key(name) {
                 "has a name that was already used in this attempt: in a loop, add the item's ID to the name"
             } else {
@@ -163,6 +165,11 @@ impl<'a> Call<'a> {
     /// Returns what an interrupted step has stored with its start.
     pub(super) fn stored_start(&self) -> Option<Bytes> {
         self.entry.as_ref().filter(|_| self.was_interrupted()).map(|entry| entry.result.clone())
+    }
+
+    /// Returns what is stored with the step's state.
+    pub(super) fn stored(&self) -> &[u8] {
+        self.entry.as_ref().map_or(&[], |entry| &entry.result)
     }
 
     /// Returns the argument for the user's function, if that may still start.

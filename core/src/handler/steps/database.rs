@@ -59,16 +59,30 @@ pub trait StepDatabase<Marker = ()>: Send + Sync {
     async fn purge(&self, tx: &mut Self::Tx, before: i64, limit: u32) -> Result<(), Failure>;
 
     /// Returns whether `error` means an outage, a deadlock or a lock timeout, which don't count as attempts. It is
-    /// called for each cause of an error of the step's function or of `commit`.
+    /// called for each cause of an error of the step's function or of `commit`. A message that causes such an error
+    /// itself is retried like one whose dependency is [unavailable](Failure::unavailable).
     fn is_transient(&self, error: &(dyn Error + 'static)) -> bool;
 
     /// Rolls back. The default drops `tx`.
     ///
     /// # Errors
-    /// When the connection is broken. An error of the step's function then does not count as an attempt.
+    /// When the connection is broken. Unless it is transient, the error of the step's function then counts as an attempt
+    /// from its second occurrence. Return [`Failure::park`] if the rollback has left writes behind.
     async fn rollback(&self, tx: Self::Tx) -> Result<(), Failure> {
         drop(tx);
         Ok(())
+    }
+
+    /// For `einmal-app`: if a message can also cause this transient `error` itself, returns how.
+    #[doc(hidden)]
+    fn __private_diagnose(&self, _error: &(dyn Error + 'static)) -> Option<&'static str> {
+        None
+    }
+
+    /// For `einmal-app`: returns an ID of this database, and the setting that lets it lose the commit of `tx`, if any.
+    #[doc(hidden)]
+    fn __private_durability(&self, _tx: &Self::Tx) -> Option<(usize, Option<&'static str>)> {
+        None
     }
 }
 
@@ -137,7 +151,8 @@ impl Steps {
     ///
     /// # Errors
     /// See [`run`](Self::run). An outage or a deadlock of the database makes the message
-    /// [wait](Failure::unavailable) without counting an attempt, even if the handler drops the error.
+    /// [wait](Failure::unavailable) without counting an attempt, even if the handler drops the error. An error that the
+    /// message may have caused itself, such as a broken connection, counts from its second occurrence.
     ///
     /// # Cancel safety
     /// Dropping the future rolls the transaction back, unless its commit was already sent.
@@ -208,5 +223,13 @@ impl<M: 'static, Tx: DerefMut + Send + 'static> Session for Typed<'_, M, Tx> {
 
     fn is_transient(&self, error: &(dyn Error + 'static)) -> bool {
         self.database.is_transient(error)
+    }
+
+    fn diagnose(&self, error: &(dyn Error + 'static)) -> Option<&'static str> {
+        self.database.__private_diagnose(error)
+    }
+
+    fn durability(&self) -> Option<(usize, Option<&'static str>)> {
+        self.database.__private_durability(&self.tx.as_ref()?.0)
     }
 }

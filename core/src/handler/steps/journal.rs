@@ -78,6 +78,8 @@ pub(super) enum Fault {
     Store(StoreError),
     /// The database of a transactional step is unavailable.
     Database(String),
+    /// That database has again failed in a way that the message can cause, which counts as an attempt.
+    Recurring(String),
 }
 
 impl Fault {
@@ -86,6 +88,7 @@ impl Fault {
             Self::Park(reason) => Failure::park(reason.as_str()),
             Self::Store(error) => error.clone().into(),
             Self::Database(cause) => Failure::unavailable(cause.as_str()),
+            Self::Recurring(cause) => Failure::retry(cause.as_str()),
         }
     }
 }
@@ -256,12 +259,14 @@ impl Steps {
         self.journal().lock().run.is_in_tx = false;
     }
 
-    /// For adapters: returns the error if the store has failed in this run, or a `Misuse` if a rule was broken.
+    /// For adapters: returns the error if the store has failed in this run, or a `Misuse` if the handler is at fault.
     #[doc(hidden)]
     #[must_use]
     pub fn fault(&self) -> Option<StoreError> {
         self.journal().lock().run.fault.as_deref().map(|fault| match fault {
-            Fault::Park(reason) => StoreError::new(StoreErrorKind::Misuse, reason.clone()).without_advice(),
+            Fault::Park(reason) | Fault::Recurring(reason) => {
+                StoreError::new(StoreErrorKind::Misuse, reason.clone()).without_advice()
+            }
             Fault::Store(error) => error.clone(),
             Fault::Database(cause) => {
                 StoreError::new(StoreErrorKind::Unavailable, cause.clone()).without_advice()

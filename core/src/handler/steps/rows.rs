@@ -14,6 +14,10 @@ const VERSION: u8 = 1;
 const GRACE: Duration = Duration::from_secs(24 * 3600);
 const HORIZON_INTERVAL: Duration = Duration::from_secs(600);
 
+/// Ends what the store has for an unfinished step, once it has met an error that its message may have caused. Release
+/// 0.1.4 ignores these bytes.
+pub(super) const SUSPECT: &[u8] = b"suspect";
+
 /// One try of a step. The store has it from before the transaction begins until the result is known.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Start {
@@ -96,5 +100,6 @@ mod tests {
         let content = Content { start, fingerprint: None, result: Some(b"5".to_vec()) };
         assert_eq!(encode(&content), [1, 7, 8, 9, 0, 1, 1, b'5']);
         assert_eq!(encode(&Horizon { purged_before: 3, next: start.at }), [1, 6, 8]);
+        assert!(decode(&[&encode(&start), SUSPECT].concat()) == Some(start));
     }
 }

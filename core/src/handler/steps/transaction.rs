@@ -15,6 +15,10 @@
 //! Invariant: The lease is checked while the row is locked, so a former owner can't commit once its successor has
 //! found no row.
 //! Tested by `former_owner_does_not_commit`.
+//!
+//! Invariant: After `begin`, an error that the message can cause counts as an attempt from its second occurrence. The
+//! first is remembered in the store, because the retry may run on another replica.
+//! Tested by `error_that_a_message_causes_counts_from_its_second_occurrence`.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -42,6 +46,7 @@ use crate::store::timed::TimedStore;
 /// with any rate in any number of databases.
 const PURGES_BELOW: &str = "04";
 const PURGE_LIMIT: u32 = 256;
+const NO_RESPONSE: &str = "check whether the step breaks its connection, or makes the database hang";
 
 tokio::task_local! {
     /// Set while the function of a transactional step is polled.
@@ -64,6 +69,8 @@ pub(super) trait Session: Send {
     async fn rollback(&mut self) -> Result<(), Failure>;
     async fn purge(&mut self, before: i64, limit: u32) -> Result<(), Failure>;
     fn is_transient(&self, error: &(dyn Error + 'static)) -> bool;
+    fn diagnose(&self, error: &(dyn Error + 'static)) -> Option<&'static str>;
+    fn durability(&self) -> Option<(usize, Option<&'static str>)>;
 }
 
 /// Returns the call once it has its result.
@@ -102,14 +109,23 @@ struct Limits {
 }
 
 impl Limits {
-    async fn apply<T>(&self, call: BoxFuture<'_, Result<T, Failure>>) -> Result<T, Failure> {
+    /// Returns `None` after a timeout.
+    async fn response<T>(&self, call: BoxFuture<'_, T>) -> Option<T> {
         // No attempt is counted if the handler reaches its time limit during the call.
         let outage =
             StoreError::new(StoreErrorKind::Unavailable, "the database of a step did not respond in time");
         self.steps.journal().lock().run.outage = Some(Box::new(outage));
         let response = timeout(&*self.clock, self.call, call).await;
         self.steps.journal().lock().run.outage = None;
-        response.unwrap_or_else(|| Err(Failure::unavailable(format!("no response within {:?}", self.call))))
+        response
+    }
+
+    async fn apply<T>(&self, call: BoxFuture<'_, Result<T, Failure>>) -> Result<T, Failure> {
+        self.response(call).await.unwrap_or_else(|| Err(self.timed_out()))
+    }
+
+    fn timed_out(&self) -> Failure {
+        Failure::retry(format!("no response within {:?}", self.call))
     }
 
     fn row(&self, id: &str, value: Vec<u8>, keep_until: i64) -> StepRow {
@@ -137,6 +153,8 @@ struct Transaction<'a> {
     limits: Limits,
     id: String,
     start: Start,
+    /// Whether the step has met an error that its message may have caused.
+    is_suspect: bool,
 }
 
 impl<'a> Transaction<'a> {
@@ -169,7 +187,8 @@ impl<'a> Transaction<'a> {
             idle: policy.time_limit(),
         };
         let start = Start { nonce: rand::random(), at, expires_at: at.after(retention) };
-        Ok(Self { steps, call, session, store, limits, id, start })
+        let is_suspect = call.stored().ends_with(rows::SUSPECT);
+        Ok(Self { steps, call, session, store, limits, id, start, is_suspect })
     }
 
     /// Returns the result of an interrupted try if that has committed, and `None` if it certainly has not.
@@ -195,27 +214,53 @@ impl<'a> Transaction<'a> {
     }
 
     async fn execute(&mut self) -> Result<Vec<u8>, StepError> {
-        self.call.write(StepState::Started, rows::encode(&self.start).into()).await?;
+        self.record(StepState::Started).await?;
         match self.prepare().await {
             Ok(Prepared::Found(result)) => Ok(result),
-            Ok(Prepared::Ran(result)) => {
-                let row = self.row(self.store.is_some().then(|| result.clone()));
-                let Err(failure) = self.limits.apply(self.session.commit(&row)).await else {
-                    return Ok(result);
-                };
-                Err(match &failure.kind {
-                    FailureKind::Park(reason) => self.call.park(&format!("can't commit: {reason}")),
-                    FailureKind::Unavailable => self.unavailable(failure.chain()),
-                    _ => self.classify(self.call.own_error(failure), false),
-                })
-            }
+            Ok(Prepared::Ran(result)) => self.commit(&result).await.map(|()| result),
             Err(error) => {
-                let is_broken = self.limits.apply(self.session.rollback()).await.is_err();
-                let error = self.classify(error, is_broken);
-                self.call.write(StepState::Failed, Bytes::new()).await?;
+                let error = self.roll_back(error).await;
+                self.record(StepState::Failed).await?;
                 Err(error)
             }
         }
+    }
+
+    /// Stores that this try has started, or has failed without a commit.
+    async fn record(&mut self, state: StepState) -> Result<(), StepError> {
+        let mut value = if state == StepState::Started { rows::encode(&self.start) } else { Vec::new() };
+        if self.is_suspect {
+            value.extend(rows::SUSPECT);
+        }
+        self.call.write(state, value.into()).await
+    }
+
+    async fn commit(&mut self, result: &[u8]) -> Result<(), StepError> {
+        let (row, was_suspect) = (self.row(self.store.is_some().then(|| result.to_vec())), self.is_suspect);
+        let error = match self.limits.response(self.session.commit(&row)).await {
+            Some(Ok(())) => return Ok(()),
+            Some(Err(failure)) => match &failure.kind {
+                FailureKind::Park(reason) => self.call.park(&format!("can't commit: {reason}")),
+                FailureKind::Unavailable => self.unavailable(failure.chain()),
+                _ => self.classify(self.call.own_error(failure), false),
+            },
+            None => self.classify(StepError::new(self.limits.timed_out()), true),
+        };
+        if self.is_suspect != was_suspect {
+            self.record(StepState::Started).await?;
+        }
+        Err(error)
+    }
+
+    /// Rolls back after `error`, and returns the error for the handler.
+    async fn roll_back(&mut self, error: StepError) -> StepError {
+        // The handler's time limit counts here, because the rollback may wait for a statement that it has abandoned.
+        let response = timeout(&*self.limits.clock, self.limits.call, self.session.rollback()).await;
+        if let Some(Err(Failure { kind: FailureKind::Park(reason), .. })) = &response {
+            let cause = ErrorChain::new(&error);
+            return self.call.park(&format!("can't roll back: {reason}; it had failed with: {cause}"));
+        }
+        self.classify(error, !matches!(response, Some(Ok(()))))
     }
 
     /// Does everything that precedes the commit.
@@ -236,6 +281,7 @@ impl<'a> Transaction<'a> {
             obsolete = Some(content.start);
             content = self.begin(self.row(None)).await?;
         }
+        self.report_durability()?;
         self.call.mark_executed();
         let problem = match IN_TRANSACTION.scope((), self.session.work(&self.call)).await? {
             Ok(json) if json.len() <= MAX_RESULT_BYTES || self.store.is_none() => {
@@ -248,6 +294,15 @@ impl<'a> Transaction<'a> {
         Err(self.call.park(&format!(
             "was rolled back, because its result {problem}: change it, and redrive the message"
         )))
+    }
+
+    fn report_durability(&self) -> Result<(), StepError> {
+        if let Some((leases, (database, problem))) = self.call.leases()?.zip(self.session.durability())
+            && let Some(local) = leases.client.store.local_state()
+        {
+            local.report_step_durability(database, problem, self.limits.clock.monotonic());
+        }
+        Ok(())
     }
 
     /// Returns whether the store has forgotten the run that began with `other` on purpose.
@@ -309,15 +364,33 @@ impl<'a> Transaction<'a> {
         value
     }
 
-    /// Turns `error` into an outage if the database is at fault.
-    fn classify(&self, error: StepError, is_broken: bool) -> StepError {
-        let is_retry = StepError::find(&error).is_some_and(Failure::is_retry);
-        let is_outage =
-            (is_broken && is_retry) || chain(&error).any(|cause| self.session.is_transient(cause));
-        if is_outage && self.steps.journal().fault().is_none() {
+    /// Turns `error` into an outage if the database is at fault, or for the first time may be.
+    fn classify(&mut self, error: StepError, is_broken: bool) -> StepError {
+        if self.steps.journal().fault().is_some() {
+            return error;
+        }
+        let kind = StepError::find(&error).map(|failure| &failure.kind);
+        let advice = chain(&error).find_map(|cause| self.session.diagnose(cause));
+        let is_outage = match advice {
+            None => chain(&error).any(|cause| self.session.is_transient(cause)),
+            // The function has decided that its error does not count.
+            Some(_) => matches!(
+                kind,
+                Some(FailureKind::Unavailable | FailureKind::Snooze(_) | FailureKind::Postpone(_))
+            ),
+        };
+        if is_outage {
             return self.unavailable(Some(ErrorChain::new(&error)));
         }
-        error
+        let is_unexplained = is_broken && matches!(kind, Some(FailureKind::Retry(_)));
+        let Some(advice) = advice.or(is_unexplained.then_some(NO_RESPONSE)) else { return error };
+        let (name, cause) = (self.call.name, ErrorChain::new(&error));
+        self.call.fail(match std::mem::replace(&mut self.is_suspect, true) {
+            true => Fault::Recurring(format!("the step {name:?} keeps failing: {cause}; {advice}")),
+            false => Fault::Database(format!(
+                "the step {name:?} is waiting for its database: {cause}; if this recurs, {advice}"
+            )),
+        })
     }
 
     fn unavailable(&self, cause: Option<ErrorChain>) -> StepError {

@@ -1,10 +1,13 @@
 //! Tests of transactional steps on real databases. Each case runs with each version of sqlx.
 
+mod attempts;
+mod durability;
 mod kills;
 #[cfg(feature = "mongodb")]
 mod mongodb;
 mod pools;
 mod rig;
+mod sessions;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -43,7 +46,10 @@ macro_rules! cases {
     };
 }
 
-use self::kills::kills_lose_and_double_nothing;
+use self::attempts::*;
+use self::durability::*;
+use self::kills::*;
+use self::sessions::*;
 
 cases! {
     pool_meets_the_contract: sqlite mysql postgres,
@@ -62,6 +68,13 @@ cases! {
     webhook_writes_once: mysql,
     error_quotes_no_value: mysql postgres,
     failure_clears_the_prepared_statements: postgres,
+    commit_level_is_raised_and_never_lowered: sqlite postgres,
+    database_without_a_journal_is_reported: sqlite,
+    error_that_a_message_causes_counts_from_its_second_occurrence: sqlite mysql postgres,
+    rollback_that_leaves_writes_parks_the_message: mysql postgres,
+    step_writes_to_a_tenants_schema: mysql postgres,
+    role_without_access_to_the_table_is_explained: postgres,
+    widened_column_counts_no_attempt_and_ends_only_a_poolers_session: postgres,
 }
 
 async fn pool_meets_the_contract(rig: &Rig) {
@@ -100,7 +113,10 @@ async fn missing_table_delays_messages_until_it_is_created(rig: &Rig) {
 async fn connection_returns_to_the_pool_unchanged(rig: &Rig) {
     let pool = pools::connect(rig.version, &rig.url, 1);
     let (set, settings) = match rig.kind {
-        Kind::Sqlite => ("PRAGMA busy_timeout = 7000", "PRAGMA busy_timeout"),
+        Kind::Sqlite => (
+            "PRAGMA busy_timeout = 7000; PRAGMA synchronous = NORMAL",
+            "SELECT timeout + synchronous FROM pragma_busy_timeout, pragma_synchronous",
+        ),
         Kind::MySql => (
             "SET wait_timeout = 7000, innodb_lock_wait_timeout = 70",
             "SELECT CAST(@@autocommit + @@wait_timeout + @@innodb_lock_wait_timeout AS SIGNED)",
@@ -118,6 +134,10 @@ async fn connection_returns_to_the_pool_unchanged(rig: &Rig) {
     drop(replica.until_paused("c", &[BOOK, PAUSE]).await);
     pool.execute(BOOK).await;
     assert_eq!(rig.pool.rows().await, 2);
+    // The connection to a server was closed instead.
+    if rig.kind == Kind::Sqlite {
+        assert_eq!(pool.number(settings).await, before);
+    }
 }
 
 async fn ignored_error_that_ends_the_transaction_sends_nothing(rig: &Rig) {
@@ -142,7 +162,9 @@ async fn lock_timeout_counts_no_attempt(rig: &Rig) {
     let waiter = Replica::new(&pool, Policy::builder().lease(Duration::from_secs(3)).build().unwrap());
     let holder = rig.replica();
     let holding = holder.until_paused("a", &[LOCK_1, PAUSE]).await;
-    assert_eq!(waiter.deliver("b", &[BOOK, LOCK_1]).await, Postponed);
+    for _ in 0..2 {
+        assert_eq!(waiter.deliver("b", &[BOOK, LOCK_1]).await, Postponed);
+    }
     assert!(waiter.last_error().to_lowercase().contains("lock"), "{}", waiter.last_error());
     assert_eq!(holding.await, Handled);
     waiter.settle("b", &[BOOK, LOCK_1]).await;
@@ -168,7 +190,9 @@ async fn outage_counts_no_attempt_and_leaks_no_connection(rig: &Rig) {
     let running = replica.until_paused("a", &script).await;
     proxy.down();
     assert_eq!(running.await, Postponed);
-    assert_eq!(replica.deliver("a", &script).await, Postponed);
+    for _ in 0..2 {
+        assert_eq!(replica.deliver("a", &script).await, Postponed);
+    }
     proxy.resume();
     replica.settle("a", &script).await;
 
@@ -182,7 +206,15 @@ async fn outage_counts_no_attempt_and_leaks_no_connection(rig: &Rig) {
 async fn frozen_worker_loses_its_locks(rig: &Rig) {
     let frozen =
         Replica::new(&rig.pool, Policy::builder().time_limit(Duration::from_secs(1)).build().unwrap());
-    let holding = frozen.until_paused("a", &[BOOK, LOCK_1, PAUSE]).await;
+    // On a slow machine, the idle timeout can expire before the pause. A second time would count for the same ID.
+    let ids = Vec::from_iter((0..20).map(|number| format!("a{number}")));
+    let mut ids = ids.iter();
+    let holding = loop {
+        match frozen.try_until_paused(ids.next().unwrap(), &[BOOK, LOCK_1, PAUSE]).await {
+            Ok(holding) => break holding,
+            Err(outcome) => assert_eq!(outcome, Postponed, "{}", frozen.last_error()),
+        }
+    };
     rig.replica().settle("b", &[BOOK, LOCK_1]).await;
     assert_eq!(holding.await, Postponed, "{}", frozen.last_error());
     assert_eq!(rig.pool.rows().await, 1);

@@ -92,9 +92,16 @@ async fn book(world: &World, context: &Context, id: usize) -> Result<(), Failure
             tx.writes.extend([format!("m{id}"), entry.clone()]);
             sleep(world.millis(0..100)).await;
             if world.now() < FAULT_PHASE && world.chance(20) {
-                let fault = if world.chance(50) { Fault::CommitIsLost } else { Fault::ReplyIsLost };
+                let fault = match (world.chance(30), world.chance(50)) {
+                    (true, _) => Fault::RollbackFails,
+                    (_, true) => Fault::CommitIsLost,
+                    _ => Fault::ReplyIsLost,
+                };
                 world.log(format_args!("step book of m{id} meets the fault {fault:?}"));
                 database.state().fault = Some(fault);
+                if fault == Fault::RollbackFails {
+                    return Err(Failure::retry("the connection broke"));
+                }
             }
             Ok::<_, Failure>(entry)
         })

@@ -24,8 +24,8 @@ pub(super) struct Probe {
 }
 
 pub(super) trait Pool: Send + Sync {
-    /// Runs the statements of `script` in a step, and ignores the errors of those that start with `?`. The result is the
-    /// number of the ledger's next row, so it differs if a step runs twice.
+    /// Runs the statements of `script` in a step. The prefix `?` ignores a statement's error, `&` runs it on the pool, and
+    /// `$` prepares it. The result is the number of the ledger's next row, so it differs if a step runs twice.
     fn step<'a>(
         &'a self,
         steps: &'a Steps,
@@ -68,6 +68,10 @@ macro_rules! implement {
                             tokio::task::yield_now().await;
                         } else if line == NESTED {
                             $sqlx::Connection::begin(&mut **tx).await?.commit().await?;
+                        } else if let Some(sql) = line.strip_prefix('&') {
+                            $sqlx::Executor::execute(self, $raw(sql)).await?;
+                        } else if let Some(sql) = line.strip_prefix('$') {
+                            $sqlx::query($raw(sql)).execute(&mut **tx).await?;
                         } else {
                             let result = $sqlx::Executor::execute(&mut **tx, $raw(line.trim_start_matches('?'))).await;
                             if !line.starts_with('?') {

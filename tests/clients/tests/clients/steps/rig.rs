@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::task::Poll;
 use std::time::Duration;
 
-use einmal::Run;
+use einmal::{DedupStore, Run};
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{Json, MemoryConfig, MemoryStore, Message, Policy, Sender, State, Steps, handler};
 use einmal_services::proxy::{Action, Direction, Hook, Proxy};
@@ -74,13 +74,23 @@ impl Rig {
 
     /// Returns a pool of one connection behind a proxy, and a flag that loses the reply to the next `COMMIT`.
     pub(super) async fn proxied(&self) -> (Proxy, Arc<dyn Pool>, Arc<AtomicBool>) {
-        let (Url { host, port, .. }, flag) = (Url::parse(&self.url).unwrap(), Arc::<AtomicBool>::default());
-        let (upstream, is_armed) = (format!("{host}:{}", port.unwrap()), Arc::clone(&flag));
-        let hook = move |_| LosesReply { is_armed: Arc::clone(&is_armed), has_committed: false.into() };
-        let proxy = Proxy::start_with_hook(&upstream, hook).await.unwrap();
-        let pool =
-            pools::connect(self.version, &self.url.replace(&upstream, &proxy.address().to_string()), 1);
+        let flag = Arc::<AtomicBool>::default();
+        let is_armed = Arc::clone(&flag);
+        let hook = move || LosesReply { is_armed: Arc::clone(&is_armed), has_committed: false.into() };
+        let (proxy, pool) = self.behind(hook).await;
         (proxy, pool, flag)
+    }
+
+    /// Returns a pool of one connection behind a proxy, which calls `hook` for each connection.
+    pub(super) async fn behind<H: Hook>(
+        &self,
+        hook: impl Fn() -> H + Send + Sync + 'static,
+    ) -> (Proxy, Arc<dyn Pool>) {
+        let Url { host, port, .. } = Url::parse(&self.url).unwrap();
+        let upstream = format!("{host}:{}", port.unwrap());
+        let proxy = Proxy::start_with_hook(&upstream, move |_| hook()).await.unwrap();
+        let url = self.url.replace(&upstream, &proxy.address().to_string());
+        (proxy, pools::connect(self.version, &url, 1))
     }
 }
 
@@ -147,6 +157,7 @@ impl<R: Run> AnyHarness for Harness<MemoryStore, R> {
 /// A process with its own store. Its clock advances only between deliveries, so only the database's timeouts expire.
 pub(super) struct Replica {
     harness: Box<dyn AnyHarness>,
+    store: MemoryStore,
     clock: ManualClock,
     probe: Arc<Probe>,
 }
@@ -154,9 +165,11 @@ pub(super) struct Replica {
 impl Replica {
     pub(super) fn new(pool: &Arc<dyn Pool>, policy: Policy) -> Self {
         let (clock, probe) = (ManualClock::new(), Arc::default());
-        let harness = harness(MemoryStore::new(MemoryConfig::default(), clock.shared()), pool, &probe);
+        let store = MemoryStore::new(MemoryConfig::default(), clock.shared());
+        let harness = harness(store.clone(), pool, &probe);
         Self {
             harness: Box::new(harness.settings(|settings| settings.clock(clock.shared()).policy(policy))),
+            store,
             clock,
             probe,
         }
@@ -183,18 +196,30 @@ impl Replica {
         id: &'a str,
         script: &'a [&str],
     ) -> LocalBoxFuture<'a, Outcome> {
+        let paused = self.try_until_paused(id, script).await;
+        paused.unwrap_or_else(|outcome| panic!("{outcome:?}: {}", self.last_error()))
+    }
+
+    /// Like [`until_paused`](Self::until_paused), but returns the outcome if the delivery ends before the pause.
+    pub(super) async fn try_until_paused<'a>(
+        &'a self,
+        id: &'a str,
+        script: &'a [&str],
+    ) -> Result<LocalBoxFuture<'a, Outcome>, Outcome> {
         self.probe.has_paused.store(false, SeqCst);
         let mut delivery = self.deliver(id, script).boxed_local();
-        let paused = std::future::poll_fn(|context| {
-            // On a slow machine, a short idle timeout can expire before the pause.
-            while let Poll::Ready(outcome) = delivery.poll_unpin(context) {
-                assert_eq!(outcome, Outcome::Postponed, "{}", self.last_error());
-                delivery = self.deliver(id, script).boxed_local();
-            }
-            if self.probe.has_paused.load(SeqCst) { Poll::Ready(()) } else { Poll::Pending }
-        });
-        tokio::time::timeout(TIMEOUT, paused).await.unwrap();
-        delivery
+        std::future::poll_fn(|context| match delivery.poll_unpin(context) {
+            Poll::Ready(outcome) => Poll::Ready(Err(outcome)),
+            Poll::Pending if self.probe.has_paused.load(SeqCst) => Poll::Ready(Ok(())),
+            Poll::Pending => Poll::Pending,
+        })
+        .await?;
+        Ok(delivery)
+    }
+
+    /// Returns the reasons of the store's health issues.
+    pub(super) fn health(&self) -> String {
+        self.store.local_state().unwrap().health().read().reasons.join("; ")
     }
 
     pub(super) async fn sent(&self) -> Vec<i64> {

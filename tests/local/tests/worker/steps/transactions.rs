@@ -118,6 +118,34 @@ async fn database_fault_counts_no_attempt_and_leaves_one_row_and_one_message() {
 }
 
 #[tokio::test]
+async fn broken_connection_counts_from_its_second_occurrence_even_after_an_outage() {
+    let shop = Shop::new();
+    let (database, runs) = (shop.database.clone(), std::sync::Arc::new(std::sync::atomic::AtomicU32::new(0)));
+    shop.test
+        .handle(move |context, _| {
+            let (database, run) = (database.clone(), runs.fetch_add(1, std::sync::atomic::Ordering::SeqCst));
+            async move {
+                database.state().fault = match run {
+                    0 | 2 => Some(Fault::RollbackFails),
+                    1 => Some(Fault::BeginFails),
+                    _ => None,
+                };
+                let steps = context.steps();
+                let step = steps.transaction(&database, "book", |tx| {
+                    tx.writes.push("a".into());
+                    Box::pin(async move { if run < 3 { Err(Failure::retry("no reply")) } else { Ok(()) } })
+                });
+                // The error must count even if the handler drops it.
+                drop(step.await);
+                Ok(())
+            }
+        })
+        .await;
+    assert_eq!(shop.test.state().await, ("completed", Counters { failures: 1, ..Counters::default() }));
+    assert_eq!(shop.database.count("a"), 1);
+}
+
+#[tokio::test]
 async fn steps_purge_only_expired_rows_without_a_worker() {
     let shop = Shop::new();
     shop.inject(Fault::PurgeFails);

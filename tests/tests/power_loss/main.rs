@@ -5,6 +5,8 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "a test reports a fault by failing")]
 
+mod steps;
+
 use std::path::PathBuf;
 
 use einmal_tests::power::drive::SurvivingWrites;
