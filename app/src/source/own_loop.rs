@@ -8,22 +8,26 @@
 //! Invariant: After one call has failed, all later calls fail, so a loop can't commit past an unfinished message.
 //! Tested by `fatal_error_fails_this_call_and_all_later_ones_with_its_cause`.
 
+mod calls;
+mod partition;
+
 use std::fmt;
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use einmal::defaults::__private::{OWN_LOOP_MAX_OPEN, own_loop};
-use einmal::worker::{Ack, Adapter, Assignment, Chosen, CircuitBreaker, Incoming, Worker};
-use einmal::{Delivery, InvalidSetting, Position, Settings};
-use tokio::sync::{mpsc, oneshot, watch};
+use einmal::worker::{Adapter, Chosen, CircuitBreaker, Summary, Worker};
+use einmal::{Clock, Delivery, InvalidSetting, Position, Settings};
+use tokio::sync::watch;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
+use self::calls::{Call, Calls};
 use super::custom::CustomSource;
 use crate::consumer::Consumer;
 use crate::service::failure::without_repeats;
 
-/// The worker takes at most this many deliveries in one round.
-const CHANNEL_CAPACITY: usize = 64;
 /// How long a call waits for a service that is starting on another task.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The first warning follows `START_TIMEOUT`, and precedes the default of Kafka's `max.poll.interval.ms`.
@@ -59,8 +63,8 @@ const STOPPED: &str = "its service has stopped or was dropped: run the loop in `
 /// ```
 #[derive(Clone)]
 pub struct Processor {
-    scope: String,
-    calls: mpsc::Sender<Incoming<Reply>>,
+    scope: Arc<str>,
+    calls: Arc<Calls>,
     /// Set by the worker's start, or by the first call that stops waiting for it.
     has_started: Arc<OnceLock<bool>>,
     /// The worker's error. The channel closes when the worker has stopped.
@@ -86,8 +90,8 @@ impl Consumer<CustomSource> {
     /// | `max_open` of the [circuit breaker](Self::circuit_breaker) | 3 min | So does the wait of consecutive messages that fail quickly. |
     /// | `lease` of the policy | 10 s | On a shared store, the loop waits that long for the claim of a killed process. |
     ///
-    /// Concurrent calls for one partition or queue run in order, unless you set other [lanes](Self::lanes). A batch
-    /// handler gets only the messages of concurrent calls.
+    /// Concurrent calls for one partition or queue run in the order in which you call [`process`](Processor::process),
+    /// unless you set other [lanes](Self::lanes). A batch handler gets only the messages of concurrent calls.
     #[doc(alias("lapin", "rdkafka", "own_loop"))]
     pub fn from_loop(scope: impl Into<String>) -> (Self, Processor) {
         connect(scope.into())
@@ -96,18 +100,21 @@ impl Consumer<CustomSource> {
 
 /// This is not generic, so that it is compiled in this crate.
 fn connect(scope: String) -> (Consumer<CustomSource>, Processor) {
-    let ((calls, source), (report, failure)) = (mpsc::channel(CHANNEL_CAPACITY), watch::channel(None));
-    let processor =
-        Processor { scope: scope.clone(), calls: calls.clone(), has_started: Arc::default(), failure };
+    let (calls, (report, failure)) = (Arc::<Calls>::default(), watch::channel(None));
+    let processor = Processor {
+        scope: scope.as_str().into(),
+        calls: Arc::clone(&calls),
+        has_started: Arc::default(),
+        failure,
+    };
     let has_started = Arc::clone(&processor.has_started);
-    let consumer = Consumer::from_adapter(OwnLoop { scope }, move |worker: Worker, shutdown| async move {
-        // A loop usually ends before the shutdown, and a source that ended with it would fail the service.
-        let _open = calls;
-        has_started.get_or_init(|| true);
-        let result = worker.run(source, shutdown).await.map_err(without_repeats);
-        report.send_replace(result.as_ref().err().map(|error| format!("{error:#}")));
-        result
-    });
+    let consumer =
+        Consumer::from_adapter(OwnLoop { scope }, move |worker: LoopWorker, shutdown| async move {
+            has_started.get_or_init(|| true);
+            let result = worker.run(&calls, &shutdown).await;
+            report.send_replace(result.as_ref().err().map(|error| format!("{error:#}")));
+            result
+        });
     let breaker = CircuitBreaker::default().max_open(OWN_LOOP_MAX_OPEN);
     (consumer.durable_retries(None).circuit_breaker(breaker), processor)
 }
@@ -120,21 +127,40 @@ impl Processor {
     /// [unavailable](crate::ResultExt::unavailable) dependency. If that outlasts Kafka's `max.poll.interval.ms` or
     /// RabbitMQ's `consumer_timeout`, your client reports an error afterwards, and the redelivery is a duplicate.
     ///
+    /// # Order
+    /// The message takes its place in its partition or queue when you call this method. It starts when its future, or
+    /// that of a later call for the partition or queue, is first polled. The future does not borrow the processor, so
+    /// `tokio::spawn(processor.process(delivery))` keeps the order, whereas calls inside spawned tasks have none.
+    ///
     /// # Errors
-    /// Fails only if the service is not running, for example because its store has failed permanently. All later
-    /// calls fail too, so end the loop without acknowledging the message.
+    /// Fails only if the service is not running or has to stop, for example because its store has failed permanently.
+    /// All later calls fail too, so end the loop without acknowledging the message.
     ///
     /// # Cancel safety
-    /// If the future is dropped, a running attempt finishes and is recorded, but no other starts. Pass the message
-    /// again or let the broker redeliver it, and commit no later offset of its partition meanwhile. Run the loop in
-    /// [`run_until`](crate::RunningService::run_until), which waits for that attempt before `main` returns.
-    pub async fn process(&self, delivery: Delivery) -> anyhow::Result<()> {
+    /// If the future is dropped, a running attempt finishes and is recorded. Don't acknowledge the message. Run the
+    /// loop in [`run_until`](crate::RunningService::run_until), which waits for that attempt before `main` returns.
+    ///
+    /// A queue's message gets no other attempt until you pass it again, or the broker redelivers it.
+    ///
+    /// A message with an offset is retained until it is finished, because committing a later offset would skip it. It
+    /// gets further attempts only while a call with a higher offset of its partition waits. Such a call first submits
+    /// it again, and waits for it. A call with the same offset replaces it.
+    ///
+    /// The service stops with an error if the message to submit again was passed longer ago than the retention,
+    /// because another consumer may have handled it since. It also stops if the loop continues after 100,000 messages
+    /// or 128 MiB are retained.
+    pub fn process(&self, delivery: Delivery) -> impl Future<Output = anyhow::Result<()>> + Send + use<> {
         let position = delivery.position().clone();
+        self.clone().finish(self.calls.add(delivery), position)
+    }
+
+    async fn finish(self, call: Call, position: Position) -> anyhow::Result<()> {
         let mut failure = self.failure.clone();
         let cause = tokio::select! {
             biased;
             () = self.watch(&position) => NOT_STARTED,
-            () = self.settled(delivery) => return Ok(()),
+            () = call.settled() => return Ok(()),
+            refusal = self.calls.refused() => refusal,
             _ = failure.changed() => STOPPED,
         };
         let (scope, failure) = (&self.scope, failure.borrow());
@@ -150,37 +176,35 @@ impl Processor {
         while *self.has_started.get_or_init(|| false) {
             sleep(WARNING_INTERVAL).await;
             tracing::warn!(
-                scope = self.scope,
+                scope = &*self.scope,
                 %position,
                 "the loop still waits for this message, and may exceed Kafka's `max.poll.interval.ms` or RabbitMQ's \
                  `consumer_timeout`: the service's health has the cause"
             );
         }
     }
-
-    /// Completes only if the worker settles the delivery. A worker that drops it is about to stop.
-    async fn settled(&self, delivery: Delivery) {
-        let ((reply, replied), assignment) = (oneshot::channel(), Assignment::default());
-        // Cancelling a running handler could repeat its effect, and would never count the attempts of one that hangs.
-        let _no_more_attempts = assignment.closing.clone().drop_guard();
-        let incoming = Incoming { delivery, assignment, ack: Reply(reply) };
-        if self.calls.send(incoming).await.is_err() || replied.await.is_err() {
-            std::future::pending::<()>().await;
-        }
-    }
 }
 
-/// Ends a call of [`Processor::process`].
-struct Reply(oneshot::Sender<()>);
+struct LoopWorker {
+    worker: Worker,
+    clock: Arc<dyn Clock>,
+}
 
-impl Ack for Reply {
-    fn settle(self) {
-        // An error means that the call was cancelled.
-        let _ = self.0.send(());
-    }
-
-    fn can_hand_over(&self) -> bool {
-        false
+impl LoopWorker {
+    /// Runs until `shutdown`, or until the calls are refused, which shuts the worker down gracefully too.
+    async fn run(self, calls: &Arc<Calls>, shutdown: &CancellationToken) -> anyhow::Result<Summary> {
+        let source = calls.source(self.clock, self.worker.policy_at_broker().rules().retention);
+        let stop = shutdown.child_token();
+        let mut work = pin!(self.worker.run(source, stop.clone()));
+        let result = tokio::select! {
+            result = &mut work => result,
+            _ = calls.refused() => {
+                stop.cancel();
+                work.await
+            }
+        };
+        let summary = result.map_err(without_repeats)?;
+        calls.refusal().map_or(Ok(summary), |refusal| Err(anyhow::anyhow!("{refusal}")))
     }
 }
 
@@ -190,7 +214,7 @@ struct OwnLoop {
 
 impl Adapter for OwnLoop {
     type Letters = ();
-    type Worker = Worker;
+    type Worker = LoopWorker;
     type Error = InvalidSetting;
 
     fn scope(&self) -> &str {
@@ -206,7 +230,7 @@ impl Adapter for OwnLoop {
         self,
         chosen: Chosen<()>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
-    ) -> Result<Worker, InvalidSetting> {
+    ) -> Result<LoopWorker, InvalidSetting> {
         // A consumer asks for the broker's destination if its store has no queue.
         if chosen.letters.is_some() {
             let problem = "of your own loop can go only to the store: use a store that has a queue";
@@ -222,12 +246,13 @@ impl Adapter for OwnLoop {
         let settings = chosen.settings.or_policy(own_loop());
         #[cfg(feature = "amqp")]
         let settings = einmal_amqp::__private::storing_properties(settings);
+        let clock = einmal::__private::clock_of(&settings);
         let worker = worker(settings)?;
         if worker.policy_at_broker().rules().max_failures < chosen.policy.rules().max_failures {
             let problem = "can't move the messages of your own loop into the store: remove it, or add \
                            `strict_partition_order()` to retry in place for its period";
             return Err(InvalidSetting::new("durable_retries", problem));
         }
-        Ok(worker)
+        Ok(LoopWorker { worker, clock })
     }
 }

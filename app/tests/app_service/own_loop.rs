@@ -1,5 +1,8 @@
 //! `Consumer::from_loop`, on a paused clock. The examples `kafka_loop` and `lapin_mysql` have tests on real brokers.
 
+mod cancellation;
+mod order;
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -120,6 +123,21 @@ fn delivery(payload: String) -> Delivery {
 
 fn payment(id: &str) -> Delivery {
     delivery(format!(r#"{{"id": "{id}"}}"#))
+}
+
+/// Returns a record whose ID is its position, and which has a key of its own.
+fn record_in(topic: &str, partition: i32, offset: i64) -> Delivery {
+    let position = Position::in_log(topic, partition, offset);
+    let id = position.to_string();
+    Delivery::new(position, Some(format!(r#"{{"id": "{id}"}}"#).into())).with_key(Some(id.into()))
+}
+
+fn record(offset: i64) -> Delivery {
+    record_in("t", 0, offset)
+}
+
+fn ids(offsets: impl IntoIterator<Item = i64>) -> Vec<String> {
+    offsets.into_iter().map(|offset| record(offset).position().to_string()).collect()
 }
 
 async fn process_within_poll_interval(ledger: &Processor, id: &str) {
