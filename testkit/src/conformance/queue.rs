@@ -6,6 +6,7 @@ pub mod accept;
 pub mod amend;
 pub mod dead;
 pub mod delay;
+pub mod erase;
 pub mod handover;
 pub mod in_order;
 pub mod model;
@@ -32,7 +33,7 @@ use super::fixture::Fixture;
 /// [`conformance!`](crate::conformance!).
 ///
 /// `without` can list `key_counts`, `pools`, and these methods of [`QueueStore`]: `amend`, `end_delay`,
-/// `list_waiting` and `dead_letter_numbers`.
+/// `list_waiting` and `dead_letter_numbers`. A store without `erase_outcome` passes its cases without listing it.
 #[macro_export]
 macro_rules! queue_conformance {
     ([$harness:expr] $($group:ident::$case:ident,)+) => {
@@ -75,6 +76,9 @@ macro_rules! queue_conformance {
             delay::only_a_delayed_entry_without_a_key_has_its_delay_ended [end_delay],
             delay::operator_cancels_and_hurries_outbox_messages [end_delay],
             delay::operator_cancels_and_hurries_jobs [end_delay],
+            erase::erasing_removes_only_the_content_of_an_outcome,
+            erase::erasing_spares_unfinished_and_later_records,
+            erase::duplicate_does_not_run_during_an_erasure,
             pool::members_take_the_oldest_entry_and_hand_it_back [pools],
             pool::concurrent_members_get_different_entries [pools],
             pool::reservations_end_with_the_membership [pools],

@@ -18,6 +18,7 @@ mod downtime;
 mod embedded;
 mod embedded_expiry;
 mod embedded_steps;
+mod erase_mutants;
 mod extending;
 mod faulty_store;
 mod formats;
