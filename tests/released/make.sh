@@ -1,7 +1,7 @@
 #!/bin/sh
 # Writes data/<version> with the code of a release, for example:
-#   sh tests/released/make.sh 0.1.3 f7a1b071
-# It starts its own PostgreSQL, Redis, NATS and Mosquitto servers. `cargo xtask setup` installs them.
+#   sh tests/released/make.sh 0.1.4 5a741482
+# It starts its own PostgreSQL, MariaDB, Redis, NATS and Mosquitto servers. `cargo xtask setup` installs them.
 set -eu
 version=${1:?usage: make.sh VERSION COMMIT} commit=${2:?usage: make.sh VERSION COMMIT}
 cd "$(dirname "$0")/../.."
@@ -12,13 +12,15 @@ checkout=$PWD/target/released/$commit
 mkdir -p "$checkout/tests/examples/make-released-data"
 git archive "$commit" | tar -x -C "$checkout"
 cp tests/released/make/src/* "$checkout/tests/examples/make-released-data/"
-cargo build --manifest-path "$checkout/Cargo.toml" --workspace --example make-released-data \
-    --features einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls,einmal-cli/kafka
+# A wrapper gives the workspace's crates other hashes. In a shared CARGO_TARGET_DIR, the unpublished crates would
+# otherwise be confused with today's, which have the same version.
+RUSTC_WORKSPACE_WRAPPER=$(command -v env) cargo build --manifest-path "$checkout/Cargo.toml" --workspace --example make-released-data \
+    --features einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls,einmal-cli/kafka,einmal-client-tests/sqlx-0_9
 make=${CARGO_TARGET_DIR:-$checkout/target}/debug/examples/make-released-data
 
 made=$(mktemp -d)
 trap 'rm -r "$made"' EXIT
-for store in sled fjall postgres redis; do
+for store in sled fjall postgres redis steps; do
     mkdir "$made/$store"
     "$make" "$store" "$made/$store"
 done
@@ -28,7 +30,7 @@ cp -R "$made/sled/store" "$made/copy"
 
 data=tests/released/data/$version
 mkdir -p "$data"
-for store in sled fjall postgres redis; do
+for store in sled fjall postgres redis steps; do
     # A killed process leaves the operators' socket behind, which can't be archived.
     find "$made/$store" -type s -delete
     tar -C "$made/$store" -czf "$data/$store.tar.gz" .
@@ -36,3 +38,5 @@ done
 "$make" ids "$data/ids.txt"
 "$make" broker-ids "$data/broker-ids.jsonl"
 "$make" format-ids "$data/format-ids.jsonl"
+"$make" derived-ids "$data/derived-ids.jsonl"
+"$make" nested-route "$data/nested-route.json"

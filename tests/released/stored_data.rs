@@ -6,17 +6,19 @@ mod embedded;
 mod postgres;
 mod records;
 mod redis;
+mod step_tables;
 mod unfinished;
 mod waiting;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use einmal::claim::Record;
-use einmal::{DedupKey, MessageId, Scope, StoreFormat};
+use einmal::claim::{Phase, Record};
+use einmal::{DedupKey, DedupStoreExt, MemoryStore, MessageId, Scope, StoreFormat};
 use tempfile::TempDir;
 
-use crate::ids;
+use crate::format_ids::Identity;
+use crate::{derived_ids, ids, nested_route};
 
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
 enum Release {
@@ -27,6 +29,8 @@ enum Release {
     V0_1_2,
     /// Version 0.1.3 added compact records, waiting messages, steps, formats and MQTT.
     V0_1_3,
+    /// Version 0.1.4 added transactional steps, shared payloads, and IDs from fields, content and tenants.
+    V0_1_4,
 }
 
 impl Release {
@@ -40,7 +44,21 @@ impl Release {
             Self::V0_1_1 => "released/data/0.1.1",
             Self::V0_1_2 => "released/data/0.1.2",
             Self::V0_1_3 => "released/data/0.1.3",
+            Self::V0_1_4 => "released/data/0.1.4",
         })
+    }
+
+    fn identities(self, file: &str) -> Vec<Identity> {
+        let lines = std::fs::read_to_string(self.data().join(file)).unwrap();
+        lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+
+    fn unpack(self, name: &str) -> TempDir {
+        let directory = tempfile::tempdir().unwrap();
+        let archive = self.data().join(format!("{name}.tar.gz"));
+        let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(directory.path()).status();
+        assert!(tar.unwrap().success(), "tar");
+        directory
     }
 }
 
@@ -54,10 +72,7 @@ struct ReleasedStore {
 
 impl ReleasedStore {
     fn unpack(release: Release, store: &str) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let archive = release.data().join(format!("{store}.tar.gz"));
-        let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(directory.path()).status();
-        assert!(tar.unwrap().success(), "tar");
+        let directory = release.unpack(store);
         let lines = std::fs::read_to_string(directory.path().join("records.jsonl")).unwrap();
         let record = |line: &str| {
             let (scope, id, record): (String, String, _) = serde_json::from_str(line).unwrap();
@@ -103,11 +118,35 @@ async fn ids_and_fingerprints_match_0_1_0() {
 #[tokio::test]
 async fn ids_and_fingerprints_match_the_later_releases() {
     let computed = ids::compute().await.unwrap();
-    for release in [Release::V0_1_1, Release::V0_1_2, Release::V0_1_3] {
+    for release in [Release::V0_1_1, Release::V0_1_2, Release::V0_1_3, Release::V0_1_4] {
         for released in std::fs::read_to_string(release.data().join("ids.txt")).unwrap().lines() {
             assert!(computed.lines().any(|computed| computed == released), "{released}");
         }
     }
+}
+
+#[tokio::test]
+async fn ids_from_fields_content_deliveries_and_tenants_match_0_1_4() {
+    let computed = derived_ids::compute().await.unwrap();
+    for released in Release::V0_1_4.identities("derived-ids.jsonl") {
+        assert!(computed.contains(&released), "{released:?} is not in {computed:#?}");
+    }
+}
+
+/// The release's fingerprint lacks the prefix of the path.
+#[tokio::test]
+async fn response_of_a_nested_route_of_0_1_4_is_replayed_and_detects_conflicts() {
+    let json = std::fs::read_to_string(Release::V0_1_4.data().join("nested-route.json")).unwrap();
+    let (scope, id, record): (String, String, Record) = serde_json::from_str(&json).unwrap();
+    let Phase::Completed(outcome) = record.phase else { panic!("not completed") };
+    let (store, key) =
+        (MemoryStore::default(), DedupKey::new(Scope::new(scope).unwrap(), MessageId::new(id).unwrap()));
+    let claim = records::expect_acquired(records::claim(&store, &key, record.fingerprint).await);
+    let _ = store.complete(&claim, outcome.result.bytes().cloned()).await.unwrap();
+
+    let retry = nested_route::transfer(&store, "100", "today").await.unwrap();
+    assert_eq!(retry, (200, "100 sent by the release".to_owned()));
+    assert_eq!(nested_route::transfer(&store, "200", "today").await.unwrap().0, 422);
 }
 
 fn fingerprint_version(line: &str) -> Option<&str> {

@@ -4,7 +4,7 @@ use einmal::{DedupKey, DedupStoreExt, Fingerprint, MemoryStore, MessageId, Scope
 
 use super::Release;
 use super::records::{claim, expect_acquired};
-use crate::format_ids::{self, Identity};
+use crate::format_ids;
 
 #[tokio::test]
 async fn nats_and_sqs_messages_are_duplicates_of_the_outcomes_of_0_1_2() {
@@ -31,34 +31,34 @@ async fn nats_and_sqs_messages_are_duplicates_of_the_outcomes_of_0_1_2() {
     }
 }
 
-fn identities_of_0_1_3(file: &str) -> Vec<Identity> {
-    let lines = std::fs::read_to_string(Release::V0_1_3.data().join(file)).unwrap();
-    lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
-}
-
 #[tokio::test]
-async fn ids_and_fingerprints_of_nats_and_sqs_match_0_1_3() {
+async fn ids_and_fingerprints_of_nats_and_sqs_match_0_1_3_and_0_1_4() {
     let Some(nats) = einmal_services::nats::program_or_skip() else { return };
     let (claims, _) = crate::broker_ids::consume(MemoryStore::default(), &nats).await.unwrap();
     let computed = claims.iter().map(|(key, fingerprint)| {
         (key.scope().as_str().to_owned(), key.id().as_str().to_owned(), *fingerprint)
     });
-    assert_eq!(Vec::from_iter(computed), identities_of_0_1_3("broker-ids.jsonl"));
+    for release in [Release::V0_1_3, Release::V0_1_4] {
+        assert_eq!(Vec::from_iter(computed.clone()), release.identities("broker-ids.jsonl"));
+    }
 }
 
 #[tokio::test]
-async fn ids_and_fingerprints_of_mqtt_and_of_every_format_match_0_1_3() {
+async fn ids_and_fingerprints_of_mqtt_and_of_every_format_match_0_1_3_and_0_1_4() {
     let Some(mosquitto) = einmal_services::mosquitto::program_or_skip() else { return };
     let computed = format_ids::compute(&mosquitto).await.unwrap();
-    for (scope, id, released) in identities_of_0_1_3("format-ids.jsonl") {
+    let all = [Release::V0_1_3, Release::V0_1_4].into_iter().flat_map(|release| {
+        release.identities("format-ids.jsonl").into_iter().map(move |identity| (release, identity))
+    });
+    for (release, (scope, id, released)) in all {
         if scope.starts_with("SchemaRegistry") && !cfg!(feature = "secure") {
             continue;
         }
         let found =
             computed.iter().find(|(other_scope, other_id, _)| (other_scope, other_id) == (&scope, &id));
         let (.., fingerprint) = found.unwrap_or_else(|| panic!("{scope} has no ID {id}"));
-        // This fingerprint now includes the name of the union's branch.
-        if scope == "SchemaRegistry union" {
+        // Since 0.1.4, this fingerprint includes the name of the union's branch.
+        if release == Release::V0_1_3 && scope == "SchemaRegistry union" {
             assert!(!fingerprint.unwrap().conflicts_with(&released.unwrap()));
         } else {
             assert_eq!(*fingerprint, released, "{scope}");

@@ -82,6 +82,24 @@ async fn export_of_0_1_3_is_imported_and_its_work_is_finished() {
 }
 
 #[tokio::test]
+async fn sled_store_of_0_1_4_opens_and_its_work_is_finished() {
+    open_and_check::<Sled>(Release::V0_1_4, "sled").await;
+}
+
+#[tokio::test]
+async fn fjall_store_of_0_1_4_opens_and_its_work_is_finished() {
+    open_and_check::<Fjall>(Release::V0_1_4, "fjall").await;
+}
+
+#[tokio::test]
+async fn export_of_0_1_4_is_imported_and_its_work_is_finished() {
+    tokio::join!(
+        Box::pin(import_and_check::<Sled>(Release::V0_1_4)),
+        Box::pin(import_and_check::<Fjall>(Release::V0_1_4))
+    );
+}
+
+#[tokio::test]
 async fn embedded_jobs_of_0_1_1_are_cancelled_and_rescheduled() {
     amend_jobs::<Sled>("sled").await;
     amend_jobs::<Fjall>("fjall").await;

@@ -60,6 +60,11 @@ async fn postgres_dump_of_0_1_3_works_without_migrating_and_its_work_is_finished
     check_without_migrating(Release::V0_1_3).await;
 }
 
+#[tokio::test]
+async fn postgres_dump_of_0_1_4_works_without_migrating_and_its_work_is_finished() {
+    check_without_migrating(Release::V0_1_4).await;
+}
+
 async fn check_without_migrating(release: Release) {
     let Some(server) = Server::find("postgres_dump_of_a_release_works_without_migrating").await else {
         return;
@@ -82,6 +87,11 @@ async fn postgres_dump_of_0_1_2_is_migrated_without_disturbing_its_workers_and_i
 #[tokio::test]
 async fn postgres_dump_of_0_1_3_is_migrated_without_disturbing_its_workers_and_its_work_is_finished() {
     migrate_and_check(Release::V0_1_3).await;
+}
+
+#[tokio::test]
+async fn postgres_dump_of_0_1_4_is_migrated_without_disturbing_its_workers_and_its_work_is_finished() {
+    migrate_and_check(Release::V0_1_4).await;
 }
 
 async fn migrate_and_check(release: Release) {
@@ -159,20 +169,20 @@ async fn definitions(client: &Client) -> Vec<String> {
 }
 
 /// The shared PostgreSQL server, on which a test creates its own databases.
-struct Server {
+pub struct Server {
     address: String,
     /// A unique prefix for database names, because other tests use the same server.
     name: String,
 }
 
 impl Server {
-    async fn find(test: &str) -> Option<Self> {
+    pub async fn find(test: &str) -> Option<Self> {
         let address = address_or_skip(Service::Postgres, test)?;
         Some(Self { address, name: format!("released_{:08x}", rand::random::<u32>()) })
     }
 
     /// Creates a database, and returns its URL.
-    async fn database(&self, name: &str) -> String {
+    pub async fn database(&self, name: &str) -> String {
         let name = format!("{}_{name}", self.name);
         connect(&self.address).await.batch_execute(&format!("CREATE DATABASE {name}")).await.unwrap();
         let (server, _) = self.address.rsplit_once('/').unwrap();
@@ -186,7 +196,7 @@ impl Server {
         (released, database)
     }
 
-    async fn drop_all(self) {
+    pub async fn drop_all(self) {
         let client = connect(&self.address).await;
         for name in ["released", "new"] {
             client
@@ -197,7 +207,7 @@ impl Server {
     }
 }
 
-async fn connect(address: &str) -> Client {
+pub async fn connect(address: &str) -> Client {
     let (client, connection) = tokio_postgres::connect(address, NoTls).await.unwrap();
     tokio::spawn(connection);
     client

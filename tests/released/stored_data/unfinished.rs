@@ -18,7 +18,7 @@ use tower::ServiceExt;
 
 use super::{Release, ReleasedStore, waiting};
 use crate::service::{self, Effects, until};
-use crate::waiting::until_queue_length;
+use crate::waiting::{PADDING, until_queue_length};
 
 pub async fn finish<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) {
     let released_listing = released.read("queues.txt");
@@ -44,11 +44,15 @@ pub async fn finish<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) 
     if released.release >= Release::V0_1_3 {
         let Some(mosquitto) = einmal_services::mosquitto::program_or_skip() else { return };
         join_all([
-            waiting::from_broker(store).boxed_local(),
+            waiting::from_broker(store, "shipments", 0).boxed_local(),
             waiting::from_mqtt(store, &mosquitto).boxed_local(),
         ])
         .await;
         new_actors.extend(["today", "today"]);
+    }
+    if released.release >= Release::V0_1_4 {
+        waiting::from_broker(store, "parcels", PADDING).boxed_local().await;
+        new_actors.push("today");
     }
 
     // Only the message and the job that are delayed for years remain, and new audit entries follow the old ones.

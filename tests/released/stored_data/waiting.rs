@@ -5,22 +5,28 @@ use einmal::operator::{Filter, Operator, RedriveOptions};
 
 use super::unfinished::{today, while_running};
 use crate::service::{Effects, run_idle, until};
-use crate::waiting::{MESSAGES, readings, shipments, until_queue_length};
+use crate::waiting::{MESSAGES, partitioned, readings, until_queue_length};
 
-pub async fn from_broker<S: DedupStore + Clone>(store: &S) {
+/// `padding` is the number of spaces after each payload of `scope`.
+pub async fn from_broker<S: DedupStore + Clone>(store: &S, scope: &'static str, padding: usize) {
     let effects = Effects::default();
-    let worker = shipments(store.clone(), "today", &effects).unwrap();
-    while_running(async |stop| run_idle(worker, stop).await, check(store, "consumer:shipments", &effects))
-        .await;
+    let worker = partitioned(store.clone(), scope, "today", &effects).unwrap();
+    let queue = format!("consumer:{scope}");
+    while_running(async |stop| run_idle(worker, stop).await, check(store, &queue, padding, &effects)).await;
 }
 
 pub async fn from_mqtt<S: DedupStore + Clone>(store: &S, mosquitto: &std::path::Path) {
     let effects = Effects::default();
     let (_server, worker) = readings(store.clone(), "today", &effects, mosquitto).unwrap();
-    while_running(async |stop| worker.run(stop).await, check(store, worker.jobs().name(), &effects)).await;
+    while_running(async |stop| worker.run(stop).await, check(store, worker.jobs().name(), 0, &effects)).await;
 }
 
-async fn check<S: DedupStore + Clone>(store: &S, queue: &str, effects: &Effects) -> anyhow::Result<()> {
+async fn check<S: DedupStore + Clone>(
+    store: &S,
+    queue: &str,
+    padding: usize,
+    effects: &Effects,
+) -> anyhow::Result<()> {
     let expected = [
         ("a2", 0, "the release"),
         ("a3", 0, "today"),
@@ -29,7 +35,7 @@ async fn check<S: DedupStore + Clone>(store: &S, queue: &str, effects: &Effects)
         ("b2", 2, "today"),
     ]
     .map(|(id, message, label)| {
-        format!(r#"{{"id":"{id}"}} of {}, labelled by {label}"#, MESSAGES[message].1)
+        format!(r#"{{"id":"{id}"}} of {}{}, labelled by {label}"#, MESSAGES[message].1, " ".repeat(padding))
     });
     until("the key without a dead letter is done", async || Ok(effects.all().len() >= 3)).await?;
     assert_eq!(effects.all(), expected[..3]);

@@ -31,6 +31,11 @@ pub async fn compute(mosquitto: &Path) -> Result<Vec<Identity>> {
     Box::pin(mqtt(&store, mosquitto)).await?;
     #[cfg(feature = "secure")]
     Box::pin(registry(&store)).await?;
+    identities(&store).await
+}
+
+/// Returns the key and the fingerprint of each record in `store`, except for Einmal's own.
+pub async fn identities(store: &MemoryStore) -> Result<Vec<Identity>> {
     let (mut identities, mut after) = (Vec::new(), None);
     loop {
         let page = store.list_records(RecordQuery { after, limit: 100, ..RecordQuery::default() }).await?;

@@ -1,26 +1,28 @@
-//! Generates the stores and `ids.txt` in `../data`, using the release that it is built against. `make.sh` runs it.
+//! Generates the stores and the lists of IDs in `../data`, using the release that it is built against. `make.sh` runs it.
 #![allow(unreachable_pub, reason = "the tests include these modules too")]
 
 mod broker_ids;
+mod derived_ids;
+mod entry_points;
 mod format_ids;
 mod ids;
+mod nested_route;
 mod recording_store;
 mod servers;
 mod service;
 mod single_write;
 mod states;
+mod step_tables;
+mod transactions;
 mod unfinished;
 mod waiting;
-mod entry_points;
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use einmal::claim::{ClaimAnswer, ClaimRequest, Token};
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, EmbeddedTx, Engine};
-use einmal::{
-    DedupKey, DedupStore, DedupStoreExt, MessageId, Policy, Scope, SledStore, TransactionalStore,
-};
+use einmal::{DedupKey, DedupStore, DedupStoreExt, MessageId, Policy, Scope, SledStore, TransactionalStore};
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
 use einmal_redis::{RedisConfig, RedisStore};
 
@@ -33,7 +35,12 @@ async fn main() -> Result<()> {
     match arguments[..] {
         ["ids", file] => std::fs::write(file, ids::compute().await?)?,
         ["broker-ids", file] => std::fs::write(file, broker_id_lines().await?)?,
-        ["format-ids", file] => std::fs::write(file, format_id_lines().await?)?,
+        ["format-ids", file] => {
+            std::fs::write(file, json_lines(format_ids::compute(&servers::mosquitto()?).await?)?)?
+        }
+        ["derived-ids", file] => std::fs::write(file, json_lines(derived_ids::compute().await?)?)?,
+        ["nested-route", file] => std::fs::write(file, nested_route_record().await?)?,
+        ["steps", directory] => step_tables::write(Path::new(directory)).await?,
         ["sled", directory] => embedded::<einmal::store::sled::Sled>(Path::new(directory)).await?,
         ["fjall", directory] => embedded::<einmal::store::fjall::Fjall>(Path::new(directory)).await?,
         ["postgres", directory] => postgres(Path::new(directory)).await?,
@@ -58,15 +65,25 @@ async fn broker_id_lines() -> Result<String> {
     Ok(lines)
 }
 
-async fn format_id_lines() -> Result<String> {
-    let identities = format_ids::compute(&servers::mosquitto()?).await?;
+/// Returns the scope, the ID and the record of a request to a nested route.
+async fn nested_route_record() -> Result<String> {
+    let store = einmal::MemoryStore::default();
+    ensure!(nested_route::transfer(&store, "100", "the release").await?.0 == 200, "the request failed");
+    let (scope, id, _) = format_ids::identities(&store).await?.pop().context("no record was stored")?;
+    let record = store.get(&DedupKey::new(Scope::new(&scope)?, MessageId::new(&id)?)).await?;
+    Ok(serde_json::to_string(&(scope, id, record))? + "\n")
+}
+
+fn json_lines(identities: Vec<format_ids::Identity>) -> Result<String> {
     identities.iter().map(|identity| Ok(serde_json::to_string(identity)? + "\n")).collect()
 }
 
 /// Fills an embedded store, so that half of the records are in the database and half are still in the write-ahead
 /// log.
 async fn embedded<E: Engine>(directory: &Path) -> Result<()> {
-    let config = || EmbeddedConfig::<E>::builder(directory.join("store")).log_bytes(64 << 10).cache_bytes(1 << 20).build();
+    let config = || {
+        EmbeddedConfig::<E>::builder(directory.join("store")).log_bytes(64 << 10).cache_bytes(1 << 20).build()
+    };
     let store = RecordingStore::new(EmbeddedStore::<E>::open(config()?).await?);
     states::fill(&store, "orders").await?;
     unfinished::outbox(&store.store).await?;
@@ -117,7 +134,8 @@ async fn postgres(directory: &Path) -> Result<()> {
     unfinished::outbox(&store.store).await?;
     unfinished::leave(&store.store, directory).await?;
     write_record_files(&store, store.take_claims(), directory).await?;
-    servers::dump_postgres(&server, folder.path(), directory)
+    servers::dump_statements(folder.path(), directory)?;
+    servers::dump_postgres(&server, directory)
 }
 
 /// Fills a store on a new Redis server, and dumps it into `directory`.
@@ -144,7 +162,10 @@ async fn call_all_twice<S: DedupStore + Clone>(store: &S) -> Result<()> {
 }
 
 /// Claims a key, and commits its outcome in one transaction with what `write` writes to the user's own tables.
-async fn commit_user_writes<S: TransactionalStore>(store: &S, write: impl AsyncFnOnce(&mut S::Tx) -> Result<()>) -> Result<()> {
+async fn commit_user_writes<S: TransactionalStore>(
+    store: &S,
+    write: impl AsyncFnOnce(&mut S::Tx) -> Result<()>,
+) -> Result<()> {
     let request = ClaimRequest {
         key: DedupKey::new(Scope::new("inbox")?, MessageId::new("1")?),
         token: Token::random(),

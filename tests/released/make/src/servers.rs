@@ -1,4 +1,4 @@
-//! Starts the generator's PostgreSQL and Redis servers, and dumps their data.
+//! Starts the generator's PostgreSQL, MariaDB and Redis servers, and dumps their data.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,8 +20,8 @@ pub fn start_postgres(folder: &Path) -> Result<Cluster> {
     Ok(server)
 }
 
-/// Writes `dump.sql`, and `statements.sql` with the prepared statements that the release ran on its own tables.
-pub fn dump_postgres(server: &Cluster, folder: &Path, directory: &Path) -> Result<()> {
+/// Writes `statements.sql`, with the prepared statements that the release ran on its own tables.
+pub fn dump_statements(folder: &Path, directory: &Path) -> Result<()> {
     let log = std::fs::read_to_string(folder.join("data/log/all.json"))?;
     let statement = |line: &str| {
         let entry: serde_json::Value = serde_json::from_str(line).ok()?;
@@ -29,12 +29,21 @@ pub fn dump_postgres(server: &Cluster, folder: &Path, directory: &Path) -> Resul
         sql.contains("einmal").then(|| sql.trim().to_owned())
     };
     let statements: Vec<_> = log.lines().filter_map(statement).collect::<BTreeSet<_>>().into_iter().collect();
-    std::fs::write(directory.join("statements.sql"), statements.join(";\n"))?;
+    Ok(std::fs::write(directory.join("statements.sql"), statements.join(";\n"))?)
+}
 
+/// Writes `dump.sql`.
+pub fn dump_postgres(server: &Cluster, directory: &Path) -> Result<()> {
     let dump = output(server.client("pg_dump").args(["--inserts", "--no-owner", "--no-privileges"]))?;
     // Lines that start with a backslash are commands for psql, which the tests don't use.
     let lines: Vec<_> = dump.lines().filter(|line| !line.starts_with('\\')).collect();
     Ok(std::fs::write(directory.join("dump.sql"), lines.join("\n"))?)
+}
+
+pub fn start_mariadb() -> Result<einmal_services::mariadb::Server> {
+    let program =
+        einmal_services::which("mariadbd").context("MariaDB is not installed: run `cargo xtask setup`")?;
+    Ok(einmal_services::mariadb::Server::start(&program)?)
 }
 
 pub fn mosquitto() -> Result<PathBuf> {

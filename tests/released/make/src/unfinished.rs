@@ -31,6 +31,7 @@ const SHORT_DELAY: Duration = Duration::from_secs(30);
 /// looks as if the process had been killed.
 pub async fn leave<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result<()> {
     Box::pin(waiting_messages(store)).await?;
+    Box::pin(shared_payloads(store)).await?;
     indexed_dead_letters(store).await?;
     paused_jobs(store).await?;
     jobs(store).await?;
@@ -237,7 +238,7 @@ async fn indexed_dead_letters<S: DedupStore + Clone>(store: &S) -> Result<()> {
 /// Leaves split events that wait behind a retry and behind a dead letter, from a partition and from MQTT.
 async fn waiting_messages<S: DedupStore + Clone>(store: &S) -> Result<()> {
     let (effects, stop) = (Effects::default(), CancellationToken::new());
-    let shipments = waiting::shipments(store.clone(), "the release", &effects)?;
+    let shipments = waiting::partitioned(store.clone(), "shipments", "the release", &effects)?;
     let (server, readings) =
         waiting::readings(store.clone(), "the release", &effects, &crate::servers::mosquitto()?)?;
     let (broker, source) = tokio::sync::mpsc::channel(9);
@@ -269,4 +270,45 @@ async fn waiting_messages<S: DedupStore + Clone>(store: &S) -> Result<()> {
         anyhow::Ok(tokio::try_join!(shipments.run(source, stop.clone()), readings.run(stop.clone()))?)
     };
     tokio::try_join!(workers, stored).map(drop)
+}
+
+/// Leaves the same events as [`waiting_messages`], from messages so large that the events share their payloads.
+async fn shared_payloads<S: DedupStore + Clone>(store: &S) -> Result<()> {
+    let (effects, stop) = (Effects::default(), CancellationToken::new());
+    let worker = waiting::partitioned(store.clone(), "parcels", "the release", &effects)?;
+    let (broker, source) = tokio::sync::mpsc::channel(9);
+    let stored = async {
+        let (_stop, assignment) = (stop.clone().drop_guard(), Assignment::default());
+        // On a shared store, events get copies until the workers have had three seconds to report their version.
+        let operator = Operator::new(store.clone());
+        until("the worker has reported", async || {
+            Ok(operator.workers().await?.iter().any(|report| report.scope.as_str() == "parcels"))
+        })
+        .await?;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        for (offset, (key, payload)) in (0..).zip(waiting::MESSAGES) {
+            let payload = payload.to_owned() + &" ".repeat(waiting::PADDING);
+            let delivery = Delivery::new(Position::in_log("parcels", 0, offset), Some(payload.into()))
+                .with_key(Some(key.into()));
+            let incoming = Incoming { delivery, assignment: assignment.clone(), ack: service::NoAck };
+            ensure!(broker.send(incoming).await.is_ok());
+        }
+        let filter = Filter { scope: Some("parcels".into()), ..Filter::default() };
+        until("the worker has tried both keys", async || {
+            Ok(effects.all().len() == 3 && operator.letters(&filter, 9).await?.len() == 1)
+        })
+        .await?;
+        waiting::until_queue_length(store, "consumer:parcels", 5).await
+    };
+    tokio::try_join!(async { anyhow::Ok(worker.run(source, stop.clone()).await?) }, stored)?;
+
+    let (queue, name) =
+        (store.queue().context("the store has no queue")?, QueueName::new("consumer:parcels")?);
+    let mut copies = 0;
+    for kind in [Which::Waiting, Which::Dead] {
+        let entries = queue.list(&name, kind, None, 9).await?.entries;
+        copies += entries.iter().filter(|entry| entry.body.len() > waiting::PADDING).count();
+    }
+    ensure!(copies == 1, "{copies} entries have a copy, instead of only the event that came alone");
+    Ok(())
 }

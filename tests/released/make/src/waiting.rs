@@ -22,15 +22,18 @@ pub const MESSAGES: [(&str, &str); 3] = [
     ("b", r#"[{"id": "b1"}, {"id": "b2"}]"#),
 ];
 
-struct Shipments;
+/// This many spaces after each payload make it large enough for its events to share it in the store.
+pub const PADDING: usize = 2000;
 
-impl Adapter for Shipments {
+struct Partitioned(&'static str);
+
+impl Adapter for Partitioned {
     type Letters = ();
     type Worker = Worker;
     type Error = InvalidSetting;
 
     fn scope(&self) -> &str {
-        "shipments"
+        self.0
     }
 
     fn join(
@@ -43,13 +46,19 @@ impl Adapter for Shipments {
 }
 
 /// Returns the worker of a broker with partitions. `version` is the result of each step that it runs.
-pub fn shipments(store: impl DedupStore, version: &'static str, effects: &Effects) -> Result<Worker> {
-    let (builder, effects) = (WorkerBuilder::new(Shipments, WorkerConfig::default()), effects.clone());
+pub fn partitioned(
+    store: impl DedupStore,
+    scope: &'static str,
+    version: &'static str,
+    effects: &Effects,
+) -> Result<Worker> {
+    let (builder, effects) =
+        (WorkerBuilder::new(Partitioned(scope), WorkerConfig::default()), effects.clone());
     let handler = move |context| handle(context, version, effects.clone());
     Ok(configure(builder.store_dead_letters())?.build(store, handler)?)
 }
 
-/// Like [`shipments`], for a new MQTT broker.
+/// Like [`partitioned`], for a new MQTT broker.
 pub fn readings(
     store: impl DedupStore,
     version: &'static str,
