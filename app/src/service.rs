@@ -1,7 +1,7 @@
 //! [`Service`], which collects the parts of a program and builds them when it starts.
 
 // - `plan` holds what the service has collected, and builds it.
-// - `runner` runs the parts and shuts them down in order, and `signals` tells it when.
+// - `runner` runs the parts and shuts them down in order, and `signals` and `store_watch` tell it when.
 // - `wiring` is what the service passes to each part when it is built.
 // - `http`, `ops`, `metrics` and `webhook` are the HTTP servers, and `traces` and `logs` the telemetry.
 // - `environment` reads the `EINMAL_` variables.
@@ -26,6 +26,7 @@ pub(crate) mod publisher;
 mod runner;
 pub(crate) mod scopes;
 mod signals;
+mod store_watch;
 #[cfg(feature = "opentelemetry")]
 mod traces;
 #[cfg(feature = "webhook")]
@@ -79,7 +80,7 @@ use crate::source::Source;
 /// ```
 ///
 /// # Graceful shutdown
-/// A shutdown starts on SIGTERM or Ctrl-C, or when a part fails. All steps share one
+/// A shutdown starts on SIGTERM or Ctrl-C, when a part fails, or when the store fails permanently. All steps share one
 /// [deadline](Self::shutdown_timeout), which is 25 s by default:
 ///
 /// | step | ends after at most |

@@ -6,23 +6,17 @@
 use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use einmal::__private::StoreUsers;
 use einmal::DedupStore;
-use einmal::store::LocalState;
-use einmal::worker::{Health, HealthCell};
+use einmal::worker::Health;
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::Service;
-use super::failure::without_repeats;
 use super::health::Probes;
 use super::plan::{ErasedStore, Owner, Plan};
-
-const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<S: DedupStore + Clone> Service<S> {
     /// Starts the service inside an application that has its own server or main loop. Unlike [`run`](Self::run), it
@@ -54,16 +48,11 @@ impl<S: DedupStore + Clone> Service<S> {
 }
 
 fn start(
-    mut plan: Plan,
+    plan: Plan,
     store: ErasedStore,
 ) -> BoxFuture<'static, anyhow::Result<(ServiceHandle, RunningService)>> {
     Box::pin(async move {
-        let (health, local_state) = (HealthCell::default(), store.local_state());
-        let part = ("the service".to_owned(), health.clone());
-        plan.parts.push(Box::new(move |wiring| {
-            wiring.health.push(part);
-            Ok(())
-        }));
+        let health = plan.health.clone();
         let (mut running, handle) = plan.start(store, Owner::Application).await?;
         let (stop, stop_requested) = oneshot::channel();
         // On its own task, the service also reacts to a failure while the application is not waiting for it.
@@ -73,7 +62,6 @@ fn start(
                     anyhow!("the `RunningService` was dropped, so the service stops: await its `run_until`")
                 }),
                 error = running.first_failure() => Some(error),
-                error = store_failure(local_state) => Some(error),
             };
             if let Some(error) = &failure {
                 // The causes are left out, because probes have no authentication.
@@ -83,16 +71,6 @@ fn start(
         });
         Ok((handle, RunningService { stop, task }))
     })
-}
-
-/// Completes when the store has failed permanently. A service with only routes has no worker that would notice.
-async fn store_failure(state: Option<LocalState>) -> anyhow::Error {
-    loop {
-        tokio::time::sleep(STORE_CHECK_INTERVAL).await;
-        if let Some(error) = state.as_ref().and_then(|state| StoreUsers(state).fatal_error()) {
-            return without_repeats(error).context("the store failed");
-        }
-    }
 }
 
 /// The routes and the health of a [started](Service::start) service. It is cheap to clone.

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
 use einmal::relay::{Destination, Relay};
-use einmal::store::LocalState;
+use einmal::worker::HealthCell;
 use einmal::{Clock, DedupStore, InvalidSetting};
 use futures_util::future::BoxFuture;
 
@@ -23,7 +23,7 @@ use super::http;
 use super::ops;
 use super::runner::{self, Deadline, Parts, Running};
 use super::wiring::{BuildPart, TraceHooks, Wiring};
-use super::{logs, publisher, signals};
+use super::{logs, publisher, signals, store_watch};
 
 /// Two clones of the user's store, because `close_store` does nothing on an `Arc` that has other owners.
 pub(super) struct ErasedStore {
@@ -34,10 +34,6 @@ pub(super) struct ErasedStore {
 impl ErasedStore {
     pub(super) fn new(store: impl DedupStore + Clone) -> Self {
         Self { to_close: Box::new(store.clone()), for_parts: Arc::new(store) }
-    }
-
-    pub(super) fn local_state(&self) -> Option<LocalState> {
-        self.for_parts.local_state().cloned()
     }
 }
 
@@ -56,6 +52,8 @@ pub(super) struct Plan {
     pub(super) job_queues: Vec<String>,
     pub(super) outbox_changes: Vec<Box<dyn FnOnce(Outbox) -> Outbox + Send>>,
     pub(super) publishers: publisher::Publishers,
+    /// The health of the service itself, for the failures that no part reports in its own.
+    pub(super) health: HealthCell,
     pub(super) shutdown_timeout: Duration,
     pub(super) shutdown_delay: Option<Duration>,
     pub(super) clock: Option<Arc<dyn Clock>>,
@@ -75,6 +73,7 @@ impl Plan {
             job_queues: Vec::new(),
             outbox_changes: Vec::new(),
             publishers: publisher::Publishers::default(),
+            health: HealthCell::default(),
             shutdown_timeout: Duration::from_secs(25),
             shutdown_delay: None,
             clock: None,
@@ -154,6 +153,9 @@ impl Plan {
             let problem = "has nothing to run: call `consume`, `destination`, `serve` or `task`";
             return Err(InvalidSetting::new("service", problem).into());
         }
+        wiring.health.push(("the service".to_owned(), self.health.clone()));
+        let store_watch =
+            wiring.store.local_state().map(|state| store_watch::part(state.clone(), self.health));
         let handle = ServiceHandle {
             probes: Arc::new(Probes::new(&wiring)),
             #[cfg(any(feature = "api", feature = "webhook"))]
@@ -167,9 +169,10 @@ impl Plan {
             .map(|ops| ops.server(&handle))
             .into_iter()
             .chain(recorder.map(super::metrics::upkeep))
+            .chain(store_watch)
             .collect();
         #[cfg(not(feature = "ops"))]
-        let ops = Vec::new();
+        let ops = Vec::from_iter(store_watch);
         let parts = Parts {
             intake: wiring.parts,
             stop_intake: wiring.stop,

@@ -86,7 +86,7 @@ pub(super) struct Parts {
     pub(super) stop_serving: CancellationToken,
     /// The relay, and the names of its destinations.
     pub(super) relay: Option<(Relay, Vec<String>)>,
-    /// The server of the probes, and the upkeep of the metrics. They run until the very end.
+    /// The server of the probes, the upkeep of the metrics, and the watch of the store. They run until the very end.
     pub(super) ops: Vec<Part>,
     pub(super) deadline: Deadline,
 }

@@ -33,6 +33,12 @@ impl StoreUsers<'_> {
         resumed.drop_guard()
     }
 
+    /// Starts the store's maintenance, which otherwise waits for the first claim, so that
+    /// [`fatal_error`](Self::fatal_error) also reports the failure of an idle store.
+    pub fn start_maintenance(&self) {
+        self.0.0.maintenance.start(self.0);
+    }
+
     /// Returns the error of the store's last maintenance, if only a restart helps. The modes `Observe` and `Off` work
     /// without a store.
     #[must_use]
