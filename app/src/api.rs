@@ -122,7 +122,8 @@ impl Api {
     }
 
     /// Serves the polls of [long-running](Self::long_running) operations at `path`, instead of the path in
-    /// [`Accept::new`]. Use it if a proxy strips a prefix.
+    /// [`Accept::new`]. Use it if a proxy strips or adds a prefix. Clients then get the path in `Accept::new`
+    /// unchanged, without the prefix under which the routes are nested.
     pub fn operations_at(mut self, path: impl Into<String>) -> Self {
         self.operations_path = Some(path.into());
         self

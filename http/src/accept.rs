@@ -23,6 +23,7 @@ use einmal::jobs::{JobWorker, Jobs, MAX_JOB};
 use tokio_util::sync::CancellationToken;
 
 use self::address::Addresses;
+pub use self::address::prefix_addresses;
 pub(crate) use self::admission::accept;
 pub use self::config::{Accept, Respond};
 pub use self::operations::Operations;

@@ -31,6 +31,7 @@ use tower_service::Service;
 use tracing::Instrument;
 
 use crate::body::Body;
+use crate::fingerprint::has_missed_conflict;
 use crate::operation::Operation;
 use crate::options::{Execution, OnAbandon, OnStoreError};
 use crate::problem::{self, Problem};
@@ -164,6 +165,8 @@ enum ReleaseReason {
     StepFault(StoreError),
     /// The response policy does not select the response, or the inner service failed.
     NotStored,
+    /// An earlier attempt with this key had a different request.
+    Conflict,
     /// `max_running` handlers are already running.
     Busy,
     /// The handler's transaction can't be finished, so its response is withheld.
@@ -201,6 +204,10 @@ where
         let Some(call) = call_slot.take() else { return Err(ReleaseReason::Busy) };
         let Call { mut inner, parts, body } = *call;
         let mut release_on_drop = ReleaseOnDrop::new(route, &claim);
+        if has_missed_conflict(&route.config, &claim, &parts, fingerprint).await {
+            release_on_drop.0 = None;
+            return Err(ReleaseReason::Conflict);
+        }
         // With an inbox, a transaction conflict runs the handler again, which needs a copy of the request.
         let retry_copy =
             route.config.inboxes.as_ref().map(|_| Box::new((parts.clone(), body.clone_buffered())));
@@ -286,7 +293,7 @@ where
             Some(call) => return AttemptResult::InProgress(call, retry_after),
             None => problem::in_progress(retry_after),
         },
-        Ok(Answer::Conflict) => {
+        Ok(Answer::Conflict) | Err(RunError::Work(ReleaseReason::Conflict)) => {
             tracing::warn!(%key, "idempotency key reused with a different request");
             problem::key_reused()
         }

@@ -1,13 +1,23 @@
 //! Computes the fingerprint of a request, which distinguishes a duplicate from a different request with the same key.
 
-use einmal::Fingerprint;
+use einmal::__private::with_whole_path;
+use einmal::claim::Claim;
 use einmal::json::Canonicalizer;
+use einmal::{DedupKey, Fingerprint, Mode};
 use http::request;
 use sha2::{Digest, Sha256};
+
+use crate::config::Config;
+use crate::nesting;
+use crate::timeout::with_timeout;
 
 /// Selects the parts of a request that must match for it to be a duplicate. A known key with a mismatch gets 422.
 ///
 /// By default these are the method, path, query and body bytes. Headers are never compared.
+///
+/// The path includes the prefixes that `nest` of axum 0.8 strips. A prefix is compared only if both requests have one,
+/// because versions up to 0.1.4 stored none. If a nested and an unnested route have the same remaining path, apply the
+/// layer outside `nest`, or give each its own [`key_prefix`](crate::IdempotencyLayerBuilder::key_prefix).
 ///
 /// Most clients choose a new boundary for a `multipart/form-data` body on every attempt. Use
 /// [`without_boundary`](Fingerprints::without_boundary) to ignore it.
@@ -83,7 +93,7 @@ impl Fingerprints {
         self
     }
 
-    pub(crate) fn for_request(self, request: &request::Parts, body: &[u8]) -> Fingerprint {
+    fn for_request(self, request: &request::Parts, body: &[u8]) -> Fingerprint {
         Fingerprint::from_json(|json| self.compute(request, body, json))
     }
 
@@ -131,6 +141,49 @@ impl Fingerprints {
     const fn selection_byte(self) -> u8 {
         self.method as u8 | (self.path as u8) << 1 | (self.query as u8) << 2 | (self.body as u8) << 3
     }
+}
+
+/// Returns the fingerprint with which a request claims `key`.
+pub(crate) async fn for_claim(
+    config: &Config,
+    key: &DedupKey,
+    request: &request::Parts,
+    body: &[u8],
+) -> Fingerprint {
+    let rule = config.fingerprint;
+    let stripped = rule.for_request(request, body);
+    let Some(original) = nesting::original_uri(request).filter(|_| rule.path) else { return stripped };
+    let whole = with_whole_path(stripped, original.path());
+    if stripped.version() == Fingerprint::FIRST_CUSTOM_VERSION {
+        return whole;
+    }
+    // The body has exact numbers, which share the second half of the digest with the path. A store can't compare that
+    // half with a record that has no whole path, so such a record is compared by the rule that wrote it.
+    let lacks_whole_path = stored(config, key).await.is_some_and(|stored| {
+        stored.version() == stripped.version()
+            || stored == rule.compute(request, body, &Canonicalizer::default())
+    });
+    if lacks_whole_path { stripped } else { whole }
+}
+
+/// Returns whether `claim` was granted although an earlier attempt had a different request. Before an outcome exists,
+/// PostgreSQL does not compare a fingerprint that has the whole path with one that lacks it.
+pub(crate) async fn has_missed_conflict(
+    config: &Config,
+    claim: &Claim,
+    request: &request::Parts,
+    own: Fingerprint,
+) -> bool {
+    claim.fence != claim.generation
+        && nesting::original_uri(request).is_some()
+        && config.mode.get() == Mode::Enforce
+        && stored(config, &claim.key).await.is_some_and(|stored| stored.conflicts_with(&own))
+}
+
+/// Returns the fingerprint in the record of `key`. If the store fails, only the claim's own comparison applies.
+async fn stored(config: &Config, key: &DedupKey) -> Option<Fingerprint> {
+    let read = with_timeout(&*config.clock, config.lease / 3, config.store.get(key));
+    Box::pin(read).await?.ok()??.fingerprint
 }
 
 /// Returns the query's pairs sorted by name. Pairs with the same name keep their order.

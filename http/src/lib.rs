@@ -113,9 +113,7 @@
 //! - With authentication outside, the scope is known, and a stored response goes only to its owner.
 //! - With the rate limit outside, its 429 is never stored.
 //!
-//! In axum, the layer that is added last is the outermost. `nest` strips its prefix from the path that this layer
-//! sees, so either apply the layer to the whole router, or give each nested router its own
-//! [`key_prefix`](IdempotencyLayerBuilder::key_prefix).
+//! In axum, the layer that is added last is the outermost.
 //!
 //! ```text
 //! .layer(idempotency).layer(auth).layer(timeout)   // right: timeout, auth, idempotency, handler
@@ -170,6 +168,7 @@ mod inbox;
 mod key;
 mod layer;
 pub mod names;
+mod nesting;
 mod operation;
 mod options;
 mod outbox;
@@ -206,6 +205,8 @@ pub use writes::Writes;
 /// Items for Einmal's other crates. They are exempt from the compatibility promise.
 #[doc(hidden)]
 pub mod __private {
+    pub use crate::accept::prefix_addresses;
+
     /// Returns the 503 of a server that is shutting down.
     #[must_use]
     pub fn draining<B>() -> http::Response<crate::body::Body<B>> {

@@ -19,6 +19,7 @@ use tower_service::Service;
 use crate::accept::accept;
 use crate::attempt::{AttemptResult, Call, run_attempt};
 use crate::body::{self, Body, ReadResult};
+use crate::fingerprint;
 use crate::identify::identify;
 use crate::names;
 use crate::operation::Operation;
@@ -77,7 +78,7 @@ where
         ReadResult::TooLong(_) => return Ok(route.refuse(&problem::body_too_long(max))),
         ReadResult::Broken => return Ok(route.refuse(&problem::body_broken())),
     };
-    let fingerprint = route.config.fingerprint.for_request(&parts, &bytes);
+    let fingerprint = fingerprint::for_claim(&route.config, &key, &parts, &bytes).await;
     match acceptor_and_arrival {
         Some((acceptor, _)) if is_observing => acceptor.add_extensions_for_unstored(&mut parts),
         // 3a. Store the request for a worker.

@@ -7,6 +7,7 @@ use axum::http::Uri;
 use axum::middleware::{Next, from_fn_with_state, map_request};
 use axum::response::{IntoResponse, Response};
 use einmal::{DedupStore, InvalidSetting, TransactionalStore};
+use einmal_http::__private::prefix_addresses;
 use einmal_http::{Accept, Accepting, IdempotencyLayer, IdempotencyLayerBuilder};
 use tokio_util::task::TaskTracker;
 
@@ -108,6 +109,8 @@ fn add_operations(
     path: Option<String>,
     wiring: &mut Wiring,
 ) -> Result<(Router, IdempotencyLayer), InvalidSetting> {
+    // With `operations_at`, the address is the whole path that clients use.
+    let is_address_relative = path.is_none();
     let path = path.or_else(|| Some(accept.operations().parse::<Uri>().ok()?.path().to_owned()));
     let scope = format!("http:{}", accept.name());
     let Accepting { routes, layer, operations, worker } = layer.build_accepting_with(
@@ -138,5 +141,9 @@ fn add_operations(
     let (health, stop) = (worker.health().clone(), wiring.stop_serving.clone());
     let run = Box::pin(async move { worker.run(stop).await.map_err(without_repeats) });
     wiring.add_worker(name, health, false, run);
-    Ok((routes.nest_service(path, operations), layer))
+    let mut routes = routes.nest_service(path, operations);
+    if is_address_relative {
+        routes = routes.route_layer(map_request(async |request: Request| prefix_addresses(request)));
+    }
+    Ok((routes, layer))
 }

@@ -17,8 +17,8 @@ use super::http::{drain_all, take_mounts};
 use super::wiring::Wiring;
 
 impl ServiceHandle {
-    /// Returns the routes of all webhooks and APIs. Merge them into your axum router after its `with_state`, or pass
-    /// them to `actix_route`.
+    /// Returns the routes of all webhooks and APIs. Merge or nest them into your axum router after its `with_state`, or
+    /// pass them to `actix_route`.
     ///
     /// **The layers that your router already has do not cover merged routes**, so add authentication with `Api::layer`.
     /// Each request runs on a task of its own, which has the request's extensions and span, but no task-local values.

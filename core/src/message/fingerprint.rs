@@ -230,6 +230,19 @@ impl Fingerprint {
     }
 }
 
+/// Adds the whole path to the fingerprint of an HTTP request whose router has stripped a prefix.
+///
+/// As in `Fingerprint::with_type`, only the second half of the digest changes. The version becomes the other one of
+/// the first custom version and its exact form, so a fingerprint without the whole path is compared by the first half.
+#[must_use]
+pub fn with_whole_path(mut fingerprint: Fingerprint, path: &str) -> Fingerprint {
+    let hash = Sha256::new().chain_update(fingerprint.digest).chain_update(path).finalize();
+    fingerprint.digest.iter_mut().zip(hash).skip(HALF_DIGEST_LEN).for_each(|(byte, new)| *byte = new);
+    let is_exact = fingerprint.version == Fingerprint::EXACT;
+    let version = if is_exact { Fingerprint::FIRST_CUSTOM_VERSION } else { Fingerprint::EXACT };
+    Fingerprint { version, ..fingerprint }
+}
+
 /// Half the length of a digest, in bytes.
 const HALF_DIGEST_LEN: usize = 16;
 

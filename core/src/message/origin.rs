@@ -39,7 +39,8 @@ pub(crate) struct Parts {
     /// See [`Origin::with_source_prefix`].
     pub(crate) source_prefix: Option<String>,
     pub(crate) topic_filters: Vec<String>,
-    /// A hash of `kind` and `locations`, which avoids comparing them for every message.
+    pub(crate) path_prefix: Option<String>,
+    /// A hash of `kind`, `locations` and `path_prefix`, which avoids comparing them for every message.
     pub(crate) hash: u64,
 }
 
@@ -47,6 +48,16 @@ pub(crate) struct Parts {
 #[must_use]
 pub fn with_topic_filters(mut origin: Origin, filters: &[String]) -> Origin {
     Arc::make_mut(&mut origin.0).topic_filters = filters.to_vec();
+    origin
+}
+
+/// Names the prefix that a router has stripped from a webhook's path. It is not part of the location, because versions
+/// up to 0.1.4 record the location without it, and would take the same endpoint for a second origin.
+#[must_use]
+pub fn with_path_prefix(mut origin: Origin, prefix: String) -> Origin {
+    let parts = Arc::make_mut(&mut origin.0);
+    parts.hash = xxh3_64_with_seed(prefix.as_bytes(), parts.hash);
+    parts.path_prefix = Some(prefix);
     origin
 }
 
@@ -66,6 +77,7 @@ impl Origin {
             separated_by: None,
             source_prefix: None,
             topic_filters: Vec::new(),
+            path_prefix: None,
             hash,
         }))
     }

@@ -15,17 +15,34 @@ use einmal::{
     Answer, DedupKey, DedupStore, Idempotent, InvalidSetting, MessageId, Policy, RunError, Scope, Settings,
 };
 use hmac::{Hmac, KeyInit, Mac};
-use http::Uri;
+use http::{Request, Uri, request};
 use sha2::Sha256;
 use tokio::sync::OnceCell;
 
 use crate::config::Config;
+use crate::nesting;
 use crate::problem::{self, Problem};
 
 /// The length of the truncated MAC in an address, in bytes.
 const MAC_LEN: usize = 16;
 /// Appended to the status address to form the result address.
 pub(super) const RESULT_SUFFIX: &str = "/result";
+
+/// A request extension with the prefix under which a route and its operations are both nested.
+#[derive(Clone)]
+struct AddressPrefix(String);
+
+/// Makes the addresses in the response to `request` start with the prefix that has been stripped from its path. Call it
+/// in a layer of the router that serves both the routes and their operations.
+pub fn prefix_addresses<B>(request: Request<B>) -> Request<B> {
+    let (mut parts, body) = request.into_parts();
+    // The client chooses the prefix, and a URL parser takes what follows `//` or `/\` for a host.
+    if let Some(prefix) = nesting::prefix(&parts).filter(|prefix| !prefix.starts_with("//")) {
+        let prefix = AddressPrefix(prefix.replace('\\', "%5C"));
+        parts.extensions.insert(prefix);
+    }
+    Request::from_parts(parts, body)
+}
 
 /// Creates and verifies the addresses of one route's operations.
 pub(super) struct Addresses {
@@ -73,11 +90,19 @@ impl Addresses {
         })
     }
 
-    /// Returns the status address of the operation with this key.
-    pub(super) async fn status_address(&self, key: &DedupKey) -> Result<String, Problem> {
+    /// Returns the status address of the operation with this key, for the client that has sent `request`.
+    pub(super) async fn status_address(
+        &self,
+        key: &DedupKey,
+        request: &request::Parts,
+    ) -> Result<String, Problem> {
+        let prefix = match request.extensions.get() {
+            Some(AddressPrefix(prefix)) if self.base.starts_with('/') => prefix,
+            _ => "",
+        };
         let mac = self.mac(key).await?.finalize().into_bytes();
         let name: Vec<_> = mac.iter().take(MAC_LEN).chain(key.id().as_str().as_bytes()).copied().collect();
-        Ok(format!("{}/{}", self.base, URL_SAFE_NO_PAD.encode(name)))
+        Ok(format!("{prefix}{}/{}", self.base, URL_SAFE_NO_PAD.encode(name)))
     }
 
     /// Returns the key encoded in the last segment of an address, or `None` if the address was not issued for

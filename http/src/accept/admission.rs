@@ -27,7 +27,7 @@ pub(crate) async fn accept<R>(
     (request, body): (request::Parts, Bytes),
     arrived: Duration,
 ) -> Result<Response<Body<R>>, Problem> {
-    let address = acceptor.addresses.status_address(&key).await?;
+    let address = acceptor.addresses.status_address(&key, &request).await?;
     let existing_status = store_request(route, acceptor, &key, fingerprint, &request, body).await?;
     route.count_request(if existing_status.is_none() {
         "accepted"

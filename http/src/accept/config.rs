@@ -290,7 +290,8 @@ impl IdempotencyLayerBuilder {
     ///
     /// `routes` must apply the given layer to the handlers. With axum: `|layer| router.route_layer(layer)`. The
     /// worker calls the returned service with the stored request, which has no credentials, so add authentication
-    /// afterwards.
+    /// afterwards. Apply the layer outside any `nest`: the worker first tries the path that the layer saw, so an
+    /// unnested route with that path would get the request.
     ///
     /// The response of the last attempt is always stored as the operation's result, even if the [response
     /// policy](Self::responses) does not select it. The policy still decides whether the handler's inbox writes and

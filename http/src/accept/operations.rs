@@ -70,7 +70,7 @@ impl Operations {
         let status = if cancels { jobs.cancel(id).await } else { jobs.status(id).await };
         let status = status.map_err(|error| queue_problem(&key, &error))?.ok_or_else(not_found)?;
 
-        let address = acceptor.addresses.status_address(&key).await?;
+        let address = acceptor.addresses.status_address(&key, &request).await?;
         let mut response = match is_result {
             true => acceptor.result_response(route, &address, &status),
             false => acceptor.status_response(

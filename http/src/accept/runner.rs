@@ -38,6 +38,10 @@ impl StoredRequestMarker {
     pub(crate) fn mark<B>(request: &Request<B>) -> bool {
         request.extensions().get::<Self>().inspect(|marker| marker.0.store(true, Ordering::Relaxed)).is_some()
     }
+
+    fn has_reached_layer(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 /// Runs stored requests through the user's routes.
@@ -75,9 +79,7 @@ where
             true => Failure::reject(einmal::ErrorChain::new(&*error).shortened()),
             false => Failure::retry(error),
         };
-        poll_fn(|context| routes.poll_ready(context)).await.map_err(|error| failed(error.into()))?;
-
-        let response = match AssertUnwindSafe(async { routes.call(request).await }).catch_unwind().await {
+        let response = match AssertUnwindSafe(call(&mut routes, request, &marker)).catch_unwind().await {
             Ok(response) => response.map_err(|error| failed(error.into()))?,
             Err(_) if is_last_attempt && !self.acceptor.settings.needs_recovery() => {
                 tracing::error!(key = %claim.key, "the handler panicked");
@@ -87,7 +89,7 @@ where
             Err(panic) => std::panic::resume_unwind(panic),
         };
         let (parts, body) = response.into_parts();
-        if !marker.0.load(Ordering::Relaxed) {
+        if !marker.has_reached_layer() {
             return Err(missing_route(route, claim, uri.path(), parts.status));
         }
         if parts.extensions.get::<Cancelled>().is_some() {
@@ -131,6 +133,27 @@ where
             tracing::warn!(key = %claim.key, %status, "storing a server error as the final response; see the operation's result for the cause");
         }
         Ok(effect)
+    }
+}
+
+/// Calls `routes` with a stored request. If that does not reach the layer, it tries the request's longer paths.
+async fn call<S, R>(
+    routes: &mut S,
+    mut request: Request<Full<Bytes>>,
+    marker: &StoredRequestMarker,
+) -> Result<Response<R>, S::Error>
+where
+    S: Service<Request<Full<Bytes>>, Response = Response<R>>,
+{
+    let mut longer_uris = stored_request::longer_uris(&request).into_iter();
+    loop {
+        poll_fn(|context| routes.poll_ready(context)).await?;
+        let Some(next) = longer_uris.next() else { return routes.call(request).await };
+        let response = routes.call(request.clone()).await?;
+        if marker.has_reached_layer() {
+            return Ok(response);
+        }
+        *request.uri_mut() = next;
     }
 }
 

@@ -3,15 +3,17 @@
 
 use std::sync::Arc;
 
+use axum::extract::OriginalUri;
 use bytes::Bytes;
 use einmal::jobs::Job;
 use einmal::{DedupKey, Delivery, Failure};
-use http::{Extensions, HeaderName, Request, header, request};
+use http::{Extensions, HeaderName, Request, Uri, header, request};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::error::Category;
 
 use super::Accept;
+use crate::nesting;
 
 /// The request headers that are stored by default, because they affect the meaning of the request.
 pub(super) const DEFAULT_HEADERS: [HeaderName; 12] = [
@@ -32,6 +34,8 @@ pub(super) const DEFAULT_HEADERS: [HeaderName; 12] = [
 /// Pseudo-headers of the job, which cannot collide with real headers. These names are part of the stored format.
 const METHOD: &str = ":method";
 const PATH: &str = ":path";
+/// The path and query before a router stripped a prefix. Versions up to 0.1.4 ignore it.
+const ORIGINAL_PATH: &str = ":original-path";
 const CALLER: &str = ":caller";
 
 type SerializeCaller = dyn Fn(&request::Parts) -> Option<serde_json::Result<Vec<u8>>> + Send + Sync;
@@ -76,6 +80,9 @@ pub(super) fn job(
     let path = request.uri.path_and_query().map_or("/", |path| path.as_str());
     let mut job =
         Job::new(key.id().as_str(), body).header(METHOD, request.method.as_str()).header(PATH, path);
+    if let Some(original) = nesting::original_uri(request).and_then(Uri::path_and_query) {
+        job = job.header(ORIGINAL_PATH, original.as_str());
+    }
     for (name, value) in request.headers.iter().filter(|(name, _)| settings.headers.contains(name)) {
         job = job.header(name.as_str(), value);
     }
@@ -103,6 +110,10 @@ pub(super) fn request(settings: &Accept, delivery: &Delivery) -> Result<Request<
         request = request.header(&**name, value.as_deref().unwrap_or_default());
     }
     let mut request = request.body(body).map_err(|_| not_a_request())?;
+    if let Some(original) = pseudo_header(ORIGINAL_PATH) {
+        let original = Uri::try_from(&**original).map_err(|_| not_a_request())?;
+        request.extensions_mut().insert(OriginalUri(original));
+    }
     if let Some((caller, json)) = settings.caller.as_ref().zip(pseudo_header(CALLER)) {
         let unreadable = |error: serde_json::Error| {
             Failure::park(format!(
@@ -114,4 +125,17 @@ pub(super) fn request(settings: &Accept, delivery: &Delivery) -> Result<Request<
         (caller.read)(json, request.extensions_mut()).map_err(unreadable)?;
     }
     Ok(request)
+}
+
+/// Returns the other URIs at which the worker's routes may serve a rebuilt `request`, longest first.
+///
+/// The stored path is the one that the layer saw. If the routes apply the layer inside `nest`, they need the stripped
+/// prefix again, but only the part of it that they have stripped themselves.
+pub(super) fn longer_uris<B>(request: &Request<B>) -> Vec<Uri> {
+    let original = request.extensions().get().and_then(|OriginalUri(uri)| uri.path_and_query());
+    let suffixes = original.into_iter().flat_map(|original| {
+        let starts = original.path().match_indices('/');
+        starts.filter_map(|(start, _)| original.as_str().get(start..)?.parse::<Uri>().ok())
+    });
+    suffixes.take_while(|uri| uri.path().len() > request.uri().path().len()).collect()
 }

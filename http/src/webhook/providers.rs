@@ -33,7 +33,7 @@ pub(super) use legacy_json::hides_member;
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -102,6 +102,7 @@ pub struct Provider {
     strict_json: bool,
     /// The minute in which the warning about a fallback ID was last logged. See `legacy_json`.
     warned_in_minute: Arc<AtomicU64>,
+    has_warned_of_envelope: Arc<AtomicBool>,
     /// The content type of the response body that the sender reads, or `None` if it ignores the handler's result.
     pub(crate) result_content_type: Option<&'static str>,
     pub(super) cloud_events: bool,
@@ -257,6 +258,7 @@ impl Provider {
             missing_id: MissingIdPolicy::DeadLetter,
             strict_json: false,
             warned_in_minute: Arc::default(),
+            has_warned_of_envelope: Arc::default(),
             result_content_type: None,
             cloud_events: false,
             handshakes: Vec::new(),
@@ -300,7 +302,8 @@ impl Provider {
     }
 
     /// Uses the SHA-256 of the body as the ID of an event that has none. If the body has [several
-    /// events](Webhook::events), each event's payload is hashed.
+    /// events](Webhook::events), each event's payload is hashed without the rest of the body, and the provider warns
+    /// once if there is such a rest.
     ///
     /// Two events with identical bytes then count as duplicates, and **the second is lost**. Use this only if every
     /// body from the sender is unique.
@@ -343,7 +346,8 @@ impl Provider {
         if self.body_as_id {
             match &mut verified {
                 Verified::Event(id @ None) if self.may_hash_body(webhook) => *id = Some(hash(webhook.body)),
-                Verified::Events(events) => {
+                Verified::Events(events) if events.iter().any(|event| event.id.is_none()) => {
+                    self.warn_of_envelope(webhook, events);
                     let without = events.iter_mut().filter(|event| event.id.is_none());
                     without.for_each(|event| event.id = Some(hash(&event.payload)));
                 }
@@ -351,6 +355,21 @@ impl Provider {
             }
         }
         Ok(verified)
+    }
+
+    /// Warns only once, because the setting is right if each event has something unique.
+    fn warn_of_envelope(&self, webhook: &Webhook<'_>, events: &[super::Event]) {
+        if let Some((first, last)) = events.first().zip(events.last())
+            && einmal::__private::has_envelope(webhook.body, &first.payload, &last.payload)
+            && !self.has_warned_of_envelope.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                provider = &*self.name,
+                "`or_body_as_id` hashes each event and leaves out their envelope, so an event that differs from an \
+                 earlier one only in its envelope, such as in a time, is dropped as a duplicate. Give each event an \
+                 ID that includes a field of the envelope, which `Webhook::id_at` reads"
+            );
+        }
     }
 }
 

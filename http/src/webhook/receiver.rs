@@ -226,8 +226,7 @@ where
     // even during a drain.
     let is_only_delivery = !provider.comes_back && matches!(endpoint.receiver_mode, ReceiverMode::Accept(_));
     let headers = sender.headers(&parts.headers);
-    let origin =
-        if sender.tenant.is_some() { origin::of_tenants() } else { origin::from_path(parts.uri.path()) };
+    let origin = if sender.tenant.is_some() { origin::of_tenants() } else { origin::from_request(&parts) };
     let processed =
         process_events(Arc::clone(&endpoint), sender.clone(), events, headers, origin, is_only_delivery)
             .await;

@@ -21,7 +21,8 @@ use super::response::Answer;
 
 /// An incoming webhook request, as a [`Provider`](crate::webhook::Provider) sees it.
 pub struct Webhook<'a> {
-    /// The path and query as this server received them. A proxy may have changed them.
+    /// The path and query as this server received them. A proxy may have changed them, and axum's `nest` strips its
+    /// prefix. To read a segment of that prefix, make it part of the receiver's own route.
     pub uri: &'a Uri,
     /// The request headers.
     pub headers: &'a HeaderMap,

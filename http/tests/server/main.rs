@@ -20,6 +20,7 @@ mod kill;
 mod layer;
 mod load;
 mod modes;
+mod nested;
 mod options;
 mod other_layers;
 mod outbox;

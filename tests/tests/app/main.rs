@@ -10,6 +10,7 @@
 mod batches;
 mod brokers;
 mod environment;
+mod http_nested;
 mod http_on_redis;
 mod operating;
 mod postgres;

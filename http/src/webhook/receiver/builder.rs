@@ -251,7 +251,7 @@ impl WebhookReceiverBuilder {
     /// Without this setting, Einmal warns when verified webhooks for one endpoint name arrive on two paths: they may
     /// come from two senders that number their events independently.
     ///
-    /// The path is compared without the prefix of axum's `nest`.
+    /// The prefix of axum's `nest` is compared if both paths have one.
     pub const fn shared_across_origins(mut self) -> Self {
         self.is_shared_across_origins = true;
         self

@@ -30,6 +30,9 @@ pub(super) struct Feed {
     kind: Option<String>,
     /// The locations of that `Origin`, which identify the broker.
     locations: Vec<String>,
+    /// The prefix under which a webhook's path is nested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    path_prefix: Option<String>,
     /// The origin's own advice on how to separate it from other origins. It replaces the default advice in the
     /// warning.
     separated_by: Option<String>,
@@ -57,6 +60,7 @@ impl Feed {
             id_has_source: arrival.id_has_source,
             kind: origin.map(|origin| origin.kind.clone()),
             locations: origin.map(|origin| origin.locations.clone()).unwrap_or_default(),
+            path_prefix: origin.and_then(|origin| origin.path_prefix.clone()),
             separated_by: origin.and_then(|origin| origin.separated_by).map(str::to_owned),
             lifetime,
         }
@@ -120,7 +124,14 @@ impl Feed {
                 || self.topic_filters.iter().any(|own| other.topic_filters.contains(own));
         }
         // A webhook's source is named after its scope, so only its path identifies it. A job queue has no location.
-        self.kind == other.kind && !self.locations.is_empty() && self.locations == other.locations
+        self.kind == other.kind
+            && !self.locations.is_empty()
+            && self.locations == other.locations
+            && !self.path_prefixes_differ(other)
+    }
+
+    fn path_prefixes_differ(&self, other: &Self) -> bool {
+        self.path_prefix.as_ref().zip(other.path_prefix.as_ref()).is_some_and(|(own, other)| own != other)
     }
 
     /// Returns whether the origins differ. Details that either side does not know are not compared.
@@ -130,7 +141,7 @@ impl Feed {
         let is_elsewhere = !self.locations.is_empty()
             && !other.locations.is_empty()
             && !self.locations.iter().any(|location| other.locations.contains(location));
-        !self.has_source_of(other) || kinds_differ || is_elsewhere
+        !self.has_source_of(other) || kinds_differ || is_elsewhere || self.path_prefixes_differ(other)
     }
 }
 
@@ -138,8 +149,8 @@ impl fmt::Display for Feed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = self.kind.as_deref().unwrap_or(if self.is_log { "topic" } else { "queue" });
         write!(f, "the {kind} {:?}", self.source)?;
-        self.locations
-            .first()
-            .map_or(Ok(()), |location| write!(f, " ({})", location.replace(char::is_control, " ")))
+        let Some(location) = self.locations.first() else { return Ok(()) };
+        let prefix = self.path_prefix.as_ref().map(|prefix| format!(" under {prefix}")).unwrap_or_default();
+        write!(f, " ({})", format!("{location}{prefix}").replace(char::is_control, " "))
     }
 }
