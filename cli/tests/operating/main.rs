@@ -15,6 +15,7 @@ mod brokers;
 mod doctor;
 mod harness;
 mod projection;
+mod recovery;
 mod redrive_with_crashes;
 mod renamed_consumer;
 mod terminal;

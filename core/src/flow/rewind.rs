@@ -19,8 +19,9 @@ const LONG_AGO: Duration = Duration::from_secs(5 * 60);
 /// A rewind can be over in seconds, so its issue lasts this much longer.
 const REPORT_FOR: Duration = Duration::from_secs(15 * 60);
 const CLOCK_SKEW: Duration = Duration::from_secs(5);
-const ADVICE: &str = "A rewind restores nothing. To rebuild a projection, give the consumer a new name, set \
-    `rebuilds` to its current name, and pass the furthest offsets that it ever reached to `Rebuild::up_to`";
+const ADVICE: &str = "A rewind runs only messages whose IDs the store lacks. If your database has lost writes, follow \
+    \"Restoring your database\" in the manual. To rebuild a projection, give the consumer a new name, set `rebuilds` to \
+    its current name, and pass the furthest offsets that it ever reached to `Rebuild::up_to`";
 
 #[derive(Debug)]
 pub(crate) struct RewindWatch {

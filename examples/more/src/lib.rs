@@ -80,6 +80,7 @@ pages! {
     operations_dead_letters: "../../../docs/operations/dead-letters.md",
     operations_erasing: "../../../docs/operations/erasing.md",
     operations_expiring: "../../../docs/operations/expiring.md",
+    operations_restoring: "../../../docs/operations/restoring.md",
     operations_postgresql: "../../../docs/operations/postgresql.md",
     operations_redis: "../../../docs/operations/redis.md",
     operations_embedded_stores: "../../../docs/operations/embedded-stores.md",
