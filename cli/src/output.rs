@@ -42,6 +42,11 @@ pub(crate) fn stderr_line(line: Arguments<'_>) {
     drop(writeln!(io::stderr(), "{line}"));
 }
 
+/// Prints a warning of an [`Operator`](einmal::operator::Operator).
+pub(crate) fn warn(warning: &str) {
+    stderr_line(format_args!("Warning: {}", crate::text::sanitize(warning)));
+}
+
 /// Prints `value` to standard output as one line of JSON.
 pub(crate) fn json(value: &impl Serialize) -> Result<()> {
     stdout_line(format_args!("{}", to_json(value)?))

@@ -83,7 +83,9 @@ pub(crate) async fn with_store<T>(
 impl Store {
     fn new(store: impl einmal::DedupStore, name: &str) -> Self {
         Self {
-            operator: Operator::new(store).with_progress(crate::progress::report),
+            operator: Operator::new(store)
+                .with_progress(crate::progress::report)
+                .with_warnings(crate::output::warn),
             name: crate::text::sanitize(name),
             read_only_reason: None,
             close_files: None,

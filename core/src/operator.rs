@@ -189,6 +189,7 @@ pub struct Operator {
     snapshot: Option<Arc<index::Snapshot>>,
     content: Option<Arc<ContentFilter>>,
     reporter: Option<progress::Reporter>,
+    warning_reporter: Option<steps::WarningReporter>,
 }
 
 impl fmt::Debug for Operator {
@@ -208,7 +209,14 @@ impl Operator {
     }
 
     pub(crate) fn from_timed(store: TimedStore) -> Self {
-        Self { store, index: Arc::default(), snapshot: None, content: None, reporter: None }
+        Self {
+            store,
+            index: Arc::default(),
+            snapshot: None,
+            content: None,
+            reporter: None,
+            warning_reporter: None,
+        }
     }
 
     /// Sets the clock, for tests.

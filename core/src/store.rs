@@ -21,7 +21,7 @@ mod pagination;
 pub mod queue;
 pub(crate) mod queued_entry;
 mod record_query;
-mod reruns;
+pub(crate) mod reruns;
 pub mod single_write;
 #[cfg(feature = "sled")]
 pub mod sled;

@@ -1,5 +1,6 @@
 //! The actions on a single key: forget, force, fail and release.
 
+use std::sync::mpsc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -107,8 +108,24 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
         let given = given.filter(|within| !within.is_zero());
         *within = given.ok_or_else(|| Problem::invalid("Enter a duration such as 30m or 2days."))?;
     }
-    match context.operator().decide(&key.key, decision, &actor).await? {
-        Decided::Done => Ok(redirect_with_notice("message", Params::for_key(&key.key), decision.name())),
+    let (sender, receiver) = mpsc::channel();
+    let operator =
+        context.operator().clone().with_warnings(move |warning| drop(sender.send(warning.to_owned())));
+    let decided = operator.decide(&key.key, decision, &actor).await?;
+    let (warnings, params): (Vec<_>, _) = (receiver.try_iter().collect(), Params::for_key(&key.key));
+    match decided {
+        Decided::Done if warnings.is_empty() => Ok(redirect_with_notice("message", params, decision.name())),
+        // A redirect can't carry free text. A reload repeats nothing, because the key has changed.
+        Decided::Done => {
+            let body = html! {
+                section.card.narrow {
+                    h1 { "The change was made" }
+                    @for warning in &warnings { p.notice.warn role="alert" { (long_text(warning)) } }
+                    p.buttons { a.button href=(params.link("message")) { "Show the message" } }
+                }
+            };
+            Ok(context.page(label, "", &body))
+        }
         Decided::Absent => Err(no_record()),
         Decided::Refused(reason) => {
             Err(Problem::new(StatusCode::CONFLICT, "Refused", format!("Nothing was changed: {reason}.")))

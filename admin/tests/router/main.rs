@@ -12,3 +12,4 @@ mod pages;
 mod payloads;
 mod projection;
 mod queues;
+mod reruns;

@@ -12,7 +12,7 @@ use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::{DedupKey, DedupStore, FailReason, Failed, StoredResult, Timestamp};
 
 use crate::args::KeyArgs;
-use crate::output::{errln, outln};
+use crate::output::{errln, outln, warn};
 use crate::text::{count, sanitize, shell_word};
 
 pub(super) fn stats<E: Engine>(directory: &Path) -> Result<ExitCode> {
@@ -102,7 +102,7 @@ pub(super) fn forget<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitC
     let key = key.key()?;
     with_existing_store::<E, _>(directory, async |store| {
         suggest_redrive(directory, store, &key).await;
-        let operator = Operator::new(store.clone());
+        let operator = Operator::new(store.clone()).with_warnings(warn);
         let steps_up_to = operator.prepare_step_reset(&key).await?;
         match store.forget(&key).await? {
             ForgetAnswer::Forgotten => outln!("forgotten: the next delivery of {key} runs"),
@@ -120,7 +120,7 @@ pub(super) fn force<E: Engine>(directory: &Path, key: &KeyArgs, retention: Durat
     let key = key.key()?;
     with_existing_store::<E, _>(directory, async |store| {
         suggest_redrive(directory, store, &key).await;
-        let operator = Operator::new(store.clone());
+        let operator = Operator::new(store.clone()).with_warnings(warn);
         let steps_up_to = operator.prepare_step_reset(&key).await?;
         match store.force(&key, retention).await? {
             ForceAnswer::Forced(fence) => {

@@ -9,6 +9,7 @@ mod erasure;
 mod expiry;
 mod missing_ids;
 mod output;
+mod reruns;
 #[cfg(feature = "serve")]
 mod retries;
 mod split_events;

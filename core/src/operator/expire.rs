@@ -119,7 +119,7 @@ impl Operator {
 }
 
 /// Returns an age such as `3d 12h`.
-fn describe_age(age: Duration) -> String {
+pub(super) fn describe_age(age: Duration) -> String {
     let seconds = age.as_secs();
     let units =
         [(seconds / 86_400, 'd'), (seconds / 3600 % 24, 'h'), (seconds / 60 % 60, 'm'), (seconds % 60, 's')];

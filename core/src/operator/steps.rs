@@ -1,10 +1,12 @@
 //! Shows the steps of a message, and removes those that an operator's action makes obsolete.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 
+use super::expire::describe_age;
 use super::search::{Matches, Query, Reader};
 use super::{DeadLetterInfo, DeadLetterKind, Decision, Filter, Operator, Result, join_calls};
 use crate::claim::{Fence, Phase, Record};
@@ -14,6 +16,7 @@ use crate::message::id::{DedupKey, Scope};
 use crate::queue_format::FOREIGN;
 use crate::store::local::step_sweep::{Removals, last_fence};
 use crate::store::queue::{Listed, QueueName};
+use crate::store::reruns::LostRerun;
 use crate::store::step_value::StepState;
 use crate::store::steps::StoredStep;
 use crate::store::timed::TimedStore;
@@ -25,6 +28,8 @@ const BATCH_SIZE: usize = 1024;
 const MAX_NAMES: usize = 10;
 /// The highest fencing token that every store can represent.
 const ANY_FENCE: Fence = Fence::new(i64::MAX.cast_unsigned());
+
+pub(super) type WarningReporter = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// A recorded step of a message. Its result is left out, because that is as private as a payload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -112,6 +117,38 @@ impl Operator {
         ))
     }
 
+    /// For the `einmal` command and the admin page: calls `report` with each warning that `force` or `forget` logs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_warnings(mut self, report: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        self.warning_reporter = Some(Arc::new(report));
+        self
+    }
+
+    async fn request_rerun(&self, key: &DedupKey, until: Option<Timestamp>) -> Result<(), StoreError> {
+        for lost in self.store.request_rerun(key, until).await? {
+            let warning = match lost {
+                LostRerun::Refused(error) => format!(
+                    "If this message has a transactional step, the step will skip its writes, because the store did \
+                     not record this request ({error}). In that case, fix the store, force the message after it has \
+                     completed, and deliver it again."
+                ),
+                LostRerun::Dropped(age) => format!(
+                    "The store remembers only 10,000 force and forget requests, and has dropped one that was made {} \
+                     ago. If that message has a transactional step and has not run since, the step will skip its \
+                     writes; force the message after it has completed, and deliver it again. Let the messages of \
+                     earlier requests run before you make more.",
+                    describe_age(age)
+                ),
+            };
+            tracing::warn!(requested = %key, "{warning}");
+            if let Some(report) = &self.warning_reporter {
+                report(&warning);
+            }
+        }
+        Ok(())
+    }
+
     /// For the `einmal` command: precedes `force` and `forget`. Lets all steps of a completed message run again, and
     /// otherwise returns the argument for [`reset_steps`](Self::reset_steps).
     #[doc(hidden)]
@@ -119,14 +156,14 @@ impl Operator {
         let steps = unless_damaged(self.store.steps_of(key).await)?;
         let up_to = steps.as_deref().map_or(Some(ANY_FENCE), last_fence);
         match unless_damaged(self.call(self.store.get(key)).await)?.flatten() {
-            Some(Record { phase: Phase::Completed(_), fence, .. }) => {
+            Some(Record { phase: Phase::Completed(_), fence, expires_at, .. }) => {
                 self.store.remove_steps_of(up_to.iter().map(|_| (key.clone(), fence)).collect()).await?;
-                self.store.request_rerun(key).await?;
+                self.request_rerun(key, Some(expires_at)).await?;
                 Ok(None)
             }
             // The rows of transactional steps can outlive the record.
             None if up_to.is_none() => {
-                self.store.request_rerun(key).await?;
+                self.request_rerun(key, None).await?;
                 Ok(None)
             }
             record => Ok(up_to.map(|up_to| record.map_or(up_to, |record| record.fence))),
@@ -143,7 +180,7 @@ impl Operator {
     ) -> Result<bool> {
         let Some(up_to) = up_to else { return Ok(false) };
         if decision == Decision::Forget {
-            self.store.request_rerun(key).await?;
+            self.request_rerun(key, None).await?;
         }
         // They are read again, because a started step could finish until the decision was applied.
         let Some(mut steps) = unless_damaged(self.store.steps_of(key).await)? else {

@@ -2,6 +2,14 @@
 //!
 //! A transactional step can find its row although the store knows nothing about the step. After `force` or `forget`, it
 //! must write again. After the loss of the store, it must not. Only this table tells the two apart.
+//!
+//! The table is bounded, and has no IDs by which to see whether a message has run again. So a request counts as needed
+//! until the retention of its message ends.
+//!
+//! Invariant: A request that may still be needed is not lost without a warning.
+//! Tested by `dropped_rerun_request_is_reported_until_its_retention_ends`.
+
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
@@ -22,6 +30,17 @@ struct Rerun {
     key: String,
     /// The time of the request, by the store's clock.
     at: Timestamp,
+    /// The end of the message's retention, after which its steps write again without a request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    until: Option<Timestamp>,
+}
+
+/// A request that the table does not hold, although it may be needed.
+pub(crate) enum LostRerun {
+    /// The store refused the new request.
+    Refused(StoreError),
+    /// The new request has displaced one of this age.
+    Dropped(Duration),
 }
 
 fn hash(key: &DedupKey) -> String {
@@ -29,20 +48,26 @@ fn hash(key: &DedupKey) -> String {
 }
 
 impl TimedStore {
-    pub(crate) async fn request_rerun(&self, key: &DedupKey) -> Result<(), StoreError> {
+    /// `until` is the end of the retention of `key`, if that is known.
+    pub(crate) async fn request_rerun(
+        &self,
+        key: &DedupKey,
+        until: Option<Timestamp>,
+    ) -> Result<Vec<LostRerun>, StoreError> {
         if self.queue().is_none() || self.steps().is_none() {
-            return Ok(());
+            return Ok(Vec::new());
         }
-        let rerun = Rerun { key: hash(key), at: self.call(self.store_time()).await? };
-        match RERUNS.append(self, &rerun).await {
-            Ok(()) => self.trim(RERUNS.queue(), MAX_ROWS).await,
+        let now = self.call(self.store_time()).await?;
+        match RERUNS.append(self, &Rerun { key: hash(key), at: now, until }).await {
             // `forget` must still work on a store that is full or not set up for queues.
             Err(error) if matches!(error.kind(), StoreErrorKind::Full | StoreErrorKind::Misuse) => {
-                tracing::warn!(%key, %error, "if this message has transactional steps, they will not run again");
-                Ok(())
+                return Ok(vec![LostRerun::Refused(error)]);
             }
-            Err(error) => Err(error),
+            appended => appended?,
         }
+        let dropped = RERUNS.trim(self, MAX_ROWS).await?;
+        let needed = dropped.into_iter().filter(|old| old.until.is_none_or(|until| now < until));
+        Ok(needed.map(|old| LostRerun::Dropped(now.since(old.at))).collect())
     }
 
     pub(crate) async fn has_rerun_since(&self, key: &DedupKey, since: Timestamp) -> Result<bool, StoreError> {

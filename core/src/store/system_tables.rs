@@ -198,6 +198,15 @@ impl<T: Serialize + DeserializeOwned + Sync> Table<T> {
         self.remove(store, &[number]).await
     }
 
+    /// Removes the oldest rows until at most `max` remain, and returns those of them that can be decoded.
+    pub(crate) async fn trim(&self, store: &TimedStore, max: u64) -> Result<Vec<T>, StoreError> {
+        let mut values = Vec::new();
+        store
+            .trim_with(self.queue(), max, |row| values.extend(serde_json::from_slice(&row.body).ok()))
+            .await?;
+        Ok(values)
+    }
+
     /// Removes those of `rows` that have reached `max_age`.
     pub(crate) async fn remove_expired(
         &self,
@@ -276,10 +285,19 @@ impl TimedStore {
 
     /// Removes the oldest rows until at most `max` remain.
     pub(crate) async fn trim(&self, queue: QueueName, max: u64) -> Result<(), StoreError> {
+        self.trim_with(queue, max, |_| {}).await
+    }
+
+    async fn trim_with(
+        &self,
+        queue: QueueName,
+        max: u64,
+        mut inspect: impl FnMut(&Listed),
+    ) -> Result<(), StoreError> {
         let count = find(&self.all_counts().await?, &queue).map_or(0, Counts::dead_letters);
         let (mut rows, mut oldest) = (self.rows(queue.clone(), ListKind::Dead), Vec::new());
         for _ in max..count {
-            oldest.extend(rows.next().await?.map(|row| row.number));
+            oldest.extend(rows.next().await?.inspect(&mut inspect).map(|row| row.number));
         }
         self.remove_rows(&queue, &oldest).await.map(drop)
     }

@@ -3,6 +3,7 @@
 mod batches;
 mod interruptions;
 mod refusals;
+mod reruns;
 mod runs;
 mod transactions;
 
