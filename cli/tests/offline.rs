@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use einmal::claim::{ClaimAnswer, ClaimRequest, Failing, Rules, Token, Transition};
+use einmal::jobs::{Job, Jobs};
 use einmal::{
     Clock, DedupKey, DedupStoreExt, FailReason, MessageId, Scope, SledConfig, SledStore, SystemClock,
 };
@@ -127,6 +128,23 @@ async fn offline_commands_inspect_export_import_and_reset_a_store() {
         expect_exit(0, &["reset", &round_trip, "--forget-all-outcomes"]).contains("the old files are in")
     );
     assert!(expect_exit(0, &["stats", &round_trip]).contains("records        0"));
+}
+
+#[tokio::test]
+async fn waiting_job_is_not_forgotten_and_does_not_expire_after_force() {
+    let folder = tempfile::tempdir().unwrap();
+    let open = async || SledStore::open(SledConfig::new(folder.path()).unwrap()).await.unwrap();
+    let (store, directory) = (open().await, folder.path().to_str().unwrap());
+    let jobs = Jobs::builder(store.clone(), "mail").build().unwrap();
+    jobs.enqueue(Job::new("a", "hello")).await.unwrap();
+    drop(jobs);
+    store.close().await.unwrap();
+    assert!(expect_exit(2, &["forget", directory, "jobs:mail", "a"]).contains("use fail"));
+    expect_exit(0, &["force", directory, "jobs:mail", "a"]);
+
+    let key = DedupKey::new(Scope::stored("jobs:mail").unwrap(), MessageId::new("a").unwrap());
+    let record = einmal::DedupStore::get(&open().await, &key).await.unwrap().unwrap();
+    assert!(record.expires_at.since(record.first_at) > Duration::from_secs(10 * 365 * 86_400));
 }
 
 #[test]

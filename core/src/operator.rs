@@ -62,6 +62,7 @@ pub(crate) mod steps;
 mod text;
 #[cfg(feature = "time")]
 pub mod time;
+pub(crate) mod waiting_ids;
 pub(crate) mod workers;
 
 use std::fmt;

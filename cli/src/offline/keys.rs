@@ -6,8 +6,9 @@ use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
+use einmal::__private::{refusal_to_forget, retention_of_force};
 use einmal::claim::{Fence, ForceAnswer, ForgetAnswer, Phase, Record};
-use einmal::operator::{Decision, Operator};
+use einmal::operator::{Decided, Decision, Operator};
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::{DedupKey, DedupStore, FailReason, Failed, StoredResult, Timestamp};
 
@@ -103,6 +104,9 @@ pub(super) fn forget<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitC
     with_existing_store::<E, _>(directory, async |store| {
         suggest_redrive(directory, store, &key).await;
         let operator = Operator::new(store.clone()).with_warnings(warn);
+        if let Some(Decided::Refused(reason)) = refusal_to_forget(&operator, &key).await? {
+            bail!("{key} was not forgotten: {reason}");
+        }
         let steps_up_to = operator.prepare_step_reset(&key).await?;
         match store.forget(&key).await? {
             ForgetAnswer::Forgotten => outln!("forgotten: the next delivery of {key} runs"),
@@ -122,7 +126,7 @@ pub(super) fn force<E: Engine>(directory: &Path, key: &KeyArgs, retention: Durat
         suggest_redrive(directory, store, &key).await;
         let operator = Operator::new(store.clone()).with_warnings(warn);
         let steps_up_to = operator.prepare_step_reset(&key).await?;
-        match store.force(&key, retention).await? {
+        match store.force(&key, retention_of_force(&operator, &key, retention).await?).await? {
             ForceAnswer::Forced(fence) => {
                 outln!("the next delivery of {key} runs, as generation {}", fence.get());
             }

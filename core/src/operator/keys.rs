@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 
+use super::waiting_ids::{refusal_to_forget, retention_of_force};
 use super::{
     Actor, AuditEntry, DeadLetterInfo, DeadLetterKind, Filter, Operator, Period, Redrivability, Result,
     StepInfo, StoredMessage,
@@ -29,11 +30,11 @@ const MAX_HISTORY: usize = 100;
 /// The number of records that are read to learn their scopes.
 const SCOPE_SAMPLE: usize = 1000;
 /// A longer window would make a forced key look accepted, which blocks its redrive.
-const MAX_FORCE: Duration = Duration::from_secs(UNTIL_OUTCOME.as_secs() / 2);
+pub(super) const MAX_FORCE: Duration = Duration::from_secs(UNTIL_OUTCOME.as_secs() / 2);
 
-const REFUSED_CLAIMED: Decided =
+pub(super) const REFUSED_CLAIMED: Decided =
     Decided::Refused("it is claimed, and its handler may be running; try again when it has finished");
-const REFUSED_PENDING: Decided =
+pub(super) const REFUSED_PENDING: Decided =
     Decided::Refused("it has failed permanently, and its dead letter is not published yet");
 const REFUSED_COMPLETED: Decided = Decided::Refused("it is completed; use force to run it again");
 const REFUSED_FAILED: Decided = Decided::Refused("it is a dead letter; redrive it to run it again");
@@ -174,8 +175,11 @@ pub struct KeyHistory {
 pub enum Decision {
     /// Removes the record, so that the next delivery is a new operation. The errors that redrives and the audit log
     /// have retained of the message are removed too, and so are its steps, even if it has no record.
+    ///
+    /// It is refused while the message waits in the store, or its dead letter holds an ordering key.
     Forget,
-    /// Lets the message run again if it is delivered or redriven within this time, whatever its earlier outcome.
+    /// Lets the message run again if it is delivered or redriven within this time, whatever its earlier outcome. The
+    /// time does not limit a message that waits in the store.
     ///
     /// Unless the message was completed, its finished steps are still skipped. An interrupted step runs again, even
     /// if it must not repeat. That also works after the record has expired.
@@ -338,17 +342,23 @@ impl Operator {
         };
         self.record(actor, decision.name(), format!("it was {}", record.phase_name()), Some(key)).await?;
         let decided = match decision {
-            Decision::Forget => match self.call(self.store.forget(key)).await? {
-                ForgetAnswer::Forgotten => Decided::Done,
-                ForgetAnswer::Absent => Decided::Absent,
-                ForgetAnswer::RefusedLive => REFUSED_CLAIMED,
-                ForgetAnswer::RefusedOwed => REFUSED_PENDING,
+            Decision::Forget => match refusal_to_forget(self, key).await? {
+                Some(refusal) => refusal,
+                None => match self.call(self.store.forget(key)).await? {
+                    ForgetAnswer::Forgotten => Decided::Done,
+                    ForgetAnswer::Absent => Decided::Absent,
+                    ForgetAnswer::RefusedLive => REFUSED_CLAIMED,
+                    ForgetAnswer::RefusedOwed => REFUSED_PENDING,
+                },
             },
-            Decision::Force(within) => match self.call(self.store.force(key, within.min(MAX_FORCE))).await? {
-                ForceAnswer::Forced(_) => Decided::Done,
-                ForceAnswer::Absent => Decided::Absent,
-                ForceAnswer::RefusedLive => REFUSED_CLAIMED,
-            },
+            Decision::Force(within) => {
+                let retention = retention_of_force(self, key, within).await?;
+                match self.call(self.store.force(key, retention)).await? {
+                    ForceAnswer::Forced(_) => Decided::Done,
+                    ForceAnswer::Absent => Decided::Absent,
+                    ForceAnswer::RefusedLive => REFUSED_CLAIMED,
+                }
+            }
             // A claim would make a forced key look as if a delivery were in progress, which blocks its redrive.
             Decision::Release if record.is_forced() => Decided::Done,
             Decision::Fail if record.is_forced() && self.has_own_dead_letter(key).await? => REFUSED_FAILED,

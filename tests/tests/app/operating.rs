@@ -49,6 +49,9 @@ scenarios! {
     reused_ids::redrive_of_an_expired_id_stores_its_fingerprint: Broker Mqtt Jobs Webhook;
     reused_ids::forced_id_runs_the_dead_letter_that_it_belongs_to: Broker Mqtt Jobs Webhook;
     reused_ids::waiting_message_is_a_conflict_if_other_content_completed_its_id: Broker Mqtt Jobs Webhook;
+    reused_ids::forget_loses_neither_of_two_waiting_messages: Broker Mqtt Webhook;
+    reused_ids::expired_force_loses_neither_of_two_waiting_messages: Broker;
+    reused_ids::waiting_message_is_forgotten_only_after_it_has_failed: Broker Mqtt Jobs Webhook;
     reused_ids::job_redrive_keeps_a_job_that_never_ran: Jobs;
     reused_ids::dead_letters_of_a_recreated_topic_are_no_duplicates: Broker;
     warnings::failing_message_is_reported_until_it_succeeds: Broker Mqtt Jobs Webhook;

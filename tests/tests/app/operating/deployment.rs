@@ -273,6 +273,11 @@ impl Deployment {
         assert_eq!(self.operator.decide(&self.key(id), decision, &ada()).await.unwrap(), Decided::Done);
     }
 
+    /// Removes the record even if its message waits, as `einmal forget` did up to version 0.1.4.
+    pub(super) async fn remove_record(&self, id: &str) {
+        let _ = self.store.forget(&self.key(id)).await.unwrap();
+    }
+
     pub(super) fn effects(&self) -> Vec<String> {
         let mut effects = self.effects.lock().unwrap().clone();
         effects.sort();

@@ -1,6 +1,6 @@
 //! Scenarios in which a stored message's ID is used again. Forgetting the ID stands in for its expiry.
 
-use einmal::operator::{Collected, Decision, Filter, Reading, Redrivability, RedriveOptions};
+use einmal::operator::{Collected, Decided, Decision, Filter, Reading, Redrivability, RedriveOptions};
 use einmal::{Delivery, Position};
 use serde_json::json;
 
@@ -82,10 +82,45 @@ pub(super) async fn forced_id_runs_the_dead_letter_that_it_belongs_to(shop: &mut
 
 pub(super) async fn waiting_message_is_a_conflict_if_other_content_completed_its_id(shop: &mut Deployment) {
     shop.send(Postpone, "1", "apple").await;
-    shop.decide("1", Decision::Forget).await;
+    shop.remove_record("1").await;
     shop.send(Succeed, "1", "pear").await;
     shop.pass(260).await;
     assert_eq!(shop.dead_letters().await.len(), 1, "only {:?} ran", shop.effects());
+    assert_one_stays_until_it_gets_an_id(shop).await;
+}
+
+/// Sends a pear under the ID of a waiting apple, and lets it wait too.
+async fn assert_second_waiting_message_is_not_lost(shop: &mut Deployment) {
+    shop.send(Postpone, "1", "pear").await;
+    shop.set(Succeed);
+    shop.pass(260).await;
+    assert_eq!(shop.dead_letters().await.len(), 1, "only {:?} ran", shop.effects());
+    assert_one_stays_until_it_gets_an_id(shop).await;
+}
+
+pub(super) async fn forget_loses_neither_of_two_waiting_messages(shop: &mut Deployment) {
+    shop.send(Postpone, "1", "apple").await;
+    let _ = shop.operator.decide(&shop.key("1"), Decision::Forget, &ada()).await.unwrap();
+    assert_second_waiting_message_is_not_lost(shop).await;
+}
+
+pub(super) async fn expired_force_loses_neither_of_two_waiting_messages(shop: &mut Deployment) {
+    shop.send(Postpone, "1", "apple").await;
+    shop.stop().await;
+    shop.decide("1", Decision::Force(SECOND)).await;
+    shop.pass(2).await;
+    shop.deploy().await;
+    assert_second_waiting_message_is_not_lost(shop).await;
+}
+
+pub(super) async fn waiting_message_is_forgotten_only_after_it_has_failed(shop: &mut Deployment) {
+    shop.send(Postpone, "1", "apple").await;
+    let decided = shop.operator.decide(&shop.key("1"), Decision::Forget, &ada()).await.unwrap();
+    assert!(matches!(decided, Decided::Refused(reason) if reason.contains("use fail")), "{decided:?}");
+    shop.decide("1", Decision::Fail).await;
+    shop.pass(10).await;
+    shop.decide("1", Decision::Forget).await;
+    shop.send(Succeed, "1", "pear").await;
     assert_one_stays_until_it_gets_an_id(shop).await;
 }
 

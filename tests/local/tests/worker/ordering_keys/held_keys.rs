@@ -1,6 +1,7 @@
 //! Tests of `dead_letter_holds_key`.
 
 use einmal::jobs::Enqueued;
+use einmal::operator::{Decided, Decision};
 use einmal_testkit::{Fault, Method};
 
 use super::*;
@@ -47,6 +48,17 @@ async fn archiving_a_dead_letter_releases_its_key() {
     assert_eq!(world.done_after(5).await, "a0 a2 b2");
     assert_eq!(world.started.count("a1"), 1);
     assert!(is_queue_empty(&world.store).await);
+}
+
+#[tokio::test]
+async fn dead_letter_is_forgotten_only_after_it_has_released_its_key() {
+    let (world, _worker) = with_dead_job().await;
+    let key = world.jobs.dead_letters(1).await.unwrap().remove(0).key.unwrap();
+    let forget = async || world.operator.decide(&key, Decision::Forget, &ada()).await.unwrap();
+    assert!(matches!(forget().await, Decided::Refused(reason) if reason.contains("archive")));
+    world.operator.archive(&world.dead_letters().await, &ada()).await.unwrap();
+    assert_eq!(world.done_after(5).await, "a0 a2 b2");
+    assert_eq!(forget().await, Decided::Done);
 }
 
 #[tokio::test]
