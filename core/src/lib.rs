@@ -149,7 +149,7 @@ pub mod __private {
     pub use crate::message::delivery_id::{delivery_id_header, keep_delivery_id};
     pub use crate::message::expiry::{expiry_header, with_ttl};
     pub use crate::message::format::event::with_union_branches;
-    pub use crate::message::identify::with_id_choices;
+    pub use crate::message::identify::{has_envelope, with_id_choices};
     pub use crate::message::origin::with_topic_filters;
     pub use crate::operator::queues::release::{count_held_keys, release_held};
     pub use crate::operator::queues::retire::dead_letter_stranded;

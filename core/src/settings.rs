@@ -426,6 +426,7 @@ impl Settings {
                 tombstones,
                 clock,
                 next_warning_at,
+                has_warned_of_envelope: false.into(),
             },
             intake_identifier: Default::default(),
             queue,

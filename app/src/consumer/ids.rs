@@ -9,6 +9,8 @@ impl<K: Source> Consumer<K> {
     /// Builds the message ID from [several fields](IdSource::json_fields) of the JSON payload. A message that lacks
     /// one of them is dead-lettered. Like [`id_at`](Self::id_at), this replaces the default sources.
     ///
+    /// If a format splits the message, each field is read from the event, or else from the whole message.
+    ///
     /// ```
     /// # use einmal_app::{Consumer, Source};
     /// # fn example<K: Source>(consumer: Consumer<K>) -> Consumer<K> {
@@ -24,6 +26,9 @@ impl<K: Source> Consumer<K> {
 
     /// Identifies messages by their [content](MissingIdPolicy::Content), so that **equal messages are duplicates**.
     /// Use it if every message has something unique, such as a timestamp.
+    ///
+    /// **An event in a list is identified without its envelope**, so a timestamp next to the list does not count, and
+    /// the consumer warns. Use [`id_from_fields`](Self::id_from_fields) then.
     ///
     /// This replaces the default sources. If you also set a source such as [`id_at`](Self::id_at), it applies only to
     /// messages that have no ID there. Of this and [`at_least_once`](Self::at_least_once), the last call applies.

@@ -41,6 +41,7 @@ impl Flow {
             tombstones: self.identifier.tombstones,
             clock: Arc::clone(&self.clock),
             next_warning_at: 0.into(),
+            has_warned_of_envelope: false.into(),
         });
     }
 

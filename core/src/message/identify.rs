@@ -3,6 +3,7 @@
 
 mod decoded;
 mod derived;
+mod envelope;
 mod event_id;
 mod frameworks;
 mod identity;
@@ -17,6 +18,7 @@ mod source;
 
 use futures_util::FutureExt;
 
+pub use self::envelope::has_envelope;
 pub(crate) use self::event_id::event_id;
 pub(crate) use self::frameworks::is_envelope;
 pub(crate) use self::identity::{Identified, Identifier, Identity};
@@ -84,7 +86,12 @@ pub enum MissingIdPolicy {
     ///
     /// The content is the payload's bytes, the [key](Delivery::key), the Kafka or SNS topic, and a header that
     /// [states a type](crate::FingerprintPolicy::Message). The key is the MQTT topic, the routing key or the NATS
-    /// subject. An event in a list is identified by its own data.
+    /// subject.
+    ///
+    /// An event in a list is identified by its own data, **without the envelope around the list**. The attributes of a
+    /// CloudEvent in binary or batched mode, and the envelopes that the SQS adapter unwraps, are left out too, except
+    /// for the type. A consumer warns once when it leaves out an envelope. To use fields of the envelope, see
+    /// [`IdSource::json_fields`].
     Content,
     /// Give each delivery an ID of its own. The message keeps it through retries, the store's queue, dead letters and
     /// redrives, but **a message that is sent twice runs twice**.

@@ -33,6 +33,7 @@ struct Parts {
     id_data: Option<Bytes>,
     with_branches: Option<Bytes>,
     root_branch: Option<String>,
+    is_in_envelope: bool,
 }
 
 /// Adds the branches of an event's unions, which its data does not show. `compared` is the compared JSON with their
@@ -146,6 +147,16 @@ impl Event {
 
     pub(crate) fn id_data(&self) -> Option<&Bytes> {
         self.0.id_data.as_ref().or(self.data())
+    }
+
+    /// Returns whether the event is from a list in a message that has more than that list.
+    pub(crate) fn is_in_envelope(&self) -> bool {
+        self.0.is_in_envelope
+    }
+
+    pub(super) fn with_envelope(mut self, is_in_envelope: bool) -> Self {
+        self.0.is_in_envelope = is_in_envelope;
+        self
     }
 
     pub(super) fn size(&self) -> usize {

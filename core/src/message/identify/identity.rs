@@ -1,8 +1,9 @@
 //! Resolves the identity of a delivery, which is its dedup key and fingerprint. This happens once, before the claim.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use super::envelope;
 use crate::clock::Clock;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::{Fingerprint, FingerprintPolicy};
@@ -44,6 +45,7 @@ pub(crate) struct Identifier {
     pub(crate) clock: Arc<dyn Clock>,
     /// The earliest time for the next warning about a message, in seconds of the monotonic clock.
     pub(crate) next_warning_at: AtomicU64,
+    pub(crate) has_warned_of_envelope: AtomicBool,
 }
 
 impl Identifier {
@@ -81,6 +83,9 @@ impl Identifier {
             let key = DedupKey::new(self.scope.clone(), found.id);
             if let Some(problem) = &found.skipped_payload {
                 self.warn_of_skipped_payload(&key, delivery, problem);
+            }
+            if found.is_derived && missing == MissingIdPolicy::Content {
+                self.warn_of_envelope(delivery);
             }
             let payload_id = found.is_from_payload.then(|| key.id().as_str());
             if !found.is_position
@@ -148,6 +153,21 @@ impl Identifier {
                 "a Celery task is handled {} s before its `eta`, because Einmal does not wait for it. Send the task \
                  when it is due, or let its handler enqueue a delayed job",
                 left.as_secs()
+            );
+        }
+    }
+
+    /// Warns only once, because the setting is right if each event has something unique.
+    fn warn_of_envelope(&self, delivery: &Delivery) {
+        if !self.has_warned_of_envelope.load(Ordering::Relaxed)
+            && let Some(advice) = envelope::advice(delivery)
+            && !self.has_warned_of_envelope.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                scope = %self.scope,
+                position = %delivery.position(),
+                "identifying events by their content leaves out their envelope, so an event that differs from an \
+                 earlier one only in its envelope, such as in a time, is dropped as a duplicate. {advice}"
             );
         }
     }

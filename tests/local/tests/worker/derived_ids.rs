@@ -1,5 +1,7 @@
 //! Tests of IDs from several fields, from the content and from the delivery.
 
+mod envelopes;
+
 use std::collections::BTreeSet;
 use std::future::ready;
 use std::time::Duration;
