@@ -29,7 +29,7 @@ mod amend;
 mod builder;
 pub(crate) mod dead_letters;
 pub(crate) mod decode;
-mod intake;
+pub(crate) mod intake;
 mod job;
 mod status;
 mod worker;

@@ -146,6 +146,7 @@ pub mod __private {
     pub use crate::idempotent::erased::ErasedIdempotent;
     pub use crate::jobs::dead_letters::identify_dead_letters;
     pub use crate::jobs::decode::enqueue_events;
+    pub use crate::jobs::intake::warn_if_store_is_too_small;
     pub use crate::message::delivery_id::{delivery_id_header, keep_delivery_id};
     pub use crate::message::expiry::{expiry_header, with_ttl};
     pub use crate::message::format::event::with_union_branches;

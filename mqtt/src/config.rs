@@ -96,6 +96,8 @@ impl MqttConfigBuilder {
     /// than 128 KiB too large, its dead letter has no payload.
     ///
     /// An embedded store needs room for three times a message's size, and all later messages wait until it has that.
+    /// The worker warns when it is built if this is above a fifth of the store's `max_bytes`. A message above half of
+    /// `max_bytes` can be dead-lettered without its payload.
     pub const fn max_payload(mut self, bytes: usize) -> Self {
         self.0.session.max_payload = bytes;
         self

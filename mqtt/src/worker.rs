@@ -54,6 +54,7 @@ impl Adapter for MqttConfig {
         }
         einmal::__private::warn_if_offsets_are_needed(&chosen.settings, "MQTT");
         let intake = JobIntake::join("mqtt:", self.bound, chosen, worker)?;
+        einmal::__private::warn_if_store_is_too_small(&intake, self.session.max_payload);
         let reason = format!("connecting to the MQTT broker {}", self.connection.address());
         intake.worker().health().issue(IssueKind::MqttBroker).fail_readiness(reason);
         Ok(MqttWorker { config: self, intake })

@@ -24,6 +24,10 @@ use crate::worker::{Chosen, FinalResult, Worker};
 
 /// The most decoded data that one call retains for its dead letters.
 const MAX_RETAINED_BYTES: usize = 32 << 20;
+/// A payload above one of this many parts of `max_bytes` may not fit into the queue of an empty store.
+const PARTS_FOR_QUEUE: u64 = 5;
+/// A payload above one of this many parts of `max_bytes` is discarded if it has no space as a dead letter.
+const PARTS_FOR_DEAD_LETTER: u64 = 2;
 
 /// Stores a broker's messages as jobs, ordered by their [key](Delivery::key). Use it in an
 /// [`Adapter`](crate::worker::Adapter) for a broker that drops messages if they are not acknowledged quickly.
@@ -114,11 +118,16 @@ impl JobIntake {
 
     /// Returns whether `delivery` has no space as a dead letter, and would not fit into the queue of an empty store.
     fn exceeds_store(&self, delivery: &Delivery, refusal: &StoreError) -> bool {
-        let disk = self.worker.jobs().shared.store.local_state().and_then(LocalState::disk);
         matches!(refusal.max_write(), Some((_, false)))
-            && disk
+            && self
+                .max_bytes()
                 .zip(delivery.payload())
-                .is_some_and(|(disk, payload)| payload.len() as u64 > disk.max_bytes / 2)
+                .is_some_and(|(max_bytes, payload)| payload.len() as u64 > max_bytes / PARTS_FOR_DEAD_LETTER)
+    }
+
+    /// Returns `None` unless the store is an embedded one.
+    fn max_bytes(&self) -> Option<u64> {
+        self.worker.jobs().shared.store.local_state().and_then(LocalState::disk).map(|disk| disk.max_bytes)
     }
 
     async fn accept_whole(&self, deliveries: &[Delivery]) -> Result<(), Unsettled> {
@@ -244,6 +253,28 @@ impl JobIntake {
         }
         Ok(())
     }
+}
+
+/// For an adapter with the setting `max_payload`: warns if that admits messages which are too large for the store.
+pub fn warn_if_store_is_too_small(intake: &JobIntake, max_payload: usize) {
+    let (Some(max_bytes), max_payload) = (intake.max_bytes(), max_payload as u64) else { return };
+    let (fits, retained) = (max_bytes / PARTS_FOR_QUEUE, max_bytes / PARTS_FOR_DEAD_LETTER);
+    if max_payload <= fits {
+        return;
+    }
+    let loss = match max_payload > retained {
+        true => format!(
+            " One above {retained} bytes can be dead-lettered without its payload, which is then lost."
+        ),
+        false => String::new(),
+    };
+    tracing::warn!(
+        scope = %intake.flow().identifier.scope,
+        "`max_payload` ({max_payload} bytes) is too large for the store's `max_bytes` ({max_bytes}). A message above \
+         {fits} bytes can be dead-lettered, or block all later messages.{loss} To avoid that, lower `max_payload` to \
+         {fits}, or raise `max_bytes` to {}",
+        max_payload.saturating_mul(PARTS_FOR_QUEUE)
+    );
 }
 
 /// Returns `None` if the message has no ID.

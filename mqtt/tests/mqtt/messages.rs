@@ -2,7 +2,7 @@
 
 use std::future::ready;
 
-use einmal::{Context, Failure, Identify, MemoryStore, MissingIdPolicy};
+use einmal::{Context, Failure, Identify, MemoryStore, MissingIdPolicy, SledConfig, SledStore};
 use einmal_mqtt::MqttWorker;
 use einmal_test_support::logs::Logs;
 use einmal_testkit::{Fault, FaultyStore, Method};
@@ -141,6 +141,27 @@ async fn messages_without_an_id_follow_the_policy_even_if_their_write_is_repeate
             (runs.ids(), runs.again(), summary.duplicate > 0),
             (expected, 0, expected > 0),
             "{policy:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn start_warns_if_the_store_is_too_small_for_max_payload() {
+    let directory = tempfile::tempdir().unwrap();
+    let small = SledConfig::builder(directory.path()).max_bytes(20 << 20).build().unwrap();
+    let store = SledStore::open(small).await.unwrap();
+    for (max_payload, warnings, discards) in [(4 << 20, 0, 0), (10 << 20, 1, 0), ((10 << 20) + 1, 1, 1)] {
+        let logs = Logs::default();
+        let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+        let builder = builder(config("mqtt://localhost").max_payload(max_payload));
+        let _worker = builder.build(store.clone(), Runs::default().counter()).unwrap();
+        let advice =
+            format!("lower `max_payload` to {}, or raise `max_bytes` to {}", 4 << 20, 5 * max_payload);
+        assert_eq!(
+            (logs.count(&["max_payload"]), logs.count(&[&advice]), logs.count(&["without its payload"])),
+            (warnings, warnings, discards),
+            "{}",
+            logs.text()
         );
     }
 }
