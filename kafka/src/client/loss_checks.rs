@@ -104,8 +104,10 @@ pub(crate) fn replication(topic: &str, settings: Settings<'_>, metadata: Option<
         ),
         (
             is_unclean == Some(true),
-            "allows unclean leader elections, which lose confirmed messages",
-            "set unclean.leader.election.enable=false",
+            "allows unclean leader elections, which lose confirmed messages and reuse their offsets. A consumer that \
+             was stopped or reassigned meanwhile silently skips the new messages at those offsets",
+            "set unclean.leader.election.enable=false. After such an election, stop the group, reset its offsets to \
+             before the lost messages, and start it again. Within Einmal's retention, handled messages are duplicates",
         ),
     ];
     let risks = risks.into_iter().filter(|(applies, ..)| *applies);

@@ -1,11 +1,15 @@
-//! Topics that are deleted and recreated so quickly that a running consumer never sees them missing.
+//! Topics that are deleted and recreated so quickly that a running consumer never sees them missing, and other reuse
+//! of offsets.
 
+use einmal::MemoryStore;
 use einmal::worker::{Ack, HealthCell, Source};
 use einmal_kafka::{KafkaConsumer, KafkaWorker};
 use einmal_tests::kafka::{Topic, WAIT_TIMEOUT, until};
 use einmal_tests::kafka_proxy::KafkaProxy;
-use einmal_tests::kafka_worker::{Running, ids_of};
+use einmal_tests::kafka_worker::{Running, Runs, ids_of};
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::types::RDKafkaApiKey as Api;
+use rdkafka::{Offset, TopicPartitionList};
 
 /// Replaces a topic of ten consumed messages with one of `count` messages in `partitions` partitions.
 async fn recreate_under_a_worker(test: &str, settings: &[(&str, &str)], partitions: usize, count: usize) {
@@ -81,4 +85,35 @@ async fn offset_committed_for_the_deleted_topic_is_not_applied_to_the_new_one() 
     worker.until_committed(&topic, &[50]).await.unwrap();
     assert_eq!(runs.once().unwrap(), ids_of(1_000..1_050));
     worker.stop().await.unwrap();
+}
+
+/// After an unclean leader election, the group's offset is ahead of messages that it has never read.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn resetting_the_offsets_runs_only_the_messages_at_reused_offsets() {
+    let test = "resetting_the_offsets_runs_only_the_messages_at_reused_offsets";
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let (store, runs) = (MemoryStore::default(), Runs::default());
+    let consume_up_to = async |end| {
+        let builder = KafkaWorker::builder(topic.config(topic.member()).build().unwrap());
+        let worker = Running::start(builder.dead_letters(None).build(store.clone(), runs.counter()).unwrap());
+        worker.until_committed(&topic, &[end]).await.unwrap();
+        worker.stop().await.unwrap();
+    };
+    // Like `kafka-consumer-groups.sh`, this commits without metadata, and is refused while the group has a member.
+    let set_offset = async |offset| {
+        let tool: BaseConsumer = topic.member().create().unwrap();
+        let mut offsets = TopicPartitionList::new();
+        offsets.add_partition_offset(&topic.name, 0, Offset::Offset(offset)).unwrap();
+        until("the reset", || Ok(tool.commit(&offsets, CommitMode::Sync).is_ok())).await.unwrap();
+    };
+    topic.produce(0..10).unwrap();
+    consume_up_to(10).await;
+    topic.produce(10..18).unwrap();
+    set_offset(15).await;
+    consume_up_to(18).await;
+    assert_eq!(runs.once().unwrap(), ids_of((0..10).chain(15..18)));
+
+    set_offset(0).await;
+    consume_up_to(18).await;
+    assert_eq!(runs.once().unwrap(), ids_of(0..18));
 }

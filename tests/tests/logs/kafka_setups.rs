@@ -47,7 +47,11 @@ async fn check_and_worker_agree_on_topic_settings() {
         ("retention.bytes", "1000000", Some("has retention.bytes")),
         ("retention.ms", "60000", Some("deletes messages after 1min")),
         ("retention.ms", "-1", Some("keeps messages forever")),
-        ("unclean.leader.election.enable", "true", Some("allows unclean")),
+        (
+            "unclean.leader.election.enable",
+            "true",
+            Some("allows unclean leader elections, which lose confirmed messages and reuse their offsets"),
+        ),
         ("min.insync.replicas", "2", Some("has a partition with fewer in-sync replicas")),
     ] {
         let Some(topic) = Topic::for_test(test, 1, &[(setting, value)]).await.unwrap() else { return };
