@@ -22,7 +22,7 @@ pub(super) fn may_have_written() -> Failure {
 pub(super) fn incomplete_rollback() -> Failure {
     Failure::park(
         "it has written to a table without transactions, such as MyISAM (warning 1196); convert the table to InnoDB, \
-         and undo these writes before you redrive",
+         even if it is temporary, and undo these writes before you redrive",
     )
 }
 
@@ -37,6 +37,10 @@ pub(super) enum Cause {
 }
 
 impl Cause {
+    const BUSY: Self = Self::Ambiguous(
+        "make the step's function use its transaction, and not the pool, and set `journal_mode` to WAL, so that readers \
+         can't block its commit",
+    );
     pub(super) const CONNECTION: Self = Self::Ambiguous(
         "check whether the step breaks its connection, as with a huge statement or a long pause",
     );
@@ -60,7 +64,7 @@ impl ServerError {
             // The low byte is the primary code.
             Dialect::Sqlite => match self.code.parse::<u32>().map(|code| code & 255) {
                 // BUSY and LOCKED. The step holds the write lock, so no other writer is in its way.
-                Ok(5 | 6) => Cause::POOL,
+                Ok(5 | 6) => Cause::BUSY,
                 // NOMEM, READONLY and CANTOPEN.
                 Ok(7 | 8 | 14) => Cause::STATEMENT,
                 // IOERR, FULL and PROTOCOL.
@@ -72,6 +76,10 @@ impl ServerError {
             {
                 // Conflicts and lock timeouts.
                 Some(1020_u16 | 1205 | 1213 | 1412 | 3101 | 3572) => Cause::Server,
+                // A statement has filled its own temporary table.
+                Some(1114) if self.text.contains("(temporary)") || self.text.contains("#sql") => {
+                    Cause::STATEMENT
+                }
                 // A full disk, too many connections, and a server that is not ready or shuts down.
                 Some(1021 | 1114 | 1040 | 1203 | 1047 | 1053) => Cause::Server,
                 Some(1152 | 1158..=1161 | 1927 | 2006 | 2013 | 4031) => Cause::CONNECTION,

@@ -21,11 +21,13 @@
 //! Tested by `error_that_a_message_causes_counts_from_its_second_occurrence`.
 
 use std::error::Error;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 
@@ -283,7 +285,7 @@ impl<'a> Transaction<'a> {
         }
         self.report_durability()?;
         self.call.mark_executed();
-        let problem = match IN_TRANSACTION.scope((), self.session.work(&self.call)).await? {
+        let problem = match self.work().await? {
             Ok(json) if json.len() <= MAX_RESULT_BYTES || self.store.is_none() => {
                 // This fails if the lease has expired, or the function has broken a rule.
                 return self.call.step().map(|_| Prepared::Ran(json));
@@ -294,6 +296,18 @@ impl<'a> Transaction<'a> {
         Err(self.call.park(&format!(
             "was rolled back, because its result {problem}: change it, and redrive the message"
         )))
+    }
+
+    /// Runs the step's function. A panic rolls back here, because a dropped transaction can't tell if writes remain.
+    async fn work(&mut self) -> Result<Encoded, StepError> {
+        let work = IN_TRANSACTION.scope((), self.session.work(&self.call));
+        match AssertUnwindSafe(work).catch_unwind().await {
+            Ok(result) => result,
+            Err(panic) => {
+                drop(self.roll_back(StepError::new(Failure::retry("a panic"))).await);
+                std::panic::resume_unwind(panic)
+            }
+        }
     }
 
     fn report_durability(&self) -> Result<(), StepError> {

@@ -14,6 +14,10 @@ pub(super) async fn error_that_a_message_causes_counts_from_its_second_occurrenc
             ("KILL CONNECTION_ID()", "connection"),
             ("?KILL CONNECTION_ID()", "connection"),
             ("KILL QUERY CONNECTION_ID()", "interrupted"),
+            (
+                "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1114, MESSAGE_TEXT = 'The table \\'(temporary)\\' is full'",
+                "is full",
+            ),
         ],
         Kind::Postgres => &[
             ("SELECT pg_terminate_backend(pg_backend_pid())", "connection"),
@@ -50,4 +54,5 @@ pub(super) async fn rollback_that_leaves_writes_parks_the_message(rig: &Rig) {
     assert!(error.contains(explanation) && error.contains("booking"), "{error}");
     assert_eq!(replica.deliver("b", &[VIOLATION]).await, Retry);
     assert_eq!((rig.pool.rows().await, replica.sent().await), (1, vec![]));
+    assert_eq!(replica.deliver("c", &[script[0], BOOK, pools::PANIC]).await, DeadLettered);
 }

@@ -14,6 +14,7 @@ use super::BOOK;
 pub(super) const PAUSE: &str = "pause";
 /// A line of a script that begins and commits a nested transaction.
 pub(super) const NESTED: &str = "nested";
+pub(super) const PANIC: &str = "panic";
 pub(super) const VERSIONS: &[u8] = if cfg!(feature = "sqlx-0_9") { &[8, 9] } else { &[8] };
 
 /// What a handler tells its test.
@@ -63,6 +64,7 @@ macro_rules! implement {
                 steps.transaction(self, "book", move |tx| Box::pin(async move {
                     let next = $sqlx::query_scalar("SELECT count(*) + 1 FROM ledger").fetch_one(&mut **tx).await?;
                     for line in script {
+                        assert_ne!(line, PANIC);
                         if line == PAUSE {
                             probe.has_paused.store(true, SeqCst);
                             tokio::task::yield_now().await;
