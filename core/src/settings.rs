@@ -121,6 +121,12 @@ pub fn ignore_ordering_key(settings: &mut Settings, key: &str) {
     settings.ignored_key = Some(key.into());
 }
 
+/// For adapters: returns the clock that the worker will use.
+#[must_use]
+pub fn clock_of(settings: &Settings) -> Arc<dyn Clock> {
+    Arc::clone(&settings.clock)
+}
+
 /// For the adapter of a `broker` whose messages have no offset: warns of a setting that identifies messages by it.
 pub fn warn_if_offsets_are_needed(settings: &Settings, broker: &str) {
     if let Some(setting) = settings.identify.needs_offsets(settings.tombstones) {
@@ -429,6 +435,7 @@ impl Settings {
                 has_warned_of_envelope: false.into(),
             },
             intake_identifier: Default::default(),
+            endpoint: Default::default(),
             queue,
             origins,
             recover: self.recover,
