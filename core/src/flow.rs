@@ -117,6 +117,8 @@ pub(crate) struct Flow {
     /// Detects a scope that receives messages from several origins, whose IDs could collide.
     pub(crate) origins: Tracker,
     pub(crate) unusable: Arc<UnusableMessages>,
+    /// Set for a webhook in `wait` mode, whose failures no worker reports.
+    pub(crate) endpoint: std::sync::OnceLock<Arc<crate::store::local::endpoints::Endpoint>>,
     /// `None` unless the adapter's broker retains handled messages.
     pub(crate) log: Option<Arc<dyn rebuild::Log>>,
     pub(crate) rebuilding: Option<Arc<rebuild::Rebuilding>>,
@@ -134,6 +136,8 @@ pub(crate) struct Flow {
     pub(crate) control: Option<Arc<control::Control>>,
     /// `Some` if messages that must wait do so in the store.
     pub(crate) retries: Option<retries::DurableRetries>,
+    /// Whether the messages come from the user's own loop, which reports no rebalances.
+    pub(crate) is_own_loop: bool,
     pub(crate) schedule: Arc<retries::schedule::Schedule>,
     pub(crate) outage: Outage,
     pub(crate) expired_runs: ExpiredRuns,

@@ -163,6 +163,7 @@ pub mod __private {
     pub use crate::store::local::closing::StoreUsers;
     pub use crate::store::local::endpoints::Endpoint;
     pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
+    pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};
     pub use crate::worker::builder::{build_worker, orders_by_key};
 }
 

@@ -76,6 +76,7 @@ pub struct Settings {
     pub(crate) waits_in_place: bool,
     pub(crate) ignored_key: Option<Arc<str>>,
     pub(crate) sends_replies: bool,
+    pub(crate) is_own_loop: bool,
     pub(crate) log: Option<Arc<dyn Log>>,
     /// Only a worker's builder sets this.
     pub(crate) rebuilding: Option<Arc<Rebuilding>>,
@@ -109,6 +110,7 @@ impl Default for Settings {
             waits_in_place: false,
             ignored_key: None,
             sends_replies: false,
+            is_own_loop: false,
             log: None,
             rebuilding: None,
         }
@@ -456,6 +458,7 @@ impl Settings {
             takeovers: Takeovers::default(),
             unreported_failures: 0.into(),
             exhausted_messages: 0.into(),
+            is_own_loop: self.is_own_loop,
             handler_seconds: Metric::new(names::HANDLER_SECONDS, &scope_label),
         })
     }

@@ -309,7 +309,7 @@ impl Worker {
             batch,
             small_batch_warning: Once::new(),
             order_rule: order_rule.clone(),
-            blocked_partitions: (order_rule == OrderRule::PartitionByDefault && batch.is_none())
+            blocked_partitions: (order_rule.is_partition_by_default() && batch.is_none())
                 .then(BlockedPartitions::default),
             handler,
             budget: Arc::new(Budget::new(limits, health.clone())),

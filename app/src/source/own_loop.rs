@@ -9,6 +9,7 @@
 //! Tested by `fatal_error_fails_this_call_and_all_later_ones_with_its_cause`.
 
 mod calls;
+mod concurrency;
 mod partition;
 
 use std::fmt;
@@ -16,14 +17,15 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use einmal::defaults::__private::{OWN_LOOP_MAX_OPEN, own_loop};
-use einmal::worker::{Adapter, Chosen, CircuitBreaker, Summary, Worker};
+use einmal::__private::{concurrency_in_default_order, own_loop_settings};
+use einmal::worker::{Adapter, Chosen, Summary, Worker};
 use einmal::{Clock, Delivery, InvalidSetting, Position, Settings};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use self::calls::{Call, Calls};
+use self::concurrency::ConcurrencyWarning;
 use super::custom::CustomSource;
 use crate::consumer::Consumer;
 use crate::service::failure::without_repeats;
@@ -38,7 +40,7 @@ const STOPPED: &str = "its service has stopped or was dropped: run the loop in `
 /// Runs a handler for the messages of your own consumer loop. Get it from [`Consumer::from_loop`]. It is cheap to clone.
 ///
 /// ```
-/// use einmal_app::{Consumer, Delivery, Json, MemoryStore, Position, Processor, Service, handler};
+/// use einmal_app::{Consumer, Delivery, DurableRetries, Json, MemoryStore, Position, Processor, Service, handler};
 ///
 /// async fn book(Json(payment): Json<serde_json::Value>) {
 ///     println!("booking {} cents", payment["cents"]);
@@ -57,8 +59,17 @@ const STOPPED: &str = "its service has stopped or was dropped: run the loop in `
 /// # async fn main() -> anyhow::Result<()> {
 /// # let store = MemoryStore::default();
 /// let (payments, ledger) = Consumer::from_loop("ledger");
-/// let (_, running) = Service::builder(store).consume(payments.id_at("/id"), handler(book)).start().await?;
-/// running.run_until(consume(ledger)).await?
+/// let payments = payments.id_at("/id").durable_retries(DurableRetries::default());
+/// let (_, running) = Service::builder(store).consume(payments, handler(book)).start().await?;
+/// # let shutdown = std::future::pending::<()>();
+/// let until_shutdown = async {
+///     tokio::select! {
+///         result = consume(ledger) => result,
+///         // A started service handles no signals, so this future must complete on SIGTERM and Ctrl-C.
+///         () = shutdown => Ok(()),
+///     }
+/// };
+/// running.run_until(until_shutdown).await?
 /// # }
 /// ```
 #[derive(Clone)]
@@ -81,17 +92,23 @@ impl Consumer<CustomSource> {
     /// Creates a consumer of the messages that your own loop passes to the returned [`Processor`]. Add the consumer to
     /// a service, and [start](crate::Service::start) that before the loop.
     ///
-    /// A failing message gets five attempts in place, and then becomes a dead letter in the store. Three defaults are
-    /// shorter than usual, because the whole loop waits for each message:
+    /// Set [`durable_retries`](Self::durable_retries), so that a failing message waits in the store and the loop
+    /// continues. The later messages of its key follow it there, which costs one read of the store for each message
+    /// that has a key. As with Einmal's RabbitMQ consumer, a queue's message holds its routing key only if you order by
+    /// key, and [`order_by_key`](Self::order_by_key) ignores a routing key that is the queue's name.
+    ///
+    /// Without durable retries, a failing message gets five attempts in place, and then becomes a dead letter in the
+    /// store. Three defaults are shorter than usual, because the whole loop waits for each message:
     ///
     /// | setting | default | reason |
     /// |---|---|---|
     /// | `time_limit` of the [policy](Self::policy) | 50 s | All attempts fit into Kafka's poll interval of 5 min. |
-    /// | `max_open` of the [circuit breaker](Self::circuit_breaker) | 3 min | So does the wait of consecutive messages that fail quickly. |
+    /// | `max_open` of the [circuit breaker](Self::circuit_breaker) | 3 min | So does the wait of consecutive messages that fail quickly. Retries in the store turn this breaker off. |
     /// | `lease` of the policy | 10 s | On a shared store, the loop waits that long for the claim of a killed process. |
     ///
     /// Concurrent calls for one partition or queue run in the order in which you call [`process`](Processor::process),
-    /// unless you set other [lanes](Self::lanes). A batch handler gets only the messages of concurrent calls.
+    /// whatever the [concurrency](Self::concurrency), unless you call `order_by_key` or set other [lanes](Self::lanes).
+    /// A batch handler gets only the messages of concurrent calls.
     #[doc(alias("lapin", "rdkafka", "own_loop"))]
     pub fn from_loop(scope: impl Into<String>) -> (Self, Processor) {
         connect(scope.into())
@@ -115,17 +132,20 @@ fn connect(scope: String) -> (Consumer<CustomSource>, Processor) {
             report.send_replace(result.as_ref().err().map(|error| format!("{error:#}")));
             result
         });
-    let breaker = CircuitBreaker::default().max_open(OWN_LOOP_MAX_OPEN);
-    (consumer.durable_retries(None).circuit_breaker(breaker), processor)
+    (consumer.durable_retries(None), processor)
 }
 
 impl Processor {
     /// Handles `delivery` unless it is a duplicate, and returns when its outcome or its dead letter is durable.
     /// Acknowledge the message, or commit its offset, only after `Ok`.
     ///
-    /// The call also waits through a pause, and through an outage of the store or of an
-    /// [unavailable](crate::ResultExt::unavailable) dependency. If that outlasts Kafka's `max.poll.interval.ms` or
-    /// RabbitMQ's `consumer_timeout`, your client reports an error afterwards, and the redelivery is a duplicate.
+    /// With [durable retries](Consumer::durable_retries), it also returns when the message waits in the store, because
+    /// it or an earlier message of its key has failed. `Ok` can then precede the handler's success.
+    ///
+    /// The call waits through a pause and through an outage of the store. Without durable retries, or while their queue
+    /// is full, it also waits for an [unavailable](crate::ResultExt::unavailable) dependency. If that outlasts Kafka's
+    /// `max.poll.interval.ms` or RabbitMQ's `consumer_timeout`, your client reports an error afterwards, and the
+    /// redelivery is a duplicate.
     ///
     /// # Order
     /// The message takes its place in its partition or queue when you call this method. It starts when its future, or
@@ -140,7 +160,8 @@ impl Processor {
     /// If the future is dropped, a running attempt finishes and is recorded. Don't acknowledge the message. Run the
     /// loop in [`run_until`](crate::RunningService::run_until), which waits for that attempt before `main` returns.
     ///
-    /// A queue's message gets no other attempt until you pass it again, or the broker redelivers it.
+    /// With durable retries, the message moves into the store if that attempt fails, and is retried from there.
+    /// Otherwise, a queue's message gets no other attempt until you pass it again, or the broker redelivers it.
     ///
     /// A message with an offset is retained until it is finished, because committing a later offset would skip it. It
     /// gets further attempts only while a call with a higher offset of its partition waits. Such a call first submits
@@ -188,12 +209,13 @@ impl Processor {
 struct LoopWorker {
     worker: Worker,
     clock: Arc<dyn Clock>,
+    warning: Option<ConcurrencyWarning>,
 }
 
 impl LoopWorker {
     /// Runs until `shutdown`, or until the calls are refused, which shuts the worker down gracefully too.
     async fn run(self, calls: &Arc<Calls>, shutdown: &CancellationToken) -> anyhow::Result<Summary> {
-        let source = calls.source(self.clock, self.worker.policy_at_broker().rules().retention);
+        let source = calls.source(self.clock, self.worker.policy_at_broker().rules().retention, self.warning);
         let stop = shutdown.child_token();
         let mut work = pin!(self.worker.run(source, stop.clone()));
         let result = tokio::select! {
@@ -243,16 +265,15 @@ impl Adapter for OwnLoop {
                  the whole linger time for each message"
             );
         }
-        let settings = chosen.settings.or_policy(own_loop());
+        let concurrency = concurrency_in_default_order(&chosen);
+        let settings = own_loop_settings(chosen);
         #[cfg(feature = "amqp")]
         let settings = einmal_amqp::__private::storing_properties(settings);
         let clock = einmal::__private::clock_of(&settings);
-        let worker = worker(settings)?;
-        if worker.policy_at_broker().rules().max_failures < chosen.policy.rules().max_failures {
-            let problem = "can't move the messages of your own loop into the store: remove it, or add \
-                           `strict_partition_order()` to retry in place for its period";
-            return Err(InvalidSetting::new("durable_retries", problem));
-        }
-        Ok(LoopWorker { worker, clock })
+        Ok(LoopWorker {
+            worker: worker(settings)?,
+            clock,
+            warning: concurrency.map(|limit| ConcurrencyWarning { scope: self.scope, limit }),
+        })
     }
 }

@@ -1,6 +1,7 @@
 //! `Consumer::from_loop`, on a paused clock. The examples `kafka_loop` and `lapin_mysql` have tests on real brokers.
 
 mod cancellation;
+mod durable_retries;
 mod order;
 
 use std::sync::{Arc, Mutex};
@@ -51,6 +52,8 @@ impl Clock for PausedClock {
 enum Behaviour {
     Succeed,
     Fail,
+    /// Fails the messages whose IDs begin with "bad".
+    FailBad,
     Hang,
     Unavailable,
     Send,
@@ -75,14 +78,14 @@ impl Rig {
         Self { store, clock, behaviour: Arc::new(Mutex::new(behaviour)), runs: Arc::default() }
     }
 
-    fn service(&self, configure: fn(Loop) -> Loop) -> (Service<Store>, Processor) {
+    fn service(&self, configure: impl FnOnce(Loop) -> Loop) -> (Service<Store>, Processor) {
         let ((payments, ledger), rig) = (Consumer::from_loop("ledger"), self.clone());
         let handler = Plain(move |context: Context| rig.clone().handle(context));
         let service = Service::builder(self.store.clone()).clock(self.clock.clone());
         (service.consume(configure(payments.id_at("/id")), handler), ledger)
     }
 
-    fn start(&self, configure: fn(Loop) -> Loop) -> (Running, Processor) {
+    fn start(&self, configure: impl FnOnce(Loop) -> Loop) -> (Running, Processor) {
         let (service, ledger) = self.service(configure);
         (Running::start(service), ledger)
     }
@@ -92,7 +95,10 @@ impl Rig {
         let behaviour = *self.behaviour.lock().unwrap();
         sleep(SECOND).await;
         match behaviour {
-            Behaviour::Succeed => Ok(()),
+            Behaviour::FailBad if context.key().id().as_str().starts_with("bad") => {
+                Err(Failure::retry("a bug"))
+            }
+            Behaviour::Succeed | Behaviour::FailBad => Ok(()),
             Behaviour::Fail => Err(Failure::retry("a bug")),
             Behaviour::Hang => std::future::pending().await,
             Behaviour::Unavailable => Err(Failure::unavailable("an outage")),
@@ -347,11 +353,8 @@ async fn batch_handler_gets_concurrent_calls_and_a_warning() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn durable_retries_are_refused_unless_they_wait_in_place() {
+async fn durable_retries_wait_in_place_with_a_strict_order() {
     let rig = Rig::new(Behaviour::Fail);
-    let error = refusal(rig.service(|payments| payments.durable_retries(DurableRetries::default())).0).await;
-    assert!(error.contains("strict_partition_order"), "{error}");
-
     let (_running, ledger) =
         rig.start(|payments| payments.durable_retries(DurableRetries::default()).strict_partition_order());
     timeout(POLL_INTERVAL, ledger.process(payment("a"))).await.unwrap_err();

@@ -2,6 +2,7 @@
 //! broker.
 
 pub(crate) mod batches;
+pub(crate) mod own_loop;
 mod report;
 mod resolve;
 mod retries;
@@ -464,9 +465,9 @@ impl WorkerParts {
         if let Some(rebuild) = rebuild {
             settings.rebuilding = Some(Rebuilding::new(rebuild, &scope, settings.log.as_deref())?);
         }
-        let order_rule = explicit.order_rule(default_lanes, config.lanes, &settings);
         let support = StoreSupport::new(&*store, handler.uses_transactions());
         retries::resolve(&mut settings, &explicit, &support)?;
+        let order_rule = explicit.order_rule(default_lanes, config.lanes, &settings);
         report::warn_of_unused(&settings, &config);
         log_settings(&settings, Some(&config));
         let flow = checked_flow(Arc::clone(&store), &*handler, settings)?;

@@ -37,8 +37,14 @@ pub(super) fn update(shared: &Shared) -> bool {
             ),
         };
         let advice = match flow.retries {
+            Some(retries) if retries.waits_in_place => {
+                "without a breaker, a failing message delays only its own partition, queue or group"
+            }
             Some(_) => "without a breaker, a failing message delays only its own key",
-            None => "with `durable_retries` instead of a breaker, a failing message delays only its own key",
+            None => {
+                "with `durable_retries` instead of a breaker, a failing message delays only its own key, unless the \
+                 order is strict"
+            }
         };
         format!(
             "the circuit breaker has been open for {} s, because different messages failed in a row; {attempts}; \

@@ -15,6 +15,7 @@ mod capacity;
 mod dead_letter;
 mod followers;
 mod held_keys;
+mod lookup;
 mod stored;
 
 use std::time::Duration;
@@ -66,6 +67,8 @@ pub(super) struct HandoverState {
     is_stored: Option<bool>,
     /// Set for a follower that the store did not take, until a claim has found out why.
     needs_claim: bool,
+    /// The order hash that a [`lookup`] for this delivery has found not to be blocked.
+    free_order: Option<u64>,
     history: Option<Box<History>>,
     issue: Option<Hold>,
 }

@@ -66,16 +66,29 @@ pub(super) enum OrderRule {
     KeyOrPartition,
     /// `order_by_key` on a source that is unordered by default.
     KeyOrUnordered { ignored_key: Option<Arc<str>> },
+    /// `PartitionByDefault` in the user's own loop with durable retries. A queue's messages hold no key, as in the
+    /// RabbitMQ consumer, because they often share one routing key.
+    LoopByDefault,
+    /// `order_by_key` in such a loop: `KeyOrPartition` for a log, and `KeyOrUnordered` for a queue, whose name is no key.
+    LoopByKey,
 }
 
 impl OrderRule {
     pub(super) const fn orders_by_key(&self) -> bool {
-        matches!(self, Self::KeyOrPartition | Self::KeyOrUnordered { .. })
+        matches!(self, Self::KeyOrPartition | Self::KeyOrUnordered { .. } | Self::LoopByKey)
+    }
+
+    pub(super) const fn is_partition_by_default(&self) -> bool {
+        matches!(self, Self::PartitionByDefault | Self::LoopByDefault)
     }
 
     /// Returns the key by which `delivery` is ordered, and which it holds while it waits.
     pub(super) fn key<'a>(&self, delivery: &'a Delivery) -> Option<&'a Bytes> {
+        let position = delivery.position();
         delivery.ordering_key().filter(|key| match self {
+            Self::LoopByDefault => position.partition().is_some(),
+            Self::LoopByKey if position.partition().is_some() => !key.is_empty(),
+            Self::LoopByKey => !key.is_empty() && !key.eq_ignore_ascii_case(position.source().as_bytes()),
             Self::Lanes | Self::PartitionByDefault => true,
             Self::KeyOrPartition | Self::KeyOrUnordered { ignored_key: None } => !key.is_empty(),
             Self::KeyOrUnordered { ignored_key: Some(ignored) } => {
@@ -90,6 +103,7 @@ impl OrderRule {
         let key = match lanes {
             Lanes::Partition => None,
             Lanes::Key if *self == Self::KeyOrPartition => self.key(delivery),
+            Lanes::Key if *self == Self::LoopByKey && position.partition().is_some() => self.key(delivery),
             Lanes::Key => Some(self.key(delivery)?),
             Lanes::None => return None,
         };

@@ -18,6 +18,7 @@ use einmal::{Clock, Delivery};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::concurrency::ConcurrencyWarning;
 use super::partition::{CallId, Partition, Submission};
 
 /// The limits on the deliveries that are retained for cancelled calls. They are far above the worker's limits, because
@@ -59,6 +60,11 @@ impl State {
         let each = self.partitions.values().map(|scheduled| scheduled.partition.cancelled());
         let (count, bytes) = each.fold((0, 0), |sum, (count, bytes)| (sum.0 + count, sum.1 + bytes));
         count >= MAX_CANCELLED || bytes >= MAX_CANCELLED_MIB << 20
+    }
+
+    fn defeats(&self, concurrency: &ConcurrencyWarning, id: &PartitionId) -> bool {
+        let calls = self.partitions.get(id).map_or(0, |scheduled| scheduled.partition.waiting_count());
+        concurrency.applies(calls, self.partitions.len())
     }
 
     /// Schedules or removes a partition that has changed. Returns whether it has become ready.
@@ -113,9 +119,14 @@ impl Calls {
     }
 
     /// Returns the source for a worker that is about to start.
-    pub(super) fn source(self: &Arc<Self>, clock: Arc<dyn Clock>, retention: Duration) -> CallSource {
+    pub(super) fn source(
+        self: &Arc<Self>,
+        clock: Arc<dyn Clock>,
+        retention: Duration,
+        warning: Option<ConcurrencyWarning>,
+    ) -> CallSource {
         self.lock().clock = Some(Arc::clone(&clock));
-        CallSource { calls: Arc::clone(self), started_at: clock.monotonic(), clock, retention }
+        CallSource { calls: Arc::clone(self), started_at: clock.monotonic(), clock, retention, warning }
     }
 
     pub(super) fn refusal(&self) -> Option<&str> {
@@ -186,10 +197,6 @@ impl Ack for Reply {
     fn settle(self) {
         self.0.change(Partition::settle);
     }
-
-    fn can_hand_over(&self) -> bool {
-        false
-    }
 }
 
 impl Drop for Reply {
@@ -204,12 +211,18 @@ pub(super) struct CallSource {
     clock: Arc<dyn Clock>,
     started_at: Duration,
     retention: Duration,
+    /// `None` once it has been logged.
+    warning: Option<ConcurrencyWarning>,
 }
 
 impl CallSource {
-    fn try_next(&self) -> Option<Incoming<Reply>> {
+    fn try_next(&mut self) -> Option<Incoming<Reply>> {
         let (partition, submission) = self.calls.lock().submit_next()?;
         let Submission { call, delivery, assignment, called_at, was_cancelled } = submission;
+        if let Some(warning) = self.warning.take_if(|warning| self.calls.lock().defeats(warning, &partition))
+        {
+            warning.log(delivery.position());
+        }
         // Another consumer may have got the partition during the call, and have handled the message at any time since.
         let age = || self.clock.monotonic().saturating_sub(called_at.unwrap_or(self.started_at));
         if was_cancelled && age() > self.retention {

@@ -60,6 +60,10 @@ impl Partition {
         self.unsettled.is_empty() && self.waiting.is_empty()
     }
 
+    pub(super) fn waiting_count(&self) -> usize {
+        self.waiting.len()
+    }
+
     /// Returns the number and the total size of the deliveries that are retained for cancelled calls.
     pub(super) fn cancelled(&self) -> (usize, usize) {
         (self.continued.len() + self.stopped.len(), self.cancelled_bytes)

@@ -3,19 +3,21 @@
 use std::sync::{Arc, Mutex};
 
 use einmal_app::einmal::worker::Limits;
-use einmal_app::{Consumer, Delivery, MemoryStore, MessageId, Position, Processor, Service, handler};
+use einmal_app::{Consumer, Delivery, Lanes, MemoryStore, MessageId, Position, Processor, Service, handler};
+use einmal_test_support::logs::Logs;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 
-use super::{Behaviour, Rig, SECOND, ids, record};
+use super::durable_retries::{by_key, in_log, in_queue, message};
+use super::{Behaviour, Loop, Rig, SECOND, ids, record};
 
 /// More than the worker's limit on deliveries in flight, and than the cooperative budget of a task.
 const CALLS: i64 = 1500;
 
 /// Passes `CALLS` messages to `call`, first from a partition and then from a queue.
 async fn assert_order(call: impl AsyncFn(&Processor, Vec<Delivery>)) {
-    let in_queue = |offset| Delivery::new(Position::in_queue("q"), record(offset).payload().cloned());
-    for deliveries in [(0..CALLS).map(record).collect(), (0..CALLS).map(in_queue).collect()] {
+    let queued = |offset| Delivery::new(Position::in_queue("q"), record(offset).payload().cloned());
+    for deliveries in [(0..CALLS).map(record).collect(), (0..CALLS).map(queued).collect()] {
         let runs = Arc::new(Mutex::new(Vec::new()));
         let log = Arc::clone(&runs);
         let book = move |id: MessageId| {
@@ -84,4 +86,30 @@ async fn call_starts_only_when_it_or_a_later_one_is_polled() {
     assert_eq!(rig.runs(), ids(0..2));
     assert!(join_all([first, third]).await.iter().all(Result::is_ok));
     assert_eq!(rig.runs(), ids(0..3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrency_that_the_default_order_defeats_is_reported_with_a_remedy_that_works() {
+    /// Returns the seconds that 32 concurrent calls take, and the warnings about `concurrency`.
+    async fn run(configure: fn(Loop) -> Loop, delivery: fn(i64) -> Delivery) -> (u64, Vec<String>) {
+        let (rig, logs, began) = (Rig::new(Behaviour::Succeed), Logs::default(), tokio::time::Instant::now());
+        let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+        let (_running, ledger) = rig.start(|payments| configure(payments.concurrency(32)));
+        try_join_all((0..32).map(|offset| ledger.process(delivery(offset)))).await.unwrap();
+        (began.elapsed().as_secs(), logs.lines(&["`concurrency(32)`"]))
+    }
+    let keyed = |offset| message(in_log(offset), &offset.to_string(), &offset.to_string());
+    let work = |offset| message(in_queue(offset), "payments", &offset.to_string());
+    let spread = |offset| super::record_in("t", i32::try_from(offset).unwrap(), 0);
+
+    for (delivery, remedy) in [(keyed as fn(_) -> _, "`order_by_key()`"), (work, "`lanes(Lanes::None)`")] {
+        let (seconds, warnings) = run(|payments| payments, delivery).await;
+        assert_eq!((seconds, warnings.len()), (32, 1));
+        assert!(warnings[0].contains(remedy), "{warnings:?}");
+    }
+    assert_eq!(run(Loop::order_by_key, keyed).await, (1, vec![]));
+    assert_eq!(run(|payments| payments.lanes(Lanes::None), work).await, (1, vec![]));
+    assert_eq!(run(by_key, work).await, (1, vec![]));
+    assert_eq!(run(|payments| payments, spread).await, (1, vec![]));
+    assert_eq!(run(Loop::strict_partition_order, keyed).await, (32, vec![]));
 }

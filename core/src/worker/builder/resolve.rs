@@ -28,9 +28,12 @@ pub(crate) struct Explicit {
 }
 
 impl Explicit {
-    /// `default` is the adapter's order, and `settings` are as the adapter has returned them.
+    /// `default` is the adapter's order, and `settings` are as the adapter has returned them, with their retries.
     pub(super) fn order_rule(&self, default: Lanes, lanes: Lanes, settings: &Settings) -> OrderRule {
+        let is_loop_with_retries = settings.is_own_loop && settings.retries.is_some();
         match (default, lanes) {
+            _ if is_loop_with_retries && self.orders_by_key => OrderRule::LoopByKey,
+            (_, Lanes::Partition) if is_loop_with_retries && self.lanes.is_none() => OrderRule::LoopByDefault,
             (Lanes::Partition, _) if self.orders_by_key => OrderRule::KeyOrPartition,
             _ if self.orders_by_key => {
                 OrderRule::KeyOrUnordered { ignored_key: settings.ignored_key.clone() }

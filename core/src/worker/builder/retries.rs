@@ -110,7 +110,8 @@ pub(super) fn resolve(
              system or in memory: move it to a persistent volume, or set `durable_retries(None)`"
         );
     }
-    if !explicit.has_breaker_choice {
+    let keeps_breaker = explicit.has_breaker_choice || (settings.is_own_loop && retries.waits_in_place);
+    if !keeps_breaker {
         settings.control.breaker = None;
     }
     settings.retries = Some(retries);

@@ -3,6 +3,7 @@
 use std::collections::{HashSet, VecDeque};
 
 use super::calls::MAX_CALL_LEN;
+use super::lookup::look_up;
 use super::{Handovers, Obstacle, RETRY_AFTER_FULL};
 use crate::flow::disposition::{Disposition, Later, Unsettled};
 use crate::store::queue::{Handover, HandoverResponse};
@@ -29,8 +30,11 @@ impl InFlight {
         !self.handover.needs_claim && self.is_follower()
     }
 
-    /// Returns whether the held keys of its assignment have yet to be loaded.
+    /// Returns whether the held keys of its assignment have yet to be loaded, or its own key to be looked up.
     pub(in crate::worker) fn awaits_held_keys(&self) -> bool {
+        if self.shared.flow.is_own_loop {
+            return self.awaits_lookup();
+        }
         self.shared.handovers_for(self).is_some_and(|handovers| {
             handovers.holds_keys
                 && !handovers.held.are_loaded(&self.assignment, self.message.delivery.position())
@@ -46,7 +50,11 @@ pub(in crate::worker) async fn hand_over_followers(
 ) -> Option<Disposition> {
     let (flow, head) = (&*shared.flow, window.front_mut()?);
     let handovers = shared.handovers_for(head)?;
-    if head.awaits_held_keys() {
+    if head.awaits_lookup() {
+        if let Err(error) = look_up(flow, handovers, window).await {
+            return Some(Disposition::Unsettled(Unsettled::Store(error)));
+        }
+    } else if !flow.is_own_loop && head.awaits_held_keys() {
         let (closing, load) =
             (head.closing(), handovers.held.load(flow, &head.assignment, head.message.delivery.position()));
         let loaded = tokio::select! {
@@ -57,6 +65,10 @@ pub(in crate::worker) async fn hand_over_followers(
         if let Err(error) = loaded {
             return Some(Disposition::Unsettled(Unsettled::Store(error)));
         }
+    }
+    // A paused worker leaves followers in the broker.
+    if flow.pause.is_paused() {
+        return None;
     }
     let obstacle = match collect(shared, handovers, window) {
         Ok((indexes, _)) if indexes.is_empty() => return None,

@@ -29,10 +29,15 @@ impl FailureStreak {
         if self.exhausted == 0 {
             return;
         }
+        // A loop that awaits each call has only one message in flight, whatever its lanes are.
+        let remedy = match shared.flow.is_own_loop {
+            true => "`durable_retries` without a strict order",
+            false => "`order_by_key()` or `Lanes::Key`",
+        };
         let reason = format!(
             "{} in a row failed, up to {position}, and each blocks the messages behind it until it is dead-lettered: \
              fix the error, or shorten the waits with the policy's `fail_fast`; if the blocked messages have other \
-             keys than the failing ones, `order_by_key()` or `Lanes::Key` lets them pass",
+             keys than the failing ones, {remedy} lets them pass",
             self.exhausted.saturating_add(1)
         );
         self.issue = Some(shared.budget.hold(BlockCause::Failures).with_reason(reason));

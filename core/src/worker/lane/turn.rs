@@ -154,11 +154,9 @@ impl<'a> Lane<'a> {
     async fn claim(&mut self, admission: &mut Admission, permit: RunPermit) -> Stage {
         let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
         let count = if self.mode.is_enforced() { self.batch_size.current() } else { 1 };
-        let claimable = self
-            .window
-            .iter()
-            .take(self.loaded_count(count))
-            .take_while(|item| !item.message.awaits_decoding(flow) && !item.awaits_handover());
+        let claimable = self.window.iter().take(self.loaded_count(count)).take_while(|item| {
+            !item.message.awaits_decoding(flow) && !item.awaits_handover() && !item.awaits_lookup()
+        });
         let count @ 1.. = claimable.count() else { return Err(HeadChanged) };
         let count = admission.extend_to(count, in_batches);
         let subjects: Vec<_> =

@@ -1,0 +1,162 @@
+//! A loop whose failing messages wait in the store.
+
+use einmal_app::einmal::outbox::Bound;
+use einmal_app::{CircuitBreaker, Delivery, DurableRetries, Lanes, PauseSwitch, Position, Processor};
+use einmal_services::wait::until;
+use tokio::time::{sleep, timeout};
+
+use super::{Behaviour, Loop, POLL_INTERVAL, Rig, SECOND};
+
+type Configure = fn(Loop) -> Loop;
+
+pub(super) fn durable(consumer: Loop) -> Loop {
+    consumer.durable_retries(DurableRetries::default())
+}
+
+pub(super) fn by_key(consumer: Loop) -> Loop {
+    durable(consumer).order_by_key()
+}
+
+pub(super) fn in_log(offset: i64) -> Position {
+    Position::in_log("payments", 0, offset)
+}
+
+pub(super) fn in_queue(_: i64) -> Position {
+    Position::in_queue("payments")
+}
+
+pub(super) fn message(position: Position, key: &str, id: &str) -> Delivery {
+    Delivery::new(position, Some(format!(r#"{{"id": "{id}"}}"#).into())).with_key(Some(key.to_owned().into()))
+}
+
+/// The settings and sources with which a failing message holds its key.
+const ORDERED: [(Configure, fn(i64) -> Position); 3] =
+    [(durable, in_log), (by_key, in_log), (by_key, in_queue)];
+
+/// Fails if the call waits for more than two attempts.
+async fn pass(ledger: &Processor, position: Position, key: &str, id: &str) {
+    timeout(SECOND * 5 / 2, ledger.process(message(position, key, id))).await.expect(id).unwrap();
+}
+
+impl Rig {
+    fn has_run(&self, id: &str) -> bool {
+        self.runs().iter().any(|run| run == id)
+    }
+
+    /// Asserts that `followers` run only after "bad" has been fixed, once and in order.
+    async fn assert_held(&self, followers: &[&str]) {
+        sleep(60 * SECOND).await;
+        assert!(!followers.iter().any(|id| self.has_run(id)), "{:?}", self.runs());
+        self.fix();
+        until("the followers", 3 * POLL_INTERVAL, || followers.iter().all(|id| self.has_run(id))).await;
+        let runs = self.runs();
+        assert_eq!(runs.rsplit(|run| run == "bad").next().unwrap(), followers);
+        assert!(self.dead_letters().await.is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_message_holds_only_its_key_also_after_a_restart_and_a_redelivery() {
+    for (configure, at) in ORDERED {
+        let rig = Rig::new(Behaviour::FailBad);
+        let (running, ledger) = rig.start(configure);
+        pass(&ledger, at(0), "k", "bad").await;
+        pass(&ledger, at(1), "k", "first").await;
+        pass(&ledger, at(2), "other", "good").await;
+        assert!(rig.has_run("good"));
+        running.stop().await.unwrap();
+
+        let (_running, ledger) = rig.start(configure);
+        pass(&ledger, at(3), "k", "second").await;
+        pass(&ledger, at(1), "k", "first").await;
+        rig.assert_held(&["first", "second"]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_that_another_replica_has_blocked_is_held_when_the_partition_returns() {
+    for (configure, at) in ORDERED {
+        let rig = Rig::new(Behaviour::FailBad);
+        let [(_first, ledger), (_second, replica)] = [rig.start(configure), rig.start(configure)];
+        for offset in 0..10 {
+            pass(&ledger, at(offset), "k", &format!("early-{offset}")).await;
+        }
+        pass(&replica, at(10), "k", "bad").await;
+        let calls = [(11, "other", "good"), (12, "k", "first"), (13, "k", "second")]
+            .map(|(offset, key, id)| pass(&ledger, at(offset), key, id));
+        futures_util::future::join_all(calls).await;
+        rig.assert_held(&["first", "second"]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn routing_key_is_held_only_where_the_rabbitmq_consumer_holds_it() {
+    let cases: [(Configure, _, _); 6] = [
+        (durable, "payments", false),
+        (durable, "payment.created", false),
+        (by_key, "payments", false),
+        (by_key, "", false),
+        (by_key, "account.7", true),
+        (|consumer| durable(consumer).lanes(Lanes::Key), "account.7", true),
+    ];
+    for (configure, routing_key, is_held) in cases {
+        let rig = Rig::new(Behaviour::FailBad);
+        let (_running, ledger) = rig.start(configure);
+        pass(&ledger, in_queue(0), routing_key, "bad").await;
+        pass(&ledger, in_queue(1), routing_key, "next").await;
+        assert_eq!(rig.has_run("next"), !is_held, "{routing_key:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_of_a_cancelled_call_holds_its_key() {
+    for (configure, at) in ORDERED {
+        let rig = Rig::new(Behaviour::FailBad);
+        let (_running, ledger) = rig.start(configure);
+        timeout(SECOND / 2, ledger.process(message(at(0), "k", "bad"))).await.unwrap_err();
+        pass(&ledger, at(1), "k", "first").await;
+        rig.assert_held(&["first"]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_blocks_the_loop_while_the_queue_is_full() {
+    let rig = Rig::new(Behaviour::FailBad);
+    let retries = DurableRetries::default().limit(Bound { messages: 1, ..Bound::default() });
+    let (_running, ledger) = rig.start(|payments| payments.durable_retries(retries));
+    pass(&ledger, in_log(0), "k", "bad").await;
+    let mut call = Box::pin(ledger.process(message(in_log(1), "k", "first")));
+    timeout(60 * SECOND, &mut call).await.unwrap_err();
+    tokio::join!(call, rig.assert_held(&["first"])).0.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_loop_leaves_the_key_of_another_replica_in_the_broker() {
+    let (rig, switch) = (Rig::new(Behaviour::FailBad), PauseSwitch::default());
+    let (_first, ledger) = rig.start(|payments| durable(payments).pause_switch(switch.clone()));
+    let (_second, replica) = rig.start(durable);
+    switch.pause();
+    pass(&replica, in_log(0), "k", "bad").await;
+    let mut call = Box::pin(ledger.process(message(in_log(1), "k", "first")));
+    timeout(60 * SECOND, &mut call).await.unwrap_err();
+    switch.resume();
+    timeout(SECOND, call).await.unwrap().unwrap();
+    rig.assert_held(&["first"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn durable_retries_replace_only_the_default_circuit_breaker() {
+    let with_breaker: Configure = |payments| durable(payments.circuit_breaker(CircuitBreaker::default()));
+    let strict: Configure = |payments| durable(payments).strict_partition_order();
+    for (configure, has_breaker) in [(durable as Configure, false), (with_breaker, true), (strict, true)] {
+        let (service, ledger) = Rig::new(Behaviour::Fail).service(configure);
+        let (handle, _running) = service.start().await.unwrap();
+        for partition in 0..20 {
+            let id = partition.to_string();
+            tokio::spawn(ledger.process(message(Position::in_log("payments", partition, 0), &id, &id)));
+        }
+        sleep(30 * SECOND).await;
+        let reasons = handle.health().reasons.concat();
+        assert_eq!(reasons.contains("circuit breaker"), has_breaker, "{reasons}");
+    }
+}
