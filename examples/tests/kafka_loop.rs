@@ -1,4 +1,4 @@
-//! An rdkafka loop under kills, and in an outage that outlasts its poll interval.
+//! An rdkafka loop under kills, when a broker dies, and in an outage that outlasts its poll interval.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,8 +15,10 @@ use einmal_test_support::example::{Worker, program};
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _, StreamConsumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::mocking::{MockCluster, MockCoordinator};
 use rdkafka::producer::{FutureProducer, FutureRecord};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+use rustix::process::Signal;
 use serde_json::json;
 use sqlx::PgPool;
 
@@ -31,11 +33,16 @@ struct Topic {
 
 impl Topic {
     async fn create(brokers: &str) -> Self {
+        let topic = Self::new(brokers);
+        let admin: AdminClient<_> = ClientConfig::new().set("bootstrap.servers", brokers).create().unwrap();
+        let new = NewTopic::new(&topic.name, 1, TopicReplication::Fixed(1));
+        admin.create_topics([&new], &AdminOptions::new()).await.unwrap().remove(0).unwrap();
+        topic
+    }
+
+    fn new(brokers: &str) -> Self {
         let (name, mut client) = (format!("payments-{:016x}", rand::random::<u64>()), ClientConfig::new());
-        let admin: AdminClient<_> = client.set("bootstrap.servers", brokers).create().unwrap();
-        let topic = NewTopic::new(&name, 1, TopicReplication::Fixed(1));
-        admin.create_topics([&topic], &AdminOptions::new()).await.unwrap().remove(0).unwrap();
-        let producer = client.create().unwrap();
+        let producer = client.set("bootstrap.servers", brokers).create().unwrap();
         client.set("group.id", &name).set("auto.offset.reset", "earliest").set("enable.auto.commit", "false");
         Self { name, client, producer }
     }
@@ -43,6 +50,12 @@ impl Topic {
     /// Returns the message's offset.
     async fn send(&self, payload: &str) -> i64 {
         let record = FutureRecord::<(), _>::to(&self.name).payload(payload);
+        self.producer.send(record, TIMEOUT).await.unwrap().offset
+    }
+
+    async fn send_with_key(&self, key: &str, id: &str) -> i64 {
+        let payload = payment(id);
+        let record = FutureRecord::to(&self.name).key(key).payload(&payload);
         self.producer.send(record, TIMEOUT).await.unwrap().offset
     }
 
@@ -108,6 +121,52 @@ async fn kill_in_a_handler_leaves_no_claim_to_wait_for_and_each_payment_is_booke
     let booked = sqlx::query_scalar::<_, String>("SELECT payment FROM bookings ORDER BY payment");
     assert_eq!(booked.fetch_all(&pool).await.unwrap(), ids);
     assert_eq!(Operator::new(store).dead_letters(&Filter::default(), 10).await.unwrap().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn loop_outlasts_a_dead_broker_and_a_failing_payment_and_exits_on_sigterm() {
+    let folder = server_folder().unwrap();
+    let Some(database) = Cluster::make(folder.path()).unwrap() else {
+        return skip("kafka_loop", "postgres", "");
+    };
+    database.start(&[]).unwrap();
+    let pool = PgPool::connect(&database.address()).await.unwrap();
+    let schema = "CREATE TABLE bookings (number SERIAL, payment TEXT, account BIGINT, cents BIGINT, \
+                  CONSTRAINT bug CHECK (payment <> 'bad'))";
+    sqlx::query(schema).execute(&pool).await.unwrap();
+    let cluster = MockCluster::new(3).unwrap();
+    let topic = Topic::new(&cluster.bootstrap_servers());
+    cluster.create_topic(&topic.name, 1, 3).unwrap();
+    cluster.partition_leader(&topic.name, 0, Some(1)).unwrap();
+    cluster.coordinator(MockCoordinator::Group(topic.name.clone()), 2).unwrap();
+    let mut command = program(env!("CARGO_BIN_EXE_kafka_loop"));
+    command.env("KAFKA_BROKERS", cluster.bootstrap_servers()).env("KAFKA_GROUP_ID", &topic.name);
+    command.env("TOPIC", &topic.name).env("DATABASE_URL", database.address()).env("REPLICA", "ledger-0");
+
+    let mut worker = Worker::spawn(&mut command);
+    topic.until_committed(topic.send(&payment("before")).await).await;
+    // The mock removes a single dead broker from its metadata before the client reports an error.
+    for broker in 1..=3 {
+        cluster.broker_down(broker).unwrap();
+    }
+    worker.until("the client's error", |worker| worker.has_logged("Kafka: "));
+    cluster.broker_up(2).and(cluster.broker_up(3)).unwrap();
+    cluster.partition_leader(&topic.name, 0, Some(3)).unwrap();
+    topic.send_with_key("a", "bad").await;
+    topic.send_with_key("a", "follower").await;
+    topic.until_committed(topic.send_with_key("b", "other").await).await;
+
+    sqlx::query("ALTER TABLE bookings DROP CONSTRAINT bug").execute(&pool).await.unwrap();
+    let mut booked = Vec::<String>::new();
+    until_async("the retry", TIMEOUT, async || {
+        let select = sqlx::query_scalar("SELECT payment FROM bookings ORDER BY number");
+        booked = select.fetch_all(&pool).await.unwrap();
+        booked.len() >= 4
+    })
+    .await;
+    assert_eq!(booked, ["before", "other", "bad", "follower"]);
+    worker.signal(Signal::TERM);
+    assert_eq!(worker.wait_for_exit().0, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,7 +12,9 @@ use einmal_services::wait::{until, until_async};
 use einmal_services::{Service::RabbitMq, address_or_skip, mariadb, short_or_long};
 use einmal_test_support::example::{Worker, program};
 use lapin::options::QueueDeclareOptions;
+use lapin::uri::AMQPUri;
 use lapin::{BasicProperties, Connection, ConnectionProperties};
+use rustix::process::Signal;
 use serde_json::json;
 use sqlx::MySqlPool;
 
@@ -104,6 +106,54 @@ async fn without_einmal_each_kill_after_a_commit_doubles_a_payment() {
 async fn with_einmal_the_same_kills_lose_and_double_nothing() {
     let Some(rows) = rows_after_kills(env!("CARGO_BIN_EXE_lapin_mysql")).await else { return };
     assert!(rows.iter().all(|rows| *rows == 1), "{rows:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn loop_reconnects_passes_a_failing_payment_of_its_work_queue_and_exits_on_ctrl_c() {
+    let Some(broker) = address_or_skip(RabbitMq, "lapin_mysql") else { return };
+    let Some(server) = mariadb::program_or_skip() else { return };
+    let database = mariadb::Server::start(&server).unwrap();
+    let pool = MySqlPool::connect(&database.address()).await.unwrap();
+    let schema = "CREATE TABLE ledger (payment TEXT, account TEXT, cents BIGINT, CONSTRAINT bug CHECK (payment <> 'bad'))";
+    sqlx::query(schema).execute(&pool).await.unwrap();
+    let queue = format!("payments-{:016x}", rand::random::<u64>());
+    let connection = Connection::connect(&broker, ConnectionProperties::default()).await.unwrap();
+    let (channel, name) = (connection.create_channel().await.unwrap(), || queue.as_str().into());
+    let durable = QueueDeclareOptions { durable: true, ..Default::default() };
+    channel.queue_declare(name(), durable, Default::default()).await.unwrap();
+    let send = async |id: &str| {
+        let body = json!({"id": id, "account": "a", "cents": 100}).to_string();
+        let (options, properties) = Default::default();
+        channel.basic_publish("".into(), name(), options, body.as_bytes(), properties).await.unwrap();
+    };
+    let until_booked = async |ids: &[&str]| {
+        until_async("the payments", TIMEOUT, async || {
+            let booked = sqlx::query_scalar::<_, String>("SELECT payment FROM ledger ORDER BY payment");
+            booked.fetch_all(&pool).await.unwrap() == ids
+        })
+        .await;
+    };
+
+    let authority = broker.parse::<AMQPUri>().unwrap().authority;
+    let upstream = format!("{}:{}", authority.host, authority.port);
+    let proxy = Proxy::start(&upstream).await.unwrap();
+    let (folder, mut command) = (tempfile::tempdir().unwrap(), program(env!("CARGO_BIN_EXE_lapin_mysql")));
+    command.current_dir(&folder).env("QUEUE", &queue).env("DATABASE_URL", database.address());
+    let mut worker =
+        Worker::spawn(command.env("AMQP_URL", broker.replace(&upstream, &proxy.address().to_string())));
+    send("before").await;
+    until_booked(&["before"]).await;
+    proxy.down();
+    worker.until("a reconnect", |_| proxy.refused() > 0);
+    proxy.resume();
+    send("bad").await;
+    send("after").await;
+    until_booked(&["after", "before"]).await;
+    sqlx::query("ALTER TABLE ledger DROP CONSTRAINT bug").execute(&pool).await.unwrap();
+    until_booked(&["after", "bad", "before"]).await;
+    worker.signal(Signal::INT);
+    assert_eq!(worker.wait_for_exit().0, Some(0));
+    channel.queue_delete(name(), Default::default()).await.unwrap();
 }
 
 #[tokio::test]

@@ -8,18 +8,19 @@
 //! rdkafka = "0.39"
 //! serde = { version = "1", features = ["derive"] }
 //! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }
-//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! tokio = { version = "1", features = ["macros", "rt-multi-thread", "signal"] }
 //! tracing-subscriber = "0.3"
 //! ```
 
 use std::env;
 
 use anyhow::Result;
-use einmal_app::{Consumer, Json, Processor, Service, handler, kafka, store};
+use einmal_app::{Consumer, DurableRetries, Json, Processor, Service, handler, kafka, store};
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{CommitMode, Consumer as _, StreamConsumer};
 use rdkafka::error::KafkaError;
 use sqlx::{PgPool, PgTransaction};
+use tokio::signal::{ctrl_c, unix};
 
 #[derive(serde::Deserialize)]
 struct Payment {
@@ -40,10 +41,20 @@ async fn main() -> Result<()> {
     let pool = PgPool::connect(&env::var("DATABASE_URL")?).await?;
     let schema = "CREATE TABLE IF NOT EXISTS public.bookings (payment text, account bigint, cents bigint)";
     sqlx::query(schema).execute(&pool).await?;
-    let store = store::inbox(pool).await?;
     let (payments, ledger) = Consumer::from_loop("bookings");
-    let (_, running) = Service::builder(store).consume(payments.id_at("/id"), handler(book)).start().await?;
-    running.run_until(consume(ledger)).await?
+    let payments = payments.id_at("/id").durable_retries(DurableRetries::default());
+    let service = Service::builder(store::inbox(pool).await?).consume(payments, handler(book));
+    let (_, running) = service.start().await?;
+    running.run_until(until_signal(consume(ledger))).await?
+}
+
+async fn until_signal(work: impl Future<Output = Result<()>>) -> Result<()> {
+    let mut terminate = unix::signal(unix::SignalKind::terminate())?;
+    tokio::select! {
+        result = work => result,
+        _ = terminate.recv() => Ok(()),
+        result = ctrl_c() => Ok(result?),
+    }
 }
 
 async fn consume(ledger: Processor) -> Result<()> {
@@ -60,9 +71,12 @@ async fn consume(ledger: Processor) -> Result<()> {
         match consumer.recv().await {
             Ok(message) => {
                 ledger.process(kafka::delivery_of(&message)).await?;
-                consumer.commit_message(&message, CommitMode::Async)?;
+                // After a failed commit, the next commit covers this offset, or the redelivery is a duplicate.
+                if let Err(error) = consumer.commit_message(&message, CommitMode::Async) {
+                    eprintln!("Kafka: {error}");
+                }
             }
-            // The client recovers from these errors, which include an exceeded poll interval.
+            // The client recovers from these errors, which include a dead broker and an exceeded poll interval.
             Err(KafkaError::MessageConsumption(error)) => eprintln!("Kafka: {error}"),
             Err(fatal) => return Err(fatal.into()),
         }

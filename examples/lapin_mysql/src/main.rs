@@ -8,18 +8,18 @@
 //! lapin = "4"
 //! serde = { version = "1", features = ["derive"] }
 //! sqlx = { version = "0.8", features = ["mysql", "runtime-tokio"] }
-//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! tokio = { version = "1", features = ["macros", "rt-multi-thread", "signal", "time"] }
 //! tracing-subscriber = "0.3"
 //! ```
 
-use std::env;
+use std::env::var;
 
-use anyhow::{Result, bail};
-use einmal_app::{Consumer, Json, Processor, Service, State, Steps, amqp, handler, step_table, store};
-use futures_util::StreamExt;
-use lapin::options::QueueDeclareOptions;
-use lapin::{Connection, ConnectionProperties};
+use anyhow::Result;
+use einmal_app::{Consumer, DurableRetries, Json, Processor, Service, State, Steps, amqp, handler, store};
+use futures_util::TryStreamExt;
+use lapin::{Connection, ConnectionProperties, options::QueueDeclareOptions};
 use sqlx::{MySqlConnection, MySqlPool};
+use tokio::signal::{ctrl_c, unix};
 
 #[derive(serde::Deserialize)]
 struct Payment {
@@ -30,43 +30,52 @@ struct Payment {
 
 async fn book(tx: &mut MySqlConnection, payment: Payment) -> sqlx::Result<()> {
     let insert = sqlx::query("INSERT INTO ledger (payment, account, cents) VALUES (?, ?, ?)");
-    insert.bind(payment.id).bind(payment.account).bind(payment.cents).execute(tx).await?;
-    Ok(())
+    insert.bind(payment.id).bind(payment.account).bind(payment.cents).execute(tx).await.map(drop)
 }
 
 async fn handle(Json(payment): Json<Payment>, State(pool): State<MySqlPool>, steps: Steps) -> Result<()> {
-    steps.transaction(&pool, "book", |tx| Box::pin(book(tx, payment))).await?;
-    Ok(())
+    Ok(steps.transaction(&pool, "book", |tx| Box::pin(book(tx, payment))).await?)
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let pool = MySqlPool::connect(&env::var("DATABASE_URL")?).await?;
+    let pool = MySqlPool::connect(&var("DATABASE_URL")?).await?;
     let schema = "CREATE TABLE IF NOT EXISTS ledger (payment TEXT, account TEXT, cents BIGINT)";
     sqlx::query(schema).execute(&pool).await?;
-    step_table::create(&pool).await?;
-    // The directory must persist. Several replicas need a shared store instead.
-    let store = store::sled("ledger-store").await?;
+    einmal_app::step_table::create(&pool).await?;
     let (payments, ledger) = Consumer::from_loop("ledger");
-    let service = Service::builder(store).consume(payments.id_at("/id"), handler(handle).with_state(pool));
-    let (_, running) = service.start().await?;
-    running.run_until(consume(ledger)).await?
+    let payments = payments.id_at("/id").durable_retries(DurableRetries::default());
+    // The directory must persist. Several replicas need a shared store instead.
+    let service = Service::builder(store::sled("ledger-store").await?);
+    let (_, running) = service.consume(payments, handler(handle).with_state(pool)).start().await?;
+    running.run_until(until_signal(&ledger)).await?
 }
 
-async fn consume(ledger: Processor) -> Result<()> {
-    let queue = env::var("QUEUE")?;
-    let connection = Connection::connect(&env::var("AMQP_URL")?, ConnectionProperties::default()).await?;
-    let channel = connection.create_channel().await?;
-    let durable = QueueDeclareOptions { durable: true, ..Default::default() };
+async fn until_signal(ledger: &Processor) -> Result<()> {
+    let mut terminate = unix::signal(unix::SignalKind::terminate())?;
+    let reconnect = async {
+        loop {
+            // Only the errors of lapin are worth another connection.
+            if let Err(error) = consume(ledger).await {
+                eprintln!("RabbitMQ: {}", error.downcast::<lapin::Error>()?);
+            }
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        }
+    };
+    tokio::select! { end = reconnect => end, _ = terminate.recv() => Ok(()), end = ctrl_c() => Ok(end?) }
+}
+
+async fn consume(ledger: &Processor) -> Result<()> {
+    let (queue, durable) = (var("QUEUE")?, QueueDeclareOptions { durable: true, ..Default::default() });
+    let connection = Connection::connect(&var("AMQP_URL")?, ConnectionProperties::default()).await?;
+    let (channel, (options, arguments)) = (connection.create_channel().await?, Default::default());
     channel.queue_declare(queue.as_str().into(), durable, Default::default()).await?;
     channel.basic_qos(5, Default::default()).await?;
-    let (options, arguments) = Default::default();
     let mut messages = channel.basic_consume(queue.as_str().into(), "".into(), options, arguments).await?;
-    while let Some(message) = messages.next().await {
-        let mut message = message?;
+    while let Some(mut message) = messages.try_next().await? {
         ledger.process(amqp::delivery_of(queue.as_str(), &mut message)).await?;
         message.ack(Default::default()).await?;
     }
-    bail!("the broker has cancelled the consumer")
+    Ok(())
 }
