@@ -184,18 +184,12 @@ pub fn accepted_webhook(max_result: usize) -> Policy {
     Policy::builder().max_result(max_result).backoff(backoff).max_attempts(30).build().unwrap_or_default()
 }
 
-/// Defaults for Einmal's own crates. They are not part of the public API.
-pub mod __private {
-    use super::{Duration, Policy};
+/// How long the open circuit breaker of the user's own loop counts no attempts. It is within Kafka's poll interval.
+pub(crate) const OWN_LOOP_MAX_OPEN: Duration = Duration::from_secs(180);
 
-    /// How long the open circuit breaker of the user's own loop counts no attempts. It is within Kafka's poll interval.
-    pub const OWN_LOOP_MAX_OPEN: Duration = Duration::from_secs(180);
-
-    /// Returns the policy of the user's own loop, which waits for each message. Five attempts, their backoffs and the
-    /// lease of a killed process fit into Kafka's default poll interval of five minutes.
-    #[must_use]
-    pub fn own_loop() -> Policy {
-        let policy = Policy::builder().time_limit(Duration::from_secs(50)).lease(Duration::from_secs(10));
-        policy.build().unwrap_or_default()
-    }
+/// Returns the policy of the user's own loop, which waits for each message. Five attempts, their backoffs and the
+/// lease of a killed process fit into Kafka's default poll interval of five minutes.
+pub(crate) fn own_loop() -> Policy {
+    let policy = Policy::builder().time_limit(Duration::from_secs(50)).lease(Duration::from_secs(10));
+    policy.build().unwrap_or_default()
 }

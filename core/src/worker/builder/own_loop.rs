@@ -1,7 +1,7 @@
 //! The settings of a worker whose source is the user's own loop.
 
 use super::Chosen;
-use crate::defaults::__private::{OWN_LOOP_MAX_OPEN, own_loop};
+use crate::defaults::{OWN_LOOP_MAX_OPEN, own_loop};
 use crate::flow::control::CircuitBreaker;
 use crate::settings::Settings;
 use crate::worker::{Lanes, Limits};
