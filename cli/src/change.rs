@@ -67,7 +67,7 @@ impl KeyOrDirectoryArgs {
 /// Runs `forget`, `force`, `fail` or `release`.
 pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decision: Decision) -> Result<Exit> {
     let mut key = DedupKey::new(filter::scope(&args.scope)?, filter::id(&args.id)?);
-    let (action, mut hint) = (decision.name(), None);
+    let (action, mut hint, mut is_rerun) = (decision.name(), None, false);
     let work = async |store: &mut Store| {
         key = scope::resolve_key(&store.operator, key.clone()).await?;
         let key_name = text::describe_key(&key);
@@ -84,17 +84,14 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
         let state = history.key.as_ref().map(|key| key.state);
         let effect_on_steps = decision.effect_on_steps(state, &history.steps);
         if state.is_none() && effect_on_steps.is_none() {
-            suggest_redrive();
-            if decision == Decision::Forget && !store.operator.past_redrives(&key).await?.is_empty() {
-                errln!("Store: {}\nAbout to remove the earlier errors of {key_name}.", store.name);
-                if store.confirm(global, &args.confirmation, "Continue?").await? {
-                    let decided =
-                        store.operator.decide(&key, decision, &args.confirmation.audit.actor()).await?;
-                    return Ok((Some(decided), store.name.clone()));
-                }
-            }
             hint = crate::get::suggest_full_id(&store.operator, Some(key.scope()), key.id()).await?;
-            return Ok((Some(Decided::Absent), store.name.clone()));
+            // The rows of transactional steps outlive the record, and only a stored request lets them write again.
+            is_rerun =
+                matches!(decision, Decision::Forget | Decision::Force(_)) && store.operator.has_queue();
+            if !is_rerun {
+                suggest_redrive();
+                return Ok((Some(Decided::Absent), store.name.clone()));
+            }
         }
         errln!(
             "Store: {}\nAbout to {action} {key_name} (state: {}).",
@@ -104,6 +101,9 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
         errln!("{}", decision.effect());
         if let Some(effect) = effect_on_steps {
             errln!("{}", text::sanitize(effect));
+        }
+        if is_rerun {
+            errln!("If it has run before, its transactional step writes again.");
         }
         suggest_redrive();
         if !store.operator.has_queue() {
@@ -128,6 +128,9 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
     match decided {
         Decided::Done if global.json => {}
         Decided::Done => outln!("Done: {action} {key_name}."),
+        Decided::Absent if is_rerun => {
+            errln!("There is no record of {key_name} in {name}, so its next delivery runs anyway.");
+        }
         Decided::Absent => errln!("There is no record of {key_name} in {name}."),
         Decided::Refused(reason) => errln!("Nothing was changed: {reason}."),
     }

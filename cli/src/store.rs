@@ -82,10 +82,9 @@ pub(crate) async fn with_store<T>(
 
 impl Store {
     fn new(store: impl einmal::DedupStore, name: &str) -> Self {
+        let operator = Operator::new(store).with_progress(crate::progress::report);
         Self {
-            operator: Operator::new(store)
-                .with_progress(crate::progress::report)
-                .with_warnings(crate::output::warn),
+            operator: einmal::__private::with_warnings(operator, crate::output::warn),
             name: crate::text::sanitize(name),
             read_only_reason: None,
             close_files: None,

@@ -4,6 +4,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use einmal::__private::with_warnings;
+use einmal::DedupKey;
 use einmal::operator::{Decided, Decision, Key};
 use einmal::store::State;
 use maud::{Markup, html};
@@ -13,7 +15,7 @@ use crate::context::{PageResult, RequestContext};
 use crate::pages::message::key_details;
 use crate::params::Params;
 use crate::problem::Problem;
-use crate::text::long_text;
+use crate::text::{long_text, short_text};
 
 const DEFAULT_FORCE_WINDOW: &str = "24h";
 /// The actions and their button labels. The duration in `Force` is a placeholder for the value entered in the form.
@@ -25,16 +27,16 @@ const DECISIONS: [(Decision, &str); 4] = [
 ];
 
 /// Renders the actions for a key. They are collapsed, because an operator usually wants a redrive instead. Release and
-/// Fail are omitted if the key is completed or failed.
-pub(crate) fn card(key: &Key) -> Markup {
-    let has_ended = matches!(key.state, State::Completed | State::Failed);
+/// Fail are omitted if the key is completed or failed, or has no record.
+pub(crate) fn card(key: &DedupKey, record: Option<&Key>) -> Markup {
+    let has_ended = record.is_none_or(|record| matches!(record.state, State::Completed | State::Failed));
     html! {
         details.card #advanced {
             summary { "Advanced: change how the next delivery is handled" }
             p { "None of these actions runs the message. They apply only if it is delivered again." }
             dl.facts {
                 @for (decision, label) in DECISIONS {
-                    @if !(has_ended && matches!(decision, Decision::Release | Decision::Fail)) {
+                    @if !has_ended || is_rerun(decision) {
                         dt { a.button id=(decision.name()) href=(link(key, decision)) { (label) "…" } }
                         dd { (decision.effect()) }
                     }
@@ -44,36 +46,57 @@ pub(crate) fn card(key: &Key) -> Markup {
     }
 }
 
-fn link(key: &Key, decision: Decision) -> String {
-    Params::for_key(&key.key).with("action", decision.name()).link("decide")
+/// These decisions apply even without a record, because steps and their rows can outlive it.
+const fn is_rerun(decision: Decision) -> bool {
+    matches!(decision, Decision::Force(_) | Decision::Forget)
+}
+
+fn link(key: &DedupKey, decision: Decision) -> String {
+    Params::for_key(key).with("action", decision.name()).link("decide")
 }
 
 /// Returns a digest of the key's state. The confirmation form carries it, so that the action is refused if the key
 /// changed while the page was open.
-fn digest(key: &Key) -> String {
-    format!("{:?}-{}", key.state, key.generation)
+fn digest(record: Option<&Key>) -> String {
+    record.map_or_else(|| "absent".to_owned(), |record| format!("{:?}-{}", record.state, record.generation))
 }
 
 fn no_record() -> Problem {
     Problem::missing("The store has no record of this message. Nothing was done.")
 }
 
-async fn read(context: &RequestContext) -> Result<(Key, Decision, &'static str), Problem> {
+async fn read(context: &RequestContext) -> Result<(Option<Key>, Decision, &'static str), Problem> {
     let found =
         DECISIONS.into_iter().find(|(decision, _)| Some(decision.name()) == context.query.get("action"));
     let (decision, label) = found.ok_or_else(|| Problem::invalid("There is no such action."))?;
-    Ok((context.operator().key(&context.key()?).await?.ok_or_else(no_record)?, decision, label))
+    match context.operator().key(&context.key()?).await? {
+        None if !is_rerun(decision) => Err(no_record()),
+        record => Ok((record, decision, label)),
+    }
 }
 
-async fn confirmation(context: &RequestContext, key: &Key, decision: Decision, label: &str) -> PageResult {
-    let steps = context.operator().steps(&key.key).await?;
+async fn confirmation(
+    context: &RequestContext,
+    record: Option<&Key>,
+    decision: Decision,
+    label: &str,
+) -> PageResult {
+    let (key, state) = (context.key()?, record.map(|record| record.state));
+    let steps = context.operator().steps(&key).await?;
     let confirmation = Confirmation {
         title: format!("{label} this message"),
         effect: html! {
             p.notice.warn { (decision.effect()) }
-            @if let Some(effect) = decision.effect_on_steps(Some(key.state), &steps) { p.notice.warn { (long_text(effect)) } }
-            @if key.state == State::Failed { p { "This does not run the message. To run it now, go back and choose Redrive." } }
-            (key_details(key))
+            @if let Some(effect) = decision.effect_on_steps(state, &steps) { p.notice.warn { (long_text(effect)) } }
+            @if state == Some(State::Failed) { p { "This does not run the message. To run it now, go back and choose Redrive." } }
+            @match record {
+                Some(record) => (key_details(record)),
+                None => p {
+                    "There is no record of " span.id { (short_text(key.id().as_str())) } " in the scope "
+                    (short_text(key.scope().as_str())) "."
+                    @if steps.is_empty() { " If it has run before, its transactional step writes again." }
+                },
+            }
         },
         fields: html! {
             @if let Decision::Force(_) = decision {
@@ -83,9 +106,9 @@ async fn confirmation(context: &RequestContext, key: &Key, decision: Decision, l
                 }
             }
         },
-        target: link(key, decision),
-        digest: digest(key),
-        cancel: Params::for_key(&key.key).link("message"),
+        target: link(&key, decision),
+        digest: digest(record),
+        cancel: Params::for_key(&key).link("message"),
         is_destructive: decision != Decision::Release,
     };
     Ok(confirmation.page(context))
@@ -93,14 +116,14 @@ async fn confirmation(context: &RequestContext, key: &Key, decision: Decision, l
 
 pub(crate) async fn confirm(context: RequestContext) -> PageResult {
     context.actor()?;
-    let (key, decision, label) = read(&context).await?;
-    confirmation(&context, &key, decision, label).await
+    let (record, decision, label) = read(&context).await?;
+    confirmation(&context, record.as_ref(), decision, label).await
 }
 
 pub(crate) async fn execute(context: RequestContext) -> PageResult {
-    let (actor, (key, mut decision, label)) = (context.actor()?, read(&context).await?);
-    if context.form.get("digest") != Some(&digest(&key)) {
-        return confirmation(&context, &key, decision, label).await;
+    let (actor, (record, mut decision, label)) = (context.actor()?, read(&context).await?);
+    if context.form.get("digest") != Some(&digest(record.as_ref())) {
+        return confirmation(&context, record.as_ref(), decision, label).await;
     }
     if let Decision::Force(within) = &mut decision {
         let given =
@@ -108,14 +131,17 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
         let given = given.filter(|within| !within.is_zero());
         *within = given.ok_or_else(|| Problem::invalid("Enter a duration such as 30m or 2days."))?;
     }
-    let (sender, receiver) = mpsc::channel();
+    let (key, (sender, receiver)) = (context.key()?, mpsc::channel());
     let operator =
-        context.operator().clone().with_warnings(move |warning| drop(sender.send(warning.to_owned())));
-    let decided = operator.decide(&key.key, decision, &actor).await?;
-    let (warnings, params): (Vec<_>, _) = (receiver.try_iter().collect(), Params::for_key(&key.key));
+        with_warnings(context.operator().clone(), move |warning| drop(sender.send(warning.to_owned())));
+    let decided = match operator.decide(&key, decision, &actor).await? {
+        Decided::Absent if is_rerun(decision) => Decided::Done,
+        decided => decided,
+    };
+    let (warnings, params): (Vec<_>, _) = (receiver.try_iter().collect(), Params::for_key(&key));
     match decided {
         Decided::Done if warnings.is_empty() => Ok(redirect_with_notice("message", params, decision.name())),
-        // A redirect can't carry free text. A reload repeats nothing, because the key has changed.
+        // A redirect can't carry free text. A reload repeats no change of a record, because its digest differs.
         Decided::Done => {
             let body = html! {
                 section.card.narrow {

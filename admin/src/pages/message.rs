@@ -77,7 +77,7 @@ async fn render(context: RequestContext) -> PageResult {
             (audit::list(history.audit.get(..MAX_AUDIT_ENTRIES).unwrap_or(&history.audit), now))
             @if history.audit.len() > MAX_AUDIT_ENTRIES { p.buttons { a.button href=(params.link("audit")) { "View all" } } }
         }
-        @if let (Some(key), true) = (&history.key, context.can_operate()) { (decide::card(key)) }
+        @if context.can_operate() { (decide::card(&key, history.key.as_ref())) }
     };
     Ok(context.page("Message", "keys", &body))
 }

@@ -1,15 +1,12 @@
-//! Tests the warning of Force and Forget when the store can't remember all their requests.
+//! Tests the requests by which Force and Forget let a transactional step write again.
 
-use einmal::operator::{Actor, Decision};
-
-use crate::fixture::{Fixture, confirm, key};
+use crate::fixture::{Fixture, confirm, key, open};
 
 #[tokio::test]
 async fn force_and_forget_warn_when_they_drop_a_request() {
     let fixture = Fixture::new().await;
-    let actor = Actor::new("test", "");
     for number in 0..10_000 {
-        fixture.operator.decide(&key(&number.to_string()), Decision::Forget, &actor).await.unwrap();
+        fixture.operator.prepare_step_reset(&key(&number.to_string())).await.unwrap();
     }
     for action in ["force", "forget"] {
         fixture.complete(action).await;
@@ -18,4 +15,19 @@ async fn force_and_forget_warn_when_they_drop_a_request() {
         reply.assert_shows(&["The change was made", "remembers only 10,000", "skip its writes"]);
         assert_eq!(reply.link_after("skip its writes"), format!("/message?scope=orders&id={action}"));
     }
+}
+
+#[tokio::test]
+async fn message_without_a_record_can_be_forced_and_forgotten() {
+    let fixture = Fixture::new().await;
+    let router = fixture.router();
+    let page = open(&router, "/message?scope=orders&id=expired").await;
+    for (action, applies) in [("force", true), ("forget", true), ("fail", false), ("release", false)] {
+        assert_eq!(page.text.contains(&format!("action={action}")), applies, "{action}");
+        if applies {
+            let path = format!("/decide?scope=orders&id=expired&action={action}");
+            assert_eq!(confirm(&router, &path, "").await.status, 303);
+        }
+    }
+    assert_eq!(fixture.operator.history(&key("expired")).await.unwrap().audit.len(), 2);
 }

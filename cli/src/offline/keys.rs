@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
-use einmal::__private::{refusal_to_forget, retention_of_force};
+use einmal::__private::{refusal_to_forget, retention_of_force, with_warnings};
 use einmal::claim::{Fence, ForceAnswer, ForgetAnswer, Phase, Record};
 use einmal::operator::{Decided, Decision, Operator};
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
@@ -103,7 +103,7 @@ pub(super) fn forget<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitC
     let key = key.key()?;
     with_existing_store::<E, _>(directory, async |store| {
         suggest_redrive(directory, store, &key).await;
-        let operator = Operator::new(store.clone()).with_warnings(warn);
+        let operator = with_warnings(Operator::new(store.clone()), warn);
         if let Some(Decided::Refused(reason)) = refusal_to_forget(&operator, &key).await? {
             bail!("{key} was not forgotten: {reason}");
         }
@@ -124,7 +124,7 @@ pub(super) fn force<E: Engine>(directory: &Path, key: &KeyArgs, retention: Durat
     let key = key.key()?;
     with_existing_store::<E, _>(directory, async |store| {
         suggest_redrive(directory, store, &key).await;
-        let operator = Operator::new(store.clone()).with_warnings(warn);
+        let operator = with_warnings(Operator::new(store.clone()), warn);
         let steps_up_to = operator.prepare_step_reset(&key).await?;
         match store.force(&key, retention_of_force(&operator, &key, retention).await?).await? {
             ForceAnswer::Forced(fence) => {

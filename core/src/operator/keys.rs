@@ -16,7 +16,7 @@ use crate::claim::{
     SettleAnswer, Stage, Token, Transition,
 };
 use crate::clock::Timestamp;
-use crate::error::StoreError;
+use crate::error::{StoreError, StoreErrorKind};
 use crate::handler::adapt::PERMANENT;
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::outcome::{FailReason, Failed, StoredResult};
@@ -219,7 +219,7 @@ impl Decision {
 pub enum Decided {
     /// The decision was applied.
     Done,
-    /// The store has no record of the key.
+    /// The store has no record of the key. `Forget` and `Force` still let its transactional steps write again.
     Absent,
     /// Nothing was changed, for this reason.
     Refused(&'static str),
@@ -334,8 +334,18 @@ impl Operator {
         };
         let Some(record) = self.call(self.store.get(key)).await? else {
             let had_errors = decision == Decision::Forget && self.forget_errors(key).await?;
-            if had_errors || steps_up_to.is_some() {
-                self.record(actor, decision.name(), "it had no record".to_owned(), Some(key)).await?;
+            if matches!(decision, Decision::Forget | Decision::Force(_)) {
+                let only_requested = !had_errors && steps_up_to.is_none();
+                match self
+                    .append_audit(actor, decision.name(), "it had no record".to_owned(), Some(key))
+                    .await
+                {
+                    // Such a store has refused the request for a rerun too, so nothing has changed.
+                    Err(error)
+                        if only_requested
+                            && matches!(error.kind(), StoreErrorKind::Full | StoreErrorKind::Misuse) => {}
+                    appended => appended?,
+                }
             }
             let is_changed = self.reset_steps(key, steps_up_to, decision).await?;
             return Ok(if is_changed { Decided::Done } else { Decided::Absent });

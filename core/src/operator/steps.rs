@@ -31,6 +31,13 @@ const ANY_FENCE: Fence = Fence::new(i64::MAX.cast_unsigned());
 
 pub(super) type WarningReporter = Arc<dyn Fn(&str) + Send + Sync>;
 
+/// For the `einmal` command and the admin page: calls `report` with each warning that `force` or `forget` logs.
+#[must_use]
+pub fn with_warnings(mut operator: Operator, report: impl Fn(&str) + Send + Sync + 'static) -> Operator {
+    operator.warning_reporter = Some(Arc::new(report));
+    operator
+}
+
 /// A recorded step of a message. Its result is left out, because that is as private as a payload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
@@ -115,14 +122,6 @@ impl Operator {
             "These steps have finished, and are not undone",
             "These steps may already have had their effect",
         ))
-    }
-
-    /// For the `einmal` command and the admin page: calls `report` with each warning that `force` or `forget` logs.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_warnings(mut self, report: impl Fn(&str) + Send + Sync + 'static) -> Self {
-        self.warning_reporter = Some(Arc::new(report));
-        self
     }
 
     async fn request_rerun(&self, key: &DedupKey, until: Option<Timestamp>) -> Result<(), StoreError> {

@@ -28,8 +28,8 @@ async fn dropped_rerun_request_is_reported_until_its_retention_ends() {
     };
     let warnings = Arc::<Mutex<Vec<String>>>::default();
     let reported = Arc::clone(&warnings);
-    let operator = Operator::new(test.store.clone())
-        .with_warnings(move |warning| reported.lock().unwrap().push(warning.to_owned()));
+    let report = move |warning: &str| reported.lock().unwrap().push(warning.to_owned());
+    let operator = einmal::__private::with_warnings(Operator::new(test.store.clone()), report);
     let force = async |id: &str| {
         operator.decide(&key(id), Decision::Force(2 * DAY), &Actor::new("ada", "")).await.unwrap();
         std::mem::take(&mut *warnings.lock().unwrap())
@@ -42,8 +42,9 @@ async fn dropped_rerun_request_is_reported_until_its_retention_ends() {
     }
     // The last of these drops the request for "expired", whose step writes again without it.
     for number in 0..9999 {
-        assert!(force(&number.to_string()).await.is_empty(), "{number}");
+        operator.prepare_step_reset(&key(&number.to_string())).await.unwrap();
     }
+    assert!(warnings.lock().unwrap().is_empty());
     deliver("expired").await;
     assert_eq!(database.count("expired"), 2);
 
