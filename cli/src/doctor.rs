@@ -94,7 +94,10 @@ impl WorkerArgs {
 pub(crate) async fn run(global: &GlobalArgs, args: &DoctorArgs) -> Result<Exit> {
     // Refuse an invalid policy even if no check reads it.
     args.worker.policy()?;
-    let store = store::is_given(global).then(|| Box::pin(check_store(global, args)));
+    let mut stranded = None;
+    let store = store::is_given(global)
+        .then_some(&mut stranded)
+        .map(|stranded| Box::pin(check_store(global, args, stranded)));
     let broker = args.broker.as_ref().map(|broker| Box::pin(broker.check(&args.worker)));
     let omitted = match (&store, &broker) {
         (None, None) => {
@@ -109,14 +112,18 @@ pub(crate) async fn run(global: &GlobalArgs, args: &DoctorArgs) -> Result<Exit> 
     let targets: Vec<_> = store.into_iter().chain(broker).chain(omitted).collect();
     let exit = report::exit(&targets, args.strict);
     if global.json {
-        crate::output::json(&serde_json::json!({ "ok": exit == Exit::Success, "targets": targets }))?;
+        let ok = exit == Exit::Success;
+        crate::output::json(
+            &serde_json::json!({ "ok": ok, "stranded_messages": stranded, "targets": targets }),
+        )?;
     } else {
-        report::print(&targets)?;
+        report::print(&targets, stranded.unwrap_or_default())?;
     }
     Ok(exit)
 }
 
-async fn check_store(global: &GlobalArgs, args: &DoctorArgs) -> Result<Checked> {
+/// Sets `stranded` to the number of stored messages without a running consumer, if the store can be read.
+async fn check_store(global: &GlobalArgs, args: &DoctorArgs, stranded: &mut Option<u64>) -> Result<Checked> {
     let (name, mut findings) = store::check(global).await?;
     let (mut retries, mut projection) = (None, None);
     let mut stored = Err(anyhow::anyhow!("the store was not read"));
@@ -136,9 +143,13 @@ async fn check_store(global: &GlobalArgs, args: &DoctorArgs) -> Result<Checked> 
     findings.push(retries.unwrap_or_else(|| retries::infer(&findings)));
     findings
         .push(projection.unwrap_or_else(|| Finding::unchecked("projection", "the store was not read", "")));
-    findings.extend(
-        stored.unwrap_or_else(|error| vec![Finding::unchecked("stored_messages", format!("{error:#}"), "")]),
-    );
+    match stored {
+        Ok((found, count)) => {
+            findings.extend(found);
+            *stranded = Some(count);
+        }
+        Err(error) => findings.push(Finding::unchecked("stored_messages", format!("{error:#}"), "")),
+    }
     findings.extend(scopes.unwrap_or_else(|error| vec![scope::unchecked(error)]));
     Ok((name, findings))
 }

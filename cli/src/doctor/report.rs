@@ -64,7 +64,7 @@ fn flags(finding: &Finding) -> Vec<&'static str> {
     FLAGS.into_iter().filter(|(phrase, _)| text.contains(phrase)).map(|(_, flag)| flag).collect()
 }
 
-pub(super) fn print(targets: &[Target]) -> Result<()> {
+pub(super) fn print(targets: &[Target], stranded: u64) -> Result<()> {
     // Findings quote the servers' responses.
     let shown = |text: &str| sanitize_with_limit(text.as_bytes(), 4_000);
     let width = findings(targets).map(|finding| finding.check.len()).max().unwrap_or_default();
@@ -91,6 +91,12 @@ pub(super) fn print(targets: &[Target]) -> Result<()> {
     let [passed, unchecked, warned] =
         [Severity::Passed, Severity::Unchecked, Severity::Warning].map(|severity| count(targets, severity));
     let failed = findings(targets).filter(|finding| finding.is_failure()).count();
-    outln!("{passed} passed, {unchecked} unchecked, {warned} with a warning, {failed} failed.");
+    // These count as unchecked, so that they don't block the deployment that would run them.
+    let stranded = match stranded {
+        0 => String::new(),
+        1 => " 1 stored message has no running consumer: see stored_messages.".to_owned(),
+        _ => format!(" {stranded} stored messages have no running consumer: see stored_messages."),
+    };
+    outln!("{passed} passed, {unchecked} unchecked, {warned} with a warning, {failed} failed.{stranded}");
     Ok(())
 }

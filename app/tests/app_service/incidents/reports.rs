@@ -130,7 +130,7 @@ impl Shop {
 
     /// Returns the stranded messages in `einmal doctor --scope SCOPE`.
     async fn doctor(&self, scope: &str) -> String {
-        let findings = check_stored_messages(&self.operator, &[scope.to_owned()]).await.unwrap();
+        let (findings, _) = check_stored_messages(&self.operator, &[scope.to_owned()]).await.unwrap();
         findings
             .iter()
             .filter(|finding| finding.severity != Severity::Passed)
@@ -409,7 +409,9 @@ fn counts_in_the_reports_of_older_and_newer_workers_are_read() {
 
 #[tokio::test(start_paused = true)]
 async fn messages_of_a_stopped_consumer_do_not_fail_a_strict_doctor() {
-    let findings = check_stored_messages(&Shop::with_backlog(30).await.operator, &[]).await.unwrap();
+    let (findings, stranded) =
+        check_stored_messages(&Shop::with_backlog(30).await.operator, &[]).await.unwrap();
+    assert_eq!(stranded, 30);
     assert_eq!(Vec::from_iter(findings.iter().map(|finding| finding.severity)), [Severity::Unchecked]);
 }
 

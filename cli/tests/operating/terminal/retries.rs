@@ -220,6 +220,10 @@ fn messages_without_a_worker_are_reported_by_the_command_and_the_doctor() {
         until("the remedy", || test.expect_exit(0, "queue retries").contains(remedy));
         assert_contains(&test.expect_exit(0, "doctor --scope books"), &["5 messages of the queue", remedy]);
         assert!(!test.expect_exit(0, "doctor --scope orders").contains(remedy));
+        let report = test.expect_exit(0, "doctor");
+        let summary = report.lines().find(|line| line.contains("0 failed")).unwrap();
+        assert_contains(summary, &["5 stored messages have no running consumer"]);
+        assert_eq!(test.json(0, "doctor")["stranded_messages"], 5);
 
         let line = "queue dead-letter consumer:orders --all --without-worker";
         assert_contains(&test.expect_exit(0, "queue retries"), &[line]);
@@ -228,5 +232,7 @@ fn messages_without_a_worker_are_reported_by_the_command_and_the_doctor() {
         assert_contains(&test.expect_exit(0, &format!("{line} --yes")), &["dead-lettered: 5"]);
         assert_eq!(test.json(0, "queue")[0]["waiting"], 0);
         assert_contains(&test.expect_exit(0, "dead-letters"), &["had no worker"]);
+        assert_eq!(test.json(0, "doctor")["stranded_messages"], 0);
+        assert!(!test.expect_exit(0, "doctor").contains("no running consumer"));
     }
 }

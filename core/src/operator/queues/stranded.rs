@@ -33,17 +33,22 @@ pub fn stranded_remedy(counts: &RetryCounts) -> Option<String> {
     }
 }
 
-/// Checks that all stored messages have a consumer. A worker with one of the `scopes` is about to start.
+/// Checks that all stored messages have a consumer, and also returns the number of those that have none. A worker with
+/// one of the `scopes` is about to start.
 ///
 /// No finding is a warning, because the next deployment may start the missing consumer, and `--strict` would block it.
 ///
 /// # Errors
 /// When the store fails.
-pub async fn check_stored_messages(operator: &Operator, scopes: &[String]) -> Result<Vec<Finding>> {
-    let (all, mut findings) = (operator.store.all_counts().await?, Vec::new());
+pub async fn check_stored_messages(operator: &Operator, scopes: &[String]) -> Result<(Vec<Finding>, u64)> {
+    let (all, mut findings, mut stranded) = (operator.store.all_counts().await?, Vec::new(), 0);
     for stored in all.iter().filter(|stored| !is_internal(&stored.queue)) {
         let retries = operator.sample_retries(&all, &stored.queue).await?;
         let Some(fix) = stranded_remedy(&retries.counts) else { continue };
+        stranded += match retries.counts.waits_for {
+            Reason::Worker => retries.counts.total(),
+            _ => retries.counts.unsubscribed,
+        };
         let mut scopes = scopes.iter().filter_map(|scope| Scope::stored(scope));
         let will_start = scopes.any(|scope| is_queue_of(stored.queue.as_str(), &scope));
         let is_expected = will_start && retries.counts.unsubscribed == 0;
@@ -54,7 +59,7 @@ pub async fn check_stored_messages(operator: &Operator, scopes: &[String]) -> Re
         let found = "no stored message lacks a worker, and no worker has reported a missing subscription";
         findings.push(Finding::passed(CHECK, found));
     }
-    Ok(findings)
+    Ok((findings, stranded))
 }
 
 impl Retries {
