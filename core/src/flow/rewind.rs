@@ -1,27 +1,34 @@
 //! Reports a consumer that was rewound. Its messages are duplicates, so the lag drains although no handler runs.
 //!
-//! A crash also redelivers handled messages, but only those of its last moments. So the health issue needs messages
-//! that were handled over a longer time, or that start at the beginning of the log. Any others are only logged.
+//! A crash also redelivers handled messages, but usually only those of its last moments. So the health issue needs
+//! messages that were handled over a longer time, or that start at the beginning of the log. Others are only logged.
+//!
+//! No offset is committed past an unfinished message, so a crash loop or a long retry can redeliver much more. Such a
+//! message explains all duplicates that were handled since it was sent.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use super::Flow;
+use super::claim::{Claimed, NoLease};
 use super::rebuild::log_position;
+use super::{Flow, Message};
 use crate::clock::Timestamp;
 use crate::health::{HealthCell, IssueKind};
 use crate::message::delivery::Delivery;
 
 const MIN_MESSAGES: u64 = 10;
+/// How long before a crash a handled message may still lack its commit.
+const LAST_MOMENTS: Duration = Duration::from_secs(60);
 /// No ordinary redelivery reaches this far back.
 const LONG_AGO: Duration = Duration::from_secs(5 * 60);
 /// A rewind can be over in seconds, so its issue lasts this much longer.
 const REPORT_FOR: Duration = Duration::from_secs(15 * 60);
 const CLOCK_SKEW: Duration = Duration::from_secs(5);
-const ADVICE: &str = "A rewind runs only messages whose IDs the store lacks. If your database has lost writes, follow \
-    \"Restoring your database\" in the manual. To rebuild a projection, give the consumer a new name, set `rebuilds` to \
-    its current name, and pass the furthest offsets that it ever reached to `Rebuild::up_to`";
+const ADVICE: &str = "A rewind runs only messages whose IDs the store lacks, so it repairs a restored inbox. If a \
+    database other than the store's has lost writes, follow \"Restoring your database\" in the manual. To rebuild a \
+    projection, give the consumer a new name, set `rebuilds` to its current name, and pass the furthest offsets that \
+    it ever reached to `Rebuild::up_to`";
 
 #[derive(Debug)]
 pub(crate) struct RewindWatch {
@@ -36,6 +43,14 @@ struct State {
     is_logged: bool,
     /// The worker's successful runs before `reread` began.
     earlier_runs: u64,
+    unfinished: Option<Unfinished>,
+}
+
+/// The messages that another process had begun and not finished.
+#[derive(Clone, Copy, Debug)]
+struct Unfinished {
+    oldest_sent_at: Timestamp,
+    last_at: Duration,
 }
 
 /// A series of messages that were read again.
@@ -52,6 +67,25 @@ struct Reread {
 impl RewindWatch {
     pub(crate) fn new(started_at: Timestamp) -> Self {
         Self { old_before: started_at.as_micros().into(), state: Mutex::default() }
+    }
+
+    pub(super) fn record_claim(&self, flow: &Flow, message: &Message, claimed: &Claimed) {
+        let is_old = |at: Timestamp| at.as_micros() < self.old_before.load(Ordering::Relaxed);
+        let is_unfinished = match claimed {
+            Ok(lease) => {
+                let claim = lease.claim();
+                claim.interrupted || (claim.attempt() > 1 && is_old(claim.first_at))
+            }
+            Err(no_lease) => matches!(no_lease, NoLease::Wait(..)),
+        };
+        if is_unfinished
+            && !message.is_queued()
+            && let Some(sent_at) = message.delivery.sent_at()
+        {
+            let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+            let oldest_sent_at = state.unfinished.map_or(sent_at, |known| known.oldest_sent_at.min(sent_at));
+            state.unfinished = Some(Unfinished { oldest_sent_at, last_at: flow.clock.monotonic() });
+        }
     }
 
     pub(super) fn record_duplicate(&self, flow: &Flow, delivery: &Delivery, handled_at: Timestamp) {
@@ -94,21 +128,33 @@ impl RewindWatch {
         self.old_before.fetch_max(long_ago, Ordering::Relaxed);
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let issue = health.issue(IssueKind::Rewind);
+        let is_recent = |at: Duration| flow.clock.monotonic() < at + REPORT_FOR;
+        state.unfinished.take_if(|unfinished| !is_recent(unfinished.last_at));
         if let Some(Reread { count, handled: (oldest, newest), start_read_at, last_at }) = state.reread {
+            let new_runs = runs.saturating_sub(state.earlier_runs);
             // Late duplicates among many new messages are no rewind.
-            let dominates = count >= runs.saturating_sub(state.earlier_runs);
-            let is_recent = |at: Duration| flow.clock.monotonic() < at + REPORT_FOR;
+            let dominates = count >= new_runs;
+            let is_explained = state
+                .unfinished
+                .is_some_and(|unfinished| unfinished.oldest_sent_at <= oldest.after(LAST_MOMENTS));
+            let is_current = is_recent(last_at) && !is_explained;
             let is_rewind =
                 start_read_at.is_some_and(is_recent) || (dominates && newest.since(oldest) >= LONG_AGO);
-            if is_recent(last_at) && count >= MIN_MESSAGES && is_rewind {
+            if is_current && count >= MIN_MESSAGES && is_rewind {
+                // A crash between two messages leaves no trace in the store.
+                let or_crashed = if newest.since(oldest) < LAST_MOMENTS {
+                    ", or killed before its first commit"
+                } else {
+                    ""
+                };
                 return issue.degrade(format!(
-                    "the consumer of the scope \"{}\" seems to have been rewound, and has skipped {count} old \
-                     messages as duplicates. {ADVICE}",
+                    "the consumer of the scope \"{}\" seems to have been rewound{or_crashed}. It has skipped {count} \
+                     old messages as duplicates, and has run {new_runs} since then. {ADVICE}",
                     flow.identifier.scope
                 ));
             }
             issue.clear();
-            if is_recent(last_at) && dominates {
+            if is_current && dominates {
                 return;
             }
         }

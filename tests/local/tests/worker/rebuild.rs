@@ -385,6 +385,63 @@ async fn rewind_is_reported_but_redeliveries_and_resent_messages_are_not() {
     }
 }
 
+impl Group {
+    /// Starts a worker without durable retries, in which "x" hangs and "y" fails. Returns its health before
+    /// it is killed.
+    async fn read_and_crash(&self, deliveries: impl IntoIterator<Item = Delivery>) -> String {
+        let handler = async |context: Context| match context.key().id().as_str() {
+            "x" => std::future::pending().await,
+            "y" => Err(Failure::retry_after(30 * SECOND)),
+            _ => Ok(()),
+        };
+        let builder = WorkerBuilder::new(self.clone(), config(Lanes::None)).store_dead_letters();
+        let mut running = run(builder.build(self.store.clone(), handler).unwrap());
+        deliveries.into_iter().for_each(|delivery| _ = running.source.push(delivery));
+        advance_time(&self.clock, 3 * SECOND).await;
+        let reasons = health(&running).reasons.concat();
+        running.kill().await;
+        run_until_idle().await;
+        reasons
+    }
+}
+
+#[tokio::test]
+async fn messages_whose_offsets_were_never_committed_are_no_rewind() {
+    let mut reported = Vec::new();
+    // Each case has the number of messages that each process reads, and the time before the last one starts.
+    for (ids, lives, downtime) in [
+        ("abcdefghijklx", &[13][..], SECOND),
+        ("abcdefghijklx", &[13], 10 * MINUTE),
+        ("yabcdefghijkl", &[7, 13], SECOND),
+        ("yabcdefghijkl", &[7, 13], 10 * MINUTE),
+    ] {
+        let group = Group::new("ledger", &[]);
+        for &count in lives {
+            group.clock.advance(10 * MINUTE);
+            group.read_and_crash(sent_at(records(&[&ids[..count]]), START)).await;
+        }
+        group.clock.advance(downtime);
+        if group.read_and_crash(sent_at(records(&[ids]), START)).await.contains("rewound") {
+            reported.push((ids, downtime));
+        }
+    }
+    assert_eq!(reported, []);
+}
+
+#[tokio::test]
+async fn rewind_after_a_crash_is_reported_with_the_messages_that_it_has_run() {
+    let (group, log) = (Group::new("ledger", &[]), records(&["abcdefghijklmnx"]));
+    group.read_and_crash(sent_at(log[..12].to_vec(), START)).await;
+    group.clock.advance(60 * MINUTE);
+    let later = group.clock.wall();
+    group.read_and_crash(sent_at(log[14..].to_vec(), later)).await;
+    // The store lacks "m" and "n", as a restored inbox does.
+    let replay = sent_at(log[..12].to_vec(), START).chain(sent_at(log[12..].to_vec(), later));
+    let reasons = group.read_and_crash(replay).await;
+    assert!(reasons.contains("skipped 12 old messages as duplicates, and has run 2"), "{reasons}");
+    assert!(reasons.contains("repairs a restored inbox"), "{reasons}");
+}
+
 #[tokio::test]
 async fn step_does_not_repeat_its_effect_in_a_rebuild() {
     let old = Group::new("v1", &[1]);
