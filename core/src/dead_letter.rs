@@ -137,7 +137,7 @@ pub struct DeadLetter {
     /// Why the message was dead-lettered.
     pub reason: DeadLetterReason,
     /// The error of the last attempt, with its causes, [shortened](ErrorChain::shortened) if necessary. It is known
-    /// only to the process that ran that attempt.
+    /// only to the process that ran that attempt. For a conflict, it can name a likely cause instead.
     pub last_error: Option<String>,
     /// The errors of the attempts that this process ran and still remembers, oldest first: at most the first and the
     /// last nine. A store retains them, but they are not among the [headers](Self::headers).

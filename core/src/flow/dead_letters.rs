@@ -201,7 +201,11 @@ pub(super) async fn publish_unclaimed(
     message: &Message,
     reason: DeadLetterReason,
 ) -> Disposition {
-    let dead_letter = DeadLetter::from_message(message.delivery.clone(), reason.clone(), flow.clock.wall());
+    let mut dead_letter =
+        DeadLetter::from_message(message.delivery.clone(), reason.clone(), flow.clock.wall());
+    if reason == DeadLetterReason::Conflict {
+        dead_letter.last_error = super::unclaimed::conflict_advice(flow).map(str::to_owned);
+    }
     let route = flow.dead_letters.routes.select(message.queued());
     match publish(flow, route, dead_letter.naming(message.key().cloned())).await {
         Ok(()) => Disposition::Settle(Settled::DeadLettered { reason, ran: false }),

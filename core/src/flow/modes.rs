@@ -71,7 +71,8 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
             tracing::warn!(
                 key,
                 position = at,
-                "the message ID was already used for a message with different content, but the message runs in this mode"
+                "the message ID was already used for a message with different content, but the message runs in this mode{}",
+                super::unclaimed::conflict_suffix(flow)
             );
             Observation::Conflict
         }

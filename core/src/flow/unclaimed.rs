@@ -12,6 +12,19 @@ use crate::message::format::hint::hint;
 use crate::message::identify::{Identity, MissingIdPolicy, NoId};
 use crate::outcome::{FailReason, Outcome};
 
+/// Returns the likely cause of a conflict and its fix, if the consumer's topics may use the same IDs.
+pub(super) fn conflict_advice(flow: &Flow) -> Option<&'static str> {
+    (!flow.identifier.identify.is_per_topic() && flow.origins.may_mix_topics()).then_some(
+        "all topics and queues of this consumer share their IDs: if each numbers its own messages, set \
+         `Identify::per_topic`",
+    )
+}
+
+/// Returns the text that follows the description of a conflict.
+pub(super) fn conflict_suffix(flow: &Flow) -> String {
+    conflict_advice(flow).map(|advice| format!("; {advice}")).unwrap_or_default()
+}
+
 /// Dead-letters a message that its adapter can't accept.
 pub(crate) async fn reject(flow: &Flow, message: &Message, problem: &str) -> Disposition {
     record_unusable(flow, message, problem);
@@ -56,9 +69,10 @@ pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: NoLea
         NoLease::Wait(why, retry_after) => return Disposition::Later { why, retry_after },
         NoLease::Behind | NoLease::StoreNotCalled => return retry_now,
         NoLease::Conflict => {
-            let hint = hint(&message.delivery);
-            tracing::error!(%key, %position, hint, "the message ID was already used for a message with different content");
-            record_unusable(flow, message, "its ID was already used for a message with different content");
+            let (hint, advice) = (hint(&message.delivery), conflict_suffix(flow));
+            tracing::error!(%key, %position, hint, "the message ID was already used for a message with different content{advice}");
+            let cause = format!("its ID was already used for a message with different content{advice}");
+            record_unusable(flow, message, &cause);
             DeadLetterReason::Conflict
         }
         NoLease::Error(error) if error.kind() == StoreErrorKind::Undecodable => {

@@ -55,6 +55,20 @@ async fn failing_message_delays_only_its_own_topic() {
 }
 
 #[tokio::test]
+async fn conflict_between_topics_names_per_topic() {
+    let Some(server) = server("") else { return };
+    let handled = Handled::default();
+    let gateway = start(config(server.address()), MemoryStore::default(), handled.handler()).await;
+    for sensor in 0..20 {
+        server.publish(&format!("sensors/{sensor}"), [reading(0)], &[]).unwrap();
+    }
+    until_acked(&gateway, &server, 20).await;
+    let dead = gateway.worker().jobs().dead_letters(1).await.unwrap();
+    assert!(format!("{dead:?}").contains("`Identify::per_topic`"), "{dead:?}");
+    until_reported(&gateway, "`Identify::per_topic`").await;
+}
+
+#[tokio::test]
 async fn messages_with_a_missing_or_reused_id_are_dead_lettered() {
     let Some(server) = server("") else { return };
     let handled = Handled::default();

@@ -124,6 +124,18 @@ impl Tracker {
         }
     }
 
+    /// Returns whether the consumer reads several topics or queues, and has not declared that they share their IDs.
+    pub(crate) fn may_mix_topics(&self) -> bool {
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let first = state.feeds.keys().next().map(|feed| &feed.source);
+        let has_other_topic = |feed: &Arc<Feed>| match feed.topic_filters.as_slice() {
+            [] => Some(&feed.source) != first,
+            [filter] => filter.contains(['+', '#']),
+            _ => true,
+        };
+        !self.is_shared && state.feeds.keys().any(has_other_topic)
+    }
+
     /// Returns whether the arrival must be recorded. This is the only cost for an ordinary message.
     fn is_new(&self, arrival: &Arrival<'_>) -> bool {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);

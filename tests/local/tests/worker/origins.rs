@@ -241,3 +241,25 @@ async fn renamed_worker_warns_before_it_receives_a_message() {
     let is_warned = || !capture.messages(r#"`.scope("ledger")`"#).is_empty();
     einmal_services::wait::until("the warning", 20 * SECOND, is_warned).await;
 }
+
+#[tokio::test]
+async fn conflict_names_per_topic_only_if_that_can_help() {
+    let shared = Identify::default().shared_across_origins();
+    for (identify, topics, is_named) in [
+        (Identify::default(), &["a", "b"][..], true),
+        (Identify::default(), &["a", "a"], false),
+        (Identify::default().per_topic(), &["a", "b", "b"], false),
+        (shared, &["a", "b"], false),
+    ] {
+        let (capture, clock, dead) =
+            (TraceCapture::start(), ManualClock::new(), MemoryDeadLetters::default());
+        let settings = settings(&clock, &dead).identify(identify);
+        let mut running = start(store(&clock), succeed, settings, config(Lanes::Partition));
+        for (offset, name) in (0..).zip(topics) {
+            let delivery = Delivery::new(Position::in_log(*name, 0, offset), Some(offset.to_string().into()));
+            with_timeout(running.source.push(delivery.with_headers(vec![header("id", "1")])).wait()).await;
+        }
+        let logged = capture.messages("different content");
+        assert_eq!((logged.len(), logged[0].contains("per_topic")), (1, is_named), "{topics:?}");
+    }
+}
