@@ -7,7 +7,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use einmal::ErrorChain;
+use einmal::{ErrorChain, StoreError};
 use tokio_postgres::error::DbError;
 
 use crate::ClientError;
@@ -78,6 +78,19 @@ pub(crate) fn find(
 #[must_use]
 pub fn redacted_text(error: &DynError) -> Option<String> {
     find(error, as_server_error).map(|(_, text)| text)
+}
+
+/// Appends a likely cause if one of Einmal's statements after a handler was denied. They run in the handler's role, because
+/// switching back would cost every message a statement, and would give deferred triggers the privileges of the pool.
+pub(crate) fn with_role_remedy(error: StoreError) -> StoreError {
+    const REMEDY: &str = "if the handler has switched roles, end it with `RESET ROLE`, because Einmal writes to its own \
+        tables in the same transaction";
+    let text = error.to_string();
+    // Only the text still has the SQLSTATE.
+    match text.starts_with("PostgreSQL error 42501:") {
+        true => StoreError::new(error.kind(), format!("{text}; {REMEDY}")),
+        false => error,
+    }
 }
 
 /// Redacts a text that may contain an unknown server error. Returns `None` if nothing is quoted. Apostrophes don't

@@ -42,6 +42,7 @@ use crate::commit;
 use crate::config::PostgresConfigBuilder;
 use crate::durability::preserve_commit_level;
 use crate::error::is_contended;
+use crate::handler_error::with_role_remedy;
 use crate::isolation::postponed::Postponed;
 use crate::queue::attach::AttachArguments;
 use crate::queue::{PoolCheck, remedy};
@@ -328,7 +329,7 @@ impl<P: TxPool> Inbox<P> {
         }
         committed.or_else(|error| match explain::<P>(&error) {
             ClientError::Server { state, .. } if is_contended(&state) => Ok(false),
-            error => Err(self.error(key, &error)),
+            error => Err(with_role_remedy(self.error(key, &error))),
         })
     }
 }
@@ -388,7 +389,8 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
             return Ok(());
         }
         let (store, params) = (&self.store.inner, AttachArguments::new([(1, &changes)]).text_params());
-        if self.execute_queue_statement(tx, &self.sql.attach_if_open, &params).await? == 0 {
+        let attached = self.execute_queue_statement(tx, &self.sql.attach_if_open, &params).await;
+        if attached.map_err(with_role_remedy)? == 0 {
             // The transaction is either the user's own, or has ended without its handler noticing. In the second case
             // the `LOCK` fails, which keeps the entries from being autocommitted.
             self.execute_queue_statement(

@@ -34,7 +34,7 @@ use crate::error::{
     ABORTED_REMEDY, CallError, Cause, ErrorClass, error_chain, error_class, error_class_of_sqlstate,
     handler_store_error,
 };
-use crate::handler_error::{PROBE_TIMEOUT, as_server_error, find, join_messages};
+use crate::handler_error::{PROBE_TIMEOUT, as_server_error, find, join_messages, with_role_remedy};
 use crate::heartbeat::Heartbeat;
 use crate::isolation::Isolation;
 use crate::isolation::lock::begin_with_locks;
@@ -289,7 +289,10 @@ impl PostgresTx {
         early_begin: Option<EarlyBegin>,
     ) -> Result<bool, StoreError> {
         if let Err(failure) = committed {
-            return if failure.cause == Cause::Contended { Ok(false) } else { Err(self.error(failure)) };
+            return match failure.cause {
+                Cause::Contended => Ok(false),
+                _ => Err(with_role_remedy(self.error(failure))),
+            };
         }
         self.clear_suspicion();
         // The heartbeat has stopped, so the connection is no longer shared.
@@ -463,7 +466,9 @@ impl TransactionalStore for PostgresStore {
         if number > 0 {
             tx.resume_timeouts();
         }
-        tx.send_changes_then(async { Ok(()) }).await.map_err(|failure| tx.error(failure))?;
+        tx.send_changes_then(async { Ok(()) })
+            .await
+            .map_err(|failure| with_role_remedy(tx.error(failure)))?;
         tx.changes.clear();
         let _ = tx.client.batch_execute(&format!("SAVEPOINT einmal_{number}")).now_or_never();
         Ok(())

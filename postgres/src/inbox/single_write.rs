@@ -17,6 +17,7 @@ use super::statements::bytea_array;
 use super::{ClientError, Inbox, TxPool};
 use crate::begin::TimeLimits;
 use crate::error::is_contended;
+use crate::handler_error::with_role_remedy;
 use crate::isolation::Isolation;
 use crate::settle::{bytea_literal, text_array};
 use crate::single_write::arguments::{FinishArguments, InsertArguments};
@@ -90,7 +91,7 @@ impl<P: TxPool> SingleWriteStore for Inbox<P> {
             Err(Refusal::Client(ClientError::Server { state, .. })) if is_contended(&state) => {
                 Ok(Finished::Conflict)
             }
-            Err(Refusal::Client(error)) => Err(self.error(key, &error)),
+            Err(Refusal::Client(error)) => Err(with_role_remedy(self.error(key, &error))),
         }
     }
 }
