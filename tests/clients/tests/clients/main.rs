@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
 mod inbox;
+mod incidents;
 mod sea_orm;
 #[cfg(feature = "sqlx-0_9")]
 mod sqlx_0_9;

@@ -5,8 +5,8 @@ mod durability;
 mod kills;
 #[cfg(feature = "mongodb")]
 mod mongodb;
-mod pools;
-mod rig;
+pub(crate) mod pools;
+pub(crate) mod rig;
 mod sessions;
 
 use std::sync::Arc;
@@ -59,7 +59,6 @@ cases! {
     connection_returns_to_the_pool_unchanged: sqlite mysql postgres,
     ignored_error_that_ends_the_transaction_sends_nothing: sqlite postgres,
     lock_timeout_counts_no_attempt: sqlite mysql postgres,
-    lost_commit_reply_leaves_one_row_and_one_message: mysql postgres,
     outage_counts_no_attempt_and_leaks_no_connection: mysql postgres,
     frozen_worker_loses_its_locks: mysql postgres,
     deadlock_counts_no_attempt_and_leaves_no_row: mysql postgres,
@@ -169,19 +168,6 @@ async fn lock_timeout_counts_no_attempt(rig: &Rig) {
     assert_eq!(holding.await, Handled);
     waiter.settle("b", &[BOOK, LOCK_1]).await;
     assert_eq!(rig.pool.rows().await, 1);
-}
-
-async fn lost_commit_reply_leaves_one_row_and_one_message(rig: &Rig) {
-    let (_proxy, pool, loses_reply) = rig.proxied().await;
-    let replica = Replica::new(&pool, Policy::default());
-    loses_reply.store(true, SeqCst);
-    assert_eq!(replica.deliver("a", &[BOOK]).await, Postponed);
-    assert_eq!((rig.pool.rows().await, replica.sent().await), (1, vec![]));
-    // The second replica has lost the store. To MySQL, its insert affects as many rows as the first.
-    for replica in [replica, rig.replica()] {
-        assert_eq!(replica.deliver("a", &[BOOK]).await, Handled);
-        assert_eq!((rig.pool.rows().await, replica.sent().await), (1, vec![1]));
-    }
 }
 
 async fn outage_counts_no_attempt_and_leaks_no_connection(rig: &Rig) {

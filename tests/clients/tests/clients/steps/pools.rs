@@ -1,17 +1,20 @@
 //! One interface to the pools of all drivers and versions, so that each test is compiled once.
 
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
 use anyhow::Context;
 use einmal_app::{StepError, Steps, step_table};
 use einmal_testkit::check_step_database;
 use futures_util::future::{BoxFuture, LocalBoxFuture};
+use tokio::sync::watch;
 
 use super::BOOK;
 
 /// A line of a script at which the test can stop polling the handler.
 pub(super) const PAUSE: &str = "pause";
+/// A line of a script at which the handler waits while [`Probe::is_holding`] is set.
+pub(crate) const HOLD: &str = "hold";
 /// A line of a script that begins and commits a nested transaction.
 pub(super) const NESTED: &str = "nested";
 pub(super) const PANIC: &str = "panic";
@@ -19,12 +22,22 @@ pub(super) const VERSIONS: &[u8] = if cfg!(feature = "sqlx-0_9") { &[8, 9] } els
 
 /// What a handler tells its test.
 #[derive(Default)]
-pub(super) struct Probe {
+pub(crate) struct Probe {
     pub(super) has_paused: AtomicBool,
     pub(super) last_error: Mutex<String>,
+    pub(crate) is_holding: watch::Sender<bool>,
+    /// How many handlers have reached [`HOLD`].
+    pub(crate) held: AtomicUsize,
 }
 
-pub(super) trait Pool: Send + Sync {
+impl Probe {
+    pub(crate) async fn hold(&self) {
+        self.held.fetch_add(1, SeqCst);
+        self.is_holding.subscribe().wait_for(|is_holding| !is_holding).await.unwrap();
+    }
+}
+
+pub(crate) trait Pool: Send + Sync {
     /// Runs the statements of `script` in a step. The prefix `?` ignores a statement's error, `&` runs it on the pool, and
     /// `$` prepares it. The result is the number of the ledger's next row, so it differs if a step runs twice.
     fn step<'a>(
@@ -35,6 +48,7 @@ pub(super) trait Pool: Send + Sync {
     ) -> BoxFuture<'a, Result<i64, StepError>>;
     fn execute<'a>(&'a self, sql: &'a str) -> LocalBoxFuture<'a, ()>;
     fn number(&self, sql: &'static str) -> LocalBoxFuture<'_, i64>;
+    fn numbers<'a>(&'a self, sql: &'a str) -> LocalBoxFuture<'a, Vec<i32>>;
     fn create_table(&self) -> LocalBoxFuture<'_, ()>;
     fn check_contract(&self) -> LocalBoxFuture<'_, ()>;
     fn size(&self) -> u32;
@@ -68,6 +82,8 @@ macro_rules! implement {
                         if line == PAUSE {
                             probe.has_paused.store(true, SeqCst);
                             tokio::task::yield_now().await;
+                        } else if line == HOLD {
+                            probe.hold().await;
                         } else if line == NESTED {
                             $sqlx::Connection::begin(&mut **tx).await?.commit().await?;
                         } else if let Some(sql) = line.strip_prefix('&') {
@@ -93,6 +109,10 @@ macro_rules! implement {
                 Box::pin(async move { $sqlx::query_scalar(sql).persistent(false).fetch_one(self).await.expect(sql) })
             }
 
+            fn numbers<'a>(&'a self, sql: &'a str) -> LocalBoxFuture<'a, Vec<i32>> {
+                Box::pin(async move { $sqlx::query_scalar($raw(sql)).persistent(false).fetch_all(self).await.expect(sql) })
+            }
+
             fn create_table(&self) -> LocalBoxFuture<'_, ()> {
                 Box::pin(async { step_table::create(self).await.unwrap() })
             }
@@ -116,7 +136,7 @@ implement!(connect_0_8, sqlx, std::convert::identity, "sqlite" Sqlite "mysql" My
 #[cfg(feature = "sqlx-0_9")]
 implement!(connect_0_9, sqlx_0_9, sqlx_0_9::AssertSqlSafe, "sqlite" Sqlite "mysql" MySql "postgres" Postgres);
 
-pub(super) fn connect(version: u8, url: &str, size: u32) -> Arc<dyn Pool> {
+pub(crate) fn connect(version: u8, url: &str, size: u32) -> Arc<dyn Pool> {
     match version {
         8 => connect_0_8(url, size),
         #[cfg(feature = "sqlx-0_9")]

@@ -21,7 +21,7 @@ use super::pools::{self, Pool, Probe, VERSIONS};
 pub(super) const BOOK: &str = "INSERT INTO ledger VALUES (0)";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Sqlite,
     MySql,
     Postgres,
@@ -94,7 +94,7 @@ impl Rig {
     }
 }
 
-pub(super) async fn create_tables(pool: &dyn Pool) {
+pub(crate) async fn create_tables(pool: &dyn Pool) {
     pool.create_table().await;
     pool.execute(
         "CREATE TABLE ledger (payment INT); CREATE TABLE accounts (id INT PRIMARY KEY, cents INT); \
