@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use anyhow::Result;
 use einmal::Scope;
-use einmal::operator::{Pause, Report};
+use einmal::operator::{EndpointReport, Pause, Report};
 use serde_json::json;
 
 use crate::args::GlobalArgs;
@@ -26,7 +26,7 @@ pub(crate) struct PauseArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct PauseOptions {
-    /// Pause the scope although only workers of other scopes are running.
+    /// Pause the scope although only other scopes, or only parts that can't be paused, are running.
     #[arg(long)]
     without_workers: bool,
     #[command(flatten)]
@@ -51,11 +51,12 @@ pub(crate) fn resume_command(scope: &Scope) -> String {
 
 pub(crate) async fn pause(global: &GlobalArgs, options: &PauseOptions) -> Result<Exit> {
     let args = &options.target;
-    let mut scope = filter::scope(&args.scope)?;
+    let (mut scope, mut parts) = (filter::scope(&args.scope)?, RunningParts::default());
     let work = async |store: &mut Store| {
         dead_letters::check_queue(store)?;
         scope = crate::scope::resolve(&store.operator, scope.clone()).await?;
         let name = sanitize(scope.as_str());
+        parts = RunningParts::read(store, &scope).await;
         if let Some(pause) = store.operator.pauses().await?.iter().find(|pause| pause.scope == scope) {
             errln!("Nothing was changed: {}", describe(pause));
             return Ok(Some(false));
@@ -65,9 +66,9 @@ pub(crate) async fn pause(global: &GlobalArgs, options: &PauseOptions) -> Result
              redrives wait until you resume, also after a restart.",
             store.name
         );
-        if warn_about_workers(store, &scope).await && !options.without_workers {
+        if let Some(advice) = parts.warn(&scope).filter(|_| !options.without_workers) {
             errln!(
-                "Nothing was changed. Check the name, or pass --without-workers to pause workers that start later."
+                "Nothing was changed. {advice}, or pass --without-workers to pause workers that start later."
             );
             return Ok(None);
         }
@@ -78,29 +79,82 @@ pub(crate) async fn pause(global: &GlobalArgs, options: &PauseOptions) -> Result
     };
     let Some(is_changed) = store::with_store(global, work).await? else { return Ok(Exit::NotDone) };
     if global.json {
-        json(&json!({ "action": "pause", "scope": scope, "changed": is_changed }))?;
+        let still_running = parts.still_running(&scope);
+        json(
+            &json!({ "action": "pause", "scope": scope, "changed": is_changed, "still_running": still_running }),
+        )?;
     } else {
-        outln!("\"{}\" is paused. To continue, run `{}`.", sanitize(scope.as_str()), resume_command(&scope));
+        outln!("{} To continue, run `{}`.", parts.summary(&scope), resume_command(&scope));
     }
     Ok(Exit::Success)
 }
 
-/// Warns if the pause would not stop what the operator expects: the scope may be misspelled, or its workers too old.
-/// Returns whether only workers of other scopes are running.
-async fn warn_about_workers(store: &Store, scope: &Scope) -> bool {
-    let reports = stats::workers(store).await.reports.unwrap_or_default();
-    let scopes: BTreeSet<_> = reports.iter().map(|report| report.scope.as_str()).collect();
-    if !scopes.contains(scope.as_str()) {
-        errln!("Warning: no running worker reports this scope.");
-        if !scopes.is_empty() {
+/// What is running, as far as it decides whether a pause does what the operator expects.
+#[derive(Default)]
+struct RunningParts {
+    reports: Vec<Report>,
+    /// The descriptions of the scope's endpoints that ignore a pause.
+    endpoints: Vec<String>,
+}
+
+impl RunningParts {
+    async fn read(store: &Store, scope: &Scope) -> Self {
+        let Some(status) = stats::workers(store).await.status else { return Self::default() };
+        let describe =
+            |EndpointReport { kind, host, pid, .. }: &EndpointReport| format!("the {kind} in {host}:{pid}");
+        let endpoints: BTreeSet<_> = status.ignoring_pause(scope).map(describe).collect();
+        Self { endpoints: Vec::from_iter(endpoints), reports: status.reports }
+    }
+
+    fn has_worker(&self, scope: &Scope) -> bool {
+        self.reports.iter().any(|report| report.scope == *scope)
+    }
+
+    fn still_running(&self, scope: &Scope) -> Vec<String> {
+        let too_old = self.reports.iter().filter(|report| report.scope == *scope && !report.obeys_pause);
+        let too_old = too_old.map(|report| format!("the outdated worker {}", stats::host_and_pid(report)));
+        too_old.chain(self.endpoints.clone()).collect()
+    }
+
+    /// Warns of everything that the pause would not stop. Returns advice if it would stop nothing that is running.
+    fn warn(&self, scope: &Scope) -> Option<&'static str> {
+        warn_about_old_workers(&self.reports, scope);
+        for endpoint in &self.endpoints {
             errln!(
-                "The running workers have these scopes: {}.",
-                sanitize(Vec::from_iter(scopes.clone()).join(", "))
+                "Warning: {} can't be paused, so every request still runs its handler.",
+                sanitize(endpoint)
             );
         }
+        if self.has_worker(scope) {
+            return None;
+        }
+        errln!("Warning: no running worker reports this scope.");
+        if !self.endpoints.is_empty() {
+            return Some("Block the requests at your load balancer");
+        }
+        let scopes: BTreeSet<_> = self.reports.iter().map(|report| report.scope.as_str()).collect();
+        if scopes.is_empty() {
+            return None;
+        }
+        errln!("The running workers have these scopes: {}.", sanitize(Vec::from_iter(scopes).join(", ")));
+        Some("Check the name")
     }
-    warn_about_old_workers(&reports, scope);
-    !scopes.is_empty() && !scopes.contains(scope.as_str())
+
+    fn summary(&self, scope: &Scope) -> String {
+        let (name, still_running) = (sanitize(scope.as_str()), self.still_running(scope));
+        if !still_running.is_empty() {
+            let parts = sanitize(still_running.join(", "));
+            format!("\"{name}\" is only partly paused. Its handlers keep running in {parts}.")
+        } else if self.has_worker(scope) {
+            format!("\"{name}\" is paused.")
+        } else {
+            // Relays, plain calls and the endpoints of older versions don't report themselves.
+            format!(
+                "The pause of \"{name}\" is stored, but no running worker reports this scope. Webhooks in wait mode, HTTP \
+                 routes, relays, calls of `Idempotent` and workers in the mode `Off` can't be paused, and keep running."
+            )
+        }
+    }
 }
 
 /// Warns about each worker of `scope` that ignores a pause.

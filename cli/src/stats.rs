@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use console::{Term, truncate_str};
 use einmal::Timestamp;
-use einmal::operator::{Overview, Pause, Projection, Queue, Redrive, Report};
+use einmal::operator::{EndpointReport, Overview, Pause, Projection, Queue, Redrive, Report, WorkerStatus};
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
@@ -42,6 +42,10 @@ pub(crate) struct Workers {
     /// Why the reports are unavailable or incomplete.
     #[serde(rename = "workers_error")]
     pub(crate) error: Option<String>,
+    /// The webhooks in wait mode and the HTTP routes.
+    endpoints: Vec<EndpointReport>,
+    #[serde(skip)]
+    pub(crate) status: Option<WorkerStatus>,
 }
 
 /// Reads the workers' status reports. A failure does not fail the command, which has other things to show.
@@ -51,17 +55,21 @@ pub(crate) async fn workers(store: &Store) -> Workers {
     let unavailable = |reason: &str| Workers {
         reports: None,
         error: Some(format!("Worker reports are unavailable: {reason}.")),
+        ..Workers::default()
     };
     if store.holds_files() {
-        return Workers { reports: Some(Vec::new()), error: None };
+        return Workers { reports: Some(Vec::new()), ..Workers::default() };
     }
     if !store.operator.has_queue() {
         return unavailable("this store has no queue");
     }
     match store.operator.worker_status().await {
-        Ok(status) => {
-            Workers { reports: Some(status.reports), error: (!status.is_live).then(|| NOT_LIVE.to_owned()) }
-        }
+        Ok(status) => Workers {
+            reports: Some(status.reports.clone()),
+            error: (!status.is_live).then(|| NOT_LIVE.to_owned()),
+            endpoints: status.endpoints.clone(),
+            status: Some(status),
+        },
         Err(error) => unavailable(&text::error_chain(&error.into())),
     }
 }
@@ -111,6 +119,11 @@ impl Stats {
             queue_table(queues).lines(),
             self.destination_outages.iter().map(|(name, error)| describe_outage(name, error)).collect(),
             workers,
+            self.workers
+                .status
+                .iter()
+                .flat_map(|status| endpoint_table(status, &self.pauses).lines())
+                .collect(),
             redrive::table(&self.redrives, self.at).lines(),
         ] {
             lines.extend(part.first().map(|_| String::new()));
@@ -192,6 +205,29 @@ fn worker_table(reports: &[Report], pauses: &[Pause]) -> Table<12> {
         "HEALTH ISSUES",
     ];
     Table::new(headings, reports.iter().map(cells))
+}
+
+fn endpoint_table(status: &WorkerStatus, pauses: &[Pause]) -> Table<7> {
+    let ignoring: Vec<_> = pauses.iter().flat_map(|pause| status.ignoring_pause(&pause.scope)).collect();
+    let cells = |endpoint: &EndpointReport| {
+        let state = match endpoint {
+            _ if ignoring.contains(&endpoint) => "running: can't be paused",
+            _ if pauses.iter().any(|pause| pause.scope == endpoint.scope) => "paused",
+            _ if endpoint.troubles.is_empty() => "running",
+            _ => "degraded",
+        };
+        [
+            endpoint.scope.as_str().to_owned(),
+            endpoint.kind.clone(),
+            format!("{}:{}", endpoint.host, endpoint.pid),
+            state.to_owned(),
+            endpoint.done.to_string(),
+            endpoint.failed_attempts.to_string(),
+            endpoint.troubles.join("; "),
+        ]
+    };
+    let headings = ["SCOPE", "ENDPOINT", "PROCESS", "STATE", "SUCCEEDED", "FAILED", "HEALTH ISSUES"];
+    Table::new(headings, status.endpoints.iter().map(cells))
 }
 
 pub(crate) async fn stats(global: &GlobalArgs) -> Result<Exit> {

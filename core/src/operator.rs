@@ -38,6 +38,7 @@ mod audit;
 mod collect;
 mod content;
 mod dead_letters;
+pub(crate) mod endpoints;
 mod erase;
 mod estimate;
 mod expire;
@@ -75,6 +76,7 @@ use crate::store::DedupStore;
 use crate::store::queue::QueueStore;
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 
+pub use crate::store::local::endpoints::EndpointReport;
 pub use crate::store::local::projection::Projection;
 pub use audit::{Actor, AuditEntry};
 pub use collect::{Collected, Reading};

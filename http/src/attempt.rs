@@ -31,6 +31,7 @@ use tower_service::Service;
 use tracing::Instrument;
 
 use crate::body::Body;
+use crate::failures::FailureCause;
 use crate::fingerprint::has_missed_conflict;
 use crate::operation::Operation;
 use crate::options::{Execution, OnAbandon, OnStoreError};
@@ -230,8 +231,11 @@ where
                 route.record_by_policy(parts, body).await
             }
             Ok(Err(error)) => RecordedResponse { response: Err(error), record: None, code: None },
-            Err(_) => {
-                let recorded = route.record_panic();
+            Err(panic) => {
+                let mut recorded = route.record_panic();
+                if let Ok(response) = &mut recorded.response {
+                    response.extensions_mut().insert(FailureCause::from_panic(&*panic));
+                }
                 tracing::error!(key = %claim.key, kept = recorded.record.is_some(), "the handler panicked");
                 recorded
             }
@@ -258,6 +262,12 @@ where
     };
     let run_result = route.idempotent.run_claimed_with_steps(key, Some(fingerprint), work).await;
     if let Some((response, code)) = recorded {
+        if !matches!(run_result, Err(RunError::Outrun | RunError::NotCommitted(_))) {
+            match &response {
+                Ok(response) => route.record_response(key, response.status(), response.extensions()),
+                Err(_) => route.endpoint.record_failure(key, "the inner service returned an error"),
+            }
+        }
         match run_result {
             Ok(_) => route.count_request(code.unwrap_or("ran")),
             Err(RunError::Outrun) => {
@@ -269,6 +279,7 @@ where
             Err(RunError::NotCommitted(error)) => {
                 let problem = problem::describe_commit_error(&error);
                 tracing::error!(%key, %problem, "failed to commit the handler's transaction or outbox messages");
+                route.endpoint.record_failure(key, &problem);
                 return AttemptResult::Refused(problem::from_commit_error(&error));
             }
             Err(RunError::Unsettled(problem)) => {
@@ -298,10 +309,14 @@ where
             problem::key_reused()
         }
         Ok(Answer::GivenUp(_)) => problem::failed_permanently(),
-        Err(RunError::Work(ReleaseReason::StepFault(error))) => report_fault(key, &error),
+        Err(RunError::Work(ReleaseReason::StepFault(error))) => {
+            route.endpoint.record_failure(key, &error.to_string());
+            report_fault(key, &error)
+        }
         Err(RunError::Work(ReleaseReason::Busy)) => busy(),
         Err(RunError::Work(ReleaseReason::NotCommitted(reason))) => {
             tracing::error!(%key, "{reason}; rolling back");
+            route.endpoint.record_failure(key, &reason.to_string());
             problem::not_committed()
         }
         Err(RunError::Store(error)) => match (route.config.on_store_error, call) {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::worker::HealthCell;
 use einmal::{DedupStore, Observed, TransactionalStore};
 use tower_layer::Layer;
 
@@ -55,6 +56,13 @@ impl IdempotencyLayer {
     #[must_use]
     pub fn observed(&self) -> Observed {
         self.0.idempotent.observed()
+    }
+
+    /// Returns the layer's health, which is degraded while handlers keep panicking or responding with 5xx. It never
+    /// fails readiness. Requests without a key or a caller, and 4xx responses, have no effect on it.
+    #[must_use]
+    pub fn health(&self) -> &HealthCell {
+        self.0.endpoint.health()
     }
 
     /// Shuts the layer down gracefully: new requests get 503, and running handlers get up to `timeout` to finish.

@@ -161,6 +161,7 @@ mod body;
 #[cfg(feature = "client")]
 pub mod client;
 mod config;
+mod failures;
 mod fingerprint;
 mod future;
 mod identify;
@@ -206,6 +207,7 @@ pub use writes::Writes;
 #[doc(hidden)]
 pub mod __private {
     pub use crate::accept::prefix_addresses;
+    pub use crate::failures::FailureCause;
 
     /// Returns the 503 of a server that is shutting down.
     #[must_use]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use einmal::__private::{Endpoint, monitor_routes};
 use einmal::{DedupStore, Idempotent, InvalidSetting, MAX_LEN, Policy, PolicyBuilder, Scope, Settings};
 use http::{HeaderName, Method};
 use tokio::sync::Semaphore;
@@ -24,6 +25,8 @@ pub(crate) struct Route {
     pub(crate) config: Config,
     pub(crate) acceptor: Option<Arc<Acceptor>>,
     pub(crate) idempotent: Idempotent<Arc<dyn DedupStore>>,
+    /// Tracks failing handlers, and reports them to operators.
+    pub(crate) endpoint: Arc<Endpoint>,
     /// The scope of all callers of an unscoped layer. It is the bare prefix, so it cannot collide with a caller's
     /// scope.
     pub(crate) shared_scope: Scope,
@@ -104,9 +107,11 @@ impl Route {
             .clock(Arc::clone(&config.clock))
             .mode(config.mode.clone());
         let settings = config.outbox.clone().into_iter().fold(settings, Settings::outbox);
+        let idempotent = Idempotent::without_handler(Arc::clone(&config.store), settings)?;
         Ok(Self {
             acceptor: None,
-            idempotent: Idempotent::without_handler(Arc::clone(&config.store), settings)?,
+            endpoint: monitor_routes(&idempotent, None),
+            idempotent,
             replay_headers: config.replay_headers.clone().into(),
             max_response,
             label: prefix.to_string().into(),

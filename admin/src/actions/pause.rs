@@ -6,6 +6,7 @@ use maud::{Markup, html};
 
 use super::{Confirmation, redirect_with_notice};
 use crate::context::{PageResult, RequestContext};
+use crate::pages::overview::endpoints::still_running;
 use crate::pages::redrives;
 use crate::params::Params;
 use crate::problem::Problem;
@@ -13,11 +14,22 @@ use crate::text::{plain_text, relative_time, short_text};
 
 pub(crate) async fn confirm_pause(context: RequestContext) -> PageResult {
     context.actor()?;
+    let scope = scope(&context)?;
+    // An operator must be able to pause even if the reports can't be read.
+    let status = context.operator().worker_status().await.ok();
+    let has_worker = status.iter().flat_map(|status| &status.reports).any(|report| report.scope == scope);
     let effect = html! {
+        @if let Some(parts) = status.as_ref().and_then(|status| still_running(status, &scope)) {
+            p.notice.warn { strong { "This does not stop the whole scope." } " " (parts) }
+        } @else if !has_worker {
+            p.notice.warn {
+                "No running worker reports this scope. Webhooks in wait mode, HTTP routes and relays can't be paused."
+            }
+        }
         p { "The workers of this scope finish the messages that are running, and start no others. New messages wait in the broker or in the queue." }
         p { "Redrives wait too. The pause lasts until somebody resumes the scope, even if the workers restart." }
     };
-    Ok(confirmation(&context, &scope(&context)?, "Pause", effect))
+    Ok(confirmation(&context, &scope, "Pause", effect))
 }
 
 pub(crate) async fn confirm_resume(context: RequestContext) -> PageResult {

@@ -2,6 +2,7 @@
 
 mod activity;
 mod alerts;
+pub(crate) mod endpoints;
 mod errors;
 mod workers;
 
@@ -51,7 +52,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         }
         #live {
             #alerts {
-                (alerts::pauses(&context, &pauses, &redrives))
+                (alerts::pauses(&context, &pauses, &redrives, known_status))
                 @if let Some(status) = known_status { (alerts::workers(status, operator.now())) }
                 @if let Some(projection) = projection.as_ref().filter(|projection| !projection.fits()) {
                     .notice.warn data-alert="capacity" {
@@ -66,6 +67,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
                 h2 { "Workers" }
                 (section(&context, &status, |status| workers::render(&context, status, &pauses, &overview.queues)))
             }
+            @if let Some(status) = known_status { (endpoints::render(status, &pauses)) }
             (redrives::in_progress(&context, &redrives, &pauses))
             section.card #errors {
                 .heading { h2 { "Dead letters by error" } (activity::periods(query, period, "errors")) }

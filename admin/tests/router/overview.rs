@@ -71,6 +71,21 @@ async fn paused_scope_is_shown_without_workers_and_only_operators_resume_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn routes_show_their_error_and_that_they_ignore_a_pause() {
+    let (store, scope) = (MemoryStore::default(), Scope::new("http:").unwrap());
+    let routes = einmal::Idempotent::without_handler(store.clone(), einmal::Settings::new(scope)).unwrap();
+    let (endpoint, router) = (einmal::__private::monitor_routes(&routes, None), router(Operator::new(store)));
+    (0..3).for_each(|_| endpoint.record_failure(&crate::fixture::key("a"), "<i>the bank is down"));
+    let path = "/pause?scope=http:";
+    assert!(
+        send(&router, get(path), "").await.text.contains("Handlers keep running in its idempotent routes")
+    );
+    assert_eq!(confirm(&router, path, "").await.status, 303);
+    let page = send(&router, get("/overview?wait=1"), "").await.text;
+    assert!(page.contains("is only partly paused") && page.contains("&lt;i&gt;the bank is down"), "{page}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn unattended_queue_and_open_breaker_raise_alerts() {
     let store = MemoryStore::default();
     let (router, jobs) =

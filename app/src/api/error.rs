@@ -1,15 +1,17 @@
 //! The error of an HTTP handler, which makes `?` work there.
 
+use axum::Extension;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use einmal::jobs::JobError;
 use einmal::{ErrorChain, StoreError, StoreErrorKind};
+use einmal_http::__private::FailureCause;
 
 /// The result of an HTTP handler that uses `?`.
 pub type Result<T = (), E = Error> = std::result::Result<T, E>;
 
-/// Any error, as the response of an HTTP handler. The cause is logged, and the client gets only a status: 503 if
-/// Einmal's store is unavailable or full, and otherwise 500.
+/// Any error, as the response of an HTTP handler. The cause is logged, and the service's health shows it if it keeps
+/// occurring. The client gets only a status: 503 if Einmal's store is unavailable or full, and otherwise 500.
 ///
 /// ```
 /// use einmal_app::api;
@@ -48,11 +50,14 @@ impl IntoResponse for Error {
             Kind::Failed(error) => error,
             Kind::Response(response) => return *response,
         };
-        tracing::error!("an HTTP handler failed: {}", describe(&error));
+        let cause = describe(&error);
+        tracing::error!("an HTTP handler failed: {cause}");
+        let cause = Extension(FailureCause(cause));
         if error.chain().any(is_temporary) {
-            return ([(header::RETRY_AFTER, "1")], problem(StatusCode::SERVICE_UNAVAILABLE)).into_response();
+            return (cause, [(header::RETRY_AFTER, "1")], problem(StatusCode::SERVICE_UNAVAILABLE))
+                .into_response();
         }
-        problem(StatusCode::INTERNAL_SERVER_ERROR)
+        (cause, problem(StatusCode::INTERNAL_SERVER_ERROR)).into_response()
     }
 }
 

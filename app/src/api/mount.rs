@@ -67,6 +67,7 @@ impl Api {
                 (router.route_layer(layer.clone()), layer)
             }
         };
+        wiring.health.push(("the API".to_owned(), layer.health().clone()));
         let requests = TaskTracker::new();
         let routes = match wiring.hands_out_routes {
             true => routes.route_layer(from_fn_with_state(requests.clone(), track)),

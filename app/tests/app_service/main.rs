@@ -13,6 +13,7 @@ mod crashes;
 mod custom_sources;
 mod defaults;
 mod environment;
+mod failing_endpoints;
 mod http;
 mod incidents;
 mod mounted;

@@ -40,7 +40,7 @@ fn gated_service<S: einmal::DedupStore + Clone>(store: S, work: &GatedHandler) -
 }
 
 /// Sends a request without a server, and returns its status. Aborting the task is a disconnect.
-fn call(routes: &Router, line: &str, id: &str) -> JoinHandle<u16> {
+pub(crate) fn call(routes: &Router, line: &str, id: &str) -> JoinHandle<u16> {
     let (method, path) = line.split_once(' ').unwrap();
     let request = Request::builder().method(method).uri(path).header("id", id).header("idempotency-key", id);
     let response = routes.clone().call(request.body(Body::empty()).unwrap());
@@ -121,6 +121,23 @@ async fn shutdown_waits_for_mounted_requests_and_refuses_later_ones() {
         stopping.await.unwrap().unwrap();
         assert_eq!(work.effects(), 1, "{line}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn mounted_routes_work_for_as_long_as_a_consumer_drains() {
+    let (store, work, job) = (MemoryStore::default(), GatedHandler::default(), GatedHandler::default());
+    let jobs = crate::common::jobs_with(&store, &["slow"]).await;
+    let service = gated_service(store, &work).consume(jobs, Plain(gated(&job)));
+    let (einmal, running) = service.start().await.unwrap();
+    job.wait_started(1).await;
+    let stopping = tokio::spawn(running.run_until(async {}));
+    tokio::time::sleep(Duration::from_secs(12)).await;
+    work.release(2);
+    for line in ["POST /wait", "POST /api"] {
+        assert_eq!(call(&einmal.routes(), line, "1").await.unwrap(), 200, "{line}");
+    }
+    job.release(1);
+    timeout(Duration::from_secs(1), stopping).await.unwrap().unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]

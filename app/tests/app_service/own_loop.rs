@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Tokio's paused clock, with the longest backoffs.
 #[derive(Debug)]
-struct PausedClock(Instant);
+pub(crate) struct PausedClock(pub(crate) Instant);
 
 impl Clock for PausedClock {
     fn wall(&self) -> Timestamp {

@@ -4,6 +4,7 @@
 mod changes;
 mod control;
 mod diagnosis;
+mod endpoints;
 #[cfg(feature = "serve")]
 mod erasure;
 mod expiry;

@@ -8,7 +8,9 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{AttemptError, Flow, Lease};
+use super::disposition::Unsettled;
+use super::{AttemptError, Flow, Lease, Message};
+use crate::claim::Failing;
 
 /// The result of one attempt.
 pub(super) enum AttemptEnd<'a> {
@@ -19,6 +21,22 @@ pub(super) enum AttemptEnd<'a> {
 }
 
 impl AttemptEnd<'_> {
+    /// A permanent failure is left out, because its dead letter reports it.
+    pub(super) fn record_for_endpoint(&self, flow: &Flow, message: &Message) {
+        let Some((endpoint, key)) = flow.endpoint.get().zip(message.key()) else { return };
+        let error = match self {
+            Self::Succeeded => return endpoint.record_success(key),
+            Self::Failed(lease, _) if !lease.has_started() => return,
+            Self::Failed(_, AttemptError::Failed { failing: Failing::Retry { .. }, error, .. }) => {
+                error.as_ref().map(ToString::to_string)
+            }
+            Self::Failed(_, AttemptError::Unavailable { error, .. }) => error.clone(),
+            Self::Failed(_, AttemptError::Stopped(Unsettled::Store(error))) => Some(error.to_string()),
+            Self::Failed(..) => return,
+        };
+        endpoint.record_failure(key, error.as_deref().unwrap_or("the handler asked for a retry"));
+    }
+
     pub(super) fn record(self, flow: &Flow) {
         match self {
             Self::Succeeded => {

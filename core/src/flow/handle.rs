@@ -103,6 +103,7 @@ pub(crate) async fn handle(
         // A batch records the results of its messages after its own commit.
         let is_recorded = matches!(lease.batch_role, BatchRole::Ran(_));
         let record = move |end: AttemptEnd<'_>| {
+            end.record_for_endpoint(flow, message);
             if !is_recorded {
                 end.record(flow);
             }

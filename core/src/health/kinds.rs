@@ -37,6 +37,7 @@ kinds! {
         RetryQueue = "retry queue",
         Retrying = "retrying",
         Failures = "failures",
+        FailingHandler = "failing handler",
         BlockedPartitions = "blocked partitions",
         CircuitBreaker = "circuit breaker",
         Dependency = "dependency",

@@ -22,7 +22,7 @@ use crate::store::DedupStore;
 /// An [`Idempotent`](super::Idempotent) without the types of its store and handler.
 #[derive(Clone)]
 pub struct ErasedIdempotent {
-    flow: Arc<Flow>,
+    pub(crate) flow: Arc<Flow>,
     handler: Arc<dyn Run>,
 }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::erase::Redaction;
 use super::history::Increment;
 use super::queues::waits::Reason;
-use super::{Obstacle, Operator, Result, RetryCounts};
+use super::{EndpointReport, Obstacle, Operator, Result, RetryCounts};
 use crate::claim::Token;
 use crate::clock::Timestamp;
 use crate::error::StoreError;
@@ -28,10 +28,10 @@ const MAX_RECORDED_AGE: Duration = Duration::from_secs(90);
 const REPORTS: Table<Report> = Table::new("reports");
 
 #[cfg(unix)]
-static HOST: LazyLock<String> =
+pub(super) static HOST: LazyLock<String> =
     LazyLock::new(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
 #[cfg(not(unix))]
-static HOST: LazyLock<String> = LazyLock::new(|| {
+pub(super) static HOST: LazyLock<String> = LazyLock::new(|| {
     ["HOSTNAME", "COMPUTERNAME"].into_iter().find_map(|name| std::env::var(name).ok()).unwrap_or_default()
 });
 
@@ -125,6 +125,9 @@ pub struct WorkerStatus {
     /// Whether all workers have been asked to report. If not, idle workers are missing, and the reports of the others
     /// are up to 90 seconds old.
     pub is_live: bool,
+    /// The webhooks in `wait` mode and the HTTP routes, sorted by scope. They are missing unless the status is live.
+    /// Outside a `Service`, they report only once their process has used the store.
+    pub endpoints: Vec<EndpointReport>,
 }
 
 /// Returns the last report of each worker, unless it has reached `max_age`.
@@ -208,13 +211,13 @@ impl Operator {
         Ok(self.worker_status().await?.reports)
     }
 
-    /// Works like [`workers`](Self::workers), and also returns whether the list is complete.
+    /// Works like [`workers`](Self::workers), and also returns the HTTP endpoints, and whether the list is complete.
     ///
     /// # Errors
     /// When the store can't be read.
     pub async fn worker_status(&self) -> Result<WorkerStatus> {
         if !self.has_queue() {
-            return Ok(WorkerStatus { reports: Vec::new(), is_live: true });
+            return Ok(WorkerStatus { reports: Vec::new(), is_live: true, endpoints: Vec::new() });
         }
         let request_age = self.request_reports().await?;
         let mut reports = if let Some(age) = request_age {
@@ -227,7 +230,8 @@ impl Operator {
             latest(self.recorded_reports().await?, MAX_RECORDED_AGE)
         };
         reports.iter_mut().for_each(|report| (report.increment, report.reads_originals) = (None, false));
-        Ok(WorkerStatus { reports, is_live: request_age.is_some() })
+        let endpoints = if request_age.is_some() { self.endpoint_reports().await? } else { Vec::new() };
+        Ok(WorkerStatus { reports, is_live: request_age.is_some(), endpoints })
     }
 
     /// Stores a request if one is needed. Returns the age of the oldest valid request, if there is any.
@@ -254,6 +258,7 @@ impl Operator {
         let numbers: Vec<_> = rows.iter().map(|row| row.number).collect();
         REPORTS.remove(&self.store, &numbers).await?;
         if redaction.is_preview {
+            self.redact_endpoints(redaction).await?;
             return self.redact_outages(redaction).await;
         }
         if !numbers.is_empty() {
@@ -266,6 +271,7 @@ impl Operator {
                 redaction.leave(format!("worker {}:{}", report.host, report.pid), Obstacle::Worker);
             }
         }
+        self.redact_endpoints(redaction).await?;
         self.redact_outages(redaction).await
     }
 

@@ -9,9 +9,11 @@
 //! - `growth` records the rate of new IDs, from which `projection` derives the steady size days ahead.
 //! - `writes` tracks outcomes that are not stored yet.
 //! - `closing` lets a service wait for the other users of its store.
+//! - `endpoints` tracks and reports the handlers that run while an HTTP client waits.
 //! - `origins` detects scopes that receive messages from several sources.
 
 pub(crate) mod closing;
+pub(crate) mod endpoints;
 mod forecast;
 pub(crate) mod growth;
 mod key_table;
@@ -68,6 +70,7 @@ struct State {
     health: HealthCell,
     step_durability: step_durability::StepDurability,
     origins: Registry,
+    endpoints: endpoints::Endpoints,
     originals: AssertUnwindSafe<super::originals::Cache>,
     arrivals: Mutex<HashMap<QueueName, Arc<Notify>>>,
     workers: Mutex<HashMap<QueueName, Arc<()>>>,

@@ -10,6 +10,7 @@
 //! | `einmal:audit` | an operator's action | JSON |
 //! | `einmal:watchers` | a request for worker reports | JSON `null` |
 //! | `einmal:reports` | the status of one worker | JSON |
+//! | `einmal:endpoints` | the status of the webhooks in wait mode and the HTTP routes of one process | JSON |
 //! | `einmal:deliveries` | the messages that one relay is delivering to one destination | JSON |
 //! | `einmal:checkpoints` | a broker's counters, from which a worker derives the discarded messages | JSON |
 //! | `einmal:history` | what one worker did in about a minute, or the sum of older rows | JSON |

@@ -368,6 +368,7 @@ impl IdempotencyLayerBuilder {
 
         let (addresses, recovers) =
             (Addresses::new(&accept.base, config, jobs.name())?, accept.recover.is_some());
+        route.endpoint = einmal::__private::monitor_routes(&route.idempotent, Some(jobs.name()));
         let acceptor =
             Arc::new(Acceptor { settings: accept, jobs, addresses, worker_ended: OnceLock::new() });
         route.acceptor = Some(Arc::clone(&acceptor));

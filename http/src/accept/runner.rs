@@ -18,6 +18,7 @@ use http_body_util::Full;
 use tower_service::Service;
 
 use super::{Acceptor, Cancelled, Progress, stored_request};
+use crate::failures::FailureCause;
 use crate::operation::Operation;
 use crate::replay;
 use crate::route::Route;
@@ -79,8 +80,16 @@ where
             true => Failure::reject(einmal::ErrorChain::new(&*error).shortened()),
             false => Failure::retry(error),
         };
-        let response = match AssertUnwindSafe(call(&mut routes, request, &marker)).catch_unwind().await {
-            Ok(response) => response.map_err(|error| failed(error.into()))?,
+        let called = AssertUnwindSafe(call(&mut routes, request, &marker)).catch_unwind().await;
+        if let Err(panic) = &called {
+            route.endpoint.record_failure(&claim.key, &FailureCause::from_panic(&**panic).0);
+        }
+        let response = match called {
+            Ok(response) => response.map_err(|error| {
+                let error: Box<dyn Error + Send + Sync> = error.into();
+                route.endpoint.record_failure(&claim.key, &einmal::ErrorChain::new(&*error).to_string());
+                failed(error)
+            })?,
             Err(_) if is_last_attempt && !self.acceptor.settings.needs_recovery() => {
                 tracing::error!(key = %claim.key, "the handler panicked");
                 return Ok(route.panic_record().into());
@@ -95,6 +104,8 @@ where
         if parts.extensions.get::<Cancelled>().is_some() {
             return Err(Failure::cancelled());
         }
+        // The worker can't report these failures, because it stores the last response as a success.
+        route.record_response(&claim.key, parts.status, &parts.extensions);
         if steps.fault().is_some() {
             // The worker replaces this failure with the step's, which parks the request or waits for the store.
             return Err(failed("a step could not be run or replayed".into()));

@@ -6,6 +6,7 @@ use einmal::Timestamp;
 use einmal::operator::{Pause, Queue, Redrive, RedriveState, WorkerStatus, error_heading};
 use maud::{Markup, html};
 
+use super::endpoints::still_running;
 use super::workers::by_scope;
 use crate::context::RequestContext;
 use crate::pages::queues::{dead_letter_count, is_unattended};
@@ -16,12 +17,21 @@ use crate::text::{count, number, relative_time, short_text};
 const SUCCESS_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 const FAILURE_SHOWN_FOR: Duration = Duration::from_secs(86_400);
 
-pub(super) fn pauses(context: &RequestContext, pauses: &[Pause], redrives: &[Redrive]) -> Markup {
+pub(super) fn pauses(
+    context: &RequestContext,
+    pauses: &[Pause],
+    redrives: &[Redrive],
+    status: Option<&WorkerStatus>,
+) -> Markup {
     html! {
         @for pause in pauses {
             .notice.warn data-alert="paused" {
                 p {
-                    strong { (short_text(pause.scope.as_str())) " is paused." } " "
+                    @if let Some(parts) = status.and_then(|status| still_running(status, &pause.scope)) {
+                        strong { (short_text(pause.scope.as_str())) " is only partly paused." } " " (parts) " "
+                    } @else {
+                        strong { (short_text(pause.scope.as_str())) " is paused." } " "
+                    }
                     @if redrives.iter().any(|one| !one.state.has_ended() && pause.holds_queue(&one.queue)) {
                         strong { "Its redrive runs when you resume it." } " "
                     }

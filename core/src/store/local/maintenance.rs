@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use super::endpoints::{ProcessReport, Reporter};
 use super::forecast::Forecast;
 use super::growth::{NewIds, Recorder};
 use super::pacing::{Pacer, Throttle};
@@ -179,7 +180,7 @@ async fn run(task: MaintenanceTask) {
     let (mut gauges, mut forecast, mut failing_since) =
         (HealthGauges::new(health, "store"), Forecast::default(), None);
     let (mut pacer, mut growth, mut delayed_at) = (Pacer::new(), Recorder::default(), None);
-    let step_sweep = StepSweep::default();
+    let (step_sweep, mut reporter) = (StepSweep::default(), Reporter::default());
     while let Some(clock) = task.handle().map(|handle| Arc::clone(&handle.clock)) {
         if pacer.behind_for(clock.monotonic()).is_none() {
             clock.sleep(ROUND_INTERVAL).await;
@@ -218,8 +219,11 @@ async fn run(task: MaintenanceTask) {
             health.issue(IssueKind::Purge).set_degraded(is_throttled.then(|| THROTTLED.to_owned()));
         }
         gauges.update();
+        let endpoints = task.0.0.endpoints.update();
         if let Some(handle) = task.handle().filter(|handle| is_reachable && handle.mode.get().uses_store()) {
             step_sweep.advance(&handle, task.retentions().min().unwrap_or_default());
+            let store = TimedStore::new(handle.inner(), clock, CALL_TIMEOUT);
+            reporter.report(&store, ProcessReport { process: task.0.id(), endpoints }).await;
         }
     }
 }

@@ -25,7 +25,7 @@ use crate::store::{DedupStore, missing_response};
 #[derive(Debug)]
 pub(crate) struct TrackedStore {
     store: Arc<dyn DedupStore>,
-    local: LocalState,
+    pub(super) local: LocalState,
     /// Whether every claim goes through this process's key table.
     is_exclusive: bool,
     pub(super) retention: Duration,

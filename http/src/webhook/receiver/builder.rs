@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
-use einmal::__private::{ErasedIdempotent, build_worker};
+use einmal::__private::{ErasedIdempotent, build_worker, monitor_webhook};
 use einmal::defaults::{self, Defaults};
 use einmal::format::Format;
 use einmal::jobs::{JobDecoder, JobLetters, JobWorker, JobWorkerBuilder, Jobs};
@@ -423,6 +423,7 @@ impl WebhookReceiverBuilder {
             None => settings.retry_rejected(),
         };
         let idempotent = ErasedIdempotent::new(store, handler, settings)?;
+        monitor_webhook(&idempotent);
         let unusable = idempotent.unusable_messages();
         let process: Box<ProcessEvent> = Box::new(move |delivery| {
             let idempotent = idempotent.clone();

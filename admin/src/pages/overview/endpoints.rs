@@ -1,0 +1,49 @@
+//! The overview's webhooks in wait mode and HTTP routes, whose handlers run without a worker.
+
+use std::collections::BTreeSet;
+
+use einmal::Scope;
+use einmal::operator::{EndpointReport, Pause, WorkerStatus};
+use maud::{Markup, html};
+
+use crate::components::{badge, cell, table};
+use crate::text::{long_text, number, short_text};
+
+/// Names the parts of `scope` that ignore a pause, if it has any.
+pub(crate) fn still_running(status: &WorkerStatus, scope: &Scope) -> Option<Markup> {
+    let has_old_worker = status.reports.iter().any(|report| report.scope == *scope && !report.obeys_pause);
+    let kinds = status.ignoring_pause(scope).map(|endpoint| endpoint.kind.as_str());
+    let kinds: BTreeSet<_> = kinds.chain(has_old_worker.then_some("outdated workers")).collect();
+    let kinds = Vec::from_iter(kinds).join(" and its ");
+    let text = format!("Handlers keep running in its {kinds}, which can't be paused.");
+    (!kinds.is_empty()).then(|| short_text(text))
+}
+
+pub(super) fn render(status: &WorkerStatus, pauses: &[Pause]) -> Markup {
+    let ignoring: Vec<_> = pauses.iter().flat_map(|pause| status.ignoring_pause(&pause.scope)).collect();
+    let row = |endpoint: &EndpointReport| {
+        let (tone, state) = match endpoint {
+            _ if ignoring.contains(&endpoint) => ("bad", "running: can't be paused"),
+            _ if pauses.iter().any(|pause| pause.scope == endpoint.scope) => ("warn", "paused"),
+            _ if endpoint.troubles.is_empty() => ("good", "running"),
+            _ => ("warn", "degraded"),
+        };
+        [
+            html! {
+                (short_text(endpoint.scope.as_str()))
+                small { (short_text(&endpoint.kind)) " on " (short_text(&endpoint.host)) ", pid " (endpoint.pid) }
+            },
+            html! { (badge(tone, state)) @for issue in &endpoint.troubles { small { (long_text(issue)) } } },
+            cell(number(endpoint.done)),
+            cell(number(endpoint.failed_attempts)),
+        ]
+    };
+    html! {
+        @if !status.endpoints.is_empty() {
+            section.card #endpoints {
+                h2 { "HTTP endpoints" }
+                (table(["Scope", "State", "#Succeeded", "#Failed"], status.endpoints.iter().map(row), ""))
+            }
+        }
+    }
+}

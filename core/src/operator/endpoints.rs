@@ -1,0 +1,89 @@
+//! The operator's view of webhooks in `wait` mode and of HTTP routes, whose handlers run without a worker.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::erase::Redaction;
+use super::grouping::Pattern;
+use super::workers::{HOST, MAX_REPORT_AGE};
+use super::{Obstacle, Operator, Result, WorkerStatus};
+use crate::flow::Flow;
+use crate::idempotent::Idempotent;
+use crate::idempotent::erased::ErasedIdempotent;
+use crate::message::id::Scope;
+use crate::store::local::endpoints::{Endpoint, EndpointReport, REPORTS};
+
+/// Reports the failures of a webhook in `wait` mode, in the same health cell as its unusable messages.
+pub fn monitor_webhook(idempotent: &ErasedIdempotent) {
+    let flow = &idempotent.flow;
+    flow.endpoint
+        .get_or_init(|| register(flow, flow.identifier.scope.clone(), "webhook in wait mode", false));
+}
+
+/// Returns the endpoint in which a layer records its runs. `queue` is that of its long-running operations, if any.
+#[must_use]
+pub fn monitor_routes<S>(idempotent: &Idempotent<S>, queue: Option<&str>) -> Arc<Endpoint> {
+    let flow = &idempotent.flow;
+    match queue.and_then(Scope::stored) {
+        Some(scope) => register(flow, scope, "long-running operations", true),
+        None => register(flow, flow.identifier.scope.clone(), "idempotent routes", false),
+    }
+}
+
+fn register(flow: &Flow, scope: Scope, kind: &str, obeys_pause: bool) -> Arc<Endpoint> {
+    let identity = EndpointReport {
+        scope,
+        kind: kind.to_owned(),
+        host: HOST.clone(),
+        pid: std::process::id(),
+        obeys_pause,
+        done: 0,
+        failed_attempts: 0,
+        troubles: Vec::new(),
+    };
+    let (store, health) = (Arc::clone(&flow.client.store), flow.unusable.health().clone());
+    Endpoint::register(identity, store, health, |error| Pattern::new(error).group)
+}
+
+impl WorkerStatus {
+    /// Returns the endpoints that keep running the handlers of `scope` while it is [paused](Operator::pause).
+    pub fn ignoring_pause<'a>(&'a self, scope: &'a Scope) -> impl Iterator<Item = &'a EndpointReport> {
+        // The queue of long-running operations has the same prefix as the callers of routes.
+        let may_be_caller = self.reports.iter().all(|report| report.scope != *scope);
+        self.endpoints.iter().filter(move |endpoint| {
+            let name = endpoint.scope.as_str();
+            let is_caller = may_be_caller && name.ends_with(':') && scope.as_str().starts_with(name);
+            !endpoint.obeys_pause && (endpoint.scope == *scope || is_caller)
+        })
+    }
+}
+
+impl Operator {
+    /// Returns the current reports, sorted by scope, without requesting any.
+    pub(super) async fn endpoint_reports(&self) -> Result<Vec<EndpointReport>> {
+        let rows = REPORTS.read(&self.store).await?;
+        // If this user may not remove rows, the next process that reports does so.
+        let _ = REPORTS.remove_expired(&self.store, &rows, MAX_REPORT_AGE).await;
+        let current = rows.into_iter().filter(|row| row.age < MAX_REPORT_AGE).filter_map(|row| row.value);
+        let last: BTreeMap<_, _> = current.map(|report| (report.process, report.endpoints)).collect();
+        let mut endpoints: Vec<_> = last.into_values().flatten().collect();
+        endpoints.sort_by(|a, b| a.scope.cmp(&b.scope));
+        Ok(endpoints)
+    }
+
+    /// Removes the old reports that mention erased data, and finds the processes that still have it in memory.
+    pub(super) async fn redact_endpoints(&self, redaction: &mut Redaction<'_>) -> Result<()> {
+        for row in REPORTS.read(&self.store).await? {
+            let mentions =
+                |endpoint: &&EndpointReport| endpoint.troubles.iter().any(|text| redaction.is_in_text(text));
+            let found = row.value.iter().flat_map(|report| &report.endpoints).find(mentions);
+            let Some(EndpointReport { host, pid, .. }) = found else { continue };
+            if row.age < MAX_REPORT_AGE {
+                redaction.leave(format!("HTTP endpoint in {host}:{pid}"), Obstacle::Worker);
+            } else if redaction.count_log_entry() {
+                REPORTS.remove(&self.store, &[row.number]).await?;
+            }
+        }
+        Ok(())
+    }
+}
