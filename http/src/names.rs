@@ -13,7 +13,8 @@
 pub const REQUESTS: &str = "einmal_http_requests_total";
 
 /// Counter: correctly signed webhooks that a receiver in `accept` mode had to refuse, and that the sender does not
-/// redeliver automatically, by label `answer`.
+/// redeliver automatically, by label `answer`. The value `not-checked` counts requests that could not be verified, for
+/// example because the lookup of their tenant failed. Those may not be genuine.
 pub const WEBHOOKS_LOST: &str = "einmal_http_webhooks_lost_total";
 
 /// Counter: webhooks that passed verification, except handshakes.

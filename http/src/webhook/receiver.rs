@@ -8,6 +8,7 @@
 
 mod accept;
 mod builder;
+mod loss;
 mod ordering;
 mod origin;
 mod redrive;
@@ -117,6 +118,12 @@ struct ReceiverState {
     warned_at: Mutex<BTreeMap<&'static str, Duration>>,
 }
 
+impl ReceiverState {
+    const fn accepts(&self) -> bool {
+        matches!(self.receiver_mode, ReceiverMode::Accept(_))
+    }
+}
+
 /// Whether the handler runs while the sender waits, or later in a worker.
 enum ReceiverMode {
     Wait(Box<ProcessEvent>),
@@ -148,7 +155,8 @@ impl fmt::Debug for WebhookReceiver {
 
 impl WebhookReceiver {
     /// Returns the receiver's health, which is degraded while nearly all verified events are unusable, for example
-    /// because they have no ID. In `accept` mode, the worker's health has the same issue.
+    /// because they have no ID. In `wait` mode, it is also degraded while the handler keeps failing. In `accept` mode,
+    /// the worker's health has both kinds of issue.
     #[must_use]
     pub fn health(&self) -> &HealthCell {
         self.0.unusable.health()
@@ -202,9 +210,14 @@ where
     // 2. Verify the sender.
     let webhook =
         Webhook { uri: &parts.uri, headers: &parts.headers, body: &body, at: endpoint.clock.wall() };
-    let sender = Sender::find(&endpoint, &webhook).await?;
+    let sender = loss::find_sender(&endpoint, &webhook).await?;
     let provider = &*sender.provider;
+    // In `accept` mode, a webhook whose sender does not retry is lost if it is refused. Such a webhook is accepted
+    // even during a drain.
+    let is_only_delivery = !provider.comes_back && endpoint.accepts();
+    let watch = is_only_delivery.then(|| loss::DisconnectWatch::new(&endpoint));
     let verified = provider.verify(&webhook, &*endpoint.clock).await;
+    watch.into_iter().for_each(loss::DisconnectWatch::end);
     if matches!(verified, Ok(Verified::Event(_) | Verified::Events(_))) {
         metrics::counter!(names::WEBHOOKS_VERIFIED, "scope" => Arc::clone(endpoint.position.source()))
             .increment(1);
@@ -217,22 +230,23 @@ where
         Err(Refused::Events) => {
             endpoint.unusable.record(&Refused::Events.to_string());
             let whole = delivery(Event::new(None, body), &endpoint.position, &sender.headers(&parts.headers));
-            return dead_letter_whole_body(&endpoint, whole).await.map(|()| provider.received.response());
+            let published = dead_letter_whole_body(&endpoint, whole).await;
+            return loss::count(&endpoint, is_only_delivery, published)
+                .map(|()| provider.received.response());
+        }
+        Err(Refused::Unavailable) if is_only_delivery => {
+            let problem = refuse(&endpoint, Refused::Unavailable);
+            loss::report_unverified(&endpoint);
+            return Err(problem);
         }
         Err(refused) => return Err(refuse(&endpoint, refused)),
     };
     // 3. Store or handle the events, and respond to the sender.
-    // In `accept` mode, a webhook whose sender does not retry is lost if it is refused. Such a webhook is accepted
-    // even during a drain.
-    let is_only_delivery = !provider.comes_back && matches!(endpoint.receiver_mode, ReceiverMode::Accept(_));
     let headers = sender.headers(&parts.headers);
     let origin = if sender.tenant.is_some() { origin::of_tenants() } else { origin::from_request(&parts) };
     let processed =
         process_events(Arc::clone(&endpoint), sender.clone(), events, headers, origin, is_only_delivery)
             .await;
-    if let (Err(problem), true) = (&processed, is_only_delivery) {
-        accept::report_lost(&endpoint, problem);
-    }
     Ok(success_response(provider, processed?))
 }
 
@@ -251,11 +265,10 @@ async fn process_events(
         endpoint.tasks.enter().ok_or_else(problem::draining)?
     };
     let Ok(permit) = Arc::clone(&endpoint.running).try_acquire_owned() else {
-        return Err(problem::unavailable(
-            "busy",
-            "the server has reached its limit of concurrent webhooks; retry later",
-        ));
+        let detail = "the server has reached its limit of concurrent webhooks; retry later";
+        return loss::count(&endpoint, is_only_delivery, Err(problem::unavailable("busy", detail)));
     };
+    let state = Arc::clone(&endpoint);
     let work = async move {
         let _guards = (permit, task_token);
         let events = events.into_iter().map(|event| {
@@ -264,11 +277,14 @@ async fn process_events(
         match &endpoint.receiver_mode {
             ReceiverMode::Wait(process) => handle(process, events).await,
             ReceiverMode::Accept(admission) => {
-                admission.accept(&endpoint, &sender, events).await.map(|()| None)
+                // The loss is counted here, because the sender may have disconnected by now.
+                let accepted = admission.accept(&endpoint, &sender, events).await;
+                loss::count(&endpoint, is_only_delivery, accepted).map(|()| None)
             }
         }
     };
-    tokio::spawn(work.instrument(tracing::Span::current())).await.map_err(|_| problem::draining())?
+    let ended = tokio::spawn(work.instrument(tracing::Span::current())).await;
+    loss::count(&state, is_only_delivery, ended.map_err(|_| problem::draining()))?
 }
 
 /// Claims each event, runs the handler and stores the outcome. Returns the last event's result.

@@ -15,7 +15,6 @@ use futures_util::future::join_all;
 
 use super::ordering::OrderingKey;
 use super::{ReceiverState, Sender, in_progress, publish, unsettled_problem};
-use crate::names;
 use crate::problem::{self, Problem};
 
 /// Identifies verified events and enqueues them as jobs.
@@ -126,11 +125,4 @@ async fn decode(
         }
     }
     Ok(vec![whole])
-}
-
-/// Logs and counts a correctly signed webhook that was refused, and that its sender will not redeliver.
-pub(super) fn report_lost(endpoint: &ReceiverState, problem: &Problem) {
-    let code = problem.code();
-    tracing::error!(endpoint = %endpoint.position, code, "refused a webhook whose sender does not retry; redeliver it manually");
-    metrics::counter!(names::WEBHOOKS_LOST, "scope" => Arc::clone(endpoint.position.source()), "answer" => code).increment(1);
 }

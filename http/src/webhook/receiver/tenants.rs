@@ -3,9 +3,10 @@
 //! Invariant: Tenants share neither event IDs nor ordering keys.
 //! Tested by `tenants_have_their_own_secrets_and_ids_in_both_modes`.
 
+use std::collections::HashSet;
 use std::error::Error;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use einmal::{Clock, Delivery, ErrorChain, Header, MessageId, NotNow};
@@ -13,8 +14,8 @@ use futures_util::future::BoxFuture;
 use http::HeaderMap;
 
 use super::{
-    EventId, ReceiverMode, ReceiverState, WebhookReceiver, WebhookReceiverBuilder, forwarded_headers,
-    id_sources, refusal_problem, refusals, refuse,
+    EventId, ReceiverState, WebhookReceiver, WebhookReceiverBuilder, forwarded_headers, id_sources,
+    refusal_problem, refusals, refuse,
 };
 use crate::problem::Problem;
 use crate::timeout::with_timeout;
@@ -26,6 +27,9 @@ use crate::webhook::verify::{Refused, Webhook};
 /// That receiver removes a sender's own header of this name.
 pub const TENANT_HEADER: &str = "webhook-tenant";
 
+/// The number of tenants for which a receiver remembers that their sender retries.
+const MAX_RETRYING: usize = 10_000;
+
 type NameFn = dyn Fn(&Webhook<'_>) -> Option<String> + Send + Sync;
 type LookupResult = Result<Option<Provider>, Box<dyn Error + Send + Sync>>;
 type LookupFn = dyn Fn(String) -> BoxFuture<'static, LookupResult> + Send + Sync;
@@ -34,7 +38,7 @@ impl WebhookReceiver {
     /// Like [`builder`](Self::builder), for an endpoint on which each tenant has its own secret.
     ///
     /// `tenant` reads the tenant's name from the unverified request, and `provider` looks up its secret and returns
-    /// any [`Provider`]. Both run for every request, and nothing is cached. The handler finds the name in the header
+    /// any [`Provider`]. Both run for every request, and no secret is cached. The handler finds the name in the header
     /// [`TENANT_HEADER`].
     ///
     /// ```
@@ -54,6 +58,10 @@ impl WebhookReceiver {
     /// The sender gets 401 if either function returns `None`, and 503 if the lookup fails or takes more than 10 s. The
     /// lookup's error is logged, so keep secrets out of it.
     ///
+    /// In `accept` mode, a failed lookup is repeated for up to 7 s, and the request then counts as
+    /// [lost](crate::names::WEBHOOKS_LOST). Neither happens if an earlier lookup has shown that the tenant's sender
+    /// retries. Return `None` for a malformed name, because an error would let anyone raise that count.
+    ///
     /// The scope is `webhook:tenants/<endpoint>`, and event IDs and ordering keys start with `<tenant>/`. The name is
     /// therefore stored and logged, and the lookup should accept only one spelling of it.
     ///
@@ -69,14 +77,16 @@ impl WebhookReceiver {
     where
         Fut: Future<Output = Result<Option<Provider>, Box<dyn Error + Send + Sync>>> + Send + 'static,
     {
-        Tenants { name: Box::new(tenant), lookup: Box::new(move |name| Box::pin(provider(name))) }
-            .into_builder(endpoint.into())
+        let lookup: Box<LookupFn> = Box::new(move |name| Box::pin(provider(name)));
+        Tenants { name: Box::new(tenant), lookup, retrying: Mutex::default() }.into_builder(endpoint.into())
     }
 }
 
 pub(super) struct Tenants {
     name: Box<NameFn>,
     lookup: Box<LookupFn>,
+    /// The tenants whose sender retries, according to their last lookup.
+    retrying: Mutex<HashSet<String>>,
 }
 
 impl fmt::Debug for Tenants {
@@ -94,6 +104,23 @@ impl Tenants {
         builder
     }
 
+    fn retrying(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.retrying.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_known_to_retry(&self, webhook: &Webhook<'_>) -> bool {
+        (self.name)(webhook).is_some_and(|name| self.retrying().contains(&name))
+    }
+
+    fn remember(&self, name: &str, retries: bool) {
+        let mut retrying = self.retrying();
+        if !retries {
+            retrying.remove(name);
+        } else if retrying.len() < MAX_RETRYING {
+            retrying.insert(name.to_owned());
+        }
+    }
+
     /// Returns `None` for an unknown tenant.
     pub(super) async fn look_up(&self, name: String, clock: &dyn Clock) -> Result<Option<Sender>, NotNow> {
         let failed =
@@ -102,6 +129,7 @@ impl Tenants {
             .await
             .ok_or_else(|| failed(format!("no response within {CHECK_TIMEOUT:?}")))?
             .map_err(|error| failed(ErrorChain::new(&*error).to_string()))?;
+        self.remember(&name, found.as_ref().is_some_and(|provider| provider.comes_back));
         let Some(provider) = found else { return Ok(None) };
         provider.check_settings().map_err(|error| failed(error.to_string()))?;
         Ok(Some(Sender { provider: Arc::new(provider), tenant: Some(name) }))
@@ -118,18 +146,31 @@ pub(super) struct Sender {
 impl Sender {
     /// Returns whom `webhook` claims to be from. It has yet to be verified.
     pub(super) async fn find(endpoint: &ReceiverState, webhook: &Webhook<'_>) -> Result<Self, Problem> {
+        let found = Self::try_find(endpoint, webhook).await;
+        found.unwrap_or_else(|not_now| Err(Self::lookup_problem(endpoint, &not_now)))
+    }
+
+    /// Reports a failed lookup, and returns the problem for the sender.
+    pub(super) fn lookup_problem(endpoint: &ReceiverState, not_now: &NotNow) -> Problem {
+        refusals::report(endpoint, refusals::reason(Refused::Unavailable), not_now);
+        refusal_problem(Refused::Unavailable)
+    }
+
+    /// Works like [`find`](Self::find), but leaves a failed lookup to the caller.
+    pub(super) async fn try_find(
+        endpoint: &ReceiverState,
+        webhook: &Webhook<'_>,
+    ) -> Result<Result<Self, Problem>, NotNow> {
         let Some(tenants) = &endpoint.tenants else {
-            return Ok(Self { provider: Arc::clone(&endpoint.provider), tenant: None });
+            return Ok(Ok(Self { provider: Arc::clone(&endpoint.provider), tenant: None }));
         };
-        let unknown = || refuse(endpoint, Refused::Unexpected("tenant"));
-        let name = (tenants.name)(webhook).filter(|name| MessageId::new(name).is_ok()).ok_or_else(unknown)?;
-        let found = tenants.look_up(name, &*endpoint.clock).await.map_err(|not_now| {
-            refusals::report(endpoint, refusals::reason(Refused::Unavailable), not_now);
-            refusal_problem(Refused::Unavailable)
-        })?;
-        let sender = found.ok_or_else(unknown)?;
+        let found = match (tenants.name)(webhook).filter(|name| MessageId::new(name).is_ok()) {
+            Some(name) => tenants.look_up(name, &*endpoint.clock).await?,
+            None => None,
+        };
+        let Some(sender) = found else { return Ok(Err(refuse(endpoint, Refused::Unexpected("tenant")))) };
         if sender.provider.result_content_type.is_some()
-            && matches!(endpoint.receiver_mode, ReceiverMode::Accept(_))
+            && endpoint.accepts()
             && refusals::is_warning_due(endpoint, "reading")
         {
             tracing::warn!(
@@ -138,7 +179,7 @@ impl Sender {
                  call `not_reading`"
             );
         }
-        Ok(sender)
+        Ok(Ok(sender))
     }
 
     /// Returns the headers for handlers and dead letters.

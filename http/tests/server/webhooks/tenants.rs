@@ -1,12 +1,13 @@
 //! Tests of receivers with a secret for each tenant, and of events without an ID.
 
 use std::future::{pending, ready};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use einmal::jobs::Jobs;
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
-use einmal_http::webhook::TENANT_HEADER;
+use einmal_http::webhook::{Refused, TENANT_HEADER};
 use einmal_test_support::worker::{Journal, drive};
+use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
@@ -143,6 +144,65 @@ async fn unknown_tenant_gets_401_and_a_failed_lookup_503() {
         }
         assert_eq!(endpoint.runs().await.len(), 0);
         assert_eq!(logs.count(&[r#"the tenant "down" failed: the database is down"#]), 1);
+    }
+}
+
+/// Returns the value of the loss metric, and resets it.
+fn take_lost(recorder: &DebuggingRecorder) -> u64 {
+    let all = recorder.snapshotter().snapshot().into_vec().into_iter();
+    all.filter(|(key, ..)| key.key().name() == einmal_http::names::WEBHOOKS_LOST)
+        .map(|(.., value)| if let DebugValue::Counter(count) = value { count } else { 0 })
+        .sum()
+}
+
+#[tokio::test]
+async fn failed_lookup_is_repeated_and_then_counted_as_lost_unless_the_sender_retries() {
+    static FAILURES: AtomicU32 = AtomicU32::new(0);
+    let recorder = DebuggingRecorder::new();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let name = |webhook: &einmal_http::webhook::Webhook<'_>| webhook.uri.path().get(1..).map(str::to_owned);
+    let builder = WebhookReceiver::per_tenant("shops", name, |shop| async move {
+        if FAILURES.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok() {
+            return Err("the database is down".into());
+        }
+        Ok(Some(Provider::github([format!("{shop}-secret")])?.comes_back(shop == "retries")))
+    });
+    let endpoint = Endpoint::new(builder, true);
+    assert_eq!(endpoint.post("retries", "1", "{}").await, 200);
+    FAILURES.store(2, Ordering::SeqCst);
+    assert_eq!((endpoint.post("a", "1", "{}").await.as_u16(), take_lost(&recorder)), (200, 0));
+    FAILURES.store(u32::MAX, Ordering::SeqCst);
+    for (tenant, lost) in [("a", 1), ("new", 1), ("retries", 0)] {
+        assert_eq!((endpoint.post(tenant, "2", "{}").await.as_u16(), take_lost(&recorder)), (503, lost));
+    }
+    assert_eq!(endpoint.runs().await, ["a a/%2F1", "retries retries/%2F1"]);
+    assert!(endpoint.receiver.health().read().reasons.is_empty());
+}
+
+#[tokio::test]
+async fn sender_that_disconnects_during_a_slow_lookup_is_counted_as_lost() {
+    let recorder = DebuggingRecorder::new();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let endpoint = Endpoint::new(tenants(), true);
+    for (seconds, lost) in [(0, 0), (9, 1)] {
+        let mut response = Box::pin(endpoint.receiver.clone().oneshot(request("hangs", "hangs", "1", "{}")));
+        assert!(futures_util::FutureExt::now_or_never(&mut response).is_none());
+        endpoint.clock.advance(Duration::from_secs(seconds));
+        drop(response);
+        assert_eq!(take_lost(&recorder), lost);
+    }
+}
+
+#[tokio::test]
+async fn other_refusals_of_a_sender_that_does_not_retry_are_counted_as_lost() {
+    let recorder = DebuggingRecorder::new();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    for (refused, lost) in [(Refused::Unavailable, 1), (Refused::Events, 1), (Refused::Signature, 0)] {
+        let provider = Provider::custom("once", move |_| Err(refused)).comes_back(false);
+        let endpoint = Endpoint::new(WebhookReceiver::builder(provider, "payments"), true);
+        endpoint.store.faults().down(true);
+        assert!(!endpoint.post("a", "1", "{}").await.is_success());
+        assert_eq!(take_lost(&recorder), lost, "{refused:?}");
     }
 }
 

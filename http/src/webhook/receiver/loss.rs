@@ -1,0 +1,103 @@
+//! Avoids or counts the loss of a webhook in `accept` mode whose sender does not retry.
+//!
+//! While a tenant's secret can't be looked up, its request can't be verified. Storing it anyway would let anyone fill the
+//! store, and a cached secret may have been revoked. So the lookup is repeated while the sender waits. A request that
+//! is still unverified may be genuine, and counts as lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{ReceiverState, Sender, refusal_problem, refusals};
+use crate::names;
+use crate::problem::Problem;
+use crate::webhook::verify::{Refused, Webhook};
+
+/// The delay before the first repeated lookup. It doubles each time.
+const FIRST_DELAY: Duration = Duration::from_millis(100);
+/// No lookup starts later than this, which leaves time to store the event within GitHub's timeout of 10 s.
+const LAST_LOOKUP: Duration = Duration::from_secs(7);
+/// An earlier disconnect is no sender's timeout. If it counted, anyone could raise the alert while nothing fails.
+const MIN_SENDER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Works like [`Sender::find`], for a request that may be the only delivery of its events.
+pub(super) async fn find_sender(endpoint: &ReceiverState, webhook: &Webhook<'_>) -> Result<Sender, Problem> {
+    let may_be_lost = endpoint.accepts()
+        && endpoint.tenants.as_ref().is_some_and(|tenants| !tenants.is_known_to_retry(webhook));
+    if !may_be_lost {
+        return Sender::find(endpoint, webhook).await;
+    }
+    let (watch, mut delay) = (DisconnectWatch::new(endpoint), FIRST_DELAY);
+    let found = loop {
+        match Sender::try_find(endpoint, webhook).await {
+            Err(_) if watch.elapsed() + delay <= LAST_LOOKUP => endpoint.clock.sleep(delay).await,
+            found => break found,
+        }
+        delay *= 2;
+    };
+    watch.end();
+    found.unwrap_or_else(|not_now| {
+        let problem = Sender::lookup_problem(endpoint, &not_now);
+        report_unverified(endpoint);
+        Err(problem)
+    })
+}
+
+/// Counts a loss if it is dropped before its [`end`](Self::end), because the sender has stopped waiting.
+pub(super) struct DisconnectWatch<'a> {
+    endpoint: &'a ReceiverState,
+    began: Duration,
+    has_ended: bool,
+}
+
+impl<'a> DisconnectWatch<'a> {
+    pub(super) fn new(endpoint: &'a ReceiverState) -> Self {
+        Self { endpoint, began: endpoint.clock.monotonic(), has_ended: false }
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.endpoint.clock.monotonic().saturating_sub(self.began)
+    }
+
+    pub(super) fn end(mut self) {
+        self.has_ended = true;
+    }
+}
+
+impl Drop for DisconnectWatch<'_> {
+    fn drop(&mut self) {
+        if !self.has_ended && self.elapsed() >= MIN_SENDER_TIMEOUT {
+            report_unverified(self.endpoint);
+        }
+    }
+}
+
+/// Counts a request that could not be verified. Anyone can send one, so the log line is rate-limited.
+pub(super) fn report_unverified(endpoint: &ReceiverState) {
+    if refusals::is_warning_due(endpoint, "lost") {
+        tracing::error!(
+            endpoint = %endpoint.position,
+            "could not verify a webhook whose sender may not retry; redeliver its failed deliveries manually \
+             (logged at most once a minute)"
+        );
+    }
+    increment(endpoint, refusal_problem(Refused::Unavailable).code());
+}
+
+/// Logs and counts the refusal of a correctly signed webhook, if its sender will not redeliver it.
+pub(super) fn count<T>(
+    endpoint: &ReceiverState,
+    is_only_delivery: bool,
+    result: Result<T, Problem>,
+) -> Result<T, Problem> {
+    if let (Err(problem), true) = (&result, is_only_delivery) {
+        let code = problem.code();
+        tracing::error!(endpoint = %endpoint.position, code, "refused a webhook whose sender does not retry; redeliver it manually");
+        increment(endpoint, code);
+    }
+    result
+}
+
+fn increment(endpoint: &ReceiverState, code: &'static str) {
+    let scope = Arc::clone(endpoint.position.source());
+    metrics::counter!(names::WEBHOOKS_LOST, "scope" => scope, "answer" => code).increment(1);
+}
