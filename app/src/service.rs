@@ -194,12 +194,12 @@ impl<S: DedupStore + Clone> Service<S> {
         self
     }
 
-    /// Sets how long HTTP servers and [tasks](Self::task) keep working after the shutdown signal, so that a load
+    /// Sets how long HTTP servers, mounted routes and [tasks](Self::task) keep working after the signal, so that a load
     /// balancer can remove the process before it refuses connections. `/ready` fails and consumers stop immediately.
     ///
     /// The delay is part of the [shutdown timeout](Self::shutdown_timeout), and at most a fifth of it. Within that
-    /// limit, the default is 5 s for a service that calls `serve` and runs under Kubernetes, which is detected by
-    /// `KUBERNETES_SERVICE_HOST`. Otherwise it is zero. Set it to zero if your pod has a `preStop` sleep.
+    /// limit, the default is 5 s for a service that calls `serve` or hands out routes, and runs under Kubernetes, which
+    /// is detected by `KUBERNETES_SERVICE_HOST`. Otherwise it is zero. Set it to zero if your pod has a `preStop` sleep.
     #[doc(alias("preStop", "lame_duck"))]
     pub const fn shutdown_delay(mut self, delay: Duration) -> Self {
         self.plan.shutdown_delay = Some(delay);

@@ -30,9 +30,11 @@ impl<S: DedupStore + Clone> Service<S> {
     /// async fn serve(service: Service<SledStore>, app: axum::Router, stop: CancellationToken) -> anyhow::Result<()> {
     ///     let listener = tokio::net::TcpListener::bind("127.0.0.1:8080").await?;
     ///     let (einmal, running) = service.start().await?;
+    ///     let stopped = CancellationToken::new();
     ///     let server = axum::serve(listener, app.merge(einmal.routes()));
-    ///     let server = tokio::spawn(server.with_graceful_shutdown(stop.clone().cancelled_owned()).into_future());
+    ///     let server = tokio::spawn(server.with_graceful_shutdown(stopped.clone().cancelled_owned()).into_future());
     ///     running.run_until(stop.cancelled()).await?;
+    ///     stopped.cancel();
     ///     Ok(server.await??)
     /// }
     /// ```

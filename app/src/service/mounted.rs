@@ -14,6 +14,7 @@ use tracing::Instrument;
 
 use super::handle::ServiceHandle;
 use super::http::{drain_all, take_mounts};
+use super::runner::DrainRoutes;
 use super::wiring::Wiring;
 
 impl ServiceHandle {
@@ -23,26 +24,22 @@ impl ServiceHandle {
     /// **The layers that your router already has do not cover merged routes**, so add authentication with `Api::layer`.
     /// Each request runs on a task of its own, which has the request's extensions and span, but no task-local values.
     ///
-    /// They respond with 503 once the shutdown has begun and its [delay](crate::Service::shutdown_delay) has passed.
+    /// During a shutdown, they keep working until its [delay](crate::Service::shutdown_delay) has passed and the
+    /// consumers and tasks have stopped, or at most until the drain period ends. They then respond with 503.
     /// Only a webhook in `accept` mode whose sender never retries is still stored, for as long as the store is open.
     pub fn routes(&self) -> Router {
         self.routes.clone()
     }
 }
 
-/// Takes the routes from `wiring`, and adds the part that drains them.
-pub(super) fn hand_out(wiring: &mut Wiring) -> Router {
-    let (routes, drains) = take_mounts(Router::new(), wiring);
-    if drains.is_empty() {
-        return routes;
+/// Takes the routes from `wiring` if the application serves them. Also returns the function that drains them.
+pub(super) fn hand_out(wiring: &mut Wiring) -> (Router, Option<DrainRoutes>) {
+    if !wiring.hands_out_routes || wiring.mounts.is_empty() {
+        return (Router::new(), None);
     }
-    let (stop, timeout) = (wiring.stop_serving.clone(), wiring.drain);
-    wiring.add_part("the mounted routes".to_owned(), async move {
-        stop.cancelled().await;
-        drain_all(drains, timeout).await;
-        Ok(())
-    });
-    routes.route_layer(from_fn_with_state(Handle::current(), run_on))
+    let (routes, drains) = take_mounts(Router::new(), wiring);
+    let drain: DrainRoutes = Box::new(move |timeout| Box::pin(drain_all(drains, timeout)));
+    (routes.route_layer(from_fn_with_state(Handle::current(), run_on)), Some(drain))
 }
 
 /// Moves a request to the service's runtime. Each worker of actix-web has a runtime that ends with the worker, which

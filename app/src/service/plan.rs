@@ -128,7 +128,7 @@ impl Plan {
         let serves_http = !self.servers.is_empty();
         #[cfg(not(feature = "http"))]
         let serves_http = false;
-        let deadline = Deadline::new(self.shutdown_timeout, self.shutdown_delay, serves_http)?;
+        let deadline = Deadline::new(self.shutdown_timeout, self.shutdown_delay)?;
         // The recorder comes first, because a part registers some of its metrics when it is built.
         #[cfg(feature = "ops")]
         let (ops, recorder) = (self.ops.bind()?, self.ops.recorder());
@@ -141,15 +141,17 @@ impl Plan {
         }
         self.parts.into_iter().try_for_each(|build| build(&mut wiring))?;
         #[cfg(any(feature = "api", feature = "webhook"))]
-        let routes =
-            if wiring.hands_out_routes { super::mounted::hand_out(&mut wiring) } else { axum::Router::new() };
+        let (routes, mounted) = super::mounted::hand_out(&mut wiring);
+        #[cfg(not(any(feature = "api", feature = "webhook")))]
+        let mounted: Option<runner::DrainRoutes> = None;
+        let deadline = if serves_http || mounted.is_some() { deadline.serving_http() } else { deadline };
         #[cfg(feature = "http")]
         http::add_servers(self.servers, &mut wiring)?;
         wiring.variables.check(wiring.defaults)?;
         wiring.variables.warn_of_unused();
         let relay = build_relay(self.destinations, &mut wiring).context("the relay can't start")?;
         self.publishers.start(&wiring)?;
-        if wiring.parts.is_empty() && relay.is_none() {
+        if wiring.parts.is_empty() && mounted.is_none() && relay.is_none() {
             let problem = "has nothing to run: call `consume`, `destination`, `serve` or `task`";
             return Err(InvalidSetting::new("service", problem).into());
         }
@@ -177,6 +179,7 @@ impl Plan {
             intake: wiring.parts,
             stop_intake: wiring.stop,
             stop_serving: wiring.stop_serving,
+            mounted,
             relay,
             ops,
             deadline,

@@ -35,29 +35,29 @@ pub(super) struct Deadline {
     timeout: Duration,
     /// How long the HTTP servers continue to take requests. It shortens the steps after the drain, but not the drain.
     delay: Duration,
+    is_delay_set: bool,
 }
 
 impl Deadline {
-    pub(super) fn new(
-        timeout: Duration,
-        delay: Option<Duration>,
-        serves_http: bool,
-    ) -> Result<Self, InvalidSetting> {
+    pub(super) fn new(timeout: Duration, delay: Option<Duration>) -> Result<Self, InvalidSetting> {
         let range = Duration::from_secs(1)..=Duration::from_secs(3600);
         InvalidSetting::unless_within("shutdown_timeout", &timeout, range)?;
         let max_delay = timeout / 5;
-        let delay = match delay {
-            Some(delay) if delay > max_delay => {
-                let problem = format!(
-                    "must be at most {max_delay:?}, not {delay:?}: raise `shutdown_timeout` to five times the delay"
-                );
-                return Err(InvalidSetting::new("shutdown_delay", problem));
-            }
-            Some(delay) => delay,
-            None if serves_http && is_in_kubernetes() => KUBERNETES_DELAY.min(max_delay),
-            None => Duration::ZERO,
-        };
-        Ok(Self { timeout, delay })
+        if let Some(delay) = delay.filter(|delay| *delay > max_delay) {
+            let problem = format!(
+                "must be at most {max_delay:?}, not {delay:?}: raise `shutdown_timeout` to five times the delay"
+            );
+            return Err(InvalidSetting::new("shutdown_delay", problem));
+        }
+        Ok(Self { timeout, delay: delay.unwrap_or_default(), is_delay_set: delay.is_some() })
+    }
+
+    /// Applies the default delay of a service that has routes, on its own server or on the application's.
+    pub(super) fn serving_http(self) -> Self {
+        if self.is_delay_set || !is_in_kubernetes() {
+            return self;
+        }
+        Self { delay: KUBERNETES_DELAY.min(self.timeout / 5), ..self }
     }
 
     pub(super) fn drain(self) -> Duration {
@@ -78,12 +78,16 @@ fn is_in_kubernetes() -> bool {
     std::env::var_os("KUBERNETES_SERVICE_HOST").is_some_and(|host| !host.is_empty())
 }
 
+/// Makes the routes on the application's server refuse new requests, and waits that long for the running ones.
+pub(super) type DrainRoutes = Box<dyn FnOnce(Duration) -> BoxFuture<'static, ()> + Send>;
+
 /// The parts of a service, built but not yet started.
 pub(super) struct Parts {
     /// The parts that take in work: consumers, HTTP servers and the user's tasks.
     pub(super) intake: Vec<Part>,
     pub(super) stop_intake: CancellationToken,
     pub(super) stop_serving: CancellationToken,
+    pub(super) mounted: Option<DrainRoutes>,
     /// The relay, and the names of its destinations.
     pub(super) relay: Option<(Relay, Vec<String>)>,
     /// The server of the probes, the upkeep of the metrics, and the watch of the store. They run until the very end.
@@ -93,7 +97,7 @@ pub(super) struct Parts {
 
 impl Parts {
     pub(super) fn start(self, store: Box<dyn DedupStore>) -> Running {
-        let Self { intake, stop_intake, stop_serving, relay, ops, deadline } = self;
+        let Self { intake, stop_intake, stop_serving, mounted, relay, ops, deadline } = self;
         let stop_relay = CancellationToken::new();
         let (stop_intake, stop_serving) = (stop_intake.drop_guard(), stop_serving.drop_guard());
         let (relay, destinations) = relay.unzip();
@@ -106,7 +110,18 @@ impl Parts {
         });
         let (intake, relay, ops) = (Group::start(intake), Group::start(relay), Group::start(ops));
         tracing::info!("the service has started");
-        Running { ops, relay, intake, stop_intake, stop_serving, stop_relay, destinations, deadline, store }
+        Running {
+            ops,
+            relay,
+            intake,
+            mounted,
+            stop_intake,
+            stop_serving,
+            stop_relay,
+            destinations,
+            deadline,
+            store,
+        }
     }
 }
 
@@ -115,6 +130,7 @@ pub(super) struct Running {
     ops: Group,
     relay: Group,
     intake: Group,
+    mounted: Option<DrainRoutes>,
     // A task may have passed its token on, so these two are cancelled even if the service is dropped.
     stop_intake: DropGuard,
     stop_serving: DropGuard,
@@ -148,7 +164,8 @@ impl Running {
             stop_relay,
             stop_serving,
             stop_intake,
-            intake,
+            mut intake,
+            mounted,
             relay,
             mut ops,
         } = self;
@@ -164,7 +181,20 @@ impl Running {
             sleep(deadline.delay).await;
         }
         stop_serving.disarm().cancel();
-        for name in intake.finish(started + deadline.intake(), &mut errors).await {
+        // The application's own routes may work until this function returns, so the mounted ones close last.
+        if mounted.is_some() && errors.0.is_none() {
+            intake.wait(started + deadline.drain(), &mut errors).await;
+        }
+        let intake_deadline = started + deadline.intake();
+        let drain_mounted = async move {
+            let remaining = intake_deadline.saturating_duration_since(Instant::now());
+            if let Some(drain) = mounted {
+                // The routes measure their timeout on the service's clock, which a test may have stopped.
+                let _ = timeout_at(intake_deadline, drain(deadline.drain().min(remaining))).await;
+            }
+        };
+        let ((), interrupted) = tokio::join!(drain_mounted, intake.finish(intake_deadline, &mut errors));
+        for name in interrupted {
             errors.report(anyhow!(
                 "{name} did not stop within {:?}, and was interrupted; if it needs longer, raise `shutdown_timeout`",
                 deadline.intake()
@@ -276,11 +306,16 @@ impl Group {
         std::future::pending().await
     }
 
-    /// Waits for all parts until `deadline`. Aborts those that still run, and returns their names.
-    async fn finish(mut self, deadline: Instant, errors: &mut FirstError) -> Vec<String> {
+    /// Waits for all parts until `deadline`.
+    async fn wait(&mut self, deadline: Instant, errors: &mut FirstError) {
         while let Ok(Some(result)) = timeout_at(deadline, self.next()).await {
             result.unwrap_or_else(|error| errors.report(error));
         }
+    }
+
+    /// Waits for all parts until `deadline`. Aborts those that still run, and returns their names.
+    async fn finish(mut self, deadline: Instant, errors: &mut FirstError) -> Vec<String> {
+        self.wait(deadline, errors).await;
         self.names.into_values().collect()
     }
 }

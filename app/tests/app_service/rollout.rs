@@ -4,7 +4,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use einmal::MemoryStore;
-use einmal_app::axum::Router;
+use einmal_app::api::Api;
+use einmal_app::axum::{Router, routing};
 use einmal_app::{CancellationToken, Plain, Service};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -12,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::common::{Collect, Running, forward, get, listener, refusal, response, send};
 use crate::http::receiver;
+use crate::mounted::call;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -63,6 +65,32 @@ async fn pod_fails_readiness_but_takes_webhooks_after_the_signal() {
     drop(hold_clock);
     running.ended().await.unwrap();
     assert_eq!(sent.messages().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn mounted_routes_of_a_pod_work_after_the_signal() {
+    if !is_in_pod_or_rerun("mounted_routes_of_a_pod_work_after_the_signal") {
+        return;
+    }
+    let sent = Collect::default();
+    let api = Api::new(Router::new().route("/api", routing::post(async || "done"))).unscoped();
+    let service = Service::builder(MemoryStore::default())
+        .webhook("/wait", receiver("wait"), Plain(forward))
+        .accept_webhook("/accept", receiver("accept"), Plain(forward));
+    let (einmal, running) = service.api(api).destination("out", sent.clone()).start().await.unwrap();
+    let stopping = tokio::spawn(running.run_until(async {}));
+    tokio::time::sleep(4 * SECOND).await;
+    assert!(!einmal.health().ready);
+    for line in ["POST /wait", "POST /accept", "POST /api"] {
+        assert_eq!(call(&einmal.routes(), line, "1").await.unwrap(), 200, "{line}");
+    }
+    stopping.await.unwrap().unwrap();
+    assert_eq!(sent.messages().len(), 2);
+
+    let without_routes = Service::builder(MemoryStore::default()).task("idle", async |_| Ok(()));
+    let ((_, running), started) = (without_routes.start().await.unwrap(), Instant::now());
+    running.run_until(async {}).await.unwrap();
+    assert!(started.elapsed() < SECOND);
 }
 
 #[tokio::test(start_paused = true)]
