@@ -10,6 +10,11 @@ pub(super) const MISSING_TABLE: &str = "the table `einmal_step_results` does not
 pub(super) const CHANGED_ROLE: &str = "the step can't save its result, because its function has switched to a role \
     without access to `einmal_step_results`: end the function with `RESET ROLE`, or grant SELECT and UPDATE to that role";
 
+pub(super) const IGNORED_ERROR: &str = "the step can't commit, because its function has ignored the error of a \
+    statement, which aborts a PostgreSQL transaction: return that error, or run the statement in a nested transaction";
+pub(super) const NO_CONNECTION: &str =
+    "the pool has timed out, because it can't reach the server or all of its connections are in use";
+
 /// The server's transaction has ended, although the step's function has returned no error.
 #[derive(Debug, thiserror::Error)]
 #[error("its transaction has already ended, because its function committed, rolled back or ignored an error")]
@@ -44,8 +49,9 @@ impl Cause {
     pub(super) const CONNECTION: Self = Self::Ambiguous(
         "check whether the step breaks its connection, as with a huge statement or a long pause",
     );
-    pub(super) const ENDED_EARLY: Self =
-        Self::Ambiguous("remove any ROLLBACK from the step and its procedures, and return their errors");
+    pub(super) const ENDED_EARLY: Self = Self::Ambiguous(
+        "remove any ROLLBACK or DDL from the step and its procedures, and return their errors",
+    );
     pub(super) const POOL: Self =
         Self::Ambiguous("make the step's function use its transaction, and not the pool");
     pub(super) const STALE: Self = Self::Ambiguous("check that the step's statements match the schema");

@@ -152,7 +152,10 @@ macro_rules! implement {
 
             async fn begin(pool: Pool<DB>, dialect: Dialect, row: StepRow) -> Result<(Self, Vec<u8>), Failure> {
                 loop {
-                    let mut tx = Self::open(&pool, dialect).await?;
+                    let mut tx = Self::open(&pool, dialect).await.map_err(|error| match error {
+                        Error::PoolTimedOut => Failure::unavailable(errors::NO_CONNECTION),
+                        error => error.into(),
+                    })?;
                     let sql = dialect.lock(&row, stale::min_age(id(&pool)));
                     let locked = Locked::new(DB::run(&mut tx, &sql).await.map_err(|error| {
                         let is_missing = server_error(&error).is_some_and(|error| error.is_missing_table(dialect));
@@ -217,8 +220,11 @@ macro_rules! implement {
                 }
                 let update = dialect.update(&self.schema);
                 let updated = DB::update(&mut self, &update, row).await.map_err(|error| {
-                    let is_denied = server_error(&error).is_some_and(|error| error.code == "42501");
-                    if is_denied { Failure::retry(errors::CHANGED_ROLE) } else { error.into() }
+                    match server_error(&error).map(|error| error.code).as_deref() {
+                        Some("42501") => Failure::retry(errors::CHANGED_ROLE),
+                        Some("25P02") => Failure::retry(errors::IGNORED_ERROR),
+                        _ => error.into(),
+                    }
                 })?;
                 if updated.is_empty() && dialect == Dialect::Postgres {
                     return Err(errors::may_have_written());

@@ -34,8 +34,10 @@ fn find<E: Error + Send + Sync + 'static>(error: &mut dyn Any) -> Option<&mut E>
 fn without_values(text: &str) -> String {
     const BEFORE_NAMES: [&str; 7] = ["column", "constraint", "field", "file", "key", "table", "user"];
     let is_value = |&(at, _): &(usize, &str)| {
-        let word = text.split_at(at).0.rsplit(' ').next().unwrap_or_default();
-        !BEFORE_NAMES.iter().any(|known| known.eq_ignore_ascii_case(word))
+        let (before, quoted) = text.split_at(at);
+        let word = before.rsplit(' ').next().unwrap_or_default();
+        !quoted.starts_with(" 'max_allowed_packet'")
+            && !BEFORE_NAMES.iter().any(|known| known.eq_ignore_ascii_case(word))
     };
     let Some((at, _)) = text.match_indices(" '").find(is_value) else { return text.to_owned() };
     let (before, quoted) = text.split_at(at);

@@ -328,9 +328,13 @@ impl Operator {
     /// # Errors
     /// When the store fails.
     pub async fn decide(&self, key: &DedupKey, decision: Decision, actor: &Actor) -> Result<Decided> {
+        // A refused decision must not reset any step.
+        let refusal = if decision == Decision::Forget { refusal_to_forget(self, key).await? } else { None };
         let steps_up_to = match decision {
-            Decision::Forget | Decision::Force(_) => self.prepare_step_reset(key).await?,
-            Decision::Fail | Decision::Release => None,
+            Decision::Forget | Decision::Force(_) if refusal.is_none() => {
+                self.prepare_step_reset(key).await?
+            }
+            _ => None,
         };
         let Some(record) = self.call(self.store.get(key)).await? else {
             let had_errors = decision == Decision::Forget && self.forget_errors(key).await?;
@@ -352,7 +356,7 @@ impl Operator {
         };
         self.record(actor, decision.name(), format!("it was {}", record.phase_name()), Some(key)).await?;
         let decided = match decision {
-            Decision::Forget => match refusal_to_forget(self, key).await? {
+            Decision::Forget => match refusal {
                 Some(refusal) => refusal,
                 None => match self.call(self.store.forget(key)).await? {
                     ForgetAnswer::Forgotten => Decided::Done,

@@ -134,9 +134,9 @@ impl Operator {
                 ),
                 LostRerun::Dropped(age) => format!(
                     "The store remembers only 10,000 force and forget requests, and has dropped one that was made {} \
-                     ago. If that message has a transactional step and has not run since, the step will skip its \
-                     writes; force the message after it has completed, and deliver it again. Let the messages of \
-                     earlier requests run before you make more.",
+                     ago; `einmal audit` may still have its ID. If that message has a transactional step and has not \
+                     run since, the step will skip its writes; force the message after it has completed, and deliver \
+                     it again. Let the messages of earlier requests run before you make more.",
                     describe_age(age)
                 ),
             };

@@ -20,6 +20,9 @@ const REFUSED_WAITING: Decided = Decided::Refused(
     "its message waits in the store, and would still run; use force to reset its attempts, or use fail and forget it \
      when it has become a dead letter",
 );
+const REFUSED_LEFTOVER: Decided = Decided::Refused(
+    "it has completed, but is still in a queue; try again when a worker has removed it from there",
+);
 const REFUSED_HOLDING: Decided = Decided::Refused(
     "its dead letter holds an ordering key; redrive it, or archive it and try again when a worker has released the key",
 );
@@ -39,6 +42,7 @@ pub async fn refusal_to_forget(operator: &Operator, key: &DedupKey) -> Result<Op
         return Ok(None);
     }
     Ok(Some(match record.phase {
+        Phase::Completed(_) => REFUSED_LEFTOVER,
         Phase::Failed(_) => REFUSED_HOLDING,
         Phase::Owed(_) | Phase::InProgress { stage: Stage::DeadLetter(_), .. } => REFUSED_PENDING,
         _ if record.is_live(operator.call(operator.store.store_time()).await?) => REFUSED_CLAIMED,

@@ -338,8 +338,8 @@ impl<'a> Transaction<'a> {
         }
         content.result.ok_or_else(|| {
             self.call.park(
-                "has committed part of its writes itself, for example with TRUNCATE on MySQL: remove that statement, \
-                 undo the writes, and run `einmal forget` for this ID and redrive",
+                "has committed part of its writes itself, for example with TRUNCATE or other DDL on MySQL: remove that \
+                 statement, undo the writes, and run `einmal forget` for this ID and redrive",
             )
         })
     }

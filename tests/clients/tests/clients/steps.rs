@@ -147,6 +147,7 @@ async fn ignored_error_that_ends_the_transaction_sends_nothing(rig: &Rig) {
         assert_eq!(replica.deliver("b", &[BOOK, &rolls_back[1..]]).await, Retry);
     } else {
         assert_eq!(replica.deliver("a", &[BOOK, &format!("?{VIOLATION}")]).await, Retry);
+        assert!(replica.last_error().contains("ignored the error"), "{}", replica.last_error());
     }
     assert_eq!(replica.deliver("d", &[BOOK, "ROLLBACK"]).await, DeadLettered);
     assert_eq!((rig.pool.rows().await, replica.sent().await), (0, vec![]));
