@@ -72,7 +72,8 @@ pub(crate) const LONG_SUITE_FEATURES: &str =
 
 /// Selects a build of librdkafka without TLS, SASL and zstd. It leaves out the packages that enable `einmal-app/kafka`,
 /// which includes zstd. The other features let it share `core` with the build that has `ALL_CLIENT_FEATURES`.
-pub(crate) const WITHOUT_C_LIBRARIES: [&str; 8] = [
+pub(crate) const WITHOUT_C_LIBRARIES: [&str; 10] = [
+    "--exclude=einmal-cli",
     "--exclude=einmal-examples",
     "--exclude=example-*",
     "--exclude=einmal-orders",
@@ -81,6 +82,7 @@ pub(crate) const WITHOUT_C_LIBRARIES: [&str; 8] = [
     "--exclude=einmal-tests",
     "--features=einmal-postgres/tls,einmal-postgres/sqlx-0_8,einmal-postgres/sqlx-0_9,einmal-kafka/schema-registry",
     "--features=einmal-client-tests/sqlx-0_9,einmal-app/actix-web",
+    "--features=einmal/time,einmal-app/amqp-tls,einmal-app/mqtt-tls,einmal-app/admin",
 ];
 
 /// The variable through which cargo runs `xtask/rustc.sh`. Changing it does not make cargo rebuild anything, so other
