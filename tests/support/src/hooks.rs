@@ -43,6 +43,8 @@ macro_rules! forward {
         }
     )*};
 }
+#[cfg(feature = "app")]
+pub(crate) use forward;
 
 /// Replaces methods of [`DedupStore`]. Implement it with `#[async_trait]`.
 ///

@@ -16,6 +16,7 @@
     reason = "this is test code, which reports a fault by panicking"
 )]
 
+pub mod clock;
 #[cfg(feature = "database")]
 pub mod database;
 pub mod example;
@@ -26,6 +27,8 @@ pub mod handlers;
 pub mod hooks;
 #[cfg(feature = "http")]
 pub mod http;
+#[cfg(feature = "app")]
+pub mod ledger;
 pub mod logs;
 #[cfg(feature = "redis")]
 pub mod redis;

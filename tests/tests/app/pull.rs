@@ -1,7 +1,7 @@
 //! A service on NATS and on SQS: handler styles, stores, probes, flow control and redrives.
 
 mod readme;
-mod servers;
+pub(crate) mod servers;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -7,17 +7,8 @@ use einmal::{Delivery, Position};
 use einmal_testkit::MemoryDeadLetters;
 use serde_json::json;
 
-use super::deployment::Handling::{Postpone, Reject, Succeed};
+use super::application::Handling::{Postpone, Reject, Succeed};
 use super::deployment::{Deployment, SECOND, ada};
-
-pub(super) async fn redrive_runs_a_dead_letter_once(shop: &mut Deployment) {
-    shop.send(Reject, "1", "apple").await;
-    assert!(shop.operator.history(&shop.key("1")).await.unwrap().redrivable.is_some());
-    assert_eq!(shop.redrive(None).await, [1, 0, 0]);
-    shop.send(Succeed, "1", "apple").await;
-    assert_eq!(shop.effects(), ["apple"]);
-    assert!(shop.dead_letters().await.is_empty());
-}
 
 /// Sends a pear twice under the `wrong` ID setting, and redrives it before and after the fix.
 async fn fix_id_setting(shop: &mut Deployment, wrong: &'static str, dead_letters: u32) {

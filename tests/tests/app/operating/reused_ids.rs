@@ -4,7 +4,7 @@ use einmal::operator::{Collected, Decided, Decision, Filter, Reading, Redrivabil
 use einmal::{Delivery, Position};
 use serde_json::json;
 
-use super::deployment::Handling::{self, Postpone, Reject, Succeed};
+use super::application::Handling::{self, Postpone, Reject, Succeed};
 use super::deployment::{Deployment, SECOND, ada};
 
 /// Dead-letters an apple, and then sends `item` under its ID.

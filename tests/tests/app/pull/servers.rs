@@ -11,7 +11,7 @@ use einmal_services::{Service, address_or_skip, nats, sqs};
 use crate::brokers::unique_name;
 use crate::common::TIMEOUT;
 
-pub(super) trait Broker: Sized {
+pub(crate) trait Broker: Sized {
     type Source: Source;
     const RETENTION_DAYS: u64;
     /// The suffix of a queue that retains the order of its messages.
@@ -40,7 +40,7 @@ pub(super) trait Broker: Sized {
     }
 }
 
-pub(super) struct NatsServer(nats::Server, jetstream::Context);
+pub(crate) struct NatsServer(nats::Server, jetstream::Context);
 
 impl Broker for NatsServer {
     type Source = NatsStream;
@@ -83,7 +83,7 @@ impl Broker for NatsServer {
     }
 }
 
-pub(super) struct ElasticMq(String);
+pub(crate) struct ElasticMq(String);
 
 impl Broker for ElasticMq {
     type Source = SqsQueue;
