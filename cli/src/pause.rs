@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use anyhow::Result;
+use einmal::__private::{EndpointReport, ignoring_pause};
 use einmal::Scope;
-use einmal::operator::{EndpointReport, Pause, Report};
+use einmal::operator::{Pause, Report};
 use serde_json::json;
 
 use crate::args::GlobalArgs;
@@ -102,7 +103,7 @@ impl RunningParts {
         let Some(status) = stats::workers(store).await.status else { return Self::default() };
         let describe =
             |EndpointReport { kind, host, pid, .. }: &EndpointReport| format!("the {kind} in {host}:{pid}");
-        let endpoints: BTreeSet<_> = status.ignoring_pause(scope).map(describe).collect();
+        let endpoints: BTreeSet<_> = ignoring_pause(&status, scope).map(describe).collect();
         Self { endpoints: Vec::from_iter(endpoints), reports: status.reports }
     }
 

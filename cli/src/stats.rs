@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use console::{Term, truncate_str};
+use einmal::__private::{EndpointReport, endpoints_of, ignoring_pause};
 use einmal::Timestamp;
-use einmal::operator::{EndpointReport, Overview, Pause, Projection, Queue, Redrive, Report, WorkerStatus};
+use einmal::operator::{Overview, Pause, Projection, Queue, Redrive, Report, WorkerStatus};
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
@@ -67,7 +68,7 @@ pub(crate) async fn workers(store: &Store) -> Workers {
         Ok(status) => Workers {
             reports: Some(status.reports.clone()),
             error: (!status.is_live).then(|| NOT_LIVE.to_owned()),
-            endpoints: status.endpoints.clone(),
+            endpoints: endpoints_of(&status).to_vec(),
             status: Some(status),
         },
         Err(error) => unavailable(&text::error_chain(&error.into())),
@@ -208,7 +209,7 @@ fn worker_table(reports: &[Report], pauses: &[Pause]) -> Table<12> {
 }
 
 fn endpoint_table(status: &WorkerStatus, pauses: &[Pause]) -> Table<7> {
-    let ignoring: Vec<_> = pauses.iter().flat_map(|pause| status.ignoring_pause(&pause.scope)).collect();
+    let ignoring: Vec<_> = pauses.iter().flat_map(|pause| ignoring_pause(status, &pause.scope)).collect();
     let cells = |endpoint: &EndpointReport| {
         let state = match endpoint {
             _ if ignoring.contains(&endpoint) => "running: can't be paused",
@@ -227,7 +228,7 @@ fn endpoint_table(status: &WorkerStatus, pauses: &[Pause]) -> Table<7> {
         ]
     };
     let headings = ["SCOPE", "ENDPOINT", "PROCESS", "STATE", "SUCCEEDED", "FAILED", "HEALTH ISSUES"];
-    Table::new(headings, status.endpoints.iter().map(cells))
+    Table::new(headings, endpoints_of(status).iter().map(cells))
 }
 
 pub(crate) async fn stats(global: &GlobalArgs) -> Result<Exit> {

@@ -153,7 +153,7 @@ pub mod __private {
     pub use crate::message::format::event::with_union_branches;
     pub use crate::message::identify::{has_envelope, with_id_choices};
     pub use crate::message::origin::{with_path_prefix, with_topic_filters};
-    pub use crate::operator::endpoints::{monitor_routes, monitor_webhook};
+    pub use crate::operator::endpoints::{endpoints_of, ignoring_pause, monitor_routes, monitor_webhook};
     pub use crate::operator::queues::release::{count_held_keys, release_held};
     pub use crate::operator::queues::retire::dead_letter_stranded;
     pub use crate::operator::queues::stranded::{check_stored_messages, stranded_remedy};
@@ -161,7 +161,7 @@ pub mod __private {
     pub use crate::operator::waiting_ids::{refusal_to_forget, retention_of_force};
     pub use crate::settings::{clock_of, ignore_ordering_key, warn_if_offsets_are_needed};
     pub use crate::store::local::closing::StoreUsers;
-    pub use crate::store::local::endpoints::Endpoint;
+    pub use crate::store::local::endpoints::{Endpoint, EndpointReport};
     pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};
     pub use crate::worker::builder::{build_worker, orders_by_key};

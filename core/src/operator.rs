@@ -76,7 +76,6 @@ use crate::store::DedupStore;
 use crate::store::queue::QueueStore;
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 
-pub use crate::store::local::endpoints::EndpointReport;
 pub use crate::store::local::projection::Projection;
 pub use audit::{Actor, AuditEntry};
 pub use collect::{Collected, Reading};

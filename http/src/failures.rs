@@ -1,6 +1,6 @@
 //! Records the results of a layer's handlers, from which its health follows.
 //!
-//! Invariant: A request without a caller and a key, or with a 4xx response, neither raises nor clears a health issue.
+//! Invariant: A request without a caller and a key, or with a 3xx or 4xx response, is neither a failure nor a success.
 //! Tested by `unauthenticated_requests_neither_raise_nor_clear_an_issue`.
 
 use std::any::Any;
@@ -27,8 +27,11 @@ impl Route {
             let cause = extensions.get::<FailureCause>().map(|FailureCause(cause)| cause.clone());
             let cause = cause.unwrap_or_else(|| format!("the handler responded with {status}"));
             self.endpoint.record_failure(key, &cause);
-        } else if !status.is_client_error() {
+        } else if status.is_success() {
             self.endpoint.record_success(key);
+        } else if status.is_redirection() {
+            // A redirect may be a form's success or lead to a login page, so it says nothing about other requests.
+            self.endpoint.resolve(key);
         }
     }
 }

@@ -59,7 +59,8 @@ impl IdempotencyLayer {
     }
 
     /// Returns the layer's health, which is degraded while handlers keep panicking or responding with 5xx. It never
-    /// fails readiness. Requests without a key or a caller, and 4xx responses, have no effect on it.
+    /// fails readiness. Requests without a key or a caller, and 4xx responses, have no effect on it. A redirect only
+    /// resolves the earlier failures of its own key.
     #[must_use]
     pub fn health(&self) -> &HealthCell {
         self.0.endpoint.health()

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use einmal::__private::{endpoints_of, ignoring_pause};
 use einmal::operator::Operator;
 use einmal::store::queue::{ListKind, QueueName};
 use einmal::{Clock, Context, DedupStore, Failure, MemoryConfig, MemoryStore};
@@ -48,6 +49,11 @@ impl Endpoints {
         let route = routing::post(async move |headers: HeaderMap| -> api::Result {
             match headers["idempotency-key"].to_str()? {
                 id if id.starts_with("stranger") => Err(api::Error::respond(StatusCode::UNAUTHORIZED)),
+                id if id.starts_with("guest") => Err(api::Error::respond(StatusCode::SEE_OTHER)),
+                id if id.ends_with("form-0") => {
+                    work(id)?;
+                    Err(api::Error::respond(StatusCode::SEE_OTHER))
+                }
                 id => Ok(work(id)?),
             }
         });
@@ -129,12 +135,24 @@ async fn share_of_failures_decides_between_noise_and_an_issue() {
 
 #[tokio::test(start_paused = true)]
 async fn unauthenticated_requests_neither_raise_nor_clear_an_issue() {
+    for kind in ["stranger", "guest"] {
+        let endpoints = Endpoints::start().await;
+        endpoints.send("POST /api", kind, 0..20).await;
+        assert_eq!(endpoints.issues(), "", "{kind}");
+        endpoints.send("POST /api", "bank", 0..5).await;
+        endpoints.send("POST /api", kind, 20..620).await;
+        assert!(endpoints.issues().contains("the bank"), "{kind}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn redirect_resolves_the_failures_of_its_own_request() {
     let endpoints = Endpoints::start().await;
-    endpoints.send("POST /api", "stranger", 0..20).await;
-    assert_eq!(endpoints.issues(), "");
-    endpoints.send("POST /api", "bank", 0..5).await;
-    endpoints.send("POST /api", "stranger", 0..600).await;
+    endpoints.send("POST /api", "bank-form", [0; 3]).await;
     assert!(endpoints.issues().contains("the bank"));
+    endpoints.is_fixed.store(true, Ordering::SeqCst);
+    assert_eq!(call(&endpoints.einmal.routes(), "POST /api", "bank-form-0").await.unwrap(), 303);
+    assert_eq!(endpoints.issues(), "");
 }
 
 #[tokio::test(start_paused = true)]
@@ -150,9 +168,10 @@ async fn endpoints_are_stored_only_while_an_operator_watches_and_never_as_worker
     let operator = Operator::new(endpoints.store.clone()).with_clock(Arc::clone(&endpoints.clock));
     let status = operator.worker_status().await.unwrap();
     assert_eq!(Vec::from_iter(status.reports.iter().map(|report| report.scope.as_str())), ["http:long"]);
-    let shown = status.endpoints.iter().map(|one| (one.scope.as_str(), one.obeys_pause, one.failed_attempts));
+    let shown =
+        endpoints_of(&status).iter().map(|one| (one.scope.as_str(), one.obeys_pause, one.failed_attempts));
     assert!(shown.eq([("http:", false, 0), ("http:long", true, 0), ("webhook:test/wait", false, 30)]));
-    assert_eq!(status.ignoring_pause(&status.reports[0].scope).count(), 0);
+    assert_eq!(ignoring_pause(&status, &status.reports[0].scope).count(), 0);
     sleep(20 * SECOND).await;
     assert_eq!(rows().await, 1);
     sleep(20 * SECOND).await;

@@ -45,17 +45,24 @@ fn register(flow: &Flow, scope: Scope, kind: &str, obeys_pause: bool) -> Arc<End
     Endpoint::register(identity, store, health, |error| Pattern::new(error).group)
 }
 
-impl WorkerStatus {
-    /// Returns the endpoints that keep running the handlers of `scope` while it is [paused](Operator::pause).
-    pub fn ignoring_pause<'a>(&'a self, scope: &'a Scope) -> impl Iterator<Item = &'a EndpointReport> {
-        // The queue of long-running operations has the same prefix as the callers of routes.
-        let may_be_caller = self.reports.iter().all(|report| report.scope != *scope);
-        self.endpoints.iter().filter(move |endpoint| {
-            let name = endpoint.scope.as_str();
-            let is_caller = may_be_caller && name.ends_with(':') && scope.as_str().starts_with(name);
-            !endpoint.obeys_pause && (endpoint.scope == *scope || is_caller)
-        })
-    }
+/// Returns the webhooks in `wait` mode and the HTTP routes, sorted by scope.
+#[must_use]
+pub fn endpoints_of(status: &WorkerStatus) -> &[EndpointReport] {
+    &status.endpoints
+}
+
+/// Returns the endpoints that keep running the handlers of `scope` while it is [paused](Operator::pause).
+pub fn ignoring_pause<'a>(
+    status: &'a WorkerStatus,
+    scope: &'a Scope,
+) -> impl Iterator<Item = &'a EndpointReport> {
+    // The queue of long-running operations has the same prefix as the callers of routes.
+    let may_be_caller = status.reports.iter().all(|report| report.scope != *scope);
+    status.endpoints.iter().filter(move |endpoint| {
+        let name = endpoint.scope.as_str();
+        let is_caller = may_be_caller && name.ends_with(':') && scope.as_str().starts_with(name);
+        !endpoint.obeys_pause && (endpoint.scope == *scope || is_caller)
+    })
 }
 
 impl Operator {

@@ -10,12 +10,13 @@ use serde::{Deserialize, Serialize};
 use super::erase::Redaction;
 use super::history::Increment;
 use super::queues::waits::Reason;
-use super::{EndpointReport, Obstacle, Operator, Result, RetryCounts};
+use super::{Obstacle, Operator, Result, RetryCounts};
 use crate::claim::Token;
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::Scope;
 use crate::mode::Mode;
+use crate::store::local::endpoints::EndpointReport;
 use crate::store::queue::Counts;
 pub(super) use crate::store::system_tables::MAX_REPORT_AGE;
 use crate::store::system_tables::{REQUEST_LIFETIME, Row, Table, WATCHERS, find};
@@ -127,7 +128,8 @@ pub struct WorkerStatus {
     pub is_live: bool,
     /// The webhooks in `wait` mode and the HTTP routes, sorted by scope. They are missing unless the status is live.
     /// Outside a `Service`, they report only once their process has used the store.
-    pub endpoints: Vec<EndpointReport>,
+    #[serde(skip)]
+    pub(super) endpoints: Vec<EndpointReport>,
 }
 
 /// Returns the last report of each worker, unless it has reached `max_age`.
@@ -211,7 +213,7 @@ impl Operator {
         Ok(self.worker_status().await?.reports)
     }
 
-    /// Works like [`workers`](Self::workers), and also returns the HTTP endpoints, and whether the list is complete.
+    /// Works like [`workers`](Self::workers), and also returns whether the list is complete.
     ///
     /// # Errors
     /// When the store can't be read.

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use einmal::__private::{EndpointReport, endpoints_of, ignoring_pause};
 use einmal::Scope;
-use einmal::operator::{EndpointReport, Pause, WorkerStatus};
+use einmal::operator::{Pause, WorkerStatus};
 use maud::{Markup, html};
 
 use crate::components::{badge, cell, table};
@@ -12,7 +13,7 @@ use crate::text::{long_text, number, short_text};
 /// Names the parts of `scope` that ignore a pause, if it has any.
 pub(crate) fn still_running(status: &WorkerStatus, scope: &Scope) -> Option<Markup> {
     let has_old_worker = status.reports.iter().any(|report| report.scope == *scope && !report.obeys_pause);
-    let kinds = status.ignoring_pause(scope).map(|endpoint| endpoint.kind.as_str());
+    let kinds = ignoring_pause(status, scope).map(|endpoint| endpoint.kind.as_str());
     let kinds: BTreeSet<_> = kinds.chain(has_old_worker.then_some("outdated workers")).collect();
     let kinds = Vec::from_iter(kinds).join(" and its ");
     let text = format!("Handlers keep running in its {kinds}, which can't be paused.");
@@ -20,7 +21,7 @@ pub(crate) fn still_running(status: &WorkerStatus, scope: &Scope) -> Option<Mark
 }
 
 pub(super) fn render(status: &WorkerStatus, pauses: &[Pause]) -> Markup {
-    let ignoring: Vec<_> = pauses.iter().flat_map(|pause| status.ignoring_pause(&pause.scope)).collect();
+    let ignoring: Vec<_> = pauses.iter().flat_map(|pause| ignoring_pause(status, &pause.scope)).collect();
     let row = |endpoint: &EndpointReport| {
         let (tone, state) = match endpoint {
             _ if ignoring.contains(&endpoint) => ("bad", "running: can't be paused"),
@@ -39,10 +40,10 @@ pub(super) fn render(status: &WorkerStatus, pauses: &[Pause]) -> Markup {
         ]
     };
     html! {
-        @if !status.endpoints.is_empty() {
+        @if !endpoints_of(status).is_empty() {
             section.card #endpoints {
                 h2 { "HTTP endpoints" }
-                (table(["Scope", "State", "#Succeeded", "#Failed"], status.endpoints.iter().map(row), ""))
+                (table(["Scope", "State", "#Succeeded", "#Failed"], endpoints_of(status).iter().map(row), ""))
             }
         }
     }

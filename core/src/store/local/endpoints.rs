@@ -100,6 +100,11 @@ impl Endpoint {
     /// Records a successful run, which resolves the earlier failures of `key`.
     pub fn record_success(&self, key: &DedupKey) {
         self.done.fetch_add(1, Ordering::Relaxed);
+        self.resolve(key);
+    }
+
+    /// Forgets the earlier failures of `key`, without counting a success.
+    pub fn resolve(&self, key: &DedupKey) {
         if self.has_failures.load(Ordering::Relaxed) {
             let mut failures = lock(&self.failures);
             if failures.resolve(key) {
