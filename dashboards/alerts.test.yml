@@ -57,6 +57,22 @@ tests:
           - {labels: '{alertname="EinmalWebhooksLost", severity="critical", scope="github"}', value: 1}
       - {expr: *firing, eval_time: 80m, exp_samples: []}
 
+  - name: webhooks that could not be verified only warn
+    interval: 1m
+    input_series:
+      - {series: 'einmal_http_webhooks_lost_total{scope="shops", answer="not-checked"}', values: _x5 1x54 2x20}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="EinmalWebhooksNotChecked", severity="warning", scope="shops", answer="not-checked"}', value: 1}
+      - {expr: *firing, eval_time: 22m, exp_samples: []}
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - {labels: '{alertname="EinmalWebhooksNotChecked", severity="warning", scope="shops", answer="not-checked"}', value: 1}
+
   - name: a wrong webhook secret fires, and unsigned requests or forgeries among real webhooks do not
     interval: 1m
     input_series:

@@ -142,11 +142,22 @@ groups:
 
       - alert: EinmalWebhooksLost
         expr: >-
-          increase(einmal_http_webhooks_lost_total[15m]) > 0
-          or (einmal_http_webhooks_lost_total unless last_over_time(einmal_http_webhooks_lost_total[1d] offset 15m))
+          increase(einmal_http_webhooks_lost_total{answer!="not-checked"}[15m]) > 0
+          or (einmal_http_webhooks_lost_total{answer!="not-checked"}
+          unless last_over_time(einmal_http_webhooks_lost_total[1d] offset 15m))
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.scope }} refused webhooks ({{ $labels.answer }}) whose sender does not retry. Fix the cause, then redeliver them at the sender."
+
+      # Only a warning, because these requests may be forged.
+      - alert: EinmalWebhooksNotChecked
+        expr: >-
+          increase(einmal_http_webhooks_lost_total{answer="not-checked"}[15m]) > 0
+          or (einmal_http_webhooks_lost_total{answer="not-checked"}
+          unless last_over_time(einmal_http_webhooks_lost_total[1d] offset 15m))
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.scope }} could not verify webhooks whose sender may not retry. Fix the tenant lookup or the verification, then redeliver them at the sender."
 
       # Only a warning, because anyone can send a wrong signature to an idle endpoint.
       - alert: EinmalWebhooksRefused

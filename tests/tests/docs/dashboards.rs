@@ -17,7 +17,7 @@ type ExportedSeries = BTreeMap<String, BTreeSet<String>>;
 
 /// The places where the source code lists the values of a label. The columns are the metric, the label, the file, the
 /// text before the list, and the text after the list.
-const VALUES: [[&str; 5]; 6] = [
+const VALUES: [[&str; 5]; 7] = [
     ["einmal_stored", "reason", "core/src/operator/queues/waits.rs", "const LABELS", "\n    ];"],
     [
         "einmal_stored_oldest_seconds",
@@ -34,6 +34,13 @@ const VALUES: [[&str; 5]; 6] = [
         "http/src/webhook/receiver/refusals.rs",
         "const fn reason",
         "\n    }",
+    ],
+    [
+        "einmal_http_webhooks_lost_total",
+        "answer",
+        "http/src/webhook/receiver.rs",
+        "fn refusal_problem",
+        "\n}",
     ],
     ["einmal_amqp_acks_total", "result", "amqp/src/client/channel.rs", "names::ACKS", "\n    }"],
 ];

@@ -3,6 +3,9 @@
 //! While a tenant's secret can't be looked up, its request can't be verified. Storing it anyway would let anyone fill the
 //! store, and a cached secret may have been revoked. So the lookup is repeated while the sender waits. A request that
 //! is still unverified may be genuine, and counts as lost.
+//!
+//! Invariant: Only a bounded number of unverified requests repeat their lookup at a time.
+//! Tested by `only_a_few_requests_repeat_their_lookup_and_the_drain_waits_for_them`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,22 +24,28 @@ const MIN_SENDER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Works like [`Sender::find`], for a request that may be the only delivery of its events.
 pub(super) async fn find_sender(endpoint: &ReceiverState, webhook: &Webhook<'_>) -> Result<Sender, Problem> {
-    let may_be_lost = endpoint.accepts()
-        && endpoint.tenants.as_ref().is_some_and(|tenants| !tenants.is_known_to_retry(webhook));
-    if !may_be_lost {
+    let tenants = endpoint.tenants.as_ref();
+    let Some(tenants) = tenants.filter(|tenants| endpoint.accepts() && !tenants.is_known_to_retry(webhook))
+    else {
         return Sender::find(endpoint, webhook).await;
-    }
-    let (watch, mut delay) = (DisconnectWatch::new(endpoint), FIRST_DELAY);
+    };
+    let (watch, mut delay, mut guards) = (DisconnectWatch::new(endpoint), FIRST_DELAY, None);
     let found = loop {
-        match Sender::try_find(endpoint, webhook).await {
-            Err(_) if watch.elapsed() + delay <= LAST_LOOKUP => endpoint.clock.sleep(delay).await,
-            found => break found,
+        let found = Sender::try_find(endpoint, webhook).await;
+        let is_temporary = found.as_ref().is_err_and(|error| !error.is_permanent);
+        if !is_temporary || watch.elapsed() + delay > LAST_LOOKUP {
+            break found;
         }
+        guards = guards.or_else(|| Some((tenants.repeating.try_acquire().ok()?, endpoint.tasks.enter()?)));
+        if guards.is_none() {
+            break found;
+        }
+        endpoint.clock.sleep(delay).await;
         delay *= 2;
     };
     watch.end();
-    found.unwrap_or_else(|not_now| {
-        let problem = Sender::lookup_problem(endpoint, &not_now);
+    found.unwrap_or_else(|error| {
+        let problem = Sender::lookup_problem(endpoint, &error.cause);
         report_unverified(endpoint);
         Err(problem)
     })

@@ -48,7 +48,9 @@ async fn find_tenant_id(
         .last()
         .map(|name| String::from_utf8_lossy(name).into_owned());
     let Some(name) = name else { return Ok(None) };
-    let Some(sender) = tenants.look_up(name, clock).await? else { return Ok(None) };
+    let Some(sender) = tenants.look_up(name, clock).await.map_err(|error| error.cause)? else {
+        return Ok(None);
+    };
     let id = find_id(&sender.provider, clock, &delivery).await?;
     Ok(sender.tenant_id(&id.map(EventId).into_iter().fold(delivery, Delivery::with_original)))
 }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use einmal::{Clock, Delivery, ErrorChain, Header, MessageId, NotNow};
 use futures_util::future::BoxFuture;
 use http::HeaderMap;
+use tokio::sync::Semaphore;
 
 use super::{
     EventId, ReceiverState, WebhookReceiver, WebhookReceiverBuilder, forwarded_headers, id_sources,
@@ -29,6 +30,8 @@ pub const TENANT_HEADER: &str = "webhook-tenant";
 
 /// The number of tenants for which a receiver remembers that their sender retries.
 const MAX_RETRYING: usize = 10_000;
+/// The number of requests that may repeat their lookup at a time. Anyone can send them, and each holds its body.
+const MAX_REPEATING: usize = 16;
 
 type NameFn = dyn Fn(&Webhook<'_>) -> Option<String> + Send + Sync;
 type LookupResult = Result<Option<Provider>, Box<dyn Error + Send + Sync>>;
@@ -60,7 +63,8 @@ impl WebhookReceiver {
     ///
     /// In `accept` mode, a failed lookup is repeated for up to 7 s, and the request then counts as
     /// [lost](crate::names::WEBHOOKS_LOST). Neither happens if an earlier lookup has shown that the tenant's sender
-    /// retries. Return `None` for a malformed name, because an error would let anyone raise that count.
+    /// retries. At most 16 requests repeat their lookup at a time, and none starts to during a drain. The others count
+    /// as lost immediately. Return `None` for a malformed name, because an error would let anyone raise that count.
     ///
     /// The scope is `webhook:tenants/<endpoint>`, and event IDs and ordering keys start with `<tenant>/`. The name is
     /// therefore stored and logged, and the lookup should accept only one spelling of it.
@@ -78,7 +82,9 @@ impl WebhookReceiver {
         Fut: Future<Output = Result<Option<Provider>, Box<dyn Error + Send + Sync>>> + Send + 'static,
     {
         let lookup: Box<LookupFn> = Box::new(move |name| Box::pin(provider(name)));
-        Tenants { name: Box::new(tenant), lookup, retrying: Mutex::default() }.into_builder(endpoint.into())
+        let repeating = Semaphore::new(MAX_REPEATING);
+        Tenants { name: Box::new(tenant), lookup, retrying: Mutex::default(), repeating }
+            .into_builder(endpoint.into())
     }
 }
 
@@ -87,6 +93,14 @@ pub(super) struct Tenants {
     lookup: Box<LookupFn>,
     /// The tenants whose sender retries, according to their last lookup.
     retrying: Mutex<HashSet<String>>,
+    /// Separate from the receiver's limit, so that unverified requests can't displace verified ones.
+    pub(super) repeating: Semaphore,
+}
+
+pub(super) struct LookupError {
+    pub(super) cause: NotNow,
+    /// Whether another lookup would fail in the same way.
+    pub(super) is_permanent: bool,
 }
 
 impl fmt::Debug for Tenants {
@@ -122,16 +136,24 @@ impl Tenants {
     }
 
     /// Returns `None` for an unknown tenant.
-    pub(super) async fn look_up(&self, name: String, clock: &dyn Clock) -> Result<Option<Sender>, NotNow> {
-        let failed =
-            |cause: String| NotNow::new(format!("the lookup of the tenant {name:?} failed: {cause}"));
+    pub(super) async fn look_up(
+        &self,
+        name: String,
+        clock: &dyn Clock,
+    ) -> Result<Option<Sender>, LookupError> {
+        let failed = |cause: String| LookupError {
+            cause: NotNow::new(format!("the lookup of the tenant {name:?} failed: {cause}")),
+            is_permanent: false,
+        };
         let found = with_timeout(clock, CHECK_TIMEOUT, (self.lookup)(name.clone()))
             .await
             .ok_or_else(|| failed(format!("no response within {CHECK_TIMEOUT:?}")))?
             .map_err(|error| failed(ErrorChain::new(&*error).to_string()))?;
         self.remember(&name, found.as_ref().is_some_and(|provider| provider.comes_back));
         let Some(provider) = found else { return Ok(None) };
-        provider.check_settings().map_err(|error| failed(error.to_string()))?;
+        provider
+            .check_settings()
+            .map_err(|error| LookupError { is_permanent: true, ..failed(error.to_string()) })?;
         Ok(Some(Sender { provider: Arc::new(provider), tenant: Some(name) }))
     }
 }
@@ -147,7 +169,7 @@ impl Sender {
     /// Returns whom `webhook` claims to be from. It has yet to be verified.
     pub(super) async fn find(endpoint: &ReceiverState, webhook: &Webhook<'_>) -> Result<Self, Problem> {
         let found = Self::try_find(endpoint, webhook).await;
-        found.unwrap_or_else(|not_now| Err(Self::lookup_problem(endpoint, &not_now)))
+        found.unwrap_or_else(|error| Err(Self::lookup_problem(endpoint, &error.cause)))
     }
 
     /// Reports a failed lookup, and returns the problem for the sender.
@@ -160,7 +182,7 @@ impl Sender {
     pub(super) async fn try_find(
         endpoint: &ReceiverState,
         webhook: &Webhook<'_>,
-    ) -> Result<Result<Self, Problem>, NotNow> {
+    ) -> Result<Result<Self, Problem>, LookupError> {
         let Some(tenants) = &endpoint.tenants else {
             return Ok(Ok(Self { provider: Arc::clone(&endpoint.provider), tenant: None }));
         };

@@ -180,6 +180,37 @@ async fn failed_lookup_is_repeated_and_then_counted_as_lost_unless_the_sender_re
 }
 
 #[tokio::test]
+async fn only_a_few_requests_repeat_their_lookup_and_the_drain_waits_for_them() {
+    let recorder = DebuggingRecorder::new();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let endpoint = Endpoint::new(tenants(), true);
+    // The second round shows that the permits are returned.
+    for is_last in [false, true] {
+        let send = |_| Box::pin(endpoint.receiver.clone().oneshot(request("down", "a stranger", "1", "{}")));
+        let mut responses: Vec<_> = (0..20).map(send).collect();
+        let refused = responses.iter_mut().filter_map(futures_util::FutureExt::now_or_never);
+        assert_eq!(Vec::from_iter(refused.map(|response| response.unwrap().status().as_u16())), [503; 4]);
+        assert_eq!(take_lost(&recorder), 4);
+        if is_last {
+            assert_eq!(drive(&endpoint.clock, endpoint.receiver.drain(Duration::from_secs(1))).await, 16);
+        }
+    }
+}
+
+#[tokio::test]
+async fn lookup_that_returns_an_invalid_provider_is_not_repeated() {
+    let recorder = DebuggingRecorder::new();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let invalid =
+        |_| async { Ok(Some(Provider::custom("a/b", |_| Err(Refused::Signature)).comes_back(false))) };
+    let endpoint =
+        Endpoint::new(WebhookReceiver::per_tenant("shops", |_| Some("a".to_owned()), invalid), true);
+    let response = endpoint.receiver.clone().oneshot(request("a", "a", "1", "{}"));
+    let response = futures_util::FutureExt::now_or_never(response).unwrap().unwrap();
+    assert_eq!((response.status().as_u16(), take_lost(&recorder)), (503, 1));
+}
+
+#[tokio::test]
 async fn sender_that_disconnects_during_a_slow_lookup_is_counted_as_lost() {
     let recorder = DebuggingRecorder::new();
     let _recording = metrics::set_default_local_recorder(&recorder);
