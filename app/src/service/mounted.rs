@@ -25,7 +25,8 @@ impl ServiceHandle {
     /// Each request runs on a task of its own, which has the request's extensions and span, but no task-local values.
     ///
     /// During a shutdown, they keep working until its [delay](crate::Service::shutdown_delay) has passed and the
-    /// consumers and tasks have stopped, or at most until the drain period ends. They then respond with 503.
+    /// consumers and tasks have stopped. They then respond with 503, and do so earlier if a new request would get less
+    /// than half of the drain period.
     /// Only a webhook in `accept` mode whose sender never retries is still stored, for as long as the store is open.
     pub fn routes(&self) -> Router {
         self.routes.clone()

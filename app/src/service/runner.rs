@@ -64,6 +64,11 @@ impl Deadline {
         self.timeout * 60 / 100
     }
 
+    /// When mounted routes refuse new requests at the latest, which leaves their last request half of the drain period.
+    fn mounted(self) -> Duration {
+        self.intake().saturating_sub(self.drain() / 2)
+    }
+
     fn intake(self) -> Duration {
         self.timeout * 80 / 100 + self.delay * 2 / 5
     }
@@ -183,14 +188,16 @@ impl Running {
         stop_serving.disarm().cancel();
         // The application's own routes may work until this function returns, so the mounted ones close last.
         if mounted.is_some() && errors.0.is_none() {
-            intake.wait(started + deadline.drain(), &mut errors).await;
+            intake.wait(started + deadline.mounted(), &mut errors).await;
         }
         let intake_deadline = started + deadline.intake();
         let drain_mounted = async move {
-            let remaining = intake_deadline.saturating_duration_since(Instant::now());
-            if let Some(drain) = mounted {
-                // The routes measure their timeout on the service's clock, which a test may have stopped.
-                let _ = timeout_at(intake_deadline, drain(deadline.drain().min(remaining))).await;
+            let Some(drain) = mounted else { return };
+            // The routes' own timeout ends first, because its warning has the number of handlers.
+            let remaining = intake_deadline.saturating_duration_since(Instant::now() + POLL_INTERVAL);
+            // They measure it on the service's clock, which a test may have stopped.
+            if timeout_at(intake_deadline, drain(deadline.drain().min(remaining))).await.is_err() {
+                tracing::warn!("the drain period has ended, and some HTTP handlers are still running");
             }
         };
         let ((), interrupted) = tokio::join!(drain_mounted, intake.finish(intake_deadline, &mut errors));

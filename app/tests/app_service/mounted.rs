@@ -124,7 +124,7 @@ async fn shutdown_waits_for_mounted_requests_and_refuses_later_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn mounted_routes_work_for_as_long_as_a_consumer_drains() {
+async fn mounted_routes_work_while_a_consumer_drains() {
     let (store, work, job) = (MemoryStore::default(), GatedHandler::default(), GatedHandler::default());
     let jobs = crate::common::jobs_with(&store, &["slow"]).await;
     let service = gated_service(store, &work).consume(jobs, Plain(gated(&job)));
@@ -138,6 +138,38 @@ async fn mounted_routes_work_for_as_long_as_a_consumer_drains() {
     }
     job.release(1);
     timeout(Duration::from_secs(1), stopping).await.unwrap().unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_mounted_request_gets_half_of_the_drain_period() {
+    let (store, work, job) = (MemoryStore::default(), GatedHandler::default(), GatedHandler::default());
+    let jobs = crate::common::jobs_with(&store, &["slow"]).await;
+    let service = gated_service(store, &work).consume(jobs, Plain(gated(&job)));
+    let (einmal, running) = service.start().await.unwrap();
+    job.wait_started(1).await;
+    let mut stopping = tokio::spawn(running.run_until(async {}));
+    tokio::time::sleep(Duration::from_millis(12_400)).await;
+    let last = call(&einmal.routes(), "POST /wait", "1");
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    let late = timeout(Duration::from_secs(1), call(&einmal.routes(), "POST /wait", "2")).await;
+    assert_eq!(late.unwrap().unwrap(), 503);
+    job.release(1);
+    assert!(timeout(Duration::from_millis(7_300), &mut stopping).await.is_err());
+    work.release(1);
+    assert_eq!(last.await.unwrap(), 200);
+    stopping.await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn interrupted_mounted_request_is_logged_even_if_the_clock_of_the_service_is_stopped() {
+    let (logs, work) = (einmal_test_support::logs::Logs::default(), GatedHandler::default());
+    let _logging = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+    let service =
+        gated_service(MemoryStore::default(), &work).clock(einmal_testkit::ManualClock::new().shared());
+    let (einmal, running) = service.start().await.unwrap();
+    let _request = call(&einmal.routes(), "POST /wait", "1");
+    running.run_until(work.wait_started(1)).await.unwrap();
+    assert_eq!(logs.count(&["HTTP handlers are still running"]), 1, "{}", logs.text());
 }
 
 #[tokio::test(start_paused = true)]
