@@ -216,7 +216,11 @@ where
         request.extensions_mut().insert(Operation::from_claim(&claim));
         request.extensions_mut().insert(steps.clone());
         let writes = route.attach_writes(&claim, &steps, &mut request);
-        let call_result = AssertUnwindSafe(async { inner.call(request).await }).catch_unwind().await;
+        let call_result = {
+            let handler =
+                std::pin::pin!(AssertUnwindSafe(async { inner.call(request).await }).catch_unwind());
+            route.endpoint.watch(handler).await
+        };
         // The handler may have mistaken the fault for a declined payment. Storing any response would also complete the
         // request without its remaining steps.
         if let Some(fault) = steps.fault() {

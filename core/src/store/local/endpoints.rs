@@ -5,6 +5,7 @@
 
 mod failures;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -23,6 +24,8 @@ pub(crate) const REPORTS: Table<ProcessReport> = Table::new("endpoints");
 
 /// The pause after a report has failed permanently, for example because the role has no privileges on the queue.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(60);
+/// When a handler without a time limit is reported. Other handlers are cancelled after this time by default.
+const HANGS_AFTER: Duration = Duration::from_secs(300);
 
 /// The status of a webhook in `wait` mode, or of the routes of one `Idempotency-Key` layer, in one process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +70,8 @@ pub struct Endpoint {
     /// If not, a success needs no lock.
     has_failures: AtomicBool,
     failures: Mutex<Failures>,
+    /// The start times of the handlers that are running without a time limit, by a growing number.
+    running: Mutex<BTreeMap<u64, Duration>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -82,9 +87,9 @@ impl Endpoint {
         group: fn(&str) -> String,
     ) -> Arc<Self> {
         let gauges = Mutex::new(HealthGauges::new(&health, identity.scope.to_string()));
-        let (done, has_failures, failures) = Default::default();
+        let (done, has_failures, failures, running) = Default::default();
         let endpoint =
-            Arc::new(Self { identity, store, health, gauges, group, done, has_failures, failures });
+            Arc::new(Self { identity, store, health, gauges, group, done, has_failures, failures, running });
         let mut registered = lock(&endpoint.store.local.0.endpoints.0);
         registered.retain(|other| other.strong_count() > 0);
         registered.push(Arc::downgrade(&endpoint));
@@ -95,6 +100,30 @@ impl Endpoint {
     /// Returns the cell that has the health issue.
     pub const fn health(&self) -> &HealthCell {
         &self.health
+    }
+
+    /// Awaits a handler that has no time limit, and reports it if it hangs.
+    pub async fn watch<F: Future>(&self, handler: F) -> F::Output {
+        let number = {
+            let mut running = lock(&self.running);
+            let number = running.last_key_value().map_or(0, |(last, _)| last + 1);
+            running.insert(number, self.store.clock.monotonic());
+            number
+        };
+        let _running = scopeguard::guard((), |()| _ = lock(&self.running).remove(&number));
+        handler.await
+    }
+
+    fn hanging_handler(&self) -> Option<String> {
+        let age = self.store.clock.monotonic().saturating_sub(*lock(&self.running).values().next()?);
+        (age >= HANGS_AFTER).then(|| {
+            format!(
+                "a handler of the scope \"{}\" has been running for {} minutes, and blocks the retries of its request, \
+                 because routes have no time limit: give it a timeout, or restart the process",
+                self.identity.scope,
+                age.as_secs() / 60
+            )
+        })
     }
 
     /// Records a successful run, which resolves the earlier failures of `key`.
@@ -128,7 +157,8 @@ impl Endpoint {
     fn update_health(&self, failures: &mut Failures) {
         failures.expire(self.store.clock.monotonic(), self.done.load(Ordering::Relaxed));
         self.has_failures.store(!failures.is_empty(), Ordering::Relaxed);
-        self.health.issue(IssueKind::FailingHandler).set_degraded(failures.reason(&self.identity.scope));
+        let reason = failures.reason(&self.identity.scope).or_else(|| self.hanging_handler());
+        self.health.issue(IssueKind::FailingHandler).set_degraded(reason);
     }
 
     fn report(&self) -> EndpointReport {

@@ -77,7 +77,7 @@ pub(super) async fn on_request(
     Json(order): Json<Value>,
 ) -> api::Result {
     // Einmal never cancels the handler of a route, so it needs a timeout of its own.
-    let booked = timeout(MINUTE, application.book(order, &out, &mut tx)).await;
+    let booked = timeout(7 * MINUTE, application.book(order, &out, &mut tx)).await;
     Ok(booked.context("the handler exceeded its own time limit")??)
 }
 

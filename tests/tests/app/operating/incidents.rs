@@ -21,8 +21,8 @@ enum Cell {
     Key,
     /// The attempt delays the whole loop until its time limit of 50 s.
     Loop,
-    /// Einmal's time limit can't apply, because it never cancels the handler of a route, and health does not report a
-    /// running one. The handler has its own timeout, and delays no other.
+    /// Einmal's time limit can't apply, because it never cancels the handler of a route. Health reports the
+    /// running handler, which has its own timeout and delays no other.
     Own,
     /// No handler starts.
     Holds,

@@ -147,7 +147,7 @@ pub(super) async fn hanging_message(shop: &mut Deployment, cell: Cell) -> usize 
     assert_done(shop, unaffected(30, 1, waits_by_key)).await;
     // Health reports the attempt when it has failed, after five minutes. Without a worker, it reports the third.
     let minutes = if shop.source == Source::Wait { 18 } else { 6 };
-    assert_reported(shop, minutes, "time limit").await;
+    assert_reported(shop, minutes, if cell == Cell::Own { "has been running" } else { "time limit" }).await;
     shop.set(Succeed);
     30
 }
