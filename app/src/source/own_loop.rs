@@ -94,8 +94,9 @@ impl Consumer<CustomSource> {
     ///
     /// Set [`durable_retries`](Self::durable_retries), so that a failing message waits in the store and the loop
     /// continues. The later messages of its key follow it there, which costs one read of the store for each message
-    /// that has a key. As with Einmal's RabbitMQ consumer, a queue's message holds its routing key only if you order by
-    /// key, and [`order_by_key`](Self::order_by_key) ignores a routing key that is the queue's name.
+    /// that has a key, unless the order is strict. As with Einmal's RabbitMQ consumer, a queue's message holds its
+    /// routing key only if you order by key, and [`order_by_key`](Self::order_by_key) ignores a routing key that is the
+    /// queue's name.
     ///
     /// Without durable retries, a failing message gets five attempts in place, and then becomes a dead letter in the
     /// store. Three defaults are shorter than usual, because the whole loop waits for each message:

@@ -3,6 +3,7 @@
 use einmal_app::einmal::outbox::Bound;
 use einmal_app::{CircuitBreaker, Delivery, DurableRetries, Lanes, PauseSwitch, Position, Processor};
 use einmal_services::wait::until;
+use einmal_testkit::Method;
 use tokio::time::{sleep, timeout};
 
 use super::{Behaviour, Loop, POLL_INTERVAL, Rig, SECOND};
@@ -15,6 +16,10 @@ pub(super) fn durable(consumer: Loop) -> Loop {
 
 pub(super) fn by_key(consumer: Loop) -> Loop {
     durable(consumer).order_by_key()
+}
+
+fn strict(consumer: Loop) -> Loop {
+    durable(consumer).strict_partition_order()
 }
 
 pub(super) fn in_log(offset: i64) -> Position {
@@ -147,7 +152,6 @@ async fn paused_loop_leaves_the_key_of_another_replica_in_the_broker() {
 #[tokio::test(start_paused = true)]
 async fn durable_retries_replace_only_the_default_circuit_breaker() {
     let with_breaker: Configure = |payments| durable(payments.circuit_breaker(CircuitBreaker::default()));
-    let strict: Configure = |payments| durable(payments).strict_partition_order();
     for (configure, has_breaker) in [(durable as Configure, false), (with_breaker, true), (strict, true)] {
         let (service, ledger) = Rig::new(Behaviour::Fail).service(configure);
         let (handle, _running) = service.start().await.unwrap();
@@ -159,4 +163,34 @@ async fn durable_retries_replace_only_the_default_circuit_breaker() {
         let reasons = handle.health().reasons.concat();
         assert_eq!(reasons.contains("circuit breaker"), has_breaker, "{reasons}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn strict_order_reads_no_key_for_each_message() {
+    let mut reads = Vec::new();
+    for key in [None, Some("k".into())] {
+        let rig = Rig::new(Behaviour::Succeed);
+        let (_running, ledger) = rig.start(strict);
+        for offset in 0..100 {
+            let delivery = message(in_log(offset), "", &offset.to_string()).with_key(key.clone());
+            ledger.process(delivery).await.unwrap();
+        }
+        reads.push(rig.store.faults().calls(Method::Get));
+    }
+    // Both counts include the worker's periodic reads.
+    assert!(reads[1] < reads[0] + 50, "{reads:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn strict_order_waits_for_a_key_that_an_earlier_deployment_has_blocked() {
+    let rig = Rig::new(Behaviour::FailBad);
+    let (running, ledger) = rig.start(durable);
+    pass(&ledger, in_log(0), "k", "bad").await;
+    running.stop().await.unwrap();
+
+    let (_running, ledger) = rig.start(strict);
+    pass(&ledger, in_log(1), "other", "good").await;
+    let mut call = Box::pin(ledger.process(message(in_log(2), "k", "first")));
+    timeout(60 * SECOND, &mut call).await.unwrap_err();
+    tokio::join!(call, rig.assert_held(&["first"])).0.unwrap();
 }

@@ -7,7 +7,6 @@ use crate::settings::Settings;
 use crate::worker::{Lanes, Limits};
 
 /// For `einmal-app`: adds the defaults of the user's own loop to the settings.
-#[must_use]
 pub fn own_loop_settings<L>(chosen: Chosen<L>) -> Settings {
     let mut settings = chosen.settings.or_policy(own_loop());
     settings.is_own_loop = true;

@@ -32,10 +32,10 @@ impl InFlight {
 
     /// Returns whether the held keys of its assignment have yet to be loaded, or its own key to be looked up.
     pub(in crate::worker) fn awaits_held_keys(&self) -> bool {
-        if self.shared.flow.is_own_loop {
-            return self.awaits_lookup();
-        }
         self.shared.handovers_for(self).is_some_and(|handovers| {
+            if handovers.looks_up_keys {
+                return self.awaits_lookup();
+            }
             handovers.holds_keys
                 && !handovers.held.are_loaded(&self.assignment, self.message.delivery.position())
         })
@@ -54,7 +54,7 @@ pub(in crate::worker) async fn hand_over_followers(
         if let Err(error) = look_up(flow, handovers, window).await {
             return Some(Disposition::Unsettled(Unsettled::Store(error)));
         }
-    } else if !flow.is_own_loop && head.awaits_held_keys() {
+    } else if !handovers.looks_up_keys && head.awaits_held_keys() {
         let (closing, load) =
             (head.closing(), handovers.held.load(flow, &head.assignment, head.message.delivery.position()));
         let loaded = tokio::select! {

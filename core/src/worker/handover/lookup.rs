@@ -3,6 +3,9 @@
 //! The loop reports no rebalances or reconnects, so another replica may have blocked a key between any two messages.
 //! Loading all held keys that often would take longer the more keys are blocked.
 //!
+//! With a strict order, no replica blocks a key. Such a loop only loads the keys that an earlier deployment has left,
+//! as other consumers do.
+//!
 //! Invariant: A loop's message starts only if its key was not blocked at some time after the message was received.
 //! Tested by `key_that_another_replica_has_blocked_is_held_when_the_partition_returns`.
 
@@ -20,7 +23,7 @@ impl InFlight {
     }
 
     fn order_to_look_up(&self) -> Option<u64> {
-        let handovers = self.shared.flow.is_own_loop.then(|| self.shared.handovers_for(self))??;
+        let handovers = self.shared.handovers_for(self).filter(|handovers| handovers.looks_up_keys)?;
         let order = handovers.order(&self.message.delivery)?;
         (self.handover.free_order != Some(order) && !handovers.held.contains(order)).then_some(order)
     }
