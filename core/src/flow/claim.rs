@@ -171,9 +171,6 @@ async fn request_claims(
             flow.client.store.throttle().count_new_id();
         }
         let claimed = claim.map(|claim| new_lease(flow, mode, *subject, claim, kind, sent_at));
-        if let Some(message) = subject.message() {
-            flow.rewind.record_claim(flow, message, &claimed);
-        }
         let mut lease = modes::apply_to_claim(flow, mode, *subject, claimed)?;
         lease.is_rebuilding = handled.get(index) == Some(&true);
         if subject.queued().is_some_and(|entry| entry.has_other_source) {

@@ -4,7 +4,8 @@
 //! messages that were handled over a longer time, or that start at the beginning of the log. Others are only logged.
 //!
 //! No offset is committed past an unfinished message, so a crash loop or a long retry can redeliver much more. Such a
-//! message explains all duplicates that were handled since it was sent.
+//! message explains all duplicates that were handled since it was sent. A message that waits in the store explains
+//! nothing, because its offset was committed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -69,23 +70,28 @@ impl RewindWatch {
         Self { old_before: started_at.as_micros().into(), state: Mutex::default() }
     }
 
-    pub(super) fn record_claim(&self, flow: &Flow, message: &Message, claimed: &Claimed) {
+    /// Returns whether `message` comes from a log with timestamps, and `claimed` shows an unfinished run.
+    pub(crate) fn is_unfinished(&self, flow: &Flow, message: &Message, claimed: &Claimed) -> bool {
         let is_old = |at: Timestamp| at.as_micros() < self.old_before.load(Ordering::Relaxed);
-        let is_unfinished = match claimed {
+        let was_begun = match claimed {
             Ok(lease) => {
                 let claim = lease.claim();
                 claim.interrupted || (claim.attempt() > 1 && is_old(claim.first_at))
             }
             Err(no_lease) => matches!(no_lease, NoLease::Wait(..)),
         };
-        if is_unfinished
+        was_begun
             && !message.is_queued()
-            && let Some(sent_at) = message.delivery.sent_at()
-        {
-            let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-            let oldest_sent_at = state.unfinished.map_or(sent_at, |known| known.oldest_sent_at.min(sent_at));
-            state.unfinished = Some(Unfinished { oldest_sent_at, last_at: flow.clock.monotonic() });
-        }
+            && message.delivery.sent_at().is_some()
+            && log_position(flow, &message.delivery).is_some()
+    }
+
+    /// Records a message that [is unfinished](Self::is_unfinished), and is known not to wait in the store.
+    pub(crate) fn record_unfinished(&self, flow: &Flow, message: &Message) {
+        let Some(sent_at) = message.delivery.sent_at() else { return };
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let oldest_sent_at = state.unfinished.map_or(sent_at, |known| known.oldest_sent_at.min(sent_at));
+        state.unfinished = Some(Unfinished { oldest_sent_at, last_at: flow.clock.monotonic() });
     }
 
     pub(super) fn record_duplicate(&self, flow: &Flow, delivery: &Delivery, handled_at: Timestamp) {

@@ -55,6 +55,8 @@ pub(super) struct Handovers {
     holds_keys: bool,
     order_rule: OrderRule,
     waits_in_place: bool,
+    /// Whether a [`lookup`] for each message replaces the load of all held keys for each assignment.
+    looks_up_keys: bool,
     pub(super) held: HeldKeys,
     pub(super) capacity: Capacity,
     calls: Calls,
@@ -65,6 +67,8 @@ pub(super) struct Handovers {
 pub(super) struct HandoverState {
     /// Whether the store has an entry for the message. `None` if that is unknown.
     is_stored: Option<bool>,
+    /// Set once the message was found unfinished and without an entry, so that its later claims need not ask again.
+    was_only_in_broker: bool,
     /// Set for a follower that the store did not take, until a claim has found out why.
     needs_claim: bool,
     /// The order hash that a [`lookup`] for this delivery has found not to be blocked.
@@ -90,6 +94,7 @@ impl Handovers {
             holds_keys: lanes != Lanes::None && !retries.overtake,
             order_rule,
             waits_in_place: retries.waits_in_place,
+            looks_up_keys: flow.is_own_loop && !retries.waits_in_place,
             held: HeldKeys::default(),
             capacity: Capacity::new(flow, retries.limit),
             calls: Calls::default(),

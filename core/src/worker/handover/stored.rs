@@ -19,14 +19,46 @@ use crate::worker::in_flight::InFlight;
 
 /// Releases the claims of those `items` that are stored, and makes them wait, so that [`hand_over`](super::hand_over)
 /// settles them. Only a claim that has found an earlier record costs a call to the store.
+///
+/// The unfinished messages among the others are recorded, because they explain duplicates that look like a rewind.
 pub(in crate::worker) async fn release_stored(
     shared: &Shared,
     items: &mut [InFlight],
     claims: &mut [Claimed],
 ) {
-    if shared.handover.is_none() {
-        return;
+    if shared.handover.is_some() {
+        release(shared, items, claims).await;
     }
+    let (flow, mut records) = (&shared.flow, Vec::new());
+    for (item, claimed) in items.iter_mut().zip(claims) {
+        if flow.rewind.is_unfinished(flow, &item.message, claimed) {
+            records.push(record_unless_stored(shared, item));
+        }
+    }
+    if !records.is_empty() {
+        Box::pin(join_all(records)).await;
+    }
+}
+
+/// Records the unfinished `item`, if its offset can't have been committed by a handover.
+async fn record_unless_stored(shared: &Shared, item: &mut InFlight) {
+    let flow = &shared.flow;
+    if !item.handover.was_only_in_broker {
+        let may_be_stored = shared.handover.is_some() && item.can_hand_over();
+        item.handover.was_only_in_broker =
+            match (item.handover.is_stored, item.message.key().filter(|_| may_be_stored).map(entry_id)) {
+                (Some(was_found), _) => !was_found,
+                // Nothing has asked about a message whose claim was refused.
+                (None, Some(id)) => matches!(is_stored(flow, id).await, Ok(false)),
+                (None, None) => true,
+            };
+    }
+    if item.handover.was_only_in_broker {
+        flow.rewind.record_unfinished(flow, &item.message);
+    }
+}
+
+async fn release(shared: &Shared, items: &mut [InFlight], claims: &mut [Claimed]) {
     let mut candidates = Vec::new();
     for (item, claimed) in items.iter_mut().zip(claims) {
         item.handover.needs_claim = false;

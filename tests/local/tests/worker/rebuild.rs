@@ -386,15 +386,24 @@ async fn rewind_is_reported_but_redeliveries_and_resent_messages_are_not() {
 }
 
 impl Group {
-    /// Starts a worker without durable retries, in which "x" hangs and "y" fails. Returns its health before
-    /// it is killed.
     async fn read_and_crash(&self, deliveries: impl IntoIterator<Item = Delivery>) -> String {
+        self.read_and_crash_with(None, deliveries).await
+    }
+
+    /// Starts a worker in which "x" hangs and "y" fails. Returns its health before it is killed.
+    async fn read_and_crash_with(
+        &self,
+        retries: Option<DurableRetries>,
+        deliveries: impl IntoIterator<Item = Delivery>,
+    ) -> String {
         let handler = async |context: Context| match context.key().id().as_str() {
             "x" => std::future::pending().await,
             "y" => Err(Failure::retry_after(30 * SECOND)),
             _ => Ok(()),
         };
-        let builder = WorkerBuilder::new(self.clone(), config(Lanes::None)).store_dead_letters();
+        let builder = WorkerBuilder::new(self.clone(), config(Lanes::None))
+            .store_dead_letters()
+            .durable_retries(retries);
         let mut running = run(builder.build(self.store.clone(), handler).unwrap());
         deliveries.into_iter().for_each(|delivery| _ = running.source.push(delivery));
         advance_time(&self.clock, 3 * SECOND).await;
@@ -415,17 +424,34 @@ async fn messages_whose_offsets_were_never_committed_are_no_rewind() {
         ("yabcdefghijkl", &[7, 13], SECOND),
         ("yabcdefghijkl", &[7, 13], 10 * MINUTE),
     ] {
-        let group = Group::new("ledger", &[]);
-        for &count in lives {
-            group.clock.advance(10 * MINUTE);
-            group.read_and_crash(sent_at(records(&[&ids[..count]]), START)).await;
-        }
-        group.clock.advance(downtime);
-        if group.read_and_crash(sent_at(records(&[ids]), START)).await.contains("rewound") {
-            reported.push((ids, downtime));
+        for retries in [None, Some(DurableRetries::default())] {
+            let group = Group::new("ledger", &[]);
+            for &count in lives {
+                group.clock.advance(10 * MINUTE);
+                group.read_and_crash(sent_at(records(&[&ids[..count]]), START)).await;
+            }
+            group.clock.advance(downtime);
+            if group.read_and_crash_with(retries, sent_at(records(&[ids]), START)).await.contains("rewound") {
+                reported.push((ids, downtime, retries.is_some()));
+            }
         }
     }
     assert_eq!(reported, []);
+}
+
+#[tokio::test]
+async fn rewind_past_a_message_that_waits_in_the_store_is_reported() {
+    let (retries, mut hidden) = (Some(DurableRetries::default()), Vec::new());
+    // The retry of "y" is due only after the longer downtime.
+    for downtime in [SECOND, 10 * MINUTE] {
+        let (group, log) = (Group::new("ledger", &[]), || sent_at(records(&["aybcdefghijkl"]), START));
+        group.read_and_crash_with(retries, log()).await;
+        group.clock.advance(downtime);
+        if !group.read_and_crash_with(retries, log()).await.contains("rewound") {
+            hidden.push(downtime);
+        }
+    }
+    assert!(hidden.is_empty(), "{hidden:?}");
 }
 
 #[tokio::test]
