@@ -95,6 +95,11 @@ pub(crate) fn notice(query: &Params) -> Markup {
         "ended" => "The redrive had already ended.".to_owned(),
         "forget" => "The message is forgotten. Its next delivery runs as a new message.".to_owned(),
         "force" => "The message runs again when it is next delivered or redriven.".to_owned(),
+        "rerun" => {
+            "The store has no record of this message, so its next delivery runs anyway. The request was \
+                    stored, so its transactional step writes again."
+                .to_owned()
+        }
         "fail" => "The message is marked as failed. Its next delivery becomes a dead letter.".to_owned(),
         "release" => "The next delivery of the message runs without waiting.".to_owned(),
         "pause" => "Your request to pause was saved. The current state is shown below.".to_owned(),

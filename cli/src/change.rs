@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use einmal::__private::{decide_with_rerun, supports_reruns};
 use einmal::DedupKey;
 use einmal::operator::{Decided, Decision};
 use serde_json::json;
@@ -67,7 +68,8 @@ impl KeyOrDirectoryArgs {
 /// Runs `forget`, `force`, `fail` or `release`.
 pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decision: Decision) -> Result<Exit> {
     let mut key = DedupKey::new(filter::scope(&args.scope)?, filter::id(&args.id)?);
-    let (action, mut hint, mut is_rerun) = (decision.name(), None, false);
+    let (action, mut hint, mut is_requested) = (decision.name(), None, false);
+    let is_rerun = matches!(decision, Decision::Forget | Decision::Force(_));
     let work = async |store: &mut Store| {
         key = scope::resolve_key(&store.operator, key.clone()).await?;
         let key_name = text::describe_key(&key);
@@ -83,12 +85,11 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
         };
         let state = history.key.as_ref().map(|key| key.state);
         let effect_on_steps = decision.effect_on_steps(state, &history.steps);
-        if state.is_none() && effect_on_steps.is_none() {
+        let is_unknown = state.is_none() && effect_on_steps.is_none();
+        if is_unknown {
             hint = crate::get::suggest_full_id(&store.operator, Some(key.scope()), key.id()).await?;
             // The rows of transactional steps outlive the record, and only a stored request lets them write again.
-            is_rerun =
-                matches!(decision, Decision::Forget | Decision::Force(_)) && store.operator.has_queue();
-            if !is_rerun {
+            if !(is_rerun && store.operator.has_queue()) {
                 suggest_redrive();
                 return Ok((Some(Decided::Absent), store.name.clone()));
             }
@@ -102,18 +103,20 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
         if let Some(effect) = effect_on_steps {
             errln!("{}", text::sanitize(effect));
         }
-        if is_rerun {
+        if is_unknown && supports_reruns(&store.operator) {
             errln!("If it has run before, its transactional step writes again.");
         }
         suggest_redrive();
         if !store.operator.has_queue() {
             errln!("This store has no audit log.");
         }
-        let decided = match store.confirm(global, &args.confirmation, "Continue?").await? {
-            true => Some(store.operator.decide(&key, decision, &args.confirmation.audit.actor()).await?),
-            false => None,
-        };
-        Ok((decided, store.name.clone()))
+        if !store.confirm(global, &args.confirmation, "Continue?").await? {
+            return Ok((None, store.name.clone()));
+        }
+        let actor = args.confirmation.audit.actor();
+        let (decided, was_stored) = decide_with_rerun(&store.operator, &key, decision, &actor).await?;
+        is_requested = was_stored;
+        Ok((Some(decided), store.name.clone()))
     };
     let (Some(decided), name) = store::with_store(global, work).await? else { return Ok(Exit::NotDone) };
     let key_name = text::describe_key(&key);
@@ -129,7 +132,11 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
         Decided::Done if global.json => {}
         Decided::Done => outln!("Done: {action} {key_name}."),
         Decided::Absent if is_rerun => {
-            errln!("There is no record of {key_name} in {name}, so its next delivery runs anyway.");
+            let request = match is_requested {
+                true => "The request was stored, so its transactional step writes again.",
+                false => "No request was stored to let a transactional step write again.",
+            };
+            errln!("There is no record of {key_name} in {name}, so its next delivery runs anyway. {request}");
         }
         Decided::Absent => errln!("There is no record of {key_name} in {name}."),
         Decided::Refused(reason) => errln!("Nothing was changed: {reason}."),

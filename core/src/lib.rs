@@ -157,7 +157,7 @@ pub mod __private {
     pub use crate::operator::queues::release::{count_held_keys, release_held};
     pub use crate::operator::queues::retire::dead_letter_stranded;
     pub use crate::operator::queues::stranded::{check_stored_messages, stranded_remedy};
-    pub use crate::operator::steps::with_warnings;
+    pub use crate::operator::steps::{decide_with_rerun, supports_reruns, with_warnings};
     pub use crate::operator::waiting_ids::{refusal_to_forget, retention_of_force};
     pub use crate::settings::{clock_of, ignore_ordering_key, warn_if_offsets_are_needed};
     pub use crate::store::local::closing::StoreUsers;

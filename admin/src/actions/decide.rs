@@ -4,7 +4,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use einmal::__private::with_warnings;
+use einmal::__private::{decide_with_rerun, supports_reruns, with_warnings};
 use einmal::DedupKey;
 use einmal::operator::{Decided, Decision, Key};
 use einmal::store::State;
@@ -94,7 +94,9 @@ async fn confirmation(
                 None => p {
                     "There is no record of " span.id { (short_text(key.id().as_str())) } " in the scope "
                     (short_text(key.scope().as_str())) "."
-                    @if steps.is_empty() { " If it has run before, its transactional step writes again." }
+                    @if steps.is_empty() && supports_reruns(context.operator()) {
+                        " If it has run before, its transactional step writes again."
+                    }
                 },
             }
         },
@@ -134,15 +136,19 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
     let (key, (sender, receiver)) = (context.key()?, mpsc::channel());
     let operator =
         with_warnings(context.operator().clone(), move |warning| drop(sender.send(warning.to_owned())));
-    let decided = match operator.decide(&key, decision, &actor).await? {
-        Decided::Absent if is_rerun(decision) => Decided::Done,
-        decided => decided,
-    };
+    let (decided, is_requested) = decide_with_rerun(&operator, &key, decision, &actor).await?;
     let (warnings, params): (Vec<_>, _) = (receiver.try_iter().collect(), Params::for_key(&key));
     match decided {
+        Decided::Absent if !is_rerun(decision) => Err(no_record()),
+        Decided::Absent if !is_requested => Err(Problem::missing(&format!(
+            "The store has no record of this message, so its next delivery runs anyway. No request was stored to let \
+             a transactional step write again. {}",
+            warnings.join(" ")
+        ))),
+        Decided::Absent if warnings.is_empty() => Ok(redirect_with_notice("message", params, "rerun")),
         Decided::Done if warnings.is_empty() => Ok(redirect_with_notice("message", params, decision.name())),
         // A redirect can't carry free text. A reload repeats no change of a record, because its digest differs.
-        Decided::Done => {
+        Decided::Done | Decided::Absent => {
             let body = html! {
                 section.card.narrow {
                     h1 { "The change was made" }
@@ -152,7 +158,6 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
             };
             Ok(context.page(label, "", &body))
         }
-        Decided::Absent => Err(no_record()),
         Decided::Refused(reason) => {
             Err(Problem::new(StatusCode::CONFLICT, "Refused", format!("Nothing was changed: {reason}.")))
         }

@@ -1,5 +1,9 @@
 //! Tests the requests by which Force and Forget let a transactional step write again.
 
+use einmal::operator::Operator;
+use einmal::{DedupStore, MemoryStore};
+use einmal_test_support::hooks::{Hooked, Hooks};
+
 use crate::fixture::{Fixture, confirm, key, open};
 
 #[tokio::test]
@@ -26,8 +30,34 @@ async fn message_without_a_record_can_be_forced_and_forgotten() {
         assert_eq!(page.text.contains(&format!("action={action}")), applies, "{action}");
         if applies {
             let path = format!("/decide?scope=orders&id=expired&action={action}");
-            assert_eq!(confirm(&router, &path, "").await.status, 303);
+            let reply = confirm(&router, &path, "").await;
+            assert_eq!(reply.status, 303);
+            let next = open(&router, &format!("/{}", reply.header("location"))).await;
+            next.assert_shows(&["has no record", "The request was stored"]);
         }
     }
     assert_eq!(fixture.operator.history(&key("expired")).await.unwrap().audit.len(), 2);
+}
+
+/// A store without a queue and without steps.
+#[derive(Debug, Default)]
+struct RecordsOnly(MemoryStore);
+
+impl Hooks for RecordsOnly {
+    fn wrapped(&self) -> &dyn DedupStore {
+        &self.0
+    }
+}
+
+#[tokio::test]
+async fn request_that_was_not_stored_is_no_success() {
+    let operator = Operator::new(Hooked(RecordsOnly::default()));
+    let router = Fixture { operator, ..Fixture::new().await }.router();
+    for action in ["force", "forget"] {
+        let path = format!("/decide?scope=orders&id=expired&action={action}");
+        let reply = confirm(&router, &path, "").await;
+        assert_eq!(reply.status, 404, "{action}");
+        reply.assert_shows(&["has no record", "No request was stored"]);
+        assert!(!open(&router, &path).await.visible().contains("writes again"));
+    }
 }

@@ -6,14 +6,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::waiting_ids::{refusal_to_forget, retention_of_force};
+use super::steps::decide_with_rerun;
+use super::waiting_ids::retention_of_force;
 use super::{
     Actor, AuditEntry, DeadLetterInfo, DeadLetterKind, Filter, Operator, Period, Redrivability, Result,
     StepInfo, StoredMessage,
 };
 use crate::claim::{
-    Claim, ClaimAnswer, ClaimRequest, Counters, Failing, ForceAnswer, ForgetAnswer, Phase, Record, Rules,
-    SettleAnswer, Stage, Token, Transition,
+    Claim, ClaimAnswer, ClaimRequest, Counters, Failing, Fence, ForceAnswer, ForgetAnswer, Phase, Record,
+    Rules, SettleAnswer, Stage, Token, Transition,
 };
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
@@ -328,14 +329,17 @@ impl Operator {
     /// # Errors
     /// When the store fails.
     pub async fn decide(&self, key: &DedupKey, decision: Decision, actor: &Actor) -> Result<Decided> {
-        // A refused decision must not reset any step.
-        let refusal = if decision == Decision::Forget { refusal_to_forget(self, key).await? } else { None };
-        let steps_up_to = match decision {
-            Decision::Forget | Decision::Force(_) if refusal.is_none() => {
-                self.prepare_step_reset(key).await?
-            }
-            _ => None,
-        };
+        Ok(decide_with_rerun(self, key, decision, actor).await?.0)
+    }
+
+    pub(super) async fn apply_decision(
+        &self,
+        key: &DedupKey,
+        decision: Decision,
+        actor: &Actor,
+        refusal: Option<Decided>,
+        steps_up_to: Option<Fence>,
+    ) -> Result<Decided> {
         let Some(record) = self.call(self.store.get(key)).await? else {
             let had_errors = decision == Decision::Forget && self.forget_errors(key).await?;
             if matches!(decision, Decision::Forget | Decision::Force(_)) {

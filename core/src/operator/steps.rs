@@ -8,7 +8,8 @@ use serde::Serialize;
 
 use super::expire::describe_age;
 use super::search::{Matches, Query, Reader};
-use super::{DeadLetterInfo, DeadLetterKind, Decision, Filter, Operator, Result, join_calls};
+use super::waiting_ids::refusal_to_forget;
+use super::{Actor, DeadLetterInfo, DeadLetterKind, Decided, Decision, Filter, Operator, Result, join_calls};
 use crate::claim::{Fence, Phase, Record};
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
@@ -36,6 +37,32 @@ pub(super) type WarningReporter = Arc<dyn Fn(&str) + Send + Sync>;
 pub fn with_warnings(mut operator: Operator, report: impl Fn(&str) + Send + Sync + 'static) -> Operator {
     operator.warning_reporter = Some(Arc::new(report));
     operator
+}
+
+/// For the `einmal` command and the admin page: returns whether the store can record a request for a rerun.
+#[must_use]
+pub fn supports_reruns(operator: &Operator) -> bool {
+    operator.store.supports_reruns()
+}
+
+/// For the `einmal` command and the admin page: like [`Operator::decide`], but also returns whether it has stored a
+/// request for a rerun before it applied the decision. [`Decided::Absent`] does not tell.
+///
+/// # Errors
+/// When the store fails.
+pub async fn decide_with_rerun(
+    operator: &Operator,
+    key: &DedupKey,
+    decision: Decision,
+    actor: &Actor,
+) -> Result<(Decided, bool)> {
+    // A refused decision must not reset any step.
+    let refusal = if decision == Decision::Forget { refusal_to_forget(operator, key).await? } else { None };
+    let (steps_up_to, is_requested) = match decision {
+        Decision::Forget | Decision::Force(_) if refusal.is_none() => operator.prepare_rerun(key).await?,
+        _ => (None, false),
+    };
+    Ok((operator.apply_decision(key, decision, actor, refusal, steps_up_to).await?, is_requested))
 }
 
 /// A recorded step of a message. Its result is left out, because that is as private as a payload.
@@ -124,8 +151,11 @@ impl Operator {
         ))
     }
 
-    async fn request_rerun(&self, key: &DedupKey, until: Option<Timestamp>) -> Result<(), StoreError> {
+    /// Returns whether the request was stored.
+    async fn request_rerun(&self, key: &DedupKey, until: Option<Timestamp>) -> Result<bool, StoreError> {
+        let mut is_stored = self.store.supports_reruns();
         for lost in self.store.request_rerun(key, until).await? {
+            is_stored &= !matches!(lost, LostRerun::Refused(_));
             let warning = match lost {
                 LostRerun::Refused(error) => format!(
                     "If this message has a transactional step, the step will skip its writes, because the store did \
@@ -145,27 +175,28 @@ impl Operator {
                 report(&warning);
             }
         }
-        Ok(())
+        Ok(is_stored)
     }
 
     /// For the `einmal` command: precedes `force` and `forget`. Lets all steps of a completed message run again, and
     /// otherwise returns the argument for [`reset_steps`](Self::reset_steps).
     #[doc(hidden)]
     pub async fn prepare_step_reset(&self, key: &DedupKey) -> Result<Option<Fence>> {
+        Ok(self.prepare_rerun(key).await?.0)
+    }
+
+    /// Like [`prepare_step_reset`](Self::prepare_step_reset), but also returns whether a request was stored.
+    async fn prepare_rerun(&self, key: &DedupKey) -> Result<(Option<Fence>, bool)> {
         let steps = unless_damaged(self.store.steps_of(key).await)?;
         let up_to = steps.as_deref().map_or(Some(ANY_FENCE), last_fence);
         match unless_damaged(self.call(self.store.get(key)).await)?.flatten() {
             Some(Record { phase: Phase::Completed(_), fence, expires_at, .. }) => {
                 self.store.remove_steps_of(up_to.iter().map(|_| (key.clone(), fence)).collect()).await?;
-                self.request_rerun(key, Some(expires_at)).await?;
-                Ok(None)
+                Ok((None, self.request_rerun(key, Some(expires_at)).await?))
             }
             // The rows of transactional steps can outlive the record.
-            None if up_to.is_none() => {
-                self.request_rerun(key, None).await?;
-                Ok(None)
-            }
-            record => Ok(up_to.map(|up_to| record.map_or(up_to, |record| record.fence))),
+            None if up_to.is_none() => Ok((None, self.request_rerun(key, None).await?)),
+            record => Ok((up_to.map(|up_to| record.map_or(up_to, |record| record.fence)), false)),
         }
     }
 

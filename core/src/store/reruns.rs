@@ -54,7 +54,7 @@ impl TimedStore {
         key: &DedupKey,
         until: Option<Timestamp>,
     ) -> Result<Vec<LostRerun>, StoreError> {
-        if self.queue().is_none() || self.steps().is_none() {
+        if !self.supports_reruns() {
             return Ok(Vec::new());
         }
         let now = self.call(self.store_time()).await?;
@@ -68,6 +68,10 @@ impl TimedStore {
         let dropped = RERUNS.trim(self, MAX_ROWS).await?;
         let needed = dropped.into_iter().filter(|old| old.until.is_none_or(|until| now < until));
         Ok(needed.map(|old| LostRerun::Dropped(now.since(old.at))).collect())
+    }
+
+    pub(crate) fn supports_reruns(&self) -> bool {
+        self.queue().is_some() && self.steps().is_some()
     }
 
     pub(crate) async fn has_rerun_since(&self, key: &DedupKey, since: Timestamp) -> Result<bool, StoreError> {

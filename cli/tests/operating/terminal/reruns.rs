@@ -69,7 +69,10 @@ fn transactional_step_writes_again_after_an_expired_id_is_forced_or_forgotten() 
     let printed = ["force", "forget"].map(|id| worker.expect_exit(1, &format!("{id} orders {id} --yes")));
     ids.into_iter().for_each(|id| worker.deliver(id));
     assert_eq!(ids.map(|id| database.count(id)), [2, 2, 1]);
-    assert_contains(&printed.concat(), &["no record", "transactional step writes again"]);
+    assert_contains(
+        &printed.concat(),
+        &["no record", "The request was stored", "transactional step writes again"],
+    );
     assert_eq!(worker.json(0, "audit --limit 1")[0]["action"], "forget");
 }
 
@@ -87,5 +90,8 @@ fn force_warns_when_the_store_refuses_its_request() {
     });
     worker.address = deployment.address.replace("einmal@", "clerk@");
     let printed = worker.expect_exit(1, "force orders expired --yes");
-    assert_contains(&printed, &["Warning: If this message has a transactional step", "GRANT"]);
+    assert_contains(
+        &printed,
+        &["Warning: If this message has a transactional step", "GRANT", "No request was stored"],
+    );
 }
