@@ -8,6 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Behaviour, Loop, POLL_INTERVAL, Rig, SECOND};
 
+type PositionAt = fn(i64) -> Position;
 type Configure = fn(Loop) -> Loop;
 
 pub(super) fn durable(consumer: Loop) -> Loop {
@@ -35,12 +36,15 @@ pub(super) fn message(position: Position, key: &str, id: &str) -> Delivery {
 }
 
 /// The settings and sources with which a failing message holds its key.
-const ORDERED: [(Configure, fn(i64) -> Position); 3] =
-    [(durable, in_log), (by_key, in_log), (by_key, in_queue)];
+const ORDERED: [(Configure, PositionAt); 3] = [(durable, in_log), (by_key, in_log), (by_key, in_queue)];
 
 /// Fails if the call waits for more than two attempts.
 async fn pass(ledger: &Processor, position: Position, key: &str, id: &str) {
-    timeout(SECOND * 5 / 2, ledger.process(message(position, key, id))).await.expect(id).unwrap();
+    timeout(SECOND * 5 / 2, ledger.process(message(position, key, id)))
+        .await
+        .map_err(|_| id)
+        .unwrap()
+        .unwrap();
 }
 
 impl Rig {

@@ -58,6 +58,7 @@ async fn projection_of_a_transactional_step_is_rebuilt_as_the_error_and_the_guid
     let (folder, sent) = (server_folder().unwrap(), Collect::default());
     let address = folder.path().join("store").display().to_string();
     // The consumer has the name of its table.
+    #[allow(clippy::async_yields_async, reason = "awaiting the result stops the deployment")]
     let deploy = async |table: &'static str, previous: Option<&str>, version: Version| {
         let mut consumer =
             topic.broker().subscribe(&topic.name, &topic.group(table)).id_at("/id").order_by_key();

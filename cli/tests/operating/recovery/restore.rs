@@ -138,7 +138,7 @@ async fn step_with_a_separate_store_recovers_from_a_restore() {
     let Some((_server, pool)) = start_mysql().await else { return };
     let (folder, is_fixed) = (server_folder().unwrap(), Arc::<AtomicBool>::default());
     let address = folder.path().join("store").display().to_string();
-    let execute = async |sql: &str| drop(sqlx::raw_sql(sql).execute(&pool).await.unwrap());
+    let execute = async |sql: &str| _ = sqlx::raw_sql(sql).execute(&pool).await.unwrap();
     let rows = async || {
         sorted(sqlx::query_scalar::<_, String>("SELECT id FROM ledger").fetch_all(&pool).await.unwrap())
     };
