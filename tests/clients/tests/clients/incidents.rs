@@ -235,6 +235,8 @@ async fn outage(transaction: Transaction) {
     } else {
         rig.hold().await;
         rig.database.proxy().down();
+        // A connection that is not closed yet could still forward a commit.
+        rig.until("the connections to break", |rig| rig.database.proxy().open() == 0).await;
         rig.release();
     }
     let during = rig.send(BATCH);
