@@ -214,7 +214,7 @@ fn endpoint_table(status: &WorkerStatus, pauses: &[Pause]) -> Table<7> {
         let state = match endpoint {
             _ if ignoring.contains(&endpoint) => "running: can't be paused",
             _ if pauses.iter().any(|pause| pause.scope == endpoint.scope) => "paused",
-            _ if endpoint.troubles.is_empty() => "running",
+            _ if endpoint.issues.is_empty() => "running",
             _ => "degraded",
         };
         [
@@ -224,7 +224,7 @@ fn endpoint_table(status: &WorkerStatus, pauses: &[Pause]) -> Table<7> {
             state.to_owned(),
             endpoint.done.to_string(),
             endpoint.failed_attempts.to_string(),
-            endpoint.troubles.join("; "),
+            endpoint.issues.join("; "),
         ]
     };
     let headings = ["SCOPE", "ENDPOINT", "PROCESS", "STATE", "SUCCEEDED", "FAILED", "HEALTH ISSUES"];

@@ -83,7 +83,7 @@ fn is_in_kubernetes() -> bool {
     std::env::var_os("KUBERNETES_SERVICE_HOST").is_some_and(|host| !host.is_empty())
 }
 
-/// Makes the routes on the application's server refuse new requests, and waits that long for the running ones.
+/// Makes the routes on the application's server refuse new requests, and waits up to the given time for running ones.
 pub(super) type DrainRoutes = Box<dyn FnOnce(Duration) -> BoxFuture<'static, ()> + Send>;
 
 /// The parts of a service, built but not yet started.

@@ -39,7 +39,7 @@ fn register(flow: &Flow, scope: Scope, kind: &str, obeys_pause: bool) -> Arc<End
         obeys_pause,
         done: 0,
         failed_attempts: 0,
-        troubles: Vec::new(),
+        issues: Vec::new(),
     };
     let (store, health) = (Arc::clone(&flow.client.store), flow.unusable.health().clone());
     Endpoint::register(identity, store, health, |error| Pattern::new(error).group)
@@ -82,7 +82,7 @@ impl Operator {
     pub(super) async fn redact_endpoints(&self, redaction: &mut Redaction<'_>) -> Result<()> {
         for row in REPORTS.read(&self.store).await? {
             let mentions =
-                |endpoint: &&EndpointReport| endpoint.troubles.iter().any(|text| redaction.is_in_text(text));
+                |endpoint: &&EndpointReport| endpoint.issues.iter().any(|text| redaction.is_in_text(text));
             let found = row.value.iter().flat_map(|report| &report.endpoints).find(mentions);
             let Some(EndpointReport { host, pid, .. }) = found else { continue };
             if row.age < MAX_REPORT_AGE {

@@ -26,7 +26,7 @@ pub(super) fn render(status: &WorkerStatus, pauses: &[Pause]) -> Markup {
         let (tone, state) = match endpoint {
             _ if ignoring.contains(&endpoint) => ("bad", "running: can't be paused"),
             _ if pauses.iter().any(|pause| pause.scope == endpoint.scope) => ("warn", "paused"),
-            _ if endpoint.troubles.is_empty() => ("good", "running"),
+            _ if endpoint.issues.is_empty() => ("good", "running"),
             _ => ("warn", "degraded"),
         };
         [
@@ -34,7 +34,7 @@ pub(super) fn render(status: &WorkerStatus, pauses: &[Pause]) -> Markup {
                 (short_text(endpoint.scope.as_str()))
                 small { (short_text(&endpoint.kind)) " on " (short_text(&endpoint.host)) ", pid " (endpoint.pid) }
             },
-            html! { (badge(tone, state)) @for issue in &endpoint.troubles { small { (long_text(issue)) } } },
+            html! { (badge(tone, state)) @for issue in &endpoint.issues { small { (long_text(issue)) } } },
             cell(number(endpoint.done)),
             cell(number(endpoint.failed_attempts)),
         ]

@@ -46,8 +46,7 @@ pub struct EndpointReport {
     /// The number of failed runs since it started.
     pub failed_attempts: u64,
     /// Its health issues, and those of its store.
-    #[doc(alias = "issues")]
-    pub troubles: Vec<String>,
+    pub issues: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -167,7 +166,7 @@ impl Endpoint {
             obeys_pause: self.identity.obeys_pause && self.store.mode.get().is_enforced(),
             done: self.done.load(Ordering::Relaxed),
             failed_attempts,
-            troubles: [self.health.read().reasons, self.store.local.health().read().reasons].concat(),
+            issues: [self.health.read().reasons, self.store.local.health().read().reasons].concat(),
             ..self.identity.clone()
         }
     }
