@@ -112,7 +112,7 @@ impl Rescue {
             match self.dead_letter(delivery, DEAD_LETTER_DETAIL).await {
                 Ok(()) => {
                     let cause = failures.join("; ");
-                    tracing::warn!(
+                    tracing::error!(
                         queue,
                         returned,
                         cause,
@@ -183,12 +183,12 @@ impl Rescue {
         }
     }
 
-    /// Warns once of backed-up messages that did not come back. Call it when the queue is empty, and the consumer holds
+    /// Logs an error, once, for backed-up messages that did not come back. Call it when the queue is empty, and the consumer holds
     /// no message that is at risk.
     pub(crate) fn report_missing(&self) {
         let count = std::mem::take(&mut *self.backed_up()).len();
         if count > 0 {
-            tracing::warn!(
+            tracing::error!(
                 queue = &*self.queue,
                 count,
                 "messages that were backed up near the delivery limit were not redelivered to this worker, and the \
@@ -204,6 +204,10 @@ impl Rescue {
             return Ok(());
         }
         self.dead_letter(delivery, COPY_DETAIL).await?;
+        tracing::error!(
+            queue = &*self.queue,
+            "a message near its delivery limit was copied to the dead-letter queue"
+        );
         self.remember(id);
         let mut in_dead_letter_queue = self.in_dead_letter_queue();
         if in_dead_letter_queue.len() >= MAX_REMEMBERED_BACKUPS {

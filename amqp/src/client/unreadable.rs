@@ -119,7 +119,7 @@ pub(crate) async fn dead_letter_unreadable(
         found += 1;
         let (queue, bytes) = (&*config.queue, message.body.len());
         metrics::counter!(names::UNREADABLE, "queue" => Arc::clone(&config.queue)).increment(1);
-        tracing::warn!(queue, bytes, to, "a message that the client can't read was dead-lettered");
+        tracing::error!(queue, bytes, to, "a message that the client can't read was dead-lettered");
     }
     if found > 0 {
         sleep(ACK_FLUSH_TIME).await;

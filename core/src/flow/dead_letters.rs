@@ -243,7 +243,9 @@ async fn publish(flow: &Flow, route: &Route, dead_letter: DeadLetter) -> Result<
         metrics::counter!(names::DEAD_LETTER_ERRORS, "scope" => scope).increment(1);
         return Err(Unsettled::DeadLetter(error));
     }
-    tracing::warn!(key, %position, attempts, reason, "dead letter published");
+    // A dead letter needs a person, and many programs show only the errors of their dependencies. This is its only
+    // error, so the lines that describe its cause are warnings.
+    tracing::error!(key, %position, attempts, reason, "dead letter published");
     metrics::counter!(names::DEAD_LETTERED, "scope" => scope, "reason" => reason).increment(1);
     if reason == FailReason::Attempts.code() {
         flow.exhausted_messages.fetch_add(1, Ordering::Relaxed);

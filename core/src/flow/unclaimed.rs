@@ -70,13 +70,13 @@ pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: NoLea
         NoLease::Behind | NoLease::StoreNotCalled => return retry_now,
         NoLease::Conflict => {
             let (hint, advice) = (hint(&message.delivery), conflict_suffix(flow));
-            tracing::error!(%key, %position, hint, "the message ID was already used for a message with different content{advice}");
+            tracing::warn!(%key, %position, hint, "the message ID was already used for a message with different content{advice}");
             let cause = format!("its ID was already used for a message with different content{advice}");
             record_unusable(flow, message, &cause);
             DeadLetterReason::Conflict
         }
         NoLease::Error(error) if error.kind() == StoreErrorKind::Undecodable => {
-            tracing::error!(%key, %position, %error, "the key's record can't be read, so the message is dead-lettered");
+            tracing::warn!(%key, %position, %error, "the key's record can't be read, so the message is dead-lettered");
             DeadLetterReason::Undecodable
         }
         NoLease::Error(error) => return Disposition::Unsettled(Unsettled::Store(error)),

@@ -24,7 +24,7 @@ use einmal::{
     FailReason, Failure, IdSource, Idempotent, Identify, MissingIdPolicy, Outcome, Position, Reply, Settled,
     StoredResult, Timestamp,
 };
-use einmal_test_support::logs::{Fields, TraceCapture};
+use einmal_test_support::logs::{Fields, TraceCapture, take_lines};
 use einmal_test_support::worker as common;
 use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 use tokio_util::sync::CancellationToken;
@@ -276,6 +276,32 @@ async fn fatal_error_is_logged_with_the_message_that_caused_it() {
         events.iter().filter(|event| !is_worker_event(event)).for_each(assert_identifies_message);
         let all = format!("{events:?} {:?} {error} {error:?}", capture.spans.lock().unwrap());
         assert!(!SECRETS.iter().any(|secret| all.contains(secret)), "{all}");
+    }
+}
+
+#[tokio::test]
+async fn each_dead_letter_is_logged_as_exactly_one_error() {
+    let (_capture, clock) = (TraceCapture::start(), ManualClock::new());
+    let store = store(&clock);
+    store.inner().make_unreadable("unreadable");
+    let settings = settings(&clock, &MemoryDeadLetters::default());
+    let mut running = start(store, scripted_handler(&Gates::default()), settings, config(Lanes::Partition));
+    let conflicting = Delivery::new(Position::in_log("topic", 0, 1), Some(Bytes::from("other")));
+    for (delivery, dead_letters) in [
+        (secret(0, "ok"), 0),
+        (conflicting.with_headers(vec![header("message-id", "ok")]), 1),
+        (secret(2, "fails"), 1),
+        (secret(3, "reject"), 1),
+        (secret(4, "park"), 1),
+        (secret(5, "unreadable"), 1),
+        (secret(6, "bad\u{7}id"), 1),
+    ] {
+        assert_eq!(drive(&clock, running.source.push(delivery).wait()).await, Settlement::Settled);
+        // Each field of an event is a line, and only its message has spaces.
+        let lines = take_lines();
+        let errors =
+            lines.lines().filter_map(|line| line.strip_prefix("ERROR ")).filter(|text| text.contains(' '));
+        assert_eq!(Vec::from_iter(errors), vec!["dead letter published"; dead_letters], "{lines}");
     }
 }
 

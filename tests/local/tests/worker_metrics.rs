@@ -170,7 +170,8 @@ async fn missing_relay_is_logged_and_a_relay_emits_metrics_and_spans_without_con
             && spans.iter().all(|span| span["traceparent"] == PARENT && span["destination"] == "out")
     );
     assert!(
-        lines().contains("becomes a dead letter") && !format!("{} {spans:?}", lines()).contains("SECRET")
+        lines().contains("ERROR the message becomes a dead letter")
+            && !format!("{} {spans:?}", lines()).contains("SECRET")
     );
     let values: BTreeMap<_, _> = snapshotter
         .snapshot()

@@ -93,7 +93,8 @@ impl Worker {
         self.signal(signal);
         let (code, out) = self.wait_for_exit();
         assert_eq!(code, Some(0), "{out}");
-        assert!(!log.lock().unwrap().contains(" ERROR "), "the worker logged an error");
+        let is_unexpected = |line: &&str| line.contains(" ERROR ") && !line.contains("dead letter published");
+        assert_eq!(log.lock().unwrap().lines().find(is_unexpected), None, "the worker logged an error");
         serde_json::from_str(out.lines().last().unwrap()).unwrap()
     }
 

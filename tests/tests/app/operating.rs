@@ -16,15 +16,23 @@ mod sources;
 mod time;
 mod warnings;
 
+use einmal_test_support::logs::Logs;
+use tracing_subscriber::fmt::writer::{MakeWriterExt, TestWriter};
+
 use self::deployment::Deployment;
 use self::sources::Source;
 
 fn run(source: Source, scenario: impl AsyncFnOnce(&mut Deployment)) {
-    let logs = tracing_subscriber::fmt().with_test_writer().with_max_level(tracing::Level::WARN);
-    let _logs = tracing::subscriber::set_default(logs.finish());
+    let (logs, format) = (Logs::default(), tracing_subscriber::fmt().with_max_level(tracing::Level::WARN));
+    let captured = logs.clone();
+    let format = format.with_ansi(false).with_writer(TestWriter::new().and(move || captured.clone()));
+    // With a single subscriber in the process, `tracing` disables an event that another thread reaches first.
+    let _second = Logs::default().subscriber(tracing::Level::WARN);
+    let _logs = tracing::subscriber::set_default(format.finish());
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_all().start_paused(!source.has_server()).build().unwrap().block_on(Box::pin(async {
         let Some(mut deployment) = Deployment::new(source).await else { return };
+        deployment.logs = logs;
         deployment.deploy().await;
         scenario(&mut deployment).await;
         deployment.stop().await;

@@ -191,7 +191,7 @@ impl Rescue {
         let last = std::mem::take(&mut *self.messages()).into_values().filter(|message| message.is_last);
         let (saved, unsaved): (Vec<_>, Vec<_>) = last.partition(|message| message.backup == Backup::Saved);
         if !saved.is_empty() {
-            tracing::warn!(
+            tracing::error!(
                 queue = %self.queue,
                 count = saved.len(),
                 "unfinished messages have reached the broker's delivery limit, and are saved as dead letters with the \

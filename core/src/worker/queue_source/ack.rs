@@ -93,7 +93,9 @@ impl Ack for QueueAck {
             // After a resend, the entry may be the only copy of its dead letter, so it is dead-lettered again instead
             // of being removed.
             Settled::FailedBefore(failed) if failed.reason != FailReason::cancelled() => {
-                self.dead_letter(failed.reason.code())
+                let (queue, id, reason) = (self.entry.queue.as_str(), self.entry.id, failed.reason.code());
+                tracing::error!(queue, %id, reason, "the message's ID has failed before, so it becomes a dead letter");
+                self.dead_letter(reason);
             }
             _ => self.settle(),
         }

@@ -151,6 +151,9 @@ async fn batch_is_stored_in_one_write_and_each_event_runs_once() {
 
 #[tokio::test]
 async fn failing_event_is_retried_30_times_and_dead_letters_stay_in_the_store() {
+    // Without the global subscriber, `tracing` would disable an event that another test reaches first.
+    let (_, logs) = (Logs::warnings(), Logs::default());
+    let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::ERROR));
     let mut fixture =
         AcceptFixture::new(batch_provider(), |builder| builder.fingerprint(FingerprintPolicy::RawPayload))
             .await;
@@ -164,6 +167,9 @@ async fn failing_event_is_retried_30_times_and_dead_letters_stay_in_the_store() 
     let dead_letters: Vec<_> =
         dead_letters.iter().map(|dead_letter| (&*dead_letter.reason, dead_letter.history.failures)).collect();
     assert_eq!(dead_letters, [("bad_id", 0), ("conflict", 0), ("bad_id", 0), ("attempts", 30)]);
+    // Each panic is an error of its own.
+    let errors = ["ERROR", "the handler panicked", "dead letter published"].map(|text| logs.count(&[text]));
+    assert_eq!(errors, [34, 30, 4], "{}", logs.text());
 }
 
 #[tokio::test]

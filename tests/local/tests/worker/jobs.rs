@@ -213,11 +213,14 @@ async fn failed_job_is_stored_as_a_dead_letter_and_can_be_redriven_once() {
     let (queue, name) = (fixture.store.queue().unwrap(), QueueName::new(fixture.jobs.name()).unwrap());
     let number = queue.list(&name, ListKind::Dead, None, 1).await.unwrap().entries[0].number;
     assert_eq!(queue.resend(&name, vec![number]).await.unwrap(), 1);
+    let _capture = einmal_test_support::logs::TraceCapture::start();
     let _job_worker = fixture.start_gated();
     fixture.wait_until_queue_is_empty().await;
     let [dead_letter] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else {
         panic!("the job must be a dead letter again")
     };
+    let lines = einmal_test_support::logs::take_lines();
+    assert_eq!(lines.matches("ERROR the message's ID has failed before").count(), 1, "{lines}");
     assert!(fixture.journal.lines().is_empty());
 
     assert!(fixture.jobs.redrive(dead_letter).await.unwrap());

@@ -11,6 +11,7 @@ use einmal::{DedupKey, DedupStore, MessageId, Scope};
 use einmal_app::Service;
 use einmal_test_support::clock::SkippingClock;
 use einmal_test_support::ledger::Ledger;
+use einmal_test_support::logs::Logs;
 use einmal_testkit::MemoryDeadLetters;
 use serde_json::{Value, json};
 
@@ -39,6 +40,8 @@ pub(super) struct Deployment {
     pub(super) database: Ledger,
     /// The connection of the latest process.
     pub(super) connection: Ledger,
+    /// The warnings and errors of all processes.
+    pub(super) logs: Logs,
     process: Option<Process>,
     pub(super) broker: Option<Broker>,
     backlog: Backlog,
@@ -67,6 +70,7 @@ impl Deployment {
             application: Arc::default(),
             connection: database.for_new_process(),
             database,
+            logs: Logs::default(),
             process: None,
             broker,
             backlog: Backlog::default(),

@@ -45,6 +45,14 @@ pub(super) async fn assert_reported(shop: &Deployment, minutes: u32, text: &str)
     assert!(shop.process().health().await.live, "a restart would not help");
 }
 
+/// Checks that a program which logs only errors shows its dead letter, once and without the payload.
+pub(super) async fn assert_dead_letter_is_the_only_error(shop: &Deployment) {
+    let errors = || shop.logs.lines(&[" ERROR ", " einmal"]);
+    shop.soon("an error in the log", async || !errors().is_empty()).await;
+    let is_dead_letter = |line: &str| line.contains("dead letter published") && !line.contains("item");
+    assert!(matches!(&*errors(), [line] if is_dead_letter(line)), "{:?}", errors());
+}
+
 /// Checks that an incident which another replica would have too does not fail readiness.
 pub(super) async fn assert_ready(shop: &Deployment) {
     shop.soon("readiness", async || shop.process().health().await.ready).await;

@@ -7,7 +7,8 @@ use einmal_services::short_or_long;
 
 use super::Cell;
 use super::checks::{
-    DEAD_LETTER, KEYS, assert_done, assert_ready, assert_reported, has_started, publish, rows,
+    DEAD_LETTER, KEYS, assert_dead_letter_is_the_only_error, assert_done, assert_ready, assert_reported,
+    has_started, publish, rows,
 };
 use crate::operating::application::ERROR;
 use crate::operating::application::Handling::{Block, Fail, Hang, Reject, Succeed};
@@ -239,6 +240,7 @@ pub(super) async fn error_is_found_and_fixed(shop: &mut Deployment, cell: Cell) 
         shop.soon("the dead letter", async || shop.dead_letters().await.len() == 1).await;
         let mut history = shop.operator.history(&shop.key(&DEAD_LETTER.to_string())).await.unwrap();
         assert!(history.redrivable.is_some() && history.letters.remove(0).error.unwrap().contains(ERROR));
+        assert_dead_letter_is_the_only_error(shop).await;
     } else {
         assert_eq!((shop.unsettled().await, shop.dead_letters().await.len()), (2, 0));
     }
