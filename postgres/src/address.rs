@@ -19,8 +19,21 @@ pub(crate) struct Address {
     pub(crate) tls: Tls,
     /// Set by `sslmode=verify-ca`.
     pub(crate) skip_hostname_check: bool,
+    /// Set if connections may be unencrypted although the address does not say so.
+    pub(crate) plain_text: Option<PlainText>,
     /// Whether connections go through a transaction pooler, such as PgBouncer.
     pub(crate) pooler: bool,
+}
+
+/// Why TCP connections are not encrypted, if the address has `sslmode=prefer` or no mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PlainText {
+    /// The server is on this machine, so TLS is not tried.
+    Loopback,
+    /// The feature `tls` is off.
+    NoFeature,
+    /// TLS is tried first, but the handshake or the login can fail.
+    Fallback,
 }
 
 type Parameters = Vec<(String, String)>;
@@ -67,6 +80,13 @@ impl Address {
             _ => SslMode::Disable,
         };
         server.ssl_mode(mode);
+        let has_tcp_host = server.get_hosts().iter().any(|host| matches!(host, Host::Tcp(_)));
+        let plain_text = match mode {
+            SslMode::Prefer if cfg!(feature = "tls") => Some(PlainText::Fallback),
+            SslMode::Prefer => Some(PlainText::NoFeature),
+            SslMode::Disable if extra.encrypted.is_none() && has_tcp_host => Some(PlainText::Loopback),
+            _ => None,
+        };
         if let Some(root) =
             extra.root.filter(|root| encrypted && root != "system" && tls.roots(false).own.is_none())
         {
@@ -95,7 +115,7 @@ impl Address {
         // With the system's roots the host name is always checked, because anyone can get a certificate for some
         // name.
         let skip_hostname_check = extra.skip_hostname_check && !tls.roots(false).system;
-        Ok(Self { server, tls, skip_hostname_check, pooler })
+        Ok(Self { server, tls, skip_hostname_check, plain_text, pooler })
     }
 }
 

@@ -7,7 +7,7 @@ use einmal::connect::trimmed;
 use einmal::{InvalidSetting, Password, Tls};
 use tokio_postgres::config::TargetSessionAttrs;
 
-use crate::address::{self, Address};
+use crate::address::{self, Address, PlainText};
 use crate::isolation::Isolation;
 
 /// The maximum length of a schema name or table prefix, in bytes. PostgreSQL truncates identifiers at 63 bytes.
@@ -49,6 +49,7 @@ pub struct PostgresConfig {
     pub(crate) tls: Tls,
     /// Whether the server's certificate may be issued for a different host name.
     pub(crate) skip_hostname_check: bool,
+    pub(crate) plain_text: Option<PlainText>,
     pub(crate) password: Option<Password>,
 }
 
@@ -314,7 +315,7 @@ impl PostgresConfigBuilder {
     /// # Errors
     /// Fails if a setting is invalid or out of range. The error names the setting.
     pub fn build(self) -> Result<PostgresConfig, InvalidSetting> {
-        let Address { mut server, tls, skip_hostname_check, pooler } =
+        let Address { mut server, tls, skip_hostname_check, plain_text, pooler } =
             Address::read(&self.address, self.tls, self.pooler)?;
         if let Some(user) = self.user {
             server.user(user);
@@ -367,6 +368,7 @@ impl PostgresConfigBuilder {
             allow_read_only: self.allow_read_only,
             tls,
             skip_hostname_check,
+            plain_text,
             password: self.password,
         })
     }

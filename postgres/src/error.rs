@@ -7,6 +7,8 @@ use std::io;
 use einmal::{ErrorChain, StoreError, StoreErrorKind};
 use tokio_postgres::error::SqlState;
 
+use crate::tls::{OWN_ADDRESS, VERIFICATION};
+
 /// A failed call to the server.
 #[derive(Debug)]
 pub(crate) struct CallError {
@@ -241,17 +243,32 @@ fn describe(error: &tokio_postgres::Error) -> String {
 }
 
 /// Returns the fix, if a client error says that the TLS settings don't match the server's.
-fn tls_remedy(text: &str) -> Option<&'static str> {
+fn tls_remedy(text: &str) -> Option<String> {
+    // sqlx 0.8 with rustls checks the name even under `verify-ca`, so that mode can't go into the pool's URL.
+    let other_name = format!(
+        "connect by a name that is in the certificate, or use `sslmode=verify-ca` with `sslrootcert`; to leave the URL of \
+         your own pool as it is, call {OWN_ADDRESS}"
+    );
     let remedies = [
-        ("UnknownIssuer", "set the server's root certificate with `sslrootcert`"),
-        ("not valid for name", "use that name, or `sslmode=verify-ca` with `sslrootcert`"),
-        ("CaUsedAsEndEntity", "the server's own certificate must have `CA:FALSE`"),
+        ("UnknownIssuer", VERIFICATION),
+        ("not valid for name", &other_name),
+        (
+            "CaUsedAsEndEntity",
+            "the server's own certificate must have `CA:FALSE`: create it again with the OpenSSL options `-addext \
+             basicConstraints=critical,CA:FALSE -addext subjectAltName=DNS:<host>`, and name it in `sslrootcert`",
+        ),
+        ("certificate expired", "renew the server's certificate"),
+        (
+            "invalid peer certificate",
+            "the server needs a current X.509 version 3 certificate with a `subjectAltName`, and `sslrootcert` must name \
+             the root certificate that has signed it",
+        ),
         (
             "server does not support TLS",
             "turn TLS on there, or on a trusted network use `sslmode=disable` and no certificates",
         ),
     ];
-    remedies.into_iter().find_map(|(symptom, remedy)| text.contains(symptom).then_some(remedy))
+    remedies.into_iter().find_map(|(symptom, remedy)| text.contains(symptom).then(|| remedy.to_owned()))
 }
 
 pub(crate) const READ_ONLY_REMEDY: &str = "unless a failover is in progress, connect to the primary (the writer endpoint), \

@@ -3,6 +3,7 @@
 mod begin;
 #[cfg(feature = "diesel-async")]
 pub(crate) mod diesel;
+mod encryption;
 mod errors;
 mod isolation;
 mod pool;
@@ -50,6 +51,7 @@ use crate::schema::QUEUE_VERSION;
 use crate::single_write::arguments::LockArguments;
 use crate::stale::StaleStatements;
 use crate::store::PostgresStore;
+use crate::tls::ENABLE_FEATURE;
 
 pub use pool::{ClientError, TxPool};
 
@@ -149,8 +151,12 @@ impl<P> fmt::Debug for Inbox<P> {
 /// Creates an [`Inbox`] in the database of a sqlx `PgPool` or a SeaORM `DatabaseConnection`, and creates or updates
 /// the schema `einmal` if the role may do so.
 ///
-/// The store opens four connections of its own, with the pool's address and login. Unlike sqlx, it verifies
-/// the server's certificate under `sslmode=require`. For other settings, use [`inbox_with`].
+/// The store opens four connections of its own, with the pool's address and login. For other settings, use
+/// [`inbox_with`].
+///
+/// These connections don't use the pool's TLS library. They need the feature `tls` (`postgres-tls` in `einmal-app`),
+/// and the start logs the remedy if they are unencrypted while the pool's are encrypted. Unlike sqlx, the store verifies
+/// the server's certificate under `sslmode=require`, so a private root certificate needs `sslrootcert` in the pool's URL.
 ///
 /// Handlers run at the pool's default [isolation level](crate::Isolation). To raise it, add
 /// `options[default_transaction_isolation]=serializable` to the pool's URL.
@@ -186,6 +192,10 @@ pub async fn inbox_with<P: TxPool>(
     })?;
     let mut config = configure(config.clone()).build().map_err(|error| match config.build() {
         Ok(_) => StoreError::new(StoreErrorKind::Misuse, error.to_string()),
+        // A separate store would need the feature too.
+        Err(_) if error.to_string().contains(ENABLE_FEATURE) => {
+            StoreError::new(StoreErrorKind::Misuse, format!("the pool's {error}"))
+        }
         Err(_) => StoreError::new(
             StoreErrorKind::Misuse,
             format!(
@@ -273,6 +283,7 @@ impl<P: TxPool> Inbox<P> {
             .check_single_write(&mut tx)
             .await
             .map_err(|error| inbox.error(None, &explain::<P>(&error)))?;
+        encryption::report::<P>(&inbox.store.inner.connections, tx).await;
         let without_pool_check = inbox.clone();
         inbox.store.pool_check = Some(Arc::new(PoolCheck {
             run: Box::new(move || Box::pin(without_pool_check.clone().check_queue())),

@@ -19,6 +19,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSqlOwned, ToSql, Type};
 use tokio_postgres::{Row, SimpleQueryMessage, Statement};
 
+use crate::address::PlainText;
 use crate::config::PostgresConfig;
 use crate::error::{CallError, Cause, classify, error_chain};
 use crate::isolation::Isolation;
@@ -48,6 +49,7 @@ pub(crate) struct Connections {
     handlers: Pool,
     pub(crate) timeout: Duration,
     pub(crate) pooler: bool,
+    pub(crate) plain_text: Option<PlainText>,
     pub(crate) isolation: Isolation,
     pub(crate) current_server: CurrentServer,
     /// The check of the schema's SQL sequences. It is `None` until the schema is known to exist.
@@ -102,6 +104,7 @@ impl Connections {
             handlers: pool(config.tx_connections, config.server.clone())?,
             timeout: config.timeout,
             pooler: config.pooler,
+            plain_text: config.plain_text,
             isolation: config.isolation,
             current_server,
             sequences: None,

@@ -15,6 +15,18 @@ use self::client_config::connector;
 use crate::config::PostgresConfig;
 use crate::session::{ConnectContext, Manager};
 
+pub(crate) const ENABLE_FEATURE: &str =
+    "enable the feature `postgres-tls` of einmal-app, or `tls` of einmal-postgres";
+
+/// The fix for a certificate that sqlx and libpq accept. sqlx ignores the root under `sslmode=require`.
+pub(crate) const VERIFICATION: &str = "Einmal verifies the server's certificate even under `sslmode=require`: unless a \
+    public authority has signed it, add `sslrootcert=<file>` to the address (for `inbox`, to the pool's URL), with the \
+    PEM file of the server's root certificate, or of its own certificate if that is self-signed";
+
+/// Gives the store an address that differs from the pool's.
+pub(crate) const OWN_ADDRESS: &str =
+    "`Inbox::new(PostgresStore::migrate_and_connect(PostgresConfig::new(url)?).await?, pool)`";
+
 /// Validates the TLS settings before any connection is made.
 pub(crate) fn check(server: &Config, tls: &Tls) -> Result<(), InvalidSetting> {
     if server.get_ssl_mode() != SslMode::Require {
@@ -55,5 +67,5 @@ pub(crate) fn describe(server: &Config) -> &'static str {
 
 #[cfg(not(feature = "tls"))]
 fn connector(_: &Tls, _: bool) -> Result<NoTls, InvalidSetting> {
-    Err(InvalidSetting::new("address", "asks for TLS, which needs the feature `tls` of einmal-postgres"))
+    Err(InvalidSetting::new("address", format!("asks for TLS, so {ENABLE_FEATURE}; {VERIFICATION}")))
 }

@@ -36,6 +36,8 @@ mod lookup;
 mod managed;
 mod monitor;
 mod pool_capacity;
+#[cfg(all(unix, feature = "sqlx-0_8"))]
+mod pool_tls;
 mod pooler;
 mod purge;
 mod queue;

@@ -84,7 +84,7 @@ async fn hosted_database_address_works_and_its_password_can_rotate() {
     };
     for (host, query, fix) in [
         ("127.0.0.1", String::new(), "`sslmode=require`"),
-        ("127.0.0.1", "sslmode=require".to_owned(), "`sslrootcert`"),
+        ("127.0.0.1", "sslmode=require".to_owned(), "`sslrootcert=<file>`"),
         ("localhost", format!("sslmode=verify-full&sslrootcert={pem}"), "`sslmode=verify-ca`"),
         ("localhost", format!("sslmode=verify-ca&sslrootcert={stranger}"), "certificate"),
     ] {

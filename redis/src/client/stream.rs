@@ -38,7 +38,10 @@ impl Connector {
 
     #[cfg(not(feature = "tls"))]
     pub(crate) fn encrypted(_: &Tls, _: &[Endpoint], _: Option<String>) -> Result<Self, InvalidSetting> {
-        Err(InvalidSetting::new("address", "asks for TLS, which needs the feature `tls` of einmal-redis"))
+        Err(InvalidSetting::new(
+            "address",
+            "asks for TLS, which needs the feature `redis-tls` of einmal-app, or `tls` of einmal-redis",
+        ))
     }
 
     #[cfg(feature = "tls")]

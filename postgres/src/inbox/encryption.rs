@@ -1,0 +1,74 @@
+//! Reports a store whose own connections are unencrypted, while those of the user's pool are encrypted.
+
+use std::io::{Write, stderr};
+
+use tracing::subscriber::NoSubscriber;
+
+use super::TxPool;
+use crate::address::PlainText;
+use crate::pool::Connections;
+use crate::tls::{ENABLE_FEATURE, OWN_ADDRESS};
+
+const IS_ENCRYPTED: &str = "SELECT 1 FROM pg_stat_ssl WHERE pid = pg_backend_pid() AND ssl";
+const IS_PLAIN: &str = "SELECT NOT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
+
+/// Never fails, because a role or a server may lack `pg_stat_ssl`. It consumes `tx`, which such an error aborts.
+pub(super) async fn report<P: TxPool>(store: &Connections, mut tx: P::Tx) {
+    let Some(cause) = store.plain_text else { return };
+    let is_pool_encrypted = matches!(P::execute(&mut tx, IS_ENCRYPTED, &[]).await, Ok(1));
+    drop(tx);
+    let is_certain = is_pool_encrypted && store.value::<bool>(IS_PLAIN).await.unwrap_or_default();
+    let Some(message) = message(cause, is_certain, store.pooler) else { return };
+    if is_certain && cause != PlainText::Loopback {
+        tracing::error!("{message}");
+    } else {
+        tracing::warn!("{message}");
+    }
+    // A service installs its subscriber only when it runs, after its store was opened.
+    if tracing::dispatcher::get_default(|current| current.is::<NoSubscriber>()) {
+        let _ = writeln!(stderr(), "warning: {message}");
+    }
+}
+
+fn message(cause: PlainText, is_certain: bool, has_pooler: bool) -> Option<String> {
+    const FOUND: &str = "your pool's connections to PostgreSQL are encrypted, but the store's own are not";
+    match cause {
+        PlainText::Loopback if is_certain => {
+            let feature =
+                if cfg!(feature = "tls") { String::new() } else { format!("{ENABLE_FEATURE}, and ") };
+            Some(format!(
+                "{FOUND}, because it does not try TLS on a loopback address. If that address is a tunnel or needs TLS for \
+                 another reason, {feature}call {OWN_ADDRESS} with `sslmode=verify-ca&sslrootcert=<the server's root \
+                 certificate>` in `url`. Otherwise, `sslmode=disable` ends this warning"
+            ))
+        }
+        PlainText::NoFeature if is_certain => Some(format!("{FOUND}: {ENABLE_FEATURE}")),
+        // Behind a pooler, the server sees only the pooler's connections.
+        PlainText::NoFeature if has_pooler => Some(format!(
+            "the store's own connections to the PostgreSQL pooler are not encrypted, even if your pool's are: \
+             {ENABLE_FEATURE}. On a trusted network, `sslmode=disable` ends this warning"
+        )),
+        PlainText::Fallback if is_certain => Some(format!(
+            "{FOUND}, because the server has refused its TLS handshake or its encrypted login: add `sslmode=require` to \
+             the address, which forbids that fallback and shows the cause"
+        )),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn build_without_tls_is_reported_beside_an_encrypted_pool_or_behind_a_pooler() {
+        let names_feature = |is_certain, has_pooler| {
+            message(PlainText::NoFeature, is_certain, has_pooler).map(|text| text.contains("`postgres-tls`"))
+        };
+        assert_eq!(names_feature(true, false), Some(true));
+        assert_eq!(names_feature(false, true), Some(true));
+        assert_eq!(names_feature(false, false), None);
+        assert_eq!(message(PlainText::Loopback, false, true), None);
+        assert_eq!(message(PlainText::Fallback, false, true), None);
+    }
+}
