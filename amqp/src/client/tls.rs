@@ -1,4 +1,5 @@
-//! Adds TLS to a socket. lapin can do that itself, but it always trusts the system's root certificates.
+//! Adds TLS to a socket. lapin can do that itself, but it always trusts the system's root certificates, and installs a
+//! default crypto provider for the whole process.
 
 use std::io;
 
@@ -9,7 +10,10 @@ use lapin::tcp::AsyncTcpStream;
 /// Validates the TLS settings before any connection is opened.
 pub(crate) fn check(tls: &Tls, encrypted: bool) -> Result<(), InvalidSetting> {
     if encrypted && !cfg!(feature = "tls") {
-        return Err(InvalidSetting::new("address", "is amqps, which needs the feature `tls` of einmal-amqp"));
+        return Err(InvalidSetting::new(
+            "address",
+            "is amqps, which needs the feature `amqp-tls` of einmal-app, or `tls` of einmal-amqp",
+        ));
     }
     tls.check((!encrypted).then_some("the address is not amqps"))
 }
@@ -23,25 +27,7 @@ pub(crate) async fn encrypt<S>(
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    use lapin::tcp::RustlsConnectorConfig as Config;
-    use rustls::pki_types::pem::PemObject;
-    use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-
-    // Drop the parser's error text, because it can quote a line of the private key.
-    let corrupt = |_| io::Error::other("a certificate or the key of the setting `tls` is damaged");
-    let certificates = |pem: &str| {
-        CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>().map_err(corrupt)
-    };
-    let roots = tls.roots(true);
-    let config = if roots.system { Config::new_with_native_certs()? } else { Config::default() };
-    let config = config.with_parsable_certificates(certificates(roots.own.unwrap_or_default())?);
-    let connector = match tls.certificate_and_key() {
-        Some((certificate, key)) => {
-            let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(corrupt)?;
-            config.connector_with_single_cert(certificates(certificate)?, key)?
-        }
-        None => config.connector_with_no_client_auth()?,
-    };
+    let connector = lapin::tcp::RustlsConnector::from(client_config(tls)?);
     // The TLS handshake future is large, so box it.
     Box::pin(plain.into_rustls(&connector, host)).await.map_err(|error| {
         match error.get_ref().and_then(|cause| cause.downcast_ref()) {
@@ -51,6 +37,33 @@ where
             _ => error,
         }
     })
+}
+
+#[cfg(feature = "tls")]
+fn client_config(tls: &Tls) -> io::Result<rustls::ClientConfig> {
+    use einmal::connect::rustls_config::{UnusableRoot, client_config_with_roots, root_store};
+    use rustls::pki_types::pem::PemObject;
+    use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+    // Unlike in the other adapters, `Tls::trust` adds to the system's roots.
+    let trusted = tls.roots(true);
+    let tls = trusted.own.filter(|_| trusted.system).into_iter().fold(tls.clone(), Tls::trust_also);
+    let roots = root_store(&tls, UnusableRoot::Skip).map_err(io::Error::other)?;
+    // The program's own provider takes precedence, as it does in lapin.
+    let Some(provider) = rustls::crypto::CryptoProvider::get_default() else {
+        return client_config_with_roots(&tls, roots).map_err(io::Error::other);
+    };
+    let client = rustls::ClientConfig::builder_with_provider(std::sync::Arc::clone(provider))
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?
+        .with_root_certificates(roots);
+    let Some((certificate, key)) = tls.certificate_and_key() else { return Ok(client.with_no_client_auth()) };
+    // Drop the parser's error text, because it can quote a line of the private key.
+    let corrupt = |_| io::Error::other("a certificate or the key of the setting `tls` is damaged");
+    let chain =
+        CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<_, _>>().map_err(corrupt)?;
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(corrupt)?;
+    client.with_client_auth_cert(chain, key).map_err(io::Error::other)
 }
 
 /// Never called, because [`check`] rejects an `amqps` address in a build without TLS.

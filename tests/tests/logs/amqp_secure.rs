@@ -83,6 +83,9 @@ async fn tls_verifies_the_broker_and_the_password_is_never_logged() {
     queue.until_filled(&queue.dead_letters()).await.unwrap();
     worker.stop().await.unwrap();
     assert_eq!(raw.take(&queue.dead_letters()).unwrap().1, b"content");
+    assert_eq!(logs.count(&["ERROR", "was dead-lettered", &queue.name]), 1);
+    let provider = einmal_nats::async_nats::rustls::crypto::CryptoProvider::get_default();
+    assert!(provider.is_none(), "the default provider is the application's choice");
 
     assert!(
         !logs.lines(&["WARN", "ACCESS_REFUSED"]).is_empty() && debug_output.contains("amqps://"),
