@@ -9,8 +9,8 @@
 //! | `subscription` | subscribes to the queue only while the store is available |
 //! | `monitor`, `lag`, `starvation` | poll the queue, count its waiting messages, and detect a consumer that receives nothing |
 //! | `prefetch` | adapts the prefetch count to the consumer timeout |
-//! | `queues`, `deletion` | declare queues, and report one that was deleted |
-//! | `bindings` | declares exchanges, and keeps the queue bound to them |
+//! | `queues`, `custom_queue`, `deletion` | declare queues, and report one that was deleted |
+//! | `bindings`, `exchange_checks` | declare exchanges, keep the queue bound to them, and warn of options that don't fit |
 //! | `inspect`, `arguments` | read the arguments of queues that Einmal did not declare |
 //! | `loss_checks` | finds the ways in which those queues lose messages |
 //! | `check` | reports what a worker would find, without changing anything |
@@ -31,9 +31,11 @@ pub(crate) mod check;
 mod close;
 pub(crate) mod connection;
 pub(crate) mod consumer;
+pub(crate) mod custom_queue;
 pub(crate) mod dead_letter_reader;
 mod deletion;
 pub(crate) mod delivery_limit;
+mod exchange_checks;
 pub(crate) mod inspect;
 mod lag;
 mod loss_checks;

@@ -7,11 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::connect::trimmed;
-use einmal::{InvalidSetting, Password, Tls};
+use einmal::{InvalidSetting, Password, Policy, Tls};
 use lapin::ExchangeKind;
-use lapin::types::ShortString;
+use lapin::options::{ExchangeDeclareOptions, QueueDeclareOptions};
+use lapin::types::{FieldTable, ShortString};
 
-use crate::client::bindings::Bindings;
+use crate::client::bindings::{Binding, Bindings, Exchange};
+use crate::client::custom_queue::CustomQueue;
 use crate::client::queues::{Delays, Queues};
 use crate::config::address::Address;
 
@@ -44,6 +46,7 @@ pub struct AmqpConfig {
     pub(crate) limits: Limits,
     pub(crate) name: String,
     pub(crate) queues: Option<Queues>,
+    pub(crate) custom_queue: Option<CustomQueue>,
     pub(crate) bindings: Bindings,
     pub(crate) delays: Option<Delays>,
     pub(crate) order_key: OrderKey,
@@ -120,6 +123,7 @@ impl AmqpConfig {
             limits,
             name: None,
             queues: None,
+            custom_queue: None,
             bindings: Bindings::default(),
             delays: None,
             order_key: OrderKey::default(),
@@ -149,9 +153,27 @@ impl AmqpConfig {
         if time_limit < limit {
             return Ok(());
         }
-        let problem =
-            format!("must stay below the broker's consumer_timeout of {limit:?}, and is {time_limit:?}");
+        let problem = format!(
+            "must stay below the broker's consumer_timeout of {limit:?}, and is {time_limit:?}: lower it, or raise \
+             that timeout on the broker and pass it to `consumer_timeout`"
+        );
         Err(InvalidSetting::new("time_limit", problem))
+    }
+
+    /// Returns `policy` with a time limit below the consumer timeout. Only the default time limit is lowered.
+    pub(crate) fn fit_time_limit(&self, mut policy: Policy) -> Result<Policy, InvalidSetting> {
+        if self.check_time_limit(policy.time_limit()).is_err()
+            && let Ok(shorter) = Policy::builder().time_limit(self.limits.consumer_timeout / 10 * 9).build()
+        {
+            policy = policy.or_defaults(shorter);
+            self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
+            let time_limit = policy.time_limit();
+            tracing::info!(
+                ?time_limit,
+                "the default time limit of handlers is lowered to fit consumer_timeout"
+            );
+        }
+        Ok(policy)
     }
 
     /// The former name of [`check_time_limit`](Self::check_time_limit), which remains for compatibility.
@@ -167,7 +189,7 @@ impl fmt::Debug for AmqpConfig {
         let mut debug = f.debug_struct("AmqpConfig");
         debug.field("broker", &format_args!("{}", address.shown(address.nodes())));
         debug.field("queue", queue).field("limits", limits).field("queues", queues).field("delays", delays);
-        debug.field("bindings", &self.bindings);
+        debug.field("custom_queue", &self.custom_queue).field("bindings", &self.bindings);
         debug.field("order_key", order_key).field("replies", replies).finish_non_exhaustive()
     }
 }
@@ -182,6 +204,7 @@ pub struct AmqpConfigBuilder {
     limits: Limits,
     name: Option<String>,
     queues: Option<Queues>,
+    custom_queue: Option<CustomQueue>,
     bindings: Bindings,
     delays: Option<Delays>,
     order_key: OrderKey,
@@ -256,7 +279,7 @@ impl AmqpConfigBuilder {
     /// this if you changed the timeout on the broker.
     ///
     /// The default is the broker's default of 30 min, and the range is 1 s to 365 days. A handler's `time_limit` must
-    /// stay below it.
+    /// stay below it, so a worker lowers the default time limit if necessary.
     ///
     /// At run time, the queue's `x-consumer-timeout` overrides this value.
     pub const fn consumer_timeout(mut self, timeout: Duration) -> Self {
@@ -271,21 +294,64 @@ impl AmqpConfigBuilder {
         self
     }
 
+    /// Declares the consumed queue with exactly these options and arguments whenever it is missing. Use this if another
+    /// program declares the queue too, because the broker refuses a declaration that differs from the existing queue.
+    ///
+    /// An existing queue is used as it is, and a worker warns of arguments that can lose messages. Together with this
+    /// method, [`declare`](Self::declare) creates [only the other queues](Queues::only_beside). The queue can't be
+    /// exclusive, and `nowait` is ignored.
+    pub fn declare_queue_with(mut self, options: QueueDeclareOptions, arguments: FieldTable) -> Self {
+        self.custom_queue = Some(CustomQueue::new(options, arguments));
+        self
+    }
+
     /// Binds the queue to `exchange` with `key`, which is a pattern such as `order.*` on a topic exchange. Call it once
     /// for each binding. The user needs write permission on the queue, and read permission on the exchange.
     ///
     /// The consumer binds before it subscribes and again every 30 s, so a binding returns after its queue or its
     /// exchange was deleted. While the broker refuses a binding, the consumer reports the health issue `bindings`,
     /// and keeps consuming. It never removes a binding.
+    ///
+    /// A headers exchange ignores the key and would deliver every message, so it needs [`bind_with`](Self::bind_with).
+    /// To warn of that, a starting consumer reads the type of each exchange that it does not declare. It does so with
+    /// a declaration that the broker rejects and logs, and only if it has configure permission on the exchange.
     pub fn bind(mut self, exchange: impl Into<String>, key: impl Into<String>) -> Self {
-        self.bindings.keys.push((exchange.into(), key.into()));
+        self.bindings.keys.push(Binding { exchange: exchange.into(), key: key.into(), arguments: None });
+        self
+    }
+
+    /// Like [`bind`](Self::bind), with the binding's arguments, such as `x-match` and the headers that a headers
+    /// exchange compares.
+    pub fn bind_with(
+        mut self,
+        exchange: impl Into<String>,
+        key: impl Into<String>,
+        arguments: FieldTable,
+    ) -> Self {
+        let arguments = Some(arguments);
+        self.bindings.keys.push(Binding { exchange: exchange.into(), key: key.into(), arguments });
         self
     }
 
     /// Declares a durable exchange whenever the queue is [bound](Self::bind), which needs configure permission on the
-    /// exchange. An existing exchange is used as it is, and is reported if it has another type.
-    pub fn declare_exchange(mut self, name: impl Into<String>, kind: ExchangeKind) -> Self {
-        self.bindings.exchanges.push((name.into(), kind));
+    /// exchange. An existing exchange is used as it is. Another type causes a health issue, and other options cause a
+    /// warning: pass those to [`declare_exchange_with`](Self::declare_exchange_with).
+    pub fn declare_exchange(self, name: impl Into<String>, kind: ExchangeKind) -> Self {
+        let options = ExchangeDeclareOptions { durable: true, ..ExchangeDeclareOptions::default() };
+        self.declare_exchange_with(name, kind, options, FieldTable::default())
+    }
+
+    /// Like [`declare_exchange`](Self::declare_exchange), with exactly these options and arguments. Pass the same as
+    /// the exchange's publishers, because the broker refuses their declarations otherwise. `nowait` is ignored.
+    pub fn declare_exchange_with(
+        mut self,
+        name: impl Into<String>,
+        kind: ExchangeKind,
+        options: ExchangeDeclareOptions,
+        arguments: FieldTable,
+    ) -> Self {
+        let options = ExchangeDeclareOptions { nowait: false, ..options };
+        self.bindings.exchanges.push(Exchange { name: name.into(), kind, options, arguments });
         self
     }
 
@@ -345,9 +411,25 @@ impl AmqpConfigBuilder {
     /// Fails if a setting is missing or out of range, or needs a feature of this crate that is not enabled. The error
     /// names the setting, and never shows the address, which contains a password.
     pub fn build(self) -> Result<AmqpConfig, InvalidSetting> {
-        let Self { address, login, queue, limits, name, queues, bindings, delays, order_key, replies, tls } =
-            self;
+        let Self {
+            address,
+            login,
+            queue,
+            limits,
+            name,
+            mut queues,
+            custom_queue,
+            bindings,
+            delays,
+            order_key,
+            replies,
+            tls,
+        } = self;
         bindings.check()?;
+        if let Some(custom_queue) = &custom_queue {
+            custom_queue.check(queues.as_ref())?;
+            queues = queues.map(Queues::only_beside);
+        }
         let within = InvalidSetting::unless_within::<Duration>;
         InvalidSetting::unless_within("prefetch", &limits.prefetch, 1..=u16::MAX)?;
         within("connect_timeout", &limits.connect, SECOND..=SECOND * 300)?;
@@ -380,6 +462,7 @@ impl AmqpConfigBuilder {
             limits,
             name,
             queues,
+            custom_queue,
             bindings,
             delays,
             order_key,
@@ -423,7 +506,11 @@ mod tests {
         let config = good().consumer_timeout(SECOND * 60).build().unwrap();
         assert!(config.check_time_limit(SECOND * 59).is_ok());
         let error = config.check_time_limit(SECOND * 60).unwrap_err().to_string();
-        assert_eq!(error, "time_limit must stay below the broker's consumer_timeout of 60s, and is 60s");
+        assert_eq!(
+            error,
+            "time_limit must stay below the broker's consumer_timeout of 60s, and is 60s: lower it, or raise that \
+             timeout on the broker and pass it to `consumer_timeout`"
+        );
     }
 
     #[test]

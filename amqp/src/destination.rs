@@ -238,6 +238,9 @@ impl AmqpDestination {
                 Some((ACCESS_REFUSED, reply_text)) if reply_text.contains("access to topic") => {
                     for_key(format!("{reply_text}: let this user write with that routing key"))
                 }
+                Some((ACCESS_REFUSED, reply_text)) if reply_text.contains("internal exchange") => {
+                    Undelivered::down(format!("{reply_text}: publish to an exchange that routes to it"))
+                }
                 Some((ACCESS_REFUSED, reply_text)) => {
                     Undelivered::down(format!("{reply_text}: let this user write to the exchange"))
                 }

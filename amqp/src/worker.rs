@@ -208,7 +208,8 @@ impl Adapter for AmqpConfig {
         let prefetch = fit_to_batches(&chosen, "prefetch", limits.prefetch.into(), limits.is_prefetch_set);
         limits.prefetch = u16::try_from(prefetch).unwrap_or(u16::MAX);
         let Chosen { mut settings, policy, letters: dead_letters, worker: worker_config, .. } = chosen;
-        self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
+        let policy = self.fit_time_limit(policy)?;
+        settings = settings.policy(policy);
         let queue = self.queue().to_owned();
         if self.order_key == crate::OrderKey::RoutingKey {
             einmal::__private::ignore_ordering_key(&mut settings, &queue);

@@ -20,9 +20,44 @@ use crate::config::short_string;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Bindings {
     /// The exchanges to declare.
-    pub(crate) exchanges: Vec<(String, ExchangeKind)>,
-    /// The exchange and the key of each binding.
-    pub(crate) keys: Vec<(String, String)>,
+    pub(crate) exchanges: Vec<Exchange>,
+    pub(crate) keys: Vec<Binding>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Exchange {
+    pub(crate) name: String,
+    pub(crate) kind: ExchangeKind,
+    pub(crate) options: ExchangeDeclareOptions,
+    pub(crate) arguments: FieldTable,
+}
+
+impl Exchange {
+    pub(crate) async fn declare(&self, channel: &Channel) -> lapin::Result<()> {
+        let Self { name, kind, options, arguments } = self.clone();
+        channel.exchange_declare(short_string(&name), kind, options, arguments).await
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Binding {
+    pub(crate) exchange: String,
+    pub(crate) key: String,
+    /// `None` unless the user has chosen them.
+    pub(crate) arguments: Option<FieldTable>,
+}
+
+impl Binding {
+    async fn bind(&self, channel: &Channel, queue: &str) -> lapin::Result<()> {
+        let [queue, exchange, key] = [queue, &self.exchange, &self.key].map(short_string);
+        let arguments = self.arguments.clone().unwrap_or_default();
+        channel.queue_bind(queue, exchange, key, QueueBindOptions::default(), arguments).await
+    }
+}
+
+/// Returns whether the broker has rejected a declaration only because the exchange exists with other options.
+pub(crate) fn has_other_options(reply_text: &str) -> bool {
+    reply_text.contains("inequivalent arg") && !reply_text.contains("arg 'type'")
 }
 
 impl Bindings {
@@ -40,18 +75,18 @@ impl Bindings {
                 format!("needs an exchange name of 1 to 255 bytes without space around it, not {name:?}");
             Err(InvalidSetting::new(setting, problem))
         };
-        for (exchange, key) in &self.keys {
+        for Binding { exchange, key, .. } in &self.keys {
             check_name("bind", exchange)?;
             if !is_short_string(key) {
                 return Err(InvalidSetting::new("bind", "needs a key of at most 255 bytes, without NUL"));
             }
         }
-        for (name, kind) in &self.exchanges {
+        for exchange @ Exchange { name, kind, .. } in &self.exchanges {
             check_name("declare_exchange", name)?;
             let problem = if name.starts_with("amq.") {
                 format!("can't declare {name:?}, because that prefix is the broker's: use only `bind`")
-            } else if self.exchanges.iter().any(|other| other.0 == *name && other.1 != *kind) {
-                format!("gives {name:?} two types: remove one of them")
+            } else if self.exchanges.iter().any(|other| other.name == *name && other != exchange) {
+                format!("gives {name:?} two types or two sets of options: remove one of them")
             } else if matches!(kind, ExchangeKind::Custom(kind) if !is_short_string(kind)) {
                 "needs a type of at most 255 bytes, without NUL".to_owned()
             } else {
@@ -74,27 +109,24 @@ impl Bindings {
         }
         let open = || broker.with_timeout(connection.create_channel());
         let (mut channel, mut problems) = (open().await?, Vec::new());
-        for (name, kind) in &self.exchanges {
-            let options = ExchangeDeclareOptions { durable: true, ..ExchangeDeclareOptions::default() };
-            let request =
-                channel.exchange_declare(short_string(name), kind.clone(), options, FieldTable::default());
+        for exchange @ Exchange { name, .. } in &self.exchanges {
+            let request = exchange.declare(&channel);
             let Some((code, text)) = rejection(broker.with_timeout(request).await)? else { continue };
             // A rejection closes its channel.
             channel = open().await?;
             let fix = match code {
                 ACCESS_REFUSED => "give the user configure permission on it",
                 // An exchange that differs only in its options, such as an alternate exchange, is used as it is.
-                PRECONDITION_FAILED if text.contains("inequivalent arg") && !text.contains("arg 'type'") => {
-                    continue;
-                }
-                _ => "correct its type",
+                PRECONDITION_FAILED if has_other_options(&text) => continue,
+                NOT_FOUND => "create it, turn `passive` off",
+                _ => "correct its type or its arguments",
             };
             problems.push(format!(
                 "the exchange {name:?} can't be declared ({text}): {fix}, or remove `declare_exchange`"
             ));
         }
-        for (exchange, key) in &self.keys {
-            let request = bind(&channel, queue, exchange, key);
+        for binding @ Binding { exchange, .. } in &self.keys {
+            let request = binding.bind(&channel, queue);
             let Some((code, text)) = rejection(broker.with_timeout(request).await)? else { continue };
             channel = open().await?;
             let fix = match code {
@@ -104,7 +136,7 @@ impl Bindings {
                 NOT_FOUND if text.contains("no exchange") => {
                     "create the exchange, correct its name, or add `declare_exchange`"
                 }
-                _ => "check the queue and the binding's key",
+                _ => "check the queue and the binding's key and arguments",
             };
             problems.push(format!(
                 "the queue {queue:?} can't be bound to the exchange {exchange:?} ({text}): {fix}"
@@ -116,11 +148,6 @@ impl Bindings {
     }
 }
 
-async fn bind(channel: &Channel, queue: &str, exchange: &str, key: &str) -> lapin::Result<()> {
-    let [queue, exchange, key] = [queue, exchange, key].map(short_string);
-    channel.queue_bind(queue, exchange, key, QueueBindOptions::default(), FieldTable::default()).await
-}
-
 impl ConsumerState {
     /// Binds the queue, and returns whether the broker has accepted everything.
     pub(crate) async fn bind(&self, connection: &Connection) -> Result<bool, BrokerError> {
@@ -128,6 +155,11 @@ impl ConsumerState {
             Box::pin(self.config.bindings.apply(&self.broker, connection, self.config.queue())).await?;
         let is_bound = problem.is_none();
         self.health.issue(IssueKind::AmqpBindings).set_degraded(problem);
+        // Only after a successful binding are the exchanges known to exist.
+        if is_bound && !self.inspection().are_exchanges_checked {
+            Box::pin(self.check_exchanges(connection)).await?;
+            self.inspection().are_exchanges_checked = true;
+        }
         Ok(is_bound)
     }
 

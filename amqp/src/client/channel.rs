@@ -115,13 +115,12 @@ impl ConsumerState {
         if self.origin.get().is_none() {
             let _ = self.origin.set(super::origin::origin(&self.broker, &self.config).await);
         }
-        if let Some(queues) = &self.config.queues {
-            Box::pin(self.check_for_deletion(&connection)).await;
-            match queues.declare(&self.broker, &connection, &self.config, self.dead_letters.as_ref()).await {
-                Ok(()) => self.record_declaration(),
-                Err(DeclareError::Mismatch(error)) => return ChannelEnd::Fatal(error),
-                Err(DeclareError::Broker(error)) => return ChannelEnd::Lost(error.into()),
-            }
+        Box::pin(self.check_for_deletion(&connection)).await;
+        let dead_letters = self.dead_letters.as_ref();
+        match Box::pin(self.config.declare_missing_queues(&self.broker, &connection, dead_letters)).await {
+            Ok(()) => self.record_declaration(),
+            Err(DeclareError::Mismatch(error)) => return ChannelEnd::Fatal(error),
+            Err(DeclareError::Broker(error)) => return ChannelEnd::Lost(error.into()),
         }
         match self.consume(&connection).await {
             Ok(()) => {

@@ -85,10 +85,11 @@ async fn examine(
     dead_letters: Option<&DeadLetterQueue>,
     policy: &Policy,
 ) -> Vec<Finding> {
-    let settings = config.check_time_limit(policy.time_limit());
-    if let Err(error) = settings.and(dead_letters.map_or(Ok(()), |queue| queue.check(config.queue()))) {
-        return vec![Finding::failed("settings", error.to_string(), "")];
-    }
+    let named = dead_letters.map_or(Ok(()), |queue| queue.check(config.queue()));
+    let policy = match config.fit_time_limit(*policy).and_then(|policy| named.map(|()| policy)) {
+        Ok(policy) => policy,
+        Err(error) => return vec![Finding::failed("settings", error.to_string(), "")],
+    };
     let broker = Broker::new(config);
     let connection = match broker.connect("checking").await {
         Ok(connection) => connection,
@@ -96,7 +97,7 @@ async fn examine(
     };
     let findings = vec![Finding::passed("connection", "the broker accepts the login")];
     let mut checker = Checker { broker: &broker, connection: &connection, config, findings };
-    if let Err(error) = Box::pin(checker.run(dead_letters, Expectations::from_policy(policy))).await {
+    if let Err(error) = Box::pin(checker.run(dead_letters, Expectations::from_policy(&policy))).await {
         checker.findings.push(broker_failure(&error));
     }
     let findings = checker.findings;
@@ -272,7 +273,11 @@ impl<'a> Checker<'a> {
         let stats = rejection(arguments::declare_passively(self.broker, self.connection, queue).await)?;
         if !may_exist || matches!(stats, Some((NOT_FOUND, _))) {
             let fix = "create it, correct its name or the vhost, or let the worker declare it";
-            self.findings.push(Finding::failed("queue", format!("there is no queue {queue:?}"), fix));
+            let found = format!("there is no queue {queue:?}");
+            self.findings.push(match self.config.custom_queue {
+                Some(_) => Finding::unchecked("queue", found, "check again after the worker has declared it"),
+                None => Finding::failed("queue", found, fix),
+            });
             return Ok(());
         }
         if matches!(stats, Some((RESOURCE_LOCKED, _))) {

@@ -18,7 +18,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use crate::client::arguments::Expectations;
 use crate::client::channel::{ChannelEnd, ConsumerState};
 use crate::client::channel_error::ChannelError;
-use crate::client::connection::Broker;
+use crate::client::connection::{Broker, BrokerError};
 use crate::client::deletion::DeletionWatch;
 use crate::client::prefetch::PrefetchWindow;
 use crate::client::publisher::{PublishError, Publisher};
@@ -43,6 +43,7 @@ const FINAL_CLEAN_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The backoff between connection attempts, which continue forever. The delays have jitter, so that the consumers of
 /// a restarted broker don't all reconnect together.
 pub(crate) const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(200), Duration::from_secs(5));
+const QUICK_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(200), Duration::from_millis(500));
 
 /// The handle of a running consumer, used to stop it.
 ///
@@ -251,7 +252,7 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
         }
         let is_unreadable = cause.is_unreadable();
         failures = if began.elapsed() > STABLE_AFTER { 1 } else { failures + 1 };
-        let mut wait = BACKOFF.delay(failures);
+        let mut wait = backoff(&state.config, &cause).delay(failures);
         if is_unreadable {
             let report = |error: &PublishError| {
                 let problem = format!("the client can't read a message, which blocks the queue: {error}");
@@ -278,7 +279,11 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
                 Ok(0) => {}
             }
         }
-        tracing::warn!(queue = state.config.queue(), error = %cause, ?wait, "not consuming the queue; reconnecting");
+        // Quick attempts are logged no more often than slow ones.
+        let is_quick = backoff(&state.config, &cause) == QUICK_BACKOFF;
+        if !is_quick || failures <= 2 || failures % 10 == 0 {
+            tracing::warn!(queue = state.config.queue(), error = %cause, ?wait, "not consuming the queue; reconnecting");
+        }
         state
             .health
             .issue(IssueKind::AmqpConsumer)
@@ -291,6 +296,18 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
     }
 }
 
+/// A restarted broker drops the messages for a transient exchange or queue until the consumer has bound it again.
+fn backoff(config: &AmqpConfig, cause: &ChannelError) -> Backoff {
+    let is_transient = config.bindings.exchanges.iter().any(|exchange| !exchange.options.durable)
+        || config
+            .custom_queue
+            .as_ref()
+            .is_some_and(|queue| !queue.options.durable || queue.options.auto_delete);
+    // A failed connection attempt has this variant, unless the broker has refused the login.
+    let is_unreachable = matches!(cause, ChannelError::Broker(BrokerError::Other(_)));
+    if is_transient && is_unreachable { QUICK_BACKOFF } else { BACKOFF }
+}
+
 fn panic_text(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("(no text)")
@@ -299,6 +316,17 @@ fn panic_text(panic: &(dyn Any + Send)) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn transient_topology_reconnects_quickly_to_an_unreachable_broker() {
+        let config = AmqpConfig::builder("amqp://127.0.0.1:1", "orders");
+        let transient =
+            config.clone().declare_queue_with(Default::default(), Default::default()).build().unwrap();
+        let unreachable = BrokerError::Other(String::new()).into();
+        assert_eq!(backoff(&transient, &unreachable), QUICK_BACKOFF);
+        assert_eq!(backoff(&transient, &BrokerError::Refused(String::new()).into()), BACKOFF);
+        assert_eq!(backoff(&config.build().unwrap(), &unreachable), BACKOFF);
+    }
 
     #[test]
     fn reconnect_delay_is_at_most_five_seconds() {

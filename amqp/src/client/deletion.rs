@@ -26,7 +26,7 @@ pub(crate) struct DeletionWatch {
 
 impl ConsumerState {
     pub(crate) fn record_declaration(&self) {
-        self.deletion.is_declared.store(self.declares_queue(), Relaxed);
+        self.deletion.is_declared.store(self.declares_queue() || self.config.custom_queue.is_some(), Relaxed);
     }
 
     /// Call this before declaring the queue, so that the first replica to declare it again reports the deletion.

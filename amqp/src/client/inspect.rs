@@ -31,6 +31,8 @@ pub(crate) struct Inspection {
     loses_dead_letters: bool,
     /// Whether the broker has refused a passive declaration on the current connection.
     pub(crate) are_stats_refused: bool,
+    /// Whether the warnings about exchanges have been logged.
+    pub(crate) are_exchanges_checked: bool,
 }
 
 impl ConsumerState {

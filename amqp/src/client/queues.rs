@@ -131,7 +131,7 @@ impl Queues {
     }
 
     /// Declares the missing queues.
-    pub(crate) async fn declare(
+    async fn declare(
         &self,
         broker: &Broker,
         connection: &Connection,
@@ -162,6 +162,22 @@ impl AmqpConfig {
         delays.map(|delay| Delays::queue(&self.queue, *delay)).collect()
     }
 
+    /// Declares the missing queues that are configured, if any.
+    pub(crate) async fn declare_missing_queues(
+        &self,
+        broker: &Broker,
+        connection: &Connection,
+        dead_letters: Option<&DeadLetterQueue>,
+    ) -> Result<(), DeclareError> {
+        if let Some(queues) = &self.queues {
+            queues.declare(broker, connection, self, dead_letters).await?;
+        }
+        if let Some(queue) = &self.custom_queue {
+            queue.declare(broker, connection, &self.queue).await?;
+        }
+        Ok(())
+    }
+
     /// Declares the queues configured with [`declare`](crate::AmqpConfigBuilder::declare) now, for a producer or a
     /// deployment that needs them before a worker starts.
     ///
@@ -170,15 +186,13 @@ impl AmqpConfig {
     /// # Errors
     /// Fails if a queue exists with other arguments, if a binding is refused, or if the broker is unreachable.
     pub async fn declare_queues(&self, dead_letters: Option<&DeadLetterQueue>) -> Result<(), AmqpError> {
-        if self.queues.is_none() && self.bindings.is_empty() {
+        if self.queues.is_none() && self.custom_queue.is_none() && self.bindings.is_empty() {
             return Ok(());
         }
         let broker = Broker::new(self);
         let declared = async {
             let connection = broker.connect("declaring").await?;
-            if let Some(queues) = &self.queues {
-                queues.declare(&broker, &connection, self, dead_letters).await?;
-            }
+            Box::pin(self.declare_missing_queues(&broker, &connection, dead_letters)).await?;
             let problem = Box::pin(self.bindings.apply(&broker, &connection, &self.queue)).await?;
             broker.close(connection).await;
             problem.map_or(Ok(()), |problem| Err(DeclareError::Broker(BrokerError::Other(problem))))

@@ -5,6 +5,8 @@ use std::fmt;
 use einmal::connect::trimmed;
 use einmal::worker::Lanes;
 use einmal::{InvalidSetting, Password, Tls};
+use einmal_amqp::lapin::options::{ExchangeDeclareOptions, QueueDeclareOptions};
+use einmal_amqp::lapin::types::FieldTable;
 use einmal_amqp::{
     AmqpConfig, AmqpConfigBuilder, AmqpDestination, AmqpDestinationBuilder, AmqpWorker, DeadLetterQueue,
     ExchangeKind, OrderKey, Queues,
@@ -216,6 +218,11 @@ impl Consumer<RabbitMqQueue> {
         self.configure_client(|config| config.declare(queues))
     }
 
+    /// Declares the queue as another program does. See [`AmqpConfigBuilder::declare_queue_with`].
+    pub fn declare_queue_with(self, options: QueueDeclareOptions, arguments: FieldTable) -> Self {
+        self.configure_client(|config| config.declare_queue_with(options, arguments))
+    }
+
     /// Binds the queue to `exchange` with `key`, and keeps it bound. See [`AmqpConfigBuilder::bind`].
     ///
     /// ```
@@ -226,9 +233,30 @@ impl Consumer<RabbitMqQueue> {
         self.configure_client(|config| config.bind(exchange, key))
     }
 
+    /// Like `bind`, with the arguments that a headers exchange needs. See [`AmqpConfigBuilder::bind_with`].
+    pub fn bind_with(
+        self,
+        exchange: impl Into<String>,
+        key: impl Into<String>,
+        arguments: FieldTable,
+    ) -> Self {
+        self.configure_client(|config| config.bind_with(exchange, key, arguments))
+    }
+
     /// Declares a durable exchange if it does not exist. See [`AmqpConfigBuilder::declare_exchange`].
     pub fn declare_exchange(self, name: impl Into<String>, kind: ExchangeKind) -> Self {
         self.configure_client(|config| config.declare_exchange(name, kind))
+    }
+
+    /// Declares an exchange as its publishers do. See [`AmqpConfigBuilder::declare_exchange_with`].
+    pub fn declare_exchange_with(
+        self,
+        name: impl Into<String>,
+        kind: ExchangeKind,
+        options: ExchangeDeclareOptions,
+        arguments: FieldTable,
+    ) -> Self {
+        self.configure_client(|config| config.declare_exchange_with(name, kind, options, arguments))
     }
 
     /// Also publishes dead letters to `queue`, which must exist or be declared.

@@ -18,7 +18,7 @@ use crate::existing_queues::{proxy_to, text};
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns when the worker has subscribed, which it does after it has bound the queue.
-async fn start(queue: &Queue, config: AmqpConfigBuilder) -> (Running<AmqpWorker>, Runs) {
+pub(crate) async fn start(queue: &Queue, config: AmqpConfigBuilder) -> (Running<AmqpWorker>, Runs) {
     until_async("no consumer", WAIT_TIMEOUT, async || queue.consumers().await.unwrap() == 0).await;
     let (builder, runs) = (AmqpWorker::builder(config.build().unwrap()), Runs::default());
     let running = Running::start(builder.build(MemoryStore::default(), runs.counter()).unwrap());

@@ -1,5 +1,5 @@
 //! Checks that the dedicated broker of the fault tests keeps its messages and settings when it is killed and
-//! restarted.
+//! restarted, and that a worker restores a transient topology as it was.
 
 use einmal::MemoryStore;
 use einmal_amqp::Queues;
@@ -10,15 +10,20 @@ use einmal_tests::kafka_worker::ids_of;
 use einmal_tests::running::{Running, Runs};
 use rustix::process::Signal;
 
+use crate::topology;
+
 async fn restarts_with_its_messages(test: &str, release: Release, version: &str) {
     let broker = DedicatedBroker::for_test(test, release, "consumer_timeout = 60000").await.unwrap();
     let Some(mut broker) = broker else { return };
     let queue = Queue::on(broker.address(), test, Queues::quorum()).await.unwrap();
     assert!(queue.version().await.unwrap().starts_with(version));
     queue.publish(0..10).await.unwrap();
+    let transient = topology::start_transient(&broker.direct()).await;
     broker.signal(Signal::KILL).unwrap();
     broker.wait().unwrap();
     broker.run().await.unwrap();
+    topology::publish_as_another_program(&broker.direct(), "after", &transient, 2).await;
+    transient.stop().await.unwrap();
     let timeout = broker.control(&["eval", "application:get_env(rabbit, consumer_timeout)."]).await.unwrap();
     assert_eq!(timeout.trim(), "{ok,60000}");
     let runs = Runs::default();

@@ -32,6 +32,7 @@ mod retries;
 mod slow;
 mod starvation;
 mod store_outage;
+mod topology;
 mod unreadable;
 
 use einmal_tests::broker_support as support;
