@@ -146,6 +146,22 @@
 //! `lapin=off`: that library logs an error for each queue argument that Einmal probes.
 //! For NATS, add `async_nats=off`, and for SQS, `aws_=warn`: these libraries log payloads at the level `trace`.
 //!
+//! # In an existing application
+//!
+//! Turn the default features off, and add `sled` if you use that store:
+//!
+//! ```toml
+//! einmal-app = { path = "../einmal/app", default-features = false, features = ["sqlx", "webhook"] }
+//! ```
+//!
+//! The default feature `logs` enables `env-filter` in `tracing-subscriber`, which changes the default level of your own
+//! `tracing_subscriber::fmt::init()` from `info` to `error`. Without `logs`, your program must set a subscriber to see
+//! Einmal's errors.
+//!
+//! TLS, except Kafka's, enables the provider `ring` in rustls. If your program uses `aws-lc-rs`, rustls then has two
+//! providers, and its `builder()` functions panic. Einmal installs no default, so begin `main` with
+//! `let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();`.
+//!
 //! # Features
 //!
 //! | feature | provides |
@@ -171,7 +187,7 @@
 //! | `admin` | `Service::admin`, the admin page |
 //! | `opentelemetry` | `Service::continue_traces` |
 //! | `testkit` | a manual clock and source, and a store that injects faults |
-//! | `logs` (default) | the plain `tracing` subscriber |
+//! | `logs` (default) | the plain `tracing` subscriber; turn it off [in an existing application](#in-an-existing-application) |
 //!
 //! # Where the rest is
 //!

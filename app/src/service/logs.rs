@@ -1,4 +1,4 @@
-//! Sets up a service's logs, and warns if its errors would not be seen.
+//! Sets up a service's logs, and warns if its errors or the application's own logs would not be seen.
 
 #[cfg(feature = "logs")]
 mod subscriber;
@@ -15,6 +15,11 @@ const HIDDEN: &str =
     "RUST_LOG hides Einmal's errors and warnings, such as a misspelt variable: add `einmal=warn` to it";
 const NO_SUBSCRIBER: &str = "this program has no `tracing` subscriber, so Einmal's errors and dead letters may not be \
     logged: set one before `Service::start`, for example with `tracing_subscriber::fmt().init()`";
+#[cfg(feature = "logs")]
+const SILENCED: &str = "this program logs only errors, probably because the feature `logs` of einmal-app enables \
+    `env-filter`, which changes the default of `tracing_subscriber::fmt::init()` from info to error: set \
+    `default-features = false` for einmal-app (and add its feature `sled` if you use that store), or choose a level \
+    with RUST_LOG";
 
 pub(super) fn start(is_json: bool, owner: Owner) {
     let filter = std::env::var("RUST_LOG").ok().filter(|_| owner == Owner::Service);
@@ -31,13 +36,21 @@ pub(super) fn start(is_json: bool, owner: Owner) {
     if cfg!(feature = "logs") && owner == Owner::Application && has_no_subscriber() {
         let _ = writeln!(stderr(), "warning: {NO_SUBSCRIBER}");
     }
-    // The filter would hide this warning too, so it bypasses the subscriber.
     if filter.is_some() && !tracing::event_enabled!(target: "einmal::worker", Level::ERROR) {
-        let line = if is_json {
-            serde_json::json!({ "level": "WARN", "target": module_path!(), "message": HIDDEN }).to_string()
-        } else {
-            format!("warning: {HIDDEN}")
-        };
-        let _ = writeln!(stderr(), "{line}");
+        print_warning(HIDDEN, is_json);
     }
+    #[cfg(feature = "logs")]
+    if std::env::var_os("RUST_LOG").is_none() && subscriber::is_default_with_env_filter() {
+        print_warning(SILENCED, /* is_json */ false);
+    }
+}
+
+/// Bypasses the subscriber, whose filter would hide the warning too.
+fn print_warning(message: &str, is_json: bool) {
+    let line = if is_json {
+        serde_json::json!({ "level": "WARN", "target": module_path!(), "message": message }).to_string()
+    } else {
+        format!("warning: {message}")
+    };
+    let _ = writeln!(stderr(), "{line}");
 }

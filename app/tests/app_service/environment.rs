@@ -10,11 +10,20 @@ use serde_json::{Value, json};
 use crate::common::listener;
 use crate::http::receiver;
 
-/// Set in the child process, to the name of the service's constructor.
+/// Set in the child process, to the name of the service's constructor, and optionally ` after ` a subscriber's.
 const CONSTRUCTOR: &str = "EINMAL_TEST_CONSTRUCTOR";
 
 async fn start_and_stop(constructor: &str) {
     async fn nothing() {}
+    let (constructor, subscriber) = constructor.split_once(" after ").unwrap_or((constructor, ""));
+    match subscriber {
+        "init" => tracing_subscriber::fmt::init(),
+        "builder" => tracing_subscriber::fmt().init(),
+        "max level" => tracing_subscriber::fmt().with_max_level(tracing::Level::ERROR).init(),
+        "filter" => tracing_subscriber::fmt().with_env_filter("shop=error").init(),
+        "json" => tracing_subscriber::fmt().json().with_env_filter("error").init(),
+        _ => {}
+    }
     let store = MemoryStore::default();
     let jobs = |name: &str| {
         let jobs = Jobs::builder(store.clone(), name).build().unwrap();
@@ -101,6 +110,23 @@ fn mistakes_are_named() {
     let log =
         log("builder", "RUST_LOG=shop=debug,einmal=warn EINMAL_STORE=data EINMAL_ADMIN_SERVICE_PORT=80");
     assert!(!log.contains("EINMAL_") && !log.contains("RUST_LOG") && !log.contains("INFO"), "{log}");
+}
+
+#[test]
+fn remedy_is_printed_only_if_the_feature_logs_has_probably_silenced_the_application() {
+    for (constructor, variables, expected) in [
+        ("start after init", "OTHER=1", 1),
+        ("builder after init", "OTHER=1", 1),
+        ("start after init", "RUST_LOG=error", 0),
+        ("start after builder", "OTHER=1", 0),
+        ("start after max level", "OTHER=1", 0),
+        ("start after filter", "OTHER=1", 0),
+        ("start after json", "OTHER=1", 0),
+        ("builder", "OTHER=1", 0),
+    ] {
+        let log = log(constructor, variables);
+        assert_eq!(log.matches("`default-features = false`").count(), expected, "{constructor}: {log}");
+    }
 }
 
 #[test]

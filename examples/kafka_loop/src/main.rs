@@ -4,7 +4,7 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", features = ["kafka", "sqlx"] }
+//! einmal-app = { path = "../einmal/app", default-features = false, features = ["kafka", "sqlx"] }
 //! rdkafka = "0.39"
 //! serde = { version = "1", features = ["derive"] }
 //! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }

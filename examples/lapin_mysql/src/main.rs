@@ -3,7 +3,7 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", features = ["amqp", "sqlx"] }
+//! einmal-app = { path = "../einmal/app", default-features = false, features = ["amqp", "sled", "sqlx"] }
 //! futures-util = "0.3"
 //! lapin = "4"
 //! serde = { version = "1", features = ["derive"] }

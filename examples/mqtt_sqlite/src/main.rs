@@ -4,10 +4,11 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", features = ["mqtt", "sqlx"] }
+//! einmal-app = { path = "../einmal/app", default-features = false, features = ["mqtt", "sled", "sqlx"] }
 //! serde = { version = "1", features = ["derive"] }
 //! sqlx = { version = "0.8", features = ["runtime-tokio", "sqlite"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! tracing-subscriber = "0.3"
 //! ```
 
 use std::env::var;
@@ -35,6 +36,7 @@ async fn log(Json(reading): Json<Reading>, State(pool): State<SqlitePool>, steps
 
 #[tokio::main]
 async fn main() -> Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let pool = SqlitePool::connect("sqlite:readings.db?mode=rwc").await?;
     let schema = "CREATE TABLE IF NOT EXISTS readings (sensor TEXT, time INTEGER, value REAL)";
     sqlx::query(schema).execute(&pool).await?;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{read, root};
 
 /// Code that needs a feature of a dependency. A workspace build unifies features, so it would not notice a missing one.
-const NEEDS: [(&str, &str, &str); 20] = [
+const NEEDS: [(&str, &str, &str); 21] = [
     ("Kafka::", "einmal-app", "kafka"),
     ("kafka::", "einmal-app", "kafka"),
     ("RabbitMq::", "einmal-app", "amqp"),
@@ -18,7 +18,8 @@ const NEEDS: [(&str, &str, &str); 20] = [
     ("actix_route", "einmal-app", "actix-web"),
     ("sea_orm::", "einmal-app", "sea-orm-1"),
     ("sea_orm::", "sea-orm", "sqlx-postgres"),
-    ("sqlx::", "einmal-app", "sqlx"),
+    ("store::inbox(pool)", "einmal-app", "sqlx"),
+    ("step_table::", "einmal-app", "sqlx"),
     ("sqlx::", "sqlx", "runtime-tokio"),
     ("PgPool", "sqlx", "postgres"),
     ("MySqlPool", "sqlx", "mysql"),
@@ -102,6 +103,28 @@ fn each_example_is_a_short_service_with_a_command_in_the_index() {
             index.lines().any(|row| row.contains(&link) && row.contains(&command)),
             "the index lacks {command}"
         );
+    }
+}
+
+/// The feature `logs` would change the level of an application's own logs.
+#[test]
+fn examples_of_existing_applications_turn_the_default_features_off() {
+    let index = read(&root().join("examples/README.md"));
+    for Example { folder, manifest, dependencies, code } in examples() {
+        let is_existing = index.contains(&format!("({folder}/src/main.rs) | Adds Einmal to"));
+        let [named, built] =
+            [&dependencies, &manifest].map(|toml| table(toml, "[dependencies]")["einmal-app"]);
+        let is_off = named.contains("default-features = false");
+        assert!(is_off || !is_existing, "{folder} has the default features");
+        assert_eq!(
+            built.contains("default-features = true"),
+            !is_off,
+            "{folder} is built with other features"
+        );
+        if is_off {
+            assert!(code.contains("tracing_subscriber::"), "{folder} would log nothing");
+            assert_eq!(features(named).contains("sled"), code.contains("store::sled"), "{folder}");
+        }
     }
 }
 

@@ -1,4 +1,5 @@
-//! Installs a `tracing` subscriber in a program that has none, so that Einmal's warnings are seen.
+//! Installs a `tracing` subscriber in a program that has none, so that Einmal's warnings are seen, and recognizes
+//! the subscriber whose level this feature changes.
 
 use std::io::{IsTerminal, stderr};
 use std::sync::OnceLock;
@@ -6,9 +7,9 @@ use std::sync::OnceLock;
 use tracing::Level;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::Targets;
-use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+use tracing_subscriber::fmt::format::{DefaultFields, Format, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::{EnvFilter, Layer};
+use tracing_subscriber::{EnvFilter, FmtSubscriber, Layer};
 
 /// The adapters report the real errors of these libraries. A directive that names one in `RUST_LOG` takes precedence.
 /// RabbitMQ reveals a queue's arguments only in its refusals of other arguments, and lapin logs each as an error.
@@ -27,6 +28,15 @@ const REVEALING: [&str; 7] =
 pub(super) fn install_once(chosen: Option<&str>, is_json: bool) -> bool {
     static IS_INSTALLED: OnceLock<bool> = OnceLock::new();
     *IS_INSTALLED.get_or_init(|| install(chosen, is_json))
+}
+
+/// Returns whether the program's subscriber is the one that `tracing_subscriber::fmt::init()` sets without `RUST_LOG`.
+/// Any other format, writer, layer or filter is the program's own choice.
+pub(super) fn is_default_with_env_filter() -> bool {
+    tracing::dispatcher::get_default(|current| {
+        current.is::<FmtSubscriber<DefaultFields, Format, EnvFilter>>()
+            && current.downcast_ref::<EnvFilter>().is_some_and(|filter| filter.to_string() == "error")
+    })
 }
 
 fn install(chosen: Option<&str>, is_json: bool) -> bool {
