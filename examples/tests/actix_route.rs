@@ -13,6 +13,7 @@ use axum::{Router, routing};
 use einmal_app::api::Api;
 use einmal_app::{MemoryStore, RunningService, Service, actix_route};
 use einmal_test_support::http::{GatedHandler, fetch, post, send};
+use einmal_test_support::logs::Logs;
 use einmal_test_support::service::{listener, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -93,4 +94,23 @@ async fn handler_outlives_the_actix_worker_that_received_its_request() {
     until("the worker's runtime to end", || Arc::strong_count(&worker) == 1).await;
     running.run_until(async { work.release(1) }).await.unwrap();
     assert_eq!(work.effects(), 1);
+}
+
+#[test]
+fn start_on_the_single_thread_of_actix_warns() {
+    let warnings = async || {
+        let logs = Logs::default();
+        let api = Api::new(Router::new().route("/pay", routing::post(async || ()))).unscoped();
+        let start = Service::builder(MemoryStore::default()).api(api).start();
+        let logging = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+        let (_, running) = start.await.unwrap();
+        drop(logging);
+        running.run_until(async {}).await.unwrap();
+        logs.count(&["share one thread", "`#[tokio::main]`"])
+    };
+    let single_thread = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    assert_eq!(single_thread.block_on(warnings()), 0, "the application has chosen this runtime");
+    assert_eq!(actix_web::rt::System::new().block_on(warnings()), 1);
+    let threads = || tokio::runtime::Runtime::new().unwrap();
+    assert_eq!(actix_web::rt::System::with_tokio_rt(threads).block_on(warnings()), 0);
 }

@@ -14,6 +14,7 @@ async fn axum_server_handles_each_request_once_across_a_restart() {
         let (server, address) =
             start(env!("CARGO_BIN_EXE_axum_server"), "STORE", dir.path().to_str().unwrap());
         assert!(get(address, "/").await.1.ends_with("the shop"));
+        assert!(get(address, "/orders").await.1.ends_with("the order form"));
         let order = fetch(address, post("/orders", "k1", "tea")).await;
         assert_eq!((&*order.body, order.is_replayed()), (&b"ordered tea"[..], round == 1));
         for number in [0, round] {

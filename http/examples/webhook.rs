@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
 use axum::Router;
+use axum::routing::post_service;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -60,8 +61,8 @@ async fn receive() -> Result<()> {
     let (github, worker) =
         WebhookReceiver::builder(github, "example").build_accepting(store.clone(), handler)?;
     let app = Router::new()
-        .route_service("/hooks/standard", standard.clone())
-        .route_service("/hooks/github", github.clone());
+        .route("/hooks/standard", post_service(standard.clone()))
+        .route("/hooks/github", post_service(github.clone()));
 
     let listener = TcpListener::bind(ADDRESS).await?;
     print_commands()?;

@@ -139,7 +139,7 @@
 //!
 //! let stripe = Provider::stripe(["whsec_new", "whsec_old"])?;
 //! let receiver = WebhookReceiver::builder(stripe, "payments").build(MemoryStore::default(), handle_event)?;
-//! let app: Router = Router::new().route_service("/hooks/stripe", receiver);
+//! let app: Router = Router::new().route("/hooks/stripe", axum::routing::post_service(receiver));
 //! # drop(app);
 //! # Ok(())
 //! # }

@@ -26,6 +26,9 @@ use tower_service::Service;
 /// }
 /// ```
 ///
+/// Start the service under `#[tokio::main]`. Its handlers run on the runtime that starts it, and that of
+/// `#[actix_web::main]` has only one thread.
+///
 /// `routes` sees the whole path, including the prefix of a `web::scope`. To serve all of its paths, pass the result
 /// to `App::default_service`. Einmal's body limits apply, instead of `PayloadConfig`.
 ///

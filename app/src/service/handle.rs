@@ -31,7 +31,7 @@ impl<S: DedupStore + Clone> Service<S> {
     ///     let listener = tokio::net::TcpListener::bind("127.0.0.1:8080").await?;
     ///     let (einmal, running) = service.start().await?;
     ///     let stopped = CancellationToken::new();
-    ///     let server = axum::serve(listener, app.merge(einmal.routes()));
+    ///     let server = axum::serve(listener, app.route("/hooks", axum::routing::post_service(einmal.routes())));
     ///     let server = tokio::spawn(server.with_graceful_shutdown(stopped.clone().cancelled_owned()).into_future());
     ///     running.run_until(stop.cancelled()).await?;
     ///     stopped.cancel();

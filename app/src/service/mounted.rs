@@ -18,10 +18,11 @@ use super::runner::DrainRoutes;
 use super::wiring::Wiring;
 
 impl ServiceHandle {
-    /// Returns the routes of all webhooks and APIs. Merge or nest them into your axum router after its `with_state`, or
-    /// pass them to `actix_route`.
+    /// Returns the routes of all webhooks and APIs. Mount them with `.route(path, post_service(einmal.routes()))` on
+    /// axum 0.7 or 0.8, or pass them to `actix_route`. On axum 0.8, you can also merge or nest them after your router's
+    /// `with_state`, which an API whose paths have parameters needs.
     ///
-    /// **The layers that your router already has do not cover merged routes**, so add authentication with `Api::layer`.
+    /// **The layers that your router already has do not cover these routes**, so add authentication with `Api::layer`.
     /// Each request runs on a task of its own, which has the request's extensions and span, but no task-local values.
     ///
     /// During a shutdown, they keep working until its [delay](crate::Service::shutdown_delay) has passed and the
@@ -38,9 +39,23 @@ pub(super) fn hand_out(wiring: &mut Wiring) -> (Router, Option<DrainRoutes>) {
     if !wiring.hands_out_routes || wiring.mounts.is_empty() {
         return (Router::new(), None);
     }
+    #[cfg(feature = "actix-web")]
+    warn_of_single_thread();
     let (routes, drains) = take_mounts(Router::new(), wiring);
     let drain: DrainRoutes = Box::new(move |timeout| Box::pin(drain_all(drains, timeout)));
     (routes.route_layer(from_fn_with_state(Handle::current(), run_on)), Some(drain))
+}
+
+/// The application's handlers had a thread for each actix-web worker, and lose that when they move to the service.
+#[cfg(feature = "actix-web")]
+fn warn_of_single_thread() {
+    let is_single_thread = Handle::current().runtime_flavor() == tokio::runtime::RuntimeFlavor::CurrentThread;
+    if is_single_thread && actix_web::rt::System::try_current().is_some() {
+        tracing::warn!(
+            "all handlers of this service share one thread, because it was started on the runtime of \
+             `#[actix_web::main]`. Use `#[tokio::main]` instead, under which actix-web's server runs too"
+        );
+    }
 }
 
 /// Moves a request to the service's runtime. Each worker of actix-web has a runtime that ends with the worker, which

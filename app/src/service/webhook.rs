@@ -3,6 +3,7 @@
 use std::any::{Any, TypeId};
 
 use anyhow::Context as _;
+use axum::routing::any_service;
 use einmal::jobs::JobWorker;
 use einmal::{DedupStore, InvalidSetting};
 use einmal_http::webhook::{WebhookReceiver, WebhookReceiverBuilder};
@@ -19,11 +20,12 @@ impl<S: DedupStore + Clone> Service<S> {
     /// Receives webhooks at `path` on the first address that the service [serves](Self::serve), and runs `handler`
     /// once for each event while the sender waits. For your own server, see [`start`](Self::start).
     ///
-    /// An event that fails or is rejected gets a 500, so that its sender retries it. For retries and dead letters in
-    /// the store, use [`accept_webhook`](Self::accept_webhook).
+    /// An event that fails or is rejected gets a 500, so that its sender retries it. For another response to a
+    /// rejection, see [`on_reject`](WebhookReceiverBuilder::on_reject). For retries and dead letters in the store, use
+    /// [`accept_webhook`](Self::accept_webhook).
     ///
-    /// The service's outbox is added to the receiver's own. Layers of your router do not apply to `path`, and your
-    /// router must not have that path itself, because axum panics on overlapping routes.
+    /// The service's outbox is added to the receiver's own. Layers of your router do not apply to the receiver. Your
+    /// router may have `path` too, for methods other than POST.
     ///
     /// ```no_run
     /// use einmal_app::webhook::{Provider, WebhookReceiver};
@@ -131,7 +133,8 @@ where
         let route = receiver.clone();
         wiring.mounts.push(Mount {
             purpose: "receive webhooks",
-            add_to: Box::new(move |router| router.route_service(&path, route)),
+            // Unlike `route_service`, this can share its path with the application's routes for other methods.
+            add_to: Box::new(move |router| router.route(&path, any_service(route))),
             drain: Box::new(move |timeout| Box::pin(async move { receiver.drain(timeout).await })),
         });
         Ok(())

@@ -28,6 +28,7 @@ mod settings;
 mod steps;
 mod traces;
 mod unusable;
+mod webhooks;
 
 use einmal_test_support::database;
 use einmal_test_support::service as common;

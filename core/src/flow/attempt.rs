@@ -16,7 +16,7 @@ use crate::error::ErrorChain;
 use crate::handler::{AttemptTimer, Context, Effect, Failure, FailureKind, Run};
 use crate::message::delivery::Delivery;
 use crate::outbox::suppress_if;
-use crate::outcome::{CANCELLED, FailReason};
+use crate::outcome::{CANCELLED, FailReason, truncate_reason};
 use crate::policy::OnLate;
 use crate::store::only;
 use crate::store::tx_capacity::TxSlot;
@@ -303,6 +303,7 @@ pub(super) fn classify_failure(flow: &Flow, lease: &Lease, mut failure: Failure)
         FailureKind::Reject(reason) => {
             tracing::warn!(cause, reason = ?reason, "the handler rejected the message");
             flow.unusable.record_rejection(&reason);
+            lease.rejection.get_or_init(|| truncate_reason(reason.clone()).into());
             FailReason::Rejected(reason)
         }
         FailureKind::Park(reason) => {

@@ -22,6 +22,9 @@ pub(super) async fn store(
     mut attempt_error: AttemptError,
 ) -> Disposition {
     message.set_failed_slowly(lease.has_failed_slowly);
+    if let Some(reason) = lease.rejection.get() {
+        message.rejection.get_or_init(|| reason.clone());
+    }
     // A message that was postponed before its expiry was checked would otherwise be retried without any delay.
     let time_left = expiry::time_left(flow, &lease, &message.delivery).filter(|_| lease.has_started());
     let (claimed, delivery) = match attempt_error {

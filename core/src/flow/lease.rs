@@ -106,6 +106,8 @@ pub(crate) struct Lease {
     pub(super) is_rebuilding: bool,
     /// Whether the handler has failed only after a long time, as in a timeout.
     pub(super) has_failed_slowly: bool,
+    /// Why the handler has rejected the message, even if that counts as an ordinary failure.
+    pub(super) rejection: OnceLock<Box<str>>,
 }
 
 impl Lease {
@@ -159,6 +161,7 @@ impl Lease {
             holds_key: false,
             is_rebuilding: false,
             has_failed_slowly: false,
+            rejection: OnceLock::new(),
         }
     }
 

@@ -4,7 +4,7 @@
 //! Tested by `every_message_runs_when_the_id_source_works_only_once_per_delivery`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use futures_util::FutureExt;
 
@@ -30,6 +30,8 @@ pub(crate) struct Message {
     interrupted: AtomicBool,
     /// Whether its last try took long to fail.
     failed_slowly: AtomicBool,
+    /// Why the handler has first rejected this delivery.
+    pub(crate) rejection: OnceLock<Box<str>>,
     /// The history of a message from a broker, between its failure and its handover.
     retry_history: Mutex<Option<Box<History>>>,
 }
@@ -45,6 +47,7 @@ impl Message {
             observed: AtomicBool::new(false),
             tried: AtomicBool::new(false),
             failed_slowly: AtomicBool::new(false),
+            rejection: OnceLock::new(),
             interrupted: AtomicBool::new(false),
         }
     }

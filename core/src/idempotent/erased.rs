@@ -7,14 +7,16 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use crate::cancellation::Stop;
+use crate::dead_letter::DeadLetterReason;
 use crate::error::InvalidSetting;
 use crate::flow::claim::{self, Subject};
-use crate::flow::disposition::{Disposition, Settled, Unsettled};
+use crate::flow::disposition::{Disposition, Later, Settled, Unsettled};
 use crate::flow::single_write::{InboxMode, SingleWrite};
 use crate::flow::writer::WaitLimit;
 use crate::flow::{self, Flow, Handled, Message, RunPermit, UnusableMessages};
 use crate::handler::Run;
 use crate::message::delivery::Delivery;
+use crate::outcome::{FailReason, Failed};
 use crate::policy::Policy;
 use crate::settings::Settings;
 use crate::store::DedupStore;
@@ -55,6 +57,24 @@ impl ErasedIdempotent {
     pub async fn process(&self, delivery: &Delivery, cancel: &CancellationToken) -> Disposition {
         process(&self.flow, &*self.handler, delivery, cancel).await
     }
+
+    /// Like [`process`](Self::process), for a caller that reports rejections to the sender. A rejected event does not
+    /// keep the later events of its message from running.
+    ///
+    /// # Errors
+    /// Returns the reason if the handler has rejected an event, now or earlier, and all other events are settled.
+    pub async fn process_or_rejection(
+        &self,
+        delivery: &Delivery,
+        cancel: &CancellationToken,
+    ) -> Result<Disposition, String> {
+        let mut rejection = None;
+        let processed = process_all(&self.flow, &*self.handler, delivery, cancel, Some(&mut rejection)).await;
+        match (processed, rejection) {
+            (Disposition::Settle(_), Some(reason)) => Err(reason),
+            (disposition, _) => Ok(disposition),
+        }
+    }
 }
 
 /// Builds the flow, and checks that `handler` can run in it.
@@ -86,8 +106,19 @@ pub(super) async fn process(
     delivery: &Delivery,
     cancel: &CancellationToken,
 ) -> Disposition {
+    process_all(flow, handler, delivery, cancel, None).await
+}
+
+/// If the caller passes `rejection`, it gets the first reason, and rejected events count as settled.
+async fn process_all(
+    flow: &Arc<Flow>,
+    handler: &dyn Run,
+    delivery: &Delivery,
+    cancel: &CancellationToken,
+    mut rejection: Option<&mut Option<String>>,
+) -> Disposition {
     if flow.identifier.decoder.is_none() {
-        return process_event(flow, handler, delivery.clone(), cancel).await;
+        return process_event(flow, handler, delivery.clone(), cancel, rejection).await;
     }
     let events = match cancel.run_until_cancelled(flow::decode::events(flow, delivery)).await {
         Some(Ok(events)) => events,
@@ -96,7 +127,7 @@ pub(super) async fn process(
     };
     let mut result = Settled::Ignored;
     for event in events {
-        match process_event(flow, handler, event, cancel).await {
+        match process_event(flow, handler, event, cancel, rejection.as_deref_mut()).await {
             Disposition::Settle(settled) => result = std::cmp::max_by_key(result, settled, precedence),
             unsettled => return unsettled,
         }
@@ -109,6 +140,7 @@ async fn process_event(
     handler: &dyn Run,
     event: Delivery,
     cancel: &CancellationToken,
+    rejection: Option<&mut Option<String>>,
 ) -> Disposition {
     let (mode, stop) = (flow.mode.get(), Stop(cancel, None));
     let mut message = Message::new(event);
@@ -124,8 +156,27 @@ async fn process_event(
             let written = completion.write(flow, WaitLimit::Stopped(stop)).await;
             written.map_or_else(Disposition::Unsettled, Disposition::Settle)
         }
-        Handled::Decided(disposition) => disposition,
+        Handled::Decided(disposition) => match rejection.zip(rejection_reason(&message, &disposition)) {
+            Some((first, reason)) => {
+                first.get_or_insert_with(|| reason.to_owned());
+                Disposition::Settle(Settled::Ignored)
+            }
+            None => disposition,
+        },
         Handled::HeldBack => Disposition::Unsettled(Unsettled::Cancelled),
+    }
+}
+
+fn rejection_reason<'a>(message: &'a Message, disposition: &'a Disposition) -> Option<&'a str> {
+    match disposition {
+        Disposition::Later { why: Later::Failed | Later::FailedUncharged, .. } => {
+            message.rejection.get().map(|reason| &**reason)
+        }
+        Disposition::Settle(
+            Settled::DeadLettered { reason: DeadLetterReason::Failed(reason), .. }
+            | Settled::FailedBefore(Failed { reason, .. }),
+        ) if matches!(reason, FailReason::Rejected(_)) && !reason.is_by_operator() => reason.detail(),
+        _ => None,
     }
 }
 

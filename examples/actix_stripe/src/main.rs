@@ -6,9 +6,10 @@
 //! [dependencies]
 //! actix-web = "4"
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", features = ["actix-web", "sea-orm-1", "webhook"] }
+//! einmal-app = { path = "../einmal/app", default-features = false, features = ["actix-web", "sea-orm-1", "webhook"] }
 //! sea-orm = { version = "1", features = ["runtime-tokio", "sqlx-postgres"] }
 //! serde_json = "1"
+//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! tracing-subscriber = "0.3"
 //! ```
 
@@ -44,7 +45,8 @@ async fn balance(customer: web::Path<String>, db: web::Data<DbConn>) -> actix_we
     Ok(row.and_then(|row| row.try_get_by_index::<i64>(0).ok()).unwrap_or(0).to_string())
 }
 
-#[actix_web::main]
+// Under `#[actix_web::main]`, all of Einmal's handlers would share one thread.
+#[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let db = Database::connect(var("DATABASE_URL")?).await?;

@@ -7,7 +7,7 @@
 //! [dependencies]
 //! anyhow = "1"
 //! axum = "0.8"
-//! einmal-app = { path = "../einmal/app", features = ["api", "ops", "webhook"] }
+//! einmal-app = { path = "../einmal/app", default-features = false, features = ["api", "ops", "sled", "webhook"] }
 //! tokio = { version = "1", features = ["macros", "net", "rt-multi-thread", "signal"] }
 //! tracing-subscriber = "0.3"
 //! ```
@@ -15,7 +15,7 @@
 use std::env::var;
 
 use axum::Router;
-use axum::routing::{get, post};
+use axum::routing::{get, post, post_service};
 use einmal_app::api::Api;
 use einmal_app::webhook::{Provider, WebhookReceiver};
 use einmal_app::{CancellationToken, MessageId, Service, handler, store};
@@ -49,7 +49,8 @@ async fn main() -> anyhow::Result<()> {
 
     let app = Router::new()
         .route("/", get(async || "the shop"))
-        .merge(einmal.routes())
+        .route("/orders", get(async || "the order form").post_service(einmal.routes()))
+        .route("/stripe", post_service(einmal.routes()))
         // These have no authentication, so keep `/internal` away from the internet.
         .nest("/internal", einmal.ops_routes());
     let stop = CancellationToken::new();

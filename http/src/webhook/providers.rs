@@ -98,6 +98,8 @@ pub struct Provider {
     pub(crate) comes_back: bool,
     pub(crate) max_body: usize,
     body_as_id: bool,
+    /// JSON pointers to the fields that replace the ID from `check`.
+    pub(super) id_fields: Option<Vec<String>>,
     pub(super) missing_id: MissingIdPolicy,
     strict_json: bool,
     /// The minute in which the warning about a fallback ID was last logged. See `legacy_json`.
@@ -255,6 +257,7 @@ impl Provider {
             comes_back: true,
             max_body: 1 << 20,
             body_as_id: false,
+            id_fields: None,
             missing_id: MissingIdPolicy::DeadLetter,
             strict_json: false,
             warned_in_minute: Arc::default(),
@@ -298,6 +301,26 @@ impl Provider {
     #[must_use]
     pub const fn tolerance(mut self, tolerance: Duration) -> Self {
         self.tolerance = tolerance;
+        self
+    }
+
+    /// Builds each event's ID from [several fields](einmal::IdSource::json_fields) of its JSON, instead of using the
+    /// provider's own ID. An event that lacks one of them has no usable ID. If the provider
+    /// [splits the body](Webhook::events), the fields are read from each event alone.
+    ///
+    /// This changes the IDs, so an event that was handled earlier runs again if it is redelivered. It can't be combined
+    /// with [`or_body_as_id`](Self::or_body_as_id).
+    ///
+    /// ```
+    /// # use einmal_http::webhook::Provider;
+    /// // `{"order": 42, "event": "shipped"}` has the ID `42/shipped`.
+    /// let provider = Provider::shopify(["secret"])?.id_from_fields(["/order", "/event"]);
+    /// # Ok::<(), einmal::InvalidSetting>(())
+    /// ```
+    #[doc(alias("composite", "compound"))]
+    #[must_use]
+    pub fn id_from_fields(mut self, pointers: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        self.id_fields = Some(pointers.into_iter().map(|pointer| pointer.as_ref().to_owned()).collect());
         self
     }
 

@@ -13,6 +13,7 @@ mod ordering;
 mod origin;
 mod redrive;
 mod refusals;
+mod rejection;
 mod tenants;
 
 use std::collections::BTreeMap;
@@ -53,7 +54,8 @@ use crate::tasks::Tasks;
 /// An endpoint for the webhooks of one [`Provider`]. It verifies the signature and then runs the
 /// [handler](einmal::Handler) once per event, just as a worker does for queue messages.
 ///
-/// It is an infallible tower service. With axum, pass it to `Router::route_service`. Clones share the same state.
+/// It is an infallible tower service. With axum, pass it to `post_service`, or to `any_service` if its provider has a
+/// [handshake](Provider::handshake) with another method. Clones share the same state.
 ///
 /// Einmal warns if one endpoint name receives webhooks on two paths, but cannot tell two senders on one path apart. The
 /// path is logged and stored for this check. Only segments of 16 bytes or more are hashed, so keep shorter secrets out
@@ -63,7 +65,7 @@ use crate::tasks::Tasks;
 /// queue drain.
 ///
 /// ```no_run
-/// use axum::Router;
+/// use axum::{Router, routing::post_service};
 /// use einmal::{Context, Failure};
 /// use einmal_http::webhook::{Provider, WebhookReceiver};
 ///
@@ -76,7 +78,7 @@ use crate::tasks::Tasks;
 /// # let store = einmal::MemoryStore::default();
 /// let github = Provider::github([std::env::var("GITHUB_WEBHOOK_SECRET")?])?;
 /// let receiver = WebhookReceiver::builder(github, "builds").build(store, start_build)?;
-/// let app: Router = Router::new().route_service("/hooks/github", receiver);
+/// let app: Router = Router::new().route("/hooks/github", post_service(receiver));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
@@ -87,6 +89,7 @@ use crate::tasks::Tasks;
 /// | the event is invalid or has used up its attempts, and there is no dead-letter queue | 400 or 422, with the cause |
 /// | another delivery of the event is in progress | 503 with `retry-after`; never 200, because that delivery can still fail |
 /// | the handler failed | 500; the next delivery runs the handler again |
+/// | the handler rejected the event, and [`on_reject`](WebhookReceiverBuilder::on_reject) is set | the response of that function |
 /// | the store failed, or the server is shutting down | 503 with `retry-after` |
 /// | the signature or timestamp is invalid | 401; nothing is claimed |
 /// | a key cannot be fetched | 503 with `retry-after`; nothing is claimed |
@@ -130,14 +133,19 @@ enum ReceiverMode {
     Accept(Admission),
 }
 
-/// Claims an event, runs the handler and stores the outcome.
-type ProcessEvent = dyn Fn(Delivery) -> BoxFuture<'static, Disposition> + Send + Sync;
+/// Claims an event, runs the handler and stores the outcome. The error is the user's response to a rejection.
+type ProcessEvent = dyn Fn(Delivery) -> BoxFuture<'static, Result<Disposition, Answer>> + Send + Sync;
 
 /// Carries the ID that the provider extracted to the `IdSource` that identifies the delivery.
 struct EventId(String);
 
 /// Returns where the events of `provider` have their ID.
 fn id_sources(provider: &Provider) -> Identify {
+    if let Some(fields) = &provider.id_fields {
+        let choices = "check the fields in the provider's `id_from_fields`";
+        let identify = Identify::new([IdSource::json_fields(fields)]).or(provider.missing_id);
+        return einmal::__private::with_id_choices(identify, choices);
+    }
     let source = match provider.cloud_events {
         true => IdSource::cloud_events(),
         false => IdSource::custom(|delivery| delivery.original::<EventId>().map(|EventId(id)| id.clone())),
@@ -239,7 +247,10 @@ where
             loss::report_unverified(&endpoint);
             return Err(problem);
         }
-        Err(refused) => return Err(refuse(&endpoint, refused)),
+        Err(refused) => {
+            refusals::report_encoding(&endpoint, &parts.headers, refused);
+            return Err(refuse(&endpoint, refused));
+        }
     };
     // 3. Store or handle the events, and respond to the sender.
     let headers = sender.headers(&parts.headers);
@@ -247,7 +258,7 @@ where
     let processed =
         process_events(Arc::clone(&endpoint), sender.clone(), events, headers, origin, is_only_delivery)
             .await;
-    Ok(success_response(provider, processed?))
+    Ok(processed?.response())
 }
 
 /// Stores or handles the events on a separate task, which a disconnect does not cancel.
@@ -258,7 +269,7 @@ async fn process_events(
     headers: Vec<Header>,
     origin: Origin,
     is_only_delivery: bool,
-) -> Result<Option<Bytes>, Problem> {
+) -> Result<Answer, Problem> {
     let task_token = if is_only_delivery {
         endpoint.tasks.enter_even_if_draining()
     } else {
@@ -275,11 +286,11 @@ async fn process_events(
             sender.qualify(delivery(event, &endpoint.position, &headers)).with_origin(origin.clone())
         });
         match &endpoint.receiver_mode {
-            ReceiverMode::Wait(process) => handle(process, events).await,
+            ReceiverMode::Wait(process) => handle(process, &sender.provider, events).await,
             ReceiverMode::Accept(admission) => {
                 // The loss is counted here, because the sender may have disconnected by now.
                 let accepted = admission.accept(&endpoint, &sender, events).await;
-                loss::count(&endpoint, is_only_delivery, accepted).map(|()| None)
+                loss::count(&endpoint, is_only_delivery, accepted).map(|()| sender.provider.received.clone())
             }
         }
     };
@@ -287,23 +298,26 @@ async fn process_events(
     loss::count(&state, is_only_delivery, ended.map_err(|_| problem::draining()))?
 }
 
-/// Claims each event, runs the handler and stores the outcome. Returns the last event's result.
+/// Claims each event, runs the handler and stores the outcome. A successful response has the last event's result.
 async fn handle(
     process: &ProcessEvent,
+    provider: &Provider,
     events: impl Iterator<Item = Delivery>,
-) -> Result<Option<Bytes>, Problem> {
-    let (mut result, mut first_problem) = (None, None);
+) -> Result<Answer, Problem> {
+    let (mut result, mut first_problem, mut first_rejection) = (None, None, None);
     for event in events {
-        match result_for_sender(process(event).await) {
-            Ok(bytes) => result = bytes,
+        match process(event).await.map(result_for_sender) {
+            Ok(Ok(bytes)) => result = bytes,
             // A retryable problem takes precedence over a permanent one, so that the sender redelivers.
-            Err(problem) if first_problem.as_ref().is_none_or(Problem::is_permanent) => {
+            Ok(Err(problem)) if first_problem.as_ref().is_none_or(Problem::is_permanent) => {
                 first_problem = Some(problem)
             }
-            Err(_) => {}
+            Ok(Err(_)) => {}
+            Err(response) => first_rejection = first_rejection.or(Some(response)),
         }
     }
-    first_problem.map_or(Ok(result), Err)
+    first_problem
+        .map_or_else(|| Ok(first_rejection.unwrap_or_else(|| success_response(provider, result))), Err)
 }
 
 /// Responds to a request that is not a POST: either a handshake, or 405.
@@ -384,7 +398,7 @@ async fn publish(
         .publish(dead_letter)
         .await
         .map_err(|error| unsettled_problem(&Unsettled::DeadLetter(error)))?;
-    tracing::warn!(endpoint = %endpoint.position, reason = reason.code(), problem = reason.detail(), "dead letter published");
+    tracing::error!(endpoint = %endpoint.position, reason = reason.code(), problem = reason.detail(), "dead letter published");
     metrics::counter!(einmal::names::DEAD_LETTERED, "scope" => scope, "reason" => reason.code()).increment(1);
     Ok(())
 }
@@ -434,16 +448,18 @@ fn unsettled_problem(unsettled: &Unsettled) -> Problem {
         _ => None,
     };
     let (status, code, detail) = match unpublished_reason {
-        Some(DeadLetterReason::BadId(reason)) => (StatusCode::BAD_REQUEST, "event-invalid", reason.as_str()),
+        Some(DeadLetterReason::BadId(reason)) => {
+            (StatusCode::BAD_REQUEST, "event-invalid", rejection::describe_bad_id(reason))
+        }
         Some(DeadLetterReason::Conflict) => (
             StatusCode::UNPROCESSABLE_ENTITY,
             "event-conflict",
-            "this event ID was already used with different content",
+            "this event ID was already used with different content".to_owned(),
         ),
         Some(DeadLetterReason::Failed(_)) => (
             StatusCode::UNPROCESSABLE_ENTITY,
             "given-up",
-            "the event has reached its limit of failed attempts",
+            "the event has reached its limit of failed attempts".to_owned(),
         ),
         _ => {
             tracing::error!(problem = %unsettled, "cannot settle a webhook event; the sender must redeliver it");
@@ -453,9 +469,9 @@ fn unsettled_problem(unsettled: &Unsettled) -> Problem {
     Problem::new(status, code, "The event cannot be processed", detail)
 }
 
-fn success_response<B>(provider: &Provider, result: Option<Bytes>) -> Response<Body<B>> {
+fn success_response(provider: &Provider, result: Option<Bytes>) -> Answer {
     match provider.result_content_type.zip(result) {
-        Some((content_type, result)) => Answer::with_body(content_type, result).response(),
-        None => provider.received.response(),
+        Some((content_type, result)) => Answer::with_body(content_type, result),
+        None => provider.received.clone(),
     }
 }

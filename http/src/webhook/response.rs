@@ -1,4 +1,4 @@
-//! `Answer`, a response that a receiver sends without running a handler: an acknowledgement or a handshake response.
+//! `Answer`, a response that the user chooses: an acknowledgement, a handshake response, or that for a rejected event.
 
 use std::fmt;
 
@@ -7,8 +7,9 @@ use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 
 use crate::body::Body;
 
-/// A fixed HTTP response to a webhook sender: the response to a [handshake](super::Verified::Handshake), or the
-/// acknowledgement that a webhook was [received](super::Provider::received).
+/// An HTTP response to a webhook sender: the response to a [handshake](super::Verified::Handshake) or to a
+/// [rejected](super::WebhookReceiverBuilder::on_reject) event, or the acknowledgement that a webhook was
+/// [received](super::Provider::received).
 ///
 /// ```
 /// use einmal_http::webhook::{Answer, Provider};
@@ -43,6 +44,12 @@ impl Answer {
     /// Creates a 200 response with an `application/json` body.
     pub fn json(json: impl Into<Bytes>) -> Self {
         Self::with_body("application/json", json.into())
+    }
+
+    /// Sets the status.
+    pub const fn status(mut self, status: StatusCode) -> Self {
+        self.status = status;
+        self
     }
 
     /// Sets a header, replacing any header with the same name.

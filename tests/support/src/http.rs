@@ -130,7 +130,22 @@ impl Reply {
         B::Error: std::fmt::Debug,
     {
         let (parts, body) = response.into_parts();
-        Self { status: parts.status, headers: parts.headers, body: body.collect().await.unwrap().to_bytes() }
+        let body = body.collect().await.unwrap().to_bytes();
+        let reply = Self { status: parts.status, headers: parts.headers, body };
+        // Every test that provokes one of Einmal's errors also checks its text.
+        if reply.headers.get("content-type").is_some_and(|kind| kind == "application/problem+json") {
+            reply.assert_names_no_rust_item();
+        }
+        reply
+    }
+
+    /// Asserts that the body has no path, method call, `snake_case` setting or ID source, which a sender can't act on.
+    pub fn assert_names_no_rust_item(&self) {
+        let text = String::from_utf8_lossy(&self.body);
+        let has_item =
+            ["::", "()", "`.", "([", "[Custom", "CloudEvents"].iter().any(|part| text.contains(part));
+        let has_setting = text.split('`').skip(1).step_by(2).any(|code| code.contains(['_', '(']));
+        assert!(!has_item && !has_setting, "the response names a Rust item: {text}");
     }
 
     pub fn header(&self, name: &str) -> Option<&str> {

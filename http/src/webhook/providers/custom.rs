@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use http::{HeaderName, HeaderValue, Method};
 use memchr::memmem;
 
+use super::ids::is_pointer;
 use super::{AsyncCheck, Check, DAY, Provider};
 use crate::replay::CREDENTIALS;
 use crate::webhook::events::warn_if_batch_has_one_id;
@@ -165,6 +166,17 @@ impl Provider {
         if self.handshakes.iter().any(|(method, _)| method == Method::POST) {
             let problem = "cannot use POST; make the check return `Verified::Handshake`";
             return Err(InvalidSetting::new("handshake", problem));
+        }
+        let Some(fields) = &self.id_fields else { return Ok(()) };
+        if fields.is_empty() || !fields.iter().all(|field| is_pointer(field)) {
+            let problem = format!("must be JSON pointers such as `/data/object/id`, not {fields:?}");
+            return Err(InvalidSetting::new("id_from_fields", problem));
+        }
+        if self.body_as_id {
+            return Err(InvalidSetting::new(
+                "id_from_fields",
+                "cannot be combined with `or_body_as_id`: remove one of them",
+            ));
         }
         Ok(())
     }

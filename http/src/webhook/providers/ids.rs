@@ -8,6 +8,11 @@ use sha2::{Digest, Sha256};
 
 use crate::webhook::Webhook;
 
+/// Returns whether `text` is a JSON pointer (RFC 6901) to a part of a document.
+pub(in crate::webhook) fn is_pointer(text: &str) -> bool {
+    text.starts_with('/') && text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1']))
+}
+
 pub(super) fn hash(bytes: &[u8]) -> String {
     to_hex(&Sha256::digest(bytes))
 }

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
 use super::ordering::OrderingKey;
+use super::rejection::OnReject;
 use super::{
     Admission, ProcessEvent, ReceiverMode, ReceiverState, Tenants, WebhookReceiver, id_sources,
     with_json_from_form,
@@ -46,6 +47,7 @@ impl WebhookReceiver {
             outbox: None,
             recover: None,
             on_span: None,
+            on_reject: None,
             policy: Policy::default(),
             defaults: &Defaults::BUILDERS,
             overrides: Overrides::default(),
@@ -103,6 +105,7 @@ pub struct WebhookReceiverBuilder {
     outbox: Option<Outbox>,
     recover: Option<Recover>,
     on_span: Option<OnSpan>,
+    pub(super) on_reject: Option<OnReject>,
     policy: Policy,
     defaults: &'static Defaults,
     overrides: Overrides,
@@ -120,7 +123,8 @@ impl WebhookReceiverBuilder {
     /// Sets the dead-letter queue for events that fail permanently, have no ID, cannot be read, or conflict.
     ///
     /// Without one, an event that has no ID, cannot be read or conflicts gets a 4xx with the reason. An event that
-    /// the handler fails or rejects gets 500, and runs again on every redelivery.
+    /// the handler fails or rejects gets 500, and runs again on every redelivery. See also
+    /// [`on_reject`](Self::on_reject).
     ///
     /// With a dead-letter queue, a body that lacks the expected list of events, or has more than 10,000 events, is
     /// dead-lettered as a whole and acknowledged.
@@ -425,9 +429,19 @@ impl WebhookReceiverBuilder {
         let idempotent = ErasedIdempotent::new(store, handler, settings)?;
         monitor_webhook(&idempotent);
         let unusable = idempotent.unusable_messages();
+        let on_reject = self.on_reject.take();
         let process: Box<ProcessEvent> = Box::new(move |delivery| {
-            let idempotent = idempotent.clone();
-            Box::pin(async move { idempotent.process(&delivery, &CancellationToken::new()).await })
+            let (idempotent, on_reject) = (idempotent.clone(), on_reject.clone());
+            Box::pin(async move {
+                let cancel = CancellationToken::new();
+                let Some(on_reject) = on_reject else {
+                    return Ok(idempotent.process(&delivery, &cancel).await);
+                };
+                idempotent
+                    .process_or_rejection(&delivery, &cancel)
+                    .await
+                    .map_err(|reason| on_reject.respond(&reason))
+            })
         });
         Ok(self.receiver(&scope, ReceiverMode::Wait(process), unusable))
     }
@@ -442,6 +456,10 @@ impl WebhookReceiverBuilder {
         if self.provider.result_content_type.is_some() {
             let problem = "needs the handler's result, so it cannot be used in accept mode; if this endpoint's webhooks ignore the result, call `not_reading`";
             return Err(InvalidSetting::new("provider", problem));
+        }
+        if self.on_reject.is_some() {
+            let problem = "requires wait mode, because accept mode responds before the handler runs: use `Service::webhook` or `build`";
+            return Err(InvalidSetting::new("on_reject", problem));
         }
         if self.mode.is_some() {
             return Err(InvalidSetting::new(

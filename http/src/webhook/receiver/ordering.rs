@@ -9,6 +9,7 @@ use einmal::{Delivery, InvalidSetting};
 use serde_json::value::RawValue;
 
 use super::json_from_form;
+use crate::webhook::providers::ids::is_pointer;
 
 type KeyFn = dyn Fn(&Delivery) -> Option<String> + Send + Sync;
 
@@ -21,7 +22,7 @@ impl OrderingKey {
     /// Rejects a pointer that would silently match nothing, such as `data.object.id`.
     pub(super) fn check(&self) -> Result<(), InvalidSetting> {
         let Self::Pointer { pointer, .. } = self else { return Ok(()) };
-        if pointer.starts_with('/') && pointer.split('~').skip(1).all(|rest| rest.starts_with(['0', '1'])) {
+        if is_pointer(pointer) {
             return Ok(());
         }
         let problem = format!("must be a JSON pointer such as `/data/object/id`, not {pointer:?}");

@@ -21,11 +21,11 @@ pub(super) fn identify(
     tenants: Option<&Arc<Tenants>>,
     clock: &Arc<dyn Clock>,
 ) -> Identify {
-    if provider.cloud_events {
+    if provider.cloud_events && provider.id_fields.is_none() {
         return Identify::new([IdSource::cloud_events()]).or(provider.missing_id);
     }
     let shared = (Arc::new(provider.clone()), tenants.cloned(), Arc::clone(clock));
-    Identify::new([IdSource::lookup(move |delivery| {
+    let stored_or_verified = IdSource::lookup(move |delivery| {
         let (provider, tenants, clock) = shared.clone();
         async move {
             match tenants.filter(|_| matches!(delivery.original(), Some(StoredJob::Arrived(_)))) {
@@ -33,8 +33,9 @@ pub(super) fn identify(
                 None => find_id(&provider, &*clock, &delivery).await,
             }
         }
-    })])
-    .or(provider.missing_id)
+    });
+    let fields = provider.id_fields.iter().map(IdSource::json_fields);
+    Identify::new([stored_or_verified].into_iter().chain(fields)).or(provider.missing_id)
 }
 
 async fn find_tenant_id(
@@ -62,7 +63,7 @@ async fn find_id(
 ) -> Result<Option<String>, NotNow> {
     let (at, body) = match (delivery.original::<StoredJob>(), delivery.payload()) {
         (Some(StoredJob::WithId(id)), _) => return Ok(Some(id.as_str().to_owned())),
-        (Some(StoredJob::Arrived(at)), Some(body)) => (*at, body),
+        (Some(StoredJob::Arrived(at)), Some(body)) if provider.id_fields.is_none() => (*at, body),
         _ => return Ok(None),
     };
     let Some(headers) = header_map(delivery) else { return Ok(None) };

@@ -6,6 +6,8 @@ use std::fmt::Display;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use http::{HeaderMap, header};
+
 use super::ReceiverState;
 use crate::names;
 use crate::webhook::verify::Refused;
@@ -32,6 +34,23 @@ pub(super) fn report(endpoint: &ReceiverState, reason: &'static str, problem: im
         tracing::warn!(endpoint = %endpoint.position, reason, %problem, "webhook refused");
     } else {
         tracing::debug!(endpoint = %endpoint.position, reason, %problem, "webhook refused");
+    }
+}
+
+/// Names the likely cause if the body of a refused request is compressed. Verifying the decompressed body instead would
+/// break the senders that sign after compressing.
+pub(super) fn report_encoding(endpoint: &ReceiverState, headers: &HeaderMap, refused: Refused) {
+    let mut encodings = headers.get_all(header::CONTENT_ENCODING).iter();
+    if matches!(refused, Refused::Signature | Refused::Unexpected(_))
+        && encodings.any(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity"))
+        && is_warning_due(endpoint, "encoding")
+    {
+        tracing::warn!(
+            endpoint = %endpoint.position,
+            "a refused webhook has a `Content-Encoding`, and Einmal verifies the bytes that it receives. If the sender \
+             signs before it compresses, put a layer such as tower-http's `RequestDecompressionLayer` in front of the \
+             receiver (logged at most once a minute)"
+        );
     }
 }
 

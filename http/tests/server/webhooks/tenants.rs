@@ -268,10 +268,12 @@ async fn equal_bodies_run_for_each_delivery_only_on_request() {
         assert_eq!(endpoint.runs().await.len(), 2);
 
         let endpoint = Endpoint::new(WebhookReceiver::builder(without_ids(), "payments"), accepts);
-        let reply = endpoint.fetch(request("", "", "", "id=tr_1")).await;
+        let logs = Logs::default();
+        let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+        assert_eq!(endpoint.post("", "", "id=tr_1").await, if accepts { 200 } else { 400 });
         let error = match &endpoint.jobs {
             Some(jobs) => jobs.dead_letters(1).await.unwrap().remove(0).history.last_error.unwrap(),
-            None => String::from_utf8_lossy(&reply.body).into_owned(),
+            None => logs.text(),
         };
         assert!(error.contains(".or_body_as_id()") && error.contains(".or_at_least_once()"), "{error}");
         assert!(error.contains("no message id was found in the webhook;"), "{error}");
@@ -296,5 +298,39 @@ async fn redrive_looks_up_the_tenant_and_later_redrives_keep_the_id() {
         let runs = endpoint.runs().await;
         assert!(runs[0].starts_with("a a/delivery:"), "{runs:?}");
         assert_eq!(runs, vec![runs[0].clone(); count]);
+    }
+}
+
+#[tokio::test]
+async fn redrive_finds_the_id_in_the_corrected_fields() {
+    for (tenant, id) in [(false, "42/paid"), (true, "a/42%2Fpaid")] {
+        let builder = |field| {
+            let provider = Provider::custom("acme", |_| Ok(Verified::Event(Some("own".into()))));
+            let provider = provider.id_from_fields(["/order", field]);
+            match tenant {
+                true => WebhookReceiver::per_tenant(
+                    "shops",
+                    |_| Some("a".into()),
+                    move |_| ready(Ok(Some(provider.clone()))),
+                ),
+                false => WebhookReceiver::builder(provider, "shops"),
+            }
+        };
+        let (clock, runs) = (ManualClock::new(), Journal::default());
+        let (store, journal) = (store(&clock), runs.clone());
+        let handler = move |context: Context| {
+            journal.append(context.key().id().as_str());
+            ready(Ok::<_, Failure>(()))
+        };
+        let build = |field| {
+            builder(field).clock(clock.shared()).build_accepting(store.clone(), handler.clone()).unwrap()
+        };
+        let ((receiver, _), (_, worker)) = (build("/misspelled"), build("/event"));
+        let endpoint = Endpoint { clock, store, runs, receiver, jobs: None };
+        tokio::spawn(async move { worker.run(CancellationToken::new()).await });
+        assert_eq!(endpoint.post("a", "", r#"{"order":42,"event":"paid"}"#).await, 200);
+        assert!(endpoint.runs().await.is_empty());
+        endpoint.redrive_all().await;
+        assert_eq!(endpoint.runs().await, [id]);
     }
 }
