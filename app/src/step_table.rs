@@ -8,6 +8,7 @@ mod errors;
 mod pool;
 pub(crate) mod redact;
 mod stale;
+mod turns;
 
 use self::pool::StepPool;
 

@@ -17,6 +17,8 @@ pub(super) const RELEASE: &str = "RELEASE SAVEPOINT einmal_step";
 pub(super) const CHAINED_ROLLBACK: (&str, &str) = ("ROLLBACK AND CHAIN", "25P01");
 /// The first warnings are those of the failed statement, which may have rolled back by itself.
 pub(super) const MYSQL_ROLLBACK: &str = "SHOW WARNINGS; ROLLBACK; SHOW WARNINGS";
+/// The first row is the main database, and its last column is the absolute path.
+pub(super) const SQLITE_FILES: &str = "PRAGMA database_list";
 /// Selects the settings of each file, including the attached ones.
 pub(super) const SQLITE_SETTINGS: &str = "SELECT name, synchronous, journal_mode, fullfsync \
     FROM pragma_database_list, pragma_synchronous(name), pragma_journal_mode(name), pragma_fullfsync WHERE file <> ''";

@@ -1,5 +1,7 @@
 //! The error codes of each database, and the errors of a step that has misused its transaction.
 
+use std::time::Duration;
+
 use einmal::Failure;
 use einmal_postgres::__private::{ErrorClass, error_class_of_sqlstate, may_be_stale};
 
@@ -29,6 +31,13 @@ pub(super) fn incomplete_rollback() -> Failure {
         "it has written to a table without transactions, such as MyISAM (warning 1196); convert the table to InnoDB, \
          even if it is temporary, and undo these writes before you redrive",
     )
+}
+
+pub(super) fn long_turn(timeout: Duration) -> Failure {
+    Failure::unavailable(format!(
+        "another step of this process has held SQLite's write lock, or waited for it, for more than {timeout:?}: keep \
+         slow calls out of transactional steps, and check for a long transaction of another writer"
+    ))
 }
 
 /// What is at fault for an error that follows a successful `begin`.

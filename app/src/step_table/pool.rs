@@ -59,6 +59,7 @@ macro_rules! implement {
         use super::super::dialect::{self, Locked, PROBE, RELEASE, Rows, SAVEPOINT, SqliteSync};
         use super::super::errors::{self, Cause, EndedEarly, ServerError};
         use super::super::stale;
+        use super::super::turns::{self, Turn};
         use super::*;
 
         /// A driver of sqlx. This trait states the bounds on its types once.
@@ -107,6 +108,8 @@ macro_rules! implement {
             connection: PoolConnection<DB>,
             /// The statements that give the connection its own settings back.
             restore: String,
+            /// On SQLite, the turn ends with the session, so it also covers the rollback of a cancelled step.
+            _turn: Option<Turn>,
         }
 
         /// A connection with an open transaction.
@@ -150,12 +153,14 @@ macro_rules! implement {
                 }
             }
 
-            async fn begin(pool: Pool<DB>, dialect: Dialect, row: StepRow) -> Result<(Self, Vec<u8>), Failure> {
+            async fn begin(
+                pool: Pool<DB>,
+                dialect: Dialect,
+                row: StepRow,
+                mut turn: Option<Turn>,
+            ) -> Result<(Self, Vec<u8>), Failure> {
                 loop {
-                    let mut tx = Self::open(&pool, dialect).await.map_err(|error| match error {
-                        Error::PoolTimedOut => Failure::unavailable(errors::NO_CONNECTION),
-                        error => error.into(),
-                    })?;
+                    let mut tx = Self::open(&pool, dialect, turn.take()).await.map_err(begin_failure)?;
                     let sql = dialect.lock(&row, stale::min_age(id(&pool)));
                     let locked = Locked::new(DB::run(&mut tx, &sql).await.map_err(|error| {
                         let is_missing = server_error(&error).is_some_and(|error| error.is_missing_table(dialect));
@@ -174,8 +179,8 @@ macro_rules! implement {
                 }
             }
 
-            async fn open(pool: &Pool<DB>, dialect: Dialect) -> Result<Self, Error> {
-                let session = Session { connection: pool.acquire().await?, restore: String::new() };
+            async fn open(pool: &Pool<DB>, dialect: Dialect, turn: Option<Turn>) -> Result<Self, Error> {
+                let session = Session { connection: pool.acquire().await?, restore: String::new(), _turn: turn };
                 let mut tx = Self::new(session, dialect, Self::close);
                 if dialect == Dialect::Sqlite && let Err(error) = tx.make_sqlite_durable().await {
                     tx.release().await;
@@ -266,6 +271,20 @@ macro_rules! implement {
             }
         }
 
+        fn begin_failure(error: Error) -> Failure {
+            match error {
+                Error::PoolTimedOut => Failure::unavailable(errors::NO_CONNECTION),
+                error => error.into(),
+            }
+        }
+
+        /// Returns the path of the database, or an empty string if it has none.
+        async fn sqlite_file<DB: Driver>(pool: Pool<DB>) -> Result<String, Failure> {
+            let mut connection = pool.acquire().await.map_err(begin_failure)?;
+            let files = DB::run(&mut connection, dialect::SQLITE_FILES).await?;
+            Ok(files.first().and_then(|main| main.last()).cloned().unwrap_or_default())
+        }
+
         /// Returns a number that a pool shares only with its clones.
         fn id<DB: Database>(pool: &Pool<DB>) -> usize {
             std::ptr::from_ref(pool.options()).addr()
@@ -296,7 +315,13 @@ macro_rules! implement {
 
             async fn begin(&self, row: &StepRow) -> Result<(Tx<DB>, Vec<u8>), Failure> {
                 let dialect = Dialect::from_name(DB::NAME).map_err(Failure::unavailable)?;
-                shielded(dialect, Box::pin(Tx::begin(self.clone(), dialect, row.clone()))).await
+                let mut turn = None;
+                // The wait is not shielded, so that a cancelled step leaves the queue.
+                if dialect == Dialect::Sqlite {
+                    let file = shielded(dialect, Box::pin(sqlite_file(self.clone())));
+                    turn = Some(turns::take(self.connect_options(), file, row.lock_timeout).await?);
+                }
+                shielded(dialect, Box::pin(Tx::begin(self.clone(), dialect, row.clone(), turn))).await
             }
 
             async fn commit(&self, tx: Tx<DB>, row: &StepRow) -> Result<(), Failure> {

@@ -8,6 +8,7 @@ mod mongodb;
 pub(crate) mod pools;
 pub(crate) mod rig;
 mod sessions;
+mod turns;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -50,6 +51,7 @@ use self::attempts::*;
 use self::durability::*;
 use self::kills::*;
 use self::sessions::*;
+use self::turns::*;
 
 cases! {
     pool_meets_the_contract: sqlite mysql postgres,
@@ -69,6 +71,9 @@ cases! {
     failure_clears_the_prepared_statements: postgres,
     commit_level_is_raised_and_never_lowered: sqlite postgres,
     database_without_a_journal_is_reported: sqlite,
+    waiting_steps_hold_no_connection: sqlite,
+    step_on_another_database_does_not_wait: sqlite,
+    application_writes_between_steps: sqlite,
     error_that_a_message_causes_counts_from_its_second_occurrence: sqlite mysql postgres,
     rollback_that_leaves_writes_parks_the_message: mysql postgres,
     step_writes_to_a_tenants_schema: mysql postgres,

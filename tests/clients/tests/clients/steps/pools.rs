@@ -17,6 +17,8 @@ pub(super) const PAUSE: &str = "pause";
 pub(crate) const HOLD: &str = "hold";
 /// A line of a script that begins and commits a nested transaction.
 pub(super) const NESTED: &str = "nested";
+/// A line of a script that keeps the transaction open for 50 ms.
+pub(super) const SLOW: &str = "slow";
 pub(super) const PANIC: &str = "panic";
 pub(super) const VERSIONS: &[u8] = if cfg!(feature = "sqlx-0_9") { &[8, 9] } else { &[8] };
 
@@ -84,6 +86,8 @@ macro_rules! implement {
                             tokio::task::yield_now().await;
                         } else if line == HOLD {
                             probe.hold().await;
+                        } else if line == SLOW {
+                            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
                         } else if line == NESTED {
                             $sqlx::Connection::begin(&mut **tx).await?.commit().await?;
                         } else if let Some(sql) = line.strip_prefix('&') {
