@@ -6,6 +6,7 @@ pub(crate) mod features;
 mod normalize;
 pub(crate) mod protocol;
 pub(crate) mod redact;
+mod timeouts;
 
 use std::fmt;
 use std::time::Duration;
@@ -57,6 +58,8 @@ pub struct KafkaConfig {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     pub(crate) drain: Duration,
+    is_drain_set: bool,
+    is_max_poll_set: bool,
     pub(crate) close: Duration,
     pub(crate) commit_every: Duration,
     pub(crate) commit_failure_timeout: Duration,
@@ -73,6 +76,8 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             drain: Duration::from_secs(10),
+            is_drain_set: false,
+            is_max_poll_set: false,
             close: Duration::from_secs(20),
             commit_every: Duration::from_millis(100),
             commit_failure_timeout: Duration::from_secs(30),
@@ -97,7 +102,8 @@ impl KafkaConfig {
     /// These defaults apply unless you set them: `auto.offset.reset` is `earliest`, `isolation.level` is
     /// `read_committed`, `check.crcs` is true, `max.poll.interval.ms` is 600000, `queued.max.messages.kbytes` is
     /// 16384, `queued.min.messages` is 1000, `fetch.queue.backoff.ms` is 10, `allow.auto.create.topics` is false, and
-    /// `topic.metadata.refresh.interval.ms` is 30000.
+    /// `topic.metadata.refresh.interval.ms` is 30000. `session.timeout.ms`, `max.poll.interval.ms`, the drain timeout
+    /// and a worker's `time_limit` must fit each other, so those that you leave out adapt to those that you set.
     ///
     /// `group.instance.id` makes the consumer a static member. On a graceful shutdown it commits and stays in its
     /// group, so there is no rebalance if it is back within `session.timeout.ms`. Its partitions are not consumed in
@@ -310,14 +316,15 @@ impl KafkaConfigBuilder {
         self
     }
 
-    /// Sets the drain timeout: how long a revocation waits for the partition's deliveries in flight. The default is
-    /// 10 s, and the value must be below `session.timeout.ms`.
+    /// Sets the drain timeout: how long a revocation waits for the partition's deliveries in flight. The value must
+    /// be below `session.timeout.ms`. The default is 10 s, or half of a session timeout that is no longer than that.
     ///
     /// The whole group waits during this time. Handlers that don't finish in time are cancelled, and their messages
     /// run again on the partition's next owner.
     #[doc(alias = "drain_timeout")]
     pub const fn drain(mut self, timeout: Duration) -> Self {
         self.limits.drain = timeout;
+        self.limits.is_drain_set = true;
         self
     }
 
@@ -408,7 +415,7 @@ impl KafkaConfigBuilder {
     /// Fails if a setting is missing or out of range, contradicts another, would commit offsets before outcomes are
     /// stored, or needs a feature of this crate that is not enabled. The error names the setting and the feature.
     pub fn build(self) -> Result<KafkaConfig, InvalidSetting> {
-        let Self { mut client, tls, password, tokens, topics, limits } = self;
+        let Self { mut client, tls, password, tokens, topics, mut limits } = self;
         normalize::tidy(&mut client)?;
         credentials::set(&mut client, &tls, password.as_ref(), tokens.is_some())?;
         check::limits(&limits)?;
@@ -420,7 +427,7 @@ impl KafkaConfigBuilder {
         check::apply_defaults(&mut client);
         protocol::check_settings(&mut client, &limits)?;
         check::strategy(&client)?;
-        let (session_timeout, max_poll_interval) = check::intervals(&client, &limits)?;
+        let (session_timeout, max_poll_interval) = timeouts::fit(&mut client, &mut limits)?;
         // This check comes last, because the checks above give clearer errors.
         check::accepted_by_client(&client, RDKafkaType::RD_KAFKA_CONSUMER)?;
         Ok(KafkaConfig {

@@ -15,7 +15,7 @@ use crate::client::auxiliary::AuxiliaryContext;
 use crate::client::context::code;
 use crate::client::producer::{
     COMPRESSION_HINT, DELIVERY_TIMEOUT_SETTINGS, ReplaceableProducer, compaction_hint,
-    idempotent_producer_config, is_compression_refused, size_limit, size_setting,
+    idempotent_producer_config, is_compression_refused, linger, size_limit, size_setting,
 };
 use crate::config::check::{TOPIC_NAME_RULE, is_valid_topic_name, millis, within};
 use crate::config::credentials::use_tokens;
@@ -354,8 +354,12 @@ fn producer_settings(
 ) -> Result<(ClientConfig, Duration), InvalidSetting> {
     let mut config = idempotent_producer_config(client, has_tokens)?;
     let field = DELIVERY_TIMEOUT_SETTINGS.into_iter().find(|field| client.get(field).is_some());
-    let timeout = millis(client, field.unwrap_or("delivery.timeout.ms"), 30_000)?;
+    let mut timeout = millis(client, field.unwrap_or("delivery.timeout.ms"), 30_000)?;
     let allowed = Duration::from_secs(1)..=Duration::from_secs(300);
+    // The client refuses a timeout that does not exceed the linger time.
+    if let Some((_, linger)) = linger(client).filter(|(_, linger)| field.is_none() && *linger >= timeout) {
+        timeout = timeout.saturating_add(linger).min(*allowed.end());
+    }
     within("delivery.timeout.ms", &timeout, allowed)?;
     config.set("delivery.timeout.ms", timeout.as_millis().to_string());
     // gzip is not the fastest codec, but it is the most compact one that every build and every consumer supports.
@@ -407,6 +411,15 @@ mod tests {
         let mut client = ClientConfig::new();
         client.set(field, value);
         producer_settings(&client, false).unwrap_err().field()
+    }
+
+    #[test]
+    fn default_timeout_adapts_to_a_longer_linger_time() {
+        for (linger, seconds) in [("29000", 30), ("60000", 90)] {
+            let (_, timeout) =
+                producer_settings(ClientConfig::new().set("linger.ms", linger), false).unwrap();
+            assert_eq!(timeout, Duration::from_secs(seconds));
+        }
     }
 
     #[test]

@@ -19,7 +19,8 @@ use tokio::time::{Instant, timeout_at};
 use self::errors::ProducerErrors;
 use crate::client::context::code;
 use crate::client::producer::{
-    DELIVERY_TIMEOUT_SETTINGS, Generation, ReplaceableProducer, idempotent_producer_config, is_unset_or,
+    DELIVERY_TIMEOUT_SETTINGS, Generation, LINGER_SETTINGS, ReplaceableProducer, idempotent_producer_config,
+    is_unset_or, linger,
 };
 use crate::config::check::{self, TOPIC_NAME_RULE, is_valid_topic_name, millis, within};
 use crate::config::redact::redacted;
@@ -31,7 +32,7 @@ use crate::worker::KafkaBuildError;
 const MARGIN: Duration = Duration::from_millis(100);
 /// How late the client can be in detecting a timed-out record. It checks once a second.
 const TIMEOUT_DETECTION_DELAY: Duration = Duration::from_millis(1250);
-const LINGER_SETTINGS: [&str; 2] = ["linger.ms", "queue.buffering.max.ms"];
+const MAX_TIME_LIMIT: Duration = Duration::from_secs(600);
 
 /// Publishes the messages of a [`Relay`](einmal::relay::Relay) to one topic.
 ///
@@ -85,6 +86,7 @@ pub struct KafkaDestinationBuilder {
     password: Option<Password>,
     tokens: Option<TokenProvider>,
     policy: DeliveryPolicy,
+    is_policy_set: bool,
 }
 
 impl KafkaDestinationBuilder {
@@ -117,6 +119,7 @@ impl KafkaDestinationBuilder {
     /// second.
     pub const fn policy(mut self, policy: DeliveryPolicy) -> Self {
         self.policy = policy;
+        self.is_policy_set = true;
         self
     }
 
@@ -125,7 +128,13 @@ impl KafkaDestinationBuilder {
     /// # Errors
     /// Fails if a setting is missing or out of range, would count a record as delivered before it is durable, or
     /// needs a feature of this crate that is not enabled.
-    pub fn build(self) -> Result<KafkaDestination, KafkaBuildError> {
+    pub fn build(mut self) -> Result<KafkaDestination, KafkaBuildError> {
+        // The default time limit must leave time to send a record after the user's linger time.
+        if let Some((_, linger)) = linger(&self.client).filter(|_| !self.is_policy_set)
+            && linger >= self.policy.time_limit.saturating_sub(TIMEOUT_DETECTION_DELAY)
+        {
+            self.policy.time_limit = self.policy.time_limit.saturating_add(linger).min(MAX_TIME_LIMIT);
+        }
         let ProducerSettings { batched, unbatched, unbatched_deadline } = ProducerSettings::new(&self)?;
         let Self { topic, password, tokens, policy, .. } = self;
         let errors = ProducerErrors::new(&batched, tokens.clone());
@@ -178,7 +187,15 @@ impl KafkaDestination {
     /// permanently is replaced.
     pub fn builder(client: ClientConfig, topic: impl Into<String>) -> KafkaDestinationBuilder {
         let (tls, policy) = (Tls::default(), DeliveryPolicy::default());
-        KafkaDestinationBuilder { client, topic: topic.into(), tls, password: None, tokens: None, policy }
+        KafkaDestinationBuilder {
+            client,
+            topic: topic.into(),
+            tls,
+            password: None,
+            tokens: None,
+            policy,
+            is_policy_set: false,
+        }
     }
 
     async fn send(
@@ -326,9 +343,9 @@ struct ProducerSettings {
 
 impl ProducerSettings {
     fn new(builder: &KafkaDestinationBuilder) -> Result<Self, InvalidSetting> {
-        let KafkaDestinationBuilder { client, topic, tls, password, tokens, policy } = builder;
+        let KafkaDestinationBuilder { client, topic, tls, password, tokens, policy, .. } = builder;
         policy.check()?;
-        within("time_limit", &policy.time_limit, Duration::from_secs(2)..=Duration::from_secs(600))?;
+        within("time_limit", &policy.time_limit, Duration::from_secs(2)..=MAX_TIME_LIMIT)?;
         if !is_valid_topic_name(topic) {
             return Err(InvalidSetting::new(
                 "topic",
@@ -352,17 +369,11 @@ impl ProducerSettings {
         }
         check::set_metadata_refresh_default(&mut batched);
         let timeout = delivery_timeout(&client, policy.time_limit)?;
-        for field in LINGER_SETTINGS {
-            if client
-                .get(field)
-                .and_then(|millis| millis.parse::<f64>().ok())
-                .is_some_and(|millis| millis >= timeout.as_secs_f64() * 1e3)
-            {
-                let problem = format!(
-                    "must be below {timeout:?}, the delivery timeout of a record: lower it, or raise the policy's time_limit"
-                );
-                return Err(InvalidSetting::new(field, problem));
-            }
+        if let Some((field, _)) = linger(&client).filter(|(_, linger)| *linger >= timeout) {
+            let problem = format!(
+                "must be below {timeout:?}, the delivery timeout of a record: lower it, or raise the policy's time_limit"
+            );
+            return Err(InvalidSetting::new(field, problem));
         }
         batched.set("delivery.timeout.ms", timeout.as_millis().to_string());
         check::accepted_by_client(&batched, RDKafkaType::RD_KAFKA_PRODUCER)?;

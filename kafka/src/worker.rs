@@ -190,7 +190,8 @@ impl Adapter for KafkaConfig {
         limits.max_span = fit_to_batches(&chosen, "max_span", limits.max_span, limits.is_span_set);
         limits.batch = batch_needs(&chosen);
         let Chosen { mut settings, policy, letters: dead_letters, worker: worker_config, .. } = chosen;
-        self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
+        let policy = self.fit_time_limit(policy)?;
+        settings = settings.policy(policy);
         let topics = self.topics.clone();
         // Only librdkafka can tell which topics a pattern selects.
         if !topics.iter().any(|topic| topic.starts_with('^')) {

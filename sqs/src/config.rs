@@ -28,6 +28,7 @@ pub struct SqsConfig {
     pub(crate) queue: Queue,
     pub(crate) visibility_timeout: Option<Duration>,
     pub(crate) wait_time: Duration,
+    is_wait_set: bool,
     pub(crate) unwrap_envelopes: bool,
 }
 
@@ -39,6 +40,7 @@ impl SqsConfig {
             queue,
             visibility_timeout: None,
             wait_time: MAX_WAIT,
+            is_wait_set: false,
             unwrap_envelopes: true,
         })
     }
@@ -72,10 +74,11 @@ impl SqsConfigBuilder {
         Self(SqsConfig { visibility_timeout: Some(timeout), ..self.0 })
     }
 
-    /// Sets the duration of an idle worker's long poll, in whole seconds from 1 s to 20 s. The default is 20 s.
-    /// A shutdown waits for the poll, so a worker shortens it to its drain period.
+    /// Sets the duration of an idle worker's long poll, in whole seconds from 1 s to 20 s. The default is 20 s, or
+    /// half of a client's timeout that is no longer than that. A shutdown waits for the poll, so a worker shortens it
+    /// to its drain period.
     pub fn wait_time(self, wait_time: Duration) -> Self {
-        Self(SqsConfig { wait_time, ..self.0 })
+        Self(SqsConfig { wait_time, is_wait_set: true, ..self.0 })
     }
 
     /// Sets whether the handler gets the content of SNS and EventBridge envelopes, as described for
@@ -91,7 +94,7 @@ impl SqsConfigBuilder {
     /// # Errors
     /// Fails if a setting is invalid, or if a timeout of the client would interrupt every long poll.
     pub fn build(self) -> Result<SqsConfig, InvalidSetting> {
-        let Self(config) = self;
+        let Self(mut config) = self;
         config.queue.validate("queue")?;
         check_seconds("wait_time", config.wait_time, MAX_WAIT)?;
         if let Some(timeout) = config.visibility_timeout {
@@ -101,6 +104,10 @@ impl SqsConfigBuilder {
             let all = [client.read_timeout(), client.operation_timeout(), client.operation_attempt_timeout()];
             all.into_iter().flatten().min()
         });
+        if let Some(timeout) = shortest.filter(|timeout| !config.is_wait_set && *timeout <= config.wait_time)
+        {
+            config.wait_time = Duration::from_secs((timeout.as_secs() / 2).max(1));
+        }
         if let Some(timeout) = shortest.filter(|timeout| *timeout <= config.wait_time) {
             let problem = format!("must be shorter than the client's timeout of {timeout:?}");
             return Err(InvalidSetting::new("wait_time", problem));

@@ -21,6 +21,14 @@ use crate::token::TokenProvider;
 pub(crate) const MAX_MESSAGE_BYTES: &str = "1000000000";
 /// The two names of librdkafka's delivery timeout.
 pub(crate) const DELIVERY_TIMEOUT_SETTINGS: [&str; 2] = ["message.timeout.ms", "delivery.timeout.ms"];
+/// The two names of the time for which a record waits for its batch.
+pub(crate) const LINGER_SETTINGS: [&str; 2] = ["linger.ms", "queue.buffering.max.ms"];
+
+/// Returns the name and the value of the user's linger time.
+pub(crate) fn linger(client: &ClientConfig) -> Option<(&'static str, Duration)> {
+    let read = |field| Duration::try_from_secs_f64(client.get(field)?.parse::<f64>().ok()? / 1e3).ok();
+    LINGER_SETTINGS.into_iter().filter_map(|field| Some((field, read(field)?))).max_by_key(|(_, time)| *time)
+}
 
 /// Returns the settings of an idempotent producer for the cluster of `client`. Only the topic limits the record size,
 /// unless the user has set a limit.

@@ -11,7 +11,7 @@ use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::KafkaError as ClientError;
 use rdkafka::types::RDKafkaType;
 
-use super::{Limits, protocol};
+use super::Limits;
 use crate::client::context::LogContext;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -114,8 +114,6 @@ pub(super) fn apply_defaults(client: &mut ClientConfig) {
         ("isolation.level", "read_committed"),
         // Without this, corrupt data is delivered as a message, or consumption stops without an error.
         ("check.crcs", "true"),
-        // This leaves time for a five-minute handler and the drain timeout.
-        ("max.poll.interval.ms", "600000"),
         ("queued.max.messages.kbytes", "16384"),
         ("queued.min.messages", "1000"),
         // With librdkafka's default, a partition whose small prefetch queue was full is fetched only once a second.
@@ -177,24 +175,6 @@ pub(super) fn strategy(client: &ClientConfig) -> Result<(), InvalidSetting> {
         "must not mix cooperative and eager strategies. To change a group from one to the other, stop all of \
          its members first",
     ))
-}
-
-/// Validates and returns the session timeout and the maximum poll interval.
-pub(super) fn intervals(
-    client: &ClientConfig,
-    limits: &Limits,
-) -> Result<(Duration, Duration), InvalidSetting> {
-    let (session_field, session) = protocol::session_timeout(client, limits)?;
-    let max_poll = millis(client, "max.poll.interval.ms", 600_000)?;
-    if session >= max_poll && !protocol::is_consumer(client) {
-        let problem = format!("must be below max.poll.interval.ms of {max_poll:?}, and is {session:?}");
-        return Err(InvalidSetting::new("session.timeout.ms", problem));
-    }
-    if limits.drain >= session {
-        let problem = format!("must be below {session_field} of {session:?}, and is {:?}", limits.drain);
-        return Err(InvalidSetting::new("drain", problem));
-    }
-    Ok((session, max_poll))
 }
 
 /// Has librdkafka validate the settings. It checks their combination only when a client is created, so this creates
@@ -368,9 +348,7 @@ mod tests {
         assert_eq!(rejected(&[(strategy, "cooperative-sticky, range")]), strategy);
         assert!(build(&[(strategy, "range,roundrobin")]).is_ok());
         assert!(build(&[(strategy, "cooperative-sticky")]).is_ok());
-        assert_eq!(rejected(&[("session.timeout.ms", "600000")]), "session.timeout.ms");
         assert_eq!(rejected(&[("session.timeout.ms", "soon")]), "session.timeout.ms");
-        assert_eq!(rejected(&[("session.timeout.ms", "10000")]), "drain");
         assert!(build(&[("group.instance.id", "replica-1")]).is_ok());
 
         let mut client = ClientConfig::new();

@@ -18,4 +18,5 @@ mod failures;
 mod health;
 mod rebalance;
 mod support;
+mod timeouts;
 mod worker;

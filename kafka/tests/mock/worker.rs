@@ -133,3 +133,29 @@ async fn worker_that_cannot_subscribe_is_not_live() {
     // The health may also contain the client's connection error.
     assert!(!health.live && !health.ready && health.reasons.contains(&error.to_string()), "{health:?}");
 }
+
+#[tokio::test]
+async fn worker_starts_with_short_timeouts_and_lowers_its_default_time_limit() {
+    let cluster = Cluster::new(1);
+    send(&cluster, 0, "slow");
+    cluster.producer.flush(TIMEOUT).unwrap();
+    let mut client = cluster.client();
+    client.set("group.id", "g").set("session.timeout.ms", "4000").set("max.poll.interval.ms", "4000");
+    client.set("heartbeat.interval.ms", "500");
+    let config = KafkaConfig::builder(client).topics([TOPIC]).build().unwrap();
+    let shutdown = CancellationToken::new();
+    let on_retry = shutdown.clone();
+    let handler = move |context: Context| {
+        let on_retry = on_retry.clone();
+        async move {
+            if context.attempt() == 1 {
+                std::future::pending::<()>().await;
+            }
+            on_retry.cancel();
+            Ok::<(), Failure>(())
+        }
+    };
+    let worker =
+        KafkaWorker::builder(config).store_dead_letters().build(MemoryStore::default(), handler).unwrap();
+    tokio::time::timeout(TIMEOUT, worker.run(shutdown)).await.unwrap().unwrap();
+}

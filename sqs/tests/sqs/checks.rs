@@ -95,7 +95,9 @@ async fn invalid_settings_are_refused_by_name() {
     assert_eq!(named("a").wait_time(21 * SECOND).build().unwrap_err().field(), "wait_time");
     let timeouts = TimeoutConfig::builder().read_timeout(5 * SECOND).build();
     let impatient = Client::from_conf(queue.client.config().to_builder().timeout_config(timeouts).build());
-    assert_eq!(SqsConfig::builder(impatient, "a").build().unwrap_err().field(), "wait_time");
+    let impatient = SqsConfig::builder(impatient, "a");
+    assert!(format!("{:?}", impatient.clone().build().unwrap()).contains("wait_time: 2s"));
+    assert_eq!(impatient.wait_time(5 * SECOND).build().unwrap_err().field(), "wait_time");
 
     let config = named(&queue.url).build().unwrap();
     assert_eq!(config.queue(), queue.name);

@@ -240,13 +240,17 @@ fn invalid_destination_setting_is_named_in_the_error() {
         ("transactional.id", "hush"),
         ("delivery.report.only.error", "true"),
         ("delivery.timeout.ms", "5"),
-        ("linger.ms", "60000"),
         ("max.in.flight", "6"),
         ("sasl.passwort", "hush"),
     ] {
         let message = builder_with(field, value, "t").build().unwrap_err().to_string();
         assert!(message.contains(field) && !message.contains("hush"), "{message}");
     }
+    // Only a time limit that the user has set conflicts with the linger time.
+    let lingering = builder_with("linger.ms", "60000", "t");
+    let adapted = einmal::relay::Destination::policy(&lingering.clone().build().unwrap());
+    assert_eq!(adapted.time_limit, Duration::from_secs(70));
+    assert!(lingering.policy(single_attempt()).build().unwrap_err().to_string().starts_with("linger.ms"));
     assert!(builder_with("acks", "all", "a b").build().unwrap_err().to_string().starts_with("topic must"));
     let too_short = DeliveryPolicy { time_limit: Duration::from_secs(1), ..single_attempt() };
     assert!(
