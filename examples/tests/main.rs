@@ -8,4 +8,6 @@ mod duplicates;
 mod kafka_loop;
 mod lapin_mysql;
 mod mqtt_sqlite;
+mod own_delivery;
+mod service_objects;
 mod web;

@@ -1,5 +1,6 @@
 //! Follows the manual's procedures for a user's database, with a service on Kafka and the `einmal` command.
 
+mod discarded_error;
 mod rebuild;
 mod restore;
 

@@ -72,6 +72,8 @@ pages! {
     guides_edge: "../../../docs/guides/edge.md",
     guides_testing: "../../../docs/guides/testing.md",
     guides_existing_application: "../../../docs/guides/existing-application.md",
+    guides_service_objects: "../../../docs/guides/service-objects.md",
+    guides_other_clients: "../../../docs/guides/other-clients.md",
     operations_checklist: "../../../docs/operations/checklist.md",
     operations_deploying: "../../../docs/operations/deploying.md",
     operations_connecting: "../../../docs/operations/connecting.md",

@@ -10,7 +10,9 @@
 
 mod dashboards;
 mod examples;
+mod listings;
 mod settings;
+mod shared_features;
 
 use std::path::{Path, PathBuf};
 

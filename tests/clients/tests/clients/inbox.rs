@@ -1,5 +1,11 @@
 //! What the tests of the PostgreSQL inbox's clients share.
 
+mod bad_data;
+pub(crate) mod deadpool;
+mod outage_test;
+mod switching;
+pub(crate) mod tx_pool;
+
 use axum::Router;
 use axum::routing::MethodRouter;
 use einmal_app::api::Api;

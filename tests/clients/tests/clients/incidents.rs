@@ -47,6 +47,7 @@ table! {
     [sqlx_0_9_inbox = Sqlx09]               runs         runs           runs        runs        runs;
     [sea_orm_1_inbox = SeaOrm1]             runs         runs           runs        runs        runs;
     [diesel_inbox = Diesel]                 runs         runs           runs        runs        runs;
+    [deadpool_inbox = Deadpool]             runs         runs           runs        runs        runs;
     [sled_inbox = Sled]                     NO_SERVER    POWER_SLED     NO_SCHEMA   runs        NO_SERVER;
     [fjall_inbox = Fjall]                   NO_SERVER    POWER_FJALL    NO_SCHEMA   runs        NO_SERVER;
     [sqlite_step_0_8 = Step(Sqlite, 8)]     NO_SERVER    POWER_SQLITE   runs        ONE_SCHEMA  runs;

@@ -20,6 +20,7 @@ use einmal_testkit::{SourceController, manual_source};
 use sea_orm::{ConnectionTrait, DatabaseTransaction, DbBackend, Statement};
 use serde::{Deserialize, Serialize};
 
+use crate::inbox::tx_pool::{self, AppTx};
 use crate::steps::pools::{self, HOLD, Pool, Probe};
 use crate::steps::rig::Kind;
 
@@ -35,6 +36,8 @@ pub(super) enum Transaction {
     Sqlx09,
     SeaOrm1,
     Diesel,
+    /// The `TxPool` that the manual offers for copying.
+    Deadpool,
     Sled,
     Fjall,
     /// A transactional step with this minor version of sqlx. Einmal's own store is sled.
@@ -145,6 +148,10 @@ inbox_handler!(on_sea_orm, |tx: DatabaseTransaction, payment, sql| {
     tx.execute(Statement::from_string(DbBackend::Postgres, sql)).await
 });
 inbox_handler!(on_diesel, |tx: DieselTx, payment, sql| run_on_diesel(tx, sql).await);
+inbox_handler!(on_deadpool, |tx: AppTx, payment, sql| {
+    let statement = tx.client.prepare_cached(sql).await?;
+    tx.client.execute(&statement, &[]).await
+});
 inbox_handler!(on_sled, |tx: SledTx, payment, sql| append!(tx, payment, sql));
 inbox_handler!(on_fjall, |tx: FjallTx, payment, sql| append!(tx, payment, sql));
 
@@ -204,6 +211,11 @@ impl App {
                 let pool = DieselPool::new(pool, async |pool| pool.get().await).max_size(size);
                 let store = Inbox::new(store::postgres(url).await?, pool).await?;
                 Self::with(store, handler(on_diesel).with_state(state)).await
+            }
+            Transaction::Deadpool => {
+                let store =
+                    tx_pool::inbox(url, crate::inbox::deadpool::pool(url, POOL_SIZE as usize)).await?;
+                Self::with(store, handler(on_deadpool).with_state(state)).await
             }
             Transaction::Sled => {
                 let store = store::sled(folder).await?;

@@ -1,0 +1,26 @@
+//! Checks that the listings which readers copy are the code that the tests run.
+
+use crate::{read, root};
+
+/// Returns a file without its header and without `pub(crate)`, which a listing does not need.
+fn code(path: &str) -> String {
+    let source = read(&root().join(path));
+    let lines = source.lines().skip_while(|line| line.starts_with("//!") || line.is_empty());
+    lines.map(|line| line.replace("pub(crate) ", "") + "\n").collect()
+}
+
+#[test]
+fn guides_show_the_tested_code() {
+    let example = code("examples/service_objects/src/main.rs");
+    let handler = &example[example.find("#[derive").unwrap()..example.find("\n#[tokio::main]").unwrap()];
+    for (guide, listing) in [
+        ("existing-application", code("tests/clients/tests/clients/inbox/outage_test.rs")),
+        ("existing-application", code("tests/clients/tests/clients/inbox/bad_data.rs")),
+        ("other-clients", code("tests/clients/tests/clients/inbox/tx_pool.rs")),
+        ("other-clients", code("examples/tests/own_delivery/listing.rs")),
+        ("service-objects", code("examples/service_objects/src/services.rs") + "\n" + handler),
+    ] {
+        let page = read(&root().join(format!("docs/guides/{guide}.md")));
+        assert!(page.contains(&format!("{listing}```")), "{guide}.md lacks:\n{listing}");
+    }
+}
