@@ -35,6 +35,12 @@ async fn deliver(app: &Router, path: &str, body: &'static str) -> (u16, String) 
     (reply.status.as_u16(), String::from_utf8_lossy(&reply.body).into_owned())
 }
 
+/// With only one subscriber, `tracing` would disable an event that another test reaches first.
+fn capture(logs: &Logs) -> (tracing::Dispatch, tracing::dispatcher::DefaultGuard) {
+    let subscriber = || logs.subscriber(tracing::Level::WARN);
+    (subscriber(), tracing::dispatcher::set_default(&subscriber()))
+}
+
 fn provider() -> Provider {
     Provider::custom("test", |webhook| Ok(Verified::Event(webhook.id_at("/id"))))
 }
@@ -133,7 +139,7 @@ async fn webhook_settings_that_cannot_work_are_refused() {
 #[tokio::test]
 async fn advice_for_the_developer_goes_to_the_log_and_never_to_the_sender() {
     let logs = Logs::default();
-    let _logging = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+    let _logging = capture(&logs);
     let receiver = |provider, name| bad_request(WebhookReceiver::builder(provider, name));
     let by_header =
         || Provider::custom("test", |webhook| Ok(Verified::Event(Some(webhook.header("id")?.into()))));
@@ -241,7 +247,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 #[tokio::test]
 async fn webhook_that_was_signed_before_compression_needs_a_layer_and_stays_bounded() {
     let (logs, runs, event) = (Logs::default(), Runs::default(), br#"{"id":1}"#);
-    let _logging = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+    let _logging = capture(&logs);
     let signature = Webhook::sign(b"secret", &[event]);
     let signed = Provider::custom("test", move |webhook| {
         match Webhook::is_signed(b"secret", &[webhook.body], &signature) {
