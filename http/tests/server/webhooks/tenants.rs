@@ -268,7 +268,8 @@ async fn equal_bodies_run_for_each_delivery_only_on_request() {
         assert_eq!(endpoint.runs().await.len(), 2);
 
         let endpoint = Endpoint::new(WebhookReceiver::builder(without_ids(), "payments"), accepts);
-        let logs = Logs::default();
+        // Without the global subscriber, `tracing` would disable an event that another test reaches first.
+        let (_, logs) = (Logs::warnings(), Logs::default());
         let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
         assert_eq!(endpoint.post("", "", "id=tr_1").await, if accepts { 200 } else { 400 });
         let error = match &endpoint.jobs {
