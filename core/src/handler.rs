@@ -36,6 +36,9 @@ pub(crate) use steps::Journal;
 pub use steps::{Step, StepDatabase, StepError, StepRow, StepTx, Steps, is_in_transactional_step, step_row};
 pub(crate) use timer::{AttemptTimer, Hold, TxGate};
 
+/// The start of the reason for a rejection that is not the message's fault.
+pub const UNSERIALIZABLE_RESULT: &str = "the result can't be serialized as JSON";
+
 /// Handles one message. Any async function that takes a [`Context`] is a handler.
 ///
 /// If the handler returns `Ok`, its outcome is stored, and it does not run again for this key until the retention
@@ -136,10 +139,7 @@ impl Reply {
     pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Self, Failure> {
         match serde_json::to_vec(value) {
             Ok(bytes) => Ok(Self::bytes(bytes)),
-            Err(error) => Err(Failure::reject(format!(
-                "the result can't be serialized as JSON ({:?})",
-                error.classify()
-            ))),
+            Err(error) => Err(Failure::reject(format!("{UNSERIALIZABLE_RESULT} ({:?})", error.classify()))),
         }
     }
 }

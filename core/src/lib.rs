@@ -142,7 +142,7 @@ pub mod worker;
 #[doc(hidden)]
 pub mod __private {
     pub use crate::flow::stored_content::StoredJob;
-    pub use crate::handler::{is_in_transactional_step, step_row};
+    pub use crate::handler::{UNSERIALIZABLE_RESULT, is_in_transactional_step, step_row};
     pub use crate::idempotent::erased::ErasedIdempotent;
     pub use crate::jobs::dead_letters::identify_dead_letters;
     pub use crate::jobs::decode::enqueue_events;

@@ -3,7 +3,7 @@
 use std::any::{Any, TypeId};
 
 use anyhow::Context as _;
-use axum::routing::any_service;
+use axum::routing::post_service;
 use einmal::jobs::JobWorker;
 use einmal::{DedupStore, InvalidSetting};
 use einmal_http::webhook::{WebhookReceiver, WebhookReceiverBuilder};
@@ -130,11 +130,12 @@ where
         }
         let built = check_path(&path, wiring).and_then(|()| build(receiver, wiring, &path));
         let receiver = built.with_context(|| format!("the webhook {path} can't start"))?;
-        let route = receiver.clone();
+        // This shares its path with the application's routes for other methods. A leftover POST route would take the
+        // webhooks unnoticed, so that method is named, and axum refuses the overlap.
+        let route = post_service(receiver.clone()).fallback_service(receiver.clone());
         wiring.mounts.push(Mount {
             purpose: "receive webhooks",
-            // Unlike `route_service`, this can share its path with the application's routes for other methods.
-            add_to: Box::new(move |router| router.route(&path, any_service(route))),
+            add_to: Box::new(move |router| router.route(&path, route)),
             drain: Box::new(move |timeout| Box::pin(async move { receiver.drain(timeout).await })),
         });
         Ok(())

@@ -63,6 +63,7 @@ impl Runs {
                 Some("reject") => Err(Failure::reject("unknown customer")),
                 Some("fail") => Err(Failure::retry("the database is unavailable")),
                 Some("park") => Err(Failure::park("needs a review")),
+                Some("reply") => einmal::Reply::json(&std::collections::BTreeMap::from([((), ())])).map(drop),
                 _ => Ok(()),
             }))
         })
@@ -95,6 +96,7 @@ async fn rejected_event_and_its_duplicates_get_the_chosen_response() {
     }
     assert_eq!((runs.ids().len(), dead_letters.published().len()), (4 * 3 + 1, 1));
     // Only a rejection is the sender's fault, and the sender can correct it.
+    assert_eq!(deliver(&app, "/chosen", r#"{"id":3,"do":"reply"}"#).await, (500, String::new()));
     for (body, status) in
         [(r#"{"id":1,"do":"fail"}"#, 500), (r#"{"id":1,"do":"park"}"#, 500), (r#"{"id":1}"#, 200)]
     {
@@ -236,6 +238,16 @@ async fn webhook_shares_its_path_with_a_get_route() {
         assert_eq!(request(&app, "PUT /orders/ada", &[], "").await.status, 405);
     }
     assert_eq!(runs.ids(), ["1"]);
+}
+
+#[tokio::test]
+#[should_panic(expected = "Overlapping method route")]
+async fn leftover_post_route_cannot_hide_a_webhook() {
+    let receiver = WebhookReceiver::builder(provider(), "orders");
+    let service =
+        Service::builder(MemoryStore::default()).webhook("/in", receiver, Runs::default().handler());
+    let (einmal, _running) = service.start().await.unwrap();
+    drop(Router::new().route("/in", post(async || ())).merge(einmal.routes()));
 }
 
 fn gzip(bytes: &[u8]) -> Vec<u8> {

@@ -10,6 +10,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use einmal::__private::UNSERIALIZABLE_RESULT;
 use einmal::adapt::{NO_ROUTE, NO_TYPE, PERMANENT, UNREADABLE};
 use http::StatusCode;
 
@@ -50,6 +51,9 @@ pub(super) struct OnReject(Arc<dyn Fn(&str) -> Answer + Send + Sync>);
 
 impl OnReject {
     pub(super) fn respond(&self, reason: &str) -> Answer {
+        if reason.starts_with(UNSERIALIZABLE_RESULT) {
+            return Answer::empty(StatusCode::INTERNAL_SERVER_ERROR);
+        }
         let is_own = [UNREADABLE, NO_TYPE, NO_ROUTE, PERMANENT].iter().any(|own| reason.starts_with(own));
         let reason = if is_own { "the event is invalid" } else { reason };
         catch_unwind(AssertUnwindSafe(|| (self.0)(reason))).unwrap_or_else(|_| {
