@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use lapin::options::ExchangeDeclareOptions;
-use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Connection, ExchangeKind};
 
 use crate::client::bindings::{Exchange, has_other_options};
@@ -29,7 +27,7 @@ impl ConsumerState {
         let plain = bindings.keys.iter().filter(|binding| binding.arguments.is_none());
         let plain: BTreeSet<&String> = plain.map(|binding| &binding.exchange).collect();
         for exchange in plain {
-            if self.is_headers_exchange(connection, exchange).await? {
+            if self.is_headers_exchange(exchange) {
                 tracing::warn!(
                     queue,
                     exchange,
@@ -41,20 +39,12 @@ impl ConsumerState {
         Ok(())
     }
 
-    /// Returns `false` if the user may not find out.
-    async fn is_headers_exchange(&self, connection: &Connection, name: &str) -> Result<bool, BrokerError> {
-        if let Some(declared) = self.config.bindings.exchanges.iter().find(|exchange| exchange.name == name) {
-            return Ok(declared.kind == ExchangeKind::Headers);
-        }
-        if name.starts_with("amq.") {
-            return Ok(matches!(name, "amq.headers" | "amq.match"));
-        }
-        // AMQP shows an exchange's type only in a rejection. The invalid argument prevents the creation of an exchange.
-        let mut arguments = FieldTable::default();
-        arguments.insert("alternate-exchange".into(), AMQPValue::Boolean(false));
-        let options = ExchangeDeclareOptions::default();
-        let probe = Exchange { name: name.to_owned(), kind: ExchangeKind::Fanout, options, arguments };
-        Ok(self.reply_to_declaration(connection, &probe).await?.contains("current is 'headers'"))
+    /// The broker shows the type of any other exchange only in a rejection, which lapin and the broker would log as an
+    /// error at each start of a healthy program.
+    fn is_headers_exchange(&self, name: &str) -> bool {
+        let mut declared = self.config.bindings.exchanges.iter();
+        matches!(name, "amq.headers" | "amq.match")
+            || declared.any(|exchange| exchange.name == name && exchange.kind == ExchangeKind::Headers)
     }
 
     /// Returns the text of the broker's rejection, which is empty if it accepts the declaration.

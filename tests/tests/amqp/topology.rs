@@ -94,7 +94,7 @@ async fn binding_or_declaration_that_does_not_fit_the_exchange_causes_a_warning(
         declared.await.unwrap();
     }
     let cases: [(AmqpConfigBuilder, &[&str]); 6] = [
-        (queue.config().bind(&headers, "eu"), &[ALL]),
+        (queue.config().bind("amq.headers", "eu"), &[ALL]),
         (queue.config().bind(&headers, "eu").declare_exchange(&headers, Headers), &[ALL, OPTIONS]),
         (queue.config().bind_with(&headers, "", FieldTable::default()), &[]),
         (queue.config().bind(&topic, "eu"), &[]),
