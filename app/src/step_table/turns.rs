@@ -7,7 +7,7 @@
 //! Tested by `waiting_steps_hold_no_connection`.
 //!
 //! Invariant: Steps leave the lock free for long enough that a polling writer gets it.
-//! Tested by `application_writes_between_steps`.
+//! Tested by `busy_steps_leave_gaps_that_a_polling_writer_cannot_miss`.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -92,7 +92,7 @@ impl Turns {
         turns
     }
 
-    /// Fails if a single turn outlasts `lock_timeout`. A long queue that advances is not an outage.
+    /// Fails if a single turn outlasts `lock_timeout`. The step's own limit for `begin` bounds the whole wait.
     async fn take(&self, lock_timeout: Duration) -> Result<Turn, Failure> {
         let mut lock = pin!(Arc::clone(&self.usage).lock_owned());
         let mut usage = loop {
@@ -123,5 +123,28 @@ impl Drop for Turn {
     fn drop(&mut self) {
         self.usage.pause = (self.usage.pause + self.began.elapsed() / HELD_PER_FREE).min(MAX_PAUSE);
         self.usage.released_at = Some(Instant::now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn busy_steps_leave_gaps_that_a_polling_writer_cannot_miss() {
+        for step in [Duration::from_millis(1), Duration::from_millis(50), Duration::from_secs(2)] {
+            let (turns, mut gap_began) = (Turns::default(), Instant::now());
+            let mut last_long_gap = gap_began;
+            for _ in 0..500 {
+                let turn = turns.take(MIN_LOCK_TIMEOUT).await.unwrap();
+                if gap_began.elapsed() >= MIN_PAUSE {
+                    last_long_gap = Instant::now();
+                }
+                assert!(last_long_gap.elapsed() <= MIN_PAUSE * HELD_PER_FREE, "steps of {step:?}");
+                sleep(step).await;
+                drop(turn);
+                gap_began = Instant::now();
+            }
+        }
     }
 }
