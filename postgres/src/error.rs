@@ -255,7 +255,8 @@ fn tls_remedy(text: &str) -> Option<String> {
         (
             "CaUsedAsEndEntity",
             "the server's own certificate must have `CA:FALSE`: create it again with the OpenSSL options `-addext \
-             basicConstraints=critical,CA:FALSE -addext subjectAltName=DNS:<host>`, and name it in `sslrootcert`",
+             basicConstraints=critical,CA:FALSE -addext subjectAltName=DNS:<host>` (`IP:<address>` for an IP address), and \
+             name it in `sslrootcert`",
         ),
         ("certificate expired", "renew the server's certificate"),
         (

@@ -11,8 +11,8 @@ use tracing::subscriber::NoSubscriber;
 
 use super::plan::Owner;
 
-const HIDDEN: &str =
-    "RUST_LOG hides Einmal's errors and warnings, such as a misspelt variable: add `einmal=warn` to it";
+const HIDDEN: &str = "your log filter or RUST_LOG hides Einmal's errors and warnings, such as a dead letter or a \
+    misspelt variable: add `einmal=warn` to it";
 const NO_SUBSCRIBER: &str = "this program has no `tracing` subscriber, so Einmal's errors and dead letters may not be \
     logged: set one before `Service::start`, for example with `tracing_subscriber::fmt().init()`";
 #[cfg(feature = "logs")]
@@ -36,7 +36,8 @@ pub(super) fn start(is_json: bool, owner: Owner) {
     if cfg!(feature = "logs") && owner == Owner::Application && has_no_subscriber() {
         let _ = writeln!(stderr(), "warning: {NO_SUBSCRIBER}");
     }
-    if filter.is_some() && !tracing::event_enabled!(target: "einmal::worker", Level::ERROR) {
+    let is_filtered = filter.is_some() || !has_no_subscriber();
+    if is_filtered && !tracing::event_enabled!(target: "einmal::worker", Level::ERROR) {
         print_warning(HIDDEN, is_json);
     }
     #[cfg(feature = "logs")]

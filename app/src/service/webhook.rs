@@ -146,6 +146,10 @@ fn check_path(path: &str, wiring: &mut Wiring) -> Result<(), InvalidSetting> {
     if !path.starts_with('/') {
         return Err(InvalidSetting::new("path", "must start with `/`"));
     }
+    if path.split('/').any(|segment| segment.starts_with([':', '*'])) {
+        let problem = "must write a parameter as `{name}` or `{*name}`, even if your own router uses `:name`";
+        return Err(InvalidSetting::new("path", problem));
+    }
     if !wiring.paths.insert(path.to_owned()) {
         return Err(InvalidSetting::new("path", "is used twice: give each webhook its own path"));
     }

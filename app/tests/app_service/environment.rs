@@ -102,6 +102,7 @@ fn mistakes_are_named() {
         ("builder", "RUST_LOG=shop=debug", "RUST_LOG hides"),
         ("start", "RUST_LOG=info", "has no `tracing` subscriber"),
         ("new", "RUST_LOG=einmal_app=info", "RUST_LOG hides"),
+        ("start after filter", "OTHER=1", "add `einmal=warn`"),
     ] {
         let log = log(constructor, variables);
         assert!(constructor != "new" || !log.contains("refused"), "{log}");

@@ -135,6 +135,29 @@ async fn webhook_settings_that_cannot_work_are_refused() {
         let error = refusal(service.serve("127.0.0.1:0", Router::new())).await;
         assert!(error.contains(problem), "{error}");
     }
+    let service = Service::builder(MemoryStore::default());
+    let service = service.webhook("/hooks/:shop", receiver(provider()), Runs::default().handler());
+    let error = refusal(service.serve("127.0.0.1:0", Router::new())).await;
+    assert!(error.contains("as `{name}`"), "{error}");
+}
+
+#[tokio::test]
+async fn sender_learns_that_its_id_is_too_long_even_as_a_tenant() {
+    let by_header =
+        || Provider::custom("test", |webhook| Ok(Verified::Event(Some(webhook.header("id")?.into()))));
+    let lookup = move |_| std::future::ready(Ok(Some(by_header().or_at_least_once())));
+    let tenants = WebhookReceiver::per_tenant("shops", |_| Some("ada".into()), lookup);
+    let runs = Runs::default();
+    let service = Service::builder(MemoryStore::default())
+        .webhook("/one", WebhookReceiver::builder(by_header(), "one"), runs.handler())
+        .webhook("/tenant", tenants, runs.handler());
+    let (einmal, _running) = service.start().await.unwrap();
+    for line in ["POST /one", "POST /tenant"] {
+        let reply = request(&einmal.routes(), line, &[("id", &"x".repeat(300))], "{}").await;
+        let body = String::from_utf8_lossy(&reply.body);
+        assert!(reply.status == 400 && body.contains("the event's ID is invalid"), "{line}: {body}");
+    }
+    assert!(runs.ids().is_empty());
 }
 
 /// `Reply::collect` applies the same check to the error responses in all other tests.

@@ -219,11 +219,13 @@ impl Sender {
         qualified(self.tenant.as_deref()?, id_sources(&self.provider).identify(event).ok()?.as_str())
     }
 
-    /// Replaces the ID of a tenant's `event`. It never keeps an ID that lacks the tenant.
+    /// Replaces the ID of a tenant's `event`. It never keeps a usable ID that lacks the tenant.
     pub(super) fn qualify(&self, event: Delivery) -> Delivery {
+        let is_too_long = event.original::<EventId>().is_some_and(|EventId(id)| id.len() > einmal::MAX_LEN);
         match self.tenant_id(&event) {
             Some(id) => event.with_original(EventId(id)),
-            None if self.tenant.is_some() => event.with_original(()),
+            // An ID that is too long stays, so that the refusal names that cause.
+            None if self.tenant.is_some() && !is_too_long => event.with_original(()),
             None => event,
         }
     }
