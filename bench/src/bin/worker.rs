@@ -41,6 +41,9 @@ struct Args {
     /// The number of record keys, for `rate` and `drain`. By default, messages have no key.
     #[arg(long)]
     keys: Option<NonZeroU64>,
+    /// Order by record key instead of by partition.
+    #[arg(long, requires = "keys")]
+    by_key: bool,
     /// Turn on durable retries. `drain` always has them.
     #[arg(long)]
     durable_retries: bool,
@@ -220,9 +223,10 @@ impl Adapter for InMemory {
 
 fn builder(args: &Args) -> WorkerBuilder<InMemory> {
     let lanes = if args.subject == Subject::Unordered { Lanes::None } else { Lanes::Partition };
-    WorkerBuilder::new(InMemory, WorkerConfig { lanes, ..WorkerConfig::default() })
+    let builder = WorkerBuilder::new(InMemory, WorkerConfig { lanes, ..WorkerConfig::default() })
         .identify(Identify::new([IdSource::header(ID_HEADER)]))
-        .durable_retries(args.durable_retries.then(DurableRetries::default))
+        .durable_retries(args.durable_retries.then(DurableRetries::default));
+    if args.by_key { builder.order_by_key() } else { builder }
 }
 
 /// Claims a batch of new keys, and completes them.
