@@ -16,6 +16,7 @@ mod backlog;
 mod batch_size;
 mod failure_streak;
 pub(super) mod mixed;
+mod next_move;
 mod turn;
 
 use std::collections::VecDeque;
@@ -27,6 +28,7 @@ use std::time::Duration;
 use self::backlog::Backlog;
 use self::batch_size::BatchSize;
 use self::failure_streak::FailureStreak;
+use self::next_move::{Facts, HeadClaim, Move, next_move};
 use self::turn::Interrupted;
 use super::Shared;
 use super::handover::hand_over;
@@ -161,55 +163,41 @@ impl<'a> Lane<'a> {
     async fn run(&mut self, mut any_ran: bool) -> Option<Disposition> {
         let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
         let (began, mut handled_count) = (flow.clock.monotonic(), 0);
-        let others = self.depth.saturating_sub(1);
-        let max_pending =
-            move |claimed: &Claimed| if in_batches && batch::can_join_batch(claimed) { 0 } else { others };
         let split_at = self.split_after.map(|after| began + after);
         // A batch handler may always be slow, whereas the handlers in a shared transaction should be quick.
         let mut may_split = split_at.is_some() && self.shared.handler.batch(&Policy::default()).is_none();
         while !(may_split && self.check_split(split_at)) {
-            match self.claims.as_slice().first()? {
-                _ if self.window.front().is_some_and(InFlight::is_offloaded) => break,
-                claimed if self.window.front().is_some_and(|head| must_follow(head, claimed)) => break,
-                Err(NoLease::Behind) if handled_count > 0 => return None,
-                // It may be a duplicate of an outcome that is still in flight.
-                Err(NoLease::Wait(Later::InProgress, _)) if any_ran => break,
-                Err(NoLease::Duplicate(outcome)) if outcome.get().is_none() => {
-                    if let Some(duplicate) =
-                        self.pipeline.push_duplicate(self.window.pop_front()?, Arc::clone(outcome))
-                    {
-                        self.window.push_front(duplicate);
-                        return None;
-                    }
-                    self.claims.next();
-                    handled_count += 1;
-                    continue;
-                }
-                Err(_) => {}
-                claimed if self.pipeline.len() > max_pending(claimed) => {
-                    let max = max_pending(claimed);
+            let (claimed, head) = (self.claims.as_slice().first()?, self.window.front());
+            let facts = Facts {
+                claim: HeadClaim::new(claimed, in_batches),
+                must_release: head.is_some_and(|head| head.is_offloaded() || must_follow(head, claimed)),
+                has_handled_any: handled_count > 0,
+                any_ran,
+                pending: self.pipeline.len(),
+                depth: self.depth,
+                has_failed_write: self.pipeline.has_failed_write(),
+            };
+            match next_move(facts) {
+                Move::End => return None,
+                Move::FlushAndEnd => break,
+                Move::DrainTo(max) => {
                     self.pipeline.drain_to(max).await;
                     continue;
                 }
-                Ok(_) if self.pipeline.has_failed_write() => return None,
-                claimed if in_batches && batch::can_join_batch(claimed) => {
-                    let members = self.window.iter_mut().zip(self.claims.as_mut_slice());
-                    let members = members.take_while(|(item, claimed)| !must_follow(item, claimed));
-                    let members = members.map(|(item, claimed)| item.batch_member(claimed)).collect();
-                    let run =
-                        Box::pin(batch::run(flow, &*self.shared.handler, members, Order::Strict, split_at));
-                    let offloading = self.backlog.offload_after(OFFLOAD_AFTER, &mut [], InFlight::offload);
-                    tokio::select! {
-                        biased;
-                        is_healthy = run => may_split |= !is_healthy,
-                        never = offloading => match never {},
-                    }
+                Move::JoinOriginal => {
+                    self.join_original()?;
+                    handled_count += 1;
+                    continue;
+                }
+                Move::RunBatch => {
+                    may_split |= !self.run_batch(split_at).await;
                     if may_split && self.check_split(split_at) {
                         break;
                     }
                     any_ran = true;
                 }
-                Ok(_) => any_ran = true,
+                Move::Run => any_ran = true,
+                Move::Dispose => {}
             }
             match self.run_head().await {
                 Some(Blocked::Waiting(wait_reason)) => return Some(wait_reason),
@@ -230,6 +218,31 @@ impl<'a> Lane<'a> {
         }
         self.pipeline.drain_to(0).await;
         None
+    }
+
+    /// Passes the head to the pipeline, behind its original. Returns `None` if the original is not there.
+    fn join_original(&mut self) -> Option<()> {
+        let Err(NoLease::Duplicate(outcome)) = self.claims.as_slice().first()? else { return None };
+        if let Some(duplicate) = self.pipeline.push_duplicate(self.window.pop_front()?, Arc::clone(outcome)) {
+            self.window.push_front(duplicate);
+            return None;
+        }
+        self.claims.next().map(drop)
+    }
+
+    /// Runs a batch that starts with the head, and leaves each result in its claim. Returns `false` if anything failed.
+    async fn run_batch(&mut self, split_at: Option<Duration>) -> bool {
+        let Shared { flow, handler, .. } = self.shared;
+        let members = self.window.iter_mut().zip(self.claims.as_mut_slice());
+        let members = members.take_while(|(item, claimed)| !must_follow(item, claimed));
+        let members = members.map(|(item, claimed)| item.batch_member(claimed)).collect();
+        let run = Box::pin(batch::run(flow, &**handler, members, Order::Strict, split_at));
+        let offloading = self.backlog.offload_after(OFFLOAD_AFTER, &mut [], InFlight::offload);
+        tokio::select! {
+            biased;
+            is_healthy = run => is_healthy,
+            never = offloading => match never {},
+        }
     }
 
     /// Records and returns whether it is too late to call the handler for the head.
