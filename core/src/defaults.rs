@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use crate::flow::single_write::InboxMode;
+use crate::flow::claim::single_write::InboxMode;
 use crate::policy::{Backoff, Policy};
 
 const HOUR: Duration = Duration::from_secs(3600);

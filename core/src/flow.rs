@@ -3,70 +3,38 @@
 //!
 //! | step | module |
 //! |---|---|
+//! | Decode the message, and wait until it may start. | `admission` |
 //! | 1. Claim a batch of keys. A single message is a batch of one. | `claim` |
-//! | 2a. Without a claim, replay the stored outcome or wait. | `unclaimed` |
-//! | 2b. With a claim, run the handler. | `start`, `attempt`, `batch`, `recover`, `late_messages`, `expiry` |
-//! | 3. Decide what to store. | `completion`, `end`, `failure`, `dead_letters` |
-//! | 4. Store it, together with other finished outcomes. | `commit`, `writer`, `background` |
+//! | 2a. Without a claim, replay the stored outcome or wait. | `claim::unclaimed` |
+//! | 2b. With a claim, run the handler. | `execution` |
+//! | 3. Decide what to store. | `outcome` |
+//! | 4. Store it, together with other finished outcomes. | `write` |
 //!
-//! The `handle` function drives one message through steps 2 and 3. These modules support the steps:
-//!
-//! | module | purpose |
-//! |---|---|
-//! | `lease`, `renewal` | Hold claims and renew them. |
-//! | `control` | Holds messages back for a pause, an open circuit breaker or a rate limit. |
-//! | `decode` | Applies the consumer's format before the claim. |
-//! | `deferral` | Delays a message that snoozes, or whose dependency is unavailable. |
-//! | `isolation` | Runs a message that may have crashed the process while no other handler runs. |
-//! | `modes`, `observed` | Implement the `Observe` and `Off` modes. |
-//! | `rebuild`, `rewind` | Suppress the sends of a rebuild, and report a rewind that runs nothing. |
-//! | `single_write` | Lets an inbox skip the claim's write for a new message. |
-//! | `store_client` | Calls the store, with timeouts. |
-//! | `takeovers` | Counts the takeover of an expired lease once. |
-//! | `unusable` | Reports a consumer that skips or rejects nearly everything. |
+//! The `handle` function drives one `message` through steps 2 and 3, and ends with a `disposition`. All steps call the
+//! store through `store_client`. `modes` implements `Observe` and `Off`, and `reports` has the spans and health issues.
 //!
 //! In this module, "settle" means an ack or offset commit to the broker, and "write" means a call to the store.
 
-mod attempt;
-pub(crate) mod background;
-pub(crate) mod batch;
+pub(crate) mod admission;
 pub(crate) mod claim;
-mod commit;
-mod completion;
-pub(crate) mod control;
-mod dead_letters;
-pub(crate) mod decode;
-mod deferral;
 pub(crate) mod disposition;
-mod end;
-mod expiry;
-mod failed_attempts;
-mod failure;
+pub(crate) mod execution;
 mod handle;
-mod isolation;
-mod late_messages;
-mod lease;
 mod message;
 mod modes;
-mod observed;
-pub(crate) mod rebuild;
-mod recover;
-mod renewal;
-pub(crate) mod retries;
-pub(crate) mod rewind;
-pub(crate) mod single_write;
-mod span;
-mod start;
+pub(crate) mod outcome;
+pub(crate) mod reports;
 mod store_client;
-pub(crate) mod stored_content;
-mod takeovers;
-mod unclaimed;
-mod unusable;
-pub(crate) mod writer;
+pub(crate) mod write;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use self::admission::control;
+use self::claim::single_write;
+use self::execution::rebuild;
+use self::outcome::retries;
+use self::reports::rewind;
 use crate::clock::Clock;
 use crate::defaults::Defaults;
 use crate::handler::Recover;
@@ -79,26 +47,26 @@ use crate::store::local::origins::Tracker;
 use crate::store::queue::QueueName;
 use crate::store::tx_capacity::TxShare;
 
-pub(crate) use attempt::AttemptError;
-pub(crate) use commit::CommitResult;
-pub(crate) use completion::Completion;
-pub(crate) use dead_letters::{Originals, Publisher, Routes};
-pub(crate) use deferral::Outage;
-pub(crate) use expiry::ExpiredRuns;
+pub(crate) use claim::lease::{Lease, Write, placeholder_claim};
+pub(crate) use claim::renewal::Leases;
+pub(crate) use claim::takeovers::Takeovers;
+pub(crate) use claim::unclaimed::{dispose, reject, settle_duplicate};
+pub(crate) use execution::attempt::AttemptError;
+pub(crate) use execution::expiry::ExpiredRuns;
+pub(crate) use execution::isolation::RunPermit;
+pub(crate) use execution::start::Starter;
 pub(crate) use handle::{Caller, Handled, after_conflict, handle, identify};
-pub(crate) use isolation::RunPermit;
-pub(crate) use lease::{Lease, Write, placeholder_claim};
 pub(crate) use message::Message;
 pub(crate) use modes::{SHORT_TIMEOUT, count_missing_key, lease_without_key};
-pub use observed::Observed;
-pub(crate) use observed::Observer;
-pub(crate) use renewal::Leases;
-pub(crate) use span::Spans;
-pub(crate) use start::Starter;
+pub(crate) use outcome::completion::Completion;
+pub(crate) use outcome::dead_letters::{Originals, Publisher, Routes};
+pub(crate) use outcome::deferral::Outage;
+pub use reports::observed::Observed;
+pub(crate) use reports::observed::Observer;
+pub(crate) use reports::span::Spans;
+pub use reports::unusable::UnusableMessages;
 pub(crate) use store_client::StoreClient;
-pub(crate) use takeovers::Takeovers;
-pub(crate) use unclaimed::{dispose, reject, settle_duplicate};
-pub use unusable::UnusableMessages;
+pub(crate) use write::commit::CommitResult;
 
 /// The configuration and shared state of one handler's flow, built from [`Settings`](crate::Settings).
 #[derive(Debug)]

@@ -141,7 +141,7 @@ pub mod worker;
 /// Items for Einmal's own crates. They are not part of the public API, and can change in any release.
 #[doc(hidden)]
 pub mod __private {
-    pub use crate::flow::stored_content::StoredJob;
+    pub use crate::flow::claim::stored_content::StoredJob;
     pub use crate::handler::{UNSERIALIZABLE_RESULT, is_in_transactional_step, step_row};
     pub use crate::idempotent::erased::ErasedIdempotent;
     pub use crate::jobs::dead_letters::identify_dead_letters;
@@ -184,8 +184,8 @@ pub use connect::{Password, Tls};
 pub use dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters, FailedAttempt};
 pub use error::{ErrorChain, InvalidSetting, MAX_REASON_LEN, StoreError, StoreErrorKind};
 pub use flow::Observed;
+pub use flow::claim::single_write::InboxMode;
 pub use flow::disposition::{Disposition, Later, Settled, Unsettled};
-pub use flow::single_write::InboxMode;
 pub use handler::{
     Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx, Context, Effect, Failure, Handler, InTx,
     Recovered, Reply, Run, Step, StepDatabase, StepError, StepRow, StepTx, Steps, TxHandler,

@@ -7,11 +7,11 @@ use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
 use crate::defaults::Defaults;
 use crate::error::InvalidSetting;
-use crate::flow::control::{ControlSettings, PauseState};
-use crate::flow::rebuild::{Log, Rebuilding};
-use crate::flow::retries::DurableRetries;
-use crate::flow::rewind::RewindWatch;
-use crate::flow::single_write::InboxMode;
+use crate::flow::admission::control::{ControlSettings, PauseState};
+use crate::flow::claim::single_write::InboxMode;
+use crate::flow::execution::rebuild::{Log, Rebuilding};
+use crate::flow::outcome::retries::DurableRetries;
+use crate::flow::reports::rewind::RewindWatch;
 use crate::flow::{
     ExpiredRuns, Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Spans, StoreClient, Takeovers,
     UnusableMessages,
@@ -416,7 +416,7 @@ impl Settings {
         let recovers = self.recover.is_some() || self.policy.on_unknown() == OnUnknown::Park;
         let (clock, next_warning_at) = (Arc::clone(&self.clock), 0.into());
         Ok(Flow {
-            schedule: crate::flow::retries::schedule::Schedule::new(Arc::clone(&clock)),
+            schedule: crate::flow::outcome::retries::schedule::Schedule::new(Arc::clone(&clock)),
             unusable: Arc::new(UnusableMessages::new(Arc::clone(&scope_label), Arc::clone(&clock))),
             log: self.log,
             rebuilding: self.rebuilding,

@@ -3,48 +3,24 @@
 //! An adapter provides a [`Source`] of deliveries. The worker settles each [`Ack`] only after the outcome of its
 //! delivery is durable.
 
-// The path of a delivery:
-// 1. `intake` receives it, within the limits of `budget`, and wraps it as an `InFlight`. With a format, `decode`
-//    first turns it into events.
-// 2. A `lane`, or the `unordered` dispatcher, passes it to the flow. Under `order_by_key`, `key_gate` chooses
-//    between them.
-// 3. `pipeline` stores its outcome and settles it. If it can't finish yet, `wait` delays it, and step 2 is repeated.
-//    With durable retries, `handover` moves it into the store instead.
+// The stages of a delivery (ARCHITECTURE.md has a diagram):
+// 1. `input` yields it, from an adapter or from the store's queue. With a format, it is first turned into events.
+// 2. `intake` receives it, within the worker's limits, and wraps it as an `InFlight`.
+// 3. `processing` passes it to the flow in its order, stores its outcome and settles it.
+// 4. If it can't finish yet, `wait` delays it, and step 3 is repeated. With durable retries, it moves into the store
+//    instead, and returns through step 1.
 //
-// Redriven dead letters, which `operator_agent` enqueues, reach step 1 through `queue_source`.
-mod backups;
-mod blocked_partitions;
-mod budget;
+// `builder` and `lifecycle` start and stop the worker, and `reports` has its health and its side of the operator tools.
 pub(crate) mod builder;
-mod control_report;
-mod cutover;
-mod decode;
-mod erased;
-mod flood;
-mod handover;
-mod housekeeping;
-mod in_flight;
+pub(crate) mod input;
 mod intake;
-mod key_gate;
-mod lane;
-mod member;
-mod offload;
-mod operator_agent;
-mod ordering;
-mod pipeline;
+mod lifecycle;
+mod processing;
 pub mod pull;
-pub(crate) mod queue_source;
 #[doc(hidden)]
 pub mod quota;
-mod shared_ack;
-mod slow_lanes;
-mod source;
-mod summary;
-mod task_queues;
-mod tasks;
-mod unordered;
+mod reports;
 mod wait;
-mod watchdog;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -56,7 +32,11 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
-use self::erased::{AnySource, ErasedIncoming};
+use self::input::erased::{AnySource, ErasedIncoming};
+use self::input::{decode, queue_source};
+use self::lifecycle::cutover;
+use self::reports::housekeeping;
+use self::wait::handover;
 use crate::cancellation::Signal;
 use crate::clock::timeout;
 use crate::error::{InvalidSetting, StoreError, within};
@@ -68,33 +48,33 @@ use crate::idempotent::Idempotent;
 use crate::mode::Mode;
 use crate::store::DedupStore;
 use crate::store::local::TrackedStore;
-use blocked_partitions::BlockedPartitions;
-use budget::Budget;
-use operator_agent::OperatorAgent;
-use ordering::OrderRule;
-use slow_lanes::SlowLanes;
-use summary::Counters;
-use tasks::Tasks;
+use intake::budget::Budget;
+use lifecycle::tasks::Tasks;
+use processing::ordering::OrderRule;
+use processing::slow_lanes::SlowLanes;
+use reports::blocked_partitions::BlockedPartitions;
+use reports::operator_agent::OperatorAgent;
+use reports::summary::Counters;
 use tokio::sync::mpsc::{Receiver, Sender};
 
-pub use crate::flow::control::{CircuitBreaker, PauseSwitch, RateLimit};
-pub use crate::flow::rebuild::Rebuild;
+pub use crate::flow::admission::control::{CircuitBreaker, PauseSwitch, RateLimit};
+pub use crate::flow::execution::rebuild::Rebuild;
 #[doc(hidden)]
-pub use crate::flow::rebuild::{Log, LogBounds, LogProgress};
-pub use crate::flow::retries::DurableRetries;
+pub use crate::flow::execution::rebuild::{Log, LogBounds, LogProgress};
+pub use crate::flow::outcome::retries::DurableRetries;
 pub use crate::health::{Health, HealthCell};
 #[doc(hidden)]
 pub use crate::health::{HealthIssue, IssueKind, QueueIssueKind};
-#[doc(hidden)]
-pub use backups::{BackupId, Backups};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
 #[doc(hidden)]
 pub use builder::{InCode, Overrides, log_settings};
-pub use member::Member;
-pub use ordering::Lanes;
-pub use source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};
-pub(crate) use summary::FinalResult;
-pub use summary::Summary;
+#[doc(hidden)]
+pub use input::backups::{BackupId, Backups};
+pub use input::source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};
+pub use lifecycle::member::Member;
+pub use processing::ordering::Lanes;
+pub(crate) use reports::summary::FinalResult;
+pub use reports::summary::Summary;
 
 /// The concurrency and memory limits of a worker.
 ///

@@ -1,12 +1,19 @@
 //! Step 1: claims the keys of a batch in one call to the store.
 
+pub(super) mod lease;
+pub(super) mod renewal;
+pub(crate) mod single_write;
+pub(crate) mod stored_content;
+pub(super) mod takeovers;
+pub(super) mod unclaimed;
+
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::batch::BatchRole;
+use self::single_write::{ClaimKind, traceable};
 use super::disposition::{Later, Settled};
-use super::retries::plan;
-use super::single_write::{ClaimKind, traceable};
+use super::execution::batch::BatchRole;
+use super::outcome::retries::plan;
 use super::{Flow, Lease, Message, Order, RunPermit, modes};
 use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Phase, Stage, Token};
 use crate::error::StoreError;
@@ -29,7 +36,7 @@ pub(crate) enum NoLease {
     /// The message duplicates an earlier one in its ordered batch. If that one completes, its outcome is put in this
     /// cell.
     Duplicate(Arc<OnceLock<Outcome>>),
-    /// The lease ended when a [batch](super::batch) committed the message's outcome. Only the acknowledgement is left.
+    /// The lease ended when a [batch](super::execution::batch) committed the message's outcome. Only the acknowledgement is left.
     SettledByBatch(Settled),
     /// The key is claimed elsewhere, or its next attempt is not due. The claim can be tried again after this time.
     Wait(Later, Duration),

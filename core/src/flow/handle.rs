@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempt::attempt;
-use super::batch::BatchRole;
 use super::claim::Claimed;
-use super::commit::count_conflict;
+use super::claim::single_write::promote::{self, Purpose};
+use super::claim::unclaimed::dispose;
 use super::disposition::{Disposition, Unsettled};
-use super::end::AttemptEnd;
-use super::single_write::promote::{self, Purpose};
-use super::unclaimed::dispose;
-use super::{AttemptError, CommitResult, Completion, Flow, Lease, Message, SHORT_TIMEOUT, Starter, failure};
+use super::execution::attempt::attempt;
+use super::execution::batch::BatchRole;
+use super::outcome::end::AttemptEnd;
+use super::outcome::failure;
+use super::write::commit::count_conflict;
+use super::{AttemptError, CommitResult, Completion, Flow, Lease, Message, SHORT_TIMEOUT, Starter};
 use crate::activity::Wait;
 use crate::cancellation::Stop;
 use crate::clock::{jittered, timeout};

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use futures_util::FutureExt;
 
-use super::{Flow, decode};
+use super::Flow;
+use super::admission::decode;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::message::identify::{Identified, Identity, NoId, NotNow};

@@ -20,7 +20,7 @@ use sha2::{Digest, Sha256};
 
 use super::claim::{Claimed, NoLease, Subject};
 use super::disposition::{Disposition, Later, Settled, Unsettled};
-use super::observed::Observation;
+use super::reports::observed::Observation;
 use super::{AttemptError, Flow, Lease, Message};
 use crate::claim::{Failing, SettleAnswer, Stage, Standing, Token};
 use crate::error::{StoreError, StoreErrorKind};
@@ -72,7 +72,7 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
                 key,
                 position = at,
                 "the message ID was already used for a message with different content, but the message runs in this mode{}",
-                super::unclaimed::conflict_suffix(flow)
+                super::claim::unclaimed::conflict_suffix(flow)
             );
             Observation::Conflict
         }

@@ -9,10 +9,10 @@ use tokio_util::sync::CancellationToken;
 use crate::cancellation::Stop;
 use crate::dead_letter::DeadLetterReason;
 use crate::error::InvalidSetting;
+use crate::flow::claim::single_write::{InboxMode, SingleWrite};
 use crate::flow::claim::{self, Subject};
 use crate::flow::disposition::{Disposition, Later, Settled, Unsettled};
-use crate::flow::single_write::{InboxMode, SingleWrite};
-use crate::flow::writer::WaitLimit;
+use crate::flow::write::writer::WaitLimit;
 use crate::flow::{self, Flow, Handled, Message, RunPermit, UnusableMessages};
 use crate::handler::Run;
 use crate::message::delivery::Delivery;
@@ -120,7 +120,7 @@ async fn process_all(
     if flow.identifier.decoder.is_none() {
         return process_event(flow, handler, delivery.clone(), cancel, rejection).await;
     }
-    let events = match cancel.run_until_cancelled(flow::decode::events(flow, delivery)).await {
+    let events = match cancel.run_until_cancelled(flow::admission::decode::events(flow, delivery)).await {
         Some(Ok(events)) => events,
         Some(Err(not_now)) => return Disposition::Unsettled(Unsettled::NoIdNow(not_now)),
         None => return Disposition::Unsettled(Unsettled::Cancelled),

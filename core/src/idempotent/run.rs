@@ -20,7 +20,7 @@ use crate::clock::jittered;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::claim::{self, NoLease, Subject};
 use crate::flow::disposition::{Later, Unsettled};
-use crate::flow::writer::WaitLimit;
+use crate::flow::write::writer::WaitLimit;
 use crate::flow::{self, CommitResult, Completion, Flow, Lease};
 use crate::handler::{Effect, Reply, Steps};
 use crate::message::fingerprint::Fingerprint;

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use super::{Enqueued, Job, JobError, JobWorker, Jobs, Write};
 use crate::error::{StoreError, StoreErrorKind};
-use crate::flow::{Flow, decode};
+use crate::flow::Flow;
+use crate::flow::admission::decode;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::identify::NotNow;

@@ -137,7 +137,7 @@ impl JobIntake {
         for delivery in deliveries {
             let (scope, origin) = (&flow.identifier.scope, delivery.origin());
             flow.origins.observe(&Arrival { scope, position: &self.position, origin, id_has_source: false });
-            for event in flow::decode::events(flow, delivery).await.map_err(Unsettled::NoIdNow)? {
+            for event in flow::admission::decode::events(flow, delivery).await.map_err(Unsettled::NoIdNow)? {
                 bytes += JobDecoder::write_size(&event);
                 let mut message = Message::new(event).without_origin_tracking();
                 flow::identify(flow, Mode::Enforce, &mut message, Stop(&never, None)).await?;

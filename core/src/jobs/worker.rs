@@ -14,9 +14,9 @@ use crate::mode::Mode;
 use crate::settings::Settings;
 use crate::store::queue::QueueName;
 use crate::worker::builder::build_worker;
+use crate::worker::input::queue_source;
 use crate::worker::{
     Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
-    queue_source,
 };
 
 /// Builds a [`JobWorker`]. Jobs carry their own IDs and ordering keys, so the settings for lanes, scope, IDs and

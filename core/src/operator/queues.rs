@@ -29,7 +29,7 @@ pub use self::retry_actions::{ChangedRetries, RetryAction};
 use super::{Operator, Result, join_calls};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError};
-use crate::flow::retries::placeholder;
+use crate::flow::outcome::retries::placeholder;
 use crate::message::id::DedupKey;
 use crate::queue_format::{DecodedEntry, order_hash};
 use crate::store::queue::{Listed, QueueName};

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use crate::defaults::Defaults;
 use crate::error::InvalidSetting;
-use crate::flow::control::{CircuitBreaker, PauseSwitch, RateLimit};
-use crate::flow::rebuild::{Rebuild, Rebuilding};
-use crate::flow::single_write::InboxMode;
+use crate::flow::admission::control::{CircuitBreaker, PauseSwitch, RateLimit};
+use crate::flow::claim::single_write::InboxMode;
+use crate::flow::execution::rebuild::{Rebuild, Rebuilding};
 use crate::handler::{
     BatchHandler, BatchTxHandler, Batched, BatchedInTx, Context, Failure, Handler, InTx, Recovered, Run,
     TxHandler,

@@ -1,19 +1,23 @@
 //! Receives deliveries from the source while there is capacity, and routes each to its lane, to the key gate or to
 //! the unordered dispatcher.
 
+pub(super) mod budget;
+pub(super) mod in_flight;
+
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use super::erased::{AnySource, ErasedIncoming};
-use super::in_flight::InFlight;
-use super::key_gate::KeyGate;
-use super::ordering::LaneId;
+use self::in_flight::InFlight;
+use super::input::erased::{AnySource, ErasedIncoming};
+use super::lifecycle::tasks::Spawner;
+use super::processing::key_gate::KeyGate;
+use super::processing::lane;
+use super::processing::ordering::LaneId;
+use super::processing::task_queues::TaskQueues;
+use super::processing::unordered::Unordered;
 use super::quota::Amount;
-use super::task_queues::TaskQueues;
-use super::tasks::Spawner;
-use super::unordered::Unordered;
-use super::{Lanes, Shared, lane};
+use super::{Lanes, Shared};
 
 /// The most deliveries that are received in one round.
 const MAX_BATCH: usize = 64;

@@ -1,6 +1,8 @@
 //! Handles deliveries that can't be finished yet. They wait with backoff, holding neither a slot nor a claim, and the
 //! cause is reported as a health issue.
 
+pub(super) mod handover;
+pub(super) mod offload;
 pub(super) mod place;
 
 use std::fmt::Display;
@@ -9,13 +11,13 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use self::handover::hold_key;
+use self::offload::OFFLOAD_AFTER;
 use self::place::{Cause, Place};
 use super::Shared;
-use super::budget::{BlockCause, Hold};
-use super::handover::hold_key;
-use super::in_flight::InFlight;
-use super::offload::OFFLOAD_AFTER;
-use super::queue_source::wait_in_store;
+use super::input::queue_source::wait_in_store;
+use super::intake::budget::{BlockCause, Hold};
+use super::intake::in_flight::InFlight;
 use crate::cancellation::Stop;
 use crate::claim::Stage;
 use crate::clock::jittered;

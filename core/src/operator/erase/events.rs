@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 
 use super::{Obstacle, Redaction};
 use crate::error::StoreError;
-use crate::flow::decode::SEVERAL_EVENTS;
+use crate::flow::admission::decode::SEVERAL_EVENTS;
 use crate::message::format::{EVENT_HEADER, is_unsplit_event};
 use crate::message::id::DedupKey;
 use crate::message::payload;

@@ -4,8 +4,9 @@
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::error::{StoreError, StoreErrorKind};
-use crate::flow::stored_content::StoredJob;
-use crate::flow::{Flow, decode};
+use crate::flow::Flow;
+use crate::flow::admission::decode;
+use crate::flow::claim::stored_content::StoredJob;
 use crate::message::identify::{Identity, MissingIdPolicy, NotNow};
 use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter};
 

@@ -2,7 +2,7 @@
 
 use super::Chosen;
 use crate::defaults::{OWN_LOOP_MAX_OPEN, own_loop};
-use crate::flow::control::CircuitBreaker;
+use crate::flow::admission::control::CircuitBreaker;
 use crate::settings::Settings;
 use crate::worker::{Lanes, Limits};
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::flow::control::RateLimit;
-use crate::flow::retries::plan;
+use crate::flow::admission::control::RateLimit;
+use crate::flow::outcome::retries::plan;
 use crate::policy::{Field, OnLate};
 use crate::settings::Settings;
 use crate::worker::{Lanes, Limits, WorkerConfig};

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::batches::BatchNeeds;
 use super::{Adapter, Chosen, WorkerBuilder};
-use crate::flow::control::{CircuitBreaker, RateLimit};
+use crate::flow::admission::control::{CircuitBreaker, RateLimit};
 use crate::policy::{Field, Policy};
 use crate::settings::Settings;
-use crate::worker::ordering::OrderRule;
+use crate::worker::processing::ordering::OrderRule;
 use crate::worker::{DurableRetries, Lanes, Limits, WorkerConfig};
 
 /// The settings that were set through their own setters, and not as part of a [`WorkerConfig`].

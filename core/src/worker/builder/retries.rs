@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::resolve::Explicit;
 use crate::error::{InvalidSetting, within};
-use crate::flow::retries::DurableRetries;
+use crate::flow::outcome::retries::DurableRetries;
 use crate::policy::{Field, Policy};
 use crate::settings::Settings;
 use crate::store::DedupStore;

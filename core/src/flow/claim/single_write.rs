@@ -1,0 +1,270 @@
+//! Step 1 in an inbox that [writes each record once](crate::store::single_write): one lookup decides which messages
+//! are duplicates, which get a provisional claim, and which need an ordinary one.
+//!
+//! A message needs an ordinary claim if it has a record, was tried before, or is a suspect. A suspect may have been
+//! running when another worker crashed. With an ordinary claim, its next crash is counted.
+//!
+//! Invariants:
+//!
+//! - A deferred commit is settled only once it is confirmed as durable.
+//!   Tested by `deferred_commits_and_their_duplicates_are_settled_only_after_one_confirmation`.
+//! - A lane commits nothing ahead of a deferred commit that was lost.
+//!   Tested by `deferred_commits_that_a_crash_loses_run_again_in_order`.
+//! - In a single-write inbox, only a message's first crash leaves no record, also if the message is republished.
+//!   Tested by `crash_loop_ends_when_republishing_clears_the_redelivered_flag`.
+
+mod markers;
+pub(in crate::flow) mod promote;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use self::markers::OpenSeries;
+use super::Subject;
+use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Counters, Stage, Token};
+use crate::error::InvalidSetting;
+use crate::flow::store_client::Responses;
+use crate::flow::{Flow, Message, Order};
+use crate::handler::{Effects, LookupStore, Provisional, Run, Series};
+use crate::metric::Metric;
+use crate::names;
+use crate::store::single_write::{Found, Lookup, LookupResponse};
+use crate::store::{Groups, missing_response};
+
+/// How many messages get ordinary claims after a slow run. A slow handler gains nothing from a saved write, and would
+/// keep a writing transaction open for all of its time.
+const SUSPENDED_MESSAGES: usize = 256;
+/// How many shared transactions use savepoints after a handler has failed in one.
+const BATCHES_WITH_SAVEPOINTS: usize = 100;
+
+/// How an inbox stores its claims and outcomes. In every mode, a handler's writes and its outcome are one transaction,
+/// and a message is settled only once that is durable.
+///
+/// # Examples
+///
+/// ```
+/// let settings = einmal::Settings::default().inbox_mode(einmal::InboxMode::SingleWrite);
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum InboxMode {
+    /// Commits a claim before the handler runs, and updates it with the outcome.
+    #[default]
+    ClaimFirst,
+    /// Inserts the outcome of a new message when its transaction begins, and uses that row's lock as the claim.
+    ///
+    /// It applies to transactional handlers on PostgreSQL, for messages that have an offset or a
+    /// [redelivery flag](crate::Delivery::with_redelivered). Retries, redrives, jobs, and handlers with `recover` or
+    /// `OnUnknown::Park` work as with `ClaimFirst`.
+    ///
+    /// A first attempt is invisible until it ends, and leaves nothing behind if its process crashes. So that crash is
+    /// not counted, and [`interrupted`](crate::Context::interrupted) is true for the broker's redelivery but not for
+    /// a producer's duplicate. Fencing tokens don't order the first attempts of two copies on different workers.
+    ///
+    /// After a crash, `interrupted` can also be true for the message's neighbours. On Kafka, it is false if PostgreSQL
+    /// has crashed or failed over as well. If a first attempt loses its connection, a duplicate can start on another
+    /// worker before the handler notices. Only one of them can commit.
+    ///
+    /// Redeliveries, webhooks and handlers with `prepare` also commit a claim first. Single writes are suspended for
+    /// the next 256 messages after a run that takes a quarter of the lease, or a shared transaction that ends before
+    /// half of its messages have run. The metric `einmal_single_writes_total` shows how many messages took a single
+    /// write.
+    SingleWrite,
+    /// Like `SingleWrite`, but a lane commits consecutive messages without waiting for the disk, and waits once before
+    /// it settles them. Batches, unordered messages and handlers that send messages still wait at each commit.
+    ///
+    /// Other readers can briefly see rows that a crash of the server would undo. Workers of version 0.1.1 or earlier
+    /// must not share the scope, because they acknowledge any outcome that they see.
+    ///
+    /// This mode helps most where a commit takes a millisecond or more, as on cloud disks. It is refused at startup
+    /// unless the store is PostgreSQL and the handler runs entirely in its transaction, without `recover` or
+    /// `OnUnknown::Park`.
+    DeferredFsync,
+}
+
+/// The state of a flow whose messages can get provisional claims.
+#[derive(Debug)]
+pub(crate) struct SingleWrite {
+    store: Arc<dyn LookupStore>,
+    defers: bool,
+    /// Whether a commit may begin the next message's transaction, which a batch could not use.
+    pub(in crate::flow) begins_ahead: bool,
+    worker: Token,
+    open: OpenSeries,
+    suspended_messages: AtomicUsize,
+    batches_with_savepoints: AtomicUsize,
+    pub(in crate::flow) commits: Metric,
+}
+
+/// The kind of claim that a lookup chose for a message.
+#[derive(Default)]
+pub(in crate::flow) enum ClaimKind {
+    #[default]
+    Ordinary,
+    /// An ordinary claim for a suspect.
+    Suspect,
+    Provisional(Provisional),
+}
+
+impl SingleWrite {
+    /// Returns `None` if all of the flow's messages need ordinary claims.
+    pub(crate) fn new(
+        flow: &Flow,
+        mode: InboxMode,
+        handler: &dyn Run,
+    ) -> Result<Option<Self>, InvalidSetting> {
+        let defers = mode == InboxMode::DeferredFsync;
+        let store = handler.lookup_store().filter(|_| mode != InboxMode::ClaimFirst && !flow.recovers());
+        if defers && store.is_none() {
+            return Err(InvalidSetting::new(
+                "inbox_mode",
+                "is `DeferredFsync`, which needs a PostgreSQL store and a handler that runs entirely in its \
+                 transaction, without `recover` or `OnUnknown::Park`",
+            ));
+        }
+        let runs_singly = handler.batch(&flow.policy).is_none();
+        Ok(store.map(|store| Self {
+            store,
+            defers: defers && runs_singly,
+            begins_ahead: runs_singly && handler.begins_immediately(),
+            worker: Token::random(),
+            open: OpenSeries::default(),
+            suspended_messages: AtomicUsize::new(0),
+            batches_with_savepoints: AtomicUsize::new(0),
+            commits: Metric::new(names::SINGLE_WRITES, &flow.client.scope_label),
+        }))
+    }
+
+    pub(crate) const fn defers(&self) -> bool {
+        self.defers
+    }
+
+    /// Gives the next messages ordinary claims.
+    fn suspend(&self) {
+        self.suspended_messages.store(SUSPENDED_MESSAGES, Ordering::Relaxed);
+    }
+
+    /// Adapts to the result of a batch of `len` messages.
+    pub(in crate::flow) fn record_batch(&self, effects: &Effects, len: usize) {
+        if effects.results.iter().any(Result::is_err) {
+            self.batches_with_savepoints.store(BATCHES_WITH_SAVEPOINTS, Ordering::Relaxed);
+        }
+        // Most of its records were inserted in vain.
+        if effects.results.len() < len / 2 {
+            self.suspend();
+        }
+    }
+
+    /// Decides whether the next shared transaction sets savepoints.
+    pub(in crate::flow) fn next_batch_needs_savepoints(&self) -> bool {
+        count_down(&self.batches_with_savepoints, 1)
+    }
+
+    /// Responds to `requests`, which belong to some of `subjects`, in their order. `kinds` gets one element for each
+    /// subject.
+    pub(in crate::flow) async fn claim(
+        &self,
+        flow: &Flow,
+        subjects: &[Subject<'_>],
+        order: Order,
+        requests: Vec<ClaimRequest>,
+        kinds: &mut Vec<ClaimKind>,
+    ) -> Responses<ClaimAnswer> {
+        let positions = subjects.iter().filter_map(|subject| Some(traceable(subject)?.delivery.position()));
+        let series =
+            Arc::new(Series::new(markers::covering(positions), self.defers && order == Order::Strict));
+        let (sequence, markers) = self.open.register(&series);
+        let (scope, worker) = (&flow.identifier.scope, self.worker);
+        let mut response = match self
+            .store
+            .find(Lookup { requests: &requests, scope, worker, sequence, markers: &markers })
+            .await
+        {
+            Ok(response) => response,
+            Err(error) => return vec![Err(error); requests.len()],
+        };
+        if flow.leases.take_renewed() {
+            self.suspend();
+        }
+        let is_suspended = count_down(&self.suspended_messages, requests.len());
+
+        kinds.resize_with(subjects.len(), ClaimKind::default);
+        let mut remaining = subjects.iter().zip(kinds);
+        let (mut decided, mut ordinary) = (Vec::with_capacity(requests.len()), Vec::new());
+        for (request, found) in requests.into_iter().zip(std::mem::take(&mut response.found)) {
+            let Some((subject, kind)) = remaining.find(|(subject, _)| subject.key() == Some(&request.key))
+            else {
+                break;
+            };
+            let message = traceable(subject);
+            let is_suspect = message.is_some_and(|Message { delivery, .. }| {
+                delivery.redelivered() == Some(true) || markers::cover(&response.markers, delivery.position())
+            });
+            let is_new = message.is_some_and(|message| !message.was_tried());
+            decided.push(match found {
+                Found::Outcome(outcome) => Some(outcome),
+                Found::Absent if is_new && !is_suspect && !is_suspended => {
+                    let (fingerprint, series) = (request.fingerprint, Arc::clone(&series));
+                    *kind =
+                        ClaimKind::Provisional(Provisional { fingerprint, series, has_run: false.into() });
+                    Some(ClaimAnswer::Acquired(provisional_claim(request, &response)))
+                }
+                Found::Absent | Found::Other => {
+                    *kind = if is_suspect { ClaimKind::Suspect } else { ClaimKind::Ordinary };
+                    ordinary.push(request);
+                    None
+                }
+            });
+        }
+        let claimed = if ordinary.is_empty() { Vec::new() } else { self.store.try_claim(ordinary).await };
+        merge(decided, claimed, order)
+    }
+}
+
+/// Returns the subject's message if a redelivery after a crash could be recognized as such.
+pub(in crate::flow) fn traceable<'a>(subject: &Subject<'a>) -> Option<&'a Message> {
+    subject.message().filter(|message @ Message { delivery, .. }| {
+        message.queued().is_none()
+            && (delivery.redelivered().is_some() || delivery.position().offset().is_some())
+    })
+}
+
+/// Subtracts `amount` from `counter`, and returns whether it was above zero.
+fn count_down(counter: &AtomicUsize, amount: usize) -> bool {
+    let subtract = |left: usize| (left > 0).then(|| left.saturating_sub(amount));
+    counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract).is_ok()
+}
+
+fn provisional_claim(request: ClaimRequest, response: &LookupResponse) -> Claim {
+    Claim {
+        key: request.key,
+        token: request.token,
+        fence: response.fence,
+        generation: response.fence,
+        stage: Stage::Run,
+        counters: Counters::default(),
+        interrupted: false,
+        alone: false,
+        first_at: response.now,
+        rules: request.rules,
+    }
+}
+
+/// Fills the gaps in `decided` from `claimed`. In strict order, nothing is granted behind a message that must wait.
+fn merge(
+    decided: Vec<Option<ClaimAnswer>>,
+    claimed: Responses<ClaimAnswer>,
+    order: Order,
+) -> Responses<ClaimAnswer> {
+    let (mut claimed, mut groups) = (claimed.into_iter(), Groups::default());
+    let response = |decided| match decided {
+        Some(_) if groups.is_behind(order.group()) => Ok(ClaimAnswer::Behind),
+        Some(response) => Ok(response),
+        None => {
+            let response = claimed.next().unwrap_or_else(|| Err(missing_response()));
+            groups.saw_claim(order.group(), &response);
+            response
+        }
+    };
+    decided.into_iter().map(response).collect()
+}

@@ -1,0 +1,10 @@
+//! Step 2b: decides whether a claimed message starts, and runs its handler, by itself or in a batch.
+
+pub(super) mod attempt;
+pub(crate) mod batch;
+pub(super) mod expiry;
+pub(super) mod isolation;
+pub(super) mod late_messages;
+pub(crate) mod rebuild;
+pub(super) mod recover;
+pub(super) mod start;

@@ -1,0 +1,558 @@
+//! Step 2b for several claims: one call of a batch handler, or one shared transaction.
+//!
+//! The batch runs first and leaves each message's result in its lease. Every message then goes through the
+//! single-message path (`handle`), which stores that result as if the handler had just returned. A message that can't
+//! join a batch takes that path from the start.
+//!
+//! If a batch fails as a whole, no attempt is counted. It is bisected until a single message fails, and only that
+//! failure counts. A batch that snoozes, or whose dependency is unavailable, is delayed as a whole instead.
+//!
+//! Invariant: The writes of a failed message are not committed with its batch.
+//! Tested by `writes_of_a_failed_message_are_not_committed_with_its_batch`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use tracing::{Instrument, Span};
+
+use super::attempt::{AbortGuard, classify_failure, stop_reason, unless_stopped, wait_for_stop};
+use super::start::Gate;
+use super::{expiry, late_messages, recover};
+use crate::cancellation::Stop;
+use crate::claim::Stage;
+use crate::error::StoreError;
+use crate::flow::claim::single_write::SingleWrite;
+use crate::flow::claim::single_write::promote::{self, Purpose};
+use crate::flow::claim::{Claimed, NoLease};
+use crate::flow::disposition::Unsettled;
+use crate::flow::outcome::end::AttemptEnd;
+use crate::flow::write::commit::{self, Contents};
+use crate::flow::{AttemptError, CommitResult, Completion, Flow, Lease, Message, Order, RunPermit, Starter};
+use crate::handler::{
+    AttemptTimer, Batch, Commit, Context, Effects, Failure, FailureKind, Reply, Run, TxGuards,
+};
+use crate::outbox::suppress_if;
+use crate::policy::OnLate;
+use crate::unwind::{Caught, drop_caught, panic_text};
+
+/// The cause of a conflict with another transaction, which is routine at a high isolation level.
+const CONFLICT: &str = "a claim, or data that the transaction had read, has changed";
+
+/// How a claim takes part in batches.
+#[derive(Debug, Default)]
+pub(in crate::flow) enum BatchRole {
+    #[default]
+    /// It can join a batch.
+    Open,
+    /// It can join a batch, but no message after it can. This marks the end of each half of a failed batch.
+    Last,
+    /// It must run by itself.
+    Single,
+    /// Its batch did not [start](super::start).
+    HeldBack,
+    /// It has run in a batch, with this result.
+    Ran(Box<Result<(Reply, Context), AttemptError>>),
+}
+
+/// A message that was claimed together with others.
+pub(crate) struct BatchMember<'a> {
+    pub(crate) claimed: &'a mut Claimed,
+    pub(crate) message: &'a Message,
+    pub(crate) stop: Stop<'a>,
+    pub(crate) starter: Starter<'a>,
+}
+
+impl BatchMember<'_> {
+    fn is_provisional(&self) -> bool {
+        self.claimed.as_ref().is_ok_and(Lease::is_provisional)
+    }
+
+    fn set_role(&mut self, batch_role: BatchRole) {
+        if let Ok(lease) = self.claimed {
+            lease.batch_role = batch_role;
+        }
+    }
+}
+
+/// Returns whether `claimed` can still join a batch.
+pub(crate) const fn can_join_batch(claimed: &Claimed) -> bool {
+    matches!(claimed, Ok(Lease { batch_role: BatchRole::Open | BatchRole::Last, .. }))
+}
+
+/// Returns whether the batch of `claimed` did not start, so that it needs a new admission.
+pub(crate) const fn is_held_back(claimed: &Claimed) -> bool {
+    matches!(claimed, Ok(Lease { batch_role: BatchRole::HeldBack, .. }))
+}
+
+/// Returns whether the handler has yet to run for `claimed`.
+pub(crate) fn awaits_run(claimed: &Claimed) -> bool {
+    claimed.as_ref().is_ok_and(|lease| {
+        lease.claim().stage == Stage::Run && !matches!(lease.batch_role, BatchRole::Ran(_))
+    })
+}
+
+/// Takes the completion that a batch produced for `claimed`, if it has yet to be stored. `claimed` is left as
+/// `Behind`.
+pub(crate) fn take_completion(claimed: &mut Claimed) -> Option<Completion> {
+    claimed.as_ref().is_ok_and(has_succeeded).then_some(())?;
+    let mut lease = std::mem::replace(claimed, Err(NoLease::Behind)).ok()?;
+    let BatchRole::Ran(ran) = std::mem::take(&mut lease.batch_role) else { return None };
+    let (reply, context) = ran.ok()?;
+    Some(Completion::new(lease, reply.into(), Some(context)))
+}
+
+/// Returns whether a batch has left a failure in `claimed`.
+pub(crate) fn has_failed(claimed: &Claimed) -> bool {
+    matches!(claimed, Ok(Lease { batch_role: BatchRole::Ran(ran), .. }) if ran.is_err())
+}
+
+fn has_succeeded(lease: &Lease) -> bool {
+    matches!(&lease.batch_role, BatchRole::Ran(ran) if ran.is_ok())
+}
+
+/// Runs the first of `members` in a batch with as many others as possible. Returns when that member has a result, or
+/// has to run by itself. From the time `until` on, it also returns instead of retrying a failed batch.
+///
+/// Returns `false` if anything has failed, or the member could not join a batch.
+pub(crate) async fn run(
+    flow: &Arc<Flow>,
+    handler: &dyn Run,
+    mut members: Vec<BatchMember<'_>>,
+    order: Order,
+    until: Option<Duration>,
+) -> bool {
+    // A waiting message must not hold a permit, because an isolated run would wait for that permit and block all
+    // other handlers meanwhile. So the batch takes one permit, and the others are dropped.
+    let leases = members.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
+    let mut permit = leases.fold(None, |permit, lease| lease.permit.take().or(permit));
+    for member in &mut members {
+        let delivery = &member.message.delivery;
+        let is_expired =
+            member.claimed.as_ref().is_ok_and(|lease| expiry::must_dead_letter(flow, lease, delivery));
+        if can_join_batch(member.claimed)
+            && (is_expired || crate::flow::admission::decode::refusal(delivery).is_some())
+        {
+            member.set_role(BatchRole::Single);
+        }
+    }
+    if flow.policy.on_late() != OnLate::Run {
+        exclude_late_messages(flow, &mut members);
+    }
+    if members.iter().any(|member| member.claimed.as_ref().is_ok_and(|lease| recover::is_needed(flow, lease)))
+    {
+        Box::pin(check_before_batch(flow, &mut members)).await;
+    }
+    let mut is_healthy = true;
+    while members.first().is_some_and(|first| can_join_batch(first.claimed)) {
+        let mut batch = form_batch(flow, &mut members, order);
+        if batch.len() < 2 {
+            members.iter_mut().take(1).for_each(|first| first.set_role(BatchRole::Single));
+            return false;
+        }
+        let is_half = batch
+            .last()
+            .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
+        let mut began = flow.clock.monotonic();
+        let batch_result =
+            match run_handler(flow, handler, &mut batch, order, permit.take(), &mut began).await {
+                BatchEnd::Ran(ran) => {
+                    is_healthy &= ran.effects.results.iter().all(Result::is_ok);
+                    record_results(flow, &mut batch, ran).await
+                }
+                BatchEnd::HeldBack => {
+                    let waiting = members.iter_mut().filter(|member| awaits_run(member.claimed));
+                    waiting.for_each(|member| member.set_role(BatchRole::HeldBack));
+                    return is_healthy;
+                }
+                BatchEnd::Failed(cause) => Err(cause),
+                BatchEnd::Contended => {
+                    permit = Some(Box::pin(promote_batch(flow, &mut batch, order)).await);
+                    Ok(())
+                }
+                BatchEnd::Interrupted(cause) => {
+                    let leases = batch.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
+                    leases.for_each(|lease| lease.set_effect_possible(true));
+                    cause.map_or(Ok(()), Err)
+                }
+            };
+        if let Err(cause) = batch_result {
+            is_healthy = false;
+            let (scope, messages) = (&flow.identifier.scope, batch.len());
+            let position =
+                batch.first().map(|first| tracing::field::display(first.message.delivery.position()));
+            const EVENT: &str = "a batch failed as a whole, and is retried in halves";
+            if cause == CONFLICT {
+                tracing::debug!(%scope, position, messages, cause, "{EVENT}");
+            } else {
+                tracing::warn!(%scope, position, messages, cause, "{EVENT}");
+            }
+            // If a half timed out too, stop bisecting: the remaining halves together could exceed the broker's
+            // deadline.
+            let stops_bisecting = is_half && flow.clock.monotonic() >= began + flow.policy.time_limit();
+            for (index, member) in (1..).zip(batch) {
+                member.set_role(if stops_bisecting || index == messages / 2 || index == messages {
+                    BatchRole::Last
+                } else {
+                    BatchRole::Open
+                });
+            }
+        }
+        if !is_healthy && until.is_some_and(|until| flow.clock.monotonic() >= until) {
+            break;
+        }
+    }
+    is_healthy
+}
+
+/// Replaces the provisional claims of `batch` with ordinary ones, and returns the permit with which they start.
+async fn promote_batch(flow: &Flow, batch: &mut [&mut BatchMember<'_>], order: Order) -> RunPermit {
+    let permit = RunPermit::shared().await;
+    let leases =
+        batch.iter_mut().flat_map(|member| std::mem::replace(member.claimed, Err(NoLease::Behind))).collect();
+    let promoted = promote::many(flow, leases, Purpose::RunBatch(order)).await;
+    batch.iter_mut().zip(promoted).for_each(|(member, claimed)| *member.claimed = claimed);
+    permit
+}
+
+/// Marks late messages to run by themselves, so that the single-message path applies `on_late` to them.
+fn exclude_late_messages(flow: &Flow, members: &mut [BatchMember<'_>]) {
+    for member in members.iter_mut().filter(|member| can_join_batch(member.claimed)) {
+        if member
+            .claimed
+            .as_ref()
+            .is_ok_and(|lease| late_messages::late_action(flow, lease, &member.message.delivery).is_some())
+        {
+            member.set_role(BatchRole::Single);
+        }
+    }
+}
+
+/// Does the checks of [`recover`] for the whole batch: whether a job was cancelled, and whether the starts are
+/// durable. A message that fails a check runs by itself, and is checked again then.
+async fn check_before_batch(flow: &Flow, members: &mut [BatchMember<'_>]) {
+    let mut open: Vec<_> = members.iter_mut().filter(|member| can_join_batch(member.claimed)).collect();
+    open.retain(|member| member.claimed.as_ref().is_ok_and(Lease::runs_concurrently));
+    let leases: Vec<_> = open.iter().filter_map(|member| member.claimed.as_ref().ok()).collect();
+    let cancelled = join_all(leases.iter().map(|lease| recover::is_cancelled(flow, lease))).await;
+    let are_synced = recover::sync_starts(flow, &leases).await.is_ok();
+    for (member, cancelled) in open.into_iter().zip(cancelled) {
+        if !are_synced || !matches!(cancelled, Ok(false)) {
+            member.set_role(BatchRole::Single);
+        }
+    }
+}
+
+/// Returns the batch that starts with the first of `members`. A message that has failed before is left out, because
+/// it could fail every batch that it joins. Provisional and ordinary claims are never mixed, and neither are rebuilt
+/// and new messages.
+fn form_batch<'m, 'a>(
+    flow: &Flow,
+    members: &'m mut [BatchMember<'a>],
+    order: Order,
+) -> Vec<&'m mut BatchMember<'a>> {
+    let is_provisional = members.first().is_some_and(BatchMember::is_provisional);
+    let is_rebuilding =
+        members.first().is_some_and(|first| matches!(first.claimed, Ok(Lease { is_rebuilding: true, .. })));
+    let mut batch = Vec::new();
+    for member in members {
+        match &*member.claimed {
+            Ok(lease)
+                if can_join_batch(member.claimed)
+                    && lease.runs_concurrently()
+                    && lease.is_provisional() == is_provisional
+                    && lease.is_rebuilding == is_rebuilding
+                    && lease.claim().counters.failures == 0
+                    && !(flow.recovers() && recover::was_interrupted(lease))
+                    && stop_reason(lease, member.stop).is_none() =>
+            {
+                let is_last = matches!(lease.batch_role, BatchRole::Last);
+                batch.push(member);
+                if is_last {
+                    break;
+                }
+            }
+            Err(NoLease::Completed(_) | NoLease::Failed(_) | NoLease::Duplicate(_)) => {}
+            _ if order == Order::Strict || batch.is_empty() => break,
+            _ => {}
+        }
+    }
+    batch
+}
+
+/// The output of a batch that ran, with the context and the span of each message.
+struct Ran {
+    effects: Effects,
+    contexts: Vec<Context>,
+    spans: Vec<Span>,
+}
+
+/// How the run of a batch ended.
+enum BatchEnd {
+    Ran(Ran),
+    HeldBack,
+    /// The batch failed as a whole, with this cause.
+    Failed(String),
+    /// The transaction could not begin under provisional claims.
+    Contended,
+    /// The run panicked or timed out, with this cause. `None` means that one of its messages was cancelled.
+    Interrupted(Option<String>),
+}
+
+/// Runs the batch once, and sets `began` to the time at which its handler starts.
+async fn run_handler(
+    flow: &Flow,
+    handler: &dyn Run,
+    batch: &mut [&mut BatchMember<'_>],
+    order: Order,
+    permit: Option<RunPermit>,
+    began: &mut Duration,
+) -> BatchEnd {
+    let single_write =
+        flow.single_write.as_ref().filter(|_| batch.first().is_some_and(|first| first.is_provisional()));
+    let has_savepoints = single_write.is_none_or(SingleWrite::next_batch_needs_savepoints);
+    let (mut contexts, mut spans, mut stops) =
+        (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()), FuturesUnordered::new());
+    let span = tracing::error_span!("einmal.batch", scope = %flow.identifier.scope, messages = batch.len());
+    let (mut last_stop, mut head) = (None, None);
+    for member in batch {
+        let Ok(lease) = member.claimed else { continue };
+        late_messages::check_before_run(flow, lease, &member.message.delivery);
+        // If the batch fails and is claimed again, it needs ordinary claims. With provisional ones, the locks of a
+        // slow rollback would end its bisection every time.
+        member.message.mark_tried();
+        lease.start();
+        let lease = &*lease;
+        head.get_or_insert((lease, member.starter));
+        contexts.push(lease.context(flow, &member.message.delivery));
+        spans.push(flow.spans.attempt(lease.claim(), &member.message.delivery));
+        span.follows_from(spans.last().and_then(Span::id));
+        // The provisional claims of one lookup can only be lost together, so one of them can wait for the others.
+        if last_stop.replace(member.stop) != Some(member.stop) || !lease.is_provisional() {
+            stops.push(wait_for_stop(lease, member.stop));
+        }
+    }
+    let Some((lease, starter)) = head else {
+        return BatchEnd::Interrupted(None);
+    };
+    let (abort_guard, clock, time_limit) = (AbortGuard(&contexts), &*flow.clock, flow.policy.time_limit());
+    let mut gate = Gate::new(starter, flow, lease);
+    let start = async {
+        let permit = match permit {
+            Some(permit) => permit,
+            None => RunPermit::shared().await,
+        };
+        let running = flow.client.activity.progressing();
+        gate.start(handler, &contexts, None).await.ok().map(|slot| (slot, permit, running))
+    };
+    let started = tokio::select! {
+        biased;
+        _ = stops.next() => None,
+        started = start => started,
+    };
+    let Some((slot, _permit, _running)) = started else { return BatchEnd::HeldBack };
+    *began = clock.monotonic();
+    let timer = AttemptTimer::new(clock, time_limit, *began)
+        .reporting_to(&flow.client.activity)
+        .with_slot(slot, &gate);
+    let (first, in_order) = (lease.claim(), order == Order::Strict);
+    let batch = Batch {
+        first,
+        contexts: &contexts,
+        spans: &spans,
+        in_order,
+        has_savepoints,
+        clock,
+        time_limit: &timer,
+    };
+    let run = suppress_if(lease.is_rebuilding, Caught::new(handler.run_batch(batch)));
+    let mut run_result = tokio::select! {
+        biased;
+        run_result = timer.run(run.instrument(span)) => run_result,
+        _ = stops.next() => return BatchEnd::Interrupted(None),
+    };
+    if timer.hold().is_some() {
+        gate.cancel();
+        return BatchEnd::HeldBack;
+    }
+    flow.handler_seconds.record(clock.monotonic().saturating_sub(*began));
+    let ran = if let Some(Ok(Ok(effects))) = &run_result { effects.results.len() } else { contexts.len() };
+    flow.runs.add(ran as u64);
+    if let Some(Ok(Ok(effects))) = &mut run_result {
+        apply_step_faults(effects, &contexts);
+    }
+    if let Some(Ok(Ok(Effects { tx: Some(tx), .. }))) = &mut run_result {
+        let spans = flow.spans.until_commit(spans.get(..ran).unwrap_or_default());
+        *tx.guards() = TxGuards { slot: timer.into_slot(), spans };
+    }
+    flow.spans.record_run(&spans, run_result.as_ref());
+    match run_result {
+        Some(Ok(Ok(effects))) if single_write.is_some() && is_contended(&effects) => BatchEnd::Contended,
+        Some(Ok(Ok(effects))) => {
+            std::mem::forget(abort_guard);
+            single_write.iter().for_each(|state| state.record_batch(&effects, contexts.len()));
+            BatchEnd::Ran(Ran { effects, contexts, spans })
+        }
+        Some(Ok(Err(failure))) if applies_to_each_message(&failure) => {
+            let (kind, error) = (failure.kind.clone(), failure.chain().map(|chain| chain.to_string()));
+            drop_caught(failure);
+            let copy = |_| Err(Failure { kind: kind.clone(), source: error.clone().map(Into::into) });
+            let effects =
+                Effects { results: contexts.iter().map(copy).collect(), tx: None, is_rolled_back: false };
+            drop(abort_guard);
+            BatchEnd::Ran(Ran { effects, contexts, spans })
+        }
+        Some(Ok(Err(failure))) => BatchEnd::Failed(describe_failure(failure)),
+        Some(Err(panic)) => {
+            let cause = format!("the handler panicked: {}", panic_text(&*panic));
+            drop_caught(panic);
+            BatchEnd::Interrupted(Some(cause))
+        }
+        None => BatchEnd::Interrupted(Some(format!("the handler exceeded its time limit of {time_limit:?}"))),
+    }
+}
+
+/// Fails each message whose handler has returned `Ok` although a step was refused. Its writes can't be separated from
+/// the others any more, so a transaction is rolled back.
+fn apply_step_faults(effects: &mut Effects, contexts: &[Context]) {
+    for (result, context) in effects.results.iter_mut().zip(contexts).filter(|(result, _)| result.is_ok()) {
+        if let Some(fault) = context.held().journal.fault() {
+            *result = Err(fault);
+            effects.is_rolled_back |= effects.tx.take().is_some();
+        }
+    }
+}
+
+fn is_contended(effects: &Effects) -> bool {
+    matches!(effects.results.first(), Some(Err(failure)) if failure.store_error().is_some_and(StoreError::is_conflict))
+}
+
+/// Returns whether the failure of a whole batch only delays its messages, so that bisecting would not help.
+fn applies_to_each_message(failure: &Failure) -> bool {
+    matches!(failure.kind, FailureKind::Unavailable | FailureKind::Unsupported | FailureKind::Snooze(_))
+        && failure.store_error().is_none()
+}
+
+fn describe_failure(failure: Failure) -> String {
+    if failure.store_error().is_some_and(StoreError::is_conflict) {
+        return CONFLICT.to_owned();
+    }
+    let cause = failure.chain().map(|chain| chain.to_string());
+    drop_caught(failure.source);
+    cause.unwrap_or_else(|| format!("{:?}", failure.kind))
+}
+
+/// Leaves each result in its lease, and commits the transaction if there is one. An error is the reason why the batch
+/// failed as a whole.
+async fn record_results(
+    flow: &Arc<Flow>,
+    batch: &mut [&mut BatchMember<'_>],
+    ran: Ran,
+) -> Result<(), String> {
+    let Ran { effects: Effects { results, tx, is_rolled_back }, contexts, spans } = ran;
+    for (((member, result), context), span) in batch.iter_mut().zip(results).zip(contexts).zip(spans) {
+        let Ok(lease) = member.claimed else { continue };
+        lease.admission.spend();
+        if let Err(failure) = &result {
+            flow.spans.record_failure(&span, failure);
+        }
+        if is_rolled_back || result.is_err() {
+            context.abort();
+        }
+        lease.batch_role = match result {
+            Ok(_) if is_rolled_back => continue,
+            // It may have failed only because another message's statement aborted the transaction.
+            Err(failure) if is_rolled_back => {
+                drop_caught(failure);
+                BatchRole::Single
+            }
+            Ok(reply) => {
+                lease.set_effect_possible(true);
+                BatchRole::Ran(Box::new(Ok((reply, context))))
+            }
+            Err(failure) => {
+                let attempt_error = span.in_scope(|| classify_failure(flow, lease, failure));
+                // In a shared transaction, the failure counts only if the other messages' writes are committed.
+                if tx.is_none() {
+                    lease.retain_rejection(flow, &attempt_error);
+                }
+                BatchRole::Ran(Box::new(Err(unless_stopped(attempt_error, lease, member.stop))))
+            }
+        };
+    }
+    if let Some(tx) = tx {
+        commit(flow, batch, tx).await?;
+    }
+    batch.iter_mut().for_each(|member| record_end(flow, member.claimed));
+    Ok(())
+}
+
+/// Records the result that the batch has left in `claimed`, if there is one.
+fn record_end(flow: &Flow, claimed: &mut Claimed) {
+    match claimed {
+        Ok(lease) => {
+            let mut batch_role = std::mem::take(&mut lease.batch_role);
+            if let BatchRole::Ran(ran) = &mut batch_role {
+                match &mut **ran {
+                    Ok(_) => AttemptEnd::Succeeded.record(flow),
+                    Err(attempt_error) => AttemptEnd::Failed(lease, attempt_error).record(flow),
+                }
+            }
+            lease.batch_role = batch_role;
+        }
+        Err(NoLease::SettledByBatch(_)) => AttemptEnd::Succeeded.record(flow),
+        Err(_) => {}
+    }
+}
+
+/// Commits the batch's transaction together with the outcomes of its successful messages.
+async fn commit(flow: &Flow, batch: &mut [&mut BatchMember<'_>], tx: Box<dyn Commit>) -> Result<(), String> {
+    let leases = batch.iter().filter_map(|member| member.claimed.as_ref().ok());
+    let unused: Vec<_> =
+        leases.filter(|lease| !has_succeeded(lease)).map(|lease| Arc::clone(&lease.held)).collect();
+    let mut completions = Vec::with_capacity(batch.len());
+    completions
+        .extend(batch.iter_mut().filter_map(|member| Some((take_completion(member.claimed)?, member))));
+    let requests: Vec<_> = completions
+        .iter()
+        .map(|(completion, _)| completion.lease.request(completion.transition(), None))
+        .collect();
+    let queue_changes: Vec<_> =
+        completions.iter().filter_map(|(completion, _)| completion.queue_changes()).collect();
+    let Some((Completion { lease: first, .. }, _)) = completions.first_mut() else { return Ok(()) };
+    let unused: Vec<_> = unused.iter().map(|held| &held.claim).collect();
+    let contents = Contents {
+        first,
+        completed: requests.into(),
+        queue_changes,
+        unused: &unused,
+        next: None,
+        is_deferred: false,
+    };
+    let committed = commit::commit(flow, tx, contents).await;
+    let is_refused = committed.as_ref().is_err_and(|unsettled| commit::refusal(unsettled).is_some());
+    for (mut completion, member) in completions {
+        completion.lease.set_effect_possible(committed.is_err() && !is_refused);
+        *member.claimed = match committed {
+            Ok(CommitResult::Committed) => Err(NoLease::SettledByBatch(completion.finish(flow))),
+            _ => Ok(completion.lease),
+        };
+    }
+    let error = match committed {
+        Ok(CommitResult::Committed) => return Ok(()),
+        Ok(CommitResult::Conflict) => {
+            return Err(CONFLICT.to_owned());
+        }
+        Err(Unsettled::OutcomeUnknown(error)) => error,
+        Err(_) => None,
+    };
+    if let Some(refusal) = error.as_ref().filter(|_| is_refused) {
+        return Err(refusal.to_string());
+    }
+    // The outcome is unknown for the failed messages too, because the others' writes may have caused their failures.
+    let unknown = || AttemptError::Stopped(Unsettled::OutcomeUnknown(error.clone()));
+    batch.iter_mut().for_each(|member| member.set_role(BatchRole::Ran(Box::new(Err(unknown())))));
+    Ok(())
+}

@@ -1,0 +1,140 @@
+//! Delays a message without counting an attempt, after `Failure::unavailable` or `Failure::snooze`, until it reaches
+//! the policy's maximum age.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::retries::plan;
+use crate::claim::{Claim, Failing};
+use crate::clock::{Clock, jittered};
+use crate::error::ErrorChain;
+use crate::flow::execution::attempt::retry_error;
+use crate::flow::{AttemptError, Flow, Lease};
+use crate::outcome::FailReason;
+use crate::store::queued_entry::{EntryKind, QueuedEntry};
+
+const MIN_SNOOZE: Duration = Duration::from_millis(50);
+const MIN_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(30);
+/// How long an outage is still reported after the last retry was due, which gives that retry time to fail again.
+const REPORT_MARGIN: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The last error of an unavailable dependency, and the time until which it is reported.
+///
+/// The report ends by time, because the retry may run in another process, and because the success of another message
+/// says nothing about this dependency.
+#[derive(Debug, Default)]
+pub(crate) struct Outage {
+    last: Mutex<Option<(Duration, String)>>,
+    next_warning_at: Mutex<Duration>,
+}
+
+impl Outage {
+    fn lock(&self) -> MutexGuard<'_, Option<(Duration, String)>> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn record(&self, until: Duration, error: &str) {
+        let mut last = self.lock();
+        let until = last.as_ref().map_or(until, |(earlier, _)| until.max(*earlier));
+        *last = Some((until, error.to_owned()));
+    }
+
+    /// Limits the warnings, because every waiting message reports the same outage again and again.
+    pub(in crate::flow) fn may_warn(&self, now: Duration) -> bool {
+        let mut next = self.next_warning_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = *next <= now;
+        if is_due {
+            *next = now + WARNING_INTERVAL;
+        }
+        is_due
+    }
+
+    pub(crate) fn last_error(&self, now: Duration) -> Option<String> {
+        self.lock().as_ref().filter(|(until, _)| now < *until).map(|(_, error)| error.clone())
+    }
+}
+
+/// Returns the time since the first claim. A job's record is created when it is enqueued, so its delay is left out.
+pub(in crate::flow) fn age(clock: &dyn Clock, lease: &Lease) -> Duration {
+    let first_at = lease.claim().first_at;
+    let age =
+        lease.timeline().map_or_else(|| clock.wall().since(first_at), |timeline| timeline.age_of(first_at));
+    lease.held.queued.as_ref().map_or(age, |entry| age.min(entry.age()))
+}
+
+/// The delay follows from the message's age, because a record has no counter for these tries.
+/// `is_local` says that the cause is in this worker, so that another may succeed.
+pub(in crate::flow) fn unavailable(
+    flow: &Flow,
+    lease: &Lease,
+    error: Option<ErrorChain>,
+    is_local: bool,
+) -> AttemptError {
+    let (claim, age) = (lease.claim(), age(&*flow.clock, lease));
+    // Nothing counts the tries of a declined job, so only its age can end them.
+    match plan::has_period_ended(flow, lease).filter(|_| !is_local || declinable(lease).is_none()) {
+        _ if !is_local && plan::outlasts_outages(flow, lease.held.queued.as_deref()) => {}
+        Some(true) => {
+            return too_old(flow, claim, "a dependency was unavailable for the whole retry period", error);
+        }
+        None if age >= flow.policy.max_age() => {
+            return too_old(flow, claim, "a dependency was unavailable for longer than `max_age`", error);
+        }
+        _ => {}
+    }
+    let delay = jittered(&*flow.clock, age.min(MAX_DELAY), 0.5..1.0).max(MIN_DELAY);
+    let error = error.as_ref().map(ErrorChain::shortened);
+    flow.outage
+        .record(flow.clock.monotonic() + delay + REPORT_MARGIN, error.as_deref().unwrap_or("not given"));
+    if is_local {
+        decline(flow, lease, delay);
+    }
+    AttemptError::Unavailable { delay, error }
+}
+
+/// Makes `delay` apply only to this worker, if the message is a job that other workers can take.
+pub(in crate::flow) fn decline(flow: &Flow, lease: &Lease, delay: Duration) {
+    if let Some(entry) = declinable(lease) {
+        entry.ticket.decline(flow.clock.monotonic().saturating_add(delay));
+    }
+}
+
+fn declinable(lease: &Lease) -> Option<&QueuedEntry> {
+    lease.held.queued.as_deref().filter(|entry| entry.kind != EntryKind::Stored)
+}
+
+pub(in crate::flow) fn snooze(
+    flow: &Flow,
+    lease: &Lease,
+    delay: Duration,
+    error: Option<ErrorChain>,
+) -> AttemptError {
+    let (claim, left) = (lease.claim(), flow.policy.max_age().saturating_sub(age(&*flow.clock, lease)));
+    if left.is_zero() {
+        return too_old(flow, claim, "snoozed for longer than `max_age`", error);
+    }
+    // If the record expired during the delay, the message's age would start again.
+    AttemptError::Postponed(delay.min(left).min(claim.rules.retention / 2).max(MIN_SNOOZE))
+}
+
+fn too_old(flow: &Flow, claim: &Claim, detail: &str, error: Option<ErrorChain>) -> AttemptError {
+    if flow.retry_rejected {
+        return retry_error(flow, claim, None, error);
+    }
+    let failing = Failing::ForGood(FailReason::Parked(detail.to_owned()));
+    AttemptError::Failed { failing, requested_delay: None, error }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outage_is_logged_once_per_interval() {
+        let outage = Outage::default();
+        let warned: Vec<_> = (0..25).filter(|second| outage.may_warn(Duration::from_secs(*second))).collect();
+        assert_eq!(warned, [0, 10, 20]);
+    }
+}

@@ -1,0 +1,56 @@
+//! The end of an attempt: its one result, from which the circuit breaker, the history and the retry follow.
+//!
+//! If the handler has a transaction, the result is known only after the commit, because the database can still refuse
+//! the handler's writes. A run that is repeated after a conflict, or in a smaller batch, has no result.
+//!
+//! Invariant: An attempt succeeds only once its transaction is committed.
+//! Tested by `refused_commits_open_the_breaker_and_lose_no_message`.
+
+use std::sync::atomic::Ordering;
+
+use crate::claim::Failing;
+use crate::flow::disposition::Unsettled;
+use crate::flow::{AttemptError, Flow, Lease, Message};
+
+/// The result of one attempt.
+pub(in crate::flow) enum AttemptEnd<'a> {
+    /// The handler succeeded, and its transaction is committed if it had one.
+    Succeeded,
+    /// An open breaker replaces this error with a delay, so record it before it is stored.
+    Failed(&'a Lease, &'a mut AttemptError),
+}
+
+impl AttemptEnd<'_> {
+    /// A permanent failure is left out, because its dead letter reports it.
+    pub(in crate::flow) fn record_for_endpoint(&self, flow: &Flow, message: &Message) {
+        let Some((endpoint, key)) = flow.endpoint.get().zip(message.key()) else { return };
+        let error = match self {
+            Self::Succeeded => return endpoint.record_success(key),
+            Self::Failed(lease, _) if !lease.has_started() => return,
+            Self::Failed(_, AttemptError::Failed { failing: Failing::Retry { .. }, error, .. }) => {
+                error.as_ref().map(ToString::to_string)
+            }
+            Self::Failed(_, AttemptError::Unavailable { error, .. }) => error.clone(),
+            Self::Failed(_, AttemptError::Stopped(Unsettled::Store(error))) => Some(error.to_string()),
+            Self::Failed(..) => return,
+        };
+        endpoint.record_failure(key, error.as_deref().unwrap_or("the handler asked for a retry"));
+    }
+
+    pub(in crate::flow) fn record(self, flow: &Flow) {
+        match self {
+            Self::Succeeded => {
+                flow.unusable.record_usable();
+                flow.control.iter().for_each(|control| control.record_success(flow));
+            }
+            // The message ended without a run, for example because it is late.
+            Self::Failed(lease, _) if !lease.has_started() => {}
+            Self::Failed(lease, attempt_error) => {
+                if matches!(attempt_error, AttemptError::Failed { .. } | AttemptError::Unavailable { .. }) {
+                    flow.unreported_failures.fetch_add(1, Ordering::Relaxed);
+                }
+                flow.control.iter().for_each(|control| control.record_error(lease, attempt_error));
+            }
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! The settings of durable retries, in which a message that must wait moves into the store's queue.
+
+pub(in crate::flow) mod other_sources;
+pub(crate) mod placeholder;
+pub(crate) mod plan;
+pub(crate) mod recent;
+pub(crate) mod schedule;
+
+use std::time::Duration;
+
+use crate::outbox::Bound;
+
+/// Moves a message that must wait into the store, so that it delays only the later messages of its own key.
+///
+/// The delays grow from about a second to ten minutes, or to an hour when thousands of keys fail. For 15 minutes after
+/// a key has begun to fail, a worker also starts one retry early whenever none with its error has started for ten
+/// seconds. Each successful retry starts two more early, and a restart starts them all.
+///
+/// Retries use about half of the concurrency at most. The messages behind a successful retry share all of it with new
+/// messages.
+///
+/// If you set `max_attempts` or `backoff`, only a restart starts retries early, and only with ten attempts or
+/// more. Let the retries of a topic or queue finish before you stop consuming it, or they end as dead letters.
+///
+/// Without durable retries, `Failure::retry_after` waits at most five minutes by default.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// let retries = einmal::worker::DurableRetries::default().period(Duration::from_secs(3600)).overtake(true);
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct DurableRetries {
+    pub(crate) period: Duration,
+    pub(crate) overtake: bool,
+    pub(crate) dead_letter_holds_key: bool,
+    pub(crate) limit: Option<Bound>,
+    /// Whether the broker's messages are never handed over, and only follow the schedule.
+    pub(crate) waits_in_place: bool,
+}
+
+impl Default for DurableRetries {
+    fn default() -> Self {
+        Self {
+            period: crate::defaults::RETRY_PERIOD,
+            overtake: false,
+            dead_letter_holds_key: false,
+            limit: None,
+            waits_in_place: false,
+        }
+    }
+}
+
+impl DurableRetries {
+    /// Sets how long a failing message is retried. The default is 18 hours.
+    ///
+    /// The default ends before the 24 hours after which many providers forget an idempotency key. Under
+    /// `Service::builder` on sled and fjall, the period leaves out downtime, and it ends `unavailable` errors only if
+    /// you change it or set `max_age`.
+    pub const fn period(mut self, period: Duration) -> Self {
+        self.period = period;
+        self
+    }
+
+    /// Lets later messages of a key run while an earlier one waits.
+    ///
+    /// Messages that are already held stay held, so that one canary can't reorder a backlog. When all workers have this
+    /// setting, `einmal queue release SCOPE` releases them.
+    pub const fn overtake(mut self, overtake: bool) -> Self {
+        self.overtake = overtake;
+        self
+    }
+
+    /// Makes a dead letter hold the later messages of its key until its redrive has succeeded, or it is archived or
+    /// discarded. The key continues about two seconds later, or 50 ms for each held key if that is longer.
+    ///
+    /// Such dead letters always go to the store, and their IDs stay marked as failed for ten years. A conflicting
+    /// duplicate holds no key. Messages that a batch handler has already run can't be held.
+    pub const fn dead_letter_holds_key(mut self, holds: bool) -> Self {
+        self.dead_letter_holds_key = holds;
+        self
+    }
+
+    /// Limits the messages that wait in the store. At the limit, the consumer applies backpressure. Messages that
+    /// fail at the same time can exceed the limit, because each is checked before the others are stored.
+    ///
+    /// The default is a million messages, and a quarter of an embedded store's `max_bytes` or 1 GiB on other stores.
+    /// A job queue has its own limit instead.
+    pub const fn limit(mut self, limit: Bound) -> Self {
+        self.limit = Some(limit);
+        self
+    }
+}

@@ -1,0 +1,180 @@
+//! Commits the transaction of a message or a batch: the one place that chooses the store call and reads its response.
+//!
+//! A commit begins the next transaction only for a single message without middleware. A batch would wait for that
+//! transaction's lock, and middleware could wait for its connection.
+
+use std::borrow::Cow;
+
+use crate::claim::{Claim, Ended, EndedBy, SettleAnswer, SettleRequest, Transition};
+use crate::error::{StoreError, StoreErrorKind};
+use crate::flow::disposition::Unsettled;
+use crate::flow::{Flow, Lease, RunPermit};
+use crate::handler::{Commit, TxGuards};
+use crate::names;
+use crate::store::queue::QueueChanges;
+use crate::store::single_write::{Begin, Finish, Finished};
+use crate::store::transactional::TxAnswer;
+use crate::store::tx_capacity::TxSlot;
+
+/// The result of a commit that did not fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CommitResult {
+    Committed,
+    /// Nothing was written, because the claim or data that the transaction had read has changed. The work must run again.
+    Conflict,
+}
+
+/// What is committed together with the handlers' writes.
+pub(in crate::flow) struct Contents<'a> {
+    /// The lease of the first completion.
+    pub(in crate::flow) first: &'a Lease,
+    pub(in crate::flow) completed: Cow<'a, [SettleRequest]>,
+    pub(in crate::flow) queue_changes: Vec<QueueChanges>,
+    /// The claims of a batch that did not succeed.
+    pub(in crate::flow) unused: &'a [&'a Claim],
+    /// The next message of the lane. The commit may announce its start or begin its transaction, to save a round trip.
+    pub(in crate::flow) next: Option<&'a mut Lease>,
+    pub(in crate::flow) is_deferred: bool,
+}
+
+/// Returns the error if the database refused the handler's writes, for example because of a deferred constraint.
+/// Nothing was written in that case.
+pub(in crate::flow) fn refusal(unsettled: &Unsettled) -> Option<&StoreError> {
+    let Unsettled::OutcomeUnknown(error) = unsettled else { return None };
+    error.as_ref().filter(|error| error.kind() == StoreErrorKind::Misuse)
+}
+
+/// Commits `tx` with `contents`, and reports the result in the metrics and in the spans of its runs.
+pub(in crate::flow) async fn commit(
+    flow: &Flow,
+    mut tx: Box<dyn Commit>,
+    contents: Contents<'_>,
+) -> Result<CommitResult, Unsettled> {
+    let TxGuards { slot, spans } = std::mem::take(tx.guards());
+    let result = send(flow, tx, slot, contents).await;
+    match &result {
+        Ok(CommitResult::Committed) => {}
+        Ok(CommitResult::Conflict) => count_conflict(flow),
+        Err(unsettled) => {
+            let error_type = if refusal(unsettled).is_some() { "commit_refused" } else { "store" };
+            spans.iter().for_each(|span| flow.spans.record_error(span, error_type));
+        }
+    }
+    result
+}
+
+async fn send(
+    flow: &Flow,
+    mut tx: Box<dyn Commit>,
+    slot: Option<TxSlot>,
+    contents: Contents<'_>,
+) -> Result<CommitResult, Unsettled> {
+    let Contents { first, completed, queue_changes, unused, next, is_deferred } = contents;
+    attach(flow, &mut *tx, queue_changes).await?;
+    let has_claim = first.is_enforced() || first.remaining().is_some();
+    // The next handler counts as started, or holds a lock, so it must not have to wait for a permit.
+    let next = next
+        .filter(|next| has_claim && may_start_ahead(flow, first, next, slot.as_ref()))
+        .and_then(|next| Some((next, RunPermit::try_shared()?)));
+    let (ahead, mut begun) = (next.as_ref().map(|(next, _)| &**next), None);
+    let call = async {
+        let is_committed = match (first.held.series(), &*completed) {
+            _ if !has_claim => tx.commit_alone().await?,
+            (Some(series), completed) => {
+                let key = ahead.map(|next| next.held.new_key());
+                let (keys, time_limit, may_defer) =
+                    (key.as_slice(), flow.policy.time_limit(), series.may_defer);
+                let next = key.is_some().then_some(Begin { keys, time_limit, may_defer, after: None });
+                match tx.commit_outcomes(Finish { completed, unused, is_deferred, next }).await? {
+                    Finished::Committed(next_tx) => {
+                        flow.single_write.iter().for_each(|state| state.commits.add(completed.len() as u64));
+                        begun = next_tx;
+                        true
+                    }
+                    Finished::Conflict => false,
+                }
+            }
+            // Every store has this call, and only this one says why an outcome was refused.
+            (None, [SettleRequest { claim, verb: Transition::Complete { result }, .. }])
+                if ahead.is_none() && unused.is_empty() =>
+            {
+                match tx.commit(claim, result.clone()).await? {
+                    TxAnswer::Settled(SettleAnswer::Applied(_)) => true,
+                    TxAnswer::Settled(SettleAnswer::Refused(refusal)) => return Ok(Err(refusal)),
+                    TxAnswer::Conflict => false,
+                }
+            }
+            (None, _) => {
+                let requests = match ahead.map(|next| next.request(Transition::Started, None)) {
+                    Some(start) => completed.iter().cloned().chain([start]).collect(),
+                    None => completed.into_owned(),
+                };
+                tx.commit_many(requests).await?
+            }
+        };
+        Ok::<_, StoreError>(Ok(is_committed))
+    };
+    // A transaction can be large, so its commit gets a whole lease as its timeout.
+    let response = tokio::select! {
+        biased;
+        response = flow.client.call(call, flow.client.lease) => response,
+        () = first.held.lost.raised(), if has_claim => return Err(Unsettled::OutcomeUnknown(None)),
+    };
+    let slot = slot.filter(|_| begun.is_some());
+    match response {
+        Ok(Ok(true)) => {}
+        Ok(Ok(false)) => return Ok(CommitResult::Conflict),
+        Ok(Err(refusal)) => return Err(flow.client.count_refusal(refusal)),
+        Err(_) if has_claim && was_committed(flow, first.claim()).await => {}
+        Err(error) => return Err(Unsettled::OutcomeUnknown(Some(error))),
+    }
+    if let Some(series) = first.held.series() {
+        let mut handover = series.handover();
+        handover.last_deferred = is_deferred.then(|| first.claim().clone());
+        handover.begun = ahead.map(|next| next.claim().token).zip(begun);
+    }
+    if let Some((next, permit)) = next {
+        (next.permit, next.tx_slot) = (Some(permit), slot.map(Box::new));
+    }
+    Ok(CommitResult::Committed)
+}
+
+fn may_start_ahead(flow: &Flow, first: &Lease, next: &Lease, slot: Option<&TxSlot>) -> bool {
+    match flow.single_write.as_ref().filter(|_| first.is_provisional()) {
+        // The lane would keep its connection from the handlers that are waiting for one.
+        Some(state) => state.begins_ahead && next.is_provisional() && !slot.is_some_and(TxSlot::has_waiters),
+        None => next.must_announce() && next.runs_concurrently(),
+    }
+}
+
+/// Reads the record to find out whether a commit that reported an error was applied anyway.
+async fn was_committed(flow: &Flow, claim: &Claim) -> bool {
+    let ended = flow.client.get(&claim.key).await.map(|record| record?.ended);
+    matches!(ended, Ok(Some(Ended { token, by: EndedBy::Complete, .. })) if token == claim.token)
+}
+
+pub(in crate::flow) fn count_conflict(flow: &Flow) {
+    metrics::counter!(names::TX_CONFLICTS, "scope" => flow.client.scope_label.clone()).increment(1);
+}
+
+/// Adds queue changes to `tx`. An error is reported like a failed commit.
+async fn attach(
+    flow: &Flow,
+    tx: &mut dyn Commit,
+    mut all_changes: Vec<QueueChanges>,
+) -> Result<(), Unsettled> {
+    if all_changes.len() > 1 {
+        // Each call can cost a statement, so all outbox messages are merged into one call. Only the removals of queue
+        // entries need a call each.
+        let outbox_entries = all_changes
+            .iter_mut()
+            .flat_map(|queue_changes| std::mem::take(&mut queue_changes.entries).to_vec());
+        let outbox_entries = QueueChanges::from(outbox_entries.collect::<Vec<_>>());
+        all_changes.push(outbox_entries);
+    }
+    for queue_changes in all_changes.into_iter().filter(|queue_changes| !queue_changes.is_empty()) {
+        let attach = flow.client.call(tx.attach(queue_changes), flow.client.lease);
+        attach.await.map_err(|error| Unsettled::OutcomeUnknown(Some(error)))?;
+    }
+    Ok(())
+}

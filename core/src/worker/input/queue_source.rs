@@ -1,0 +1,220 @@
+//! The store's queue as a source of deliveries. It feeds job workers, and brings stored messages and redriven dead
+//! letters back to any other worker.
+//!
+//! Workers form a pool, in which each takes the next due entries: a job worker as its `demand` allows, and a consumer
+//! within its `share`. Stores without the calls for that, and job queues that a worker of an earlier version holds, use
+//! shards instead, of which each worker leases some.
+//!
+//! Both only distribute the work; it is the claim that makes an entry run once. So a worker can leave the pool or
+//! release a shard immediately, even while some of its entries are still running here.
+
+mod ack;
+mod demand;
+mod entries;
+mod look_ahead;
+mod membership;
+mod next;
+mod placeholders;
+mod runs;
+mod share;
+mod takers;
+mod verdicts;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{Notify, mpsc};
+
+pub(in crate::worker) use self::ack::wait_in_store;
+use self::demand::{Demand, SWEEP_INTERVAL};
+use self::placeholders::DeadLetterIds;
+use self::share::Share;
+use self::verdicts::Verdicts;
+use super::erased::ErasedIncoming;
+use crate::claim::Token;
+use crate::clock::timeout;
+use crate::error::StoreError;
+use crate::flow::outcome::retries::schedule::Schedule;
+use crate::health::{HealthIssue, QueueIssueKind};
+use crate::message::delivery::Delivery;
+use crate::message::id::Scope;
+use crate::outbox::FillLevel;
+use crate::policy::Backoff;
+use crate::store::queue::{QueueName, Shard};
+use crate::store::taken_entries::{Access, TakenEntries};
+use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
+use crate::worker::{Shared, Worker};
+
+/// The most entries, and bytes, that one call takes from the store.
+const MAX_BATCH: usize = 256;
+const MAX_BATCH_BYTES: usize = 4 << 20;
+/// Entries from other processes are found by polling. The interval grows while idle.
+const POLL_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(4), Duration::from_millis(250));
+/// How long an entry that could not be removed waits before it is taken again. Its health issue lasts five times as
+/// long.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Creates the channel from a [`QueueSource`] to its worker.
+pub(crate) fn channel() -> (mpsc::Sender<ErasedIncoming>, mpsc::Receiver<ErasedIncoming>) {
+    mpsc::channel(MAX_BATCH)
+}
+
+/// The state that the source shares with the acks of its deliveries.
+struct InFlightEntries {
+    store: TimedStore,
+    queue: QueueName,
+    taken: Arc<TakenEntries>,
+    schedule: Arc<Schedule>,
+    verdicts: Mutex<Verdicts>,
+    dead_letters: DeadLetterIds,
+    /// When an entry last could not be removed or deferred, and why.
+    finish_error: Mutex<Option<(Duration, StoreError)>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// What the queue is to its worker.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// Its only source of work.
+    Jobs,
+    /// A second source beside a broker, of stored messages and redriven dead letters.
+    Consumer,
+}
+
+pub(crate) struct QueueSource<'a> {
+    shared: &'a Shared,
+    /// The scope of entries that carry no key of their own.
+    scope: &'a Scope,
+    fill_level: &'a FillLevel,
+    /// Restores the parts of a delivery that an entry can't hold.
+    prepare: fn(Delivery) -> Delivery,
+    /// Identifies this source as a member of the pool, and as the holder of shard leases.
+    holder: Token,
+    shards: Mutex<Vec<Shard>>,
+    in_flight: Arc<InFlightEntries>,
+    /// Notified when this process adds entries. All its workers of the queue share it.
+    arrivals: Arc<Notify>,
+    role: Role,
+}
+
+impl Worker {
+    /// Creates a source that reads this worker's queue through `store`.
+    pub(crate) fn queue_source<'a>(
+        &'a self,
+        store: TimedStore,
+        scope: &'a Scope,
+        fill_level: &'a FillLevel,
+        prepare: fn(Delivery) -> Delivery,
+    ) -> QueueSource<'a> {
+        let source = QueueSource::new(&self.shared, store, fill_level, Token::random());
+        QueueSource { scope, prepare, role: Role::Jobs, ..source }
+    }
+}
+
+impl<'a> QueueSource<'a> {
+    /// Creates the source of a consumer's stored messages and redriven dead letters.
+    pub(in crate::worker) fn for_consumer(
+        shared: &'a Shared,
+        fill_level: &'a FillLevel,
+        holder: Token,
+    ) -> Self {
+        let flow = &shared.flow;
+        let store = TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), QUEUE_TIMEOUT);
+        Self::new(shared, store, fill_level, holder)
+    }
+
+    fn new(shared: &'a Shared, store: TimedStore, fill_level: &'a FillLevel, holder: Token) -> Self {
+        let flow = &shared.flow;
+        let (queue, schedule) = (flow.queue.clone(), Arc::clone(&flow.schedule));
+        let arrivals = store.local_state().map(|local| local.arrivals(&queue)).unwrap_or_default();
+        let (taken, verdicts, dead_letters, finish_error, shards) = Default::default();
+        let in_flight =
+            Arc::new(InFlightEntries { store, queue, taken, schedule, verdicts, dead_letters, finish_error });
+        let (scope, prepare) = (&flow.identifier.scope, flow.dead_letters.originals.restore);
+        Self { shared, scope, fill_level, prepare, holder, shards, in_flight, arrivals, role: Role::Consumer }
+    }
+
+    /// Returns whether entries wait in the store, and are never taken from shards, which would not keep their order.
+    fn is_durable(&self) -> bool {
+        (self.role == Role::Consumer || self.shared.flow.retries.is_some())
+            && self.in_flight.store.in_order().is_some()
+    }
+
+    /// Feeds `worker` until it stops. Returns an error if the store has failed permanently.
+    pub(crate) async fn run(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
+        // Nothing is taken until the membership or the leases are renewed.
+        self.in_flight.taken.set_access(Access::Shards);
+        lock(&self.shards).clear();
+        let _clear = scopeguard::guard((), |()| {
+            [QueueIssueKind::Hold, QueueIssueKind::Take, QueueIssueKind::Finish]
+                .into_iter()
+                .for_each(|kind| self.issue(kind).clear());
+        });
+        tokio::select! {
+            biased;
+            ended = self.renew_leases() => ended,
+            ended = self.take(worker) => ended,
+        }
+    }
+
+    /// Takes entries and sends them to `worker`, in a loop.
+    async fn take(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
+        let InFlightEntries { store, taken, .. } = &*self.in_flight;
+        let (is_shared, mut poll_after) = (store.capabilities().shared, POLL_BACKOFF.initial);
+        let (mut demand, mut share) = (Demand::new(self.shared, taken), Share::new(self.shared, taken));
+        while !worker.is_closed() {
+            let is_pooled = taken.is_pooled();
+            // Reserving the whole channel waits until the worker has received the previous batch.
+            let permits = timeout(&*store.clock, SWEEP_INTERVAL, worker.reserve_many(MAX_BATCH))
+                .await
+                .and_then(Result::ok);
+            let batch = match self.role {
+                Role::Jobs if is_pooled => self.take_jobs(&mut demand, &mut share, permits.is_some()).await,
+                _ if permits.is_none() => continue,
+                Role::Consumer if is_pooled => self.take_stored(&demand, &mut share).await,
+                _ => self.take_from_shards().await.map(|batch| Some(batch.into())),
+            };
+            let Some(batch) = batch.transpose() else { continue };
+            let Some(batch) = self.issue(QueueIssueKind::Take).track_store_call(batch)? else {
+                // The call may have reserved entries. Retry even if nothing new arrives, so that the health issue clears.
+                taken.request_hand_back();
+                store.clock.sleep(POLL_BACKOFF.max).await;
+                continue;
+            };
+            poll_after =
+                if batch.groups.is_empty() { POLL_BACKOFF.after(poll_after) } else { POLL_BACKOFF.initial };
+            let arrived = batch.groups.into_iter().flat_map(|group| self.decode_group(group, is_pooled));
+            arrived.zip(permits.into_iter().flatten()).for_each(|(incoming, permit)| permit.send(incoming));
+            if batch.more {
+                // Another worker in this process may have a free slot.
+                self.arrivals.notify_waiters();
+                tokio::task::coop::consume_budget().await;
+            } else if is_shared {
+                // A call costs the server about the same whatever its size, so let a batch accumulate.
+                store.clock.sleep(POLL_BACKOFF.initial).await;
+                timeout(&*store.clock, poll_after - POLL_BACKOFF.initial, self.wait_for_entries()).await;
+            } else if is_pooled && !taken.is_empty() {
+                timeout(&*store.clock, SWEEP_INTERVAL, self.wait_for_entries()).await;
+            } else {
+                self.wait_for_entries().await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn wait_for_entries(&self) {
+        tokio::select! {
+            biased;
+            () = self.arrivals.notified() => {}
+            () = self.in_flight.taken.poll_now.notified() => {}
+            () = self.in_flight.schedule.next_due() => {}
+        }
+    }
+
+    fn issue(&self, kind: QueueIssueKind) -> HealthIssue<'_> {
+        self.shared.health.queue_issue(kind, self.in_flight.queue.as_str())
+    }
+}

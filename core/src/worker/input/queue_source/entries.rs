@@ -1,0 +1,126 @@
+//! Turns the entries of a take into deliveries.
+
+use std::sync::{Arc, Mutex};
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::ack::QueueAck;
+use super::runs::Group;
+use super::share::Permit;
+use super::{InFlightEntries, QueueSource, Role};
+use crate::dead_letter::DeadLetterReason;
+use crate::flow::Message;
+use crate::flow::outcome::retries::placeholder;
+use crate::health::IssueKind;
+use crate::message::fingerprint::Fingerprint;
+use crate::message::id::{DedupKey, MessageId};
+use crate::message::identify::Identity;
+use crate::queue_format::DecodedEntry;
+use crate::store::queue::Taken;
+use crate::store::queued_entry::{EntryKind, EntryRun, QueuedEntry};
+use crate::store::taken_entries::Access;
+use crate::worker::Assignment;
+use crate::worker::input::erased::ErasedIncoming;
+
+impl QueueSource<'_> {
+    pub(super) fn decode_group(&self, group: Group, is_pooled: bool) -> Vec<ErasedIncoming> {
+        let (lane, mut arrived) = (group.lane, Vec::new());
+        for entries in group.runs {
+            let (run, count) = (Arc::new(EntryRun { lane, ..EntryRun::default() }), entries.len());
+            for (index, entry) in entries.into_iter().enumerate() {
+                let ends = (index == 0, index + 1 == count);
+                arrived.extend(self.decode(entry, &run, ends, group.permit.clone(), is_pooled));
+            }
+        }
+        arrived
+    }
+
+    /// Turns an entry of `run` into a delivery. An unreadable entry is dead-lettered instead.
+    fn decode(
+        &self,
+        Taken { place, id, body, age, history }: Taken,
+        run: &Arc<EntryRun>,
+        (is_first, is_last): (bool, bool),
+        permit: Option<Arc<Permit>>,
+        is_pooled: bool,
+    ) -> Option<ErasedIncoming> {
+        let InFlightEntries { store, queue, taken, .. } = &*self.in_flight;
+        let (now, decoded) = (store.clock.monotonic(), DecodedEntry::read(queue, &body));
+        let kind = match &decoded {
+            Some(decoded) if self.role == Role::Consumer && decoded.is_stored_message() => EntryKind::Stored,
+            Some(decoded) if decoded.metadata.is_some() => EntryKind::Redriven,
+            _ => EntryKind::Job,
+        };
+        // An entry without an ordering key has the hash of its ID.
+        let has_order = place.order != xxh3_64(id.as_bytes());
+        let is_placeholder = is_first && placeholder::is_marked(&history);
+        let entry = Arc::new(QueuedEntry {
+            kind,
+            can_hold_key: has_order
+                && kind != EntryKind::Redriven
+                && self.shared.flow.dead_letter_holds_key(),
+            has_other_source: kind == EntryKind::Stored
+                && decoded
+                    .as_ref()
+                    .is_some_and(|decoded| !self.shared.flow.origins.may_read(decoded.delivery.position())),
+            run: Arc::clone(run),
+            waits_in_store: self.is_durable() || run.lane.is_some(),
+            history: Mutex::new(history),
+            store: store.clone(),
+            queue: queue.clone(),
+            id,
+            place,
+            ticket: taken.insert(place.number, run.closing.clone(), is_first.then_some(now)),
+            retention: self.shared.flow.policy.rules().retention,
+            taken: (now, age),
+        });
+        let ack = QueueAck {
+            in_flight: Arc::clone(&self.in_flight),
+            entry: Arc::clone(&entry),
+            permit,
+            is_pooled,
+            ends_run: is_last && has_order,
+            due_in: None,
+            is_finished: false,
+        };
+        let Some(DecodedEntry { delivery, key_and_fingerprint, .. }) = decoded else {
+            tracing::error!(queue = queue.as_str(), %id, "an entry can't be read; it becomes a dead letter");
+            entry.start();
+            ack.dead_letter(DeadLetterReason::Unreadable.code());
+            return None;
+        };
+        if has_order && self.role == Role::Jobs && key_and_fingerprint.is_some() {
+            self.report_order();
+        }
+        let (key, fingerprint) = match key_and_fingerprint {
+            Some(key_and_fingerprint) => key_and_fingerprint,
+            None => (
+                DedupKey::new(self.scope.clone(), MessageId::new(id.to_string()).ok()?),
+                Some(Fingerprint::canonical_json(delivery.payload().map(AsRef::as_ref), &[])),
+            ),
+        };
+        if is_placeholder {
+            entry.start();
+            ack.check_placeholder(key);
+            return None;
+        }
+        let identity = Identity { key, fingerprint, content: None };
+        let message = Message::from_queue((self.prepare)(delivery), identity, entry);
+        let assignment = Assignment { closing: run.closing.clone(), ..Assignment::default() };
+        Some(ErasedIncoming { message, assignment, ack: Box::new(ack) })
+    }
+
+    /// Reports whether the jobs of this queue keep their order.
+    fn report_order(&self) {
+        let cause = match self.in_flight.store.in_order() {
+            None => Some(
+                "the store has no ordered queue: run its migrations, or implement `QueueStore::in_order`",
+            ),
+            Some(_) => (self.in_flight.taken.access() != Access::Pool)
+                .then_some("a worker of version 0.1.1 or earlier reads the queue: upgrade it"),
+        };
+        let reason = cause
+            .map(|cause| format!("jobs with an ordering key run in no particular order, because {cause}"));
+        self.shared.health.issue(IssueKind::JobOrder).set_degraded(reason);
+    }
+}

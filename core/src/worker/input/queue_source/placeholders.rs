@@ -1,0 +1,141 @@
+//! Checks whether a [`placeholder`] must still hold its key.
+//!
+//! Workers poll for this, so a key is released whichever program or version removes its dead letter, and wherever that
+//! program crashes.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use super::InFlightEntries;
+use super::ack::QueueAck;
+use crate::claim::Phase;
+use crate::error::StoreError;
+use crate::flow::outcome::retries::placeholder::{self, CHECK_INTERVAL};
+use crate::message::id::DedupKey;
+use crate::operator::Operator;
+use crate::queue_format::entry_id;
+use crate::store::missing_response;
+use crate::store::queue::{EntryId, History, ListKind, Verdict};
+use crate::task;
+
+/// The interval grows by this much for each held key, which limits the checks to 20 a second.
+const INTERVAL_PER_KEY: Duration = Duration::from_millis(50);
+const MAX_INTERVAL: Duration = Duration::from_secs(600);
+/// A message that has been due for this long is probably no redrive, but was forced and enqueued behind the placeholder.
+const STRANDED_AFTER: Duration = Duration::from_secs(300);
+const PAGE_LEN: usize = 256;
+
+/// A cache of the entry IDs of the queue's dead letters.
+#[derive(Default)]
+pub(super) struct DeadLetterIds {
+    started_reads: AtomicU64,
+    /// An upper bound on the number of placeholders.
+    held_keys: AtomicU64,
+    cached: tokio::sync::Mutex<Cached>,
+}
+
+#[derive(Default)]
+struct Cached {
+    by_number: BTreeMap<u64, EntryId>,
+    ids: HashSet<EntryId>,
+    /// The number of the last complete read, and the monotonic time of its end.
+    read: (u64, Duration),
+}
+
+impl QueueAck {
+    /// Leaves the entry in its queue as a placeholder.
+    pub(super) fn hold_key(self) {
+        let verdict = self.in_flight.keep_holding();
+        self.entry.run.closing.cancel();
+        self.finish_in_background(verdict);
+    }
+
+    /// Removes this placeholder, unless the dead letter of `key` still exists or is being redriven.
+    pub(super) fn check_placeholder(self, key: DedupKey) {
+        let in_flight = Arc::clone(&self.in_flight);
+        task::spawn(async move {
+            let verdict = in_flight.check(&key).await.unwrap_or_else(|error| {
+                tracing::warn!(%key, %error, "a dead letter can't be checked, so it goes on holding its key");
+                in_flight.keep_holding()
+            });
+            self.finish_in_background(verdict);
+        });
+    }
+}
+
+impl InFlightEntries {
+    fn keep_holding(&self) -> Verdict {
+        let held_keys =
+            u32::try_from(self.dead_letters.held_keys.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
+        let delay = INTERVAL_PER_KEY.saturating_mul(held_keys).clamp(CHECK_INTERVAL, MAX_INTERVAL);
+        Verdict::Wait { delay, history: placeholder::history() }
+    }
+
+    async fn check(&self, key: &DedupKey) -> Result<Verdict, StoreError> {
+        let read_record = || self.store.call(self.store.get(key));
+        let record = read_record().await?;
+        let age_of = |at| match self.store.timeline() {
+            Some(timeline) => timeline.age_of(at),
+            None => self.store.clock.wall().since(at),
+        };
+        let is_held = match record.as_ref().map(|record| (&record.phase, record.is_accepted())) {
+            Some((Phase::Completed(_), _)) => false,
+            // The entry runs in place of the stranded one, and the claim makes that a duplicate.
+            Some((Phase::Released { not_before }, true)) if age_of(*not_before) >= STRANDED_AFTER => {
+                return Ok(Verdict::Wait { delay: Duration::ZERO, history: History::default() });
+            }
+            // A redrive that begins meanwhile removes the dead letter too, but changes the record first.
+            None | Some((Phase::Failed(_), _) | (_, false)) => {
+                self.has_dead_letter(entry_id(key)).await? || read_record().await? != record
+            }
+            Some((_, true)) => true,
+        };
+        Ok(if is_held { self.keep_holding() } else { Verdict::Done })
+    }
+
+    /// Returns `false` only after a read that began during this call. Concurrent calls share it.
+    async fn has_dead_letter(&self, id: EntryId) -> Result<bool, StoreError> {
+        let (store, DeadLetterIds { started_reads, held_keys, cached }) = (&self.store, &self.dead_letters);
+        let started_before = started_reads.load(Ordering::SeqCst);
+        let mut cached = cached.lock().await;
+        let (number, read_at) = cached.read;
+        let is_recent = cached.ids.contains(&id) && store.clock.monotonic() < read_at + CHECK_INTERVAL;
+        if !is_recent && number <= started_before {
+            let number = started_reads.fetch_add(1, Ordering::SeqCst) + 1;
+            self.read_dead_letters(&mut cached.by_number).await?;
+            cached.ids = cached.by_number.values().copied().collect();
+            cached.read = (number, store.clock.monotonic());
+            if let Some(queue) = store.in_order() {
+                let blocked = store.call(queue.count_blocked_keys(&self.queue)).await?;
+                held_keys.store(blocked.min(cached.ids.len() as u64), Ordering::Relaxed);
+            }
+        }
+        Ok(cached.ids.contains(&id))
+    }
+
+    /// Updates `known`. If the store can list numbers, only new dead letters are read.
+    async fn read_dead_letters(&self, known: &mut BTreeMap<u64, EntryId>) -> Result<(), StoreError> {
+        let Self { store, queue, .. } = self;
+        let Some(mut numbers) = Operator::from_timed(store.clone()).numbers(queue).await? else {
+            let mut rows = store.rows(queue.clone(), ListKind::Dead);
+            known.clear();
+            while let Some(row) = rows.next().await? {
+                known.insert(row.number, row.id);
+            }
+            return Ok(());
+        };
+        known.retain(|number, _| numbers.binary_search(number).is_ok());
+        numbers.retain(|number| !known.contains_key(number));
+        let mut done = 0;
+        while done < numbers.len() {
+            let page = numbers.iter().skip(done).take(PAGE_LEN).copied().collect();
+            let rows = store.call(store.queue_store()?.read_dead_letters(queue, page)).await?;
+            let rows = rows.filter(|rows| !rows.is_empty()).ok_or_else(missing_response)?;
+            done += rows.len();
+            known.extend(rows.into_iter().flatten().map(|row| (row.number, row.id)));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,242 @@
+//! [`InFlight`], a delivery that the worker has received and not settled yet.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use crate::activity::Wait;
+use crate::cancellation::Stop;
+use crate::claim::Stage;
+use crate::flow;
+use crate::flow::Message;
+use crate::flow::claim::Claimed;
+use crate::flow::disposition::{Later, Settled, Unsettled};
+use crate::flow::execution::batch::BatchMember;
+use crate::policy::Field;
+use crate::store::queue::MAX_RUN;
+use crate::store::queued_entry::EntryKind;
+use crate::unwind::caught_at;
+use crate::worker::Shared;
+use crate::worker::input::erased::{AnyAck, ErasedIncoming};
+use crate::worker::input::source::{Assignment, ClaimWatch};
+use crate::worker::processing::key_gate::Ticket;
+use crate::worker::reports::summary::FinalResult;
+use crate::worker::wait::WaitState;
+use crate::worker::wait::handover::HandoverState;
+use crate::worker::wait::offload::Offloaded;
+
+/// How long a batch waits for the other entries that were taken from the store with its first.
+const RUN_LINGER: Duration = Duration::from_millis(10);
+
+/// A message with its ack and its share of the budget. If it is dropped without being settled, it is counted as
+/// unsettled.
+pub(in crate::worker) struct InFlight {
+    pub(in crate::worker) message: Message,
+    pub(in crate::worker) wait_state: Option<Box<WaitState>>,
+    /// Whether the store has granted a claim for a run since the delivery last waited.
+    pub(in crate::worker) was_claimed: bool,
+    /// Set while the delivery in `message` is only a placeholder.
+    pub(in crate::worker) offloaded: Option<Box<Offloaded>>,
+    pub(in crate::worker) handover: HandoverState,
+    pub(in crate::worker) assignment: Assignment,
+    pub(in crate::worker) ack: Option<Box<dyn AnyAck>>,
+    /// The latest claim, if the ack watches it.
+    watched: Option<ClaimWatch>,
+    pub(in crate::worker) shared: Arc<Shared>,
+    pub(in crate::worker) received_at: Duration,
+    pub(in crate::worker) budget_index: usize,
+    /// Set while it runs together with the messages of other keys.
+    pub(in crate::worker) ticket: Option<Ticket>,
+}
+
+impl InFlight {
+    /// Registers the deliveries that have arrived.
+    pub(in crate::worker) fn receive(shared: &Arc<Shared>, arrived: &mut Vec<ErasedIncoming>) -> Vec<Self> {
+        let received_at = shared.flow.clock.monotonic();
+        let indexes =
+            shared.budget.register(received_at, arrived.iter().map(|incoming| &incoming.message.delivery));
+        shared.counters.record_received(arrived.len() as u64);
+        let item = |(ErasedIncoming { message, assignment, ack }, budget_index)| {
+            let shared = Arc::clone(shared);
+            Self {
+                message,
+                wait_state: None,
+                was_claimed: false,
+                offloaded: None,
+                handover: HandoverState::default(),
+                assignment,
+                ack: Some(ack),
+                watched: None,
+                shared,
+                received_at,
+                budget_index,
+                ticket: None,
+            }
+        };
+        arrived.drain(..).zip(indexes).map(item).collect()
+    }
+
+    /// Determines the key and fingerprint, unless they are already known.
+    pub(in crate::worker) async fn identify(&mut self) -> Result<(), Unsettled> {
+        let (flow, closing) = (&self.shared.flow, Stop(&self.assignment.closing, Some(&self.shared.closing)));
+        let decodes = self.message.awaits_decoding(flow);
+        flow::identify(flow, flow.mode.get(), &mut self.message, closing).await?;
+        if decodes {
+            self.shared.budget.record_decoded(self.budget_index, &self.message.delivery);
+        }
+        self.wait_state.iter_mut().for_each(|wait_state| wait_state.record_identified());
+        Ok(())
+    }
+
+    /// Lets the ack watch a granted claim.
+    pub(in crate::worker) fn offer_claim(&mut self, claimed: &Claimed) {
+        if let (Some(ack), Ok(lease)) = (&mut self.ack, claimed) {
+            self.watched = Some(ClaimWatch(Arc::clone(&lease.held))).filter(|claim| ack.offer_claim(claim));
+        }
+    }
+
+    /// A refused write can reveal the loss of the claim before any renewal does.
+    pub(in crate::worker) fn record_unsettled(&self, reason: &Unsettled) {
+        if let Some(ClaimWatch(held)) = self.watched.as_ref().filter(|_| !reason.leaves_claim()) {
+            held.lost.raise();
+        }
+    }
+
+    pub(in crate::worker) fn record_claim(&mut self, claimed: &Claimed) {
+        self.was_claimed = claimed.as_ref().is_ok_and(|lease| lease.claim().stage == Stage::Run);
+        if let (Some(wait_state), Ok(lease)) = (&mut self.wait_state, claimed) {
+            wait_state.record_claim(&lease.claim().stage);
+        }
+    }
+
+    pub(in crate::worker) fn batch_member<'a>(&'a mut self, claimed: &'a mut Claimed) -> BatchMember<'a> {
+        self.record_claim(claimed);
+        BatchMember { claimed, message: &self.message, stop: self.stop(), starter: self.starter() }
+    }
+
+    /// Lingers for more messages while the batch is not full. This delivery is the first of its `batch_len` messages.
+    /// Returns whether it waited.
+    pub(in crate::worker) async fn wait_for_batch(&mut self, batch_len: usize, arrived: &Notify) -> bool {
+        let (flow, closing) = (&self.shared.flow, self.closing());
+        let Some((max, wait)) = self.shared.batch(flow.mode.get()) else { return false };
+        if batch_len >= max {
+            return false;
+        }
+        // The store hands out a key's next entries only after these, so lingering would add none.
+        let run = self.message.queued().filter(|entry| entry.run.lane.is_some());
+        let wait = if run.is_some() { wait.min(RUN_LINGER) } else { wait };
+        let left = (self.received_at + wait).saturating_sub(flow.clock.monotonic());
+        if left.is_zero() {
+            let is_full_run = batch_len >= MAX_RUN && run.is_some_and(|entry| entry.kind == EntryKind::Job);
+            self.warn_if_capped(max, is_full_run);
+            return false;
+        }
+        let _scheduled = flow.client.activity.progressing();
+        tokio::select! {
+            biased;
+            () = arrived.notified() => true,
+            () = flow.clock.sleep(left) => true,
+            () = closing.requested() => false,
+        }
+    }
+
+    /// Reports the limits that are not known in advance to keep a batch from reaching the size that the user has set.
+    pub(in crate::worker) fn warn_if_capped(&self, max: usize, is_full_run: bool) {
+        let Shared { flow, budget, small_batch_warning, .. } = &*self.shared;
+        if !flow.policy.is_set(Field::Batch) || small_batch_warning.is_completed() {
+            return;
+        }
+        let (in_flight, bytes, _) = budget.usage();
+        let cause = if is_full_run {
+            "ordered jobs and MQTT messages are read 32 for each key at a time: lower `batch`"
+        } else if in_flight < max && bytes >= budget.limits().bytes {
+            "fewer fit into `limits.bytes`: raise that limit, or lower `batch`"
+        } else {
+            return;
+        };
+        small_batch_warning.call_once(|| {
+            tracing::warn!(scope = %flow.identifier.scope, "batches can't reach {max} messages, because {cause}");
+        });
+    }
+
+    /// Returns the signal that no more work may start for this delivery.
+    pub(in crate::worker) fn closing(&self) -> Stop<'_> {
+        Stop(&self.assignment.closing, Some(&self.shared.closing))
+    }
+
+    pub(in crate::worker) fn starter(&self) -> flow::Starter<'_> {
+        flow::Starter::Worker(self.closing())
+    }
+
+    /// Returns whether this worker has tried the delivery before.
+    pub(in crate::worker) const fn is_retry(&self) -> bool {
+        self.wait_state.is_some()
+    }
+
+    pub(in crate::worker) fn is_closing(&self) -> bool {
+        self.closing().is_requested()
+    }
+
+    /// Returns the signal that running work for this delivery must end.
+    pub(in crate::worker) fn cancellation(&self) -> Stop<'_> {
+        Stop(&self.assignment.lost, Some(&self.shared.cancelled))
+    }
+
+    /// Returns the signal that stops a handler which is about to start.
+    pub(in crate::worker) fn stop(&self) -> Stop<'_> {
+        if self.is_closing() { self.closing() } else { self.cancellation() }
+    }
+
+    /// Settles the delivery with its broker, unless the assignment was lost. The outcome must be durable.
+    pub(in crate::worker) fn settle(self, settled: &Settled) {
+        self.settle_with(FinalResult::from_settled(settled), |ack| ack.settle(settled));
+    }
+
+    /// Like [`settle`](Self::settle), for a message that now waits in the store.
+    pub(in crate::worker) fn settle_stored(self, result: FinalResult) {
+        self.settle_with(result, AnyAck::settle_stored);
+    }
+
+    fn settle_with(mut self, result: FinalResult, settle: impl FnOnce(Box<dyn AnyAck>)) {
+        self.wait_state = None;
+        let Some(ack) = self.ack.take_if(|_| !self.assignment.lost.is_cancelled()) else { return };
+        // A lost ack only causes a redelivery, which gets the stored outcome.
+        let _ = caught_at(self.message.delivery.position(), || settle(ack));
+        let Shared { flow, counters, .. } = &*self.shared;
+        counters.settle_seconds.record(flow.clock.monotonic().saturating_sub(self.received_at));
+        counters.record_result(result);
+    }
+
+    /// Requeues the delivery at its broker, to be redelivered after about `delay`. Returns whether the broker
+    /// accepted that.
+    pub(in crate::worker) async fn return_later(&mut self, reason: Later, delay: Duration) -> bool {
+        // Under a new ID, its attempts would start again, and never end.
+        let keeps_id = self.shared.flow.identifier.identify.keeps_id_in_requeue(&self.message.delivery);
+        // An entry of the store needs its delay even if the rest of its run was handed back.
+        let may_return = self.message.is_queued() || keeps_id && !self.assignment.closing.is_cancelled();
+        let Some(ack) = self.ack.as_mut().filter(|_| may_return) else {
+            return false;
+        };
+        let _waiting = self.shared.flow.client.activity.waiting(Wait::Requeue);
+        let returned = ack.requeue(reason, delay).await;
+        if returned {
+            self.ack = None;
+            self.shared.counters.record_result(if reason == Later::InProgress {
+                FinalResult::InProgress
+            } else {
+                FinalResult::NotYet
+            });
+        }
+        returned
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        if self.ack.is_some() {
+            self.shared.counters.record_result(FinalResult::Unsettled);
+        }
+        self.shared.budget.free(self.budget_index, self.is_offloaded());
+    }
+}

@@ -1,0 +1,9 @@
+//! Step 3: passes deliveries to the flow in their order, and settles each one once its outcome is durable.
+
+pub(super) mod key_gate;
+pub(super) mod lane;
+pub(super) mod ordering;
+pub(super) mod pipeline;
+pub(super) mod slow_lanes;
+pub(super) mod task_queues;
+pub(super) mod unordered;

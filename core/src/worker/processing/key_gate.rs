@@ -1,0 +1,171 @@
+//! Keeps each key's order under `order_by_key`, and lets different keys share claims, writes and batches.
+//!
+//! The gate runs nothing itself. When nothing of a key is running, it passes the key's next messages on:
+//!
+//! | case | to |
+//! |---|---|
+//! | The handler takes batches, or shares transactions. | A mixed lane of their partition ([`batches`]). |
+//! | The key has only a few messages. | The unordered dispatcher, one at a time ([`singles`]). |
+//! | The key has a backlog, is slow, or must wait for anything but a slot. | A [lane](super::lane) of its own. |
+//!
+//! A message that can't finish in the first two ways returns to the gate. So every wait happens in the key's own lane,
+//! as it does under `Lanes::Key`.
+//!
+//! Invariant: A key passes the gate only when each of its earlier messages is settled or has returned.
+//! Tested by `keys_keep_their_order_through_failures_in_shared_claims_and_batches`.
+
+mod batches;
+mod keys;
+mod singles;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+use self::batches::{Batches, PartitionId};
+use self::keys::{Key, Keys};
+use self::singles::Singles;
+use super::ordering::LaneId;
+use super::unordered::Unordered;
+use crate::flow::disposition::Disposition;
+use crate::worker::Shared;
+use crate::worker::intake::in_flight::InFlight;
+use crate::worker::lifecycle::tasks::Spawner;
+use crate::worker::wait::offload::OFFER_INTERVAL;
+
+/// From this many waiting messages on, a key is faster in its own lane, which need not wait for each outcome.
+const MIN_LANE_BACKLOG: usize = 4;
+
+/// Returns whether a healthy key with this many waiting messages belongs in its own lane.
+pub(in crate::worker) const fn prefers_lane(shared: &Shared, waiting: usize) -> bool {
+    shared.batch.is_none() && waiting >= MIN_LANE_BACKLOG
+}
+
+enum Event {
+    Arrived(Vec<(LaneId, InFlight)>),
+    Returned(Box<(InFlight, Resume)>),
+    TicketEnded { key: usize, was_slow: bool },
+    BatchEnded(PartitionId),
+    IntakeEnded,
+}
+
+/// How a message continues after it has returned.
+pub(in crate::worker) enum Resume {
+    AtGate,
+    /// In its key's own lane, where it first waits if there is a reason.
+    InLane(Option<Disposition>),
+}
+
+/// Blocks the later messages of a key until it is dropped. It belongs to a message, or to the key's own lane.
+pub(in crate::worker) struct Ticket {
+    events: UnboundedSender<Event>,
+    key: usize,
+    /// The message's position in its batch.
+    pub(in crate::worker) place: usize,
+    pub(in crate::worker) was_slow: bool,
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let _ = self.events.send(Event::TicketEnded { key: self.key, was_slow: self.was_slow });
+    }
+}
+
+impl InFlight {
+    /// Puts a message that has a ticket back in front of its key. Return several in reverse order.
+    pub(in crate::worker) fn return_to_gate(self, resume: Resume) {
+        if let Some(events) = self.ticket.as_ref().map(|ticket| ticket.events.clone()) {
+            let _ = events.send(Event::Returned(Box::new((self, resume))));
+        }
+    }
+}
+
+/// The intake's handle. When it is dropped, the gate finishes the messages that it has, and ends.
+pub(in crate::worker) struct KeyGate(UnboundedSender<Event>);
+
+impl KeyGate {
+    pub(in crate::worker) fn start(
+        shared: &Arc<Shared>,
+        tasks: &Spawner,
+        unordered: &Arc<Unordered>,
+    ) -> Self {
+        let (sender, events) = unbounded_channel();
+        let keys = Keys::new(Arc::clone(shared), tasks.clone(), sender.clone());
+        match shared.batch {
+            Some((max, linger)) => tasks.spawn(run(keys, Batches::new(max, linger), events)),
+            None => tasks.spawn(run(keys, Singles::new(Arc::clone(unordered)), events)),
+        }
+        Self(sender)
+    }
+
+    pub(in crate::worker) fn receive(&self, items: Vec<(LaneId, InFlight)>) {
+        if !items.is_empty() {
+            let _ = self.0.send(Event::Arrived(items));
+        }
+    }
+}
+
+impl Drop for KeyGate {
+    fn drop(&mut self) {
+        let _ = self.0.send(Event::IntakeEnded);
+    }
+}
+
+/// The keys whose next messages may run together with those of other keys.
+trait ReadyKeys: Send {
+    /// Adds a key, or returns `false` if it needs its own lane.
+    fn add(&mut self, keys: &Keys, key: usize) -> bool;
+
+    /// Records that a key that was added has one more message.
+    fn record_arrival(&mut self, _: &Key) {}
+
+    fn record_batch_end(&mut self, _: &PartitionId) {}
+
+    /// Removes the keys for which `stays` returns `false`.
+    fn retain(&mut self, keys: &mut Keys, stays: fn(&mut Keys, usize) -> bool);
+
+    /// Starts what can start. Returns when to call this again, unless something happens earlier.
+    fn start(&mut self, keys: &mut Keys, now: Duration) -> Option<Duration>;
+
+    /// Completes when a slot has become free. This is cancel safe.
+    fn slot_freed(&mut self) -> impl Future<Output = ()> + Send;
+}
+
+async fn run(mut keys: Keys, mut ready: impl ReadyKeys, mut events: UnboundedReceiver<Event>) {
+    let flow = Arc::clone(&keys.shared.flow);
+    let (mut received, mut freed) = (Vec::new(), Vec::new());
+    let (mut has_intake, mut sweep_at) = (true, Duration::ZERO);
+    loop {
+        for event in received.drain(..) {
+            match event {
+                Event::Arrived(items) => {
+                    let new = items.into_iter().filter_map(|(id, item)| keys.push(id, item, &mut ready));
+                    freed.extend(new);
+                }
+                Event::Returned(returned) => keys.put_back(returned.0, returned.1),
+                Event::TicketEnded { key, was_slow } => freed.extend(keys.end_ticket(key, was_slow)),
+                Event::BatchEnded(partition) => ready.record_batch_end(&partition),
+                Event::IntakeEnded => (has_intake, sweep_at) = (false, Duration::ZERO),
+            }
+        }
+        freed.drain(..).for_each(|key| keys.route(key, &mut ready));
+        if !has_intake && keys.is_empty() {
+            return;
+        }
+        let now = flow.clock.monotonic();
+        if sweep_at <= now {
+            keys.sweep(&mut ready, now);
+            sweep_at = now + OFFER_INTERVAL;
+        }
+        let start_at = ready.start(&mut keys, now);
+        let _scheduled = start_at.map(|_| flow.client.activity.progressing());
+        let pause = start_at.unwrap_or(sweep_at).min(sweep_at).saturating_sub(now);
+        tokio::select! {
+            biased;
+            () = ready.slot_freed() => {}
+            _ = events.recv_many(&mut received, usize::MAX) => {}
+            () = async { flow.clock.sleep(pause).await }, if !keys.are_all_in_lanes() => {}
+        }
+    }
+}

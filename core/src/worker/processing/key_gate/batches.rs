@@ -1,0 +1,150 @@
+//! Forms batches from the ready keys of each partition, and runs each in a [mixed lane](crate::worker::processing::lane::mixed).
+//!
+//! A full batch starts immediately. A smaller one waits for its linger time, and then for the partition's running batches,
+//! whose keys will fill it up. Otherwise the batches would shrink to one key each.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+
+use super::keys::{Key, Keys};
+use super::{Event, ReadyKeys};
+use crate::worker::intake::in_flight::InFlight;
+use crate::worker::processing::lane::mixed;
+use crate::worker::processing::ordering::LaneId;
+
+/// For how long a running batch can delay a partial batch of other keys, while a slot is free.
+const MAX_DELAY: Duration = Duration::from_millis(100);
+
+pub(super) struct Batches {
+    max: usize,
+    linger: Duration,
+    partitions: BTreeMap<PartitionId, Partition>,
+    /// A place in the queue for a slot, which is taken while all slots are busy. When it is reached, the earlier batches
+    /// have started, and each partition may add a partial one. More of them would only stay small while they wait.
+    place: Option<BoxFuture<'static, ()>>,
+    has_reached_place: bool,
+}
+
+/// Keys that must be fetched again form batches of their own, so that the others don't wait for the broker.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PartitionId {
+    lane: LaneId,
+    is_offloaded: bool,
+}
+
+impl PartitionId {
+    fn of(key: &Key) -> Self {
+        Self {
+            lane: key.id.partition(),
+            is_offloaded: key.waiting.front().is_some_and(InFlight::is_offloaded),
+        }
+    }
+}
+
+#[derive(Default)]
+struct Partition {
+    ready: VecDeque<usize>,
+    /// The number of messages that the ready keys have.
+    messages: usize,
+    /// When the oldest of those was received, or `None` if that must be determined again.
+    oldest: Option<Duration>,
+    running_batches: usize,
+    last_start: Duration,
+}
+
+impl Batches {
+    pub(super) fn new(max: usize, linger: Duration) -> Self {
+        Self { max, linger, partitions: BTreeMap::new(), place: None, has_reached_place: false }
+    }
+}
+
+impl Partition {
+    /// Returns when a partial batch may start, or `None` if there is none.
+    fn due_at(&mut self, keys: &Keys, linger: Duration) -> Option<Duration> {
+        let received = self.ready.iter().filter_map(|&key| Some(keys.head(key)?.received_at));
+        self.oldest = self.oldest.or_else(|| received.min());
+        let lingered = self.oldest? + linger;
+        Some(if self.running_batches == 0 { lingered } else { lingered.max(self.last_start + MAX_DELAY) })
+    }
+
+    fn start(&mut self, id: PartitionId, keys: &mut Keys, max: usize, now: Duration) {
+        let mut items = Vec::with_capacity(self.messages.min(max));
+        while items.len() < max
+            && let Some(key) = self.ready.pop_front()
+        {
+            self.messages -= keys.take(key, max - items.len(), now, &mut items);
+        }
+        if let Some(first) = items.first().filter(|_| items.len() < max) {
+            first.warn_if_capped(max, false);
+        }
+        (self.oldest, self.last_start) = (None, now);
+        self.running_batches += 1;
+        let (shared, queues, events) =
+            (Arc::clone(&keys.shared), Arc::clone(&keys.queues), keys.events.clone());
+        keys.tasks.spawn(async move {
+            mixed::process(&shared, &queues, &id.lane, items).await;
+            let _ = events.send(Event::BatchEnded(id));
+        });
+    }
+}
+
+impl ReadyKeys for Batches {
+    fn add(&mut self, keys: &Keys, index: usize) -> bool {
+        let (Some(key), Some(head)) = (keys.get(index), keys.head(index)) else { return false };
+        let partition = self.partitions.entry(PartitionId::of(key)).or_default();
+        partition.ready.push_back(index);
+        partition.messages += key.waiting.len();
+        partition.oldest = partition.oldest.min(Some(head.received_at));
+        true
+    }
+
+    fn record_arrival(&mut self, key: &Key) {
+        self.partitions.entry(PartitionId::of(key)).or_default().messages += 1;
+    }
+
+    fn record_batch_end(&mut self, id: &PartitionId) {
+        self.partitions.get_mut(id).into_iter().for_each(|partition| partition.running_batches -= 1);
+    }
+
+    fn retain(&mut self, keys: &mut Keys, stays: fn(&mut Keys, usize) -> bool) {
+        self.partitions.retain(|_, partition| {
+            partition.ready.retain(|&key| stays(keys, key));
+            let lengths = partition.ready.iter().filter_map(|&key| Some(keys.get(key)?.waiting.len()));
+            (partition.messages, partition.oldest) = (lengths.sum(), None);
+            partition.messages > 0 || partition.running_batches > 0
+        });
+    }
+
+    fn start(&mut self, keys: &mut Keys, now: Duration) -> Option<Duration> {
+        let has_reached_place = std::mem::take(&mut self.has_reached_place);
+        let start = |(id, partition): (&PartitionId, &mut Partition)| {
+            while partition.messages >= self.max {
+                partition.start(id.clone(), keys, self.max, now);
+            }
+            let due_at = partition.due_at(keys, self.linger)?;
+            if now < due_at {
+                return Some(due_at);
+            }
+            if partition.running_batches == 0
+                || has_reached_place
+                || keys.shared.slots.available_permits() > 0
+            {
+                partition.start(id.clone(), keys, self.max, now);
+            } else if self.place.is_none() {
+                let slots = Arc::clone(&keys.shared.slots);
+                self.place = Some(Box::pin(async move { drop(slots.acquire().await) }));
+            }
+            None
+        };
+        self.partitions.iter_mut().filter_map(start).min()
+    }
+
+    async fn slot_freed(&mut self) {
+        let Some(place) = &mut self.place else { return std::future::pending().await };
+        place.await;
+        (self.place, self.has_reached_place) = (None, true);
+    }
+}

@@ -1,0 +1,77 @@
+//! [Offloads](crate::worker::wait::offload) the deliveries behind a lane's head while the head is blocked.
+
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::clock::Clock;
+use crate::flow::Message;
+use crate::worker::Shared;
+use crate::worker::intake::in_flight::InFlight;
+use crate::worker::processing::ordering::{LaneId, key_hash};
+use crate::worker::processing::task_queues::TaskQueues;
+use crate::worker::reports::blocked_partitions::DELAYED_AFTER;
+use crate::worker::wait::offload::{OFFER_INTERVAL, OFFLOAD_AFTER};
+
+/// The queue of one lane.
+#[derive(Clone, Copy)]
+pub(super) struct Backlog<'a> {
+    pub(super) queues: &'a TaskQueues<LaneId, InFlight>,
+    pub(super) id: &'a LaneId,
+    pub(super) clock: &'a dyn Clock,
+    /// Whether the lane's adapter can offload. If not, no timer is needed.
+    pub(super) can_offload: bool,
+}
+
+impl Backlog<'_> {
+    /// After `delay`, keeps calling `offer` for the deliveries in the queue and in `window`. Each round starts with the
+    /// delivery that is needed last, and ends at the first refusal. Use it in `select!` alongside the head's work.
+    pub(super) async fn offload_after(
+        self,
+        delay: Duration,
+        window: &mut [InFlight],
+        offer: fn(&mut InFlight) -> bool,
+    ) -> Infallible {
+        if !self.can_offload {
+            return std::future::pending().await;
+        }
+        self.clock.sleep(delay).await;
+        loop {
+            self.all_from_back(window, offer);
+            self.clock.sleep(OFFER_INTERVAL).await;
+        }
+    }
+
+    /// Offloads the deliveries behind a slow attempt of `head`, and records whether it delays other keys. Both share
+    /// one timer, which every attempt pays for.
+    pub(super) async fn during_attempt(
+        self,
+        shared: &Shared,
+        head: &Message,
+        window: &mut [InFlight],
+        delays_others: &AtomicBool,
+    ) -> Infallible {
+        let Some(blocked) = shared.blocked_partitions.as_ref().filter(|_| !head.is_queued()) else {
+            return self.offload_after(OFFLOAD_AFTER, window, InFlight::offload).await;
+        };
+        self.clock.sleep(OFFLOAD_AFTER).await;
+        let key = key_hash(&head.delivery);
+        loop {
+            if self.can_offload {
+                self.all_from_back(window, InFlight::offload);
+            }
+            let now = self.clock.monotonic();
+            if !self.all_from_back(window, |item| {
+                now < item.received_at + DELAYED_AFTER || item.key_hash() == key
+            }) {
+                delays_others.store(true, Ordering::Relaxed);
+                blocked.record(shared, head.delivery.position(), OFFER_INTERVAL);
+            }
+            self.clock.sleep(OFFER_INTERVAL).await;
+        }
+    }
+
+    fn all_from_back(self, window: &mut [InFlight], visit: impl Fn(&mut InFlight) -> bool) -> bool {
+        self.queues.all_from_back(self.id, &visit) && window.iter_mut().rev().all(visit)
+    }
+}

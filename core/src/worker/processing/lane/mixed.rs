@@ -1,0 +1,49 @@
+//! A *mixed lane* has one batch from several keys of a partition, and takes a single turn. It never waits for a retry,
+//! because that would delay all of its keys. What is left returns to the [gate](crate::worker::processing::key_gate).
+//!
+//! Invariant: A message that hangs delays the other keys of its batch for one call of the handler.
+//! Tested by `hanging_key_delays_its_batch_once_and_no_other_batch`.
+
+use std::time::Duration;
+
+use super::Lane;
+use super::turn::Interrupted;
+use crate::flow::disposition::Disposition;
+use crate::worker::Shared;
+use crate::worker::intake::in_flight::InFlight;
+use crate::worker::processing::key_gate::Resume;
+use crate::worker::processing::ordering::LaneId;
+use crate::worker::processing::task_queues::TaskQueues;
+
+/// After this time, a mixed lane neither retries a failed batch nor begins another shared transaction. Its keys
+/// continue concurrently instead.
+const SPLIT_AFTER: Duration = Duration::from_secs(1);
+
+pub(in crate::worker) async fn process(
+    shared: &Shared,
+    queues: &TaskQueues<LaneId, InFlight>,
+    partition: &LaneId,
+    items: Vec<InFlight>,
+) {
+    let mut lane = Lane::new(shared, queues, partition);
+    lane.backlog.can_offload = items.first().is_some_and(InFlight::can_offload);
+    (lane.window, lane.split_after) = (items.into(), Some(SPLIT_AFTER));
+    lane.is_slow = false;
+    let wait_reason = match lane.advance().await {
+        Err(Interrupted::HeadWaits(reason)) => Some(reason),
+        _ => None,
+    };
+    let mut wait_reason = lane.put_back_unstored().await.or(wait_reason);
+    // In another batch, the other messages would meet the same fault immediately, without a backoff.
+    lane.must_split |= matches!(wait_reason, Some(Disposition::Unsettled(_)));
+    // A duplicate is put back right behind its original, which may have another key.
+    lane.window.make_contiguous().sort_by_key(|item| item.ticket.as_ref().map(|ticket| ticket.place));
+    while let Some(item) = lane.window.pop_back() {
+        let reason = wait_reason.take_if(|_| lane.window.is_empty());
+        item.return_to_gate(if lane.must_split || reason.is_some() {
+            Resume::InLane(reason)
+        } else {
+            Resume::AtGate
+        });
+    }
+}

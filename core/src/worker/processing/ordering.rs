@@ -1,0 +1,117 @@
+//! [`Lanes`], the setting that decides which deliveries are processed in order.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::message::delivery::{Delivery, Position};
+
+/// Which deliveries are processed in order. Deliveries in the same lane run one after another.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::worker::{Lanes, WorkerConfig};
+///
+/// // Messages with the same key run in order, and different keys run concurrently.
+/// let config = WorkerConfig { lanes: Lanes::Key, ..WorkerConfig::default() };
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Lanes {
+    /// One lane for each partition or queue. This is the default.
+    #[default]
+    Partition,
+    /// One lane for each [ordering key](Delivery::ordering_key), which is usually the record key. Messages without a key
+    /// are unordered, and an empty key is a key like any other. See also
+    /// [`order_by_key`](crate::worker::WorkerBuilder::order_by_key).
+    Key,
+    /// No ordering: all messages can run concurrently.
+    None,
+}
+
+/// Identifies a lane by its topic or queue, its partition, and, for [`Lanes::Key`], its record key.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) struct LaneId(Arc<str>, Option<i32>, Option<Bytes>);
+
+impl LaneId {
+    pub(in crate::worker) fn is_from_broker(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    pub(in crate::worker) fn is_record_key(&self) -> bool {
+        self.is_from_broker() && self.2.is_some()
+    }
+
+    /// Returns the lane of this key's whole partition or queue.
+    pub(in crate::worker) fn partition(&self) -> Self {
+        Self(Arc::clone(&self.0), self.1, None)
+    }
+
+    /// Returns the lane of a run of entries from the store's queue. No broker has a source without a name.
+    pub(in crate::worker) fn of_run(number: u64) -> Self {
+        Self(Arc::default(), None, Some(Bytes::copy_from_slice(&number.to_be_bytes())))
+    }
+}
+
+/// What a worker's builder knows about the order, beyond [`Lanes`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(in crate::worker) enum OrderRule {
+    /// The lanes apply as they are.
+    #[default]
+    Lanes,
+    /// The same, but the lanes are partitions only because the user has not chosen an order.
+    PartitionByDefault,
+    /// `order_by_key` on a source that is ordered by default.
+    KeyOrPartition,
+    /// `order_by_key` on a source that is unordered by default.
+    KeyOrUnordered { ignored_key: Option<Arc<str>> },
+    /// `PartitionByDefault` in the user's own loop with durable retries. A queue's messages hold no key, as in the
+    /// RabbitMQ consumer, because they often share one routing key.
+    LoopByDefault,
+    /// `order_by_key` in such a loop: `KeyOrPartition` for a log, and `KeyOrUnordered` for a queue, whose name is no key.
+    LoopByKey,
+}
+
+impl OrderRule {
+    pub(in crate::worker) const fn orders_by_key(&self) -> bool {
+        matches!(self, Self::KeyOrPartition | Self::KeyOrUnordered { .. } | Self::LoopByKey)
+    }
+
+    pub(in crate::worker) const fn is_partition_by_default(&self) -> bool {
+        matches!(self, Self::PartitionByDefault | Self::LoopByDefault)
+    }
+
+    /// Returns the key by which `delivery` is ordered, and which it holds while it waits.
+    pub(in crate::worker) fn key<'a>(&self, delivery: &'a Delivery) -> Option<&'a Bytes> {
+        let position = delivery.position();
+        delivery.ordering_key().filter(|key| match self {
+            Self::LoopByDefault => position.partition().is_some(),
+            Self::LoopByKey if position.partition().is_some() => !key.is_empty(),
+            Self::LoopByKey => !key.is_empty() && !key.eq_ignore_ascii_case(position.source().as_bytes()),
+            Self::Lanes | Self::PartitionByDefault => true,
+            Self::KeyOrPartition | Self::KeyOrUnordered { ignored_key: None } => !key.is_empty(),
+            Self::KeyOrUnordered { ignored_key: Some(ignored) } => {
+                !key.is_empty() && !key.eq_ignore_ascii_case(ignored.as_bytes())
+            }
+        })
+    }
+
+    /// Returns the lane of `delivery`, or `None` if it is unordered.
+    pub(in crate::worker) fn lane_id(&self, lanes: Lanes, delivery: &Delivery) -> Option<LaneId> {
+        let position: &Position = delivery.position();
+        let key = match lanes {
+            Lanes::Partition => None,
+            Lanes::Key if *self == Self::KeyOrPartition => self.key(delivery),
+            Lanes::Key if *self == Self::LoopByKey && position.partition().is_some() => self.key(delivery),
+            Lanes::Key => Some(self.key(delivery)?),
+            Lanes::None => return None,
+        };
+        Some(LaneId(Arc::clone(position.source()), position.partition(), key.cloned()))
+    }
+}
+
+/// Returns a hash of the key that `delivery` would have in a partition under `order_by_key`.
+pub(in crate::worker) fn key_hash(delivery: &Delivery) -> Option<u64> {
+    OrderRule::KeyOrPartition.key(delivery).map(|key| xxh3_64(key))
+}

@@ -1,0 +1,9 @@
+//! What a worker reports beside its deliveries: its health, its counters and its status for operators.
+
+pub(super) mod blocked_partitions;
+pub(super) mod control_report;
+pub(super) mod flood;
+pub(super) mod housekeeping;
+pub(super) mod operator_agent;
+pub(super) mod summary;
+pub(super) mod watchdog;

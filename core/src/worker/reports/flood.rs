@@ -1,0 +1,70 @@
+//! Reports a worker whose messages use up their attempts in large numbers, as they do in an outage that outlasts
+//! `max_attempts`. Such messages wait too briefly to cause any other health issue.
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::health::IssueKind;
+use crate::worker::Shared;
+
+const WINDOW: Duration = Duration::from_secs(300);
+/// The issue clears after this long without such a dead letter.
+const QUIET: Duration = Duration::from_secs(20);
+const MIN_DEAD_LETTERS: u64 = 10;
+/// The alert `EinmalManyDeadLetters` uses the same share.
+const MIN_PERCENT: u64 = 5;
+
+/// The worker's totals at one time.
+#[derive(Clone, Copy)]
+struct Totals {
+    at: Duration,
+    exhausted: u64,
+    succeeded: u64,
+}
+
+pub(in crate::worker) struct FloodWatch<'a> {
+    shared: &'a Shared,
+    window: VecDeque<Totals>,
+}
+
+impl<'a> FloodWatch<'a> {
+    pub(in crate::worker) fn new(shared: &'a Shared) -> Self {
+        let mut watch = Self { shared, window: VecDeque::new() };
+        watch.check();
+        watch
+    }
+
+    /// Call this about once a second.
+    pub(in crate::worker) fn check(&mut self) {
+        let Shared { flow, counters, health, .. } = self.shared;
+        let now = Totals {
+            at: flow.clock.monotonic(),
+            exhausted: flow.exhausted_messages.load(Ordering::Relaxed),
+            succeeded: counters.summary(Default::default()).ran_ok,
+        };
+        self.window.retain(|totals| now.at <= totals.at + WINDOW);
+        self.window.push_back(now);
+        let first = self.window.front().unwrap_or(&now);
+        let (exhausted, succeeded) = (now.exhausted - first.exhausted, now.succeeded - first.succeeded);
+        let is_flood = exhausted >= MIN_DEAD_LETTERS
+            && exhausted * 100 > (exhausted + succeeded) * MIN_PERCENT
+            && self
+                .window
+                .iter()
+                .any(|totals| now.at <= totals.at + QUIET && totals.exhausted < now.exhausted);
+        health.issue(IssueKind::AttemptsExhausted).set_degraded(is_flood.then(|| {
+            format!(
+                "{exhausted} messages used up their attempts and were dead-lettered in the last five minutes, while \
+                 {succeeded} succeeded: fix the error that `einmal dead-letters` shows, and run `einmal redrive`; \
+                 `max_attempts` and the retry period decide how long an outage can last without dead letters"
+            )
+        }));
+    }
+}
+
+impl Drop for FloodWatch<'_> {
+    fn drop(&mut self) {
+        self.shared.health.issue(IssueKind::AttemptsExhausted).clear();
+    }
+}

@@ -1,0 +1,332 @@
+//! The worker's side of the [operator](crate::operator) tools.
+//!
+//! The agent polls the store once a second. It applies an operator's pause, reports the worker's status while an operator
+//! watches, records the history, executes redrives, and feeds stored and redriven messages to the worker. While the
+//! worker is idle and nobody watches, it writes nothing.
+
+mod probe;
+mod release;
+mod retry_report;
+mod status;
+mod stored_gauges;
+mod unattended;
+mod waker;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::{Mutex, mpsc, watch};
+
+use self::status::Status;
+use crate::claim::Token;
+use crate::clock::timeout;
+use crate::error::StoreError;
+use crate::flow::SHORT_TIMEOUT;
+use crate::flow::disposition::Unsettled;
+use crate::health::IssueKind;
+use crate::operator::index::Upkeep;
+use crate::operator::originals::OriginalSweep;
+use crate::operator::workers::POLL_INTERVAL;
+use crate::operator::{Operator, RetryCounts, pause};
+use crate::outbox::{Bound, FillLevel};
+use crate::store::queue::Counts;
+use crate::store::system_tables::{find, redrive_queue};
+use crate::worker::Shared;
+use crate::worker::input::erased::ErasedIncoming;
+use crate::worker::input::queue_source::QueueSource;
+
+/// The pause after a poll that failed permanently, for example because the database role has no privileges on the queue.
+const POLL_INTERVAL_AFTER_ERROR: Duration = Duration::from_secs(10);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a starting worker waits to learn whether its scope is paused, and how often it asks.
+const INITIAL_READ_TIMEOUT: Duration = Duration::from_secs(5);
+const INITIAL_READ_ATTEMPTS: usize = 3;
+
+/// The work that the last poll found in the store.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct PendingWork {
+    /// A redrive is waiting or running.
+    has_redrive: bool,
+    /// The worker's queue has waiting entries.
+    has_entries: bool,
+}
+
+impl PendingWork {
+    const fn is_any(&self) -> bool {
+        self.has_redrive || self.has_entries
+    }
+}
+
+pub(in crate::worker) struct OperatorAgent<'a> {
+    shared: &'a Shared,
+    operator: Operator,
+    /// Identifies this worker as the holder of shard leases.
+    holder: Token,
+    pending: watch::Sender<PendingWork>,
+    /// The statistics of all queues at the last poll.
+    counts: watch::Sender<Arc<[Counts]>>,
+    /// The messages that wait in the store, while they are a health issue.
+    retries: watch::Sender<Option<RetryCounts>>,
+    /// The hashes of the sources in its queue that the worker does not consume.
+    unread_sources: watch::Sender<Vec<u64>>,
+    status: Mutex<Status>,
+    fill_level: FillLevel,
+    /// Whether it reads the worker's queue, and so must release it.
+    is_feeding: AtomicBool,
+    /// The channel for stored and redriven messages. `None` for a job worker, which reads its queue anyway.
+    redriven: Option<mpsc::Sender<ErasedIncoming>>,
+}
+
+impl<'a> OperatorAgent<'a> {
+    pub(in crate::worker) fn new(shared: &'a Shared, redriven: Option<mpsc::Sender<ErasedIncoming>>) -> Self {
+        let operator = Operator::from_parts(shared.flow.client.store.inner(), Arc::clone(&shared.flow.clock));
+        crate::operator::steps::assist_sweep(&*operator.store);
+        let (pending, fill_level) = (watch::Sender::default(), FillLevel::new(Bound::default()));
+        let (counts, status) = (watch::Sender::default(), Mutex::new(Status::new(shared)));
+        Self {
+            shared,
+            operator,
+            holder: Token::random(),
+            is_feeding: AtomicBool::new(false),
+            retries: watch::Sender::default(),
+            unread_sources: watch::Sender::default(),
+            pending,
+            counts,
+            status,
+            fill_level,
+            redriven,
+        }
+    }
+
+    /// Polls the store, applies pauses and reports the worker's status, until it is dropped.
+    pub(in crate::worker) fn watch_store(&self) -> BoxFuture<'_, ()> {
+        self.run_forever(async move {
+            tokio::join!(
+                self.report(),
+                self.maintain_index(),
+                self.sweep_originals(),
+                self.report_retries(),
+                self.poll()
+            );
+        })
+    }
+
+    /// Executes the redrives that [`watch_store`](Self::watch_store) finds, and runs stored messages, until it is dropped.
+    pub(in crate::worker) fn serve_redrives(&self) -> BoxFuture<'_, ()> {
+        self.run_forever(async move {
+            tokio::join!(
+                self.execute_redrives(),
+                self.execute_releases(),
+                self.feed_entries(),
+                self.wake_retries()
+            );
+        })
+    }
+
+    fn run_forever<'b>(&'b self, work: impl Future<Output = ()> + Send + 'b) -> BoxFuture<'b, ()> {
+        let run = async move {
+            if self.operator.has_queue() {
+                work.await;
+            }
+            std::future::pending().await
+        };
+        // The agent shares a task with the intake. `FuturesUnordered` polls it only when it is woken itself.
+        Box::pin(FuturesUnordered::from_iter([run]).collect())
+    }
+
+    /// Finds out whether the scope is paused, before the first delivery. If the store does not say, the worker starts
+    /// anyway, so that its claims report the store's error. The first successful poll then applies the pause.
+    pub(in crate::worker) async fn read_initial_pause(&self) {
+        let flow = &self.shared.flow;
+        let read = async {
+            for _ in 0..INITIAL_READ_ATTEMPTS {
+                if !self.read_counts().await.is_err_and(|error| error.is_retryable()) {
+                    break;
+                }
+            }
+        };
+        let limit = if flow.mode.get().is_enforced() { INITIAL_READ_TIMEOUT } else { SHORT_TIMEOUT };
+        timeout(&*flow.clock, limit, read).await;
+    }
+
+    /// Stores the activity that is not in the history yet, and removes the live reports that contain it.
+    pub(in crate::worker) async fn save_history(&self) {
+        let (flow, mut status) = (&self.shared.flow, self.status.lock().await);
+        if flow.mode.get().uses_store() && !flow.client.store.is_unavailable() {
+            status.update(self.shared, &self.operator);
+            let counts = Arc::clone(&self.counts.borrow());
+            let save = async {
+                status.recorder.save_at_shutdown(&self.operator).await?;
+                self.operator.remove_reports(&counts, status.recorder.report.worker).await
+            };
+            timeout(&*flow.clock, RELEASE_TIMEOUT, save).await;
+        }
+    }
+
+    /// Releases the agent's leases, so that the next worker need not wait for them to expire.
+    pub(in crate::worker) async fn release_leases(&self) {
+        let pending = *self.pending.borrow();
+        let release_leases = async {
+            if pending.has_redrive {
+                let _ = self.operator.release_redrives(&self.shared.flow.queue, self.holder).await;
+            }
+            if self.is_feeding.load(Ordering::Relaxed) {
+                self.source().release().await;
+            }
+        };
+        timeout(&*self.shared.flow.clock, RELEASE_TIMEOUT, release_leases).await;
+    }
+
+    /// Reads the statistics of all queues, and pauses or resumes the worker accordingly.
+    async fn read_counts(&self) -> Result<Vec<Counts>, StoreError> {
+        let flow = &self.shared.flow;
+        let counts =
+            if flow.mode.get().uses_store() { self.operator.store.all_counts().await? } else { Vec::new() };
+        self.shared
+            .handover
+            .iter()
+            .for_each(|handover| handover.capacity.observe(find(&counts, &flow.queue)));
+        flow.pause.set_by_operator(pause::is_paused(&counts, &flow.identifier.scope));
+        Ok(counts)
+    }
+
+    /// Polls the store in a loop. It only reads, so that no slow write delays a pause.
+    async fn poll(&self) {
+        let flow = &self.shared.flow;
+        loop {
+            flow.clock.sleep(POLL_INTERVAL).await;
+            match self.read_counts().await {
+                Ok(all_counts) => self.publish(all_counts),
+                Err(error) if error.is_retryable() => {}
+                Err(error) => {
+                    tracing::debug!(%error, "operator requests can't be read from the store");
+                    flow.clock.sleep(POLL_INTERVAL_AFTER_ERROR - POLL_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// Exports the queue's gauges, and passes the result of a poll to the agent's other loops.
+    fn publish(&self, all_counts: Vec<Counts>) {
+        let flow = &self.shared.flow;
+        let has_waiting = |queue| {
+            flow.mode.get().is_enforced() && find(&all_counts, queue).is_some_and(|counts| counts.waiting > 0)
+        };
+        let (has_redrive, has_entries) = (has_waiting(&redrive_queue(&flow.queue)), has_waiting(&flow.queue));
+        self.pending.send_replace(PendingWork { has_redrive, has_entries });
+        let had_counts = find(&self.counts.borrow(), &flow.queue).is_some();
+        match find(&all_counts, &flow.queue) {
+            Some(counts) => counts.export_gauges(),
+            None if had_counts => Counts::empty(flow.queue.clone()).export_gauges(),
+            None => {}
+        }
+        self.counts.send_replace(all_counts.into());
+    }
+
+    async fn report(&self) {
+        let (flow, mut polls, mut status) =
+            (&self.shared.flow, self.counts.subscribe(), self.status.lock().await);
+        while polls.changed().await.is_ok() {
+            let counts = Arc::clone(&polls.borrow_and_update());
+            status.update(self.shared, &self.operator);
+            status.recorder.report.retries.clone_from(&self.retries.borrow());
+            status.recorder.report.unread_sources.clone_from(&self.unread_sources.borrow());
+            if !flow.mode.get().uses_store() {
+                continue;
+            }
+            let reported = self.operator.report_if_watched(&counts, &status.recorder.report).await;
+            if let Err(error) = reported.and(status.recorder.save_if_due(&self.operator).await) {
+                tracing::debug!(%error, "the worker's status can't be stored");
+            }
+        }
+    }
+
+    async fn maintain_index(&self) {
+        let (flow, mut polls, mut upkeep) = (&self.shared.flow, self.counts.subscribe(), Upkeep::default());
+        while polls.changed().await.is_ok() {
+            let counts = Arc::clone(&polls.borrow_and_update());
+            if flow.mode.get().uses_store()
+                && let Err(error) = self.operator.maintain_index(&flow.queue, &counts, &mut upkeep).await
+            {
+                tracing::debug!(%error, "the dead letters can't be indexed");
+            }
+        }
+    }
+
+    async fn sweep_originals(&self) {
+        let (mut polls, mut sweep) = (self.counts.subscribe(), OriginalSweep::default());
+        while polls.changed().await.is_ok() {
+            let counts = Arc::clone(&polls.borrow_and_update());
+            if let Err(error) =
+                self.operator.sweep_originals(&self.shared.flow.queue, &counts, &mut sweep).await
+            {
+                tracing::warn!(%error, "the originals of finished events can't be removed now");
+            }
+        }
+    }
+
+    async fn execute_redrives(&self) {
+        let (mut pending, flow) = (self.pending.subscribe(), &self.shared.flow);
+        let health =
+            scopeguard::guard(&self.shared.health, |health| health.issue(IssueKind::Redrive).clear());
+        // Every poll notifies the receiver, so a failed redrive is retried once a second.
+        while pending.changed().await.is_ok() {
+            let has_redrive = pending.borrow_and_update().has_redrive;
+            let result = match has_redrive {
+                true => self.operator.execute_redrives(flow, self.holder, self.shared.has_order).await,
+                false => Ok(()),
+            };
+            let reason = result.err().map(|error| format!("a redrive is waiting for the store: {error}"));
+            health.issue(IssueKind::Redrive).set_degraded(reason);
+        }
+    }
+
+    /// Reads the worker's queue for as long as it has entries, or a redrive is running.
+    async fn feed_entries(&self) {
+        let Some(worker) = &self.redriven else { return };
+        let (flow, mut pending, source) = (&self.shared.flow, self.pending.subscribe(), self.source());
+        loop {
+            tokio::select! {
+                biased;
+                () = async { drop(pending.wait_for(PendingWork::is_any).await) } => {}
+                () = flow.schedule.next_due() => {}
+            }
+            if !flow.mode.get().is_enforced() {
+                let _ = pending.changed().await;
+                continue;
+            }
+            self.is_feeding.store(true, Ordering::Relaxed);
+            let drained = async { while pending.changed().await.is_ok() && pending.borrow().is_any() {} };
+            tokio::select! {
+                biased;
+                ended = source.run(worker) => {
+                    // The store has the only copy of a stored message. For a redrive, the next claim reports the error.
+                    if let Some(error) = ended.err().filter(|_| flow.retries.is_some()) {
+                        self.shared.fail(Unsettled::Store(error));
+                    }
+                    return;
+                }
+                () = drained => source.release().await,
+            }
+            self.is_feeding.store(false, Ordering::Relaxed);
+        }
+    }
+
+    async fn wake_retries(&self) {
+        let flow = &self.shared.flow;
+        if flow.retries.is_none() || !flow.mode.get().is_enforced() {
+            // A consumer can have stored messages from an earlier configuration.
+            let has_stored =
+                |work: &PendingWork| self.redriven.is_some() && work.has_entries && !work.has_redrive;
+            drop(self.pending.subscribe().wait_for(has_stored).await);
+        }
+        tokio::join!(waker::run(flow), probe::run(flow));
+    }
+
+    fn source(&self) -> QueueSource<'_> {
+        QueueSource::for_consumer(self.shared, &self.fill_level, self.holder)
+    }
+}

@@ -1,0 +1,258 @@
+//! Moves a broker's messages that must wait into the store's queue, and then settles them.
+//!
+//! A message's failure is stored first, then its entry, and only then is it acknowledged, so a crash in between only
+//! causes a redelivery. Its key is now *held*: the later messages of that key, its *followers*, move into the store
+//! without running. A message that can't be stored waits in place.
+//!
+//! A handover needs no epoch. Whatever a previous owner can still store is unsettled, so the new owner receives it too,
+//! and the message's record decides between them.
+//!
+//! Invariant: A message that a partition's previous owner stores late holds its key at the new owner.
+//! Tested by `redelivery_of_a_message_that_the_old_owner_stored_late_does_not_run`.
+
+mod calls;
+mod capacity;
+mod dead_letter;
+mod followers;
+mod held_keys;
+mod lookup;
+mod stored;
+
+use std::time::Duration;
+
+use self::calls::Calls;
+use self::capacity::Capacity;
+pub(in crate::worker) use self::dead_letter::hold_key;
+pub(in crate::worker) use self::followers::hand_over_followers;
+use self::held_keys::HeldKeys;
+pub(in crate::worker) use self::stored::release_stored;
+use super::place::{self, Place};
+use crate::error::StoreError;
+use crate::flow::disposition::{Disposition, Later, Unsettled};
+use crate::flow::{Flow, Order};
+use crate::message::delivery::Delivery;
+use crate::queue_format::{StoredDeadLetter, key_order};
+use crate::store::queue::{
+    AcceptRequest, Handover, HandoverKind, HandoverResponse, History, InOrderQueue, MAX_BYTES,
+};
+use crate::store::system_tables::is_consumer_queue;
+use crate::worker::intake::budget::{BlockCause, Hold};
+use crate::worker::intake::in_flight::InFlight;
+use crate::worker::processing::ordering::OrderRule;
+use crate::worker::reports::summary::FinalResult;
+use crate::worker::{Lanes, Shared};
+
+/// How soon a handover is tried again after an error, and while the queue is full.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+const RETRY_AFTER_FULL: Duration = Duration::from_secs(5);
+/// How long a message may wait in place before that is a health issue.
+const REPORT_AFTER: Duration = Duration::from_secs(30);
+/// A first delay that is longer than this was probably requested by the handler.
+const MAX_FIRST_DELAY: Duration = Duration::from_secs(5);
+
+/// The state that all handovers of a worker share.
+pub(in crate::worker) struct Handovers {
+    holds_keys: bool,
+    order_rule: OrderRule,
+    waits_in_place: bool,
+    /// Whether a [`lookup`] for each message replaces the load of all held keys for each assignment.
+    looks_up_keys: bool,
+    pub(in crate::worker) held: HeldKeys,
+    pub(in crate::worker) capacity: Capacity,
+    calls: Calls,
+}
+
+/// The handover of one delivery.
+#[derive(Default)]
+pub(in crate::worker) struct HandoverState {
+    /// Whether the store has an entry for the message. `None` if that is unknown.
+    is_stored: Option<bool>,
+    /// Set once the message was found unfinished and without an entry, so that its later claims need not ask again.
+    was_only_in_broker: bool,
+    /// Set for a follower that the store did not take, until a claim has found out why.
+    needs_claim: bool,
+    /// The order hash that a [`lookup`] for this delivery has found not to be blocked.
+    free_order: Option<u64>,
+    history: Option<Box<History>>,
+    issue: Option<Hold>,
+}
+
+/// Why a message must wait in place.
+enum Obstacle {
+    /// It can never be stored, for this reason.
+    Unstorable(&'static str),
+    Full(String),
+    Store(StoreError),
+}
+
+impl Handovers {
+    /// Returns `None` without durable retries, and for jobs, which are in the store already.
+    pub(in crate::worker) fn new(flow: &Flow, lanes: Lanes, order_rule: OrderRule) -> Option<Self> {
+        let has_broker = is_consumer_queue(&flow.queue);
+        let retries = flow.retries.filter(|_| has_broker)?;
+        Some(Self {
+            holds_keys: lanes != Lanes::None && !retries.overtake,
+            order_rule,
+            waits_in_place: retries.waits_in_place,
+            looks_up_keys: flow.is_own_loop && !retries.waits_in_place,
+            held: HeldKeys::default(),
+            capacity: Capacity::new(flow, retries.limit),
+            calls: Calls::default(),
+        })
+    }
+
+    /// Returns the order hash of the key that `delivery` holds while it waits, if any.
+    pub(in crate::worker) fn order(&self, delivery: &Delivery) -> Option<u64> {
+        self.holds_key(delivery).then(|| key_order(delivery))?
+    }
+
+    fn holds_key(&self, delivery: &Delivery) -> bool {
+        self.holds_keys && self.order_rule.key(delivery).is_some()
+    }
+
+    /// Returns the request that stores `item` as a follower.
+    fn request(&self, item: &InFlight) -> Result<Handover, Obstacle> {
+        self.request_within(item, Some(&self.capacity))
+    }
+
+    fn request_within(&self, item: &InFlight, capacity: Option<&Capacity>) -> Result<Handover, Obstacle> {
+        let (flow, delivery) = (&item.shared.flow, &item.message.delivery);
+        if self.waits_in_place {
+            return Err(Obstacle::Unstorable("its partition or group has a strict order"));
+        }
+        let identity = item.message.identity().filter(|_| item.can_hand_over());
+        let identity = identity.ok_or(Obstacle::Unstorable("its broker needs its result"))?;
+        capacity.map_or(Ok(()), Capacity::check).map_err(Obstacle::Full)?;
+        let encode = || {
+            let stored = (flow.dead_letters.originals.to_stored)(delivery.clone());
+            StoredDeadLetter::waiting_entry(stored, &identity.key, &flow.queue, self.holds_key(delivery))
+        };
+        let entry = (delivery.size() <= MAX_BYTES).then(encode).flatten();
+        let entry = entry.filter(|entry| entry.body.len() <= MAX_BYTES);
+        let entry = entry.ok_or(Obstacle::Unstorable("it is larger than the 16 MiB that the store takes"))?;
+        let (key, fingerprint) = (identity.key.clone(), identity.fingerprint);
+        Ok(Handover {
+            request: AcceptRequest { key, fingerprint, failed_in: None, entry },
+            kind: HandoverKind::Follower,
+            delay: Duration::ZERO,
+            history: History::default(),
+        })
+    }
+}
+
+impl Shared {
+    /// Returns the worker's handovers if they apply to `item` now. Stored messages run only under `Enforce`.
+    pub(in crate::worker) fn handovers_for(&self, item: &InFlight) -> Option<&Handovers> {
+        self.handover.as_ref().filter(|_| !item.message.is_queued() && self.flow.mode.get().is_enforced())
+    }
+}
+
+/// Keeps the held keys up to date, until it is dropped.
+pub(in crate::worker) async fn maintain(shared: &Shared) {
+    let Some(Handovers { held, capacity, holds_keys: true, .. }) = &shared.handover else {
+        return std::future::pending().await;
+    };
+    loop {
+        shared.flow.clock.sleep(held.reload_interval()).await;
+        let may_be_outdated = !held.is_empty() || !capacity.is_empty();
+        if may_be_outdated
+            && shared.flow.mode.get().is_enforced()
+            && let Err(error) = held.reload(&shared.flow).await
+        {
+            tracing::debug!(%error, "the held keys can't be read");
+        }
+    }
+}
+
+/// Stores `item` if `wait_reason` says that it waits for its next attempt. Returns the result with which to settle
+/// it, or else how it must wait. In a lane, all earlier outcomes must be durable.
+pub(in crate::worker) async fn hand_over(
+    shared: &Shared,
+    item: &mut InFlight,
+    wait_reason: Disposition,
+    order: Order,
+) -> Result<FinalResult, Disposition> {
+    let was_found = item.handover.is_stored.take() == Some(true);
+    let handovers =
+        shared.handovers_for(item).filter(|_| item.message.key().is_some() && !item.is_offloaded());
+    let (Some(handovers), &Disposition::Later { why, retry_after }) = (handovers, &wait_reason) else {
+        return Err(wait_reason);
+    };
+    if was_found || (why == Later::InProgress && stored::is_running_from_store(handovers, item).await) {
+        handovers.order(&item.message.delivery).into_iter().for_each(|key| handovers.held.hold(key));
+        // The entry may come from a handover that was never confirmed. Only `Known` says that it is durable.
+        let Ok(request) = handovers.request_within(item, None) else { return Ok(FinalResult::Duplicate) };
+        return store(shared, handovers, item, request, (why, RETRY_AFTER)).await;
+    }
+    let cause = item.cause_of_wait(why, retry_after, Duration::ZERO);
+    if place::choose(item.origin(/* may_hand_over */ true), cause, order) != Place::Handover {
+        return Err(wait_reason);
+    }
+    if let Some(history) = item.message.take_retry_history() {
+        item.handover.history = Some(Box::new(history));
+    }
+    // If another worker saw the failure, only its delay is known.
+    let guess =
+        || History { failures: 1, postponed: (retry_after > MAX_FIRST_DELAY).into(), last_error: None };
+    let history = item.handover.history.as_deref().cloned().unwrap_or_else(guess);
+    let request =
+        handovers.request(item).map_err(|obstacle| item.wait_in_place(obstacle, why, retry_after))?;
+    let key = request.request.entry.order;
+    let request =
+        Handover { kind: HandoverKind::Retry, delay: retry_after, history: history.clone(), ..request };
+    let result = store(shared, handovers, item, request, (why, retry_after)).await?;
+    shared.flow.schedule.record_wait(key, &item.message, &history, retry_after);
+    Ok(result)
+}
+
+/// Sends the `request` of `item`. If the store fails, `item` waits in place for at most `retry_after`.
+async fn store(
+    shared: &Shared,
+    handovers: &Handovers,
+    item: &mut InFlight,
+    request: Handover,
+    (why, retry_after): (Later, Duration),
+) -> Result<FinalResult, Disposition> {
+    let (holds_key, stop) = (handovers.order(&item.message.delivery).is_some(), item.cancellation());
+    match handovers.send(&shared.flow, vec![request], holds_key, stop).await.as_deref() {
+        Ok([HandoverResponse::Stored]) => Ok(FinalResult::NotYet),
+        Ok([HandoverResponse::Known]) => Ok(FinalResult::Duplicate),
+        // The next claim finds out what has happened to the message.
+        Ok(_) => Err(Disposition::Later { why: Later::InProgress, retry_after: RETRY_AFTER }),
+        Err(error) => Err(item.wait_in_place(Obstacle::Store(error.clone()), why, retry_after)),
+    }
+}
+
+impl InFlight {
+    fn can_hand_over(&self) -> bool {
+        self.ack.as_ref().is_some_and(|ack| ack.supports_handover())
+    }
+
+    /// Reports `obstacle`, and returns a wait that ends after `due_in`, or when the handover is worth another try.
+    fn wait_in_place(&mut self, obstacle: Obstacle, why: Later, due_in: Duration) -> Disposition {
+        let position = self.message.delivery.position();
+        let (retry_after, reason) = match obstacle {
+            Obstacle::Store(error) if error.is_fatal() => {
+                return Disposition::Unsettled(Unsettled::Store(error));
+            }
+            Obstacle::Store(error) => (
+                due_in.min(RETRY_AFTER),
+                Some(format!("{position} can't move into the store, and waits in place: {error}")),
+            ),
+            Obstacle::Full(reason) => (due_in.min(RETRY_AFTER_FULL), Some(reason)),
+            Obstacle::Unstorable(cause) => {
+                let waited = self.shared.flow.clock.monotonic().saturating_sub(self.received_at);
+                let reason =
+                    || format!("{position} waits in place, with the messages behind it, because {cause}");
+                (due_in, (waited.saturating_add(due_in) >= REPORT_AFTER).then(reason))
+            }
+        };
+        self.handover.issue =
+            reason.map(|reason| self.shared.budget.hold(BlockCause::Handover).with_reason(reason));
+        Disposition::Later { why, retry_after }
+    }
+}
+
+fn ordered_queue(flow: &Flow) -> Result<&dyn InOrderQueue, StoreError> {
+    flow.client.store.queue().and_then(|queue| queue.in_order()).ok_or_else(crate::store::no_queue_error)
+}
