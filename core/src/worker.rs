@@ -52,6 +52,7 @@ use intake::budget::Budget;
 use lifecycle::tasks::Tasks;
 use processing::ordering::OrderRule;
 use processing::slow_lanes::SlowLanes;
+use processing::turns::Turns;
 use reports::blocked_partitions::BlockedPartitions;
 use reports::operator_agent::OperatorAgent;
 use reports::summary::Counters;
@@ -212,6 +213,8 @@ struct Shared {
     budget: Arc<Budget>,
     /// Limits the concurrency. Each running handler holds one permit of this semaphore, called a slot.
     slots: Arc<Semaphore>,
+    /// The order in which messages get the slots.
+    turns: Turns,
     slow_lanes: SlowLanes,
     /// The number of lanes, and of keys at the gate, that have messages from the broker.
     broker_lanes: AtomicUsize,
@@ -285,6 +288,11 @@ impl Worker {
         let health = HealthCell::default();
         health.include(flow.client.store.health());
         let batch = handler.batch(&flow.policy);
+        let (slots, by_partition) = (Arc::new(Semaphore::new(limits.handlers)), order_rule.orders_by_key());
+        let turns = |permits| Turns::new(permits, Arc::clone(&flow.clock), by_partition);
+        if by_partition {
+            flow.tx_share.divide_by_partition();
+        }
         let shared = Shared {
             batch,
             small_batch_warning: Once::new(),
@@ -293,10 +301,11 @@ impl Worker {
                 .then(BlockedPartitions::default),
             handler,
             budget: Arc::new(Budget::new(limits, health.clone())),
-            slots: Arc::new(Semaphore::new(limits.handlers)),
+            turns: turns(Arc::clone(&slots)),
+            slots,
             has_order: config.lanes != Lanes::None
                 || !crate::store::system_tables::is_consumer_queue(&flow.queue),
-            slow_lanes: SlowLanes::new(limits.handlers),
+            slow_lanes: SlowLanes::new(limits.handlers, turns),
             broker_lanes: AtomicUsize::new(0),
             has_enough_handlers: Arc::default(),
             handover: handover::Handovers::new(&flow, config.lanes, order_rule),

@@ -3,8 +3,9 @@
 //! A handler takes a [`TxSlot`] before it asks the pool for a connection. It therefore waits here, where waiting is
 //! no error and flow control can still hold it back, and not in the pool.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::task::{Poll, Waker};
@@ -13,8 +14,14 @@ use std::time::Duration;
 use super::LocalState;
 use crate::clock::{Clock, SystemClock, timeout};
 use crate::error::{StoreError, StoreErrorKind};
+use crate::message::delivery::Position;
 
-/// Limits the open transactions of one pool. A free slot goes to the waiting consumer that holds the fewest.
+/// For how many requests and grants a partition lets those that hold fewer slots go first. The limit keeps a few
+/// hanging keys from stopping their partition.
+const MAX_PASSING: u64 = 128;
+
+/// Limits the open transactions of one pool. A free slot goes to the waiting consumer that holds the fewest. Under
+/// `order_by_key`, the same applies to its partitions, and those that hold equally many take turns.
 #[derive(Clone, Debug)]
 pub struct TxCapacity(Arc<Inner>);
 
@@ -53,30 +60,87 @@ struct State {
     waiters: VecDeque<Waiter>,
     last_ticket: u64,
     highest_granted: u64,
+    /// The number of requests and grants so far, which serves as a clock.
+    events: u64,
+    /// The partitions that hold a slot or wait for one.
+    partitions: BTreeMap<u64, Partition>,
+}
+
+#[derive(Debug)]
+struct Partition {
+    /// The number of slots that it holds or waits for.
+    requests: usize,
+    held: usize,
+    /// The event of its last grant, or else of its first request.
+    since: u64,
 }
 
 #[derive(Debug)]
 struct Waiter {
     ticket: u64,
     share: TxShare,
+    partition: Option<u64>,
+    /// The event of its request.
+    since: u64,
     waker: Option<Waker>,
 }
 
-/// The number of slots that one consumer holds.
+/// One consumer's part of a pool.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TxShare(Arc<AtomicUsize>);
+pub(crate) struct TxShare(Arc<Share>);
+
+#[derive(Debug, Default)]
+struct Share {
+    held: AtomicUsize,
+    is_divided: AtomicBool,
+}
 
 impl TxShare {
     fn held(&self) -> usize {
-        self.0.load(Ordering::Relaxed)
+        self.0.held.load(Ordering::Relaxed)
+    }
+
+    /// Lets the consumer's partitions take turns. Otherwise its requests are granted in their order.
+    pub(crate) fn divide_by_partition(&self) {
+        self.0.is_divided.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the number under which a message takes turns, if it does. Stored messages count as another partition.
+    pub(crate) fn partition(&self, position: &Position, is_stored: bool) -> Option<u64> {
+        self.0.is_divided.load(Ordering::Relaxed).then(|| {
+            let id = (Arc::as_ptr(&self.0).addr(), position.source(), position.partition(), is_stored);
+            BuildHasherDefault::<DefaultHasher>::new().hash_one(id)
+        })
     }
 }
 
 impl State {
-    fn grant(&mut self, ticket: u64, share: &TxShare) {
-        share.0.fetch_add(1, Ordering::Relaxed);
+    fn grant(&mut self, ticket: u64, share: &TxShare, partition: Option<u64>) {
+        share.0.held.fetch_add(1, Ordering::Relaxed);
         self.in_use += 1;
         self.highest_granted = self.highest_granted.max(ticket);
+        self.events += 1;
+        if let Some(partition) = partition.and_then(|id| self.partitions.get_mut(&id)) {
+            (partition.held, partition.since) = (partition.held + 1, self.events);
+        }
+    }
+
+    /// The waiter with the lowest rank is next.
+    fn rank(&self, waiter: &Waiter) -> (usize, usize, u64) {
+        let (held, since) = match waiter.partition.and_then(|id| self.partitions.get(&id)) {
+            Some(partition) => (partition.held, partition.since),
+            None => (0, waiter.since),
+        };
+        (waiter.share.held(), if self.events - since > MAX_PASSING { 0 } else { held }, since)
+    }
+
+    fn end_request(&mut self, id: u64, was_granted: bool) {
+        let Some(partition) = self.partitions.get_mut(&id) else { return };
+        partition.held -= usize::from(was_granted);
+        partition.requests -= 1;
+        if partition.requests == 0 {
+            self.partitions.remove(&id);
+        }
     }
 
     fn waiter_index(&self, ticket: u64) -> Option<usize> {
@@ -110,7 +174,8 @@ impl TxCapacity {
     /// Returns how many transactions a consumer can have open when no other has any.
     #[must_use]
     pub fn max_per_consumer(&self) -> Option<usize> {
-        (self.0.size != PoolSize::Unknown).then(|| self.limit_for(&TxShare(Arc::new(1.into()))))
+        let busy = || TxShare(Arc::new(Share { held: 1.into(), ..Share::default() }));
+        (self.0.size != PoolSize::Unknown).then(|| self.limit_for(&busy()))
     }
 
     /// Waits for the slot of an HTTP route's transaction.
@@ -118,7 +183,7 @@ impl TxCapacity {
     /// # Errors
     /// Fails if none became free in time.
     pub async fn acquire_for_route(&self) -> Result<TxSlot, StoreError> {
-        let mut slot = self.request(&self.0.routes);
+        let mut slot = self.request(&self.0.routes, None);
         slot.granted_in_time(&SystemClock).await.map(|()| slot)
     }
 
@@ -136,7 +201,7 @@ impl TxCapacity {
     }
 
     /// Takes a slot, or joins the queue for one.
-    pub(crate) fn request(&self, share: &TxShare) -> TxSlot {
+    pub(crate) fn request(&self, share: &TxShare, partition: Option<u64>) -> TxSlot {
         if self.0.size == PoolSize::Unknown && self.0.local.reserves_connections() {
             self.0.unknown_size_warning.call_once(|| {
                 tracing::warn!(
@@ -147,10 +212,21 @@ impl TxCapacity {
         }
         let mut state = self.state();
         state.last_ticket += 1;
+        state.events += 1;
+        let since = state.events;
+        if let Some(id) = partition {
+            state.partitions.entry(id).or_insert(Partition { requests: 0, held: 0, since }).requests += 1;
+        }
         let (ticket, is_granted) = (state.last_ticket, state.in_use < self.limit_for(share));
         match is_granted {
-            true => state.grant(ticket, share),
-            false => state.waiters.push_back(Waiter { ticket, share: share.clone(), waker: None }),
+            true => state.grant(ticket, share, partition),
+            false => state.waiters.push_back(Waiter {
+                ticket,
+                share: share.clone(),
+                partition,
+                since,
+                waker: None,
+            }),
         }
         drop(state);
         if !is_granted {
@@ -162,7 +238,7 @@ impl TxCapacity {
                 );
             });
         }
-        TxSlot { capacity: self.clone(), share: share.clone(), ticket, is_granted }
+        TxSlot { capacity: self.clone(), share: share.clone(), partition, ticket, is_granted }
     }
 
     /// Returns the number of slots in use at which this consumer must wait.
@@ -187,8 +263,8 @@ impl TxCapacity {
             .iter()
             .enumerate()
             .filter(|(_, waiter)| state.in_use < self.limit_for(&waiter.share));
-        let (index, _) = eligible.min_by_key(|(_, waiter)| waiter.share.held())?;
-        state.waiters.remove(index).inspect(|next| state.grant(next.ticket, &next.share))
+        let (index, _) = eligible.min_by_key(|(_, waiter)| state.rank(waiter))?;
+        state.waiters.remove(index).inspect(|next| state.grant(next.ticket, &next.share, next.partition))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -201,6 +277,7 @@ impl TxCapacity {
 pub struct TxSlot {
     capacity: TxCapacity,
     share: TxShare,
+    partition: Option<u64>,
     ticket: u64,
     is_granted: bool,
 }
@@ -256,11 +333,15 @@ impl TxSlot {
 impl Drop for TxSlot {
     fn drop(&mut self) {
         let mut state = self.capacity.state();
-        if let Some(index) = state.waiter_index(self.ticket) {
+        let index = state.waiter_index(self.ticket);
+        if let Some(id) = self.partition {
+            state.end_request(id, index.is_none());
+        }
+        if let Some(index) = index {
             state.waiters.remove(index);
             return;
         }
-        self.share.0.fetch_sub(1, Ordering::Relaxed);
+        self.share.0.held.fetch_sub(1, Ordering::Relaxed);
         state.in_use -= 1;
         let next = self.capacity.grant_next(&mut state);
         drop(state);
@@ -276,10 +357,10 @@ mod tests {
     fn workers_leave_a_slot_to_routes() {
         let capacity = TxCapacity::new(PoolSize::Dedicated(4), Duration::ZERO, LocalState::default());
         capacity.reserve_for_routes();
-        let workers: Vec<_> = (0..4).map(|_| capacity.request(&TxShare::default())).collect();
+        let workers: Vec<_> = (0..4).map(|_| capacity.request(&TxShare::default(), None)).collect();
         assert_eq!(workers.iter().filter(|slot| slot.is_granted()).count(), 3);
         for _ in 0..2 {
-            assert!(capacity.request(&capacity.0.routes).is_granted());
+            assert!(capacity.request(&capacity.0.routes, None).is_granted());
         }
     }
 }

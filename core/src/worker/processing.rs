@@ -6,4 +6,5 @@ pub(super) mod ordering;
 pub(super) mod pipeline;
 pub(super) mod slow_lanes;
 pub(super) mod task_queues;
+pub(super) mod turns;
 pub(super) mod unordered;

@@ -154,7 +154,7 @@ pub(in crate::flow) async fn run(
         slot = gate.start(handler, std::slice::from_ref(&context), inherited) => slot,
         stopped = wait_for_stop(lease, stop) => return Err(stopped),
     };
-    let reservation = gate.reservation;
+    let (reservation, partition) = (gate.reservation, gate.partition);
     let slot = slot.inspect_err(|_| lease.admission.refund(0))?;
     // The start may have waited.
     if let Some(stopped) = stop_reason(lease, stop) {
@@ -164,7 +164,7 @@ pub(in crate::flow) async fn run(
     lease.set_effect_possible(true);
     let (claim, time_limit) = (lease.claim(), flow.policy.time_limit());
     let mut gate = Gate::new(starter, flow, lease);
-    gate.reservation = reservation;
+    (gate.reservation, gate.partition) = (reservation, partition);
     let abort_guard = AbortGuard(std::slice::from_ref(&context));
     let span = flow.spans.attempt(claim, delivery);
     let began = flow.clock.monotonic();

@@ -65,12 +65,14 @@ pub(in crate::flow) struct Gate<'a> {
     starter: Starter<'a>,
     flow: &'a Flow,
     lease: &'a Lease,
+    /// The partition in whose turn the run gets a connection.
+    pub(in crate::flow) partition: Option<u64>,
     pub(in crate::flow) reservation: Reservation,
 }
 
 impl<'a> Gate<'a> {
     pub(in crate::flow) fn new(starter: Starter<'a>, flow: &'a Flow, lease: &'a Lease) -> Self {
-        Self { starter, flow, lease, reservation: Reservation::default() }
+        Self { starter, flow, lease, partition: None, reservation: Reservation::default() }
     }
 
     /// Waits until the handler may start, and returns the slot for its transaction if it needs one now. `inherited` is
@@ -81,6 +83,10 @@ impl<'a> Gate<'a> {
         contexts: &[Context],
         inherited: Option<TxSlot>,
     ) -> Result<Option<TxSlot>, Hold> {
+        let first = contexts.first().filter(|_| handler.uses_transactions());
+        self.partition = first.and_then(|first| {
+            self.flow.tx_share.partition(first.delivery().position(), self.lease.is_queued())
+        });
         // If a router's selector panics, it does so again in the run, where that is reported.
         let capacity = || caught(|| handler.tx_capacity(contexts.first()?))?;
         // Middleware and steps must not run with an inherited slot either.
@@ -100,7 +106,7 @@ impl<'a> Gate<'a> {
 
     fn request_slot(&self, capacity: &TxCapacity) -> TxSlot {
         self.flow.schedule.connections.get_or_init(|| capacity.max_per_consumer());
-        capacity.request(&self.flow.tx_share)
+        capacity.request(&self.flow.tx_share, self.partition)
     }
 
     /// Tells the rate limit that the handler did not start after all.

@@ -5,12 +5,13 @@
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
 
 use super::ordering::LaneId;
+use super::turns::Turns;
 use crate::worker::quota::{Amount, Scheduler};
 
 /// A lane is slow if the handlers of its last turn took this long on average.
@@ -22,16 +23,17 @@ const MAX_REMEMBERED: usize = 16_384;
 
 pub(in crate::worker) struct SlowLanes {
     /// A slow lane takes one of these permits before it waits for a slot. `None` if there is no reserve.
-    pub(in crate::worker) permits: Option<Semaphore>,
+    pub(in crate::worker) permits: Option<Turns>,
     /// The hashes of the slow lanes. A lane's own state ends whenever the lane is empty.
     known: RwLock<HashSet<u64>>,
     hasher: RandomState,
 }
 
 impl SlowLanes {
-    pub(in crate::worker) fn new(handlers: usize) -> Self {
+    pub(in crate::worker) fn new(handlers: usize, turns: impl FnOnce(Arc<Semaphore>) -> Turns) -> Self {
         let reserve = Scheduler::new(Amount { messages: handlers, bytes: 0 }).reserve().messages;
-        let permits = (handlers >= MIN_HANDLERS_FOR_RESERVE).then(|| Semaphore::new(handlers - reserve));
+        let permits = (handlers >= MIN_HANDLERS_FOR_RESERVE)
+            .then(|| turns(Arc::new(Semaphore::new(handlers - reserve))));
         Self { permits, known: RwLock::default(), hasher: RandomState::new() }
     }
 

@@ -14,9 +14,11 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use self::batch::{Batch, Slot};
 use super::key_gate::Resume;
+use super::ordering::{LaneId, Lanes};
 use super::pipeline::{PendingOutcome, Pipeline};
 use super::slow_lanes::SLOW_HANDLER;
 use super::task_queues::TaskQueues;
+use super::turns::{Granted, Turn};
 use crate::clock::timeout;
 use crate::flow::admission::control::Admission;
 use crate::flow::claim::{self, Claimed, NoLease, Subject};
@@ -131,7 +133,7 @@ impl Unordered {
             (VecDeque::new(), self.shared.flow.clock.monotonic() + SWEEP_INTERVAL);
         loop {
             self.wait_for_full_batch(queue, &mut ready).await;
-            let Some((mut slots, mut admission, permit)) =
+            let Some(((turn, mut slots), mut admission, permit)) =
                 self.acquire_slot(queue, &mut ready, &mut sweep_at).await
             else {
                 if self.ready.remove_if_empty(&queue) { return } else { continue }
@@ -144,7 +146,7 @@ impl Unordered {
             }
             if let Some((max, _)) = self.shared.batch(self.shared.flow.mode.get()) {
                 let items = ready.drain(..admission.extend_to(max.min(ready.len()), true)).collect();
-                self.tasks.spawn(Arc::clone(&self).run_as_batch(items, slots, admission, permit));
+                self.tasks.spawn(Arc::clone(&self).run_as_batch(items, (turn, slots), admission, permit));
                 continue;
             }
             if self.shared.handler.commits_on_server() {
@@ -161,9 +163,9 @@ impl Unordered {
             let items = ready.drain(..count).collect();
             // Run the last batch in this task. Spawning would add latency for a message that arrives by itself.
             if ready.is_empty() && self.ready.remove_if_empty(&queue) {
-                return self.run_concurrently(items, slots, admission, permit).await;
+                return self.run_concurrently(items, slots, vec![turn], admission, permit).await;
             }
-            self.tasks.spawn(Arc::clone(&self).run_concurrently(items, slots, admission, permit));
+            self.tasks.spawn(Arc::clone(&self).run_concurrently(items, slots, vec![turn], admission, permit));
         }
     }
 
@@ -192,15 +194,20 @@ impl Unordered {
         queue: usize,
         ready: &mut VecDeque<InFlight>,
         sweep_at: &mut Duration,
-    ) -> Option<(OwnedSemaphorePermit, Admission, RunPermit)> {
-        let Shared { flow, slots, .. } = &*self.shared;
+    ) -> Option<(Granted, Admission, RunPermit)> {
+        let Shared { flow, turns, order_rule, .. } = &*self.shared;
+        self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
+        let head = Some(&ready.front()?.message).filter(|_| order_rule.orders_by_key());
+        let lane = head.and_then(|head| match head.queued() {
+            Some(_) => Some(LaneId::of_run(0)),
+            None => order_rule.lane_id(Lanes::Partition, &head.delivery),
+        });
         let mut slot = pin!(async {
-            let slot = Arc::clone(slots).acquire_owned().await.ok()?;
+            let slot = turns.acquire(lane.and_then(|lane| turns.queue(&lane))).await?;
             let (admission, permit) = Admission::acquire(flow).await;
             Some((slot, admission, permit))
         });
         loop {
-            self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
             let now = flow.clock.monotonic();
             if *sweep_at <= now {
                 ready.retain(|item| !item.is_closing());
@@ -213,6 +220,7 @@ impl Unordered {
                 () = closing.requested() => *sweep_at = now,
                 () = async { flow.clock.sleep(SWEEP_INTERVAL).await } => {}
             }
+            self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
         }
     }
 
@@ -240,7 +248,7 @@ impl Unordered {
     async fn run_as_batch(
         self: Arc<Self>,
         mut items: Vec<InFlight>,
-        _slot: OwnedSemaphorePermit,
+        _slot: Granted,
         mut admission: Admission,
         permit: RunPermit,
     ) {
@@ -296,11 +304,12 @@ impl Unordered {
         self: Arc<Self>,
         mut items: Vec<InFlight>,
         slots: OwnedSemaphorePermit,
+        turns: Vec<Turn>,
         mut admission: Admission,
         permit: RunPermit,
     ) {
         let claims = self.claim(&mut items, &mut admission, permit).await;
-        self.run(Arc::new(Batch::new(items, claims, slots))).await;
+        self.run(Arc::new(Batch::new(items, claims, slots, turns))).await;
     }
 
     /// Runs messages of `batch` until all have been started.

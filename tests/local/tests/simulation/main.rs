@@ -33,6 +33,7 @@ mod format;
 mod inbox;
 mod jobs;
 mod lane_fairness;
+mod partition_fairness;
 mod process;
 mod queue;
 mod rebuild;

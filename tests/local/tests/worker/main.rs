@@ -32,6 +32,7 @@ mod health_issues;
 mod idempotent_run;
 mod inbox;
 mod jobs;
+mod key_fairness;
 mod lane_claims;
 mod lane_duplicates;
 mod lanes;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{AcquireError, MutexGuard, Semaphore, SemaphorePermit};
+use tokio::sync::MutexGuard;
 
 use super::{Control, Reservation};
 use crate::flow::claim::Claimed;
@@ -75,24 +75,24 @@ impl Admission {
     /// Waits for a lane's slot. While the breaker limits the worker, only one suspect lane may queue up for admission,
     /// so that a new message does not wait behind a whole run of poison messages. A lane is suspect if its head has
     /// been tried, or arrived before the breaker's last transition. The caller holds the guard until it is admitted.
-    pub(crate) async fn lane_turn<'a>(
-        flow: &'a Flow,
+    pub(crate) async fn lane_turn<F: Future>(
+        flow: &Flow,
         is_retry: bool,
         received_at: Duration,
-        slots: &'a Semaphore,
-    ) -> (Option<MutexGuard<'a, ()>>, Result<SemaphorePermit<'a>, AcquireError>) {
-        let Some(control) = &flow.control else { return (None, slots.acquire().await) };
+        acquire_slot: impl Fn() -> F,
+    ) -> (Option<MutexGuard<'_, ()>>, F::Output) {
+        let Some(control) = &flow.control else { return (None, acquire_slot().await) };
         let limits_since = || control.state().breaker.as_ref()?.limits_since(|| control.clock.monotonic());
         let is_suspect = || limits_since().is_some_and(|since| is_retry || received_at <= since);
         if !is_suspect() {
-            let slot = slots.acquire().await;
+            let slot = acquire_slot().await;
             // The lanes of a failing burst are already waiting for their slots when the breaker opens.
             if !is_suspect() {
                 return (None, slot);
             }
         }
         let turn = Box::pin(control.suspects_turn.lock()).await;
-        (limits_since().map(|_| turn), slots.acquire().await)
+        (limits_since().map(|_| turn), acquire_slot().await)
     }
 
     pub(crate) fn is_probe(&self) -> bool {

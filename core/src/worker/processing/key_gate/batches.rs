@@ -1,13 +1,16 @@
 //! Forms batches from the ready keys of each partition, and runs each in a [mixed lane](crate::worker::processing::lane::mixed).
 //!
-//! A full batch starts immediately. A smaller one waits for its linger time, and then for the partition's running batches,
-//! whose keys will fill it up. Otherwise the batches would shrink to one key each.
+//! A full batch immediately joins the [queue of its partition](crate::worker::processing::turns). A smaller one waits
+//! for its linger time, and then for the partition's running batches, whose keys will fill it up. Otherwise the batches
+//! would shrink to one key each.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 
 use super::keys::{Key, Keys};
 use super::{Event, ReadyKeys};
@@ -22,10 +25,7 @@ pub(super) struct Batches {
     max: usize,
     linger: Duration,
     partitions: BTreeMap<PartitionId, Partition>,
-    /// A place in the queue for a slot, which is taken while all slots are busy. When it is reached, the earlier batches
-    /// have started, and each partition may add a partial one. More of them would only stay small while they wait.
-    place: Option<BoxFuture<'static, ()>>,
-    has_reached_place: bool,
+    places: FuturesUnordered<BoxFuture<'static, PartitionId>>,
 }
 
 /// Keys that must be fetched again form batches of their own, so that the others don't wait for the broker.
@@ -53,11 +53,22 @@ struct Partition {
     oldest: Option<Duration>,
     running_batches: usize,
     last_start: Duration,
+    place: Place,
+}
+
+/// A place in the partition's queue, which is taken while all slots are busy. When it is reached, the earlier batches
+/// have started, and the partition may add a partial one. More of them would only stay small while they wait.
+#[derive(Default, PartialEq, Eq)]
+enum Place {
+    #[default]
+    None,
+    Taken,
+    Reached,
 }
 
 impl Batches {
     pub(super) fn new(max: usize, linger: Duration) -> Self {
-        Self { max, linger, partitions: BTreeMap::new(), place: None, has_reached_place: false }
+        Self { max, linger, partitions: BTreeMap::new(), places: FuturesUnordered::new() }
     }
 }
 
@@ -114,13 +125,16 @@ impl ReadyKeys for Batches {
             partition.ready.retain(|&key| stays(keys, key));
             let lengths = partition.ready.iter().filter_map(|&key| Some(keys.get(key)?.waiting.len()));
             (partition.messages, partition.oldest) = (lengths.sum(), None);
-            partition.messages > 0 || partition.running_batches > 0
+            partition.messages > 0 || partition.running_batches > 0 || partition.place == Place::Taken
         });
     }
 
     fn start(&mut self, keys: &mut Keys, now: Duration) -> Option<Duration> {
-        let has_reached_place = std::mem::take(&mut self.has_reached_place);
         let start = |(id, partition): (&PartitionId, &mut Partition)| {
+            let has_reached_place = partition.place == Place::Reached;
+            if has_reached_place {
+                partition.place = Place::None;
+            }
             while partition.messages >= self.max {
                 partition.start(id.clone(), keys, self.max, now);
             }
@@ -133,9 +147,13 @@ impl ReadyKeys for Batches {
                 || keys.shared.slots.available_permits() > 0
             {
                 partition.start(id.clone(), keys, self.max, now);
-            } else if self.place.is_none() {
-                let slots = Arc::clone(&keys.shared.slots);
-                self.place = Some(Box::pin(async move { drop(slots.acquire().await) }));
+            } else if partition.place == Place::None {
+                partition.place = Place::Taken;
+                let (shared, id) = (Arc::clone(&keys.shared), id.clone());
+                self.places.push(Box::pin(async move {
+                    drop(shared.turns.acquire(shared.turns.queue(&id.lane)).await);
+                    id
+                }));
             }
             None
         };
@@ -143,8 +161,7 @@ impl ReadyKeys for Batches {
     }
 
     async fn slot_freed(&mut self) {
-        let Some(place) = &mut self.place else { return std::future::pending().await };
-        place.await;
-        (self.place, self.has_reached_place) = (None, true);
+        let Some(id) = self.places.next().await else { return std::future::pending().await };
+        self.partitions.get_mut(&id).into_iter().for_each(|partition| partition.place = Place::Reached);
     }
 }

@@ -1,66 +1,78 @@
-//! Passes the next message of each ready key to the unordered dispatcher, as slots become free.
+//! Passes the next message of each ready key to the unordered dispatcher, as slots become free. Each key waits
+//! for its slot in the [queue of its partition](crate::worker::processing::turns), together with the lanes.
 //!
 //! Invariant: A ready key gets a slot as soon as its own lane would.
 //! Tested by `keys_without_a_backlog_get_their_share_of_busy_handlers`.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use tokio::sync::{AcquireError, OwnedSemaphorePermit};
+use slab::Slab;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::coop::unconstrained;
 
 use super::keys::{Key, Keys};
 use super::{ReadyKeys, prefers_lane};
 use crate::flow::admission::control::Admission;
-use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
+use crate::worker::processing::ordering::LaneId;
+use crate::worker::processing::turns::{Granted, Queue, Turn};
 use crate::worker::processing::unordered::{MAX_CLAIM_BATCH, SLOT_LINGER, Unordered};
 
 pub(super) struct Singles {
     unordered: Arc<Unordered>,
-    ready: VecDeque<usize>,
+    indexes: BTreeMap<LaneId, usize>,
+    partitions: Slab<Partition>,
+    /// A place in a partition's queue for each ready key that has no slot yet. It returns the partition's index.
+    places: FuturesUnordered<BoxFuture<'static, (usize, Option<Granted>)>>,
+    /// The keys that have one of `slots`.
+    granted: VecDeque<(usize, Turn)>,
     slots: Option<OwnedSemaphorePermit>,
-    /// A place in the semaphore's queue for each ready key that has no slot yet.
-    places: FuturesUnordered<BoxFuture<'static, Result<OwnedSemaphorePermit, AcquireError>>>,
     /// When the wait for more slots ends.
     linger_end: Option<Duration>,
+}
+
+struct Partition {
+    queue: Option<Arc<Queue>>,
+    /// The keys that have no slot yet.
+    ready: VecDeque<usize>,
+    /// This exceeds the number of those keys after some were removed.
+    places: usize,
 }
 
 impl Singles {
     pub(super) fn new(unordered: Arc<Unordered>) -> Self {
         Self {
             unordered,
-            ready: VecDeque::new(),
-            slots: None,
+            indexes: BTreeMap::new(),
+            partitions: Slab::new(),
             places: FuturesUnordered::new(),
+            granted: VecDeque::new(),
+            slots: None,
             linger_end: None,
         }
     }
 
-    fn slot_count(&self) -> usize {
-        self.slots.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
-    }
-
-    fn add_slots(&mut self, more: OwnedSemaphorePermit) {
+    fn grant(&mut self, key: usize, (turn, slot): Granted) {
+        self.granted.push_back((key, turn));
         match &mut self.slots {
-            Some(slots) => slots.merge(more),
-            None => self.slots = Some(more),
+            Some(slots) => slots.merge(slot),
+            None => self.slots = Some(slot),
         }
     }
 
-    fn collect_slots(&mut self, shared: &Shared) {
-        for _ in self.slot_count() + self.places.len()..self.ready.len() {
-            match Arc::clone(&shared.slots).try_acquire_owned() {
-                Ok(slot) => self.add_slots(slot),
-                Err(_) => self.places.push(Box::pin(Arc::clone(&shared.slots).acquire_owned())),
-            }
-        }
-        while let Some(Some(Ok(slot))) = unconstrained(self.places.next()).now_or_never() {
-            self.add_slots(slot);
+    /// Gives the slot to the first key of the partition whose place was reached.
+    fn reach_place(&mut self, (index, granted): (usize, Option<Granted>)) {
+        let Some(partition) = self.partitions.get_mut(index) else { return };
+        partition.places -= 1;
+        if let Some(granted) = granted
+            && let Some(key) = partition.ready.pop_front()
+        {
+            self.grant(key, granted);
         }
     }
 
@@ -70,15 +82,18 @@ impl Singles {
         let mut admitted = unconstrained(Admission::acquire(&keys.shared.flow)).now_or_never();
         let max = admitted.as_mut().map_or(0, |(admission, _)| admission.extend_to(count, false));
         let mut items = Vec::with_capacity(max);
-        for key in self.ready.drain(..count) {
+        let mut turns = Vec::with_capacity(max);
+        for (key, turn) in self.granted.drain(..count) {
             if items.len() < max && !keys.head(key).is_some_and(InFlight::is_key_held) {
                 keys.take(key, 1, now, &mut items);
+                turns.push(turn);
             } else {
                 keys.start_lane(key);
             }
         }
         if let Some((admission, permit)) = admitted.filter(|_| !items.is_empty()) {
-            keys.tasks.spawn(Arc::clone(&self.unordered).run_concurrently(items, slots, admission, permit));
+            keys.tasks
+                .spawn(Arc::clone(&self.unordered).run_concurrently(items, slots, turns, admission, permit));
         }
     }
 }
@@ -94,18 +109,47 @@ impl ReadyKeys for Singles {
             || !keys.shared.flow.identifier.is_cheap(&head.message.delivery)
             || head.awaits_held_keys()
             || head.is_key_held();
-        self.ready.extend((!needs_lane).then_some(key));
-        !needs_lane
+        if needs_lane {
+            return false;
+        }
+        let index = *self.indexes.entry(id.partition()).or_insert_with(|| {
+            self.partitions.insert(Partition {
+                queue: keys.shared.turns.queue(id),
+                ready: VecDeque::new(),
+                places: 0,
+            })
+        });
+        let Some(partition) = self.partitions.get_mut(index) else { return false };
+        if partition.places == 0
+            && let Some(granted) = keys.shared.turns.try_acquire(partition.queue.as_ref())
+        {
+            self.grant(key, granted);
+            return true;
+        }
+        partition.ready.push_back(key);
+        if partition.places < partition.ready.len() {
+            partition.places += 1;
+            let (shared, queue) = (Arc::clone(&keys.shared), partition.queue.clone());
+            self.places.push(Box::pin(async move { (index, shared.turns.acquire(queue).await) }));
+        }
+        true
     }
 
     fn retain(&mut self, keys: &mut Keys, stays: fn(&mut Keys, usize) -> bool) {
-        self.ready.retain(|&key| stays(keys, key));
+        self.granted.retain(|&(key, _)| stays(keys, key));
+        self.partitions.retain(|_, partition| {
+            partition.ready.retain(|&key| stays(keys, key));
+            partition.places > 0
+        });
+        self.indexes.retain(|_, index| self.partitions.contains(*index));
     }
 
     fn start(&mut self, keys: &mut Keys, now: Duration) -> Option<Duration> {
-        self.collect_slots(&keys.shared);
-        let wanted = self.ready.len().min(keys.shared.handlers / 2);
-        if (1..wanted).contains(&self.slot_count())
+        while let Some(Some(place)) = unconstrained(self.places.next()).now_or_never() {
+            self.reach_place(place);
+        }
+        let wanted = (self.granted.len() + self.places.len()).min(keys.shared.handlers / 2);
+        if (1..wanted).contains(&self.granted.len())
             && keys.shared.handler.commits_on_server()
             && now < *self.linger_end.get_or_insert(now + SLOT_LINGER)
         {
@@ -113,20 +157,17 @@ impl ReadyKeys for Singles {
         }
         self.linger_end = None;
         if let Some(mut slots) = self.slots.take() {
-            while let count @ 1.. = slots.num_permits().min(self.ready.len()).min(MAX_CLAIM_BATCH) {
+            while let count @ 1.. = slots.num_permits().min(self.granted.len()).min(MAX_CLAIM_BATCH) {
                 self.start_with(slots.split(count)?, keys, now);
             }
-        }
-        if self.ready.is_empty() && !self.places.is_empty() {
-            self.places.clear();
         }
         None
     }
 
     async fn slot_freed(&mut self) {
         match self.places.next().await {
-            Some(Ok(slot)) => self.add_slots(slot),
-            _ => std::future::pending().await,
+            Some(place) => self.reach_place(place),
+            None => std::future::pending().await,
         }
     }
 }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
-use tokio::sync::SemaphorePermit;
 
 use super::Lane;
 use crate::clock::timeout;
@@ -17,6 +16,7 @@ use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::pipeline::PendingOutcome;
 use crate::worker::processing::slow_lanes::SLOW_HANDLER;
+use crate::worker::processing::turns::Granted;
 use crate::worker::wait::handover::{hand_over_followers, release_stored};
 use crate::worker::wait::offload::OFFLOAD_AFTER;
 
@@ -36,13 +36,13 @@ pub(super) enum Interrupted {
 type Stage<T = ()> = Result<T, Interrupted>;
 
 /// The capacity that a lane holds during its turn.
-struct Slot<'a> {
+struct Slot {
     admission: Admission,
-    _handler: Option<SemaphorePermit<'a>>,
-    _slow_lane: Option<SemaphorePermit<'a>>,
+    _handler: Option<Granted>,
+    _slow_lane: Option<Granted>,
 }
 
-impl<'a> Lane<'a> {
+impl Lane<'_> {
     pub(super) async fn advance(&mut self) -> Stage {
         // Start writing finished outcomes now, so that the write overlaps with the next claim.
         let _ = self.pipeline.step().now_or_never();
@@ -115,10 +115,10 @@ impl<'a> Lane<'a> {
     }
 
     /// Waits until the head may start in the current mode.
-    async fn acquire_slot(&mut self) -> Stage<(Slot<'a>, RunPermit)> {
-        let Shared { flow, slots, slow_lanes, .. } = self.shared;
+    async fn acquire_slot(&mut self) -> Stage<(Slot, RunPermit)> {
+        let (Shared { flow, turns, slow_lanes, .. }, id) = (self.shared, self.backlog.id);
         let slow_lane = match slow_lanes.permits.as_ref().filter(|_| self.is_slow) {
-            Some(permits) => Box::pin(self.offload_during(permits.acquire())).await?.ok(),
+            Some(permits) => Box::pin(self.offload_during(permits.acquire(permits.queue(id)))).await?,
             None => None,
         };
         if self.pipeline.has_failed_write() {
@@ -129,8 +129,9 @@ impl<'a> Lane<'a> {
         let (handler, (admission, permit)) = tokio::select! {
             biased;
             acquired = async {
-                let (_turn, handler) = Admission::lane_turn(flow, is_retry, received_at, slots).await;
-                (handler.ok(), Admission::acquire(flow).await)
+                let acquire = || turns.acquire(turns.queue(id));
+                let (_turn, handler) = Admission::lane_turn(flow, is_retry, received_at, acquire).await;
+                (handler, Admission::acquire(flow).await)
             } => acquired,
             () = closing.requested() => return Err(HeadChanged),
             () = self.pipeline.write_until_failure() => return Err(WriteFailed),

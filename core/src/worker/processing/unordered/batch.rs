@@ -13,6 +13,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::flow::claim::Claimed;
 use crate::flow::{AttemptError, Caller};
 use crate::worker::intake::in_flight::InFlight;
+use crate::worker::processing::turns::Turn;
 
 pub(super) struct Batch(Mutex<BatchState>);
 
@@ -21,6 +22,8 @@ struct BatchState {
     /// The number of tasks that are spawned but have not called `register_task` yet.
     spawned_tasks: usize,
     slots: OwnedSemaphorePermit,
+    /// The turns of the remaining messages.
+    turns: IntoIter<Turn>,
     /// The number of slots in use.
     running: usize,
 }
@@ -35,11 +38,17 @@ impl BatchState {
 }
 
 impl Batch {
-    pub(super) fn new(items: Vec<InFlight>, claims: Vec<Claimed>, slots: OwnedSemaphorePermit) -> Self {
+    pub(super) fn new(
+        items: Vec<InFlight>,
+        claims: Vec<Claimed>,
+        slots: OwnedSemaphorePermit,
+        turns: Vec<Turn>,
+    ) -> Self {
         Self(Mutex::new(BatchState {
             remaining: items.into_iter().zip(claims),
             spawned_tasks: 1,
             slots,
+            turns: turns.into_iter(),
             running: 0,
         }))
     }
@@ -68,7 +77,12 @@ impl Batch {
         let mut state = self.lock();
         let (item, claimed) = state.remaining.next()?;
         state.running += 1;
-        let slot = Slot { batch: self, freed_others: state.free_slots(), is_ordered: item.ticket.is_some() };
+        let slot = Slot {
+            batch: self,
+            freed_others: state.free_slots(),
+            is_ordered: item.ticket.is_some(),
+            _turn: state.turns.next(),
+        };
         Some((item, claimed, slot))
     }
 
@@ -83,6 +97,7 @@ pub(super) struct Slot<'a> {
     /// Whether other slots were freed when this one was taken.
     pub(super) freed_others: bool,
     is_ordered: bool,
+    _turn: Option<Turn>,
 }
 
 impl Drop for Slot<'_> {
