@@ -45,7 +45,7 @@ use crate::outbox::OutboxMonitor;
 use crate::policy::Policy;
 use crate::store::local::origins::Tracker;
 use crate::store::queue::QueueName;
-use crate::store::tx_capacity::TxShare;
+use crate::store::tx_capacity::{TxCapacity, TxShare};
 
 pub(crate) use claim::lease::{Lease, Write, placeholder_claim};
 pub(crate) use claim::renewal::Leases;
@@ -110,6 +110,8 @@ pub(crate) struct Flow {
     pub(crate) outage: Outage,
     pub(crate) expired_runs: ExpiredRuns,
     pub(crate) tx_share: TxShare,
+    /// The pool of the handler's transactions, once it has asked for a connection.
+    pub(crate) tx_capacity: std::sync::OnceLock<TxCapacity>,
     /// `None` if every message gets an ordinary claim.
     pub(crate) single_write: Option<single_write::SingleWrite>,
     /// Counts the runs of the handler.

@@ -419,7 +419,7 @@ impl PolicyBuilder {
     /// them, a failure rolls back the whole transaction, and its handlers run again.
     ///
     /// Choose a size that fits in 100 ms, because ending before half of the messages have run suspends single writes.
-    /// Keep messages that update the same rows in one lane, because each deadlock costs a second.
+    /// Don't share transactions if concurrent messages update the same rows, because each deadlock costs a second.
     pub const fn shared_tx(mut self, max: usize) -> Self {
         self.0.shared_tx = max;
         self.mark(Field::SharedTx)

@@ -450,6 +450,7 @@ impl Settings {
             pause,
             control,
             tx_share: Default::default(),
+            tx_capacity: Default::default(),
             retries: self.retries,
             outage: Outage::default(),
             expired_runs: ExpiredRuns::default(),

@@ -281,6 +281,10 @@ pub(crate) const IDLE_REMEDY: &str = "set a longer lease, or make slow calls bef
 pub(crate) const ABORTED_REMEDY: &str = "the handler continued after a failed statement, which aborts the transaction: \
     return that error, run the statement in a savepoint, or avoid the error, for example with ON CONFLICT";
 
+/// A shared transaction takes its locks in the order of its messages, which no handler can sort.
+const DEADLOCK_REMEDY: &str = "if concurrent handlers or batches update the same rows, lock those rows first and in \
+    sorted order (SELECT … ORDER BY … FOR NO KEY UPDATE), and don't use `shared_tx` for them";
+
 /// Formats a server error, with a suggested fix where one is known.
 pub(crate) fn describe_server_error(state: &str, message: &str) -> String {
     let remedy = match state {
@@ -292,6 +296,7 @@ pub(crate) fn describe_server_error(state: &str, message: &str) -> String {
             "; raise the server's transaction_timeout, or make slow calls before the first statement (with sqlx, SeaORM or a \
              custom `TxPool`, the time before the first statement counts too)"
         }
+        "40P01" => &format!("; {DEADLOCK_REMEDY}"),
         _ if refuses_options(state, message) => {
             "; replace `options` and `schema` in the address with ALTER ROLE … SET, or set `pooler` if it has neither"
         }

@@ -3,7 +3,7 @@
 //! A handler takes a [`TxSlot`] before it asks the pool for a connection. It therefore waits here, where waiting is
 //! no error and flow control can still hold it back, and not in the pool.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -55,7 +55,8 @@ struct Inner {
 
 #[derive(Debug, Default)]
 struct State {
-    in_use: usize,
+    /// The tickets of the slots in use.
+    holders: BTreeSet<u64>,
     /// In the order of their tickets, which number the requests for slots.
     waiters: VecDeque<Waiter>,
     last_ticket: u64,
@@ -114,10 +115,17 @@ impl TxShare {
     }
 }
 
+/// A pool whose slots are taken, while a consumer waits for one.
+pub(crate) struct Shortage {
+    pub(crate) connections: usize,
+    /// The tickets of the slots in use, by any consumer. A ticket is never reused.
+    pub(crate) holders: BTreeSet<u64>,
+}
+
 impl State {
     fn grant(&mut self, ticket: u64, share: &TxShare, partition: Option<u64>) {
         share.0.held.fetch_add(1, Ordering::Relaxed);
-        self.in_use += 1;
+        self.holders.insert(ticket);
         self.highest_granted = self.highest_granted.max(ticket);
         self.events += 1;
         if let Some(partition) = partition.and_then(|id| self.partitions.get_mut(&id)) {
@@ -200,6 +208,16 @@ impl TxCapacity {
         self.state().highest_granted <= ticket
     }
 
+    /// Returns the state of the pool if a handler of this consumer is waiting for a slot.
+    pub(crate) fn shortage(&self, share: &TxShare) -> Option<Shortage> {
+        let (PoolSize::Dedicated(connections) | PoolSize::Shared(connections)) = self.0.size else {
+            return None;
+        };
+        let state = self.state();
+        let is_waiting = state.waiters.iter().any(|waiter| Arc::ptr_eq(&waiter.share.0, &share.0));
+        is_waiting.then(|| Shortage { connections, holders: state.holders.clone() })
+    }
+
     /// Takes a slot, or joins the queue for one.
     pub(crate) fn request(&self, share: &TxShare, partition: Option<u64>) -> TxSlot {
         if self.0.size == PoolSize::Unknown && self.0.local.reserves_connections() {
@@ -217,7 +235,7 @@ impl TxCapacity {
         if let Some(id) = partition {
             state.partitions.entry(id).or_insert(Partition { requests: 0, held: 0, since }).requests += 1;
         }
-        let (ticket, is_granted) = (state.last_ticket, state.in_use < self.limit_for(share));
+        let (ticket, is_granted) = (state.last_ticket, state.holders.len() < self.limit_for(share));
         match is_granted {
             true => state.grant(ticket, share, partition),
             false => state.waiters.push_back(Waiter {
@@ -262,7 +280,7 @@ impl TxCapacity {
             .waiters
             .iter()
             .enumerate()
-            .filter(|(_, waiter)| state.in_use < self.limit_for(&waiter.share));
+            .filter(|(_, waiter)| state.holders.len() < self.limit_for(&waiter.share));
         let (index, _) = eligible.min_by_key(|(_, waiter)| state.rank(waiter))?;
         state.waiters.remove(index).inspect(|next| state.grant(next.ticket, &next.share, next.partition))
     }
@@ -324,7 +342,7 @@ impl TxSlot {
     pub(crate) fn may_exhaust_pool(&self) -> bool {
         match self.capacity.0.size {
             PoolSize::Dedicated(_) => false,
-            PoolSize::Shared(size) => self.capacity.state().in_use >= size,
+            PoolSize::Shared(size) => self.capacity.state().holders.len() >= size,
             PoolSize::Unknown => true,
         }
     }
@@ -342,7 +360,7 @@ impl Drop for TxSlot {
             return;
         }
         self.share.0.held.fetch_sub(1, Ordering::Relaxed);
-        state.in_use -= 1;
+        state.holders.remove(&self.ticket);
         let next = self.capacity.grant_next(&mut state);
         drop(state);
         next.and_then(|next| next.waker).into_iter().for_each(Waker::wake);

@@ -3,6 +3,7 @@
 pub(super) mod blocked_partitions;
 pub(super) mod control_report;
 pub(super) mod flood;
+mod full_pool;
 pub(super) mod housekeeping;
 pub(super) mod operator_agent;
 pub(super) mod summary;

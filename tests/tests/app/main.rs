@@ -12,6 +12,7 @@ mod brokers;
 mod environment;
 mod http_nested;
 mod http_on_redis;
+mod key_fairness;
 mod operating;
 mod postgres;
 mod postgres_handlers;

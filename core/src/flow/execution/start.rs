@@ -106,6 +106,7 @@ impl<'a> Gate<'a> {
 
     fn request_slot(&self, capacity: &TxCapacity) -> TxSlot {
         self.flow.schedule.connections.get_or_init(|| capacity.max_per_consumer());
+        self.flow.tx_capacity.get_or_init(|| capacity.clone());
         capacity.request(&self.flow.tx_share, self.partition)
     }
 

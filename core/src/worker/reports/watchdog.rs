@@ -1,9 +1,10 @@
 //! Detects a worker that has work but makes no progress, and reports the best known reason in its health. Also
-//! reports stalled deliveries, failing writes and missing relays.
+//! reports stalled deliveries, a full connection pool, failing writes and missing relays.
 
 use std::time::Duration;
 
 use super::control_report;
+use super::full_pool::FullPool;
 use crate::activity::{STALL_AFTER, Wait};
 use crate::flow::RunPermit;
 use crate::health::IssueKind;
@@ -20,6 +21,7 @@ pub(in crate::worker) struct Watchdog<'a> {
     last_held_back: Duration,
     /// When a delivery last waited for its admission, usually because of the rate limit, or for a connection.
     last_throttled: Duration,
+    full_pool: FullPool,
 }
 
 impl<'a> Watchdog<'a> {
@@ -31,6 +33,7 @@ impl<'a> Watchdog<'a> {
             last_progress: now,
             last_held_back: Duration::ZERO,
             last_throttled: Duration::ZERO,
+            full_pool: FullPool::default(),
         }
     }
 
@@ -65,7 +68,11 @@ impl<'a> Watchdog<'a> {
         }
         self.shared.blocked_partitions.iter().for_each(|blocked| blocked.update_health(self.shared));
         let no_progress_reason = self.no_progress_reason(now);
-        health.issue(IssueKind::NoProgress).set_degraded(self.long_wait_reason(now).or(no_progress_reason));
+        let full_pool_reason = self.full_pool.check(flow, now);
+        let reasons = Vec::from_iter(
+            self.long_wait_reason(now).or(no_progress_reason).into_iter().chain(full_pool_reason),
+        );
+        health.issue(IssueKind::NoProgress).set_degraded((!reasons.is_empty()).then(|| reasons.join("; ")));
         match self.failing_writes_reason() {
             Some(reason) if self.is_blocked_by_outage() => {
                 health.issue(IssueKind::StoreWrites).fail_readiness(reason)
