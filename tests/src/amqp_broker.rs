@@ -28,7 +28,8 @@ pub struct DedicatedBroker {
     /// The ports for AMQP, Erlang distribution and epmd.
     ports: [u16; 3],
     settings: String,
-    epmd: Child,
+    /// The nodes of a cluster share the epmd of the first node.
+    epmd: Option<Child>,
     process: Option<Child>,
 }
 
@@ -74,11 +75,37 @@ impl DedicatedBroker {
         let node = Node { release, dir: directory.path(), port, distribution, epmd: epmd_port };
         let epmd = with_log_file(&mut node.epmd(), &directory)?.spawn().context("epmd")?;
         let proxy = Proxy::start(format!("127.0.0.1:{port}")).await?;
-        let settings = settings.to_owned();
+        let (settings, epmd) = (settings.to_owned(), Some(epmd));
         let mut broker = Self { proxy, release, directory, ports, settings, epmd, process: None };
         until("epmd to listen", || Ok(TcpStream::connect((Ipv4Addr::LOCALHOST, epmd_port)).is_ok())).await?;
         broker.run().await?;
         Ok(Some(broker))
+    }
+
+    /// Starts another node, and joins it to the cluster of this node, which must not be dropped before the new one.
+    ///
+    /// # Errors
+    /// If the node does not start, or can't join.
+    pub async fn add_node(&self) -> Result<Self> {
+        let directory = einmal_services::server_folder()?;
+        // The nodes authenticate each other with this file.
+        fs::copy(self.directory.path().join(".erlang.cookie"), directory.path().join(".erlang.cookie"))?;
+        let port = free_port()?;
+        let ports = [port, free_port()?, self.node().epmd];
+        let proxy = Proxy::start(format!("127.0.0.1:{port}")).await?;
+        let (release, settings) = (self.release, self.settings.clone());
+        let mut node = Self { proxy, release, directory, ports, settings, epmd: None, process: None };
+        node.run().await?;
+        node.control(&["stop_app"]).await?;
+        node.control(&["join_cluster", &self.name()]).await?;
+        node.control(&["start_app"]).await?;
+        Ok(node)
+    }
+
+    /// Returns the node's name, as `rabbitmqctl` shows it.
+    #[must_use]
+    pub fn name(&self) -> String {
+        format!("einmal-{}@localhost", self.node().port)
     }
 
     fn node(&self) -> Node<'_> {
@@ -167,7 +194,7 @@ fn with_log_file<'c>(command: &'c mut Command, directory: &tempfile::TempDir) ->
 impl Drop for DedicatedBroker {
     fn drop(&mut self) {
         // Kill the broker before epmd. SIGKILL also works on a stopped process.
-        for process in self.process.iter_mut().chain([&mut self.epmd]) {
+        for process in self.process.iter_mut().chain(&mut self.epmd) {
             let _ = process.kill();
             let _ = process.wait();
         }

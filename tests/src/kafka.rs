@@ -56,6 +56,7 @@ pub struct Topic {
     pub name: String,
     /// The number of partitions that the topic was created with.
     pub partitions: usize,
+    replicas: i32,
     observer: BaseConsumer,
     pub(crate) consumer_protocol: bool,
 }
@@ -82,10 +83,24 @@ impl Topic {
         partitions: usize,
         settings: &[(&str, &str)],
     ) -> Result<Self> {
+        Self::create_replicated(brokers, test, partitions, 1, settings).await
+    }
+
+    /// Creates a topic like [`Topic::create`], with the replication factor `replicas`.
+    ///
+    /// # Errors
+    /// If the cluster does not create the topic.
+    pub async fn create_replicated(
+        brokers: String,
+        test: &str,
+        partitions: usize,
+        replicas: i32,
+        settings: &[(&str, &str)],
+    ) -> Result<Self> {
         let name = format!("{test}-{:016x}", rand::random::<u64>());
         capture_log();
         let observer = client(&brokers).set("group.id", &name).set("enable.auto.commit", "false").create()?;
-        let mut topic = Self { brokers, name, partitions, observer, consumer_protocol: false };
+        let mut topic = Self { brokers, name, partitions, replicas, observer, consumer_protocol: false };
         topic.make(settings).await?;
         if consumer_protocol_is_selected() {
             topic.use_consumer_protocol().await?;
@@ -117,7 +132,7 @@ impl Topic {
         let admin = self.admin()?;
         loop {
             let count = i32::try_from(self.partitions)?;
-            let mut new = NewTopic::new(&self.name, count, TopicReplication::Fixed(1));
+            let mut new = NewTopic::new(&self.name, count, TopicReplication::Fixed(self.replicas));
             for (field, value) in settings {
                 new = new.set(field, value);
             }

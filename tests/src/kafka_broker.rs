@@ -63,15 +63,54 @@ impl DedicatedBroker {
         Self::start_as(None, &[class, "allow.everyone.if.no.acl.found=true"]).await
     }
 
+    /// Starts a cluster whose brokers have the IDs 1, 2 and 3, and are also its controllers. Returns `None` if the JARs
+    /// are missing.
+    ///
+    /// # Errors
+    /// If a broker does not start.
+    pub async fn start_cluster() -> Result<Option<Vec<Self>>> {
+        let controllers = [(1, free_port()?), (2, free_port()?), (3, free_port()?)];
+        let replicated = ["offsets.topic.replication.factor=3", "min.insync.replicas=2"];
+        let mut brokers = Vec::new();
+        for node in controllers {
+            let Some(mut broker) = Self::format(node, &controllers, None, &replicated).await? else {
+                return Ok(None);
+            };
+            // No broker responds until a majority of the controllers is running.
+            broker.spawn()?;
+            brokers.push(broker);
+        }
+        for broker in &mut brokers {
+            broker.until_ready().await?;
+        }
+        Ok(Some(brokers))
+    }
+
     async fn start_as(secure: Option<&SecureListeners>, more_lines: &[&str]) -> Result<Option<Self>> {
+        let node = (1, free_port()?);
+        let Some(mut broker) = Self::format(node, &[node], secure, more_lines).await? else {
+            return Ok(None);
+        };
+        broker.run().await?;
+        Ok(Some(broker))
+    }
+
+    /// Writes a node's settings, and formats its storage. A node is given as its ID and its controller port.
+    async fn format(
+        (id, controller): (u8, u16),
+        controllers: &[(u8, u16)],
+        secure: Option<&SecureListeners>,
+        more_lines: &[&str],
+    ) -> Result<Option<Self>> {
         let Some(classpath) = classpath() else { return Ok(None) };
         let directory = einmal_services::server_folder()?;
-        let (port, controller) = (free_port()?, free_port()?);
+        let port = free_port()?;
+        let voters: Vec<_> = controllers.iter().map(|(id, port)| format!("{id}@127.0.0.1:{port}")).collect();
         let proxy = Proxy::start(format!("127.0.0.1:{port}")).await?;
         let extra_listeners = secure.map(SecureListeners::listeners).unwrap_or_default();
         let protocols = secure.map_or("", |_| SecureListeners::PROTOCOLS);
         let mut lines = vec![
-            "node.id=1".to_owned(),
+            format!("node.id={id}"),
             "process.roles=broker,controller".to_owned(),
             format!(
                 "listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}{extra_listeners}"
@@ -79,13 +118,13 @@ impl DedicatedBroker {
             format!("advertised.listeners=PLAINTEXT://{}{extra_listeners}", proxy.address()),
             "controller.listener.names=CONTROLLER".to_owned(),
             format!("listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT{protocols}"),
-            format!("controller.quorum.voters=1@127.0.0.1:{controller}"),
+            format!("controller.quorum.voters={}", voters.join(",")),
             format!("log.dirs={}", directory.path().join("data").display()),
         ];
         lines.extend(KAFKA_SETTINGS.iter().map(|(name, value)| format!("{name}={value}")));
         lines.extend(secure.map(SecureListeners::lines).into_iter().flatten());
         lines.extend(more_lines.iter().map(|line| (*line).to_owned()));
-        let mut broker = Self { proxy, classpath, directory, process: None };
+        let broker = Self { proxy, classpath, directory, process: None };
         fs::write(broker.settings(), lines.join("\n"))?;
         let formatted = broker
             .java("kafka.tools.StorageTool")?
@@ -94,7 +133,6 @@ impl DedicatedBroker {
             .args(secure.map(SecureListeners::user).into_iter().flatten())
             .status()?;
         ensure!(formatted.success(), "could not format the broker's storage");
-        broker.run().await?;
         Ok(Some(broker))
     }
 
@@ -158,8 +196,17 @@ impl DedicatedBroker {
     /// # Errors
     /// If the broker exits, or does not respond in time.
     pub async fn run(&mut self) -> Result<()> {
-        let child = self.java("kafka.Kafka")?.arg(self.settings()).spawn().context("java")?;
-        let process = self.process.insert(child);
+        self.spawn()?;
+        self.until_ready().await
+    }
+
+    fn spawn(&mut self) -> Result<()> {
+        self.process = Some(self.java("kafka.Kafka")?.arg(self.settings()).spawn().context("java")?);
+        Ok(())
+    }
+
+    async fn until_ready(&mut self) -> Result<()> {
+        let process = self.process.as_mut().context("the broker is not running")?;
         let mut client = ClientConfig::new();
         let consumer: BaseConsumer =
             client.set("bootstrap.servers", self.proxy.address().to_string()).create()?;

@@ -32,7 +32,8 @@ pub(crate) struct Args {
     /// Leave out what plain `cargo test` runs.
     #[arg(long)]
     servers_only: bool,
-    /// Run the long suite: the same tests, with more seeds, larger sizes and longer chaos runs.
+    /// Run the long suite: the same tests, with more seeds, larger sizes and longer chaos runs, and the tests on
+    /// clusters.
     #[arg(long, default_value_t = einmal_services::is_long_suite())]
     long: bool,
     /// Only build the tests. Nothing is installed or started.
@@ -158,6 +159,11 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
         let mut command = configure(command);
         command.args(["mongodb", "sea_orm"]);
         tests = tests.and(timed("tests of MongoDB and SeaORM", || run_command(&mut command)));
+    }
+    if args.long {
+        // These tests run by themselves, because three brokers leave no CPU time for other tests.
+        let mut command = workspace_tests(&[args.features(), &["--test=clusters"]].concat());
+        tests = tests.and(timed("tests on clusters", || run_command(&mut command)));
     }
     if let Some(bin) = postgres_18.filter(|_| args.all_versions) {
         tests = tests.and(timed("tests on PostgreSQL 18", || on_other_postgres(root, args, &skips, &bin)));
