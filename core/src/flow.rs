@@ -52,6 +52,7 @@ pub(crate) use claim::renewal::Leases;
 pub(crate) use claim::takeovers::Takeovers;
 pub(crate) use claim::unclaimed::{dispose, reject, settle_duplicate};
 pub(crate) use execution::attempt::AttemptError;
+pub(crate) use execution::batch::searches::Searches;
 pub(crate) use execution::expiry::ExpiredRuns;
 pub(crate) use execution::isolation::RunPermit;
 pub(crate) use execution::start::Starter;
@@ -108,6 +109,7 @@ pub(crate) struct Flow {
     pub(crate) is_own_loop: bool,
     pub(crate) schedule: Arc<retries::schedule::Schedule>,
     pub(crate) outage: Outage,
+    pub(crate) searches: Searches,
     pub(crate) expired_runs: ExpiredRuns,
     pub(crate) tx_share: TxShare,
     /// The pool of the handler's transactions, once it has asked for a connection.

@@ -13,8 +13,8 @@ use crate::flow::execution::rebuild::{Log, Rebuilding};
 use crate::flow::outcome::retries::DurableRetries;
 use crate::flow::reports::rewind::RewindWatch;
 use crate::flow::{
-    ExpiredRuns, Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Spans, StoreClient, Takeovers,
-    UnusableMessages,
+    ExpiredRuns, Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Searches, Spans, StoreClient,
+    Takeovers, UnusableMessages,
 };
 use crate::handler::{Context, Failure, Recover, Recovered};
 use crate::message::delivery::Delivery;
@@ -453,6 +453,7 @@ impl Settings {
             tx_capacity: Default::default(),
             retries: self.retries,
             outage: Outage::default(),
+            searches: Searches::default(),
             expired_runs: ExpiredRuns::default(),
             single_write: None,
             runs: Metric::new(names::RUNS, &scope_label),

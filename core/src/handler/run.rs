@@ -276,7 +276,12 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
                 Err(failure) => {
                     let rollback = self.store.roll_back_to_savepoint(&mut tx, results.len());
                     if !batch.time_limit.store_call(rollback).await {
-                        return Err(failure);
+                        // As the failure of the whole batch, a snooze would delay the other messages too.
+                        if !matches!(failure.kind, FailureKind::Snooze(_)) {
+                            return Err(failure);
+                        }
+                        results.push(Err(failure));
+                        return Ok(Effects { is_rolled_back: true, ..Effects::new(results) });
                     }
                     Err(failure)
                 }

@@ -5,10 +5,14 @@
 //! join a batch takes that path from the start.
 //!
 //! If a batch fails as a whole, no attempt is counted. It is bisected until a single message fails, and only that
-//! failure counts. A batch that snoozes, or whose dependency is unavailable, is delayed as a whole instead.
+//! failure counts. If its dependency is unavailable, it is bisected within the limits of [`searches`], and otherwise
+//! waits as a whole. A batch that snoozes always does, because its handler has asked not to be called yet.
 //!
 //! Invariant: The writes of a failed message are not committed with its batch.
 //! Tested by `writes_of_a_failed_message_are_not_committed_with_its_batch`.
+
+mod results;
+pub(in crate::flow) mod searches;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +22,8 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tracing::{Instrument, Span};
 
-use super::attempt::{AbortGuard, classify_failure, stop_reason, unless_stopped, wait_for_stop};
+use self::results::record_results;
+use super::attempt::{AbortGuard, stop_reason, wait_for_stop};
 use super::start::Gate;
 use super::{expiry, late_messages, recover};
 use crate::cancellation::Stop;
@@ -27,13 +32,8 @@ use crate::error::StoreError;
 use crate::flow::claim::single_write::SingleWrite;
 use crate::flow::claim::single_write::promote::{self, Purpose};
 use crate::flow::claim::{Claimed, NoLease};
-use crate::flow::disposition::Unsettled;
-use crate::flow::outcome::end::AttemptEnd;
-use crate::flow::write::commit::{self, Contents};
-use crate::flow::{AttemptError, CommitResult, Completion, Flow, Lease, Message, Order, RunPermit, Starter};
-use crate::handler::{
-    AttemptTimer, Batch, Commit, Context, Effects, Failure, FailureKind, Reply, Run, TxGuards,
-};
+use crate::flow::{AttemptError, Completion, Flow, Lease, Message, Order, RunPermit, Starter};
+use crate::handler::{AttemptTimer, Batch, Context, Effects, Failure, FailureKind, Reply, Run, TxGuards};
 use crate::outbox::suppress_if;
 use crate::policy::OnLate;
 use crate::unwind::{Caught, drop_caught, panic_text};
@@ -145,7 +145,7 @@ pub(crate) async fn run(
     {
         Box::pin(check_before_batch(flow, &mut members)).await;
     }
-    let mut is_healthy = true;
+    let (mut is_healthy, mut is_searching) = (true, false);
     while members.first().is_some_and(|first| can_join_batch(first.claimed)) {
         let mut batch = form_batch(flow, &mut members, order);
         if batch.len() < 2 {
@@ -156,28 +156,44 @@ pub(crate) async fn run(
             .last()
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
         let mut began = flow.clock.monotonic();
-        let batch_result =
-            match run_handler(flow, handler, &mut batch, order, permit.take(), &mut began).await {
-                BatchEnd::Ran(ran) => {
-                    is_healthy &= ran.effects.results.iter().all(Result::is_ok);
-                    record_results(flow, &mut batch, ran).await
-                }
-                BatchEnd::HeldBack => {
-                    let waiting = members.iter_mut().filter(|member| awaits_run(member.claimed));
-                    waiting.for_each(|member| member.set_role(BatchRole::HeldBack));
-                    return is_healthy;
-                }
-                BatchEnd::Failed(cause) => Err(cause),
-                BatchEnd::Contended => {
-                    permit = Some(Box::pin(promote_batch(flow, &mut batch, order)).await);
-                    Ok(())
-                }
-                BatchEnd::Interrupted(cause) => {
-                    let leases = batch.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
-                    leases.for_each(|lease| lease.set_effect_possible(true));
-                    cause.map_or(Ok(()), Err)
-                }
-            };
+        let batch_result = match run_handler(
+            flow,
+            handler,
+            &mut batch,
+            order,
+            permit.take(),
+            &mut began,
+            is_searching,
+        )
+        .await
+        {
+            BatchEnd::Ran(ran) => {
+                is_healthy &= ran.effects.results.iter().all(Result::is_ok);
+                record_results(flow, &mut batch, ran).await
+            }
+            BatchEnd::HeldBack => {
+                let waiting = members.iter_mut().filter(|member| awaits_run(member.claimed));
+                waiting.for_each(|member| member.set_role(BatchRole::HeldBack));
+                return is_healthy;
+            }
+            BatchEnd::Failed(cause) => Err(cause),
+            BatchEnd::Unavailable => {
+                let (scope, messages) = (&flow.identifier.scope, batch.len());
+                tracing::debug!(%scope, messages, "a batch found its dependency unavailable, and is retried in halves");
+                (is_healthy, is_searching) = (false, true);
+                bisect(&mut batch, false);
+                Ok(())
+            }
+            BatchEnd::Contended => {
+                permit = Some(Box::pin(promote_batch(flow, &mut batch, order)).await);
+                Ok(())
+            }
+            BatchEnd::Interrupted(cause) => {
+                let leases = batch.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
+                leases.for_each(|lease| lease.set_effect_possible(true));
+                cause.map_or(Ok(()), Err)
+            }
+        };
         if let Err(cause) = batch_result {
             is_healthy = false;
             let (scope, messages) = (&flow.identifier.scope, batch.len());
@@ -192,19 +208,22 @@ pub(crate) async fn run(
             // If a half timed out too, stop bisecting: the remaining halves together could exceed the broker's
             // deadline.
             let stops_bisecting = is_half && flow.clock.monotonic() >= began + flow.policy.time_limit();
-            for (index, member) in (1..).zip(batch) {
-                member.set_role(if stops_bisecting || index == messages / 2 || index == messages {
-                    BatchRole::Last
-                } else {
-                    BatchRole::Open
-                });
-            }
+            bisect(&mut batch, stops_bisecting);
         }
         if !is_healthy && until.is_some_and(|until| flow.clock.monotonic() >= until) {
             break;
         }
     }
     is_healthy
+}
+
+/// Makes `batch` run again in two halves, or else `into_singles`.
+fn bisect(batch: &mut [&mut BatchMember<'_>], into_singles: bool) {
+    let messages = batch.len();
+    for (index, member) in (1..).zip(batch) {
+        let is_last = into_singles || index == messages / 2 || index == messages;
+        member.set_role(if is_last { BatchRole::Last } else { BatchRole::Open });
+    }
 }
 
 /// Replaces the provisional claims of `batch` with ordinary ones, and returns the permit with which they start.
@@ -295,13 +314,16 @@ enum BatchEnd {
     HeldBack,
     /// The batch failed as a whole, with this cause.
     Failed(String),
+    /// A dependency is unavailable, and a [search](searches) is to find out for which messages.
+    Unavailable,
     /// The transaction could not begin under provisional claims.
     Contended,
     /// The run panicked or timed out, with this cause. `None` means that one of its messages was cancelled.
     Interrupted(Option<String>),
 }
 
-/// Runs the batch once, and sets `began` to the time at which its handler starts.
+/// Runs the batch once, and sets `began` to the time at which its handler starts. `is_searching` says that the batch
+/// is the first half of an unavailable one.
 async fn run_handler(
     flow: &Flow,
     handler: &dyn Run,
@@ -309,6 +331,7 @@ async fn run_handler(
     order: Order,
     permit: Option<RunPermit>,
     began: &mut Duration,
+    is_searching: bool,
 ) -> BatchEnd {
     let single_write =
         flow.single_write.as_ref().filter(|_| batch.first().is_some_and(|first| first.is_provisional()));
@@ -395,7 +418,14 @@ async fn run_handler(
             single_write.iter().for_each(|state| state.record_batch(&effects, contexts.len()));
             BatchEnd::Ran(Ran { effects, contexts, spans })
         }
-        Some(Ok(Err(failure))) if applies_to_each_message(&failure) => {
+        Some(Ok(Err(failure))) if only_delays(&failure) => {
+            let now = clock.monotonic();
+            if !matches!(failure.kind, FailureKind::Snooze(_))
+                && (is_searching || flow.searches.try_begin(now, now.saturating_sub(*began)))
+            {
+                drop_caught(failure);
+                return BatchEnd::Unavailable;
+            }
             let (kind, error) = (failure.kind.clone(), failure.chain().map(|chain| chain.to_string()));
             drop_caught(failure);
             let copy = |_| Err(Failure { kind: kind.clone(), source: error.clone().map(Into::into) });
@@ -429,8 +459,8 @@ fn is_contended(effects: &Effects) -> bool {
     matches!(effects.results.first(), Some(Err(failure)) if failure.store_error().is_some_and(StoreError::is_conflict))
 }
 
-/// Returns whether the failure of a whole batch only delays its messages, so that bisecting would not help.
-fn applies_to_each_message(failure: &Failure) -> bool {
+/// Returns whether the failure of a whole batch counts no attempt, so that it can apply to each of its messages.
+fn only_delays(failure: &Failure) -> bool {
     matches!(failure.kind, FailureKind::Unavailable | FailureKind::Unsupported | FailureKind::Snooze(_))
         && failure.store_error().is_none()
 }
@@ -442,117 +472,4 @@ fn describe_failure(failure: Failure) -> String {
     let cause = failure.chain().map(|chain| chain.to_string());
     drop_caught(failure.source);
     cause.unwrap_or_else(|| format!("{:?}", failure.kind))
-}
-
-/// Leaves each result in its lease, and commits the transaction if there is one. An error is the reason why the batch
-/// failed as a whole.
-async fn record_results(
-    flow: &Arc<Flow>,
-    batch: &mut [&mut BatchMember<'_>],
-    ran: Ran,
-) -> Result<(), String> {
-    let Ran { effects: Effects { results, tx, is_rolled_back }, contexts, spans } = ran;
-    for (((member, result), context), span) in batch.iter_mut().zip(results).zip(contexts).zip(spans) {
-        let Ok(lease) = member.claimed else { continue };
-        lease.admission.spend();
-        if let Err(failure) = &result {
-            flow.spans.record_failure(&span, failure);
-        }
-        if is_rolled_back || result.is_err() {
-            context.abort();
-        }
-        lease.batch_role = match result {
-            Ok(_) if is_rolled_back => continue,
-            // It may have failed only because another message's statement aborted the transaction.
-            Err(failure) if is_rolled_back => {
-                drop_caught(failure);
-                BatchRole::Single
-            }
-            Ok(reply) => {
-                lease.set_effect_possible(true);
-                BatchRole::Ran(Box::new(Ok((reply, context))))
-            }
-            Err(failure) => {
-                let attempt_error = span.in_scope(|| classify_failure(flow, lease, failure));
-                // In a shared transaction, the failure counts only if the other messages' writes are committed.
-                if tx.is_none() {
-                    lease.retain_rejection(flow, &attempt_error);
-                }
-                BatchRole::Ran(Box::new(Err(unless_stopped(attempt_error, lease, member.stop))))
-            }
-        };
-    }
-    if let Some(tx) = tx {
-        commit(flow, batch, tx).await?;
-    }
-    batch.iter_mut().for_each(|member| record_end(flow, member.claimed));
-    Ok(())
-}
-
-/// Records the result that the batch has left in `claimed`, if there is one.
-fn record_end(flow: &Flow, claimed: &mut Claimed) {
-    match claimed {
-        Ok(lease) => {
-            let mut batch_role = std::mem::take(&mut lease.batch_role);
-            if let BatchRole::Ran(ran) = &mut batch_role {
-                match &mut **ran {
-                    Ok(_) => AttemptEnd::Succeeded.record(flow),
-                    Err(attempt_error) => AttemptEnd::Failed(lease, attempt_error).record(flow),
-                }
-            }
-            lease.batch_role = batch_role;
-        }
-        Err(NoLease::SettledByBatch(_)) => AttemptEnd::Succeeded.record(flow),
-        Err(_) => {}
-    }
-}
-
-/// Commits the batch's transaction together with the outcomes of its successful messages.
-async fn commit(flow: &Flow, batch: &mut [&mut BatchMember<'_>], tx: Box<dyn Commit>) -> Result<(), String> {
-    let leases = batch.iter().filter_map(|member| member.claimed.as_ref().ok());
-    let unused: Vec<_> =
-        leases.filter(|lease| !has_succeeded(lease)).map(|lease| Arc::clone(&lease.held)).collect();
-    let mut completions = Vec::with_capacity(batch.len());
-    completions
-        .extend(batch.iter_mut().filter_map(|member| Some((take_completion(member.claimed)?, member))));
-    let requests: Vec<_> = completions
-        .iter()
-        .map(|(completion, _)| completion.lease.request(completion.transition(), None))
-        .collect();
-    let queue_changes: Vec<_> =
-        completions.iter().filter_map(|(completion, _)| completion.queue_changes()).collect();
-    let Some((Completion { lease: first, .. }, _)) = completions.first_mut() else { return Ok(()) };
-    let unused: Vec<_> = unused.iter().map(|held| &held.claim).collect();
-    let contents = Contents {
-        first,
-        completed: requests.into(),
-        queue_changes,
-        unused: &unused,
-        next: None,
-        is_deferred: false,
-    };
-    let committed = commit::commit(flow, tx, contents).await;
-    let is_refused = committed.as_ref().is_err_and(|unsettled| commit::refusal(unsettled).is_some());
-    for (mut completion, member) in completions {
-        completion.lease.set_effect_possible(committed.is_err() && !is_refused);
-        *member.claimed = match committed {
-            Ok(CommitResult::Committed) => Err(NoLease::SettledByBatch(completion.finish(flow))),
-            _ => Ok(completion.lease),
-        };
-    }
-    let error = match committed {
-        Ok(CommitResult::Committed) => return Ok(()),
-        Ok(CommitResult::Conflict) => {
-            return Err(CONFLICT.to_owned());
-        }
-        Err(Unsettled::OutcomeUnknown(error)) => error,
-        Err(_) => None,
-    };
-    if let Some(refusal) = error.as_ref().filter(|_| is_refused) {
-        return Err(refusal.to_string());
-    }
-    // The outcome is unknown for the failed messages too, because the others' writes may have caused their failures.
-    let unknown = || AttemptError::Stopped(Unsettled::OutcomeUnknown(error.clone()));
-    batch.iter_mut().for_each(|member| member.set_role(BatchRole::Ran(Box::new(Err(unknown())))));
-    Ok(())
 }

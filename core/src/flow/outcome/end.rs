@@ -41,6 +41,7 @@ impl AttemptEnd<'_> {
         match self {
             Self::Succeeded => {
                 flow.unusable.record_usable();
+                flow.searches.record_success();
                 flow.control.iter().for_each(|control| control.record_success(flow));
             }
             // The message ended without a run, for example because it is late.

@@ -23,6 +23,7 @@
     reason = "a test reports a fault by failing"
 )]
 
+mod batch_outages;
 mod broker;
 mod catch_up;
 mod checks;

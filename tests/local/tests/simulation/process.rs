@@ -330,6 +330,7 @@ impl App {
                     Err(match world.pick(0..4) {
                         0 => Failure::snooze(world.millis(0..20_000)),
                         1 => Failure::retry_after(world.millis(0..20_000)),
+                        2 if id.is_multiple_of(2) => return Err(Failure::unavailable("its tenant is down")),
                         2 => Failure::unavailable("its tenant is down"),
                         _ => Failure::retry("it fails sometimes"),
                     })

@@ -1,0 +1,50 @@
+//! Limits the bisection of batches that fail as `unavailable`.
+//!
+//! Such an error does not say whether the dependency is down for a few messages or for all. A *search* finds that out:
+//! it halves a batch until the first part succeeds, or has one message. That costs at most two calls for each halving,
+//! because the other half runs too. Any success shows that the outage is partial, and allows further searches.
+//!
+//! Invariant: While no handler succeeds, a worker begins at most eight searches in ten seconds.
+//! Tested by `total_outage_costs_few_calls_and_recovers_in_batches`.
+
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+/// Enough to get past ten failing messages in a row.
+const MAX_FRUITLESS: u32 = 8;
+/// After this time the searches resume, because the dependency may be back for some of the messages.
+const MIN_PAUSE: Duration = Duration::from_secs(10);
+/// The pause also lasts for this many calls. Otherwise calls that time out would bisect every batch completely.
+const PAUSE_IN_CALLS: u32 = 16;
+
+#[derive(Debug, Default)]
+pub(crate) struct Searches {
+    /// How many have begun since the last success or pause.
+    fruitless: AtomicU32,
+    pause_ends_at: Mutex<Duration>,
+}
+
+impl Searches {
+    /// Returns whether to search a batch whose call has just failed, after `call_time`.
+    pub(super) fn try_begin(&self, now: Duration, call_time: Duration) -> bool {
+        let mut pause_ends_at = self.pause_ends_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if now >= *pause_ends_at {
+            self.fruitless.store(0, Relaxed);
+        }
+        let count = |fruitless: u32| (fruitless < MAX_FRUITLESS).then_some(fruitless + 1);
+        let may_begin = self.fruitless.fetch_update(Relaxed, Relaxed, count).is_ok();
+        if may_begin {
+            *pause_ends_at = now.saturating_add(call_time.saturating_mul(PAUSE_IN_CALLS).max(MIN_PAUSE));
+        }
+        may_begin
+    }
+
+    pub(in crate::flow) fn record_success(&self) {
+        // Every message passes here, so avoid a contended write.
+        if self.fruitless.load(Relaxed) > 0 {
+            self.fruitless.store(0, Relaxed);
+        }
+    }
+}
