@@ -55,6 +55,7 @@ kinds! {
         UnattendedMessages = "unattended messages",
         AttemptsExhausted = "attempts exhausted",
         StepDurability = "step durability",
+        ConnectionPool = "connection pool",
 
         // Any store
         Store = "store",

@@ -23,6 +23,7 @@ use futures_util::stream::FuturesUnordered;
 use tracing::{Instrument, Span};
 
 use self::results::record_results;
+use self::searches::Search;
 use super::attempt::{AbortGuard, stop_reason, wait_for_stop};
 use super::start::Gate;
 use super::{expiry, late_messages, recover};
@@ -145,7 +146,10 @@ pub(crate) async fn run(
     {
         Box::pin(check_before_batch(flow, &mut members)).await;
     }
-    let (mut is_healthy, mut is_searching) = (true, false);
+    // A long search could exceed the broker's deadline, unless `until` ends it or the messages are in the store.
+    let has_deadline = until.is_none() && members.first().is_some_and(|first| !first.message.is_queued());
+    let max_search_time = if has_deadline { flow.policy.time_limit() } else { Duration::MAX };
+    let (mut is_healthy, mut search) = (true, Search::MayBegin(max_search_time));
     while members.first().is_some_and(|first| can_join_batch(first.claimed)) {
         let mut batch = form_batch(flow, &mut members, order);
         if batch.len() < 2 {
@@ -156,17 +160,8 @@ pub(crate) async fn run(
             .last()
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
         let mut began = flow.clock.monotonic();
-        let batch_result = match run_handler(
-            flow,
-            handler,
-            &mut batch,
-            order,
-            permit.take(),
-            &mut began,
-            is_searching,
-        )
-        .await
-        {
+        let end = run_handler(flow, handler, &mut batch, order, permit.take(), &mut began, search).await;
+        let batch_result = match end {
             BatchEnd::Ran(ran) => {
                 is_healthy &= ran.effects.results.iter().all(Result::is_ok);
                 record_results(flow, &mut batch, ran).await
@@ -177,10 +172,15 @@ pub(crate) async fn run(
                 return is_healthy;
             }
             BatchEnd::Failed(cause) => Err(cause),
-            BatchEnd::Unavailable => {
+            BatchEnd::Unavailable(cause) => {
                 let (scope, messages) = (&flow.identifier.scope, batch.len());
-                tracing::debug!(%scope, messages, "a batch found its dependency unavailable, and is retried in halves");
-                (is_healthy, is_searching) = (false, true);
+                const EVENT: &str = "a dependency is unavailable for a batch, which is retried in halves";
+                if flow.outage.may_warn(flow.clock.monotonic()) {
+                    tracing::warn!(%scope, messages, cause, "{EVENT}");
+                } else {
+                    tracing::debug!(%scope, messages, cause, "{EVENT}");
+                }
+                (is_healthy, search) = (false, Search::Continues);
                 bisect(&mut batch, false);
                 Ok(())
             }
@@ -315,15 +315,14 @@ enum BatchEnd {
     /// The batch failed as a whole, with this cause.
     Failed(String),
     /// A dependency is unavailable, and a [search](searches) is to find out for which messages.
-    Unavailable,
+    Unavailable(String),
     /// The transaction could not begin under provisional claims.
     Contended,
     /// The run panicked or timed out, with this cause. `None` means that one of its messages was cancelled.
     Interrupted(Option<String>),
 }
 
-/// Runs the batch once, and sets `began` to the time at which its handler starts. `is_searching` says that the batch
-/// is the first half of an unavailable one.
+/// Runs the batch once, and sets `began` to the time at which its handler starts.
 async fn run_handler(
     flow: &Flow,
     handler: &dyn Run,
@@ -331,7 +330,7 @@ async fn run_handler(
     order: Order,
     permit: Option<RunPermit>,
     began: &mut Duration,
-    is_searching: bool,
+    search: Search,
 ) -> BatchEnd {
     let single_write =
         flow.single_write.as_ref().filter(|_| batch.first().is_some_and(|first| first.is_provisional()));
@@ -421,10 +420,9 @@ async fn run_handler(
         Some(Ok(Err(failure))) if only_delays(&failure) => {
             let now = clock.monotonic();
             if !matches!(failure.kind, FailureKind::Snooze(_))
-                && (is_searching || flow.searches.try_begin(now, now.saturating_sub(*began)))
+                && flow.searches.allows(search, now, now.saturating_sub(*began))
             {
-                drop_caught(failure);
-                return BatchEnd::Unavailable;
+                return BatchEnd::Unavailable(describe_failure(failure));
             }
             let (kind, error) = (failure.kind.clone(), failure.chain().map(|chain| chain.to_string()));
             drop_caught(failure);

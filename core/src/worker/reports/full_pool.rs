@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::flow::Flow;
+use crate::policy::Policy;
+use crate::worker::Shared;
 
 /// A transaction is slow once it has been seen for this long.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
@@ -31,15 +33,19 @@ struct Incident {
 
 impl FullPool {
     /// Returns the reason of the health issue, if there is one. Call this about once a second.
-    pub(super) fn check(&mut self, flow: &Flow, now: Duration) -> Option<String> {
+    pub(super) fn check(&mut self, shared: &Shared, now: Duration) -> Option<String> {
         self.incident.take_if(|incident| now >= incident.last_at + CLEAR_AFTER);
-        self.sample(flow, now);
+        self.sample(&shared.flow, now);
         let Incident { held, connections, .. } =
             self.incident.as_ref().filter(|incident| incident.checks >= REPORT_AFTER_CHECKS)?;
+        let prepare = match shared.handler.batch(&Policy::default()) {
+            Some(_) => "",
+            None => ", or move slow calls out of the transaction with `prepare`",
+        };
         Some(format!(
             "messages wait for the connection pool, because handlers hold {held} of its {connections} connections, \
-             which is all that they may use, and most of their transactions are slow: move slow calls out of the \
-             transaction with `prepare`, or enlarge the pool (`max_connections` or `tx_connections`)"
+             which is all that they may use, and most of their transactions are slow: unless the log shows deadlocks, \
+             enlarge the pool (`max_connections` or `tx_connections`){prepare}"
         ))
     }
 

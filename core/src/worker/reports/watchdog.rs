@@ -68,11 +68,8 @@ impl<'a> Watchdog<'a> {
         }
         self.shared.blocked_partitions.iter().for_each(|blocked| blocked.update_health(self.shared));
         let no_progress_reason = self.no_progress_reason(now);
-        let full_pool_reason = self.full_pool.check(flow, now);
-        let reasons = Vec::from_iter(
-            self.long_wait_reason(now).or(no_progress_reason).into_iter().chain(full_pool_reason),
-        );
-        health.issue(IssueKind::NoProgress).set_degraded((!reasons.is_empty()).then(|| reasons.join("; ")));
+        health.issue(IssueKind::NoProgress).set_degraded(self.long_wait_reason(now).or(no_progress_reason));
+        health.issue(IssueKind::ConnectionPool).set_degraded(self.full_pool.check(&self.shared, now));
         match self.failing_writes_reason() {
             Some(reason) if self.is_blocked_by_outage() => {
                 health.issue(IssueKind::StoreWrites).fail_readiness(reason)

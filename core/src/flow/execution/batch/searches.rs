@@ -18,6 +18,18 @@ const MAX_FRUITLESS: u32 = 8;
 const MIN_PAUSE: Duration = Duration::from_secs(10);
 /// The pause also lasts for this many calls. Otherwise calls that time out would bisect every batch completely.
 const PAUSE_IN_CALLS: u32 = 16;
+/// A search with calls of this length is the only one before the pause. It holds its slot for long, or else outlasts a
+/// mixed lane, whose keys then make one call each.
+const SLOW_CALL: Duration = Duration::from_millis(100);
+
+/// Whether a batch that fails as `unavailable` is bisected.
+#[derive(Clone, Copy)]
+pub(super) enum Search {
+    /// It is the first half of a batch that is being searched.
+    Continues,
+    /// It is, if the worker's limit allows that, and if a whole search would end within this time.
+    MayBegin(Duration),
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Searches {
@@ -27,13 +39,23 @@ pub(crate) struct Searches {
 }
 
 impl Searches {
-    /// Returns whether to search a batch whose call has just failed, after `call_time`.
-    pub(super) fn try_begin(&self, now: Duration, call_time: Duration) -> bool {
+    /// Returns whether to bisect a batch whose call has just failed, after `call_time`.
+    pub(super) fn allows(&self, search: Search, now: Duration, call_time: Duration) -> bool {
+        match search {
+            Search::Continues => true,
+            Search::MayBegin(max_time) => {
+                call_time.saturating_mul(PAUSE_IN_CALLS) <= max_time && self.try_begin(now, call_time)
+            }
+        }
+    }
+
+    fn try_begin(&self, now: Duration, call_time: Duration) -> bool {
         let mut pause_ends_at = self.pause_ends_at.lock().unwrap_or_else(PoisonError::into_inner);
         if now >= *pause_ends_at {
             self.fruitless.store(0, Relaxed);
         }
-        let count = |fruitless: u32| (fruitless < MAX_FRUITLESS).then_some(fruitless + 1);
+        let cost = if call_time < SLOW_CALL { 1 } else { MAX_FRUITLESS };
+        let count = |fruitless: u32| (fruitless < MAX_FRUITLESS).then_some(fruitless + cost);
         let may_begin = self.fruitless.fetch_update(Relaxed, Relaxed, count).is_ok();
         if may_begin {
             *pause_ends_at = now.saturating_add(call_time.saturating_mul(PAUSE_IN_CALLS).max(MIN_PAUSE));

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::defaults::Defaults;
-use einmal::worker::{DurableRetries, Lanes};
-use einmal::{Answers, BatchHandler, BatchTxHandler, Context, Failure, Policy, Reply, TxHandler};
+use einmal::worker::{DurableRetries, Lanes, WorkerBuilder};
+use einmal::{Answers, BatchHandler, BatchTxHandler, Clock, Context, Failure, Policy, Reply, TxHandler};
 use einmal_test_support::database::{Client, Database, Direct, Tx};
 
 use crate::common::controlled::{MINUTE, Rig, unavailable};
@@ -69,6 +69,8 @@ const fn first_ten(key: usize) -> bool {
 struct State {
     is_down: fn(usize) -> bool,
     failure: fn() -> Failure,
+    /// How long a failing call of a batch handler takes.
+    failure_time: Duration,
     calls: usize,
     max_attempt: u32,
     /// The messages of the batches that have succeeded, in order.
@@ -96,7 +98,11 @@ impl Dependency {
 #[async_trait]
 impl BatchHandler for Dependency {
     async fn handle(&self, batch: Vec<Context>) -> Result<Answers, Failure> {
-        let numbers = self.call(&batch)?;
+        let (numbers, failure_time) = (self.call(&batch), self.1.lock().unwrap().failure_time);
+        if numbers.is_err() && !failure_time.is_zero() {
+            self.0.clock.sleep(failure_time).await;
+        }
+        let numbers = numbers?;
         self.1.lock().unwrap().done.extend(numbers);
         Ok(batch.iter().map(|_| Ok(Reply::none())).collect())
     }
@@ -138,11 +144,19 @@ impl Scene {
     /// Starts a worker with the defaults of a service, and delivers two messages of each key.
     fn start(case: Case, is_down: fn(usize) -> bool) -> Self {
         let rig = Rig::default();
-        let state = State { is_down, failure: unavailable, calls: 0, max_attempt: 0, done: Vec::new() };
+        let state = State {
+            is_down,
+            failure: unavailable,
+            failure_time: Duration::ZERO,
+            calls: 0,
+            max_attempt: 0,
+            done: Vec::new(),
+        };
         let (state, inbox) = (Arc::new(Mutex::new(state)), MemoryInbox::new(&rig.clock));
         let builder = match case.order {
             Order::Key => rig.builder(Lanes::Partition).order_by_key(),
-            Order::Partition => rig.builder(Lanes::Partition),
+            // As the adapter's default, this order is not strict.
+            Order::Partition => WorkerBuilder::new(rig.clone(), config(Lanes::Partition)),
             Order::None => rig.builder(Lanes::None),
         };
         let builder = builder
@@ -194,6 +208,10 @@ impl Scene {
     /// Asserts that exactly the messages are done that neither fail nor have to wait behind one that does.
     #[track_caller]
     fn assert_only_failing_keys_wait(&self) {
+        assert_eq!(self.wrongly_waiting(), 0, "messages that wait for other keys in {:?}", self.case);
+    }
+
+    fn wrongly_waiting(&self) -> usize {
         let is_down = self.state.lock().unwrap().is_down;
         let done = self.done();
         let blocks_partition = self.case.order == Order::Partition && !self.case.is_durable;
@@ -201,8 +219,7 @@ impl Scene {
             let is_blocker = |earlier| partition(earlier) == partition(number) && is_down(earlier % KEYS);
             is_down(number % KEYS) || (blocks_partition && (0..number).any(is_blocker))
         };
-        let wrong = (0..MESSAGES).filter(|number| done.contains(number) == must_wait(*number)).count();
-        assert_eq!(wrong, 0, "messages that wait for other keys in {:?}", self.case);
+        (0..MESSAGES).filter(|number| done.contains(number) == must_wait(*number)).count()
     }
 
     /// Ends the outage, and asserts that each message succeeds once, in order and on its first attempt.
@@ -299,4 +316,42 @@ async fn long_total_outage_limits_the_searches_in_every_period() {
         assert!(calls <= SEARCH_CALLS + MESSAGES / 8);
     }
     scene.recover().await;
+}
+
+#[tokio::test]
+async fn slow_total_outage_has_one_search_at_a_time() {
+    for case in cases(Style::Batch).filter(|case| case.is_durable) {
+        let scene = Scene::start(case, |_| true);
+        scene.state.lock().unwrap().failure_time = 2 * SECOND;
+        scene.wait(10 * SECOND).await;
+        let calls = scene.take_calls();
+        let search_calls = if case.order == Order::Key { KEYS / PARTITIONS } else { 2 * 7 };
+        // The retries themselves come back in batches too.
+        assert!(calls <= search_calls + MESSAGES / 8, "{calls} calls in {case:?}");
+        scene.recover().await;
+    }
+}
+
+#[tokio::test]
+async fn slow_partial_outage_delays_only_its_keys() {
+    let scene =
+        Scene::start(Case { order: Order::Key, is_durable: true, style: Style::Batch }, ten_scattered);
+    scene.state.lock().unwrap().failure_time = 2 * SECOND;
+    // The batches that were not searched at first return from the store, and are then bisected call by call.
+    for period in 0..30 {
+        if scene.wrongly_waiting() > 0 {
+            scene.wait(10 * SECOND).await;
+            println!("{} wait after period {period}", scene.wrongly_waiting());
+        }
+    }
+    scene.assert_only_failing_keys_wait();
+    scene.recover().await;
+}
+
+#[tokio::test]
+async fn search_that_would_exceed_the_time_limit_does_not_begin() {
+    let scene = Scene::start(Case { order: Order::None, is_durable: true, style: Style::Batch }, |_| true);
+    scene.state.lock().unwrap().failure_time = MINUTE;
+    scene.wait(MINUTE + BEFORE_FIRST_RETRY).await;
+    assert_eq!(scene.take_calls(), MESSAGES / 100);
 }
