@@ -144,7 +144,9 @@ fn may_claim_slowly(world: &World, process: &Process) -> bool {
 
 pub(crate) fn check_not_paused(world: &World, process: &Process, action: &str) {
     let is_paused = process.state().paused_at.is_some_and(|since| world.now() > since + CLAIM_TIME);
-    if is_paused && !may_claim_slowly(world, process) {
+    // A request that hung in the network may have been sent before the pause.
+    let has_hung = process.state().hung_until.is_some_and(|at| world.now() <= at + crate::store::MAX_LATENCY);
+    if is_paused && !has_hung && !may_claim_slowly(world, process) {
         world.violation(format!("{process} {action} while it is paused"));
     }
 }

@@ -79,6 +79,9 @@ async fn store_fault(
             if state.lossy_network > 0 {
                 state.last_lossy_at = Some(world.now());
             }
+            if faults.hanging() > 0 {
+                state.hung_until = Some(world.now());
+            }
             *counter(&mut state) = counter(&mut state).strict_add_signed(by);
             faults.clear();
             faults.down(state.store_down > 0);

@@ -51,6 +51,8 @@ pub(crate) struct ProcessState {
     pub(crate) running_handlers: usize,
     pub(crate) last_progress: Duration,
     pub(crate) last_lossy_at: Option<Duration>,
+    /// When calls that hung in the network were last let through.
+    pub(crate) hung_until: Option<Duration>,
     pub(crate) paused_at: Option<Duration>,
     /// When the current worker started its latest handlers, and for which key and attempt.
     pub(crate) recent_starts: Vec<(Duration, String)>,

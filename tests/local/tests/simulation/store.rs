@@ -20,6 +20,9 @@ use crate::world::World;
 /// The longest time for which the network delays a request.
 pub(crate) const LONGEST_DELAY: Duration = Duration::from_secs(50);
 
+/// The longest time that a request takes through a healthy network.
+pub(crate) const MAX_LATENCY: Duration = Duration::from_millis(15);
+
 type Result<T> = std::result::Result<T, StoreError>;
 
 #[derive(Clone)]
@@ -37,7 +40,7 @@ impl fmt::Debug for Connection {
 
 impl Connection {
     pub(crate) async fn latency(&self) {
-        sleep(self.world.millis(0..15)).await;
+        sleep(self.world.millis(0..MAX_LATENCY.as_millis() as usize)).await;
     }
 
     /// While the network is faulty, occasionally delays `request` and never returns, so that the caller times out.
