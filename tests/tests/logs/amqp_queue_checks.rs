@@ -149,7 +149,7 @@ async fn backed_up_message_that_is_not_redelivered_is_reported_and_reconnects_re
     queue.until_count(&name, 1).await.unwrap();
     assert_eq!(queue.take(&name).await.unwrap().len(), 1);
     proxy.resume();
-    let reported = || Ok(!logs.lines(&["WARN", &name, "not redelivered", "redrive", "count=1"]).is_empty());
+    let reported = || Ok(!logs.lines(&["ERROR", &name, "not redelivered", "redrive", "count=1"]).is_empty());
     running.until("the warning", reported).await.unwrap();
     assert_eq!(logs.lines(&["WARN", &name, "has no dead-letter exchange"]).len(), 1);
     finish.cancel();
