@@ -16,7 +16,7 @@ use common::*;
 use einmal::relay::Undelivered;
 use einmal::worker::{CircuitBreaker, Lanes, Limits, PauseSwitch, WorkerConfig};
 use einmal::{Clock, Context, Delivery, Position, names};
-use einmal_test_support::logs::TraceCapture;
+use einmal_test_support::logs::{TraceCapture, take_lines};
 use einmal_test_support::worker as common;
 use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
@@ -170,7 +170,7 @@ async fn missing_relay_is_logged_and_a_relay_emits_metrics_and_spans_without_con
             && spans.iter().all(|span| span["traceparent"] == PARENT && span["destination"] == "out")
     );
     assert!(
-        lines().contains("ERROR the message becomes a dead letter")
+        take_lines().contains("ERROR the message becomes a dead letter")
             && !format!("{} {spans:?}", lines()).contains("SECRET")
     );
     let values: BTreeMap<_, _> = snapshotter
