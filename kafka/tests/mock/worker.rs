@@ -96,10 +96,11 @@ async fn worker_commits_nothing_during_a_store_outage_and_then_runs_each_id_once
 fn contradictory_settings_fail_the_build() {
     let mut client = rdkafka::ClientConfig::new();
     client.set("group.id", "g").set("bootstrap.servers", "127.0.0.1:1");
+    client.set("max.poll.interval.ms", "600000");
     let config = KafkaConfig::builder(client).topics([TOPIC]).build().unwrap();
     let handler = |_: Context| async { Ok::<(), Failure>(()) };
     let builder = || KafkaWorker::builder(config.clone()).identify(Identify::new([IdSource::RecordKey]));
-    let policy = Policy::builder().time_limit(Duration::from_secs(595)).build().unwrap();
+    let policy = Policy::builder().time_limit(Duration::from_secs(600)).build().unwrap();
     let error = builder().policy(policy).build(MemoryStore::default(), handler).unwrap_err();
     assert!(
         matches!(&error, KafkaBuildError::Setting(setting) if setting.field() == "time_limit"),
