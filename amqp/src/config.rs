@@ -313,8 +313,7 @@ impl AmqpConfigBuilder {
     /// and keeps consuming. It never removes a binding.
     ///
     /// A headers exchange ignores the key and would deliver every message, so it needs [`bind_with`](Self::bind_with).
-    /// To warn of that, a starting consumer reads the type of each exchange that it does not declare. It does so with
-    /// a declaration that the broker rejects and logs, and only if it has configure permission on the exchange.
+    /// A starting consumer warns of that if it declares the exchange, and for `amq.headers` and `amq.match`.
     pub fn bind(mut self, exchange: impl Into<String>, key: impl Into<String>) -> Self {
         self.bindings.keys.push(Binding { exchange: exchange.into(), key: key.into(), arguments: None });
         self

@@ -4,7 +4,7 @@
 //! semaphore's queue. A partition passes its turn to one that holds fewer permits. Otherwise a partition with quick
 //! handlers would lose its permit after each message, and run no more messages than one with slow handlers.
 //!
-//! Stored messages have as many queues as there are busy partitions, and so get half of the turns.
+//! Stored messages have as many queues as there are busy partitions, and so get up to half of the turns.
 //!
 //! Invariant: The number of keys that wait in one partition does not affect how long another partition waits.
 //! Tested by `partitions_take_turns_however_many_keys_they_have`.
