@@ -32,6 +32,7 @@ pub mod ledger;
 pub mod logs;
 #[cfg(feature = "redis")]
 pub mod redis;
+pub mod requests;
 #[cfg(feature = "sequences")]
 pub mod sequences;
 #[cfg(feature = "app")]
