@@ -9,6 +9,7 @@ mod isolation;
 mod pool;
 #[cfg(any(feature = "sea-orm-1", feature = "sea-orm-2"))]
 pub(crate) mod sea_orm;
+mod server_clock;
 mod single_write;
 #[cfg(any(feature = "sqlx-0_8", feature = "sqlx-0_9"))]
 mod sqlx;
@@ -37,6 +38,7 @@ use einmal::{
 
 use self::begin::{IS_WRITABLE, READ_ONLY};
 use self::errors::explain;
+use self::server_clock::ServerClock;
 use self::statements::TextStatements;
 use crate::begin::TimeLimits;
 use crate::commit;
@@ -121,6 +123,7 @@ pub struct Inbox<P> {
     settle: Arc<str>,
     sql: Arc<TextStatements>,
     stale: Arc<StaleStatements>,
+    server_clock: Arc<ServerClock>,
     has_single_write: bool,
     /// Set by the first postponed removal, so that an inbox without jobs never checks for any.
     postpones_removals: Arc<AtomicBool>,
@@ -135,6 +138,7 @@ impl<P> Clone for Inbox<P> {
             settle: Arc::clone(&self.settle),
             sql: Arc::clone(&self.sql),
             stale: Arc::clone(&self.stale),
+            server_clock: Arc::clone(&self.server_clock),
             has_single_write: self.has_single_write,
             postpones_removals: Arc::clone(&self.postpones_removals),
         }
@@ -243,6 +247,7 @@ impl<P: TxPool> Inbox<P> {
             store,
             pool,
             stale: Arc::default(),
+            server_clock: Arc::default(),
             has_single_write: false,
             postpones_removals: Arc::default(),
         };

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::fmt;
 
 use async_trait::async_trait;
+use futures_util::stream::BoxStream;
 
 use crate::config::PostgresConfigBuilder;
 use crate::error::describe_server_error;
@@ -68,6 +69,16 @@ pub trait TxPool: Send + Sync + 'static {
     /// Returns the configuration of a store in the pool's database, with the pool's login, for
     /// [`inbox`](fn@crate::inbox). By default it returns `None`, for a client that does not reveal them.
     fn store_config(&self) -> Option<PostgresConfigBuilder> {
+        None
+    }
+
+    /// Sends the statements in `sql` as one request, and yields an item for each of them, up to the first that fails.
+    /// Returns `None`, and sends nothing, if the client can't tell which statement failed.
+    #[doc(hidden)]
+    fn __private_execute_each<'a>(
+        _tx: &'a mut Self::Tx,
+        _sql: &'a str,
+    ) -> Option<BoxStream<'a, Result<(), Self::Error>>> {
         None
     }
 }

@@ -1,14 +1,26 @@
-//! The [`SingleWriteStore`] implementation for the user's pool. A transaction takes as many round trips as under an
-//! ordinary claim: `BEGIN`, the insert, the handler's statements, a final check, and `COMMIT`.
+//! The [`SingleWriteStore`] implementation for the user's pool. A transaction consists of `BEGIN`, the insert, the
+//! handler's statements, a final check, and `COMMIT`.
+//!
+//! With sqlx, the check and the commit are one request, unless the check must change a record. An ordinary claim can't
+//! do the same, because its check refuses a stale owner by a row count, which would not stop the commit.
+//!
+//! Invariants:
+//!
+//! - A failed check commits nothing, and is never mistaken for a failed commit.
+//!   Tested by `failed_check_differs_from_a_failed_commit`.
+//! - A connection returns to its pool outside a transaction.
+//!   Tested by `cancelled_commit_is_atomic_and_returns_a_clean_connection`.
 
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::claim::{Claim, ClaimAnswer, ClaimRequest};
+use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, SettleRequest, Transition};
 use einmal::store::single_write::{
     Begin, Finish, Finished, Lookup, LookupResponse, NewKey, SingleWriteStore,
 };
 use einmal::{StoreError, StoreErrorKind};
+use futures_util::TryStreamExt;
+use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
 use super::begin::{READ_ONLY, SelectStatement};
@@ -41,7 +53,10 @@ impl<P: TxPool> SingleWriteStore for Inbox<P> {
     type Tx = P::Tx;
 
     async fn look_up(&self, lookup: Lookup<'_>) -> Result<LookupResponse, StoreError> {
-        lookup::look_up(&self.store.inner, lookup).await
+        let sent_at = Instant::now();
+        let response = lookup::look_up(&self.store.inner, lookup).await?;
+        self.server_clock.record(response.now, sent_at);
+        Ok(response)
     }
 
     async fn claim_without_waiting(
@@ -102,6 +117,16 @@ enum Refusal {
     Client(ClientError),
 }
 
+impl Refusal {
+    /// Classifies the error of a statement before the commit.
+    fn from_check<P: TxPool>(error: P::Error) -> Self {
+        match explain::<P>(&error) {
+            ClientError::Server { state, .. } if state == NOT_PRIMARY.code() => Self::ReadOnly,
+            error => Self::Client(error),
+        }
+    }
+}
+
 impl<P: TxPool> Inbox<P> {
     /// Returns whether the pool of `tx` can insert outcomes, and logs the fix if it can't.
     pub(super) async fn check_single_write(&self, tx: &mut P::Tx) -> Result<bool, P::Error> {
@@ -124,15 +149,62 @@ impl<P: TxPool> Inbox<P> {
     }
 
     async fn finish_and_commit(&self, mut tx: P::Tx, finish: Finish<'_>) -> Result<(), Refusal> {
-        let refusal = |error| match explain::<P>(&error) {
-            ClientError::Server { state, .. } if state == NOT_PRIMARY.code() => Refusal::ReadOnly,
-            error => Refusal::Client(error),
-        };
         if !finish.unused.is_empty() {
             let keys = text_array(finish.unused.iter().map(|claim| Some(bytea_literal(&claim.key.encode()))));
-            P::execute(&mut tx, &self.sql.delete_unused, &[keys]).await.map_err(refusal)?;
+            P::execute(&mut tx, &self.sql.delete_unused, &[keys]).await.map_err(Refusal::from_check::<P>)?;
         }
-        // Only the server knows the transaction's age, so the rare old transaction takes a second statement.
+        let committed = match self.commit_in_one_request(&mut tx, finish).await? {
+            Some(Ok(())) => {
+                // The chained transaction is empty, so nothing waits for its end. Dropping it would save this request,
+                // but would add a rollback for each message to `pg_stat_database`, on which operators alert.
+                tokio::spawn(P::commit(tx));
+                Ok(())
+            }
+            Some(Err(error)) => {
+                drop(tx);
+                Err(error)
+            }
+            None => {
+                self.finish(&mut tx, finish).await?;
+                P::commit(tx).await
+            }
+        };
+        let committed = committed.map_err(|error| explain::<P>(&error));
+        if let Err(ClientError::Server { .. }) = committed {
+            let keys = i64::try_from(finish.completed.len()).unwrap_or_default();
+            single_write::uncount(&self.store.inner, keys).await;
+        }
+        committed.map_err(Refusal::Client)
+    }
+
+    /// Sends the last statement together with the commit, to which the inner result belongs. Returns `None`, and sends
+    /// nothing, if the client can't do that, or if a record may need a result or a restart of its retention.
+    async fn commit_in_one_request(
+        &self,
+        tx: &mut P::Tx,
+        finish: Finish<'_>,
+    ) -> Result<Option<Result<(), P::Error>>, Refusal> {
+        let has_result =
+            |request: &SettleRequest| matches!(request.verb, Transition::Complete { result: Some(_) });
+        // The transaction is younger than its lookup.
+        let may_be_old = |claim: &Claim| {
+            self.server_clock.max_time_since(claim.first_at)
+                > claim.rules.retention.mul_f64(MAX_RETENTION_SHARE)
+        };
+        if finish.completed.iter().any(has_result)
+            || finish.completed.first().is_none_or(|first| may_be_old(&first.claim))
+        {
+            return Ok(None);
+        }
+        let sql = self.sql.finish_and_commit(finish.completed.len(), finish.is_deferred);
+        let Some(mut results) = P::__private_execute_each(tx, &sql) else { return Ok(None) };
+        results.try_next().await.map_err(Refusal::from_check::<P>)?;
+        Ok(Some(results.try_collect().await))
+    }
+
+    /// Runs the last statement before the commit.
+    async fn finish(&self, tx: &mut P::Tx, finish: Finish<'_>) -> Result<(), Refusal> {
+        // Only the server knows the transaction's exact age, so the rare old transaction takes a second statement.
         let retention =
             finish.completed.first().map_or(0.0, |first| first.claim.rules.retention.as_secs_f64());
         for (age, max_age) in
@@ -141,16 +213,11 @@ impl<P: TxPool> Inbox<P> {
             let arguments =
                 FinishArguments::new(&self.store.inner, finish.completed, finish.is_deferred, age);
             let (sql, params) = self.finish_statement(&arguments, max_age);
-            if P::execute(&mut tx, sql, &params).await.map_err(refusal)? > 0 {
+            if P::execute(tx, sql, &params).await.map_err(Refusal::from_check::<P>)? > 0 {
                 break;
             }
         }
-        let committed = P::commit(tx).await.map_err(|error| explain::<P>(&error));
-        if let Err(ClientError::Server { .. }) = committed {
-            let keys = i64::try_from(finish.completed.len()).unwrap_or_default();
-            single_write::uncount(&self.store.inner, keys).await;
-        }
-        committed.map_err(Refusal::Client)
+        Ok(())
     }
 
     fn finish_statement(&self, arguments: &FinishArguments, max_age: f64) -> (&str, Vec<String>) {

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use async_trait::async_trait;
 use einmal::Tls;
+use futures_util::stream::{BoxStream, StreamExt, TryStreamExt};
 use percent_encoding::percent_decode_str;
 
 use super::errors::POOL_REMEDY;
@@ -60,6 +61,13 @@ macro_rules! pool {
 
             async fn commit(tx: Self::Tx) -> Result<(), Self::Error> {
                 tx.commit().await
+            }
+
+            fn __private_execute_each<'a>(
+                tx: &'a mut Self::Tx,
+                sql: &'a str,
+            ) -> Option<BoxStream<'a, Result<(), Self::Error>>> {
+                Some($sqlx::Executor::execute_many(&mut **tx, $trusted(sql)).map_ok(drop).boxed())
             }
 
             async fn clear_statement_cache(tx: &mut Self::Tx) -> Result<(), Self::Error> {

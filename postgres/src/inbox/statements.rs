@@ -10,6 +10,9 @@ use crate::settle::{bytea_literal, text_array};
 use crate::single_write::Statements;
 use crate::store::StoreInner;
 
+/// A commit is never deferred if queue changes were attached.
+const IS_DEFERRED: &str = "($1 AND current_setting('einmal.attached', true) IS DISTINCT FROM 'on')";
+
 #[derive(Debug)]
 pub(super) struct TextStatements {
     pub(super) insert_one: String,
@@ -20,6 +23,9 @@ pub(super) struct TextStatements {
     /// Both forms take a maximum age in seconds as their last parameter, and select no row in an older transaction.
     pub(super) finish_one: String,
     pub(super) finish_many: String,
+    /// The templates of [`Self::finish_and_commit`].
+    joined_one: String,
+    joined_many: String,
     pub(super) delete_unused: String,
     /// Attaches queue changes if the inbox's transaction is open, and keeps its commit from being deferred.
     pub(super) attach_if_open: String,
@@ -49,14 +55,14 @@ impl TextStatements {
 
         let last = Statements::with_guard(&store.names, IS_OPEN);
         let finish = |sql: &str, types: &[&str]| {
-            let sql =
-                sql.replace("$1", "($1 AND current_setting('einmal.attached', true) IS DISTINCT FROM 'on')");
+            let sql = sql.replace("$1", IS_DEFERRED);
             bind(
                 &format!("{sql} HAVING date_part('epoch', clock_timestamp() - now()) <= ${}", types.len()),
                 0,
                 types,
             )
         };
+        let joined = |sql: &str| format!("{}; COMMIT AND CHAIN", sql.replace("$1", IS_DEFERRED));
         Self {
             insert_one: insert(&one, "bytea", "true"),
             insert_one_after: insert(&one, "bytea", &format!("EXISTS ({after})")),
@@ -67,12 +73,23 @@ impl TextStatements {
                 &last.finish_many,
                 &["bool", "int8", "bytea[]", "bytea[]", "int2[]", "int8", "float8"],
             ),
+            joined_one: joined(&last.finish_one),
+            joined_many: joined(&last.finish_unchanged),
             delete_unused: bind(&last.delete_unused, 0, &["bytea[]"]),
             attach_if_open: format!(
                 "SELECT set_config('einmal.attached', 'on', true) FROM ({} OFFSET 0) attached",
                 store.queue.attach.text_params_if_open
             ),
         }
+    }
+
+    /// Returns the last statement for `completed` outcomes that don't change, followed by the commit. Nobody reads its
+    /// rows before the commit runs, so it can refuse only by raising an error.
+    ///
+    /// A request with two statements can't have parameters. The chained transaction is the one that the client ends.
+    pub(super) fn finish_and_commit(&self, completed: usize, is_deferred: bool) -> String {
+        let sql = if completed == 1 { &self.joined_one } else { &self.joined_many };
+        sql.replace("$1", &is_deferred.to_string()).replace("$2", &completed.to_string())
     }
 }
 

@@ -50,7 +50,7 @@ async fn take_inserts(ledger: &Ledger) -> String {
 }
 
 /// Begins a transaction under a provisional claim.
-async fn begin<S: TransactionalStore>(store: &S, id: &str) -> (Claim, S::Tx) {
+pub(crate) async fn begin<S: TransactionalStore>(store: &S, id: &str) -> (Claim, S::Tx) {
     try_begin(store, request(id)).await.unwrap()
 }
 
@@ -78,7 +78,7 @@ async fn try_begin<S: TransactionalStore>(store: &S, request: ClaimRequest) -> O
 }
 
 /// Returns whether the transaction was committed.
-async fn commit<S: TransactionalStore>(
+pub(crate) async fn commit<S: TransactionalStore>(
     store: &S,
     claim: Claim,
     tx: S::Tx,

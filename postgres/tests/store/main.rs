@@ -28,6 +28,8 @@ mod inbox;
 mod inbox_modes;
 mod isolation;
 mod jobs;
+#[cfg(any(feature = "sqlx-0_8", feature = "sqlx-0_9"))]
+mod joined_commit;
 mod key_limits;
 mod kill;
 mod language;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use einmal_services::postgres::Cluster;
 use einmal_services::proxy::{Action, Direction, Hook, Proxy};
 use einmal_services::{Service, Url};
+use tokio_util::sync::CancellationToken;
 
 /// A running proxy, and the PostgreSQL address that leads through it.
 pub(crate) struct PostgresProxy {
@@ -28,6 +29,24 @@ pub(crate) async fn cut_after(address: &str, marker: &'static [u8]) -> PostgresP
         }
     })
     .await
+}
+
+/// Starts a proxy that holds back each request that ends with `marker`, until the returned token is cancelled.
+pub(crate) async fn holding(address: &str, marker: &'static [u8]) -> (PostgresProxy, CancellationToken) {
+    struct Hold(&'static [u8], CancellationToken);
+
+    impl Hook for Hold {
+        async fn on_frame(&self, direction: Direction, frame: &mut Vec<u8>) -> Action {
+            if direction == Direction::ToBroker && frame.ends_with(self.0) {
+                self.1.cancelled().await;
+            }
+            Action::Forward
+        }
+    }
+
+    let release = CancellationToken::new();
+    let released = release.clone();
+    (start_with_hook(address, move || Hold(marker, released.clone())).await, release)
 }
 
 /// Starts a proxy that cuts the connection at one in `one_in` requests and responses, except while `healed` is set.

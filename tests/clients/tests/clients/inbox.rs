@@ -3,6 +3,7 @@
 mod bad_data;
 pub(crate) mod deadpool;
 mod outage_test;
+mod requests;
 mod switching;
 pub(crate) mod tx_pool;
 

@@ -1,0 +1,233 @@
+//! Tests of the single write that sends its last check and its commit as one request, as it does with sqlx.
+
+use std::future::poll_fn;
+use std::task::Poll;
+use std::time::Duration;
+
+use einmal::claim::{Claim, SettleRequest, Transition};
+use einmal::store::single_write::{Begin, Finish, Finished, NewKey, SingleWriteStore};
+use einmal::{DedupStore, StoreError};
+use einmal_postgres::{Inbox, TxPool};
+
+use crate::common::ledger::{Ledger, Sql};
+use crate::common::pooler::Pooler;
+use crate::common::proxy::{cut_after, holding, recording};
+use crate::common::{WAIT_TIMEOUT, connect, request};
+use crate::inbox_modes::{begin, commit};
+
+const JOINED: &str = "; COMMIT AND CHAIN";
+
+trait Pool: TxPool<Tx: Sql> + Clone {
+    /// Opens a pool of one connection, so that each use sees what the previous one has left behind.
+    async fn open(address: &str) -> Self;
+
+    /// Waits for the connection, and returns whether it is outside a transaction.
+    async fn is_clean(&self) -> bool;
+}
+
+macro_rules! with_sqlx {
+    ($module:ident, $feature:literal, $sqlx:ident) => {
+        #[cfg(feature = $feature)]
+        mod $module {
+            impl super::Pool for $sqlx::PgPool {
+                async fn open(address: &str) -> Self {
+                    $sqlx::postgres::PgPoolOptions::new().max_connections(1).connect(address).await.unwrap()
+                }
+
+                async fn is_clean(&self) -> bool {
+                    let sql = "SELECT WHERE now() = statement_timestamp()";
+                    $sqlx::Executor::execute(self, sql).await.unwrap().rows_affected() == 1
+                }
+            }
+
+            with_sqlx!(
+                $sqlx:
+                commit_does_not_wait_for_the_end_of_the_chained_transaction,
+                failed_check_differs_from_a_failed_commit,
+                stale_owner_commits_nothing,
+                lost_reply_is_a_retryable_error_and_keeps_the_key_counted,
+                cancelled_commit_is_atomic_and_returns_a_clean_connection,
+                shared_transaction_counts_only_its_completed_keys,
+                commit_releases_the_server_connection_of_a_pooler
+            );
+        }
+    };
+    ($sqlx:ident: $($test:ident),+) => {$(
+        #[tokio::test]
+        async fn $test() {
+            super::$test::<$sqlx::PgPool>().await;
+        }
+    )+};
+}
+
+with_sqlx!(with_sqlx_0_8, "sqlx-0_8", sqlx);
+with_sqlx!(with_sqlx_0_9, "sqlx-0_9", sqlx_0_9);
+
+/// An inbox whose pool connects to an address of the test's choice. Its store connects directly.
+struct Rig<P> {
+    ledger: Ledger,
+    pool: P,
+    inbox: Inbox<P>,
+}
+
+impl<P: Pool> Rig<P> {
+    async fn new(ledger: &Ledger, address: &str) -> Self {
+        let pool = P::open(address).await;
+        let inbox = Inbox::new(ledger.schema.store().await, pool.clone()).await.unwrap();
+        Self { ledger: ledger.clone(), pool, inbox }
+    }
+
+    /// Begins a single write that has booked `id`.
+    async fn book(&self, id: &str) -> (Claim, P::Tx) {
+        let (claim, mut tx) = begin(&self.inbox, id).await;
+        tx.run(self.ledger.schema.sql(&format!("INSERT INTO @.ledger VALUES ('{id}')"))).await.unwrap();
+        (claim, tx)
+    }
+
+    /// Books `id`, runs `sql` without looking at its result, and commits.
+    async fn commit_after(&self, id: &str, sql: &str) -> Result<bool, StoreError> {
+        let (claim, mut tx) = self.book(id).await;
+        let _ = tx.run(self.ledger.schema.sql(sql)).await;
+        commit(&self.inbox, claim, tx, false).await
+    }
+
+    /// Asserts that exactly `ids` are booked, stored and counted.
+    async fn assert_committed(&self, ids: &[&str]) {
+        assert!(self.pool.is_clean().await);
+        assert_eq!(self.ledger.commits().await, ids);
+        let records = self.ledger.schema.select_text("SELECT count(*)::text FROM @.records").await;
+        assert_eq!(records, ids.len().to_string());
+        assert_eq!(self.inbox.stats().await.unwrap().keys, ids.len() as u64);
+    }
+
+    /// Fails the check and the commit in every way, between two commits that succeed.
+    async fn assert_failures_commit_nothing(&self) {
+        // This error has the SQLSTATE with which the check reports a read-only server.
+        let trigger = "CREATE FUNCTION @.refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE SQLSTATE '22007'; END $$;
+            CREATE CONSTRAINT TRIGGER refuse AFTER INSERT ON @.inputs INITIALLY DEFERRED
+                FOR EACH ROW EXECUTE FUNCTION @.refuse()";
+        self.ledger.schema.run(trigger).await;
+        assert!(self.commit_after("first", "SELECT").await.unwrap());
+        for (sql, expected, is_retryable) in [
+            ("SELECT 1 / 0", "25P02", false),
+            ("ROLLBACK AND CHAIN", "42704", false),
+            ("SET LOCAL default_transaction_read_only = on", "read-only", true),
+            ("INSERT INTO @.deferred VALUES (1), (1)", "23505", false),
+            ("INSERT INTO @.inputs VALUES ('')", "22007", false),
+        ] {
+            let error = self.commit_after("second", sql).await.unwrap_err();
+            assert!(error.to_string().contains(expected), "{sql}: {error}");
+            assert_eq!(error.is_retryable(), is_retryable, "{sql}: {error}");
+            // Only a failed commit has counted its key, and must subtract it again.
+            self.assert_committed(&["first"]).await;
+        }
+        assert!(self.commit_after("second", "SELECT").await.unwrap());
+        self.assert_committed(&["first", "second"]).await;
+    }
+}
+
+async fn commit_does_not_wait_for_the_end_of_the_chained_transaction<P: Pool>() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let (proxy, release) = holding(ledger.schema.address(), b"COMMIT\0").await;
+    let rig = Rig::<P>::new(&ledger, &proxy.address).await;
+    assert!(tokio::time::timeout(WAIT_TIMEOUT, rig.commit_after("a", "SELECT")).await.unwrap().unwrap());
+    assert_eq!(ledger.commits().await, ["a"]);
+    release.cancel();
+    rig.assert_committed(&["a"]).await;
+}
+
+async fn failed_check_differs_from_a_failed_commit<P: Pool>() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let (proxy, sent) = recording(ledger.schema.address()).await;
+    Rig::<P>::new(&ledger, &proxy.address).await.assert_failures_commit_nothing().await;
+    assert_eq!(String::from_utf8_lossy(&sent.lock().unwrap()).matches(JOINED).count(), 7);
+}
+
+async fn stale_owner_commits_nothing<P: Pool>() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let address = ledger.schema.address();
+    let (stale, successor) = (Rig::<P>::new(&ledger, address).await, Rig::<P>::new(&ledger, address).await);
+    // The owner loses its lock, with or without its session, and keeps writing.
+    for (id, loss) in [("a", "ROLLBACK AND CHAIN"), ("b", "SELECT pg_terminate_backend(pg_backend_pid())")] {
+        let (claim, mut tx) = stale.book(id).await;
+        let _ = tx.run(loss.to_owned()).await;
+        // The server reports a termination before it releases the locks.
+        ledger.schema.run("BEGIN; LOCK @.records IN SHARE MODE; COMMIT").await;
+        assert!(successor.commit_after(id, "SELECT").await.unwrap());
+        let _ = tx.run(ledger.schema.sql("INSERT INTO @.ledger VALUES ('stale')")).await;
+        commit(&stale.inbox, claim, tx, false).await.unwrap_err();
+    }
+    stale.assert_committed(&["a", "b"]).await;
+}
+
+async fn lost_reply_is_a_retryable_error_and_keeps_the_key_counted<P: Pool>() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let proxy = cut_after(ledger.schema.address(), JOINED.as_bytes()).await;
+    let rig = Rig::<P>::new(&ledger, &proxy.address).await;
+    let error = rig.commit_after("a", "SELECT").await.unwrap_err();
+    assert!(error.is_retryable(), "{error}");
+    rig.assert_committed(&["a"]).await;
+}
+
+async fn cancelled_commit_is_atomic_and_returns_a_clean_connection<P: Pool>() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let rig = Rig::<P>::new(&ledger, ledger.schema.address()).await;
+    let mut stored = Vec::new();
+    for max_polls in 0.. {
+        let id = max_polls.to_string();
+        let (claim, tx) = rig.book(&id).await;
+        let (mut committing, mut polls) = (Box::pin(commit(&rig.inbox, claim, tx, false)), 0..max_polls);
+        let has_finished = poll_fn(|context| match polls.next().map(|_| committing.as_mut().poll(context)) {
+            Some(Poll::Ready(committed)) => Poll::Ready(committed.unwrap()),
+            Some(Poll::Pending) if !polls.is_empty() => Poll::Pending,
+            _ => Poll::Ready(false),
+        })
+        .await;
+        drop(committing);
+        assert!(rig.pool.is_clean().await, "after {max_polls} polls");
+        if rig.inbox.get(&request(&id).key).await.unwrap().is_some() {
+            stored.push(id);
+        }
+        rig.assert_committed(&Vec::from_iter(stored.iter().map(String::as_str))).await;
+        if has_finished {
+            break;
+        }
+    }
+    assert!(stored.len() > 1, "no commit was cancelled after its request was sent");
+}
+
+async fn shared_transaction_counts_only_its_completed_keys<P: Pool>() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let (proxy, sent) = recording(ledger.schema.address()).await;
+    let Rig { inbox, pool, .. } = Rig::<P>::new(&ledger, &proxy.address).await;
+    let (first, _) = begin(&inbox, "a").await;
+    let claims = ["a", "b", "unused"].map(|id| Claim { key: request(id).key, ..first.clone() });
+    let keys = &claims.each_ref().map(|claim| NewKey { claim, fingerprint: None });
+    let all = Begin { keys, time_limit: Duration::MAX, may_defer: false, after: None };
+    let tx = inbox.begin_with_outcomes(all).await.unwrap().unwrap();
+    let [a, b, unused] = claims;
+    let completed = &[a, b].map(|claim| SettleRequest {
+        claim,
+        verb: Transition::Complete { result: None },
+        group: None,
+    });
+    let finish = Finish { completed, unused: &[&unused], is_deferred: false, next: None };
+    assert!(matches!(inbox.commit_outcomes(tx, finish).await.unwrap(), Finished::Committed(None)));
+    assert!(pool.is_clean().await && String::from_utf8_lossy(&sent.lock().unwrap()).contains(JOINED));
+    assert_eq!(inbox.stats().await.unwrap().keys, 2);
+    assert!(inbox.get(&unused.key).await.unwrap().is_none());
+}
+
+async fn commit_releases_the_server_connection_of_a_pooler<P: Pool>() {
+    // With one server connection, sqlx also finds its prepared statements behind a PgBouncer before 1.21.
+    let settings = "default_pool_size = 1\nignore_startup_parameters = extra_float_digits";
+    let Some(pooler) = Pooler::start("joined_commit", settings).await else { return };
+    let Some(ledger) = Ledger::create().await else { return };
+    let rig = Rig::<P>::new(&ledger, &pooler.address).await;
+    rig.assert_failures_commit_nothing().await;
+    assert!(rig.commit_after("third", "SELECT").await.unwrap());
+    let other_client = connect(&pooler.address).await;
+    let outside_a_transaction = other_client.batch_execute("SELECT 1 / (now() = statement_timestamp())::int");
+    tokio::time::timeout(WAIT_TIMEOUT, outside_a_transaction).await.unwrap().unwrap();
+    rig.assert_committed(&["first", "second", "third"]).await;
+}
