@@ -190,9 +190,10 @@ impl Dialect {
             Self::Sqlite => {
                 "UPDATE einmal_step_results SET value = ?, keep_until = ? WHERE id = ?".to_owned()
             }
-            Self::MySql => {
-                format!("UPDATE {schema}.einmal_step_results SET value = ?, keep_until = ? WHERE id = ?")
-            }
+            // A function that turns autocommit on has ended the transaction, and nothing could roll this write back.
+            Self::MySql => format!(
+                "UPDATE {schema}.einmal_step_results SET value = ?, keep_until = ? WHERE id = ? AND @@autocommit = 0"
+            ),
             // The session gets its search path back, or its next step would miss the table. Deferred triggers still see
             // the function's.
             Self::Postgres => format!(
@@ -230,6 +231,14 @@ pub(super) fn restore_mysql(schema: &str) -> String {
          wait_timeout = @einmal_idle_timeout; USE {schema}"
     )
 }
+
+/// Returns the statements that check the savepoint, commit, and restore the settings. The first error stops the rest.
+pub(super) fn commit_mysql(schema: &str) -> String {
+    format!("{RELEASE}; COMMIT; {}", restore_mysql(schema))
+}
+
+/// After how many statements of [`commit_mysql`] the transaction has committed.
+pub(super) const MYSQL_COMMITTED_AFTER: usize = 2;
 
 /// Rounds up to whole seconds, within the range that every server accepts.
 fn seconds(timeout: Duration) -> u128 {

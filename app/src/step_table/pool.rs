@@ -49,6 +49,7 @@ macro_rules! implement {
 
         use einmal::StepRow;
         use einmal_postgres::__private::{STALE_PLAN, end_session, has_older_statements};
+        use futures_util::StreamExt;
         use scopeguard::ScopeGuard;
         use $manager;
         use $sqlx::database::HasStatementCache;
@@ -66,6 +67,12 @@ macro_rules! implement {
         pub trait Driver: Database + HasStatementCache {
             /// Runs statements without parameters.
             fn run<'a>(connection: &'a mut Self::Connection, sql: &'a str) -> BoxFuture<'a, Result<Rows, Error>>;
+
+            /// Like `run`, but an error comes with the number of statements that succeeded before it.
+            fn run_counted<'a>(
+                connection: &'a mut Self::Connection,
+                sql: &'a str,
+            ) -> BoxFuture<'a, Result<(), (usize, Error)>>;
 
             /// Runs a statement whose parameters are the columns of `row`.
             fn update<'a>(
@@ -91,6 +98,19 @@ macro_rules! implement {
                 };
                 Box::pin(async move {
                     Ok(rows.await?.iter().map(|row| (0..row.len()).map(|index| text(row, index)).collect()).collect())
+                })
+            }
+
+            fn run_counted<'a>(
+                connection: &'a mut DB::Connection,
+                sql: &'a str,
+            ) -> BoxFuture<'a, Result<(), (usize, Error)>> {
+                let mut results = connection.execute_many($raw(sql)).enumerate();
+                Box::pin(async move {
+                    while let Some((index, result)) = results.next().await {
+                        result.map_err(|error| (index, error))?;
+                    }
+                    Ok(())
                 })
             }
 
@@ -213,15 +233,11 @@ macro_rules! implement {
 
             async fn commit(mut self, row: StepRow) -> Result<(), Failure> {
                 let dialect = self.dialect;
-                if dialect != Dialect::Postgres && let Err(error) = DB::run(&mut self, RELEASE).await {
-                    if cause(&error, dialect) != Cause::Message {
-                        return Err(error.into());
-                    }
-                    if dialect == Dialect::Sqlite || !self.has_inserted {
-                        return Err(errors::may_have_written());
-                    }
-                    // If it was a commit rather than a rollback, the next attempt finds the row without a result.
-                    return self.rollback().await.and(Err(EndedEarly.into()));
+                if dialect == Dialect::MySql && self.has_inserted {
+                    return self.commit_new_mysql_row(row).await;
+                }
+                if dialect != Dialect::Postgres && self.has_ended().await? {
+                    return Err(errors::may_have_written());
                 }
                 let update = dialect.update(&self.schema);
                 let updated = DB::update(&mut self, &update, row).await.map_err(|error| {
@@ -237,6 +253,42 @@ macro_rules! implement {
                 DB::TransactionManager::commit(&mut *self).await?;
                 self.release().await;
                 Ok(())
+            }
+
+            /// Commits in two requests, by saving the result before the savepoint is checked. If the transaction has
+            /// ended, that write is rolled back. An older row can't take this path: a retry would not notice an
+            /// implicit commit, so the check must come before anything that can fail for another reason.
+            async fn commit_new_mysql_row(mut self, row: StepRow) -> Result<(), Failure> {
+                let is_refusal = |error: &Error| cause(error, Dialect::MySql) == Cause::Message;
+                let (update, commit) = (self.dialect.update(&self.schema), dialect::commit_mysql(&self.schema));
+                if let Err(error) = DB::update(&mut self, &update, row).await.map(drop) {
+                    if !is_refusal(&error) || !self.has_ended().await? {
+                        return Err(error.into());
+                    }
+                } else {
+                    match DB::run_counted(&mut self, &commit).await {
+                        Ok(()) => {
+                            // sqlx must learn that the transaction is over. The pool sends this empty rollback later.
+                            DB::TransactionManager::start_rollback(&mut *self);
+                            drop(ScopeGuard::into_inner(self.session));
+                            return Ok(());
+                        }
+                        // The connection lacks its own settings, so it is closed.
+                        Err((dialect::MYSQL_COMMITTED_AFTER.., _)) => return Ok(()),
+                        Err((0, error)) if is_refusal(&error) => {}
+                        Err((_, error)) => return Err(error.into()),
+                    }
+                }
+                // If it was a commit rather than a rollback, the next attempt finds the row without a result.
+                self.rollback().await.and(Err(EndedEarly.into()))
+            }
+
+            /// Releases the savepoint, and returns whether it was gone.
+            async fn has_ended(&mut self) -> Result<bool, Error> {
+                match DB::run(self, RELEASE).await {
+                    Err(error) if cause(&error, self.dialect) == Cause::Message => Ok(true),
+                    result => result.map(|_| false),
+                }
             }
 
             async fn rollback(mut self) -> Result<(), Failure> {

@@ -6,6 +6,7 @@ mod kills;
 #[cfg(feature = "mongodb")]
 mod mongodb;
 pub(crate) mod pools;
+mod requests;
 pub(crate) mod rig;
 mod sessions;
 mod turns;
@@ -50,11 +51,13 @@ macro_rules! cases {
 use self::attempts::*;
 use self::durability::*;
 use self::kills::*;
+use self::requests::*;
 use self::sessions::*;
 use self::turns::*;
 
 cases! {
     pool_meets_the_contract: sqlite mysql postgres,
+    message_takes_a_fixed_number_of_requests: mysql postgres,
     crash_test_passes: sqlite mysql postgres,
     kills_lose_and_double_nothing: sqlite mysql postgres,
     missing_table_delays_messages_until_it_is_created: sqlite mysql postgres,
@@ -66,6 +69,7 @@ cases! {
     deadlock_counts_no_attempt_and_leaves_no_row: mysql postgres,
     inserts_that_wait_for_a_rollback_write_once: mysql postgres,
     implicit_commit_parks_the_message: mysql,
+    failure_after_the_commit_only_closes_the_connection: mysql,
     webhook_writes_once: mysql,
     error_quotes_no_value: mysql postgres,
     failure_clears_the_prepared_statements: postgres,
@@ -250,11 +254,34 @@ async fn inserts_that_wait_for_a_rollback_write_once(rig: &Rig) {
 }
 
 async fn implicit_commit_parks_the_message(rig: &Rig) {
-    let (replica, script) = (rig.replica(), [BOOK, "TRUNCATE accounts", BOOK]);
-    assert_eq!(replica.deliver("a", &script).await, Postponed);
-    assert_eq!(replica.deliver("a", &script).await, DeadLettered);
-    assert!(replica.last_error().contains("committed part of its writes"), "{}", replica.last_error());
-    assert_eq!(rig.pool.rows().await, 1);
+    let pool = pools::connect(rig.version, &rig.url, 1);
+    let replica = Replica::new(&pool, Policy::default());
+    // After the second, the result could be saved permanently. After the third, it can't be saved at all.
+    for (id, script) in [
+        ("a", &[BOOK, "TRUNCATE accounts", BOOK][..]),
+        ("b", &[BOOK, "SET autocommit = 1"]),
+        ("c", &[BOOK, "LOCK TABLES accounts READ"]),
+    ] {
+        assert_eq!(replica.deliver(id, script).await, Postponed, "{id}: {}", replica.last_error());
+        assert_eq!(replica.deliver(id, script).await, DeadLettered, "{id}");
+        assert!(replica.last_error().contains("committed part of its writes"), "{}", replica.last_error());
+    }
+    assert_eq!(rig.pool.rows().await, 3);
+
+    // An expired row still has its result, so a retry would not notice the commit.
+    let period = Duration::from_secs(30);
+    let replica = Replica::new(&pool, Policy::builder().lease(period).retention(period).build().unwrap());
+    assert_eq!(replica.deliver("d", &[BOOK]).await, Handled);
+    assert_eq!(replica.deliver("d", &[BOOK, "TRUNCATE accounts"]).await, DeadLettered);
+    assert!(replica.last_error().contains("undo the writes"), "{}", replica.last_error());
+}
+
+async fn failure_after_the_commit_only_closes_the_connection(rig: &Rig) {
+    let pool = pools::connect(rig.version, &rig.url, 1);
+    let replica = Replica::new(&pool, Policy::default());
+    let breaks_the_restore = "SET @einmal_lock_timeout = 'text'";
+    assert_eq!(replica.deliver("a", &[BOOK, breaks_the_restore]).await, Handled, "{}", replica.last_error());
+    assert_eq!((pool.size(), rig.pool.rows().await), (0, 1));
 }
 
 async fn failure_clears_the_prepared_statements(rig: &Rig) {

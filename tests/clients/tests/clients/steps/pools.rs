@@ -54,6 +54,7 @@ pub(crate) trait Pool: Send + Sync {
     fn create_table(&self) -> LocalBoxFuture<'_, ()>;
     fn check_contract(&self) -> LocalBoxFuture<'_, ()>;
     fn size(&self) -> u32;
+    fn idle(&self) -> usize;
 
     fn rows(&self) -> LocalBoxFuture<'_, i64> {
         self.number("SELECT count(*) FROM ledger")
@@ -131,6 +132,10 @@ macro_rules! implement {
 
             fn size(&self) -> u32 {
                 self.size()
+            }
+
+            fn idle(&self) -> usize {
+                self.num_idle()
             }
         })+
     };
