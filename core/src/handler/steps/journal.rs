@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -28,6 +29,8 @@ pub(super) struct State {
     /// The renewal table and the lease's index in it, or `None` if steps are not recorded. The weak reference lets the
     /// store close while a handler's task still has its context.
     pub(super) lease: Option<(Weak<Leases>, usize)>,
+    /// The monotonic time at which the store's response to the claim had arrived.
+    pub(super) claimed_at: Duration,
     pub(super) fingerprint: Option<Fingerprint>,
     /// Lets concurrent steps share one read.
     pub(super) reading: Option<Arc<tokio::sync::Mutex<()>>>,
@@ -102,6 +105,7 @@ impl Journal {
     pub(crate) fn enable(&self, leases: &Arc<Leases>, index: usize, fingerprint: Option<Fingerprint>) {
         let mut state = self.lock();
         (state.lease, state.fingerprint) = (Some((Arc::downgrade(leases), index)), fingerprint);
+        state.claimed_at = leases.client.clock.monotonic();
     }
 
     pub(crate) fn fingerprint(&self) -> Option<Fingerprint> {

@@ -37,7 +37,7 @@ use super::error::chain;
 use super::journal::Fault;
 use super::rows::{self, Content, Horizon, Start};
 use super::{StepError, StepRow, Steps};
-use crate::clock::{Clock, SystemClock, timeout};
+use crate::clock::{Clock, SystemClock, Timestamp, timeout};
 use crate::error::{ErrorChain, StoreError, StoreErrorKind};
 use crate::handler::{Failure, FailureKind};
 use crate::policy::Policy;
@@ -100,6 +100,17 @@ pub(super) fn run<'a>(
         }
         Ok(step.call)
     })
+}
+
+/// Returns the store's time. The claim that creates a record carries that time, which saves a request. This process's
+/// clock extends it for at most one lease, as it does for the lease itself.
+async fn store_time(steps: &Steps, store: &TimedStore) -> Result<Timestamp, StoreError> {
+    let (claim, claimed_at) = (&steps.held.claim, steps.journal().lock().claimed_at);
+    let age = store.clock.monotonic().saturating_sub(claimed_at);
+    if claim.fence == claim.generation && age < claim.rules.lease {
+        return Ok(claim.first_at.after(age));
+    }
+    store.call(store.store_time()).await
 }
 
 struct Limits {
@@ -170,8 +181,7 @@ impl<'a> Transaction<'a> {
         let store = leases.map(|leases| leases.client.timed());
         let (id, clock, at, retention) = match &store {
             Some(store) => {
-                let now =
-                    store.call(store.store_time()).await.map_err(|error| call.fail(Fault::Store(error)))?;
+                let now = store_time(steps, store).await.map_err(|error| call.fail(Fault::Store(error)))?;
                 let retention =
                     steps.held.queued.as_ref().map_or(policy.rules().retention, |entry| entry.retention);
                 (key, Arc::clone(&store.clock), now, retention)

@@ -118,6 +118,37 @@ async fn database_fault_counts_no_attempt_and_leaves_one_row_and_one_message() {
 }
 
 #[tokio::test]
+async fn step_costs_the_store_one_read_two_writes_and_a_removal() {
+    let (plain, shop) = (Shop::new(), Shop::new());
+    assert!(plain.run("a", |_| plain.test.effect("a")).await);
+    assert!(shop.run("a", |steps| shop.book(steps, "a")).await);
+    run_until_idle().await;
+    let added = [Method::Get, Method::SettleMany, Method::Forget]
+        .map(|method| shop.test.store.faults().calls(method) - plain.test.store.faults().calls(method));
+    assert_eq!(added, [1, 2, 1]);
+}
+
+#[tokio::test]
+async fn row_is_dated_by_the_stores_clock_when_its_step_starts() {
+    for is_retry in [false, true] {
+        let shop = &Shop::new();
+        if is_retry {
+            shop.fail_once(Fault::BeginFails).await;
+            shop.test.clock.advance(DAY / 2);
+        }
+        let late = async |steps: Steps| {
+            shop.test.clock.advance(2 * SECOND);
+            shop.book(steps, "a").await
+        };
+        assert!(shop.run("a", late).await);
+        // A row outlives the retention by a day.
+        let end = shop.test.store.store_time().await.unwrap().after(2 * DAY).as_micros() / 1_000_000;
+        let id = key("a").downstream_key("book", 32).unwrap();
+        assert_eq!(shop.database.state().rows[&id].keep_until, end.cast_signed(), "{is_retry}");
+    }
+}
+
+#[tokio::test]
 async fn broken_connection_counts_from_its_second_occurrence_even_after_an_outage() {
     let shop = Shop::new();
     let (database, runs) = (shop.database.clone(), std::sync::Arc::new(std::sync::atomic::AtomicU32::new(0)));
