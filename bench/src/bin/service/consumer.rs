@@ -1,25 +1,22 @@
-//! The consumer loops that Einmal is compared with. Each lane has a task and a connection.
+//! An application's own consumer loops: one for the topic, or one for each partition.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::{Context, Result, bail};
-use einmal_postgres::tokio_postgres::Client;
+use rdkafka::Message;
 use rdkafka::consumer::{Consumer, StreamConsumer};
 use rdkafka::message::OwnedMessage;
-use rdkafka::{ClientConfig, Message};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::PARTITIONS;
 use crate::payment::Payment;
 use crate::run::{Run, Usage};
-use crate::subject::{Order, Subject, Work};
+use crate::subject::{Order, Subject};
 
-/// The inbox of one lane.
-pub(crate) trait Lane: Sized + Send + 'static {
-    async fn prepare(client: Client, work: Work) -> Result<Self>;
-
+/// What one loop does with its messages.
+pub(crate) trait Lane: Send + 'static {
     /// Books the new ones among `messages`, and returns when they are durable.
     fn process(&self, messages: &[OwnedMessage]) -> impl Future<Output = Result<()>> + Send;
 }
@@ -28,12 +25,13 @@ pub(crate) fn parse(message: &impl Message) -> Result<Payment> {
     Ok(serde_json::from_slice(message.payload().unwrap_or_default())?)
 }
 
-/// Returns the SQL that begins a transaction.
-pub(crate) const fn begin(defers_fsync: bool) -> &'static str {
-    if defers_fsync { "BEGIN; SET LOCAL synchronous_commit = off" } else { "BEGIN" }
-}
-
-pub(crate) async fn run<L: Lane>(run: &Run, subject: Subject, mut config: ClientConfig) -> Result<Usage> {
+pub(crate) async fn run<L: Lane>(
+    run: &Run,
+    subject: Subject,
+    new_lane: impl AsyncFn() -> Result<L>,
+) -> Result<Usage> {
+    let mut config = run.consumer_config();
+    config.set("auto.commit.interval.ms", "100");
     let consumer: Arc<StreamConsumer> = Arc::new(config.set("enable.auto.offset.store", "false").create()?);
     let (has_begun, settled) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let (mut tasks, mut lanes) = (JoinSet::<Result<()>>::new(), Vec::new());
@@ -41,7 +39,7 @@ pub(crate) async fn run<L: Lane>(run: &Run, subject: Subject, mut config: Client
         // The channel is unbounded, so that a slow partition does not block the others.
         let (sender, mut receiver) = mpsc::unbounded_channel();
         lanes.push(sender);
-        let lane = L::prepare(einmal_bench::postgres::client(&run.database).await?, subject.work).await?;
+        let lane = new_lane().await?;
         let (consumer, settled) = (Arc::clone(&consumer), Arc::clone(&settled));
         tasks.spawn(async move {
             let mut messages = Vec::new();

@@ -1,4 +1,4 @@
-//! A typical hand-written inbox, with prepared statements and a table of processed IDs.
+//! A typical hand-written inbox on tokio-postgres, with a connection per loop and a table of processed IDs.
 //!
 //! Unlike Einmal, it has no leases, fingerprints, results or attempt counts, and its IDs never expire.
 
@@ -8,22 +8,20 @@ use anyhow::{Result, bail};
 use einmal_postgres::tokio_postgres::{Client, Statement};
 use rdkafka::message::OwnedMessage;
 
-use crate::consumer::{self, Lane, begin, parse};
+use crate::consumer::{self, Lane, parse};
 use crate::payment::Payment;
 use crate::run::{Run, Usage};
 use crate::subject::{Subject, Work};
 use crate::{BOOK, BOOK_MANY, CALL_TIME};
 
-const INSERT_ID: &str = "INSERT INTO public.seen VALUES ($1) ON CONFLICT DO NOTHING";
-const INSERT_IDS: &str =
+pub(crate) const INSERT_ID: &str = "INSERT INTO public.seen VALUES ($1) ON CONFLICT DO NOTHING";
+pub(crate) const INSERT_IDS: &str =
     "INSERT INTO public.seen SELECT unnest($1::text[]) ON CONFLICT DO NOTHING RETURNING id";
 /// Waits for the disk. Locking a row writes WAL, without which a commit would not wait.
 const FLUSH: &str = "SELECT FROM public.seen WHERE id = $1 FOR UPDATE";
 
 pub(crate) async fn run(run: &Run, subject: Subject) -> Result<Usage> {
-    let mut config = run.consumer_config();
-    config.set("auto.commit.interval.ms", "100");
-    consumer::run::<HandWritten>(run, subject, config).await
+    consumer::run(run, subject, async || HandWritten::connect(&run.database, subject.work).await).await
 }
 
 struct HandWritten {
@@ -37,7 +35,19 @@ struct HandWritten {
 }
 
 impl Lane for HandWritten {
-    async fn prepare(client: Client, work: Work) -> Result<Self> {
+    async fn process(&self, messages: &[OwnedMessage]) -> Result<()> {
+        let payments = messages.iter().map(parse).collect::<Result<Vec<_>>>()?;
+        match self.work {
+            Work::Waiting | Work::Single | Work::Deferred => self.commit_each(&payments).await,
+            Work::Shared | Work::Batch => self.commit_together(&payments).await,
+            work => bail!("this loop does not support {work:?}"),
+        }
+    }
+}
+
+impl HandWritten {
+    async fn connect(database: &str, work: Work) -> Result<Self> {
+        let client = einmal_bench::postgres::client(database).await?;
         Ok(Self {
             insert_id: client.prepare(INSERT_ID).await?,
             insert_ids: client.prepare(INSERT_IDS).await?,
@@ -49,21 +59,11 @@ impl Lane for HandWritten {
         })
     }
 
-    async fn process(&self, messages: &[OwnedMessage]) -> Result<()> {
-        let payments = messages.iter().map(parse).collect::<Result<Vec<_>>>()?;
-        match self.work {
-            Work::Waiting | Work::Single | Work::Deferred => self.commit_each(&payments).await,
-            Work::Shared | Work::Batch => self.commit_together(&payments).await,
-            Work::Nothing => bail!("this loop always writes"),
-        }
-    }
-}
-
-impl HandWritten {
     async fn commit_each(&self, payments: &[Payment]) -> Result<()> {
         let (client, defers) = (&self.client, self.work == Work::Deferred);
+        let begin = if defers { "BEGIN; SET LOCAL synchronous_commit = off" } else { "BEGIN" };
         for Payment { id, cents, .. } in payments {
-            client.batch_execute(begin(defers)).await?;
+            client.batch_execute(begin).await?;
             if client.execute(&self.insert_id, &[&id]).await? == 1 {
                 if self.work == Work::Waiting {
                     tokio::time::sleep(CALL_TIME).await;

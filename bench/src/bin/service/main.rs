@@ -1,16 +1,18 @@
 //! Measures a service on Kafka as users run it, and compares it with other settings and with hand-written loops.
 //!
-//! Three of ten messages are duplicates: two follow their original closely, and one comes much later. Each subject
-//! reads a whole topic in a new process, with a new consumer group and a new store. The subjects alternate. Time and
-//! CPU are measured from the first message until all are settled. The benchmark fails unless every ID is booked exactly
-//! once, and Einmal has run each key in order.
+//! The table `loops` uses sqlx and new messages. In the other tables, three of ten messages are duplicates: two follow
+//! their original closely, and one comes much later. Each subject reads a whole topic in a new process, with a new
+//! consumer group and a new store. The subjects alternate. Time, CPU and round trips are measured from the first message
+//! until all are settled. The benchmark fails unless every ID is booked exactly once, and Einmal has run each key in
+//! order.
 
 mod chart;
 mod consumer;
 mod counters;
+mod hand_sqlx;
 mod hand_written;
+mod network;
 mod payment;
-mod prototype;
 mod rig;
 mod run;
 mod subject;
@@ -27,7 +29,7 @@ use clap::Parser;
 
 use crate::rig::Rig;
 use crate::run::Run;
-use crate::subject::Subject;
+use crate::subject::{Subject, Work};
 use crate::table::Table;
 
 const PARTITIONS: i32 = 6;
@@ -35,13 +37,14 @@ const PARTITIONS: i32 = 6;
 const SCOPE: &str = "a-consumer-group-of-usual-length";
 const BOOK: &str = "INSERT INTO public.booked VALUES ($1, $2)";
 const BOOK_MANY: &str = "INSERT INTO public.booked SELECT * FROM unnest($1::text[], $2::int8[])";
+const BOOK_IN_MYSQL: &str = "INSERT INTO booked VALUES (?, ?)";
 const CALL_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Parser)]
 #[command(about = "Measures a service on Kafka, compared with other settings and with hand-written loops")]
 struct Args {
-    /// The tables (loops, order, cost, modes), or rows such as postgres/shared/key/30:hand/shared/partition/30.
-    #[arg(default_values = ["loops", "order", "cost"])]
+    /// The tables (loops, order, cost, modes), or rows such as sqlx/shared/key/30:hand-sqlx/shared/partition/30.
+    #[arg(default_value = "loops")]
     tables: Vec<String>,
     /// The number of messages for the fastest subjects, including duplicates. Slower ones get a fraction.
     #[arg(long, default_value_t = 200_000)]
@@ -55,7 +58,10 @@ struct Args {
     /// Draw the table `loops` into docs/images/speed.svg.
     #[arg(long)]
     chart: bool,
-    /// Delay each fsync of the server, as on a cloud disk. Without a value, the delay is 1,000 microseconds.
+    /// Add this delay to each round trip to a database. With 0, there is no proxy, and round trips are not counted.
+    #[arg(long, value_name = "MICROSECONDS", default_value_t = 2000)]
+    network_delay: u64,
+    /// Delay each fsync of PostgreSQL, as on a cloud disk. Without a value, the delay is 1,000 microseconds.
     #[arg(long, value_name = "MICROSECONDS", default_value_t = 0, num_args = 0..=1, default_missing_value = "1000")]
     sync_delay: u32,
     /// Count allocations. This slows down the worker, so take the timings from another run.
@@ -84,7 +90,8 @@ fn main() -> Result<()> {
     let names = rows.iter().flatten().filter(|name| seen.insert(*name));
     let subjects = names.map(|name| Ok((name, Subject::parse(name)?))).collect::<Result<Vec<_>>>()?;
 
-    let (mut rig, mut table, mut earlier) = (Rig::start(&args)?, Table::default(), Table::default());
+    let mut rig = Rig::start(&args, subjects.iter().any(|(_, subject)| subject.work == Work::Step))?;
+    let (mut table, mut earlier) = (Table::default(), Table::default());
     for round in 1..=args.rounds.get() {
         for &(name, subject) in &subjects {
             let mut measurement = rig.measure(&std::env::current_exe()?, name).context(name.clone())?;
@@ -96,7 +103,10 @@ fn main() -> Result<()> {
             earlier.push(name, measurement);
         }
     }
-    println!("Up to {} messages, medians and ranges of {} rounds\n", args.messages, args.rounds);
+    println!(
+        "Up to {} messages, {} µs added to each round trip, medians and ranges of {} rounds\n",
+        args.messages, args.network_delay, args.rounds
+    );
     table.print(&rows);
     if let Some(program) = &args.against {
         println!("\nWith {}:\n", program.display());
@@ -105,7 +115,7 @@ fn main() -> Result<()> {
     if args.chart {
         std::fs::write(
             concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/images/speed.svg"),
-            chart::svg(&table)?,
+            chart::svg(&table, args.network_delay)?,
         )?;
     }
     Ok(())

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use anyhow::{Result, ensure};
 use einmal_bench::kafka::Record;
 
+use crate::PARTITIONS;
+
 #[derive(serde::Deserialize)]
 pub(crate) struct Payment {
     pub(crate) id: String,
@@ -25,19 +27,37 @@ fn original(number: u64) -> u64 {
     }
 }
 
-pub(crate) fn distinct_ids(messages: u64) -> u64 {
-    (0..messages).filter(|number| original(*number) == *number).count() as u64
+/// The contents of a topic.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Load {
+    pub(crate) messages: u64,
+    pub(crate) keys: Option<NonZeroU64>,
+    pub(crate) has_duplicates: bool,
 }
 
-/// Returns the message with this number. Its ID and its account are random, but the same in every run.
-pub(crate) fn record(number: u64, keys: Option<NonZeroU64>) -> Record {
-    let number = original(number);
-    let random = |salt: u8| BuildHasherDefault::<DefaultHasher>::new().hash_one((number, salt));
-    let id = einmal_bench::uuid(u128::from(random(0)) << 64 | u128::from(random(1)));
-    let (account, cents) = (keys.map_or(number, |keys| random(2) % keys), random(3) % 100_000);
-    let json =
-        format!(r#"{{"id":"{id}","number":{number},"account":{account},"cents":{cents},"unit":"EUR"}}"#);
-    Record { id: None, key: Some(account.to_string()), shard: account, payload: json.into() }
+impl Load {
+    pub(crate) fn distinct_ids(self) -> u64 {
+        (0..self.messages).filter(|number| !self.has_duplicates || original(*number) == *number).count()
+            as u64
+    }
+
+    /// Returns the message with this number. Its ID and its account are random, but the same in every run.
+    pub(crate) fn record(self, number: u64) -> Record {
+        let number = if self.has_duplicates { original(number) } else { number };
+        let random = |salt: u8| BuildHasherDefault::<DefaultHasher>::new().hash_one((number, salt));
+        let id = einmal_bench::uuid(u128::from(random(0)) << 64 | u128::from(random(1)));
+        let partitions = u64::from(PARTITIONS.unsigned_abs());
+        let account = match self.keys {
+            None => number,
+            Some(keys) if self.has_duplicates => random(2) % keys,
+            // These topics are short, so random partitions would be uneven, and slow down a loop per partition.
+            Some(keys) => (random(2) % keys / partitions * partitions + number % partitions) % keys,
+        };
+        let cents = random(3) % 100_000;
+        let json =
+            format!(r#"{{"id":"{id}","number":{number},"account":{account},"cents":{cents},"unit":"EUR"}}"#);
+        Record { id: None, key: Some(account.to_string()), shard: account, payload: json.into() }
+    }
 }
 
 /// The calls of a handler.
@@ -59,9 +79,8 @@ impl Calls {
         if is_next { &self.in_order } else { &self.others }.fetch_add(1, Relaxed);
     }
 
-    pub(crate) fn check(&self, messages: u64) -> Result<()> {
-        let (ids, in_order, others) =
-            (distinct_ids(messages), self.in_order.load(Relaxed), self.others.load(Relaxed));
+    pub(crate) fn check(&self, ids: u64) -> Result<()> {
+        let (in_order, others) = (self.in_order.load(Relaxed), self.others.load(Relaxed));
         ensure!(
             (in_order, others) == (ids, 0),
             "{in_order} of {ids} IDs ran in order, and {others} ran again or too late"

@@ -3,15 +3,20 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use einmal_bench::{kafka, micros_per_message, now, process, rate};
 use rdkafka::ClientConfig;
 use serde::{Deserialize, Serialize};
+use sqlx::MySqlPool;
 
 use crate::subject::{Program, Subject};
-use crate::{consumer, counters, hand_written, prototype, with_einmal};
+use crate::{consumer, counters, hand_sqlx, hand_written, with_einmal};
 
-/// The messages per second, and the costs per message. The worker's and the server's CPU times are in microseconds.
+/// The line that the process prints at the start and at the end of its measurement. Its parent then reads the proxy's
+/// counts. The proxy runs there, so that it does not add to the worker's CPU time.
+pub(crate) const MARK: &str = "mark";
+
+/// The messages per second, and the costs per message. The worker's and PostgreSQL's CPU times are in microseconds.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Usage {
     pub(crate) rate: f64,
@@ -27,6 +32,7 @@ pub(crate) struct Run {
     pub(crate) topic: String,
     pub(crate) messages: u64,
     pub(crate) database: String,
+    pub(crate) mysql: Option<String>,
     pub(crate) server_pid: u32,
     /// The directory for an embedded store.
     pub(crate) dir: PathBuf,
@@ -38,9 +44,13 @@ impl Run {
         match subject.program {
             Program::Bare => consumer::run_bare(self).await,
             Program::Hand => hand_written::run(self, subject).await,
-            Program::Prototype => prototype::run(self, subject).await,
+            Program::HandSqlx => Box::pin(hand_sqlx::run(self, subject)).await,
             _ => with_einmal::run(self, subject).await,
         }
+    }
+
+    pub(crate) async fn mysql_pool(&self) -> Result<MySqlPool> {
+        Ok(MySqlPool::connect(self.mysql.as_deref().context("MariaDB was not started")?).await?)
     }
 
     /// Returns the settings for a new consumer group.
@@ -64,6 +74,7 @@ impl Run {
                     last.1
                 );
             }
+            println!("{MARK}");
             Ok((
                 now(),
                 process::family_cpu_seconds(std::process::id()),

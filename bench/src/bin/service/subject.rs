@@ -5,16 +5,21 @@ use std::num::NonZeroU64;
 use anyhow::{Result, anyhow, bail};
 use clap::ValueEnum;
 
+use crate::payment::Load;
+
 /// Einmal's store, or the loop that it is compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Program {
     Memory,
     Sled,
     Fjall,
+    /// PostgreSQL with the built-in client.
     Postgres,
     ClaimFirst,
-    Prototype,
+    /// The inbox on sqlx's default pool.
+    Sqlx,
     Hand,
+    HandSqlx,
     Bare,
 }
 
@@ -28,22 +33,28 @@ pub(crate) enum Work {
     Deferred,
     Shared,
     Batch,
+    /// The same as `Single`, with durable retries.
+    Retries,
+    /// The same as `Single`, but one loop posts each message to a webhook receiver.
+    Webhook,
+    /// It writes to MySQL, in a transactional step.
+    Step,
 }
 
 impl Work {
     /// Returns the maximum number of messages that a lane takes at a time.
     pub(crate) const fn size(self) -> usize {
         match self {
-            Self::Nothing | Self::Waiting | Self::Single | Self::Deferred => 64,
             Self::Shared => 32,
             Self::Batch => 100,
+            _ => 64,
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Order {
-    /// One loop reads all partitions.
+    /// One loop of the application's own reads all partitions.
     Topic,
     Partition,
     Key,
@@ -70,17 +81,32 @@ impl Subject {
     }
 
     pub(crate) const fn is_einmal(self) -> bool {
-        !matches!(self.program, Program::Prototype | Program::Hand | Program::Bare)
+        !matches!(self.program, Program::Hand | Program::HandSqlx | Program::Bare)
+    }
+
+    /// Subjects on sqlx get only new messages, because Einmal skips a duplicate in fewer round trips than a loop does,
+    /// and would look faster than it usually is.
+    pub(crate) fn load(self, messages: u64) -> Load {
+        Load { messages, keys: self.keys, has_duplicates: !self.uses_sqlx() }
     }
 
     /// Returns its share of `messages`. Slower work gets fewer, so that each measurement takes seconds.
-    pub(crate) const fn messages(self, messages: u64) -> u64 {
-        messages.div_ceil(match self.work {
-            Work::Nothing | Work::Batch => 1,
-            Work::Shared => 4,
-            Work::Single | Work::Deferred => 10,
-            Work::Waiting => 50,
+    pub(crate) fn messages(self, messages: u64) -> u64 {
+        messages.div_ceil(match (self.uses_sqlx(), self.work) {
+            (true, _) if self.order == Order::Topic => 1000,
+            (true, Work::Batch) => 2,
+            (true, Work::Shared) => 25,
+            (true, Work::Waiting) => 300,
+            (true, _) => 125,
+            (false, Work::Nothing | Work::Batch) => 1,
+            (false, Work::Shared) => 4,
+            (false, Work::Waiting) => 50,
+            (false, _) => 10,
         })
+    }
+
+    fn uses_sqlx(self) -> bool {
+        matches!(self.program, Program::Sqlx | Program::HandSqlx) || self.work == Work::Step
     }
 }
 
@@ -89,10 +115,13 @@ fn value<T: ValueEnum>(name: &str) -> Result<T> {
 }
 
 /// The rows of the chart: a title, a subject, and the subject that it is compared with.
-pub(crate) const HEADLINES: [[&str; 3]; 3] = [
-    ["A handler that waits 20 ms", "postgres/waiting/key/1000", "hand/waiting/partition/1000"],
-    ["A transaction per message", "postgres/single/key/1000", "hand/single/partition/1000"],
-    ["Batches of 100", "postgres/batch/key/1000", "hand/batch/partition/1000"],
+pub(crate) const HEADLINES: [[&str; 3]; 6] = [
+    ["A transaction per message", "sqlx/single/key/1000", "hand-sqlx/single/partition/1000"],
+    ["32 per transaction (shared_tx)", "sqlx/shared/key/1000", "hand-sqlx/shared/partition/1000"],
+    ["Batches of 100", "sqlx/batch/key/1000", "hand-sqlx/batch/partition/1000"],
+    ["A handler that waits 20 ms", "sqlx/waiting/key/1000", "hand-sqlx/waiting/partition/1000"],
+    ["Your own loop", "sqlx/retries/topic/1000", "hand-sqlx/single/topic/1000"],
+    ["A step on MySQL", "sled/step/key/1000", "hand-sqlx/step/partition/1000"],
 ];
 
 /// Returns the rows of a table, each with a subject and the subject that it is compared with. Any other `name` is a
@@ -104,12 +133,23 @@ pub(crate) fn rows(name: &str) -> Vec<[String; 2]> {
     };
     let inbox = |program, work| [format!("{program}/{work}/partition"), format!("hand/{work}/partition")];
     match name {
-        "loops" => HEADLINES.map(|[_, own, other]| row(own, other)).into(),
+        "loops" => HEADLINES
+            .map(|[_, own, other]| row(own, other))
+            .into_iter()
+            .chain([
+                row("sqlx/shared/key/1000", "hand-sqlx/single/partition/1000"),
+                row("sqlx/single/topic/1000", "hand-sqlx/single/topic/1000"),
+                row("sqlx/webhook/topic/1000", "hand-sqlx/single/topic/1000"),
+                row("sled/step/topic/1000", "hand-sqlx/step/topic/1000"),
+                row("sqlx/step/topic/1000", "hand-sqlx/step/topic/1000"),
+            ])
+            .collect(),
         "order" => ["fjall/nothing", "sled/nothing", "postgres/batch"].map(orders).concat(),
         "cost" => vec![
-            row("postgres/batch/partition", "prototype/batch/partition"),
+            row("postgres/waiting/key/1000", "hand/waiting/partition/1000"),
+            row("postgres/single/key/1000", "hand/single/partition/1000"),
+            row("postgres/batch/key/1000", "hand/batch/partition/1000"),
             row("postgres/batch/partition", "hand/batch/topic"),
-            row("postgres/batch/partition", "hand/batch/partition"),
             row("memory/nothing/partition", "bare/nothing/topic"),
         ],
         "modes" => ["single", "shared", "batch"]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use einmal_bench::format_spread;
 
-use crate::rig::Measurement;
+use crate::rig::{Measurement, Traffic};
 
 /// The measurements of each subject, in the order of their rounds.
 #[derive(Default)]
@@ -19,20 +19,32 @@ impl Table {
         self.0.get(subject).into_iter().flatten()
     }
 
+    /// Returns one of the proxy's counts for each round.
+    pub(crate) fn traffic(&self, subject: &str, count: fn(Traffic) -> f64) -> impl Iterator<Item = f64> {
+        self.rounds(subject).filter_map(|round| round.traffic).map(count)
+    }
+
     pub(crate) fn print(&self, rows: &[[String; 2]]) {
         println!(
-            "| subject | compared with | ratio of rates | ratio of the workers' CPU |\n|---|---|---|---|"
+            "| subject | compared with | round trips per message | ratio of rates | open connections \
+             | ratio of the workers' CPU |\n|---|---|---|---|---|---|"
         );
         for [own, other] in rows.iter().filter(|[own, other]| own != other) {
+            let both = |count: fn(Traffic) -> f64, digits| {
+                let counts = [own, other].map(|subject| format_spread(self.traffic(subject, count), digits));
+                if counts.iter().all(String::is_empty) { String::new() } else { counts.join(" against ") }
+            };
+            let round_trips = both(|traffic| traffic.round_trips, 2);
+            let connections = both(|traffic| traffic.connections, 0);
             // Ratios are taken within each round, because a machine's speed drifts.
             let pairs =
                 || self.rounds(own).zip(self.rounds(other)).map(|(own, other)| (own.usage, other.usage));
             let rates = format_spread(pairs().map(|(own, other)| own.rate / other.rate), 2);
             let cpu = format_spread(pairs().map(|(own, other)| own.worker / other.worker), 2);
-            println!("| {own} | {other} | {rates} | {cpu} |");
+            println!("| {own} | {other} | {round_trips} | {rates} | {connections} | {cpu} |");
         }
         println!(
-            "\n| subject | messages/s | worker, µs of CPU per message | server, µs of CPU per message \
+            "\n| subject | messages/s | worker, µs of CPU per message | PostgreSQL, µs of CPU per message \
              | rows per transaction or savepoint | allocations per message |\n|---|---|---|---|---|---|"
         );
         for (subject, rounds) in &self.0 {
