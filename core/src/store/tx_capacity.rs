@@ -218,6 +218,14 @@ impl TxCapacity {
         is_waiting.then(|| Shortage { connections, holders: state.holders.clone() })
     }
 
+    /// Returns whether each of `partitions` waits for more slots than it holds. A further request of such a partition
+    /// is granted only after all of those.
+    pub(crate) fn are_backlogged(&self, mut partitions: impl Iterator<Item = Option<u64>>) -> bool {
+        let state = self.state();
+        let is_backlogged = |partition: &Partition| partition.requests > 2 * partition.held;
+        partitions.all(|id| id.and_then(|id| state.partitions.get(&id)).is_some_and(is_backlogged))
+    }
+
     /// Takes a slot, or joins the queue for one.
     pub(crate) fn request(&self, share: &TxShare, partition: Option<u64>) -> TxSlot {
         if self.0.size == PoolSize::Unknown && self.0.local.reserves_connections() {

@@ -128,7 +128,10 @@ fn number_from_env(name: &str) -> Option<u64> {
 fn overlapping_faults_break_no_safety_or_liveness_rule() {
     // The further seeds have the remaining inboxes with durable retries, and expiry in a rebuild.
     let short = (0..Inbox::VARIANTS).chain([15, 19, 23, 32]);
-    run_seeds(simulate, short_or_long(Vec::from_iter(short), Vec::from_iter(0..4 * Inbox::VARIANTS)));
+    // With these, keys wait to share a lookup while the pool is full, without and with a rate limit.
+    let full_pool = [58, 214];
+    let seeds = short_or_long(Vec::from_iter(short), Vec::from_iter(0..4 * Inbox::VARIANTS));
+    run_seeds(simulate, seeds.into_iter().chain(full_pool));
 }
 
 /// Runs `default_seeds`, unless the environment selects others.

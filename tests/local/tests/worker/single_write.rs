@@ -1,5 +1,6 @@
 //! An inbox that runs new messages under provisional claims, and everything else under ordinary claims.
 
+mod by_key;
 mod deferred;
 mod fixture;
 mod refused_commits;

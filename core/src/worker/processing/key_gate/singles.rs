@@ -1,8 +1,15 @@
 //! Passes the next message of each ready key to the unordered dispatcher, as slots become free. Each key waits
 //! for its slot in the [queue of its partition](crate::worker::processing::turns), together with the lanes.
 //!
-//! Invariant: A ready key gets a slot as soon as its own lane would.
-//! Tested by `keys_without_a_backlog_get_their_share_of_busy_handlers`.
+//! Under load, slots are freed one at a time, and each claim call costs a round trip. An inbox usually has more slots
+//! than connections, so keys that would only queue for a connection wait here instead, and share one call.
+//!
+//! Invariants:
+//!
+//! - A ready key gets a slot as soon as its own lane would.
+//!   Tested by `keys_without_a_backlog_get_their_share_of_busy_handlers`.
+//! - Waiting to share a claim leaves no connection idle.
+//!   Tested by `busy_consumer_by_key_shares_its_lookups_and_leaves_no_connection_idle`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,10 +25,15 @@ use tokio::task::coop::unconstrained;
 use super::keys::{Key, Keys};
 use super::{ReadyKeys, prefers_lane};
 use crate::flow::admission::control::Admission;
+use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::turns::{Granted, Queue, Turn};
 use crate::worker::processing::unordered::{MAX_CLAIM_BATCH, SLOT_LINGER, Unordered};
+
+/// How long keys wait for others while their partitions have a backlog for connections. The limit is for duplicates,
+/// which need no connection.
+const BACKLOG_LINGER: Duration = Duration::from_millis(100);
 
 pub(super) struct Singles {
     unordered: Arc<Unordered>,
@@ -32,8 +44,8 @@ pub(super) struct Singles {
     /// The keys that have one of `slots`.
     granted: VecDeque<(usize, Turn)>,
     slots: Option<OwnedSemaphorePermit>,
-    /// When the wait for more slots ends.
-    linger_end: Option<Duration>,
+    /// When the wait for more slots began.
+    linger_start: Option<Duration>,
 }
 
 struct Partition {
@@ -53,7 +65,7 @@ impl Singles {
             places: FuturesUnordered::new(),
             granted: VecDeque::new(),
             slots: None,
-            linger_end: None,
+            linger_start: None,
         }
     }
 
@@ -74,6 +86,35 @@ impl Singles {
         {
             self.grant(key, granted);
         }
+    }
+
+    /// Returns when to check again, if the granted keys should wait for more keys to share their claim.
+    fn linger(&mut self, keys: &Keys, now: Duration) -> Option<Duration> {
+        let (count, max) = (self.granted.len(), keys.shared.handlers / 2);
+        if !(1..max).contains(&count) || !keys.shared.handler.commits_on_server() {
+            return None;
+        }
+        let start = *self.linger_start.get_or_insert(now);
+        if !self.places.is_empty() && now < start + SLOT_LINGER {
+            return Some(start + SLOT_LINGER);
+        }
+        // The gate is not told when a lane or another consumer frees a connection, so it polls.
+        (count < MAX_CLAIM_BATCH && now < start + BACKLOG_LINGER && self.can_claim_later(keys, now))
+            .then_some(now + SLOT_LINGER)
+    }
+
+    /// Returns whether a later claim would start the granted keys just as early.
+    fn can_claim_later(&self, keys: &Keys, now: Duration) -> bool {
+        let Shared { flow, handler, .. } = &*keys.shared;
+        let partitions = self.granted.iter().map(|&(key, _)| {
+            flow.tx_share.partition(keys.head(key)?.message.delivery.position(), /* is_stored */ false)
+        });
+        // Keys beyond the allowance would go to their own lanes, and be claimed one by one.
+        let admits_more = |allowance| self.granted.len() < allowance;
+        // Middleware and `prepare` run before the wait for a connection.
+        handler.begins_immediately()
+            && flow.tx_capacity.get().is_some_and(|capacity| capacity.are_backlogged(partitions))
+            && flow.control.as_ref().is_none_or(|control| control.allowance(now).is_ok_and(admits_more))
     }
 
     /// Starts a key for each of `slots`. Those that are not admitted now wait in their lanes.
@@ -148,14 +189,10 @@ impl ReadyKeys for Singles {
         while let Some(Some(place)) = unconstrained(self.places.next()).now_or_never() {
             self.reach_place(place);
         }
-        let wanted = (self.granted.len() + self.places.len()).min(keys.shared.handlers / 2);
-        if (1..wanted).contains(&self.granted.len())
-            && keys.shared.handler.commits_on_server()
-            && now < *self.linger_end.get_or_insert(now + SLOT_LINGER)
-        {
-            return self.linger_end;
+        if let Some(check_at) = self.linger(keys, now) {
+            return Some(check_at);
         }
-        self.linger_end = None;
+        self.linger_start = None;
         if let Some(mut slots) = self.slots.take() {
             while let count @ 1.. = slots.num_permits().min(self.granted.len()).min(MAX_CLAIM_BATCH) {
                 self.start_with(slots.split(count)?, keys, now);
