@@ -190,10 +190,9 @@ impl Dialect {
             Self::Sqlite => {
                 "UPDATE einmal_step_results SET value = ?, keep_until = ? WHERE id = ?".to_owned()
             }
-            // A function that turns autocommit on has ended the transaction, and nothing could roll this write back.
-            Self::MySql => format!(
-                "UPDATE {schema}.einmal_step_results SET value = ?, keep_until = ? WHERE id = ? AND @@autocommit = 0"
-            ),
+            Self::MySql => {
+                format!("UPDATE {schema}.einmal_step_results SET value = ?, keep_until = ? WHERE id = ?")
+            }
             // The session gets its search path back, or its next step would miss the table. Deferred triggers still see
             // the function's.
             Self::Postgres => format!(

@@ -256,8 +256,11 @@ macro_rules! implement {
             }
 
             /// Commits in two requests, by saving the result before the savepoint is checked. If the transaction has
-            /// ended, that write is rolled back. An older row can't take this path: a retry would not notice an
-            /// implicit commit, so the check must come before anything that can fail for another reason.
+            /// ended, that write is rolled back. If the function turned autocommit on, it is permanent, but it then
+            /// finds its row only if all of the function's writes are committed too.
+            ///
+            /// An older row can't take this path: a retry would not notice an implicit commit, so the check must come
+            /// before anything that can fail for another reason.
             async fn commit_new_mysql_row(mut self, row: StepRow) -> Result<(), Failure> {
                 let is_refusal = |error: &Error| cause(error, Dialect::MySql) == Cause::Message;
                 let (update, commit) = (self.dialect.update(&self.schema), dialect::commit_mysql(&self.schema));
@@ -268,9 +271,7 @@ macro_rules! implement {
                 } else {
                     match DB::run_counted(&mut self, &commit).await {
                         Ok(()) => {
-                            // sqlx must learn that the transaction is over. The pool sends this empty rollback later.
-                            DB::TransactionManager::start_rollback(&mut *self);
-                            drop(ScopeGuard::into_inner(self.session));
+                            tokio::spawn(self.end_after_commit());
                             return Ok(());
                         }
                         // The connection lacks its own settings, so it is closed.
@@ -281,6 +282,14 @@ macro_rules! implement {
                 }
                 // If it was a commit rather than a rollback, the next attempt finds the row without a result.
                 self.rollback().await.and(Err(EndedEarly.into()))
+            }
+
+            /// Lets sqlx learn that the transaction is over, which takes a request. A rollback would do too, but the
+            /// server's statistics would show one for each step.
+            async fn end_after_commit(mut self) {
+                if DB::TransactionManager::commit(&mut *self).await.is_ok() {
+                    drop(ScopeGuard::into_inner(self.session));
+                }
             }
 
             /// Releases the savepoint, and returns whether it was gone.

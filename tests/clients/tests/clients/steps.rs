@@ -256,17 +256,20 @@ async fn inserts_that_wait_for_a_rollback_write_once(rig: &Rig) {
 async fn implicit_commit_parks_the_message(rig: &Rig) {
     let pool = pools::connect(rig.version, &rig.url, 1);
     let replica = Replica::new(&pool, Policy::default());
-    // After the second, the result could be saved permanently. After the third, it can't be saved at all.
-    for (id, script) in [
-        ("a", &[BOOK, "TRUNCATE accounts", BOOK][..]),
-        ("b", &[BOOK, "SET autocommit = 1"]),
-        ("c", &[BOOK, "LOCK TABLES accounts READ"]),
-    ] {
+    // After the second, the result can't be saved.
+    for (id, script) in
+        [("a", &[BOOK, "TRUNCATE accounts", BOOK][..]), ("b", &[BOOK, "LOCK TABLES accounts READ"])]
+    {
         assert_eq!(replica.deliver(id, script).await, Postponed, "{id}: {}", replica.last_error());
         assert_eq!(replica.deliver(id, script).await, DeadLettered, "{id}");
         assert!(replica.last_error().contains("committed part of its writes"), "{}", replica.last_error());
     }
-    assert_eq!(rig.pool.rows().await, 3);
+    assert_eq!(rig.pool.rows().await, 2);
+
+    // With autocommit, all writes and the result are committed, so the next attempt finds the step done.
+    let script = [BOOK, "SET autocommit = 1", BOOK];
+    assert_eq!(replica.deliver("c", &script).await, Postponed);
+    assert_eq!((replica.deliver("c", &script).await, rig.pool.rows().await), (Handled, 4));
 
     // An expired row still has its result, so a retry would not notice the commit.
     let period = Duration::from_secs(30);

@@ -40,7 +40,7 @@ pub(super) async fn message_takes_a_fixed_number_of_requests(rig: &Rig) {
         requests = counter.take();
     }
     // `QUERY` and `BOOK` are the function's own. The step does not wait for what follows its commit.
-    let end: &[_] = if rig.kind == Kind::MySql { &["ROLLBACK", PING] } else { &[PING] };
+    let end: &[_] = if rig.kind == Kind::MySql { &["COMMIT", PING] } else { &[PING] };
     let step = [PING, "BEGIN", "INSERT INTO einmal_step_results", QUERY, BOOK, SAVE, "COMMIT"];
     assert_requests(&requests, &[&step, end].concat());
 }
