@@ -19,7 +19,8 @@ use einmal::store::single_write::{
     Begin, Finish, Finished, Lookup, LookupResponse, NewKey, SingleWriteStore,
 };
 use einmal::{StoreError, StoreErrorKind};
-use futures_util::TryStreamExt;
+use futures_util::{FutureExt, TryStreamExt};
+use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
@@ -157,7 +158,11 @@ impl<P: TxPool> Inbox<P> {
             Some(Ok(())) => {
                 // The chained transaction is empty, so nothing waits for its end. Dropping it would save this request,
                 // but would add a rollback for each message to `pg_stat_database`, on which operators alert.
-                tokio::spawn(P::commit(tx));
+                // The first poll sends the request, even if the caller does not drive the runtime between messages.
+                let mut ending = P::commit(tx);
+                if unconstrained(&mut ending).now_or_never().is_none() {
+                    tokio::spawn(ending);
+                }
                 Ok(())
             }
             Some(Err(error)) => {

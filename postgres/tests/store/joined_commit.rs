@@ -12,7 +12,7 @@ use einmal_postgres::{Inbox, TxPool};
 use crate::common::ledger::{Ledger, Sql};
 use crate::common::pooler::Pooler;
 use crate::common::proxy::{cut_after, holding, recording};
-use crate::common::{WAIT_TIMEOUT, connect, request};
+use crate::common::{WAIT_TIMEOUT, connect, request, until_row};
 use crate::inbox_modes::{begin, commit};
 
 const JOINED: &str = "; COMMIT AND CHAIN";
@@ -43,6 +43,7 @@ macro_rules! with_sqlx {
             with_sqlx!(
                 $sqlx:
                 commit_does_not_wait_for_the_end_of_the_chained_transaction,
+                chained_transaction_ends_while_the_runtime_is_blocked,
                 failed_check_differs_from_a_failed_commit,
                 stale_owner_commits_nothing,
                 lost_reply_is_a_retryable_error_and_keeps_the_key_counted,
@@ -133,6 +134,18 @@ async fn commit_does_not_wait_for_the_end_of_the_chained_transaction<P: Pool>() 
     assert!(tokio::time::timeout(WAIT_TIMEOUT, rig.commit_after("a", "SELECT")).await.unwrap().unwrap());
     assert_eq!(ledger.commits().await, ["a"]);
     release.cancel();
+    rig.assert_committed(&["a"]).await;
+}
+
+async fn chained_transaction_ends_while_the_runtime_is_blocked<P: Pool>() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let address = ledger.schema.address().to_owned();
+    let rig = Rig::<P>::new(&ledger, &address).await;
+    assert!(rig.commit_after("a", "SET application_name = '@'").await.unwrap());
+    let sql =
+        ledger.schema.sql("SELECT FROM pg_stat_activity WHERE application_name = '@' AND state = 'idle'");
+    let watch = async move { until_row(&connect(&address).await, &sql).await };
+    std::thread::spawn(|| tokio::runtime::Runtime::new().unwrap().block_on(watch)).join().unwrap();
     rig.assert_committed(&["a"]).await;
 }
 
