@@ -68,7 +68,7 @@ struct Target {
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let Some(version) = &args.record else { return check(root, cargo(root)) };
     let checkout = args.checkout.as_deref().unwrap_or(root);
-    let (Listing { lines, .. }, _) = generate(root, checkout, cargo(checkout))?;
+    let (Listing { lines, .. }, _) = generate(root, checkout, cargo(checkout), "-Awarnings")?;
     let file = root.join(LISTINGS_DIR).join(format!("{version}.txt"));
     let text: String = lines.into_iter().map(|line| line + "\n").collect();
     fs::write(&file, text).with_context(|| file.display().to_string())
@@ -76,7 +76,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
 
 pub(crate) fn check(root: &Path, cargo: Command) -> Result<()> {
     let read = |file: &Path| fs::read_to_string(file).with_context(|| file.display().to_string());
-    let (mut current, json_dir) = generate(root, root, cargo)?;
+    let (mut current, json_dir) = generate(root, root, cargo, "-Dwarnings")?;
     current.lines.extend(read(&root.join(COMPATIBLE_CHANGES_FILE))?.lines().map(str::to_owned));
 
     let mut files =
@@ -118,7 +118,7 @@ fn similar<'a>(line: &str, current: &'a BTreeSet<String>) -> impl Iterator<Item 
 }
 
 /// Returns the listing of all published libraries in `checkout`, with all features, and the folder of their JSON files.
-fn generate(root: &Path, checkout: &Path, mut doc: Command) -> Result<(Listing, PathBuf)> {
+fn generate(root: &Path, checkout: &Path, mut doc: Command, lint_level: &str) -> Result<(Listing, PathBuf)> {
     let metadata = capture(cargo(checkout).args(["metadata", "--no-deps", "--format-version=1"]))?;
     let Metadata { packages, target_directory } = serde_json::from_str(&metadata)?;
     let published = packages.iter().filter(|package| package.publish.is_none());
@@ -133,10 +133,9 @@ fn generate(root: &Path, checkout: &Path, mut doc: Command) -> Result<(Listing, 
         packages.iter().any(|package| package.name == name && package.features.contains_key(feature))
     };
     let features: Vec<_> = ALL_CLIENT_FEATURES.split(',').chain([DOCKER_FEATURE]).filter(exists).collect();
-    let names: Vec<_> = libraries.iter().map(|(package, _)| package.name.as_str()).collect();
-    doc.args(DOC_ARGS).args(["--features", &features.join(",")]).env("EINMAL_API_PACKAGES", names.join(" "));
+    doc.args(DOC_ARGS).args(["--features", &features.join(",")]);
     doc.args(without_c_builds()?).env("RUSTDOC", root.join("xtask/rustdoc-json.sh"));
-    run_command(doc.env("RUSTDOCFLAGS", RUSTDOC_FLAGS.join(" ")))?;
+    run_command(doc.env("RUSTDOCFLAGS", format!("{} {lint_level}", RUSTDOC_FLAGS.join(" "))))?;
 
     let json_dir = target_directory.join("doc");
     let mut listing = Listing::default();

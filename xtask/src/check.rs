@@ -29,6 +29,9 @@ pub(crate) struct Args {
     /// Run only the checks that compile nothing.
     #[arg(long)]
     quick: bool,
+    /// Leave out the rarer builds: other features, another target, the benchmarks' workspace and the HTML of the docs.
+    #[arg(long, conflicts_with = "quick")]
+    short: bool,
 }
 
 const QUICK_STEPS: &[Step] = &[
@@ -36,6 +39,7 @@ const QUICK_STEPS: &[Step] = &[
     ("format of the benchmarks", bench::format),
     ("file length", length::run),
     ("the dependencies of core, the quickstart and `cargo test`", graph::run),
+    ("the dependencies of the edge examples", edge::dependencies),
     ("core's layers", layers::run),
     ("the adapters' features", features::run),
     ("build profiles", profiles::run),
@@ -45,21 +49,26 @@ const QUICK_STEPS: &[Step] = &[
 ];
 
 const COMPILING_STEPS: &[Step] = &[
+    ("lints", lints),
+    ("docs, and the API of the releases", released_api),
     ("core, app, PostgreSQL and Redis without features", lints_without_features),
+];
+
+/// Each of these processes `core` once more, and most of them its dependencies too.
+const RARER_BUILDS: &[Step] = &[
+    ("the HTML of the docs", docs),
     ("core with only fjall", lints_with_only_fjall),
     ("the command with its default features", lints_of_default_command),
-    ("lints", lints),
     ("lints of the benchmarks", bench::lints),
-    ("the edge examples on aarch64", edge::run),
-    ("the API of the releases", released_api),
-    ("docs", docs),
+    ("the edge examples on aarch64", edge::compile),
 ];
 
 /// Continues after a failed step, so that one failure does not hide the next.
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let compiling = if args.quick { &[] } else { COMPILING_STEPS };
+    let rarer = if args.quick || args.short { &[] } else { RARER_BUILDS };
     let mut failed = Vec::new();
-    for (name, step) in QUICK_STEPS.iter().chain(compiling) {
+    for (name, step) in QUICK_STEPS.iter().chain(compiling).chain(rarer) {
         if let Err(error) = timed(name, || step(root)) {
             eprintln!("error: {name}: {error:#}");
             failed.push(*name);
@@ -113,24 +122,31 @@ fn lints(root: &Path) -> Result<()> {
 
 /// The arguments for `cargo doc`. The examples and the CLI are included so that the dependencies get the same
 /// features as in the lints, and are not checked again.
-pub(crate) const DOC_ARGS: [&str; 6] =
-    ["doc", "--no-deps", "--workspace", "--exclude=einmal-bench-smoke", "--lib", "--examples"];
+/// Every binary is documented except `einmal`, whose pages would overwrite those of the library.
+pub(crate) const DOC_ARGS: [&str; 8] = [
+    "doc",
+    "--no-deps",
+    "--workspace",
+    "--exclude=einmal-bench-smoke",
+    "--lib",
+    "--examples",
+    "--bin=[!e]*",
+    "--bin=einmal?*",
+];
 
+/// The same run of rustdoc lists the API and fails on a warning in any crate's docs.
 fn released_api(root: &Path) -> Result<()> {
     api::check(root, with_clippy_env(cargo(root))?)
 }
 
 fn docs(root: &Path) -> Result<()> {
     let features = ["--features", ALL_CLIENT_FEATURES, "--features", DOCKER_FEATURE];
-    // Document every binary except `einmal`, whose pages would overwrite those of the library.
-    let programs = ["--bin=[!e]*", "--bin=einmal?*"];
     run_command(
         with_clippy_env(cargo(root))?
             .env("RUSTDOCFLAGS", "-D warnings")
             .args(DOC_ARGS)
             .args(without_c_builds()?)
-            .args(features)
-            .args(programs),
+            .args(features),
     )
 }
 

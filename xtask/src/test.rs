@@ -25,15 +25,15 @@ pub(crate) struct Args {
     /// Test the release build.
     #[arg(long)]
     release: bool,
-    /// Start all services, not only those that the tests need. Also run the tests of TLS, SASL and zstd, which need a
-    /// second build of librdkafka. Those tests always run if services are required.
+    /// Start all services, not only those that the tests need. Also run the tests of TLS, SASL and zstd, which need
+    /// another build of librdkafka. Those tests always run if services are required.
     #[arg(long)]
     services: bool,
     /// Leave out what plain `cargo test` runs.
     #[arg(long)]
     servers_only: bool,
-    /// Run the long suite: the same tests, with more seeds, larger sizes and longer chaos runs, and the tests on
-    /// clusters.
+    /// Run the long suite: the same tests, with more seeds, larger sizes and longer chaos runs, the tests on
+    /// clusters, and those of a second build of librdkafka without TLS, SASL and zstd.
     #[arg(long, default_value_t = einmal_services::is_long_suite())]
     long: bool,
     /// Only build the tests. Nothing is installed or started.
@@ -137,8 +137,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
 
     // The doc tests and the tests without C libraries mostly compile, on one core. Run them in the background, while
     // the main tests mostly wait.
-    let without_c = args
-        .tests_all_features()
+    let without_c = (args.long && args.tests_all_features())
         .then(|| workspace_tests(&[&WITHOUT_C_LIBRARIES[..], &["--test=features"]].concat()));
     let (main, background) = thread::scope(|scope| {
         let background =

@@ -20,7 +20,7 @@ const TARGET: &str = "aarch64-unknown-linux-gnu";
 const C_BUILD_CRATES: &[&str] =
     &["autotools", "bindgen", "cc", "cmake", "pkg-config", "system-deps", "vcpkg"];
 
-pub(super) fn run(root: &Path) -> Result<()> {
+pub(super) fn dependencies(root: &Path) -> Result<()> {
     let options = ["--edges=normal,build", "--target=all", "--prefix=none"];
     let tree = capture(cargo(root).arg("tree").args(PACKAGES).args(options))?;
     let mut names = names(&tree);
@@ -31,6 +31,10 @@ pub(super) fn run(root: &Path) -> Result<()> {
     if !found.is_empty() {
         bail!("the edge examples depend on {}", found.join(", "));
     }
+    Ok(())
+}
+
+pub(super) fn compile(root: &Path) -> Result<()> {
     if !is_installed()? {
         eprintln!("warning: NOT CHECKED for {TARGET}: its standard library is not installed");
         eprintln!("warning: install it with: rustup target add {TARGET}");
