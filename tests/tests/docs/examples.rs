@@ -1,5 +1,5 @@
-//! Checks that the index lists every example, that the guides show the same programs, and that each example's header
-//! names the dependencies that it is built with.
+//! Checks that the index lists every example, that the README and the guides show the same programs, and that each
+//! example's header names the dependencies that it is built with.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -126,6 +126,15 @@ fn examples_of_existing_applications_turn_the_default_features_off() {
             assert_eq!(features(named).contains("sled"), code.contains("store::sled"), "{folder}");
         }
     }
+}
+
+#[test]
+fn readme_shows_the_example_of_a_kafka_loop() {
+    let Example { dependencies, code, .. } = example("kafka_loop");
+    let readme = read(&root().join("README.md"));
+    assert!(readme.contains(&format!("```rust,no_run\n{code}```")), "README.md lacks:\n{code}");
+    let dependency = table(&dependencies, "[dependencies]")["einmal-app"];
+    assert!(readme.contains(dependency), "README.md lacks {dependency}");
 }
 
 #[test]

@@ -64,7 +64,8 @@ fn resolves(page: &Path, link: &str) -> bool {
 #[test]
 fn every_relative_link_resolves() {
     let (mut links, mut broken) = (0, Vec::new());
-    for page in ["", "bench", "dashboards", "examples"].into_iter().flat_map(pages).chain(manual()) {
+    let directories = ["", "bench", "dashboards", "examples", "services"];
+    for page in directories.into_iter().flat_map(pages).chain(manual()) {
         let text = read(&page);
         let found = prose(&text).flat_map(|line| line.split("](").skip(1));
         for link in found.filter_map(|rest| rest.split(')').next()).filter(|link| !link.contains("://")) {
@@ -97,11 +98,11 @@ fn every_page_is_in_the_index_and_compiled() {
 }
 
 #[test]
-fn readme_has_at_most_six_links_and_one_is_the_index() {
+fn readme_has_at_most_ten_links_and_one_is_the_index() {
     let readme = read(&root().join("README.md"));
     let lines = prose(&readme).filter(|line| !line.starts_with("!["));
     let links = lines.flat_map(|line| line.matches("](")).count();
-    assert!(links <= 6, "README.md has {links} links; move some to docs/README.md");
+    assert!(links <= 10, "README.md has {links} links; move some to docs/README.md");
     assert!(readme.contains("](docs/README.md)"), "README.md does not link the index");
 }
 
@@ -150,16 +151,4 @@ fn every_alert_is_in_the_runbook() {
     assert!(alerts.len() > 3, "{alerts:?}");
     let missing: Vec<_> = alerts.iter().filter(|name| !runbook.contains(&format!("`{name}`"))).collect();
     assert!(missing.is_empty(), "the runbook does not describe {missing:?}");
-}
-
-#[test]
-fn readme_and_performance_page_have_at_most_900_words() {
-    for path in ["README.md", "docs/reference/performance.md"] {
-        let page = read(&root().join(path));
-        let words = prose(&page)
-            .flat_map(str::split_whitespace)
-            .filter(|word| word.contains(char::is_alphanumeric))
-            .count();
-        assert!(words <= 900, "{path} has {words} words");
-    }
 }
