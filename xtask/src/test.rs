@@ -83,7 +83,7 @@ pub(crate) const WITHOUT_C_LIBRARIES: [&str; 10] = [
     "--exclude=einmal-tests",
     "--features=einmal-postgres/tls,einmal-postgres/sqlx-0_8,einmal-postgres/sqlx-0_9,einmal-kafka/schema-registry",
     "--features=einmal-client-tests/sqlx-0_9,einmal-app/actix-web",
-    "--features=einmal/time,einmal-app/amqp-tls,einmal-app/mqtt-tls,einmal-app/admin",
+    "--features=einmal/default,einmal/time,einmal-app/amqp-tls,einmal-app/mqtt-tls,einmal-app/admin",
 ];
 
 /// The variable through which cargo runs `xtask/rustc.sh`. Changing it does not make cargo rebuild anything, so other

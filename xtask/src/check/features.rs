@@ -76,7 +76,8 @@ pub(super) fn run(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the second test build has no zstd, and shares `core` with the first. Optimising `core` takes minutes.
+/// Checks that the second test build has no zstd, and that it and plain `cargo test` share `core` with the first.
+/// Optimising `core` takes minutes.
 fn compare_test_builds(root: &Path) -> Result<()> {
     // Returns each crate's name and version, with its features.
     let crates = |selection: &[&str]| -> Result<BTreeSet<(String, String)>> {
@@ -97,12 +98,16 @@ fn compare_test_builds(root: &Path) -> Result<()> {
     );
     let core = crates(&["--package=einmal", "--all-features", "--edges=normal,build"])?;
     let is_in_core = |package: &String| core.iter().any(|(other, _)| other == package);
-    let different: Vec<_> = second.difference(&first).filter(|(package, _)| is_in_core(package)).collect();
-    ensure!(
-        different.is_empty(),
-        "the tests without zstd would build `core` again, because they have other features of {different:?}: enable \
-         the missing features in the dev-dependencies of einmal-kafka"
-    );
+    let builds =
+        [("the tests without zstd", second, "kafka"), ("plain `cargo test`", crates(&[])?, "tests/local")];
+    for (name, build, folder) in builds {
+        let different: Vec<_> = build.difference(&first).filter(|(package, _)| is_in_core(package)).collect();
+        ensure!(
+            different.is_empty(),
+            "{name} would build `core` again, because of other features of {different:?}: enable the missing \
+             features in the dev-dependencies in {folder}/Cargo.toml"
+        );
+    }
     Ok(())
 }
 
