@@ -73,7 +73,8 @@ pub(crate) const LONG_SUITE_FEATURES: &str =
 
 /// Selects a build of librdkafka without TLS, SASL and zstd. It leaves out the packages that enable `einmal-app/kafka`,
 /// which includes zstd. The other features let it share `core` with the build that has `ALL_CLIENT_FEATURES`.
-pub(crate) const WITHOUT_C_LIBRARIES: [&str; 10] = [
+pub(crate) const WITHOUT_C_LIBRARIES: [&str; 11] = [
+    "--exclude=einmal-bench-smoke",
     "--exclude=einmal-cli",
     "--exclude=einmal-examples",
     "--exclude=example-*",

@@ -144,8 +144,11 @@ async fn chained_transaction_ends_while_the_runtime_is_blocked<P: Pool>() {
     assert!(rig.commit_after("a", "SET application_name = '@'").await.unwrap());
     let sql =
         ledger.schema.sql("SELECT FROM pg_stat_activity WHERE application_name = '@' AND state = 'idle'");
-    let watch = async move { until_row(&connect(&address).await, &sql).await };
-    std::thread::spawn(|| tokio::runtime::Runtime::new().unwrap().block_on(watch)).join().unwrap();
+    let watcher = std::thread::spawn(move || {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        runtime.block_on(async { until_row(&connect(&address).await, &sql).await });
+    });
+    watcher.join().unwrap();
     rig.assert_committed(&["a"]).await;
 }
 

@@ -76,7 +76,7 @@ pub(super) fn run(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the second test build has no zstd, and that it and plain `cargo test` share `core` with the first.
+/// Checks that the second test build has no zstd, and that it and CI's `cargo test` share `core` with the first.
 /// Optimising `core` takes minutes.
 fn compare_test_builds(root: &Path) -> Result<()> {
     // Returns each crate's name and version, with its features.
@@ -98,8 +98,10 @@ fn compare_test_builds(root: &Path) -> Result<()> {
     );
     let core = crates(&["--package=einmal", "--all-features", "--edges=normal,build"])?;
     let is_in_core = |package: &String| core.iter().any(|(other, _)| other == package);
-    let builds =
-        [("the tests without zstd", second, "kafka"), ("plain `cargo test`", crates(&[])?, "tests/local")];
+    let builds = [
+        ("the tests without zstd", second, "kafka"),
+        ("`cargo test` in CI", crates(&["--features=einmal-local-tests/parking-lot"])?, "tests/local"),
+    ];
     for (name, build, folder) in builds {
         let different: Vec<_> = build.difference(&first).filter(|(package, _)| is_in_core(package)).collect();
         ensure!(
