@@ -2,13 +2,18 @@
 //!
 //! Workers log what they do in append-only files, with one `write` per line. The logs survive a SIGKILL, so the test
 //! can verify the store without trusting it.
+//!
+//! A SIGKILL can still cut a line where it crosses a page of the file. Readers skip such a line.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{File, OpenOptions};
-use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+
+/// Starts each line, which separates it from a preceding line that was cut.
+const LINE_START: char = '\u{1e}';
 
 /// An append-only file of lines.
 #[derive(Debug)]
@@ -28,19 +33,16 @@ impl Lines {
     /// # Errors
     /// If the write fails.
     pub fn push(&self, line: &str) -> std::io::Result<()> {
-        (&self.0).write_all(format!("{line}\n").as_bytes())
+        (&self.0).write_all(format!("{LINE_START}{line}\n").as_bytes())
     }
 }
 
-/// Reads all lines of a file. A missing file counts as empty.
+/// Reads the complete lines of a file. A missing file counts as empty.
 ///
 /// # Errors
 /// If the file can't be read.
 pub fn lines(path: &Path) -> Result<Vec<String>> {
-    if !path.exists() {
-        return Ok(Vec::new());
-    }
-    Ok(BufReader::new(File::open(path)?).lines().collect::<std::io::Result<_>>()?)
+    Tail::new(path.to_owned()).read_new()
 }
 
 /// Follows a growing file, like `tail -f`.
@@ -90,7 +92,8 @@ impl Tail {
         file.read_to_string(&mut text)?;
         let complete = text.rfind('\n').map_or("", |end| text.split_at(end + 1).0);
         self.read += complete.len() as u64;
-        let more: Vec<_> = complete.lines().map(str::to_owned).collect();
+        let more: Vec<_> =
+            complete.lines().filter_map(|line| line.rsplit(LINE_START).next()).map(str::to_owned).collect();
         self.lines += more.len();
         Ok(more)
     }

@@ -22,5 +22,6 @@ mod relay;
 mod shared_store;
 mod steps;
 mod store_outage;
+mod worker_files;
 
 use einmal_tests::broker_support as support;
