@@ -138,9 +138,7 @@ impl Dialect {
     ///
     /// They have no parameters, so that they take one round trip. The user's own timeouts apply if they are shorter.
     pub(super) fn lock(self, row: &StepRow, stale_age: Option<Duration>) -> String {
-        let id: String = row.id.chars().filter(char::is_ascii_hexdigit).collect();
-        let digits = row.value.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-        let hex: String = digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect();
+        let (id, hex) = literals(row);
         let insert = format!(
             "INSERT INTO einmal_step_results (id, keep_until, value) VALUES ('{id}', {}",
             row.keep_until
@@ -236,8 +234,44 @@ pub(super) fn commit_mysql(schema: &str) -> String {
     format!("{RELEASE}; COMMIT; {}", restore_mysql(schema))
 }
 
-/// After how many statements of [`commit_mysql`] the transaction has committed.
-pub(super) const MYSQL_COMMITTED_AFTER: usize = 2;
+/// Returns [`Dialect::update`] without parameters, so that it can share a request with the commit. Returns `None` unless
+/// the function has returned `()`, because any other result must stay out of the text of a statement.
+pub(super) fn update_mysql_without_result(schema: &str, inserted: &[u8], row: &StepRow) -> Option<String> {
+    // A row's value ends with its optional result, which is JSON with a length in front.
+    let has_no_result = row.value.strip_suffix(b"\x01\x04null")? == inserted.strip_suffix(b"\0")?;
+    has_no_result.then(|| {
+        let ((id, hex), keep_until) = (literals(row), row.keep_until);
+        format!("UPDATE {schema}.einmal_step_results SET value = x'{hex}', keep_until = {keep_until} WHERE id = '{id}'")
+    })
+}
+
+/// The statements that end a step on MySQL: the update of its row, and then those of [`commit_mysql`].
+#[derive(Clone, Copy)]
+pub(super) enum MysqlStage {
+    Update,
+    Release,
+    Commit,
+    Restore,
+}
+
+impl MysqlStage {
+    /// Returns the stage that is `statements` later.
+    pub(super) const fn after(self, statements: usize) -> Self {
+        match self as usize + statements {
+            0 => Self::Update,
+            1 => Self::Release,
+            2 => Self::Commit,
+            _ => Self::Restore,
+        }
+    }
+}
+
+/// Returns the ID and the value of `row` as hexadecimal digits, which need no escaping.
+fn literals(row: &StepRow) -> (String, String) {
+    let digits = row.value.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    let hex = digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect();
+    (row.id.chars().filter(char::is_ascii_hexdigit).collect(), hex)
+}
 
 /// Rounds up to whole seconds, within the range that every server accepts.
 fn seconds(timeout: Duration) -> u128 {

@@ -57,7 +57,7 @@ macro_rules! implement {
         use $sqlx::pool::PoolConnection;
         use $sqlx::{ColumnIndex, Connection, Database, Decode, Encode, Error, Executor, IntoArguments, Pool, Row, Type};
 
-        use super::super::dialect::{self, Locked, PROBE, RELEASE, Rows, SAVEPOINT, SqliteSync};
+        use super::super::dialect::{self, Locked, MysqlStage, PROBE, RELEASE, Rows, SAVEPOINT, SqliteSync};
         use super::super::errors::{self, Cause, EndedEarly, ServerError};
         use super::super::stale;
         use super::super::turns::{self, Turn};
@@ -138,7 +138,8 @@ macro_rules! implement {
             session: ScopeGuard<Session<DB>, fn(Session<DB>)>,
             dialect: Dialect,
             schema: String,
-            has_inserted: bool,
+            /// The row's value, if this transaction has inserted it.
+            inserted: Option<Vec<u8>>,
             durability_problem: Option<&'static str>,
         }
 
@@ -159,7 +160,7 @@ macro_rules! implement {
         impl<DB: Driver> Tx<DB> {
             fn new(session: Session<DB>, dialect: Dialect, on_drop: fn(Session<DB>)) -> Self {
                 let session = scopeguard::guard(session, on_drop);
-                Self { session, dialect, schema: String::new(), has_inserted: false, durability_problem: None }
+                Self { session, dialect, schema: String::new(), inserted: None, durability_problem: None }
             }
 
             fn close(session: Session<DB>) {
@@ -194,7 +195,7 @@ macro_rules! implement {
                         tx.session.restore = dialect::restore_mysql(&locked.schema);
                     }
                     tx.durability_problem = tx.durability_problem.or(locked.durability_problem);
-                    (tx.schema, tx.has_inserted) = (locked.schema, locked.value == row.value);
+                    (tx.schema, tx.inserted) = (locked.schema, (locked.value == row.value).then_some(row.value));
                     return Ok((tx, locked.value));
                 }
             }
@@ -233,8 +234,8 @@ macro_rules! implement {
 
             async fn commit(mut self, row: StepRow) -> Result<(), Failure> {
                 let dialect = self.dialect;
-                if dialect == Dialect::MySql && self.has_inserted {
-                    return self.commit_new_mysql_row(row).await;
+                if dialect == Dialect::MySql && let Some(inserted) = self.inserted.take() {
+                    return self.commit_new_mysql_row(&inserted, row).await;
                 }
                 if dialect != Dialect::Postgres && self.has_ended().await? {
                     return Err(errors::may_have_written());
@@ -255,33 +256,41 @@ macro_rules! implement {
                 Ok(())
             }
 
-            /// Commits in two requests, by saving the result before the savepoint is checked. If the transaction has
-            /// ended, that write is rolled back. If the function turned autocommit on, it is permanent, but it then
-            /// finds its row only if all of the function's writes are committed too.
+            /// Saves the result before the savepoint is checked, which saves a request. If the transaction has ended,
+            /// that write is rolled back. If the function turned autocommit on, it is permanent, but it then finds its
+            /// row only if all of the function's writes are committed too.
             ///
             /// An older row can't take this path: a retry would not notice an implicit commit, so the check must come
             /// before anything that can fail for another reason.
-            async fn commit_new_mysql_row(mut self, row: StepRow) -> Result<(), Failure> {
+            async fn commit_new_mysql_row(mut self, inserted: &[u8], row: StepRow) -> Result<(), Failure> {
                 let is_refusal = |error: &Error| cause(error, Dialect::MySql) == Cause::Message;
-                let (update, commit) = (self.dialect.update(&self.schema), dialect::commit_mysql(&self.schema));
-                if let Err(error) = DB::update(&mut self, &update, row).await.map(drop) {
-                    if !is_refusal(&error) || !self.has_ended().await? {
-                        return Err(error.into());
+                match self.send_mysql_commit(inserted, row).await {
+                    Ok(()) => {
+                        tokio::spawn(self.end_after_commit());
+                        return Ok(());
                     }
-                } else {
-                    match DB::run_counted(&mut self, &commit).await {
-                        Ok(()) => {
-                            tokio::spawn(self.end_after_commit());
-                            return Ok(());
-                        }
-                        // The connection lacks its own settings, so it is closed.
-                        Err((dialect::MYSQL_COMMITTED_AFTER.., _)) => return Ok(()),
-                        Err((0, error)) if is_refusal(&error) => {}
-                        Err((_, error)) => return Err(error.into()),
-                    }
+                    // The connection lacks its own settings, so it is closed.
+                    Err((MysqlStage::Restore, _)) => return Ok(()),
+                    Err((MysqlStage::Update, error)) if is_refusal(&error) && self.has_ended().await? => {}
+                    Err((MysqlStage::Release, error)) if is_refusal(&error) => {}
+                    Err((_, error)) => return Err(error.into()),
                 }
                 // If it was a commit rather than a rollback, the next attempt finds the row without a result.
                 self.rollback().await.and(Err(EndedEarly.into()))
+            }
+
+            /// Takes one request if the step has no result, and otherwise two.
+            async fn send_mysql_commit(&mut self, inserted: &[u8], row: StepRow) -> Result<(), (MysqlStage, Error)> {
+                let commit = dialect::commit_mysql(&self.schema);
+                let (sql, first) = match dialect::update_mysql_without_result(&self.schema, inserted, &row) {
+                    Some(update) => (format!("{update}; {commit}"), MysqlStage::Update),
+                    None => {
+                        let update = self.dialect.update(&self.schema);
+                        DB::update(self, &update, row).await.map_err(|error| (MysqlStage::Update, error))?;
+                        (commit, MysqlStage::Release)
+                    }
+                };
+                DB::run_counted(self, &sql).await.map_err(|(succeeded, error)| (first.after(succeeded), error))
             }
 
             /// Lets sqlx learn that the transaction is over, which takes a request. A rollback would do too, but the

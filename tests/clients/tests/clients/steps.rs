@@ -39,10 +39,12 @@ macro_rules! cases {
     )+};
     (@sqlite $case:ident) => { cases!(sqlite Sqlite $case); };
     (@mysql $case:ident) => { cases!(mysql MySql $case); };
+    (@mysql_without_result $case:ident) => { cases!(mysql_without_result MySql $case false); };
     (@postgres $case:ident) => { cases!(postgres Postgres $case); };
-    ($name:ident $kind:ident $case:ident) => {
+    ($name:ident $kind:ident $case:ident $($has_result:literal)?) => {
         #[tokio::test]
         async fn $name() {
+            $(super::pools::HAS_RESULT.set($has_result);)?
             super::Rig::each(super::Kind::$kind, |rig| Box::pin(super::$case(rig))).await;
         }
     };
@@ -57,20 +59,20 @@ use self::turns::*;
 
 cases! {
     pool_meets_the_contract: sqlite mysql postgres,
-    message_takes_a_fixed_number_of_requests: mysql postgres,
+    message_takes_a_fixed_number_of_requests: mysql mysql_without_result postgres,
     crash_test_passes: sqlite mysql postgres,
     kills_lose_and_double_nothing: sqlite mysql postgres,
     missing_table_delays_messages_until_it_is_created: sqlite mysql postgres,
-    connection_returns_to_the_pool_unchanged: sqlite mysql postgres,
+    connection_returns_to_the_pool_unchanged: sqlite mysql mysql_without_result postgres,
     ignored_error_that_ends_the_transaction_sends_nothing: sqlite postgres,
     lock_timeout_counts_no_attempt: sqlite mysql postgres,
     outage_counts_no_attempt_and_leaks_no_connection: mysql postgres,
     frozen_worker_loses_its_locks: mysql postgres,
-    deadlock_counts_no_attempt_and_leaves_no_row: mysql postgres,
+    deadlock_counts_no_attempt_and_leaves_no_row: mysql mysql_without_result postgres,
     inserts_that_wait_for_a_rollback_write_once: mysql postgres,
-    implicit_commit_parks_the_message: mysql,
-    failure_after_the_commit_only_closes_the_connection: mysql,
-    webhook_writes_once: mysql,
+    implicit_commit_parks_the_message: mysql mysql_without_result,
+    failure_after_the_commit_only_closes_the_connection: mysql mysql_without_result,
+    webhook_writes_once: mysql mysql_without_result,
     error_quotes_no_value: mysql postgres,
     failure_clears_the_prepared_statements: postgres,
     commit_level_is_raised_and_never_lowered: sqlite postgres,
@@ -78,9 +80,9 @@ cases! {
     waiting_steps_hold_no_connection: sqlite,
     step_on_another_database_does_not_wait: sqlite,
     application_writes_between_steps: sqlite,
-    error_that_a_message_causes_counts_from_its_second_occurrence: sqlite mysql postgres,
+    error_that_a_message_causes_counts_from_its_second_occurrence: sqlite mysql mysql_without_result postgres,
     rollback_that_leaves_writes_parks_the_message: mysql postgres,
-    step_writes_to_a_tenants_schema: mysql postgres,
+    step_writes_to_a_tenants_schema: mysql mysql_without_result postgres,
     role_without_access_to_the_table_is_explained: postgres,
     widened_column_counts_no_attempt_and_ends_only_a_poolers_session: postgres,
 }

@@ -1,11 +1,13 @@
 //! One interface to the pools of all drivers and versions, so that each test is compiled once.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
 use anyhow::Context;
 use einmal_app::{StepError, Steps, step_table};
 use einmal_testkit::check_step_database;
+use futures_util::TryFutureExt;
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use tokio::sync::watch;
 
@@ -21,6 +23,11 @@ pub(super) const NESTED: &str = "nested";
 pub(super) const SLOW: &str = "slow";
 pub(super) const PANIC: &str = "panic";
 pub(super) const VERSIONS: &[u8] = if cfg!(feature = "sqlx-0_9") { &[8, 9] } else { &[8] };
+
+thread_local! {
+    /// Whether the steps of this test return a result. Otherwise they return `None`, which is stored like `()`.
+    pub(super) static HAS_RESULT: Cell<bool> = const { Cell::new(true) };
+}
 
 /// What a handler tells its test.
 #[derive(Default)]
@@ -78,8 +85,8 @@ macro_rules! implement {
                 script: &'a [String],
                 probe: &'a Probe,
             ) -> BoxFuture<'a, Result<i64, StepError>> {
-                steps.transaction(self, "book", move |tx| Box::pin(async move {
-                    let next = $sqlx::query_scalar("SELECT count(*) + 1 FROM ledger").fetch_one(&mut **tx).await?;
+                let step = steps.transaction(self, "book", move |tx| Box::pin(async move {
+                    let next: i64 = $sqlx::query_scalar("SELECT count(*) + 1 FROM ledger").fetch_one(&mut **tx).await?;
                     for line in script {
                         assert_ne!(line, PANIC);
                         if line == PAUSE {
@@ -102,8 +109,9 @@ macro_rules! implement {
                             }
                         }
                     }
-                    anyhow::Ok(next)
-                }))
+                    anyhow::Ok(HAS_RESULT.get().then_some(next))
+                }));
+                Box::pin(step.map_ok(Option::unwrap_or_default))
             }
 
             fn execute<'a>(&'a self, sql: &'a str) -> LocalBoxFuture<'a, ()> {

@@ -41,8 +41,12 @@ pub(super) async fn message_takes_a_fixed_number_of_requests(rig: &Rig) {
     }
     // `QUERY` and `BOOK` are the function's own. The step does not wait for what follows its commit.
     let end: &[_] = if rig.kind == Kind::MySql { &["COMMIT", PING] } else { &[PING] };
-    let step = [PING, "BEGIN", "INSERT INTO einmal_step_results", QUERY, BOOK, SAVE, "COMMIT"];
-    assert_requests(&requests, &[&step, end].concat());
+    let start = [PING, "BEGIN", "INSERT INTO einmal_step_results", QUERY, BOOK];
+    let has_result = pools::HAS_RESULT.get();
+    let commit: &[_] = if has_result { &[SAVE, "COMMIT"] } else { &["COMMIT"] };
+    assert_requests(&requests, &[&start, commit, end].concat());
+    // sqlx and servers log the text of statements, so a result must be a parameter.
+    assert_eq!(requests.concat().contains("SET value = x'"), !has_result);
 }
 
 /// SQLite has no requests, so this reads the log of sqlx, which omits `BEGIN` and `COMMIT`.
