@@ -235,7 +235,7 @@ pub(super) fn commit_mysql(schema: &str) -> String {
 }
 
 /// Returns [`Dialect::update`] without parameters, so that it can share a request with the commit. Returns `None` unless
-/// the function has returned `()`, because any other result must stay out of the text of a statement.
+/// the result is `null`, as for `()`, because any other result must stay out of the text of a statement.
 pub(super) fn update_mysql_without_result(schema: &str, inserted: &[u8], row: &StepRow) -> Option<String> {
     // A row's value ends with its optional result, which is JSON with a length in front.
     let has_no_result = row.value.strip_suffix(b"\x01\x04null")? == inserted.strip_suffix(b"\0")?;

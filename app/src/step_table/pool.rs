@@ -279,7 +279,7 @@ macro_rules! implement {
                 self.rollback().await.and(Err(EndedEarly.into()))
             }
 
-            /// Takes one request if the step has no result, and otherwise two.
+            /// Takes one request if the result is `null`, and otherwise two.
             async fn send_mysql_commit(&mut self, inserted: &[u8], row: StepRow) -> Result<(), (MysqlStage, Error)> {
                 let commit = dialect::commit_mysql(&self.schema);
                 let (sql, first) = match dialect::update_mysql_without_result(&self.schema, inserted, &row) {

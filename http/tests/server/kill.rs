@@ -30,7 +30,8 @@ async fn server() {
     let bank = directory.join("bank");
     let pay = on_post(move |Extension(operation): Extension<Operation>| async move {
         let id = operation.key().id().as_str().to_owned();
-        (&*effects).write_all(format!("{id}\n").as_bytes()).unwrap();
+        // A kill can cut a line, so the next line marks its own start.
+        (&*effects).write_all(format!(">{id}\n").as_bytes()).unwrap();
         if id == CRASH_KEY {
             let earlier_keys = std::fs::read_to_string(&bank).unwrap_or_default();
             let key = operation.downstream_key("bank", 64).unwrap();
@@ -57,7 +58,8 @@ async fn pay(server: SocketAddr, key: &str) -> Option<String> {
 
 fn effects(directory: &Path) -> BTreeMap<String, usize> {
     let text = std::fs::read_to_string(directory.join("effects")).unwrap_or_default();
-    text.lines().fold(BTreeMap::new(), |mut effects, key| {
+    let keys = text.split('>').filter_map(|line| line.strip_suffix('\n'));
+    keys.fold(BTreeMap::new(), |mut effects, key| {
         *effects.entry(key.to_owned()).or_default() += 1;
         effects
     })

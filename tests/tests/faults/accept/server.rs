@@ -1,8 +1,6 @@
 //! The test server. Its route `/orders` accepts requests, and the handler inserts a row in the store's transaction
 //! and responds with that row. Further routes let a test inspect the store.
 
-use std::fs::OpenOptions;
-use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +21,7 @@ use einmal_postgres::{PostgresConfig, PostgresStore};
 use einmal_test_support::hooks::Hooked;
 use einmal_tests::power::subject::Embedded;
 use einmal_tests::running::POLL_INTERVAL;
+use einmal_tests::worker_files::Lines;
 use http::StatusCode;
 use tokio_util::sync::CancellationToken;
 
@@ -109,7 +108,7 @@ struct App<S> {
     config: ServerConfig,
     store: S,
     halt: Arc<Halt>,
-    runs: std::fs::File,
+    runs: Lines,
 }
 
 async fn order<S: Ledger>(
@@ -120,7 +119,7 @@ async fn order<S: Ledger>(
     body: String,
 ) -> Response {
     let (id, pid) = (operation.key().id().as_str(), std::process::id());
-    (&app.runs).write_all(format!("{id} {pid}\n").as_bytes()).unwrap();
+    app.runs.push(&format!("{id} {pid}")).unwrap();
     if body == PAUSING_BODY {
         while progress.report(pid).await.is_err() {}
         let resume = async {
@@ -198,7 +197,7 @@ async fn serve<S: Ledger>(config: ServerConfig, store: S) {
         syncs_starts: config.syncs_starts,
     });
     let layer = IdempotencyLayer::builder_in_tx(halting).unscoped().lease(config.lease).retention(RETENTION);
-    let runs = OpenOptions::new().create(true).append(true).open(config.folder.join("runs")).unwrap();
+    let runs = Lines::append_to(&config.folder.join("runs")).unwrap();
     let app = Arc::new(App { config, store, halt: Arc::clone(&halt), runs });
     let routes = Router::new().route("/orders", post(order::<S>)).with_state(Arc::clone(&app));
     let Accepting { routes, operations, worker, .. } =

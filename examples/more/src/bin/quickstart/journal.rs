@@ -4,14 +4,17 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{File, OpenOptions};
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use einmal::Position;
 
-/// Two append-only files. Each line is a single `write`, so a kill does not leave a partial line.
+/// Starts each line. A kill can cut a line, and the next one must not be read as its rest.
+const LINE_START: char = '>';
+
+/// Two append-only files.
 #[derive(Clone, Debug)]
 pub(crate) struct Journal {
     starts: Arc<File>,
@@ -31,13 +34,14 @@ impl Journal {
 
     /// Records the start of a handler, with the message ID, the attempt, the process ID and the fencing token.
     pub(crate) fn start(&self, id: &str, attempt: u32, fence: u64) -> std::io::Result<()> {
-        let line = format!("{id} {attempt} {} {fence}\n", std::process::id());
+        let line = format!("{LINE_START}{id} {attempt} {} {fence}\n", std::process::id());
         (&*self.starts).write_all(line.as_bytes())
     }
 
     /// Records the delivery of a message.
     pub(crate) fn delivery(&self, position: &Position) -> std::io::Result<()> {
-        (&*self.deliveries).write_all(format!("{position} {}\n", std::process::id()).as_bytes())
+        let line = format!("{LINE_START}{position} {}\n", std::process::id());
+        (&*self.deliveries).write_all(line.as_bytes())
     }
 }
 
@@ -102,8 +106,8 @@ fn lines(path: &Path) -> Result<Vec<String>> {
     if !path.exists() {
         return Ok(Vec::new());
     }
-    let file = File::open(path).with_context(|| format!("could not open {}", path.display()))?;
-    Ok(BufReader::new(file).lines().collect::<std::io::Result<_>>()?)
+    let text = std::fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()))?;
+    Ok(text.split(LINE_START).filter_map(|line| line.strip_suffix('\n')).map(str::to_owned).collect())
 }
 
 #[cfg(test)]
@@ -111,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn journal_counts_runs_reruns_and_redeliveries() {
+    fn journal_counts_runs_reruns_and_redeliveries_but_no_cut_lines() {
         let directory = tempfile::tempdir().unwrap();
         let journal = Journal::open(directory.path()).unwrap();
         journal.start("a", 1, 7).unwrap();
@@ -123,7 +127,7 @@ mod tests {
         std::fs::OpenOptions::new()
             .append(true)
             .open(directory.path().join(DELIVERIES))
-            .and_then(|mut file| file.write_all(b"t[1]@2 0\n"))
+            .and_then(|mut file| file.write_all(b">t[1]@3 1>t[1]@2 0\n>t[1]@4 1"))
             .unwrap();
         let journal_counts = JournalCounts::read(directory.path()).unwrap();
         assert_eq!(
