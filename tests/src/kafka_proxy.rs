@@ -30,6 +30,7 @@ struct Rules {
     heartbeat_error: Option<i16>,
     /// The error code for requests for committed offsets.
     offset_fetch_error: Option<i16>,
+    hides_broker: bool,
 }
 
 /// The state that all connections of one proxy share.
@@ -111,6 +112,12 @@ impl KafkaProxy {
         self.state.rules.send_replace(Rules { offset_fetch_error: Some(code), ..Rules::default() });
     }
 
+    /// Lists no broker in the metadata, like the last broker of a cluster while it shuts down. Replaces the previous
+    /// rule.
+    pub fn hide_broker(&self) {
+        self.state.rules.send_replace(Rules { hides_broker: true, ..Rules::default() });
+    }
+
     /// Closes all open connections.
     pub fn cut(&self) {
         self.proxy.cut();
@@ -132,7 +139,7 @@ impl KafkaProxy {
         self.state.rules.send_replace(Rules::default());
     }
 
-    /// Returns the number of discarded responses.
+    /// Returns the number of responses that were discarded, or from which the broker was removed.
     #[must_use]
     pub fn lost(&self) -> usize {
         self.state.lost.load(Ordering::SeqCst)
@@ -201,9 +208,15 @@ impl KafkaHook {
             frame.truncate(14 + usize::from(*frame.get(14)?));
             let [high, low] = code.to_be_bytes();
             frame.extend([1, high, low, 0, 0]);
-            let len = u32::try_from(frame.len() - 4).ok()?;
-            frame.get_mut(..4)?.copy_from_slice(&len.to_be_bytes());
         }
+        if api == Api::Metadata as i16 && self.state.rules.borrow().hides_broker {
+            // The list follows the throttle time. Its entry has an ID, the host, a port, no rack and no tags.
+            let rest = frame.get(14 + 4 + 1 + self.state.broker_host.len() + 4 + 2..)?;
+            *frame = [frame.get(..13)?, &[1], rest].concat();
+            self.state.lost.fetch_add(1, Ordering::SeqCst);
+        }
+        let len = u32::try_from(frame.len() - 4).ok()?;
+        frame.get_mut(..4)?.copy_from_slice(&len.to_be_bytes());
         if api_keys(&[Api::Metadata, Api::FindCoordinator]).contains(&api) {
             self.advertise_proxy(frame);
         }

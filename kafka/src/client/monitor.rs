@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use einmal::worker::IssueKind;
-use rdkafka::Statistics;
+use rdkafka::statistics::{Broker, Statistics};
 
 use crate::client::health::partitions::{fetch_problem, format_list, partition_statistics};
 use crate::client::health::report;
@@ -129,6 +129,9 @@ impl ConsumerState {
         self.stalls.needs_operator = self.client_health.needs_operator();
         let has_coordinator = statistics.cgrp.as_ref().is_some_and(|group| group.state == "up");
         self.stalls.observe(join_state, has_coordinator, stalled.iter().map(|(tp, _)| tp), now);
+        // The other sources are librdkafka's placeholders, such as the one for the coordinator.
+        let has_address = |broker: &Broker| matches!(&*broker.source, "configured" | "learned");
+        self.stalls.observe_brokers(statistics.brokers.values().any(has_address), now);
         self.client_health.set_can_work(can_work);
         self.client_health.observe_statistics(self.membership.is_steady(), stalled, all_fetched, now);
         let topics = if self.probing { Vec::new() } else { self.subscription.due(&self.ledger, now) };

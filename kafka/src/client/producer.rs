@@ -1,6 +1,7 @@
 //! The idempotent producer (`acks=all`) that publishes dead letters and relayed messages.
 
 use std::panic::AssertUnwindSafe;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -93,7 +94,8 @@ pub(crate) fn compaction_hint(code: Code, has_key: bool) -> Option<&'static str>
 pub(crate) struct Generation(u64);
 
 /// A producer that is recreated on demand. An idempotent producer can fail permanently, and a running producer can't
-/// be given a new password.
+/// be given a new password. It can also forget all addresses after a metadata response that lists no broker, and shows
+/// that only by its timeouts.
 pub(crate) struct ReplaceableProducer<C: ClientContext + 'static> {
     config: ClientConfig,
     password: Option<Password>,
@@ -102,6 +104,8 @@ pub(crate) struct ReplaceableProducer<C: ClientContext + 'static> {
     slot: Mutex<(Generation, Option<FutureProducer<C>>)>,
     /// Locked while a producer is being created. Holds the time and reason of the last failure.
     creation: AssertUnwindSafe<tokio::sync::Mutex<Option<(Instant, String)>>>,
+    /// How many records the broker has confirmed.
+    confirmed: AtomicU64,
     /// The threads that close replaced producers.
     threads: Threads,
 }
@@ -126,6 +130,7 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
             context,
             slot: Mutex::default(),
             creation: AssertUnwindSafe::default(),
+            confirmed: AtomicU64::new(0),
             threads: Threads::default(),
         }
     }
@@ -145,6 +150,14 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
 
     pub(crate) const fn has_password_provider(&self) -> bool {
         self.password.is_some()
+    }
+
+    pub(crate) fn count_confirmation(&self) {
+        self.confirmed.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn confirmed(&self) -> u64 {
+        self.confirmed.load(Ordering::Relaxed)
     }
 
     /// Returns `reason`, followed by the token provider's failure if there is one.

@@ -2,7 +2,8 @@
 //!
 //! librdkafka does not always recover by itself. For example, it never repeats a request for committed offsets that
 //! the broker has rejected with `NotCoordinator`. The partitions then don't start, and a later revocation never
-//! completes, so that other members wait too.
+//! completes, so that other members wait too. It can also forget all addresses if a metadata response lists no broker,
+//! which happens while the last broker of a cluster shuts down.
 //!
 //! A new client costs the group a rebalance. So a partition's stall counts only while the probe's client can reach it.
 
@@ -23,6 +24,8 @@ pub(crate) struct Stalls {
     partitions: BTreeMap<Arc<TopicPartition>, Option<Duration>>,
     /// Since when the client has been releasing partitions that the worker has already drained.
     unassigning_since: Option<Duration>,
+    /// Since when the client has had no address to connect to.
+    without_brokers_since: Option<Duration>,
     /// Whether the client has named a cause that a new client would meet too. That cause may hide another, so it only
     /// postpones the replacement.
     pub(crate) needs_operator: bool,
@@ -45,6 +48,11 @@ impl Stalls {
             stalled.into_iter().map(|tp| (tp.clone(), self.partitions.get(tp).copied().flatten())).collect();
         self.unassigning_since = (has_coordinator && join_state.ends_with("unassign-to-complete"))
             .then(|| self.unassigning_since.unwrap_or(now));
+    }
+
+    /// Records whether the client has the address of any broker, reachable or not.
+    pub(crate) fn observe_brokers(&mut self, has_address: bool, now: Duration) {
+        self.without_brokers_since = (!has_address).then(|| self.without_brokers_since.unwrap_or(now));
     }
 
     /// Records the partitions that the probe has just reached.
@@ -75,6 +83,9 @@ impl Stalls {
             }
             None if is_overdue(self.unassigning_since, timeout) => {
                 format!("has not completed a revocation for {timeout:?}")
+            }
+            None if is_overdue(self.without_brokers_since, timeout) => {
+                format!("has had no address of a broker for {timeout:?}")
             }
             None => return None,
         };
