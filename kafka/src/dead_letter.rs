@@ -234,12 +234,17 @@ impl KafkaDeadLetters {
         let limit = self.timeout + GRACE;
         let sent = tokio::time::timeout(limit, self.send(&producer, dead_letter)).await;
         let sent = sent.map_err(|_| unavailable(format!("the broker did not respond within {limit:?}")))?;
-        let Err(error) = sent else { return Ok(()) };
-        // A refused password and a client without addresses appear only as a delivery timeout. The next publish creates
-        // a new producer.
-        let is_suspect = code(&error) == Code::MessageTimedOut || producer.client().fatal_error().is_some();
+        let Err(error) = sent else {
+            producers.record_confirmation();
+            return Ok(());
+        };
+        // A refused password appears only as a delivery timeout. The next publish creates a new producer.
+        let is_unusable = match code(&error) {
+            Code::MessageTimedOut if producers.record_timeout() || producers.has_password_provider() => true,
+            _ => producer.client().fatal_error().is_some(),
+        };
         drop(producer);
-        if is_suspect && let Some(producer) = producers.take(generation) {
+        if is_unusable && let Some(producer) = producers.take(generation) {
             producers.close_in_background(producer, None);
         }
         let topic = self.topic.for_source(dead_letter.delivery.position().source());

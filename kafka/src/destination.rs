@@ -183,8 +183,8 @@ impl KafkaDestination {
     /// maximum, which leaves the size limit to the topic.
     ///
     /// `transactional.id`, `delivery.report.only.error` and `enable.gapless.guarantee` are rejected. New partitions
-    /// are discovered after `topic.metadata.refresh.interval.ms`, which defaults to 30 s. A producer is
-    /// replaced if it fails permanently, or delivers nothing within its delivery timeout.
+    /// are discovered after `topic.metadata.refresh.interval.ms`, which defaults to 30 s. A producer that fails
+    /// permanently, or reports only timeouts for 35 s, is replaced.
     pub fn builder(client: ClientConfig, topic: impl Into<String>) -> KafkaDestinationBuilder {
         let (tls, policy) = (Tls::default(), DeliveryPolicy::default());
         KafkaDestinationBuilder {
@@ -209,7 +209,6 @@ impl KafkaDestination {
             Ok(created) => created.map_err(down)?,
             Err(_) => return Err(down("the password or token did not arrive in time".to_owned())),
         };
-        let confirmed_before = producers.confirmed();
         let sent = producer.send_result(self.record(message)).map_err(|(error, _)| code(&error));
         // A waiting delivery must not keep a replaced producer alive.
         drop(producer);
@@ -217,7 +216,7 @@ impl KafkaDestination {
             Ok(sent) => match timeout_at(deadline, sent).await {
                 Ok(Ok(Ok(_))) => {
                     self.errors.clear();
-                    producers.count_confirmation();
+                    producers.record_confirmation();
                     return Ok(());
                 }
                 Ok(Ok(Err((error, _)))) => code(&error),
@@ -229,7 +228,7 @@ impl KafkaDestination {
             }
             Err(code) => code,
         };
-        Err(self.classify(code, message, producers, generation, confirmed_before))
+        Err(self.classify(code, message, producers, generation))
     }
 
     fn classify(
@@ -238,7 +237,6 @@ impl KafkaDestination {
         message: &Outgoing,
         producers: &ReplaceableProducer<ProducerErrors>,
         used: Generation,
-        confirmed_before: u64,
     ) -> SendError {
         let topic = &self.topic;
         SendError::Other(match (code, message.partition()) {
@@ -249,10 +247,10 @@ impl KafkaDestination {
             (Code::QueueFull, _) => Undelivered::postponed(
                 "the producer's queue is full: raise queue.buffering.max.messages or queue.buffering.max.kbytes",
             ),
-            // Keep a producer that has delivered other records meanwhile, unless it needs a new password.
+            // Keep the producer, which retries by itself, unless it stays silent or needs a new password.
             (Code::MessageTimedOut, _)
-                if producers.confirmed() > confirmed_before
-                    && !(producers.has_password_provider() && self.errors.is_refused()) =>
+                if !(producers.record_timeout()
+                    || (producers.has_password_provider() && self.errors.is_refused())) =>
             {
                 Undelivered::down(producers.with_token_failure(self.errors.describe(code, topic)))
             }

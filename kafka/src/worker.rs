@@ -92,8 +92,9 @@ pub enum KafkaWorkerError {
 /// The health issue `kafka group` appears once the consumer has been outside its group for `session.timeout.ms` plus
 /// five seconds, or 50 seconds at most. After a lost `JoinGroup` response, the consumer rejoins by itself.
 ///
-/// The consumer also rejoins, with a new client, if for 35 seconds it has not fetched an available partition or not
-/// completed a revocation. That time doubles, up to ten minutes, while the new clients stall too.
+/// The consumer also rejoins, with a new client, if for 35 seconds it has not fetched an available partition, has not
+/// completed a revocation, or has had no broker's address. That time doubles, up to ten minutes, while the new clients
+/// stall too.
 ///
 /// A process that freezes for `session.timeout.ms` loses its partitions, and handlers that do not finish within the
 /// rebalance's `drain` run again. A hanging broker can go unreported until `socket.timeout.ms` (60 seconds).

@@ -1,7 +1,6 @@
 //! The idempotent producer (`acks=all`) that publishes dead letters and relayed messages.
 
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -24,6 +23,9 @@ pub(crate) const MAX_MESSAGE_BYTES: &str = "1000000000";
 pub(crate) const DELIVERY_TIMEOUT_SETTINGS: [&str; 2] = ["message.timeout.ms", "delivery.timeout.ms"];
 /// The two names of the time for which a record waits for its batch.
 pub(crate) const LINGER_SETTINGS: [&str; 2] = ["linger.ms", "queue.buffering.max.ms"];
+
+/// How long a producer may report only timeouts before it is replaced. It is long enough for a slow connection.
+const MAX_SILENCE: Duration = Duration::from_secs(35);
 
 /// Returns the name and the value of the user's linger time.
 pub(crate) fn linger(client: &ClientConfig) -> Option<(&'static str, Duration)> {
@@ -104,8 +106,8 @@ pub(crate) struct ReplaceableProducer<C: ClientContext + 'static> {
     slot: Mutex<(Generation, Option<FutureProducer<C>>)>,
     /// Locked while a producer is being created. Holds the time and reason of the last failure.
     creation: AssertUnwindSafe<tokio::sync::Mutex<Option<(Instant, String)>>>,
-    /// How many records the broker has confirmed.
-    confirmed: AtomicU64,
+    /// The first timeout since the producer's creation or its last confirmed record.
+    silent_since: Mutex<Option<Instant>>,
     /// The threads that close replaced producers.
     threads: Threads,
 }
@@ -130,7 +132,7 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
             context,
             slot: Mutex::default(),
             creation: AssertUnwindSafe::default(),
-            confirmed: AtomicU64::new(0),
+            silent_since: Mutex::default(),
             threads: Threads::default(),
         }
     }
@@ -152,14 +154,6 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
         self.password.is_some()
     }
 
-    pub(crate) fn count_confirmation(&self) {
-        self.confirmed.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(crate) fn confirmed(&self) -> u64 {
-        self.confirmed.load(Ordering::Relaxed)
-    }
-
     /// Returns `reason`, followed by the token provider's failure if there is one.
     pub(crate) fn with_token_failure(&self, reason: String) -> String {
         match self.tokens.as_ref().and_then(TokenProvider::failure) {
@@ -170,6 +164,19 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
 
     fn slot(&self) -> MutexGuard<'_, (Generation, Option<FutureProducer<C>>)> {
         self.slot.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn silent_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.silent_since.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn record_confirmation(&self) {
+        *self.silent_since() = None;
+    }
+
+    /// Records a delivery timeout, and returns whether the producer should be replaced.
+    pub(crate) fn record_timeout(&self) -> bool {
+        self.silent_since().get_or_insert_with(Instant::now).elapsed() >= MAX_SILENCE
     }
 
     fn current(&self) -> Option<(Generation, FutureProducer<C>)> {
@@ -193,6 +200,7 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
         }
         let producer =
             self.create().await.inspect_err(|reason| *failure = Some((Instant::now(), reason.clone())))?;
+        *self.silent_since() = None;
         let mut slot = self.slot();
         *slot = (Generation(slot.0.0 + 1), Some(producer.clone()));
         Ok((slot.0, producer))

@@ -65,7 +65,7 @@ impl Stalls {
     /// Forgets the stalls. The client fetches nothing while the worker drains revoked partitions.
     pub(crate) fn reset(&mut self) {
         self.partitions.clear();
-        self.unassigning_since = None;
+        (self.unassigning_since, self.without_brokers_since) = (None, None);
     }
 
     /// Describes a stall for which the client must be replaced now, and counts the replacement.
