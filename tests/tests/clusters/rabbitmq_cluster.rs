@@ -38,7 +38,10 @@ impl Publisher for Payments {
             Some(queue) => queue,
             None => {
                 self.addresses.rotate_left(1);
-                connect(self.addresses[0].clone()).await?
+                let queue = connect(self.addresses[0].clone()).await?;
+                // This fails until the service has declared the queue. A node would confirm and discard earlier messages.
+                queue.count(PAYMENTS).await?;
+                queue
             }
         };
         let mut confirmations = Vec::new();
