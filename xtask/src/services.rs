@@ -1,7 +1,7 @@
 //! `cargo xtask services`: starts and stops the brokers and databases that the tests use.
 //!
-//! Each service comes from the first source that is available: an address in the environment, a local Docker daemon,
-//! or locally installed programs.
+//! Each service comes from the first source that is available: an address in the environment, programs that are
+//! already installed, a local Docker daemon, or programs that the task installs.
 
 mod docker;
 mod install;
@@ -62,13 +62,25 @@ pub(crate) struct UpArgs {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Provider {
-    /// Use Docker if a local daemon responds, and locally installed programs otherwise.
+    /// Prefer installed programs. For the other services, use Docker if a local daemon responds.
     #[default]
     Any,
     /// Use only Docker.
     Docker,
-    /// Use locally installed programs, even if Docker is available.
+    /// Use only local programs, and install those that are missing.
     Programs,
+}
+
+impl Provider {
+    /// Returns the services that start in Docker if a daemon responds. Installed programs are preferred, because the
+    /// tests need them anyway, and CI runs only those.
+    fn docker_candidates(self, services: &[Service], is_installed: impl Fn(Service) -> bool) -> Vec<Service> {
+        match self {
+            Self::Any => services.iter().copied().filter(|service| !is_installed(*service)).collect(),
+            Self::Docker => services.to_vec(),
+            Self::Programs => Vec::new(),
+        }
+    }
 }
 
 /// The services that `bring_up` provides, and how it starts them.
@@ -191,16 +203,20 @@ fn bring_up(root: &Path, options: &StartOptions<'_>) -> Result<Report> {
         }
     }
 
-    let daemon =
-        if to_start.is_empty() || options.from == Provider::Programs { None } else { docker::find() };
-    match daemon {
-        Some(daemon) => start_containers(root, &mut state, options, &daemon, &to_start, &mut report)?,
-        None if options.from == Provider::Docker => {
-            for service in to_start {
-                report.add(service, Availability::Missing("no local Docker daemon responds".to_owned()));
-            }
+    let candidates =
+        options.from.docker_candidates(&to_start, |service| programs::is_installed(root, service));
+    if !candidates.is_empty()
+        && let Some(daemon) = docker::find()
+    {
+        start_containers(root, &mut state, options, &daemon, &candidates, &mut report)?;
+        to_start.retain(|service| !candidates.contains(service));
+    }
+    if options.from == Provider::Docker {
+        for service in to_start {
+            report.add(service, Availability::Missing("no local Docker daemon responds".to_owned()));
         }
-        None => start_programs(root, state, options, to_start, &mut report)?,
+    } else {
+        start_programs(root, state, options, to_start, &mut report)?;
     }
     Ok(report)
 }
@@ -396,4 +412,28 @@ fn start_programs(
         stop(&mut state, &services, |_| true)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn installed_programs_are_preferred_to_docker() {
+        assert!(Provider::Any.docker_candidates(&Service::ALL, |_| true).is_empty());
+        let candidates = Provider::Any.docker_candidates(&Service::ALL, |service| service != Service::Kafka);
+        assert_eq!(candidates, [Service::Kafka]);
+    }
+
+    #[test]
+    fn explicit_provider_ignores_what_is_installed() {
+        assert_eq!(Provider::Docker.docker_candidates(&Service::ALL, |_| true), Service::ALL);
+        assert!(Provider::Programs.docker_candidates(&Service::ALL, |_| false).is_empty());
+    }
+
+    #[test]
+    fn kafka_is_not_installed_until_its_jars_are_downloaded() {
+        let root = tempfile::tempdir().unwrap();
+        assert!(!programs::is_installed(root.path(), Service::Kafka));
+    }
 }

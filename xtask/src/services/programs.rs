@@ -17,6 +17,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use einmal_services::redis::Flavour;
 use einmal_services::{Service, free_port, probe, which};
 
 use super::interrupt;
@@ -60,6 +61,18 @@ pub(crate) fn missing(root: &Path, service: Service) -> Vec<&'static str> {
         Service::Redis => redis::missing(),
         Service::Sqs => elasticmq::JARS.missing(root),
     }
+}
+
+/// Returns whether the service can start without an installation or a download.
+pub(super) fn is_installed(root: &Path, service: Service) -> bool {
+    let has_server = match service {
+        Service::Kafka => kafka::JARS.are_downloaded(root),
+        Service::Sqs => elasticmq::JARS.are_downloaded(root),
+        // The system's Redis may be too old for Einmal's store.
+        Service::Redis => Flavour::Redis.program().is_some(),
+        Service::RabbitMq | Service::Postgres => true,
+    };
+    has_server && missing(root, service).is_empty()
 }
 
 pub(super) fn fetch_jars(root: &Path, jars: &Jars) -> Result<()> {
