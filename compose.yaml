@@ -48,22 +48,25 @@ services:
       retries: 24
 
   rabbitmq:
-    image: rabbitmq:4.3
+    image: rabbitmq:4.2
     ports:
       - "127.0.0.1:5672:5672"
     healthcheck:
-      test: ["CMD", "rabbitmq-diagnostics", "-q", "check_port_connectivity"]
+      # As root, the check could create an Erlang cookie that the starting server can't read.
+      test: ["CMD", "gosu", "rabbitmq", "rabbitmq-diagnostics", "-q", "check_port_connectivity"]
       interval: 5s
       timeout: 20s
       retries: 24
 
   postgres:
     image: postgres:17
+    command: ["postgres", "-c", "max_connections=500"]
     ports:
       - "127.0.0.1:5432:5432"
     environment:
       POSTGRES_USER: einmal
       POSTGRES_DB: postgres
+      POSTGRES_INITDB_ARGS: --locale=C.UTF-8
       # There is no password, because the port is published only on the loopback interface.
       POSTGRES_HOST_AUTH_METHOD: trust
     healthcheck:
@@ -89,7 +92,7 @@ services:
     ports:
       - "127.0.0.1:9324:9324"
     healthcheck:
-      test: ["CMD", "wget", "-q", "-O", "/dev/null", "http://127.0.0.1:9324/?Action=ListQueues"]
+      test: ["CMD", "wget", "-q", "-O", "/dev/null", "http://127.0.0.1:9324/health"]
       interval: 2s
       timeout: 5s
       retries: 30

@@ -36,7 +36,7 @@ pub const IMAGES: [Image; 5] = [
     Image {
         service: Service::RabbitMq,
         name: "rabbitmq",
-        tag: "4.3",
+        tag: "4.2",
         port: 5672,
         ready: ("Server startup complete", 1),
     },
@@ -69,6 +69,17 @@ impl Image {
     #[must_use]
     pub fn for_service(service: Service) -> Option<&'static Self> {
         IMAGES.iter().find(|image| image.service == service)
+    }
+
+    /// Returns the command that replaces the image's default, or an empty list if the default is used.
+    #[must_use]
+    pub fn command(&self) -> &'static [&'static str] {
+        match self.service {
+            // A dozen tests run concurrently, each with the connections of several workers.
+            Service::Postgres => &["postgres", "-c", "max_connections=500"],
+            Service::Redis => &["redis-server", "--appendonly", "yes", "--appendfsync", "always"],
+            Service::Kafka | Service::RabbitMq | Service::Sqs => &[],
+        }
     }
 
     /// Returns the image reference, `name:tag`.

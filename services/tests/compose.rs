@@ -2,6 +2,7 @@
 
 use einmal_services::Service;
 use einmal_services::images::{IMAGES, Image, KAFKA_SETTINGS};
+use einmal_services::rabbitmq::V4_PACKAGE;
 
 const COMPOSE: &str = include_str!("../../compose.yaml");
 
@@ -26,6 +27,25 @@ fn compose_file_uses_the_images_of_the_tests() {
     let images = COMPOSE.lines().filter(|line| line.trim_start().starts_with("image:")).count();
     let only_for_examples = COMPOSE.matches("profiles: [examples]").count();
     assert_eq!(images - only_for_examples, IMAGES.len());
+}
+
+#[test]
+fn compose_file_uses_the_commands_of_the_tests() {
+    for image in IMAGES {
+        let found = section(image.service).into_iter().find_map(|line| line.strip_prefix("    command: "));
+        assert_eq!(found.unwrap_or("[]"), format!("{:?}", image.command()), "{}", image.service);
+    }
+}
+
+#[test]
+fn rabbitmq_image_has_the_version_of_the_local_server() {
+    let image = Image::for_service(Service::RabbitMq).unwrap();
+    assert_eq!(format!("rabbitmq-server={}", image.tag), V4_PACKAGE);
+}
+
+#[test]
+fn rabbitmq_health_check_does_not_run_as_root() {
+    assert!(section(Service::RabbitMq).iter().any(|line| line.contains(r#"["CMD", "gosu", "rabbitmq","#)));
 }
 
 #[test]

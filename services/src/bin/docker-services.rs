@@ -73,6 +73,7 @@ fn request(label: &str, service: Service, port: u16) -> Result<ContainerRequest<
         .with_exposed_port(container_port.tcp())
         .with_wait_for(WaitFor::log(LogWaitStrategy::stdout_or_stderr(message).with_times(times)))
         .with_mapped_port(port, container_port.tcp())
+        .with_cmd(image.command().iter().copied())
         .with_label("einmal.services", label)
         .with_startup_timeout(STARTUP_TIMEOUT)
         // By default, Docker listens on all interfaces.
@@ -85,9 +86,6 @@ fn request(label: &str, service: Service, port: u16) -> Result<ContainerRequest<
         });
     for (name, value) in environment(service, port) {
         request = request.with_env_var(name, value);
-    }
-    if service == Service::Redis {
-        request = request.with_cmd(["redis-server", "--appendonly", "yes", "--appendfsync", "always"]);
     }
     Ok(request)
 }
@@ -118,6 +116,8 @@ fn environment(service: Service, port: u16) -> Vec<(String, String)> {
         Service::Postgres => vec![
             ("POSTGRES_USER", "einmal"),
             ("POSTGRES_DB", "postgres"),
+            // The image's default locale sorts text differently from the local test server.
+            ("POSTGRES_INITDB_ARGS", "--locale=C.UTF-8"),
             ("POSTGRES_HOST_AUTH_METHOD", "trust"),
         ],
         Service::RabbitMq | Service::Redis | Service::Sqs => Vec::new(),
