@@ -9,6 +9,8 @@
 
 mod batches;
 mod brokers;
+mod containers;
+mod containers_local;
 mod environment;
 mod http_nested;
 mod http_on_redis;
