@@ -20,8 +20,6 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # Cargo can't use a shallow clone as a git dependency.
-          fetch-depth: 0
           persist-credentials: false
 
       # A runner guarantees only 14 GB for the builds and the servers.
