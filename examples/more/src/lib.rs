@@ -8,6 +8,7 @@
 //! - Starting the examples that live in other packages: `launch`.
 //!
 //! The code in the README and in the pages under `docs` is compiled here too, as doc tests.
+#![cfg(feature = "workers")]
 #![allow(
     missing_docs,
     missing_debug_implementations,

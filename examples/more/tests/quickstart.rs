@@ -1,4 +1,4 @@
-//! End-to-end tests of the quickstart, which is the README's first command, with fewer messages.
+//! End-to-end tests of the quickstart, which is the README's first command.
 
 #![allow(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
@@ -15,12 +15,13 @@ fn quickstart(args: &[&str]) -> Output {
 
 #[test]
 fn worker_killed_twice_loses_and_duplicates_nothing() {
-    let output = quickstart(&["--json", "--messages", "6000", "--kills", "2", "--seed", "7"]);
+    let output = quickstart(&["--json", "--seed", "7"]);
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{out}\n{err}");
     let report: serde_json::Value = serde_json::from_str(out.lines().last().unwrap()).unwrap();
     let number = |name: &str| report[name].as_u64().unwrap();
     assert_eq!((number("lost"), number("doubled"), number("kills")), (0, 0, 2), "{report}");
+    assert_eq!(report["msgs_per_s"].is_null(), cfg!(debug_assertions), "{report}");
     // By default, 30 % of the messages are duplicates, so 4,200 of the 6,000 are distinct.
     assert_eq!((number("distinct"), number("effects")), (4200, 4200), "{report}");
     assert!(number("redelivered") > 0 && number("duplicates") > 0, "{report}");

@@ -24,9 +24,10 @@ use clap::builder::RangedU64ValueParser;
 /// Consumes payments with duplicates, kills the worker while it works, and checks that each payment was booked once.
 #[derive(Debug, Parser)]
 struct Args {
-    /// The number of messages to produce, including duplicates. About 145,000 fit into the built-in mock broker.
-    #[arg(long, default_value_t = 20_000, value_parser = RangedU64ValueParser::<usize>::new().range(1..=1_000_000))]
-    messages: usize,
+    /// The number of messages to produce, including duplicates. About 145,000 fit into the built-in mock broker. The
+    /// default is 2,000 for each start of the worker, and at least 6,000.
+    #[arg(long, value_parser = RangedU64ValueParser::<usize>::new().range(1..=1_000_000))]
+    messages: Option<usize>,
     /// The percentage of messages that are duplicates of an earlier message.
     #[arg(long, value_name = "PCT", default_value_t = 30, value_parser = clap::value_parser!(u8).range(0..=90))]
     duplicates: u8,

@@ -26,6 +26,8 @@ use crate::status::{LatestStatus, Status};
 use crate::work_dir::WorkDir;
 use crate::worker::{DEAD_LETTERS, GROUP, ID_HEADER, TOPIC};
 
+/// With fewer messages, a worker could finish before it is killed.
+const MESSAGES_PER_START: usize = 2000;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const BROKER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The run fails after this long without progress. A killed member blocks its group for about two session timeouts,
@@ -33,14 +35,14 @@ const BROKER_TIMEOUT: Duration = Duration::from_secs(10);
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    let needed = args.kills.saturating_add(1).saturating_mul(MESSAGES_PER_START);
+    let messages = args.messages.unwrap_or(needed.clamp(3 * MESSAGES_PER_START, 50 * MESSAGES_PER_START));
     ensure!(
-        args.kills == 0 || args.messages >= 2000 * (args.kills + 1),
-        "--messages {} is too few to kill a busy worker {} times; at least {} are needed",
-        args.messages,
+        args.kills == 0 || messages >= needed,
+        "--messages {messages} is too few to kill a busy worker {} times; at least {needed} are needed",
         args.kills,
-        2000 * (args.kills + 1)
     );
-    let plan = Plan::new(args.messages, usize::from(args.duplicates), args.seed)?;
+    let plan = Plan::new(messages, usize::from(args.duplicates), args.seed)?;
     // Catch signals before creating anything that needs cleaning up.
     let interrupt = Interrupt::catch()?;
     let mut work_dir = WorkDir::new(args)?;
@@ -61,7 +63,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     produce(&brokers, &plan)?;
     interrupt.check()?;
 
-    let mut progress = Progress::new(args.messages as u64);
+    let mut progress = Progress::new(messages as u64);
     let ran = RunTotals::run(args, &work_dir.path, &brokers, &plan, &interrupt, &mut progress);
     progress.bar.finish_and_clear();
     let report = count(args, &work_dir.path, &plan, &ran?)?;
@@ -331,7 +333,7 @@ fn count(args: &Args, store: &Path, plan: &Plan, totals: &RunTotals) -> Result<R
         kills: totals.kills,
         lost: plan.ids.len() - rows.len(),
         doubled: ledger.rows.len() - rows.len(),
-        msgs_per_s: totals.settled * 1000 / active_ms,
+        msgs_per_s: (env!("OPT_LEVEL") != "0").then_some(totals.settled * 1000 / active_ms),
         mismatch_reruns: journal_counts.mismatch_reruns,
         in_flight_at_kills: totals.in_flight_at_kills,
         wrong_balances: ledger.wrong_balances(),

@@ -23,8 +23,8 @@ pub(crate) struct Report {
     pub(crate) lost: usize,
     /// Ledger rows beyond the first for an ID.
     pub(crate) doubled: usize,
-    /// Messages settled per second, excluding the time to join the group.
-    pub(crate) msgs_per_s: u64,
+    /// Messages settled per second, excluding the time to join the group. An unoptimised build reports none.
+    pub(crate) msgs_per_s: Option<u64>,
     /// Runs that were repeated under one claim, because data that their transaction had read had changed.
     pub(crate) mismatch_reruns: usize,
     /// Handlers that had started but written no row when their process was killed.
@@ -63,7 +63,7 @@ impl Report {
 
     /// Formats the report as a human-readable table.
     pub(crate) fn table(&self) -> String {
-        let rows: [(&str, String); 12] = [
+        let rows = [
             ("deliveries", self.deliveries.to_string()),
             ("distinct IDs", self.distinct.to_string()),
             ("handler runs", self.handled.to_string()),
@@ -75,9 +75,9 @@ impl Report {
             ("workers killed while busy", self.kills.to_string()),
             ("lost", self.lost.to_string()),
             ("doubled", self.doubled.to_string()),
-            ("msg/s, excluding group joins", self.msgs_per_s.to_string()),
         ];
-        rows.iter().map(|(name, value)| format!("  {name:<30}{value:>12}\n")).collect()
+        let rate = self.msgs_per_s.map(|rate| ("msg/s, excluding group joins", rate.to_string()));
+        rows.iter().chain(&rate).map(|(name, value)| format!("  {name:<30}{value:>12}\n")).collect()
     }
 }
 
@@ -96,7 +96,7 @@ mod tests {
             kills: 2,
             lost: 0,
             doubled: 0,
-            msgs_per_s: 1,
+            msgs_per_s: None,
             mismatch_reruns: 0,
             in_flight_at_kills: 2,
             wrong_balances: 0,
