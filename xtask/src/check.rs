@@ -20,7 +20,7 @@ use crate::test::{ALL_CLIENT_FEATURES, LONG_SUITE_FEATURES};
 use crate::{api, bench};
 
 /// The feature that starts services in Docker. No test builds it, because the machine may have no Docker.
-pub(crate) const DOCKER_FEATURE: &str = "einmal-services/docker";
+pub(crate) const DOCKER_FEATURE: &str = "einmal-tests/docker";
 
 type Step = (&'static str, fn(&Path) -> Result<()>);
 

@@ -29,9 +29,6 @@ pub(crate) struct Args {
     /// another build of librdkafka. Those tests always run if services are required.
     #[arg(long)]
     services: bool,
-    /// Leave out what plain `cargo test` runs.
-    #[arg(long)]
-    servers_only: bool,
     /// Run the long suite: the same tests, with more seeds, larger sizes and longer chaos runs, the tests on
     /// clusters, and those of a second build of librdkafka without TLS, SASL and zstd.
     #[arg(long, default_value_t = einmal_services::is_long_suite())]
@@ -56,13 +53,6 @@ pub(crate) struct Args {
 /// The services that the tests use. They are found, or else installed and started, before the tests run.
 pub(crate) const NEEDED_SERVICES: &[Service] =
     &[Service::Kafka, Service::RabbitMq, Service::Postgres, Service::Sqs];
-
-/// The packages that plain `cargo test` tests. `cargo xtask check` compares this list with the root manifest.
-pub(crate) const DEFAULT_MEMBERS: [&str; 6] =
-    ["einmal", "einmal-admin", APP, "einmal-http", "einmal-local-tests", "einmal-testkit"];
-
-/// The only default member with doc tests that need a broker's client, which plain `cargo test` does not build.
-const APP: &str = "einmal-app";
 
 /// All optional features of the clients. Some of them build C libraries.
 pub(crate) const ALL_CLIENT_FEATURES: &str = "einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls,einmal-cli/kafka,einmal-client-tests/sqlx-0_9";
@@ -192,16 +182,11 @@ pub(crate) fn fetch_redis_servers() -> Result<()> {
         .try_for_each(|mut install| run_command(&mut install))
 }
 
-fn exclude(package: &str) -> String {
-    format!("--exclude={package}")
-}
-
 impl Args {
     /// Returns the arguments that select the packages. All steps use them, because they decide the features of the
     /// dependencies, and other features would cause another build.
-    fn packages(&self) -> impl Iterator<Item = String> {
-        let excluded = DEFAULT_MEMBERS.into_iter().filter(|_| self.servers_only).map(exclude);
-        std::iter::once("--workspace".to_owned()).chain(excluded)
+    fn packages(&self) -> &'static [&'static str] {
+        &["--workspace"]
     }
 
     fn tests_all_features(&self) -> bool {
@@ -248,7 +233,7 @@ fn on_other_postgres(root: &Path, args: &Args, skips: &Skips, bin: &Path) -> Res
 
 fn doc_tests(root: &Path, args: &Args) -> Command {
     let mut command = cargo(root);
-    command.arg("test").args(args.packages().filter(|argument| *argument != exclude(APP)));
+    command.arg("test").args(args.packages());
     command.args(["--doc", "--no-fail-fast", "--quiet"]).args(args.features());
     args.add_to(command)
 }
@@ -256,16 +241,6 @@ fn doc_tests(root: &Path, args: &Args) -> Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn servers_only_leaves_out_the_default_members_except_for_the_doc_tests_of_app() {
-        let (root, args) = (Path::new("/"), Args { servers_only: true, ..Args::default() });
-        for member in DEFAULT_MEMBERS {
-            let excludes = |command: Command| command.get_args().any(|word| word == exclude(member).as_str());
-            assert!(excludes(cargo_test(root, &args)) && !excludes(cargo_test(root, &Args::default())));
-            assert_eq!(excludes(doc_tests(root, &args)), member != APP);
-        }
-    }
 
     #[test]
     fn rollback_script_shares_the_build_of_the_tests() {

@@ -23,7 +23,6 @@ mod own_loop;
 mod poisoned;
 mod pool;
 mod rollout;
-mod runner;
 mod settings;
 mod steps;
 mod traces;

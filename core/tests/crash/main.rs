@@ -1,8 +1,7 @@
-//! Crash tests for the embedded stores: checks which data survives when the process aborts or is killed.
+//! Runs the crash tests on fjall. `tests/essentials` runs them on sled.
+#![cfg(feature = "fjall")]
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-#![allow(clippy::duplicate_mod, reason = "the same suite runs on each engine")]
 
-#[cfg(feature = "fjall")]
-mod on_fjall;
-#[cfg(feature = "sled")]
-mod on_sled;
+use einmal::{FjallConfig as Config, FjallStore as Store};
+
+mod suite;

@@ -11,11 +11,9 @@
 mod conformance_disk;
 mod conformance_fjall;
 mod conformance_memory;
-mod conformance_sled;
 mod contract;
 mod disk_limits;
 mod downtime;
-mod embedded;
 mod embedded_expiry;
 mod embedded_steps;
 mod erase_mutants;
@@ -30,4 +28,4 @@ mod step_databases;
 mod step_mutants;
 mod waiting_messages;
 
-use einmal_test_support::gateway;
+use einmal_test_support::{embedded, gateway};

@@ -19,6 +19,8 @@
 pub mod clock;
 #[cfg(feature = "database")]
 pub mod database;
+#[cfg(feature = "sled")]
+pub mod embedded;
 pub mod example;
 #[cfg(feature = "embedded")]
 pub mod gateway;

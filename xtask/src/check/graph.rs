@@ -7,7 +7,6 @@ use std::path::Path;
 use anyhow::{Result, bail};
 
 use crate::command::{capture, cargo};
-use crate::test::DEFAULT_MEMBERS;
 
 /// The crates that `core` must not depend on. Names are compared exactly, not by prefix.
 const FORBIDDEN: &[&str] = &[
@@ -91,29 +90,21 @@ pub(super) fn run(root: &Path) -> Result<()> {
     if !found.is_empty() {
         bail!("core depends on {}", found.join(", "));
     }
-    check_quickstart(root)?;
+    let quickstart = ["tree", "-p=einmal-examples", "--no-default-features", "-e=normal", "--prefix=none"];
+    check_first_build(
+        "the quickstart",
+        &capture(cargo(root).args(quickstart))?,
+        &["rdkafka", "rdkafka-sys"],
+    )?;
     // Without a package, `cargo tree` shows the default members, including their dev-dependencies.
-    let members = capture(cargo(root).args(["tree", "--depth", "0", "--prefix", "none"]))?;
-    check_default_members(&members, &capture(cargo(root).args(["tree", "--prefix", "none"]))?)
+    check_first_build("plain `cargo test`", &capture(cargo(root).args(["tree", "--prefix=none"]))?, &["http"])
 }
 
-fn check_default_members(members: &str, tree: &str) -> Result<()> {
-    let members = names(members);
-    if members != BTreeSet::from(DEFAULT_MEMBERS) {
-        bail!("the default members are {members:?}: update DEFAULT_MEMBERS in xtask/src/test.rs");
-    }
-    let is_slow = |name: &&str| name.starts_with("aws-") || ["rdkafka-sys", "openssl-sys"].contains(name);
-    if let Some(name) = names(tree).into_iter().find(is_slow) {
-        bail!("plain `cargo test` builds {name}: move the tests that need it to einmal-tests");
-    }
-    Ok(())
-}
-
-fn check_quickstart(root: &Path) -> Result<()> {
-    let tree =
-        capture(cargo(root).args(["tree", "-p", "einmal-examples", "-e", "normal", "--prefix", "none"]))?;
-    if let Some(client) = ["async-nats", "aws-sdk-sqs"].into_iter().find(|name| names(&tree).contains(name)) {
-        bail!("the quickstart depends on {client}, which slows down its first build");
+/// Checks that one of the README's commands builds no slow crate, apart from those that it needs.
+fn check_first_build(command: &str, tree: &str, needed: &[&str]) -> Result<()> {
+    let is_slow = |name: &&str| FORBIDDEN.contains(name) || ["fjall", "openssl-sys", "rustls"].contains(name);
+    if let Some(name) = names(tree).into_iter().filter(is_slow).find(|name| !needed.contains(name)) {
+        bail!("{command} builds {name}, which a newcomer would have to wait for");
     }
     Ok(())
 }
@@ -147,12 +138,11 @@ bytes v1.12.2 (*)
     }
 
     #[test]
-    fn default_members_must_be_listed_and_build_no_slow_client() {
-        let members = DEFAULT_MEMBERS.join("\n");
-        assert!(check_default_members(&members, TREE).is_ok());
-        assert!(check_default_members("einmal v0.1.0", TREE).is_err());
-        for client in ["rdkafka-sys", "aws-sdk-sqs"] {
-            assert!(check_default_members(&members, &format!("{TREE}{client} v1.0.0")).is_err());
+    fn first_build_has_only_the_slow_crates_that_it_needs() {
+        for name in ["rdkafka-sys", "aws-sdk-sqs", "fjall", "axum"] {
+            let tree = format!("{TREE}{name} v1.0.0");
+            assert!(check_first_build("a command", &tree, &[]).is_err());
+            assert!(check_first_build("a command", &tree, &[name]).is_ok());
         }
     }
 

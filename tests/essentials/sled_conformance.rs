@@ -1,5 +1,5 @@
 //! Runs the conformance suites against the embedded store on sled.
-use crate::embedded;
+use einmal_test_support::embedded;
 
 einmal_testkit::conformance!(
     embedded::Embedded::<einmal::store::sled::Sled>::default(),

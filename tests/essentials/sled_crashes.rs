@@ -2,5 +2,5 @@
 
 use einmal::{SledConfig as Config, SledStore as Store};
 
-#[path = "suite.rs"]
+#[path = "../../core/tests/crash/suite.rs"]
 mod suite;

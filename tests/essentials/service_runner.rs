@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use einmal::{Context, DedupStore, Failure, MemoryStore, StoreErrorKind};
 use einmal_app::{CancellationToken, Consumer, Job, Jobs, Plain, Service, store};
+use einmal_test_support::service::{Collect, Running, forward, jobs_with, refusal, until};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
-
-use crate::common::{Collect, Running, forward, jobs_with, refusal, until};
 
 /// Adds a job whose handler sends its message only after the shutdown has started. Returns a token that is cancelled
 /// when the handler is running.
@@ -43,6 +42,7 @@ async fn with_job_in_flight<S: DedupStore + Clone>(
 
 #[tokio::test]
 async fn shutdown_drains_the_handler_then_relays_its_message_then_closes_the_store() {
+    crate::capture_logs();
     let (folder, sent) = (tempfile::tempdir().unwrap(), Collect::default());
     let store = store::sled(folder.path()).await.unwrap();
     let (service, started) = with_job_in_flight(&store, &sent).await;
@@ -53,6 +53,7 @@ async fn shutdown_drains_the_handler_then_relays_its_message_then_closes_the_sto
 
 #[tokio::test]
 async fn failed_part_drains_the_others_and_its_cause_is_returned() {
+    crate::capture_logs();
     let sent = Collect::default();
     let (service, started) = with_job_in_flight(&MemoryStore::default(), &sent).await;
     let service = service.task("import", async move |_| {
@@ -67,6 +68,7 @@ async fn failed_part_drains_the_others_and_its_cause_is_returned() {
 
 #[tokio::test]
 async fn panicking_task_stops_the_service_and_a_finished_task_does_not() {
+    crate::capture_logs();
     let finished = CancellationToken::new();
     let guard = finished.clone().drop_guard();
     let service = Service::new(MemoryStore::default())
@@ -85,6 +87,7 @@ async fn panicking_task_stops_the_service_and_a_finished_task_does_not() {
 
 #[tokio::test(start_paused = true)]
 async fn task_that_ignores_the_shutdown_is_interrupted_within_the_deadline() {
+    crate::capture_logs();
     let service = Service::new(MemoryStore::default()).task("deaf", |_| pending());
     let started = Instant::now();
     let error = refusal(service).await;
@@ -94,6 +97,7 @@ async fn task_that_ignores_the_shutdown_is_interrupted_within_the_deadline() {
 
 #[tokio::test]
 async fn handler_that_outlasts_the_drain_period_is_cancelled_without_an_error() {
+    crate::capture_logs();
     let (store, started) = (MemoryStore::default(), CancellationToken::new());
     let token = started.clone();
     let stuck = move |_: Context| {
@@ -106,6 +110,7 @@ async fn handler_that_outlasts_the_drain_period_is_cancelled_without_an_error() 
 
 #[tokio::test]
 async fn handler_sends_to_a_job_queue_of_the_service_without_declaring_it() {
+    crate::capture_logs();
     let (store, sent) = (MemoryStore::default(), Collect::default());
     let next = Jobs::builder(store.clone(), "next").build().unwrap();
     let queue = next.clone();
@@ -124,6 +129,7 @@ async fn handler_sends_to_a_job_queue_of_the_service_without_declaring_it() {
 
 #[tokio::test]
 async fn concurrency_limits_the_handlers_of_a_consumer() {
+    crate::capture_logs();
     let (store, counts) = (MemoryStore::default(), Arc::new([0, 0, 0].map(AtomicU32::new)));
     let shared = Arc::clone(&counts);
     let handler = move |_: Context| {
@@ -153,7 +159,7 @@ fn second_signal_exits_immediately() {
     }
     let mut child = Command::new(std::env::current_exe().unwrap());
     child
-        .args(["--exact", "runner::second_signal_exits_immediately"])
+        .args(["--exact", "service_runner::second_signal_exits_immediately"])
         .env(IS_CHILD, "1")
         .env_remove("RUST_LOG");
     let mut child = child.stderr(Stdio::piped()).spawn().unwrap();

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 /// Opens each store in its own temporary directory. A case uses only one store, so a reopen always refers to the last
 /// directory.
 #[derive(Debug)]
-pub(crate) struct Embedded<E> {
+pub struct Embedded<E> {
     clock: ManualClock,
     last: Mutex<Option<(TempDir, Bounds)>>,
     engine: PhantomData<E>,
