@@ -133,8 +133,13 @@ fn readme_shows_the_example_of_a_kafka_loop() {
     let Example { dependencies, code, .. } = example("kafka_loop");
     let readme = read(&root().join("README.md"));
     assert!(readme.contains(&format!("```rust,no_run\n{code}```")), "README.md lacks:\n{code}");
-    let dependency = table(&dependencies, "[dependencies]")["einmal-app"];
-    assert!(readme.contains(dependency), "README.md lacks {dependency}");
+    let version = format!(
+        "version = \"={}\"",
+        first_string(table(&read(&root().join("Cargo.toml")), "[workspace.package]")["version"])
+    );
+    let dependency =
+        table(&dependencies, "[dependencies]")["einmal-app"].replace("path = \"../einmal/app\"", &version);
+    assert!(readme.contains(&dependency), "README.md lacks {dependency}");
 }
 
 #[test]

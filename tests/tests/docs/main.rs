@@ -10,6 +10,7 @@
 
 mod dashboards;
 mod examples;
+mod installing;
 mod listings;
 mod settings;
 mod shared_features;
