@@ -31,6 +31,8 @@ enum Release {
     V0_1_3,
     /// Version 0.1.4 added transactional steps, shared payloads, and IDs from fields, content and tenants.
     V0_1_4,
+    /// Version 0.1.5 changed no format, but added the prefix of a nested route to its fingerprint.
+    V0_1_5,
 }
 
 impl Release {
@@ -45,6 +47,7 @@ impl Release {
             Self::V0_1_2 => "released/data/0.1.2",
             Self::V0_1_3 => "released/data/0.1.3",
             Self::V0_1_4 => "released/data/0.1.4",
+            Self::V0_1_5 => "released/data/0.1.5",
         })
     }
 
@@ -118,7 +121,7 @@ async fn ids_and_fingerprints_match_0_1_0() {
 #[tokio::test]
 async fn ids_and_fingerprints_match_the_later_releases() {
     let computed = ids::compute().await.unwrap();
-    for release in [Release::V0_1_1, Release::V0_1_2, Release::V0_1_3, Release::V0_1_4] {
+    for release in [Release::V0_1_1, Release::V0_1_2, Release::V0_1_3, Release::V0_1_4, Release::V0_1_5] {
         for released in std::fs::read_to_string(release.data().join("ids.txt")).unwrap().lines() {
             assert!(computed.lines().any(|computed| computed == released), "{released}");
         }
@@ -126,9 +129,11 @@ async fn ids_and_fingerprints_match_the_later_releases() {
 }
 
 #[tokio::test]
-async fn ids_from_fields_content_deliveries_and_tenants_match_0_1_4() {
+async fn ids_from_fields_content_deliveries_and_tenants_match_the_releases() {
     let computed = derived_ids::compute().await.unwrap();
-    for released in Release::V0_1_4.identities("derived-ids.jsonl") {
+    for released in
+        [Release::V0_1_4, Release::V0_1_5].map(|release| release.identities("derived-ids.jsonl")).concat()
+    {
         assert!(computed.contains(&released), "{released:?} is not in {computed:#?}");
     }
 }
@@ -136,7 +141,16 @@ async fn ids_from_fields_content_deliveries_and_tenants_match_0_1_4() {
 /// The release's fingerprint lacks the prefix of the path.
 #[tokio::test]
 async fn response_of_a_nested_route_of_0_1_4_is_replayed_and_detects_conflicts() {
-    let json = std::fs::read_to_string(Release::V0_1_4.data().join("nested-route.json")).unwrap();
+    check_nested_route(Release::V0_1_4).await;
+}
+
+#[tokio::test]
+async fn response_of_a_nested_route_of_0_1_5_is_replayed_and_detects_conflicts() {
+    check_nested_route(Release::V0_1_5).await;
+}
+
+async fn check_nested_route(release: Release) {
+    let json = std::fs::read_to_string(release.data().join("nested-route.json")).unwrap();
     let (scope, id, record): (String, String, Record) = serde_json::from_str(&json).unwrap();
     let Phase::Completed(outcome) = record.phase else { panic!("not completed") };
     let (store, key) =

@@ -32,22 +32,22 @@ async fn nats_and_sqs_messages_are_duplicates_of_the_outcomes_of_0_1_2() {
 }
 
 #[tokio::test]
-async fn ids_and_fingerprints_of_nats_and_sqs_match_0_1_3_and_0_1_4() {
+async fn ids_and_fingerprints_of_nats_and_sqs_match_the_releases_since_0_1_3() {
     let Some(nats) = einmal_services::nats::program_or_skip() else { return };
     let (claims, _) = crate::broker_ids::consume(MemoryStore::default(), &nats).await.unwrap();
     let computed = claims.iter().map(|(key, fingerprint)| {
         (key.scope().as_str().to_owned(), key.id().as_str().to_owned(), *fingerprint)
     });
-    for release in [Release::V0_1_3, Release::V0_1_4] {
+    for release in [Release::V0_1_3, Release::V0_1_4, Release::V0_1_5] {
         assert_eq!(Vec::from_iter(computed.clone()), release.identities("broker-ids.jsonl"));
     }
 }
 
 #[tokio::test]
-async fn ids_and_fingerprints_of_mqtt_and_of_every_format_match_0_1_3_and_0_1_4() {
+async fn ids_and_fingerprints_of_mqtt_and_of_every_format_match_the_releases_since_0_1_3() {
     let Some(mosquitto) = einmal_services::mosquitto::program_or_skip() else { return };
     let computed = format_ids::compute(&mosquitto).await.unwrap();
-    let all = [Release::V0_1_3, Release::V0_1_4].into_iter().flat_map(|release| {
+    let all = [Release::V0_1_3, Release::V0_1_4, Release::V0_1_5].into_iter().flat_map(|release| {
         release.identities("format-ids.jsonl").into_iter().map(move |identity| (release, identity))
     });
     for (release, (scope, id, released)) in all {

@@ -87,8 +87,18 @@ async fn sled_store_of_0_1_4_opens_and_its_work_is_finished() {
 }
 
 #[tokio::test]
+async fn sled_store_of_0_1_5_opens_and_its_work_is_finished() {
+    open_and_check::<Sled>(Release::V0_1_5, "sled").await;
+}
+
+#[tokio::test]
 async fn fjall_store_of_0_1_4_opens_and_its_work_is_finished() {
     open_and_check::<Fjall>(Release::V0_1_4, "fjall").await;
+}
+
+#[tokio::test]
+async fn fjall_store_of_0_1_5_opens_and_its_work_is_finished() {
+    open_and_check::<Fjall>(Release::V0_1_5, "fjall").await;
 }
 
 #[tokio::test]
@@ -96,6 +106,14 @@ async fn export_of_0_1_4_is_imported_and_its_work_is_finished() {
     tokio::join!(
         Box::pin(import_and_check::<Sled>(Release::V0_1_4)),
         Box::pin(import_and_check::<Fjall>(Release::V0_1_4))
+    );
+}
+
+#[tokio::test]
+async fn export_of_0_1_5_is_imported_and_its_work_is_finished() {
+    tokio::join!(
+        Box::pin(import_and_check::<Sled>(Release::V0_1_5)),
+        Box::pin(import_and_check::<Fjall>(Release::V0_1_5))
     );
 }
 

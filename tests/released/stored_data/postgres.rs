@@ -65,6 +65,11 @@ async fn postgres_dump_of_0_1_4_works_without_migrating_and_its_work_is_finished
     check_without_migrating(Release::V0_1_4).await;
 }
 
+#[tokio::test]
+async fn postgres_dump_of_0_1_5_works_without_migrating_and_its_work_is_finished() {
+    check_without_migrating(Release::V0_1_5).await;
+}
+
 async fn check_without_migrating(release: Release) {
     let Some(server) = Server::find("postgres_dump_of_a_release_works_without_migrating").await else {
         return;
@@ -92,6 +97,11 @@ async fn postgres_dump_of_0_1_3_is_migrated_without_disturbing_its_workers_and_i
 #[tokio::test]
 async fn postgres_dump_of_0_1_4_is_migrated_without_disturbing_its_workers_and_its_work_is_finished() {
     migrate_and_check(Release::V0_1_4).await;
+}
+
+#[tokio::test]
+async fn postgres_dump_of_0_1_5_is_migrated_without_disturbing_its_workers_and_its_work_is_finished() {
+    migrate_and_check(Release::V0_1_5).await;
 }
 
 async fn migrate_and_check(release: Release) {

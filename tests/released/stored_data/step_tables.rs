@@ -11,36 +11,45 @@ use super::Release;
 use super::postgres::{Server, connect};
 use crate::transactions::{COMMIT_LOST, COMPLETED, FAILED, Ledger, REPLY_LOST, book};
 
+const RELEASES: [Release; 2] = [Release::V0_1_4, Release::V0_1_5];
 const COUNT: &str = "SELECT count(*) FROM ledger";
 
 #[tokio::test]
-async fn sqlite_steps_of_0_1_4_do_not_run_again() {
-    let released = Release::V0_1_4.unpack("steps");
-    let directory = released.path().join("sqlite");
-    let pool = SqlitePool::connect(&format!("sqlite://{}/database", directory.display())).await.unwrap();
-    check(&directory, &pool, async || sqlx::query_scalar(COUNT).fetch_one(&pool).await.unwrap()).await;
+async fn sqlite_steps_of_the_releases_do_not_run_again() {
+    for release in RELEASES {
+        let released = release.unpack("steps");
+        let directory = released.path().join("sqlite");
+        let pool = SqlitePool::connect(&format!("sqlite://{}/database", directory.display())).await.unwrap();
+        check(&directory, &pool, async || sqlx::query_scalar(COUNT).fetch_one(&pool).await.unwrap()).await;
+    }
 }
 
 #[tokio::test]
-async fn mysql_steps_of_0_1_4_do_not_run_again() {
+async fn mysql_steps_of_the_releases_do_not_run_again() {
     let Some(program) = mariadb::program_or_skip() else { return };
-    let (released, server) = (Release::V0_1_4.unpack("steps"), mariadb::Server::start(&program).unwrap());
-    let (directory, pool) =
-        (released.path().join("mysql"), MySqlPool::connect(&server.address()).await.unwrap());
-    sqlx::raw_sql(&read_dump(&directory)).execute(&pool).await.unwrap();
-    check(&directory, &pool, async || sqlx::query_scalar(COUNT).fetch_one(&pool).await.unwrap()).await;
+    for release in RELEASES {
+        let (released, server) = (release.unpack("steps"), mariadb::Server::start(&program).unwrap());
+        let (directory, pool) =
+            (released.path().join("mysql"), MySqlPool::connect(&server.address()).await.unwrap());
+        sqlx::raw_sql(&read_dump(&directory)).execute(&pool).await.unwrap();
+        check(&directory, &pool, async || sqlx::query_scalar(COUNT).fetch_one(&pool).await.unwrap()).await;
+    }
 }
 
 #[tokio::test]
-async fn postgres_steps_of_0_1_4_do_not_run_again() {
-    let Some(server) = Server::find("postgres_steps_of_0_1_4_do_not_run_again").await else { return };
-    let (released, database) = (Release::V0_1_4.unpack("steps"), server.database("released").await);
-    let directory = released.path().join("postgres");
-    // The dump clears the search path of its connection.
-    connect(&database).await.batch_execute(&read_dump(&directory)).await.unwrap();
-    let pool = PgPool::connect(&database).await.unwrap();
-    check(&directory, &pool, async || sqlx::query_scalar(COUNT).fetch_one(&pool).await.unwrap()).await;
-    server.drop_all().await;
+async fn postgres_steps_of_the_releases_do_not_run_again() {
+    for release in RELEASES {
+        let Some(server) = Server::find("postgres_steps_of_the_releases_do_not_run_again").await else {
+            return;
+        };
+        let (released, database) = (release.unpack("steps"), server.database("released").await);
+        let directory = released.path().join("postgres");
+        // The dump clears the search path of its connection.
+        connect(&database).await.batch_execute(&read_dump(&directory)).await.unwrap();
+        let pool = PgPool::connect(&database).await.unwrap();
+        check(&directory, &pool, async || sqlx::query_scalar(COUNT).fetch_one(&pool).await.unwrap()).await;
+        server.drop_all().await;
+    }
 }
 
 fn read_dump(directory: &Path) -> String {
