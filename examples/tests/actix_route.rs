@@ -1,4 +1,4 @@
-//! `actix_route` on a real actix-web server. These tests are here so that plain `cargo test` does not build actix-web.
+//! `actix_route` on a real actix-web server.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
