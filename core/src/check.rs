@@ -130,6 +130,10 @@ pub fn with_skipped(mut findings: Vec<Finding>, checks: &[&'static str]) -> Vec<
 macro_rules! log_finding {
     ($finding:expr $(, $($fields:tt)+)?) => {{
         let finding: &$crate::check::Finding = &$finding;
+        if finding.severity != $crate::check::Severity::Passed {
+            let level = if finding.is_failure() { ::tracing::Level::ERROR } else { ::tracing::Level::WARN };
+            $crate::__private::retain_early_line(level, finding);
+        }
         if finding.is_failure() {
             ::tracing::error!(check = finding.check, $($($fields)+,)? "{}", finding);
         } else if finding.severity == $crate::check::Severity::Passed {

@@ -101,6 +101,7 @@ pub mod check;
 mod clock;
 mod error;
 mod health;
+mod logs;
 mod metric;
 pub mod names;
 
@@ -147,6 +148,10 @@ pub mod __private {
     pub use crate::jobs::dead_letters::identify_dead_letters;
     pub use crate::jobs::decode::enqueue_events;
     pub use crate::jobs::intake::warn_if_store_is_too_small;
+    pub use crate::logs::early::{retain_early_line, take_early_lines};
+    pub use crate::logs::has_subscriber;
+    pub use crate::logs::repeats::Repeats;
+    pub use crate::{__private_log_early as log_early, __private_log_repeated as log_repeated};
     pub use crate::message::delivery_id::{delivery_id_header, keep_delivery_id};
     pub use crate::message::expiry::{expiry_header, with_ttl};
     pub use crate::message::fingerprint::with_whole_path;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::logs::repeats::Repeats;
 use crate::activity::Activity;
 use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
@@ -402,7 +403,8 @@ impl Settings {
             self.outbox.map(new_monitor).transpose()?.inspect(|monitor| monitor.apply(self.defaults));
         let store = TrackedStore::new(store, &self.policy, Arc::clone(&clock), self.mode.clone());
         let activity = Arc::new(Activity::new(Arc::clone(&clock)));
-        let client = StoreClient { store, clock, activity, lease, scope_label: Arc::clone(&scope_label) };
+        let repeats = Arc::new(Repeats::new(Arc::clone(&clock)));
+        let client = StoreClient { store, clock, activity, repeats, lease, scope_label: Arc::clone(&scope_label) };
         let Self { decoder, identify, fingerprint, tombstones, .. } = self;
         let (retention, is_shared) = (self.policy.rules().retention, identify.is_shared_across_origins());
         let origins = Tracker::new(

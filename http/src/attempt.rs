@@ -19,6 +19,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::__private::log_repeated;
 use bytes::Bytes;
 use einmal::claim::Claim;
 use einmal::{Answer, DedupKey, Fingerprint, Mode, RunError, Steps, StoreError, StoreErrorKind};
@@ -340,7 +341,8 @@ where
                 );
             }
             _ => {
-                tracing::error!(%key, %error, "store error; refusing the request");
+                log_repeated!(error, error;
+                    %key, %error, "store error; refusing the request");
                 problem::from_store_error(&error)
             }
         },
@@ -373,7 +375,8 @@ impl Drop for ReleaseOnDrop<'_> {
         let (store, claim) = (Arc::clone(&route.config.store), claim.clone());
         runtime.spawn(async move {
             if let Err(error) = einmal::DedupStoreExt::release(&*store, &claim, Duration::ZERO).await {
-                tracing::warn!(key = %claim.key, %error, "failed to release the claim of an abandoned request; the key stays claimed until its lease expires");
+                log_repeated!(warn, error;
+                    key = %claim.key, %error, "failed to release the claim of an abandoned request; the key stays claimed until its lease expires");
             }
         });
     }

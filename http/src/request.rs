@@ -11,6 +11,7 @@ use std::future::{pending, poll_fn};
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::__private::log_repeated;
 use bytes::Bytes;
 use einmal::{DedupKey, Mode};
 use http::{Request, Response, request};
@@ -143,7 +144,8 @@ where
 {
     let has_outbox = route.config.outbox.is_some();
     if has_outbox && let Err(error) = Box::pin(route.idempotent.check_outbox()).await {
-        tracing::error!(%error, "the outbox cannot accept messages; refusing the request");
+        log_repeated!(error, error;
+            %error, "the outbox cannot accept messages; refusing the request");
         return Ok(route.refuse(&problem::from_store_error(&error)));
     }
     route.count_request(if key.is_some() { "store_ignored" } else { "passed" });

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use einmal::__private::log_early;
 use einmal::__private::{Endpoint, monitor_routes};
 use einmal::{DedupStore, Idempotent, InvalidSetting, MAX_LEN, Policy, PolicyBuilder, Scope, Settings};
 use http::{HeaderName, Method};
@@ -69,7 +70,7 @@ impl Route {
             return Err(InvalidSetting::new("on_store_error", problem));
         }
         if config.on_error_response.is_some() && config.inboxes.is_none() && config.outbox.is_none() {
-            tracing::warn!("`on_error_response` has no effect without `builder_in_tx` or `outbox`");
+            log_early!(WARN; "`on_error_response` has no effect without `builder_in_tx` or `outbox`");
         }
         if let Some(safe) =
             config.methods.iter().find(|method| method.is_safe() || *method == Method::CONNECT)
@@ -90,7 +91,8 @@ impl Route {
         let store_max = config.store.capabilities().max_value;
         let max_response = config.max_response.unwrap_or_else(|| {
             if store_max < MAX_RESPONSE {
-                tracing::warn!(
+                log_early!(
+                    WARN;
                     "responses longer than {store_max} bytes are not stored, so their duplicates get 410. Raise the store's \
                      max_value to {MAX_RESPONSE}, or set max_response_body if that is enough"
                 );

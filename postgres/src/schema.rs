@@ -4,6 +4,7 @@ pub(crate) mod additive;
 pub(crate) mod fill_factor;
 pub(crate) mod probe;
 
+use einmal::__private::log_early;
 use einmal::StoreError;
 use einmal::store::queue::MAX_RUN;
 use tokio_postgres::IsolationLevel;
@@ -148,8 +149,8 @@ async fn apply_migrations(config: &PostgresConfig) -> Result<(), CallError> {
         };
         for step in steps.iter().filter(|step| step.version > applied_version) {
             if table == "queue_meta" && !may_create {
-                tracing::warn!(
-                    schema,
+                log_early!(
+                    WARN, schema = schema;
                     "this role may not create the queue's tables: to send messages, have an administrator run the SQL of `queue_migrations`"
                 );
                 break;

@@ -8,6 +8,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use einmal::__private::log_early;
 use einmal::worker::{HealthCell, IssueKind};
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
@@ -218,9 +219,8 @@ impl Sequences {
             let sequence = self.config.names.render(&format!("@@{name}"));
             match self.last_value(client, &repair).await {
                 Ok(None) => {}
-                Ok(Some(value)) => tracing::warn!(
-                    sequence,
-                    value,
+                Ok(Some(value)) => log_early!(
+                    WARN, sequence = sequence, value = value;
                     "a sequence was behind its tables, as after a switch by logical replication, and was advanced"
                 ),
                 Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => unrepaired.push((

@@ -7,6 +7,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use einmal::__private::log_repeated;
 use async_trait::async_trait;
 use einmal::Backoff;
 use einmal::worker::{Backups, HealthCell, IssueKind, Member, Worker};
@@ -279,11 +280,8 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
                 Ok(0) => {}
             }
         }
-        // Quick attempts are logged no more often than slow ones.
-        let is_quick = backoff(&state.config, &cause) == QUICK_BACKOFF;
-        if !is_quick || failures <= 2 || failures % 10 == 0 {
-            tracing::warn!(queue = state.config.queue(), error = %cause, ?wait, "not consuming the queue; reconnecting");
-        }
+        log_repeated!(warn, format_args!("{} {cause}", state.config.queue());
+            queue = state.config.queue(), error = %cause, ?wait, "not consuming the queue; reconnecting");
         state
             .health
             .issue(IssueKind::AmqpConsumer)

@@ -7,6 +7,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use einmal::__private::log_repeated;
 use bytes::Bytes;
 use einmal::worker::{HealthCell, IssueKind};
 use einmal::{Backoff, DeadLetter, Delivery, Settled};
@@ -145,7 +146,8 @@ impl Replies {
                 }
                 failures += 1;
                 let wait = BACKOFF.delay(failures);
-                tracing::warn!(queue = %replies.queue, %error, ?wait, "publishing a reply or a returned dead letter failed; retrying");
+                log_repeated!(warn, format_args!("{} {error}", replies.queue);
+                    queue = %replies.queue, %error, ?wait, "publishing a reply or a returned dead letter failed; retrying");
                 failing.get_or_insert_with(|| RetryGuard::new(&replies));
                 let subject = if outgoing.is_dead_letter { "a returned dead letter" } else { "a reply" };
                 replies.health.issue(IssueKind::AmqpReplies).degrade(format!("{subject} can't be published: {error}"));

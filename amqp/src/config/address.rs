@@ -1,5 +1,6 @@
 //! Parses a broker address in the forms that people commonly write, into one lapin URI for each node.
 
+use einmal::__private::log_early;
 use einmal::connect::address::{check_name, check_start, file, has_host, shown, unescaped};
 use einmal::connect::unquoted;
 use einmal::{InvalidSetting, Tls};
@@ -98,9 +99,9 @@ impl Address {
                 _ if name.contains('@') => return Err(unescaped()),
                 // Don't log the name, because it may be the rest of an unescaped password.
                 _ if self.query.contains('@') => {
-                    tracing::warn!("a parameter of the broker's address has no effect")
+                    log_early!(WARN; "a parameter of the broker's address has no effect")
                 }
-                _ => tracing::warn!(parameter = ?name, "a parameter of the broker's address has no effect"),
+                _ => log_early!(WARN, parameter = format!("{:?}", name); "a parameter of the broker's address has no effect"),
             }
         }
         Ok(match certificate {

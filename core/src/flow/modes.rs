@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
+use crate::logs::repeats::log_repeated;
 use super::claim::{Claimed, NoLease, Subject};
 use super::disposition::{Disposition, Later, Settled, Unsettled};
 use super::reports::observed::Observation;
@@ -151,7 +152,8 @@ pub(super) fn dispose_failure(flow: &Flow, lease: &Lease, attempt_error: Attempt
         }
         AttemptError::Stopped(problem) => {
             let (key, position, attempt) = lease.log_fields();
-            tracing::warn!(%key, position, attempt, %problem, "the handler's writes or outbox messages were not committed");
+            log_repeated!(warn, flow.client.repeats, problem;
+                %key, position, attempt, %problem, "the handler's writes or outbox messages were not committed");
             Duration::ZERO
         }
         AttemptError::Postponed(delay) | AttemptError::Unavailable { delay, .. } => delay,

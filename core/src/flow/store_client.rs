@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::logs::repeats::Repeats;
 use super::disposition::Unsettled;
 use crate::activity::{Activity, STALL_AFTER, Wait, Waiting};
 use crate::claim::{ClaimAnswer, ClaimRequest, Record, Refusal, SettleAnswer, SettleRequest};
@@ -22,6 +23,7 @@ pub(crate) struct StoreClient {
     pub(crate) store: Arc<TrackedStore>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) activity: Arc<Activity>,
+    pub(crate) repeats: Arc<Repeats>,
     /// The length of a lease, from which the timeouts are derived.
     pub(crate) lease: Duration,
     /// The `scope` label of the metrics. A claim's own scope is not used, because there can be one for each HTTP

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::fmt::Display;
 
+use crate::logs::early::retain_early_line;
 use super::{HealthCell, Issue, IssueKind, QueueIssueKind, Severity};
 use crate::error::StoreError;
 
@@ -49,6 +50,7 @@ impl HealthIssue<'_> {
         if self.report(Severity::Degraded, reason.clone()) {
             // Users' log filters name this target.
             tracing::warn!(target: "einmal::health", issue = &*self.name, "{reason}");
+            retain_early_line(tracing::Level::WARN, &reason);
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::logs::early::log_early;
 use super::{Policy, PolicyBuilder, YEAR};
 use crate::error::InvalidSetting;
 
@@ -103,8 +104,8 @@ impl Policy {
         let lost = std::mem::take(&mut self.explicit.inherited) & !self.explicit.own;
         if lost != 0 {
             let names = NAMES.iter().filter(|(field, _)| lost & field.bit() != 0).map(|(_, name)| name);
-            tracing::warn!(
-                settings = ?Vec::from_iter(names),
+            log_early!(
+                WARN, settings = format!("{:?}", Vec::from_iter(names));
                 "these settings have no effect, because a later `policy` replaces them: set them on that policy"
             );
         }

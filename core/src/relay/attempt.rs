@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tracing::field::{Empty, display};
-use tracing::{Instrument, error_span};
+use tracing::{Instrument, Level};
 
 use super::chain::WindowEntry;
 use super::{ErrorClass, Outgoing, RelayContext, Target, Undelivered};
@@ -31,7 +31,8 @@ pub(super) async fn deliver(
         is_limited_per_address: entry.address.is_some(),
         ..message
     };
-    let span = error_span!(
+    let span = crate::logs::span!(
+        Level::ERROR,
         "einmal.deliver",
         destination = target.queue.as_str(),
         id = %taken.id,

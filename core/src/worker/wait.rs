@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use crate::logs::repeats::log_repeated;
 use self::handover::hold_key;
 use self::offload::OFFLOAD_AFTER;
 use self::place::{Cause, Place};
@@ -319,7 +320,8 @@ impl WaitState {
             // The store has just granted the claim, so the cause is elsewhere, such as a full pool or a lock. If the
             // store is unavailable by now, the next claim fails readiness.
             Unsettled::Store(error) if was_claimed => {
-                tracing::warn!(key, %position, %error, "the store failed; the message waits for it");
+                log_repeated!(warn, shared.flow.client.repeats, error;
+                    key, %position, %error, "the store failed; the message waits for it");
                 let reason = || {
                     format!(
                         "{} is retried without an attempt being counted: {error}",
@@ -331,7 +333,8 @@ impl WaitState {
                 return Some(self.next_delay(shared, OUTAGE_MAX_DELAY));
             }
             Unsettled::Store(error) => {
-                tracing::warn!(key, %position, %error, "the store failed; the message waits for it");
+                log_repeated!(warn, shared.flow.client.repeats, error;
+                    key, %position, %error, "the store failed; the message waits for it");
                 self.store = Some(hold(BlockCause::Store).with_reason(format!("the store failed: {error}")));
                 return Some(self.next_delay(shared, OUTAGE_MAX_DELAY));
             }
@@ -341,13 +344,15 @@ impl WaitState {
                 OUTAGE_MAX_DELAY
             }
             Unsettled::NoIdNow(not_now) => {
-                tracing::warn!(%position, %not_now, "the message ID lookup is unavailable; the message waits");
+                log_repeated!(warn, shared.flow.client.repeats, not_now;
+                    %position, %not_now, "the message ID lookup is unavailable; the message waits");
                 let reason = format!("the message ID lookup is unavailable: {not_now}");
                 self.id_lookup = Some(hold(BlockCause::IdLookup).with_reason(reason));
                 OUTAGE_MAX_DELAY
             }
             other => {
-                tracing::warn!(key, %position, problem = %other, "the message was not settled, and will be processed again");
+                log_repeated!(warn, shared.flow.client.repeats, other;
+                    key, %position, problem = %other, "the message was not settled, and will be processed again");
                 // Usually the store was unreachable, which the next claim will report.
                 self.store = matches!(other, Unsettled::LeaseLost | Unsettled::OutcomeUnknown(_))
                     .then(|| hold(BlockCause::Store));

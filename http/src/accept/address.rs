@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::__private::log_repeated;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use einmal::claim::Token;
@@ -133,7 +134,8 @@ impl Addresses {
                     self.idempotent.wait_for(&self.secret_key, Duration::from_millis(50)).await
                 }
                 Err(RunError::Store(error)) => {
-                    tracing::error!(key = %self.secret_key, %error, "store error; refusing the request");
+                    log_repeated!(error, error;
+                        key = %self.secret_key, %error, "store error; refusing the request");
                     return Err(problem::from_store_error(&error));
                 }
                 other => {

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use einmal::__private::log_repeated;
 use bytes::Bytes;
 use einmal::jobs::{Enqueued, JobError, Status};
 use einmal::{DedupKey, Fingerprint};
@@ -96,7 +97,8 @@ async fn store_request(
 
 /// Logs a queue error and converts it into the problem for the client.
 pub(super) fn queue_problem(key: &DedupKey, error: &JobError) -> Problem {
-    tracing::error!(%key, %error, "queue operation failed; refusing the request");
+    log_repeated!(error, error;
+        %key, %error, "queue operation failed; refusing the request");
     problem::from_job_error(error)
 }
 

@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use einmal::__private::log_repeated;
 use bytes::Bytes;
 use einmal::worker::HealthCell;
 use einmal::{
@@ -462,7 +463,8 @@ fn unsettled_problem(unsettled: &Unsettled) -> Problem {
             "the event has reached its limit of failed attempts".to_owned(),
         ),
         _ => {
-            tracing::error!(problem = %unsettled, "cannot settle a webhook event; the sender must redeliver it");
+            log_repeated!(error, unsettled;
+                problem = %unsettled, "cannot settle a webhook event; the sender must redeliver it");
             return problem::unavailable("unsettled", "the event cannot be processed now; send it again");
         }
     };

@@ -5,6 +5,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use einmal::__private::Repeats;
 use einmal::worker::IssueKind;
 use rdkafka::TopicPartitionList;
 use rdkafka::client::{ClientContext, OAuthToken};
@@ -214,12 +215,15 @@ impl ClientContext for LogContext {
 }
 
 fn log_line(level: Level, facility: &str, line: &str) {
-    match level {
+    // Each client logs a refused connection many times a second.
+    let count = if matches!(level, Level::Debug) { None } else { Repeats::global().record(&line) };
+    let suppressed = count.filter(|count| *count > 0);
+    match if count.is_some() { level } else { Level::Debug } {
         Level::Emerg | Level::Alert | Level::Critical | Level::Error => {
-            tracing::error!(target: "librdkafka", facility, "{line}");
+            tracing::error!(target: "librdkafka", facility, suppressed, "{line}");
         }
-        Level::Warning => tracing::warn!(target: "librdkafka", facility, "{line}"),
-        Level::Notice | Level::Info => tracing::info!(target: "librdkafka", facility, "{line}"),
+        Level::Warning => tracing::warn!(target: "librdkafka", facility, suppressed, "{line}"),
+        Level::Notice | Level::Info => tracing::info!(target: "librdkafka", facility, suppressed, "{line}"),
         Level::Debug => tracing::debug!(target: "librdkafka", facility, "{line}"),
     }
 }

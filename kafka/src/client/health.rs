@@ -6,6 +6,7 @@ pub(crate) mod topics;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use einmal::__private::log_repeated;
 use einmal::worker::{HealthCell, IssueKind};
 use rdkafka::error::RDKafkaErrorCode as Code;
 
@@ -60,8 +61,6 @@ pub(crate) struct ClientHealth {
     partitions: PartitionHealth,
     /// The code and text of the last error callback. The poll that served the callback returns the same error again.
     last_reported: Option<(Code, String)>,
-    /// When each error code was last logged. Without a broker, the client reports errors many times a second.
-    logged: Vec<(Code, Duration)>,
 }
 
 impl ClientHealth {
@@ -75,18 +74,7 @@ impl ClientHealth {
             unreadable: BTreeMap::new(),
             is_denied: false,
             last_reported: None,
-            logged: Vec::new(),
         }
-    }
-
-    /// Returns whether this error has not been logged recently, and records it as logged.
-    fn should_log(&mut self, code: Code, now: Duration) -> bool {
-        self.logged.retain(|(_, at)| now < *at + ISSUE_TTL);
-        let is_new = self.logged.iter().all(|(logged, _)| *logged != code);
-        if is_new {
-            self.logged.push((code, now));
-        }
-        is_new
     }
 
     /// Records an error from the client's callback.
@@ -105,14 +93,13 @@ impl ClientHealth {
             // repeats the error only occasionally.
             let message =
                 format!("authentication or the TLS handshake with the broker failed ({code}): {reason}");
-            tracing::error!(%code, reason, "authentication or the TLS handshake with the broker failed");
+            log_repeated!(error, reason;
+                %code, reason, "authentication or the TLS handshake with the broker failed");
             self.has_connection_issue = true;
             return self.health.issue(IssueKind::KafkaSecurity).fail_readiness(message);
         }
         let advice = advice(code);
-        if self.should_log(code, now) {
-            tracing::warn!(%code, reason, "the Kafka client reports an error{advice}");
-        }
+        log_repeated!(warn, format_args!("{code} {reason}"); %code, reason, "the Kafka client reports an error{advice}");
         // These errors concern a single broker, which the client keeps retrying. `AllBrokersDown` is reported
         // separately.
         if matches!(code, Code::BrokerTransportFailure | Code::Resolve) {
@@ -312,15 +299,6 @@ mod tests {
             "Decompression (codec 0x1) of message at 9 of 80 bytes failed: Local: Invalid compressed data";
         client_health.record_error(Code::BadCompression, corrupt, SECOND);
         assert!(only_reason(&health).contains("damaged"));
-    }
-
-    #[test]
-    fn repeated_error_is_logged_once_a_minute() {
-        let (_, mut client_health) = new();
-        assert!(client_health.should_log(Code::AllBrokersDown, SECOND));
-        assert!(client_health.should_log(Code::BrokerTransportFailure, SECOND));
-        assert!(!client_health.should_log(Code::AllBrokersDown, 60 * SECOND));
-        assert!(client_health.should_log(Code::AllBrokersDown, 61 * SECOND));
     }
 
     #[test]

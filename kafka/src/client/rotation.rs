@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::__private::log_repeated;
 use async_trait::async_trait;
 use einmal::Password;
 use einmal::worker::{Incoming, IssueKind, Member, Source, Worker, WorkerConfig};
@@ -103,7 +104,8 @@ impl PasswordRotation {
                     }
                 }
                 Err(reason) => {
-                    tracing::warn!("{reason}");
+                    log_repeated!(warn, reason;
+                        "{reason}");
                     health.issue(IssueKind::KafkaPassword).fail_readiness(reason);
                 }
             }

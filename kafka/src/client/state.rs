@@ -8,6 +8,7 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use einmal::__private::log_repeated;
 use einmal::worker::HealthCell;
 use einmal::{Clock, SystemClock};
 use rdkafka::error::RDKafkaErrorCode as Code;
@@ -349,7 +350,8 @@ impl ConsumerState {
         if lost {
             tracing::debug!(topic, partition, next, %code, "a commit was rejected because the group has rebalanced");
         } else {
-            tracing::warn!(topic, partition, next, %code, "a commit failed and will be retried with the latest settled offset");
+            log_repeated!(warn, format_args!("{topic} {code}");
+                topic, partition, next, %code, "a commit failed and will be retried with the latest settled offset");
         }
     }
 

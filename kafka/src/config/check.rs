@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use einmal::__private::log_early;
 use einmal::InvalidSetting;
 use rdkafka::ClientConfig;
 use rdkafka::client::Client;
@@ -136,7 +137,8 @@ pub(super) fn apply_defaults(client: &mut ClientConfig) {
         client.set_log_level(RDKafkaLogLevel::Warning);
     }
     if resets_to_end(client) {
-        tracing::warn!(
+        log_early!(
+            WARN;
             "auto.offset.reset is latest: messages that arrive while the group has no valid offset, or in a new \
              partition before it is discovered, are skipped and never handled"
         );

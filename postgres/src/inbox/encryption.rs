@@ -2,6 +2,7 @@
 
 use std::io::{Write, stderr};
 
+use einmal::__private::log_early;
 use tracing::subscriber::NoSubscriber;
 
 use super::TxPool;
@@ -20,9 +21,9 @@ pub(super) async fn report<P: TxPool>(store: &Connections, mut tx: P::Tx) {
     let is_certain = is_pool_encrypted && store.value::<bool>(IS_PLAIN).await.unwrap_or_default();
     let Some(message) = message(cause, is_certain, store.pooler) else { return };
     if is_certain && cause != PlainText::Loopback {
-        tracing::error!("{message}");
+        log_early!(ERROR; "{message}");
     } else {
-        tracing::warn!("{message}");
+        log_early!(WARN; "{message}");
     }
     // A service installs its subscriber only when it runs, after its store was opened.
     if tracing::dispatcher::get_default(|current| current.is::<NoSubscriber>()) {

@@ -9,6 +9,7 @@
 //! DDL, so a row would mark the step as applied on a subscriber that lacks it, and a new table would stop an existing
 //! subscription unless it is unlogged.
 
+use einmal::__private::log_early;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, IsolationLevel, Row};
@@ -182,10 +183,8 @@ pub(super) async fn apply(client: &mut Client, names: &Names) -> Result<(), Call
                 Some(state) if is_contended(state.code()) => "the next call of `migrate` tries again",
                 _ => return Err(classify(error)),
             };
-            tracing::warn!(
-                schema = names.schema,
-                step = step.name,
-                error = %classify(error).error,
+            log_early!(
+                WARN, schema = names.schema, step = step.name, error = classify(error).error;
                 "an optional schema step was not applied, and the store works without it: {remedy}"
             );
             return Ok(());

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::logs::repeats::log_repeated;
 use crate::cancellation::Signal;
 use crate::claim::{Claim, Counters, Failing, Fence, SettleAnswer, SettleRequest, Stage, Token, Transition};
 use crate::clock::Clock;
@@ -369,7 +370,8 @@ impl Lease {
                 // One log line per claim would drown out the line that explains why the worker stops.
                 Err(problem) if problem.kind() == StoreErrorKind::Poisoned => {}
                 Err(problem) => {
-                    tracing::warn!(%key, position, attempt, %problem, "a claim could not be released");
+                    log_repeated!(warn, client.repeats, problem;
+                        %key, position, attempt, %problem, "a claim could not be released");
                     failed.extend(problem.is_retryable().then(|| release(lease)));
                 }
             }

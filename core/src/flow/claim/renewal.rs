@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use slab::Slab;
 
+use crate::logs::repeats::log_repeated;
 use crate::claim::{Refusal, SettleAnswer, SettleRequest, Transition};
 use crate::flow::store_client::StoreClient;
 use crate::handler::HeldClaim;
@@ -164,7 +165,8 @@ impl Leases {
     fn mark_lost(&self, entry: &mut Entry, reason: &str) {
         let HeldClaim { claim, position, lost, .. } = &*entry.held;
         let position = position.as_ref().map(tracing::field::display);
-        tracing::warn!(key = %claim.key, position, attempt = claim.attempt(), "the lease was lost: {reason}");
+        log_repeated!(warn, self.client.repeats, reason;
+            key = %claim.key, position, attempt = claim.attempt(), "the lease was lost: {reason}");
         metrics::counter!(names::LEASE_LOST, "scope" => self.client.scope_label.clone()).increment(1);
         entry.period_start = None;
         // An observed run continues; only its outcome is not stored.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tracing::Instrument;
 
+use crate::logs::without_span;
 use super::batch::BatchRole;
 use super::start::Gate;
 use super::{expiry, late_messages, recover};
@@ -202,7 +203,7 @@ pub(in crate::flow) async fn run(
         }
         Some(Ok(Err(failure))) => classify_failure(flow, lease, failure),
         Some(Err(panic)) => {
-            log_failure!(error, flow, panic = panic_text(&*panic), "the handler panicked");
+            log_failure!(error, flow, key = without_span(&claim.key), panic = panic_text(&*panic), "the handler panicked");
             let error = format!("the handler panicked: {}", panic_text(&*panic));
             drop_caught(panic);
             retry_error(flow, claim, None, Some(ErrorChain::from_display(&error)))
@@ -215,6 +216,7 @@ pub(in crate::flow) async fn run(
             log_failure!(
                 error,
                 flow,
+                key = without_span(&claim.key),
                 ?time_limit,
                 "the handler exceeded its time limit and was cancelled{hint}"
             );
@@ -282,7 +284,7 @@ pub(in crate::flow) fn classify_failure(flow: &Flow, lease: &Lease, mut failure:
         return AttemptError::Stopped(Unsettled::Store(error.clone()));
     }
     let error = failure.chain();
-    let cause = error.as_ref().map(ToString::to_string);
+    let (key, cause) = (without_span(&claim.key), error.as_ref().map(ToString::to_string));
     drop_caught(failure.source);
     let reason = match failure.kind {
         FailureKind::Ignore => {
@@ -297,25 +299,25 @@ pub(in crate::flow) fn classify_failure(flow: &Flow, lease: &Lease, mut failure:
         kind @ (FailureKind::Unavailable | FailureKind::Unsupported) => {
             const EVENT: &str = "the message can't be handled yet, and waits without using up attempts";
             if flow.outage.may_warn(flow.clock.monotonic()) {
-                tracing::warn!(cause, "{EVENT}");
+                tracing::warn!(key, cause, "{EVENT}");
             } else {
-                tracing::debug!(cause, "{EVENT}");
+                tracing::debug!(key, cause, "{EVENT}");
             }
             return deferral::unavailable(flow, lease, error, matches!(kind, FailureKind::Unsupported));
         }
         FailureKind::Retry(delay) => {
-            log_failure!(warn, flow, cause, "the handler failed");
+            log_failure!(warn, flow, key, cause, "the handler failed");
             return retry_error(flow, claim, delay, error);
         }
         FailureKind::Reject(reason) if reason == CANCELLED => FailReason::Rejected(reason),
         FailureKind::Reject(reason) => {
-            tracing::warn!(cause, reason = ?reason, "the handler rejected the message");
+            tracing::warn!(key, cause, reason = ?reason, "the handler rejected the message");
             flow.unusable.record_rejection(&reason);
             lease.rejection.get_or_init(|| truncate_reason(reason.clone()).into());
             FailReason::Rejected(reason)
         }
         FailureKind::Park(reason) => {
-            tracing::warn!(cause, reason = ?reason, "the handler parked the message");
+            tracing::warn!(key, cause, reason = ?reason, "the handler parked the message");
             FailReason::Parked(reason)
         }
     };

@@ -22,6 +22,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tracing::{Instrument, Span};
 
+use crate::logs::repeats::log_repeated;
 use self::results::record_results;
 use self::searches::Search;
 use super::attempt::{AbortGuard, stop_reason, wait_for_stop};
@@ -203,7 +204,7 @@ pub(crate) async fn run(
             if cause == CONFLICT {
                 tracing::debug!(%scope, position, messages, cause, "{EVENT}");
             } else {
-                tracing::warn!(%scope, position, messages, cause, "{EVENT}");
+                log_repeated!(warn, flow.client.repeats, cause; %scope, position, messages, cause, "{EVENT}");
             }
             // If a half timed out too, stop bisecting: the remaining halves together could exceed the broker's
             // deadline.
@@ -337,7 +338,7 @@ async fn run_handler(
     let has_savepoints = single_write.is_none_or(SingleWrite::next_batch_needs_savepoints);
     let (mut contexts, mut spans, mut stops) =
         (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()), FuturesUnordered::new());
-    let span = tracing::error_span!("einmal.batch", scope = %flow.identifier.scope, messages = batch.len());
+    let span = crate::logs::span!(tracing::Level::ERROR, "einmal.batch", scope = %flow.identifier.scope, messages = batch.len());
     let (mut last_stop, mut head) = (None, None);
     for member in batch {
         let Ok(lease) = member.claimed else { continue };

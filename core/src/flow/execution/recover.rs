@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tracing::Instrument;
 
+use crate::logs::without_span;
 use super::attempt::{AbortGuard, Attempt, classify_failure, retry_error, run, wait_for_stop};
 use super::late_messages;
 use crate::cancellation::Stop;
@@ -155,7 +156,7 @@ async fn call_recover(
                 _ => "`recover` exceeded the time limit".to_owned(),
             };
             drop_caught(other);
-            tracing::error!("{problem}");
+            tracing::error!(key = without_span(&claim.key), "{problem}");
             retry_error(flow, claim, None, Some(ErrorChain::from_display(&problem)))
         }
     };

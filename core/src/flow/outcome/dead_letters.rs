@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tracing::Instrument;
 
+use crate::logs::repeats::log_repeated;
 use super::failed_attempts::FailedAttempts;
 use crate::activity::Wait;
 use crate::claim::{Claim, Fence, Transition};
@@ -239,7 +240,8 @@ async fn publish(flow: &Flow, route: &Route, dead_letter: DeadLetter) -> Result<
     let sent = send.instrument(span.clone()).await;
     let _in_span = span.enter();
     if let Err(error) = sent {
-        tracing::error!(key, %position, attempts, reason, %error, "dead letter not confirmed");
+        log_repeated!(error, flow.client.repeats, error;
+            key, %position, attempts, reason, %error, "dead letter not confirmed");
         metrics::counter!(names::DEAD_LETTER_ERRORS, "scope" => scope).increment(1);
         return Err(Unsettled::DeadLetter(error));
     }

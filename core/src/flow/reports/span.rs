@@ -23,7 +23,7 @@ use crate::unwind::caught_at;
 /// exported. The last four are left for the hook to record.
 macro_rules! message_span {
     ($level:expr, $name:literal, $($fields:tt)*) => {
-        tracing::span!(
+        crate::logs::span!(
             $level,
             $name,
             $($fields)*

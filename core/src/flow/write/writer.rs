@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
+use crate::logs::repeats::log_repeated;
 use crate::cancellation::Stop;
 use crate::claim::{Refusal, SettleAnswer, Standing, Transition};
 use crate::error::{StoreError, StoreErrorKind};
@@ -205,7 +206,8 @@ impl<'a, E: WriterEntry> Writer<'a, E> {
                 }
                 Some(Err(error)) if blocked_by.is_none() => {
                     let (key, position, attempt) = entry.lease().log_fields();
-                    tracing::warn!(%key, position, attempt, %error, verb = ?entry.write().transition, "the store failed; retrying the write");
+                    log_repeated!(warn, flow.client.repeats, error;
+                        %key, position, attempt, %error, verb = ?entry.write().transition, "the store failed; retrying the write");
                     blocked_by = Some(error);
                     None
                 }

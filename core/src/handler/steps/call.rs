@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use crate::logs::repeats::log_repeated;
 use super::encode::Encoded;
 use super::journal::{Entry, Fault, Progress, RunState};
 use super::transaction::IN_TRANSACTION;
@@ -313,7 +314,8 @@ impl<'a> Call<'a> {
                 return Err(self.fail(Fault::Store(error)));
             }
             if pause == WRITE_BACKOFF.initial {
-                tracing::warn!(key = %held.claim.key, step = self.name, %error, "a step could not be stored; retrying the write");
+                log_repeated!(warn, client.repeats, error;
+                    key = %held.claim.key, step = self.name, %error, "a step could not be stored; retrying the write");
             }
             self.with_run(|run| run.outage = Some(Box::new(error)));
             client.clock.sleep(jittered(&*client.clock, pause, 0.5..1.0)).await;

@@ -26,6 +26,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::logs::early::log_early;
 use super::encoding;
 use super::format::StoreFormat;
 use crate::claim::Record;
@@ -108,7 +109,7 @@ impl Journal {
             Some(found) => found,
             None if creating || bytes.is_empty() => {
                 if !creating {
-                    tracing::warn!(path = %directory.display(), "{FILE_NAME} is empty; opening the store without its record of interrupted handlers");
+                    log_early!(WARN, path = directory.display(); "{FILE_NAME} is empty; opening the store without its record of interrupted handlers");
                 }
                 file.set_len(0).and_then(|()| write_at(&file, &header(0), 0)).map_err(io)?;
                 Default::default()

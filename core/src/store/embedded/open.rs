@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock, RwLock};
 use std::time::Duration;
 
+use crate::logs::early::log_early;
 use super::config::{BaseConfig, EmbeddedConfig};
 use super::disk::{Batch, Database, Disk, Log, changes};
 use super::disk_usage::{self, DiskUsage};
@@ -155,6 +156,8 @@ pub(super) fn open<E: Engine>(
         .map_err(io("its journal einmal.started cannot be written"))?;
     if creating {
         finish_creation(&base.path).map_err(io("its directory cannot be synced"))?;
+        let path = std::path::absolute(&base.path).unwrap_or_else(|_| base.path.clone());
+        log_early!(INFO, path = path.display(); "created a new, empty store; keep its directory on a persistent volume");
     }
     drop(creation_lock);
     let file_system = super::check_file_system(&base.path);
@@ -224,7 +227,7 @@ pub(super) fn lock_directory(base: &BaseConfig) -> Result<Option<File>, StoreErr
     if lock.is_some()
         && let Err(error) = swap::clean_up(&base.path)
     {
-        tracing::warn!(path = %base.path.display(), %error, "the files that a conversion left cannot be deleted");
+        log_early!(WARN, path = base.path.display(), error = error; "the files that a conversion left cannot be deleted");
     }
     Ok(lock)
 }

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use crate::logs::early::log_early;
 use super::file_system::allocated_bytes;
 
 #[derive(Debug)]
@@ -48,7 +49,7 @@ impl Reserve {
             Err(error) => {
                 self.release();
                 self.has_failed.store(true, Relaxed);
-                tracing::warn!(path = %self.path.display(), %error, "no space could be reserved, so a full disk will stop the store");
+                log_early!(WARN, path = self.path.display(), error = error; "no space could be reserved, so a full disk will stop the store");
             }
         }
     }

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+use crate::logs::early::log_early;
 use super::disk::{SledDisk, catch_panic};
 use super::repair;
 use super::watchdog::FlushWatchdog;
@@ -46,7 +47,7 @@ pub(super) fn open(base: &BaseConfig) -> Result<SledDisk, StoreError> {
             Err(held) if is_contended(&held) => return Err(locked_error(base)),
             Err(failed) => {
                 let path = base.path.display();
-                tracing::warn!(%path, error = %failed, "unfinished sled snapshots could not be renamed");
+                log_early!(WARN, path = path, error = failed; "unfinished sled snapshots could not be renamed");
                 return Err(error);
             }
         },
@@ -126,7 +127,7 @@ fn quarantine_snapshots(path: &Path) -> io::Result<bool> {
         // This replaces an older file of the same name, which was an attempt to write the same snapshot.
         let new_name = format!("{QUARANTINE_PREFIX}{text}");
         fs::rename(path.join(&name), path.join(&new_name))?;
-        tracing::warn!(path = %path.display(), aside = %new_name, "renamed an unfinished sled snapshot so that sled ignores it");
+        log_early!(WARN, path = path.display(), aside = new_name; "renamed an unfinished sled snapshot so that sled ignores it");
         moved = true;
     }
     Ok(moved)

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
+use crate::logs::repeats::log_repeated;
 use super::client::{
     CALL_TIMEOUT, CLOSE_TIMEOUT, EntryResults, PullError, PullErrorKind, Receipt, per_entry, with_timeout,
 };
@@ -189,6 +190,7 @@ async fn requeue(consumer: &Consumer, Batch { entries, time_left }: Batch<(Recei
     let results =
         call(consumer, "requeue", entries.len(), time_left, consumer.client.requeue(&entries)).await;
     if let Some(error) = results.into_iter().find_map(Result::err) {
-        tracing::warn!(queue = %consumer.queue, %error, "a requeue failed; the message is redelivered after its deadline");
+        log_repeated!(warn, consumer.shared.flow.client.repeats, error;
+            queue = %consumer.queue, %error, "a requeue failed; the message is redelivered after its deadline");
     }
 }

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use einmal::__private::log_repeated;
 use einmal::__private::enqueue_events;
 use einmal::jobs::{Enqueued, Job, JobDecoder, Jobs, MAX_JOB};
 use einmal::{
@@ -84,7 +85,8 @@ impl Admission {
         let jobs = identified.iter().map(job).collect();
         let results = enqueue_events(&self.jobs, jobs).await.map_err(|error| {
             let first = identified.first().map(|(id, _)| tracing::field::display(id));
-            tracing::error!(endpoint = %endpoint.position, first, events = identified.len(), %error, "cannot store a webhook");
+            log_repeated!(error, format_args!("{} {error}", endpoint.position);
+                endpoint = %endpoint.position, first, events = identified.len(), %error, "cannot store a webhook");
             problem::from_job_error(&error)
         })?;
         let is_in_progress = results.contains(&Enqueued::InProgress);

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use slab::Slab;
 
+use crate::logs::early::log_early;
 use super::file::{self, SocketFile};
 use super::protocol::{
     BackupPart, CLIENT_TIMEOUT, DeadlineStream, GREETING, Greeting, MAX_FRAME, MAX_GREETING, Request,
@@ -65,9 +66,8 @@ impl SocketServer {
         }
         match Self::new(store) {
             Ok(socket_server) => drop(store.handle.socket.set(socket_server)),
-            Err(error) => tracing::warn!(
-                path = %base.path.display(),
-                %error,
+            Err(error) => log_early!(
+                WARN, path = base.path.display(), error = error;
                 "the store's socket could not be created, so the `einmal` command cannot access the store while it is open"
             ),
         }
