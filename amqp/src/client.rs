@@ -41,6 +41,7 @@ mod lag;
 mod loss_checks;
 pub(crate) mod monitor;
 mod origin;
+mod persistence;
 pub(crate) mod prefetch;
 pub(crate) mod publisher;
 pub(crate) mod queues;

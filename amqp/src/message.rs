@@ -73,7 +73,24 @@ impl std::fmt::Debug for AmqpMessage {
 /// - Finish all prefetched messages, including their backoffs, within the broker's `consumer_timeout`.
 #[doc(alias = "to_delivery")]
 pub fn delivery_of(queue: impl Into<Arc<str>>, message: &mut LapinDelivery) -> Delivery {
-    take(queue.into(), &OrderKey::default(), message)
+    // The queue's type is unknown here, so this can't be a health issue.
+    static WARNING: std::sync::Once = std::sync::Once::new();
+    let queue = queue.into();
+    if is_transient(&message.properties) {
+        WARNING.call_once(|| tracing::warn!("{}", describe_transient(&queue)));
+    }
+    take(queue, &OrderKey::default(), message)
+}
+
+pub(crate) fn is_transient(properties: &BasicProperties) -> bool {
+    *properties.delivery_mode() != Some(PERSISTENT)
+}
+
+pub(crate) fn describe_transient(queue: &str) -> String {
+    format!(
+        "the queue {queue:?} receives messages that are not persistent. Unless it is a quorum queue, the broker loses \
+         them when it restarts: publish them with `delivery_mode` 2, or use a quorum queue"
+    )
 }
 
 /// Moves the contents of a message from `queue` into a delivery, leaving its acker in place.

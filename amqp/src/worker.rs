@@ -10,6 +10,7 @@ use einmal::{InvalidSetting, Settings};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
+use crate::client::consumer::await_broker;
 use crate::client::arguments::Expectations;
 use crate::client::connection::Broker;
 use crate::client::consumer::AmqpConsumer;
@@ -199,6 +200,11 @@ impl Adapter for AmqpConfig {
         self.queue()
     }
 
+    /// The consumer detects other replicas, so a single replica on an embedded store needs no warning.
+    fn has_broker(&self) -> bool {
+        false
+    }
+
     fn join(
         mut self,
         chosen: Chosen<DeadLetterQueue>,
@@ -232,6 +238,7 @@ impl Adapter for AmqpConfig {
             ));
         }
         let worker = Arc::new(worker(settings.originals(to_stored, from_stored))?);
+        await_broker(worker.health(), self.queue());
         let policy = if self.replies { policy } else { worker.policy_at_broker() };
         let expectations = Some(Expectations::from_policy(&policy).with_period(worker.retry_period()));
         Ok(AmqpWorker { config: self, worker, publisher, dead_letters, expectations, in_order })

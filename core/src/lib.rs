@@ -167,6 +167,8 @@ pub mod __private {
     pub use crate::settings::{clock_of, ignore_ordering_key, warn_if_offsets_are_needed};
     pub use crate::store::local::closing::StoreUsers;
     pub use crate::store::local::endpoints::{Endpoint, EndpointReport};
+    pub use crate::store::local::restores::report_database_identity;
+    pub use crate::worker::reports::deployment::Deployment;
     pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};
     pub use crate::worker::builder::{build_worker, orders_by_key};

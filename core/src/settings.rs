@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::message::identify::IdRule;
 use crate::logs::repeats::Repeats;
 use crate::activity::Activity;
 use crate::clock::{Clock, SystemClock};
@@ -414,7 +415,7 @@ impl Settings {
             retention,
             is_shared,
         )
-        .with_sources(self.sources);
+        .with_sources(self.sources, IdRule::new(&identify));
         let recovers = self.recover.is_some() || self.policy.on_unknown() == OnUnknown::Park;
         let (clock, next_warning_at) = (Arc::clone(&self.clock), 0.into());
         Ok(Flow {

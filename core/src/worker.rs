@@ -19,7 +19,7 @@ mod processing;
 pub mod pull;
 #[doc(hidden)]
 pub mod quota;
-mod reports;
+pub(crate) mod reports;
 mod wait;
 
 use std::fmt;
@@ -54,6 +54,7 @@ use processing::ordering::OrderRule;
 use processing::slow_lanes::SlowLanes;
 use processing::turns::Turns;
 use reports::blocked_partitions::BlockedPartitions;
+use reports::deployment::DoneChecks;
 use reports::operator_agent::OperatorAgent;
 use reports::summary::Counters;
 use tokio::sync::mpsc::{Receiver, Sender};
@@ -231,6 +232,7 @@ struct Shared {
     batch: Option<(usize, Duration)>,
     /// Limits the warning about batches that can't fill.
     small_batch_warning: Once,
+    done_checks: DoneChecks,
     /// The total number of slots.
     handlers: usize,
     counters: Counters,
@@ -296,6 +298,7 @@ impl Worker {
         let shared = Shared {
             batch,
             small_batch_warning: Once::new(),
+            done_checks: DoneChecks::new(),
             order_rule: order_rule.clone(),
             blocked_partitions: (order_rule.is_partition_by_default() && batch.is_none())
                 .then(BlockedPartitions::default),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use einmal::__private::Deployment;
 use einmal::__private::{batch_needs, fit_to_batches};
 use einmal::worker::{
     Adapter, Chosen, HealthCell, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
@@ -10,6 +11,7 @@ use einmal::{InvalidSetting, Settings};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
+use crate::client::health::await_broker;
 use crate::client::consumer::KafkaConsumer;
 use crate::client::progress::KafkaLog;
 use crate::client::rotation::PasswordRotation;
@@ -137,7 +139,7 @@ impl KafkaWorker {
 
     async fn work(&self, shutdown: CancellationToken) -> Result<Summary, KafkaWorkerError> {
         let health = self.worker.health().clone();
-        let worker_settings = (self.expectations.clone(), self.worker_config);
+        let worker_settings = (self.expectations.clone(), self.worker_config, Arc::new(Deployment::new(&self.worker)));
         if let Some(password) = self.config.password.clone() {
             let (config, worker) = (self.config.clone(), Arc::clone(&self.worker));
             let (source, member) = PasswordRotation { config, password, worker, worker_settings }.start();
@@ -178,6 +180,11 @@ impl Adapter for KafkaConfig {
         self.group()
     }
 
+    /// The consumer detects other replicas, so a single replica on an embedded store needs no warning.
+    fn has_broker(&self) -> bool {
+        false
+    }
+
     fn __private_has_partition_quotas(&self) -> bool {
         true
     }
@@ -214,6 +221,7 @@ impl Adapter for KafkaConfig {
         {
             self.blacklist(&pattern);
         }
+        await_broker(worker.health());
         let expectations = Expectations { outcome_retention: policy.rules().retention, dead_letters };
         Ok(KafkaWorker { config: self, worker, expectations, worker_config })
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use einmal::check::{Finding, Severity, with_skipped};
 use rumqttc::{
     ConnAck, ConnectReturnCode as Code, Packet, PubAckReason, Publish, QoS, RetainForwardRule, Subscribe,
-    SubscribeFilter, SubscribeReasonCode,
+    SubscribeFilter, SubscribeReasonCode, Unsubscribe,
 };
 
 use crate::link::{Error, Link, Session};
@@ -18,6 +18,10 @@ const SUBSCRIPTION: &str = "subscription";
 const SHARED: &str = "shared subscription";
 const SESSION: &str = "session";
 const OFFLINE: &str = "offline messages";
+const DROPPED: &str = "dropped messages";
+
+/// Mosquitto retains the number of messages that it has dropped since its start, for all clients together.
+const DROPPED_TOPIC: &str = "$SYS/broker/publish/messages/dropped";
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the session of an interrupted check remains.
@@ -35,7 +39,7 @@ pub async fn check(config: &MqttConfig, probe_topic: Option<&str>) -> Vec<Findin
     if let Err(error) = Box::pin(check_broker(config, probe_topic, &mut findings)).await {
         findings.push(connection_failure(&error));
     }
-    let mut findings = with_skipped(findings, &[SESSION, OFFLINE, SUBSCRIPTION]);
+    let mut findings = with_skipped(findings, &[SESSION, OFFLINE, SUBSCRIPTION, DROPPED]);
     findings.extend([
         Finding::unchecked(
             "queue limit",
@@ -141,7 +145,44 @@ async fn check_broker(
         }
     }
     link.close().await;
+    findings.push(check_dropped(connection).await);
     Ok(())
+}
+
+async fn check_dropped(connection: &MqttConnection) -> Finding {
+    match Box::pin(read_dropped(connection)).await {
+        Ok(Some(0)) => Finding::passed(DROPPED, "the broker has dropped no message since it started"),
+        Ok(Some(count)) => Finding::warning(
+            DROPPED,
+            format!(
+                "the broker has dropped {count} messages since it started, because the queue of this or another \
+                 client was full"
+            ),
+            "raise Mosquitto's `max_queued_messages` to cover your longest outage; its log names the client",
+        ),
+        _ => Finding::unchecked(
+            DROPPED,
+            "the broker does not show whether it has dropped messages",
+            format!("on Mosquitto, let this user read {DROPPED_TOPIC}"),
+        ),
+    }
+}
+
+/// Uses a session of its own, because some brokers disconnect a client that subscribes to `$SYS`.
+async fn read_dropped(connection: &MqttConnection) -> Result<Option<u64>, Error> {
+    let (mut link, _) = Link::open(connection, &temporary_session()).await?;
+    let filter = SubscribeFilter::new(DROPPED_TOPIC, QoS::AtMostOnce);
+    link.send(&Packet::Subscribe(Subscribe { pkid: 1, ..Subscribe::new(filter, None) }))?;
+    // A retained message precedes the response to the next request, so its absence needs no timeout.
+    link.send(&Packet::Unsubscribe(Unsubscribe { pkid: 2, ..Unsubscribe::new(DROPPED_TOPIC, None) }))?;
+    let count = receive(&mut link, |packet| match packet {
+        Packet::Publish(message) => Some(String::from_utf8_lossy(&message.payload).parse().ok()),
+        Packet::UnsubAck(_) => Some(None),
+        _ => None,
+    });
+    let count = count.await;
+    link.close().await;
+    count
 }
 
 /// Removes the prefix of a shared or exclusive subscription, because joining that would take the workers' messages.

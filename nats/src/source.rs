@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use einmal::__private::Deployment;
 use async_nats::HeaderMap;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -39,6 +40,7 @@ type Batch = Vec<Received>;
 
 pub(crate) struct Source {
     pub(crate) connector: Arc<Connector>,
+    pub(crate) deployment: Deployment,
     config: NatsConfig,
     dead_letters: Option<String>,
     /// `None` for a collector of dead letters.
@@ -75,6 +77,7 @@ impl Source {
         let connector = Arc::new(Connector::new(config.connection.clone()));
         Self {
             connector,
+            deployment: Deployment::default(),
             config,
             dead_letters,
             policy,
@@ -246,7 +249,7 @@ impl PullClient for Source {
             error => error.into(),
         })?;
         if config.declares {
-            session.declare(config, dead_letters, has_subscribed).await?;
+            session.declare(config, dead_letters, has_subscribed, &self.deployment).await?;
         }
         let consumer = self.read_consumer(&session).await?;
         let settings = &consumer.config;
@@ -324,7 +327,9 @@ impl PullClient for Source {
 
     async fn backlog(&self) -> Result<Option<Backlog>, PullError> {
         let consumer = self.read_consumer(&*self.connector.session().await?).await?;
-        let Consumer { num_pending, num_ack_pending, .. } = self.update(consumer).consumer;
+        let Consumer { num_pending, num_ack_pending, num_waiting, .. } = self.update(consumer).consumer;
+        // A worker has one pull request at a time. Busy workers have none waiting, so they go unnoticed.
+        self.deployment.observe_other_consumers(&self.config.queue, num_waiting > 1);
         Ok(Some(Backlog::new(num_pending, num_ack_pending)))
     }
 

@@ -93,12 +93,14 @@ impl Adapter for NatsConfig {
         einmal::__private::warn_if_offsets_are_needed(&settings, "NATS");
         // The source skips the server's delete markers, unless they have an ID of their own.
         let identify = settings.id_sources().clone().or(einmal::MissingIdPolicy::DeadLetter);
-        let source = Source::new(self, dead_letters.clone(), Some(chosen.policy), identify);
+        let mut source = Source::new(self, dead_letters.clone(), Some(chosen.policy), identify);
         if let Some(subject) = dead_letters {
             subject::check("dead_letters", &subject)?;
             settings = settings.dead_letters(Publisher { connector: Arc::clone(&source.connector), subject });
         }
-        Ok(NatsWorker::new(worker(settings)?, Arc::new(source)))
+        let worker = worker(settings)?;
+        source.deployment = einmal::__private::Deployment::new(&worker);
+        Ok(NatsWorker::new(worker, Arc::new(source)))
     }
 }
 

@@ -110,6 +110,7 @@ mod error;
 mod group_commit;
 mod handler_error;
 mod heartbeat;
+mod identity;
 mod inbox;
 mod isolation;
 mod list;

@@ -4,12 +4,14 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use einmal::store::LocalState;
 use einmal::StoreError;
 use einmal::check::{Finding, Severity};
 use einmal::worker::{HealthCell, IssueKind};
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
+use crate::identity::IdentityReader;
 use crate::config::Names;
 use crate::data_loss::LossDetector;
 use crate::error::{CallError, Cause};
@@ -106,6 +108,7 @@ impl ServerState {
 pub(crate) struct Monitor {
     pub(crate) losses: LossDetector,
     pub(crate) fill_factor: FillFactor,
+    identity: IdentityReader,
     vacuum: VacuumMonitor,
     names: Names,
     health: HealthCell,
@@ -120,11 +123,13 @@ struct MonitorState {
 }
 
 impl Monitor {
-    pub(crate) fn new(names: &Names, health: &HealthCell) -> Self {
+    pub(crate) fn new(names: &Names, local: &LocalState) -> Self {
+        let health = local.health();
         let losses = LossDetector::new(names, health.clone());
         Self {
             losses,
             fill_factor: FillFactor::new(names),
+            identity: IdentityReader::new(local),
             vacuum: VacuumMonitor::default(),
             names: names.clone(),
             health: health.clone(),
@@ -143,6 +148,7 @@ impl Monitor {
         }
         self.check_server(connections).await.or_else(ignore_refusal)?;
         self.losses.check(connections).await.or_else(ignore_refusal)?;
+        self.identity.check(connections, &self.names).await.or_else(ignore_refusal)?;
         self.vacuum.check(connections, &self.names, &self.health).await.or_else(ignore_refusal)?;
         self.fill_factor.adapt(connections).await.or_else(ignore_refusal)
     }

@@ -257,7 +257,7 @@ impl PostgresStore {
                 .await
                 .map_err(|failure| failure.error)?;
         }
-        let monitor = Monitor::new(&config.names, local.health());
+        let monitor = Monitor::new(&config.names, &local);
         // Operator tools run no handlers.
         if !config.allow_read_only {
             let findings = pooler::findings(&connections, &config).await.map_err(|failure| failure.error)?;

@@ -124,6 +124,8 @@ pub(crate) struct QueueProperties {
     pub(crate) deleting_length: Option<u64>,
     /// Whether the queue has a single active consumer, if that is known.
     pub(crate) single_active: Option<bool>,
+    /// Whether it is known to be a quorum queue.
+    pub(crate) is_quorum: bool,
     pub(crate) subscription_rule: SubscriptionRule,
 }
 
@@ -151,6 +153,7 @@ pub(crate) async fn properties(
                     consumer_timeout: None,
                     drops_oldest: false,
                     deleting_length: None,
+is_quorum: false,
                     single_active,
                     subscription_rule,
                 }
@@ -168,9 +171,9 @@ pub(crate) async fn properties(
     // A message does not expire while a consumer holds it, so such a queue is safer with a consumer.
     let expires =
         arguments.contains_key("x-message-ttl") && !arguments.contains_key("x-dead-letter-exchange");
-    let counts_returns = arguments.contains_key("x-delivery-limit")
+    let is_quorum = arguments.contains_key("x-delivery-limit")
         || arguments.get("x-queue-type").is_some_and(|kind| kind == "quorum");
-    let subscription_rule = if arguments.contains_key("x-expires") || (expires && !counts_returns) {
+    let subscription_rule = if arguments.contains_key("x-expires") || (expires && !is_quorum) {
         SubscriptionRule::AlwaysConsume
     } else if arguments.contains_key(AUTO_DELETE) || expires {
         SubscriptionRule::MustNotCancel
@@ -185,6 +188,7 @@ pub(crate) async fn properties(
         consumer_timeout,
         drops_oldest,
         deleting_length,
+is_quorum,
         single_active,
         subscription_rule,
     }

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use einmal::__private::Deployment;
 use einmal::Delivery;
 use einmal::worker::{Assignment, BackupId, HealthCell, Incoming, Worker};
 use futures_util::future::{BoxFuture, OptionFuture, try_join_all};
@@ -53,6 +54,9 @@ pub(crate) struct ConsumerState {
     pub(crate) in_order: bool,
     pub(crate) inspection: Mutex<Inspection>,
     pub(crate) deletion: DeletionWatch,
+    pub(crate) deployment: Deployment,
+    /// When a message last arrived that would not survive a restart of the broker.
+    pub(crate) last_transient: Mutex<Option<Instant>>,
     pub(crate) origin: OnceLock<einmal::Origin>,
     /// The worker, whose store must be available for subscribing; `None` for a custom consumer loop.
     pub(crate) worker: Option<Arc<Worker>>,
@@ -279,6 +283,7 @@ impl ConsumerState {
         if tag != deliveries.acks.next_tag() {
             return Err(ChannelError::UnexpectedTag);
         }
+        self.check_persistence(&lapin_delivery.properties);
         self.record_route(lapin_delivery.exchange.as_str());
         let delivery =
             message::take(Arc::clone(&self.config.queue), &self.config.order_key, &mut lapin_delivery);

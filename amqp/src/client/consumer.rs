@@ -7,7 +7,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use einmal::__private::log_repeated;
+use einmal::__private::{Deployment, log_repeated};
 use async_trait::async_trait;
 use einmal::Backoff;
 use einmal::worker::{Backups, HealthCell, IssueKind, Member, Worker};
@@ -137,6 +137,7 @@ impl AmqpConsumer {
         in_order: bool,
         worker: Option<Arc<Worker>>,
     ) -> (AmqpSource, Self) {
+        await_broker(&health, config.queue());
         publisher.report_to(health.clone());
         let (intake, stopping) = (Arc::new(DeliveryQueue::default()), StopTokens::default());
         let background_tasks = TaskTracker::new();
@@ -169,6 +170,8 @@ impl AmqpConsumer {
             health: health.clone(),
         };
         let state = ConsumerState {
+            deployment: worker.as_deref().map(Deployment::new).unwrap_or_default(),
+            last_transient: Mutex::default(),
             worker,
             rescue: Arc::new(rescue),
             broker: Broker::new(config),
@@ -220,13 +223,14 @@ impl Member for AmqpConsumer {
     }
 }
 
+/// Fails readiness until the consumer has subscribed.
+pub(crate) fn await_broker(health: &HealthCell, queue: &str) {
+    health.issue(IssueKind::AmqpConsumer).fail_readiness(format!("not consuming {queue:?} yet"));
+}
+
 /// Consumes on one channel after another, until shutdown or a permanent failure.
 async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
     let queue = || Arc::clone(&state.config.queue);
-    state
-        .health
-        .issue(IssueKind::AmqpConsumer)
-        .fail_readiness(format!("not consuming {:?} yet", state.config.queue()));
     let mut failures = 0;
     loop {
         let began = Instant::now();

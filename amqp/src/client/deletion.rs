@@ -29,9 +29,17 @@ impl ConsumerState {
         self.deletion.is_declared.store(self.declares_queue() || self.config.custom_queue.is_some(), Relaxed);
     }
 
+    /// A queue that is meant to disappear has a warning of its own.
+    async fn was_declared_by_earlier_run(&self) -> bool {
+        let custom = self.config.custom_queue.as_ref().map(|queue| queue.options);
+        custom.map_or(self.declares_queue(), |options| options.durable && !options.auto_delete)
+            && !self.deletion.is_reported.load(Relaxed)
+            && self.deployment.has_consumed(self.config.queue()).await
+    }
+
     /// Call this before declaring the queue, so that the first replica to declare it again reports the deletion.
     pub(crate) async fn check_for_deletion(&self, connection: &Connection) {
-        if !self.deletion.is_declared.load(Relaxed) {
+        if !self.deletion.is_declared.load(Relaxed) && !self.was_declared_by_earlier_run().await {
             return;
         }
         let queue = &self.config.queue;

@@ -58,6 +58,10 @@ impl ConsumerState {
         self.inspection().properties?.deleting_length
     }
 
+    pub(crate) fn is_quorum_queue(&self) -> bool {
+        self.inspection().properties.is_some_and(|properties| properties.is_quorum)
+    }
+
     pub(crate) fn loses_dead_letters(&self) -> bool {
         self.inspection().loses_dead_letters
     }
@@ -97,6 +101,7 @@ impl ConsumerState {
                 consumer_timeout: None,
                 drops_oldest: false,
                 deleting_length: None,
+is_quorum: declared.quorum,
                 single_active: Some(declared.single_active_consumer),
                 subscription_rule: SubscriptionRule::MayCancel,
             },

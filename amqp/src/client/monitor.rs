@@ -122,6 +122,10 @@ impl ConsumerState {
             };
             metrics::gauge!(names::READY, "queue" => Arc::clone(queue)).set(stats.message_count());
             self.report_length(stats.message_count().into());
+            // A quorum queue with a slow leader reports no consumers.
+            if stats.consumer_count() > 0 {
+                self.report_other_consumers(stats.consumer_count() > 1);
+            }
             let poll = Poll {
                 ready: stats.message_count(),
                 consumers: stats.consumer_count(),
@@ -162,6 +166,18 @@ impl ConsumerState {
         self.health.set_lag(None, true);
     }
 
+    fn report_other_consumers(&self, has_others: bool) {
+        let queue = self.config.queue();
+        let is_lasting = self.deployment.observe_other_consumers(queue, has_others);
+        let problem = (is_lasting && self.in_order && self.single_active() == Some(false)).then(|| {
+            format!(
+                "the queue {queue:?} has several consumers, so its messages run out of order although this consumer is \
+                 ordered: run one replica, or declare the queue with `x-single-active-consumer`"
+            )
+        });
+        self.health.issue(IssueKind::CompetingConsumers).set_degraded(problem);
+    }
+
     fn report_length(&self, ready: u64) {
         let problem = self.deleting_length().filter(|limit| ready > 0 && ready >= *limit).map(|limit| {
             format!(
@@ -176,6 +192,7 @@ impl ConsumerState {
     /// Clears the lag and the health issues that describe the deliveries of a channel that has ended.
     pub(crate) fn clear_channel_issues(&self) {
         self.clear_lag();
+        self.report_other_consumers(false);
         [IssueKind::AmqpWaiting, IssueKind::NoDeliveries, IssueKind::AmqpQueueFull]
             .into_iter()
             .for_each(|kind| self.health.issue(kind).clear());

@@ -31,7 +31,7 @@ const DELIVERY_LIMIT: i64 = 1_000_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Queues {
-    quorum: bool,
+    pub(crate) quorum: bool,
     pub(crate) single_active_consumer: bool,
     only_beside: bool,
 }

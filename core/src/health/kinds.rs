@@ -49,6 +49,8 @@ kinds! {
         SharedScope = "shared scope",
         MixedOrigins = "mixed_origins",
         JobOrder = "job order",
+        NoOrderingKeys = "no ordering keys",
+        CompetingConsumers = "competing consumers",
         Redrive = "redrive",
         Rebuild = "rebuild",
         Rewind = "rewind",
@@ -96,6 +98,7 @@ kinds! {
         AmqpDeadLetterQueue = "dead-letter queue",
         AmqpQueueFull = "queue full",
         AmqpQueueDeleted = "queue deleted",
+        AmqpTransientMessages = "transient messages",
         AmqpBindings = "bindings",
 
         // NATS and SQS

@@ -13,6 +13,7 @@ mod no_id;
 mod normalize;
 mod payload_reader;
 mod qualify;
+mod rule;
 mod search;
 mod source;
 
@@ -26,6 +27,7 @@ pub use self::lookup::{Decode, LookupId, NotNow, Undecoded};
 pub(crate) use self::no_id::IdError;
 pub use self::no_id::NoId;
 pub(crate) use self::normalize::unwrapped;
+pub(crate) use self::rule::IdRule;
 pub use self::source::{CustomId, IdSource};
 use crate::error::InvalidSetting;
 use crate::message::delivery::Delivery;

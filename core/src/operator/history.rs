@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::store::timed::TimedStore;
 use super::erase::Redaction;
 use super::{Operator, Report, Result};
 use crate::clock::Timestamp;
@@ -184,6 +185,11 @@ fn downsample(series: Series, now: u64) -> Series {
         }
     }
     retained
+}
+
+/// Returns the age of the first row, if any worker has ever recorded its work.
+pub(crate) async fn oldest_history(store: &TimedStore) -> Result<Option<Duration>, StoreError> {
+    Ok(store.rows(HISTORY.queue(), ListKind::Dead).next().await?.map(|row| row.age))
 }
 
 impl Operator {

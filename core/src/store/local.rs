@@ -11,6 +11,7 @@
 //! - `closing` lets a service wait for the other users of its store.
 //! - `endpoints` tracks and reports the handlers that run while an HTTP client waits.
 //! - `origins` detects scopes that receive messages from several sources.
+//! - `restores` detects a store that was restored from a backup.
 
 pub(crate) mod closing;
 pub(crate) mod endpoints;
@@ -21,6 +22,7 @@ mod maintenance;
 pub(crate) mod origins;
 mod pacing;
 pub(crate) mod projection;
+pub(crate) mod restores;
 mod step_durability;
 pub(crate) mod step_sweep;
 mod tracked_store;
@@ -70,6 +72,7 @@ struct State {
     health: HealthCell,
     step_durability: step_durability::StepDurability,
     origins: Registry,
+    restore_check: restores::RestoreCheck,
     endpoints: endpoints::Endpoints,
     originals: AssertUnwindSafe<super::originals::Cache>,
     arrivals: Mutex<HashMap<QueueName, Arc<Notify>>>,

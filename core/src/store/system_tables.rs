@@ -18,6 +18,8 @@
 //! | `einmal:paused:<scope>` | an operator's pause of the scope | JSON |
 //! | `einmal:releases:<queue>` | a request to release the held messages that are older than it | JSON `null` |
 //! | `einmal:origins` | a topic or queue that feeds a scope | JSON |
+//! | `einmal:id-rules` | where a scope finds the message IDs of a topic or queue | JSON |
+//! | `einmal:database` | the identity of the database in which the store was last used | JSON |
 //! | `einmal:unsubscribed` | stored messages whose topics no worker of their scope consumes | JSON |
 //! | `einmal:rebuilds` | the position at which a scope took over from another | JSON |
 //! | `einmal:reruns` | an operator's request to repeat the transactional steps of a message | JSON |

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
+use super::reports::missing_keys::MissingKeys;
 use self::in_flight::InFlight;
 use super::input::erased::{AnySource, ErasedIncoming};
 use super::lifecycle::tasks::Spawner;
@@ -40,12 +41,17 @@ pub(super) async fn run_intake(
     );
     let gate = shared.order_rule.orders_by_key().then(|| KeyGate::start(shared, &tasks, &unordered));
     let (mut arrived, mut ordered) = (Vec::new(), Vec::new());
+    let mut missing_keys = MissingKeys::new(&shared.health, lanes == Lanes::Key);
     let mut route = |arrived: &mut Vec<ErasedIncoming>, unordered: &Arc<Unordered>| {
         let mut gated = Vec::with_capacity(gate.as_ref().map_or(0, |_| arrived.len()));
         let route_to_lane = |item: InFlight| {
             let lane = match item.message.queued() {
                 Some(entry) => entry.run.lane.map(LaneId::of_run),
-                None => shared.order_rule.lane_id(lanes, &item.message.delivery),
+                None => {
+let lane = shared.order_rule.lane_id(lanes, &item.message.delivery);
+missing_keys.observe(item.message.delivery.position().source(), lane.is_some());
+lane
+}
             };
             let Some(lane) = lane else { return Some(item) };
             let next = if gate.is_some() && lane.is_record_key() { &mut gated } else { &mut ordered };

@@ -8,3 +8,5 @@ pub(super) mod housekeeping;
 pub(super) mod operator_agent;
 pub(super) mod summary;
 pub(super) mod watchdog;
+pub(crate) mod deployment;
+pub(super) mod missing_keys;

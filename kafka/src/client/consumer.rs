@@ -6,6 +6,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use einmal::__private::Deployment;
 use async_trait::async_trait;
 use einmal::worker::quota::Amount;
 use einmal::worker::{HealthCell, Member, WorkerConfig};
@@ -90,19 +91,21 @@ impl KafkaConsumer {
     pub(crate) fn start_for_worker(
         config: &KafkaConfig,
         health: HealthCell,
-        worker: Option<(Expectations, WorkerConfig)>,
+        worker: Option<(Expectations, WorkerConfig, Arc<Deployment>)>,
     ) -> Result<(KafkaSource, Self), KafkaError> {
         // This also tells the provider the runtime, which the client's threads don't know.
         config.tokens.iter().for_each(TokenProvider::refresh_if_due);
         let (commands, received) = channel();
         let queue = Arc::new(DeliveryQueue::new(config.limits.queue_len, config.limits.queue_bytes));
-        let worker_config = worker.as_ref().map(|(_, worker_config)| *worker_config);
+        let worker_config = worker.as_ref().map(|(_, worker_config, _)| *worker_config);
         let waiting =
             Amount { messages: BACKLOG_FACTOR * config.limits.queue_len, bytes: config.limits.queue_bytes };
         let ledger = Ledger::new(AckSender::new(commands.clone()), worker_config, waiting)
             .with_batches(config.limits.batch);
         let mut state = ConsumerState::new(ledger, queue.clone(), config, received, health.clone());
-        let expectations = worker.map(|(expectations, _)| expectations);
+        let (expectations, deployment) = worker.map(|(expectations, _, deployment)| (expectations, deployment)).unzip();
+        state.deployment = deployment.unwrap_or_default();
+        state.client_health.start();
         let threads = Threads::default();
         state.topics =
             topics::watch(config.clone(), expectations, health.clone(), &threads, state.stopped.clone());

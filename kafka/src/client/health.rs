@@ -37,6 +37,11 @@ pub(crate) fn report(health: &HealthCell, kind: IssueKind, reason: String, can_w
     if can_work { health.issue(kind).degrade(reason) } else { health.issue(kind).fail_readiness(reason) }
 }
 
+/// Fails readiness until a broker responds. Joining the group is not awaited, because that could stall a rollout.
+pub(crate) fn await_broker(health: &HealthCell) {
+    health.issue(IssueKind::KafkaClient).fail_readiness("no Kafka broker has responded yet");
+}
+
 /// Returns whether the error is a failed authentication or TLS handshake. With TLS 1.3, a broker rejects the client's
 /// certificate after the handshake, which appears as a transport error.
 pub(crate) fn is_refusal(code: Code, reason: &str) -> bool {
@@ -50,6 +55,8 @@ pub(crate) struct ClientHealth {
     health: HealthCell,
     /// Whether there is a connection or security issue, which the next successful request clears.
     has_connection_issue: bool,
+    /// Whether no broker has responded yet, and no error says why.
+    pub(crate) awaits_broker: bool,
     /// The error of the last failed connection.
     last_connection_error: Option<String>,
     /// The client's errors for unreadable batches, each with the time of its last report. The client retries such a
@@ -70,10 +77,23 @@ impl ClientHealth {
             partitions: PartitionHealth::new(health.clone()),
             health,
             has_connection_issue: false,
+            awaits_broker: false,
             last_connection_error: None,
             unreadable: BTreeMap::new(),
             is_denied: false,
             last_reported: None,
+        }
+    }
+
+    pub(crate) fn start(&mut self) {
+        self.awaits_broker = true;
+        await_broker(&self.health);
+    }
+
+    /// Removes the issue of [`await_broker`].
+    pub(crate) fn stop_awaiting_broker(&mut self) {
+        if std::mem::take(&mut self.awaits_broker) {
+            self.health.issue(IssueKind::KafkaClient).clear();
         }
     }
 
@@ -96,7 +116,8 @@ impl ClientHealth {
             log_repeated!(error, reason;
                 %code, reason, "authentication or the TLS handshake with the broker failed");
             self.has_connection_issue = true;
-            return self.health.issue(IssueKind::KafkaSecurity).fail_readiness(message);
+            self.health.issue(IssueKind::KafkaSecurity).fail_readiness(message);
+return self.stop_awaiting_broker();
         }
         let advice = advice(code);
         log_repeated!(warn, format_args!("{code} {reason}"); %code, reason, "the Kafka client reports an error{advice}");
@@ -112,7 +133,7 @@ impl ClientHealth {
                 .record_error(format!("the Kafka client reports {code}: {reason}{advice}"), now);
         }
         // The client reports this only once, so the issue stays until a request succeeds.
-        self.has_connection_issue = true;
+        (self.has_connection_issue, self.awaits_broker) = (true, false);
         let cause = match &self.last_connection_error {
             Some(cause) => format!(" (last error: {cause})"),
             // A broker that expects TLS just closes a plaintext connection.
@@ -201,6 +222,7 @@ impl ClientHealth {
     /// Records a successful request, which clears the connection issues but not those of individual partitions.
     pub(crate) fn observe_success(&mut self) {
         self.last_connection_error = None;
+        self.stop_awaiting_broker();
         if std::mem::take(&mut self.has_connection_issue) {
             self.health.issue(IssueKind::KafkaClient).clear();
             self.health.issue(IssueKind::KafkaSecurity).clear();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use einmal::worker::IssueKind;
-use rdkafka::statistics::{Broker, Statistics};
+use rdkafka::statistics::{Broker, Statistics, Topic};
 
 use crate::client::health::partitions::{fetch_problem, format_list, partition_statistics};
 use crate::client::health::report;
@@ -129,6 +129,11 @@ impl ConsumerState {
         self.stalls.needs_operator = self.client_health.needs_operator();
         let has_coordinator = statistics.cgrp.as_ref().is_some_and(|group| group.state == "up");
         self.stalls.observe(join_state, has_coordinator, stalled.iter().map(|(tp, _)| tp), now);
+        // Some Kafka-compatible services have no cluster ID.
+        if has_coordinator {
+            self.client_health.stop_awaiting_broker();
+        }
+        self.deployment.observe_other_consumers(&self.group, self.has_other_members(statistics));
         // The other sources are librdkafka's placeholders, such as the one for the coordinator.
         let has_address = |broker: &Broker| matches!(&*broker.source, "configured" | "learned");
         self.stalls.observe_brokers(statistics.brokers.values().any(has_address), now);
@@ -142,6 +147,17 @@ impl ConsumerState {
             topics,
             group_state: self.membership.needs_group_state(now),
         });
+    }
+
+    /// Returns whether the group has assigned partitions to another member. Listing the members would need an ACL.
+    fn has_other_members(&self, statistics: &Statistics) -> bool {
+        let is_divided = |(name, topic): (&String, &Topic)| {
+            let own = self.ledger.iter().filter(|partition| *partition.tp.topic == **name).count();
+            // The partition -1 is librdkafka's placeholder.
+            own > 0 && own < topic.partitions.keys().filter(|number| **number >= 0).count()
+        };
+        let is_standby = self.ledger.is_empty() && !self.health.issue(IssueKind::KafkaTopics).is_reported();
+        self.membership.is_steady() && (is_standby || statistics.topics.iter().any(is_divided))
     }
 
     /// Reports the partitions that an open transaction blocks. The issue never fails readiness, because no other

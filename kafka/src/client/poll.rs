@@ -313,6 +313,11 @@ impl<'a> Poller<'a> {
     }
 
     fn check_health(&mut self, now: Duration) -> Result<(), KafkaError> {
+        // The client has the cluster's ID from its first response, so this sends no request.
+        let awaits_broker = self.consumer.context().state().client_health.awaits_broker;
+        if awaits_broker && self.consumer.client().fetch_cluster_id(Duration::ZERO).is_some() {
+            self.consumer.context().state().client_health.stop_awaiting_broker();
+        }
         if now < self.next_health_check {
             return Ok(());
         }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::__private::Deployment;
 use einmal::__private::log_repeated;
 use async_trait::async_trait;
 use einmal::Password;
@@ -33,7 +34,7 @@ pub(crate) struct PasswordRotation {
     pub(crate) config: KafkaConfig,
     pub(crate) password: Password,
     pub(crate) worker: Arc<Worker>,
-    pub(crate) worker_settings: (Expectations, WorkerConfig),
+    pub(crate) worker_settings: (Expectations, WorkerConfig, Arc<Deployment>),
 }
 
 impl PasswordRotation {

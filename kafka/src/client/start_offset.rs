@@ -46,8 +46,10 @@ impl ConsumerState {
                     StartCheck::LookingUp
                 }
                 StartCheck::Found(metadata) if can_compare() => {
-                    self.log_check.expects_topic_ids |=
-                        metadata.as_deref().is_some_and(|metadata| self.topic_ids.id_in(metadata).is_some());
+                    if metadata.as_deref().is_some_and(|metadata| self.topic_ids.id_in(metadata).is_some()) {
+                        self.log_check.expects_topic_ids = true;
+                        self.deployment.observe_own_position(&format!("the consumer group {:?}", self.group));
+                    }
                     match self.topic_ids.must_rewind(topic, metadata.as_deref()) {
                         true => StartCheck::Rewind { retry_at: now },
                         false => StartCheck::Checked,

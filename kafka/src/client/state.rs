@@ -8,6 +8,7 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use einmal::__private::Deployment;
 use einmal::__private::log_repeated;
 use einmal::worker::HealthCell;
 use einmal::{Clock, SystemClock};
@@ -90,6 +91,7 @@ pub(crate) struct ConsumerState {
     /// The channel to the commit thread, which ends when this sender is dropped.
     pub(crate) committer: Option<Sender<CommitJob>>,
     pub(crate) health: HealthCell,
+    pub(crate) deployment: Arc<Deployment>,
     pub(crate) group: Arc<str>,
     /// A broker that takes longer to respond to a fetch counts as unresponsive.
     pub(crate) fetch_timeout: Duration,
@@ -137,6 +139,7 @@ impl ConsumerState {
             limits: config.limits,
             commands,
             committer: None,
+            deployment: Arc::default(),
             group: config.group.as_str().into(),
             fetch_timeout: metadata::response_timeout(&config.client),
             membership: Membership::new(health.clone(), &config.group, config.session_timeout, now()),

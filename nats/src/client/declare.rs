@@ -1,5 +1,6 @@
 //! Creates the streams and the consumer that are missing.
 
+use einmal::__private::Deployment;
 use serde_json::{Value, json};
 
 use super::stream::Stream;
@@ -37,9 +38,10 @@ impl Session {
         config: &NatsConfig,
         dead_letters: Option<&str>,
         has_subscribed: bool,
+        deployment: &Deployment,
     ) -> Result<()> {
-        let report_loss = |stream: &Stream| {
-            if has_subscribed {
+        let report_loss = |stream: &Stream, existed: bool| {
+            if existed {
                 tracing::error!(
                     queue = config.queue,
                     "the stream {:?} was deleted with its messages, and is declared again with default settings: \
@@ -50,7 +52,8 @@ impl Session {
         };
         let stream = match (self.stream(&config.stream).await?, &config.stream_subjects) {
             (None, Some(subjects)) => {
-                self.create_stream(&config.stream, subjects, 1).await?.inspect(report_loss)
+let existed = has_subscribed || deployment.has_consumed(&config.queue).await;
+self.create_stream(&config.stream, subjects, 1).await?.inspect(|stream| report_loss(stream, existed))
             }
             (stream, _) => stream,
         };
@@ -60,7 +63,7 @@ impl Session {
         {
             self.create_stream(&dead_letter_stream(config), &[subject.into()], stream.config.num_replicas)
                 .await?
-                .inspect(report_loss);
+                .inspect(|stream| report_loss(stream, has_subscribed));
         }
         if self.consumer(config).await?.is_none() {
             self.create_consumer(config, &stream).await?;

@@ -223,6 +223,7 @@ async fn run(task: MaintenanceTask) {
         if let Some(handle) = task.handle().filter(|handle| is_reachable && handle.mode.get().uses_store()) {
             step_sweep.advance(&handle, task.retentions().min().unwrap_or_default());
             let store = TimedStore::new(handle.inner(), clock, CALL_TIMEOUT);
+            task.0.0.restore_check.run(&store).await;
             reporter.report(&store, ProcessReport { process: task.0.id(), endpoints }).await;
         }
     }

@@ -1,6 +1,6 @@
 //! Detects a scope that receives messages from two origins (topics or queues, each on a particular broker). A message
 //! from one origin could then be mistaken for a duplicate of a message from the other. `renames` detects the opposite:
-//! one origin that feeds two scopes.
+//! one origin that feeds two scopes. `id_rules` detects that the IDs of an origin have changed.
 //!
 //! A *feed* is a pair of a scope and one of its origins. Each flow and job queue has a [`Tracker`], which sees every
 //! message and passes each distinct feed to the store's [`Registry`] once per *interval*: a tenth of the retention,
@@ -8,6 +8,7 @@
 //! processes through a system table in the store. No message waits for that exchange.
 
 mod feed;
+mod id_rules;
 mod registry;
 mod renames;
 mod table;
@@ -18,9 +19,12 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::message::identify::IdRule;
+use self::id_rules::UsedRule;
 use self::feed::Feed;
 pub(crate) use self::registry::Registry;
 pub(crate) use self::renames::{Sources, StoredFeeds};
+pub(crate) use self::table::oldest_feed;
 use crate::clock::Clock;
 use crate::dead_letter::DeadLetter;
 use crate::health::{HealthCell, IssueKind};
@@ -32,6 +36,8 @@ use crate::store::local::TrackedStore;
 
 /// The maximum number of feeds that one tracker records. Further feeds are ignored.
 const MAX_FEEDS: usize = 1024;
+/// All feeds of a tracker have the same ID rule, so a few of them are enough to detect a change.
+const MAX_ID_RULES: usize = 16;
 const MAX_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Observes the origins of one flow or job queue.
@@ -45,6 +51,8 @@ pub(crate) struct Tracker {
     /// recorded, because other consumers of the scope may not have declared that.
     is_shared: bool,
     sources: Option<Sources>,
+    /// `None` for a job queue, whose producers choose the IDs.
+    id_rule: Option<IdRule>,
     state: RwLock<TrackerState>,
 }
 
@@ -83,7 +91,7 @@ impl Tracker {
         retention: Duration,
         is_shared: bool,
     ) -> Self {
-        Self { store, clock, mode, retention, is_shared, sources: None, state: RwLock::default() }
+        Self { store, clock, mode, retention, is_shared, sources: None, id_rule: None, state: RwLock::default() }
     }
 
     /// Returns `false` only if the worker is known not to read the topic or queue of `position`.
@@ -156,11 +164,13 @@ impl Tracker {
             state.feeds.retain(|_, expires| now < *expires);
         }
         state.seen.insert(arrival.hash());
+        let is_first = state.feeds.len() < MAX_ID_RULES && !state.feeds.contains_key(&feed);
+        let id_rule = self.id_rule.clone().filter(|_| is_first).map(|rule| UsedRule::new(&feed, rule));
         if state.feeds.len() < MAX_FEEDS || state.feeds.contains_key(&feed) {
             state.feeds.insert(Arc::clone(&feed), now.saturating_add(feed.lifetime));
         }
         drop(state);
-        if self.store.local().origins().add_local(feed, !self.is_shared, now, interval) {
+        if self.store.local().origins().add_local(feed, id_rule, !self.is_shared, now, interval) {
             table::exchange_in_background(&self.store, &self.clock);
         }
     }

@@ -37,7 +37,6 @@ pub(super) async fn run(
     sender: Sender,
 ) -> Result<(), PullError> {
     let (health, closing) = (&consumer.shared.health, &consumer.shared.closing);
-    health.issue(IssueKind::Broker).fail_readiness(format!("not subscribed to {:?} yet", consumer.queue));
     let wait_ends_at = &watch::Sender::new(Duration::ZERO);
     let mut fetcher = Fetcher {
         worker: &worker,

@@ -23,7 +23,7 @@ pub(super) struct Feed {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) topic_filters: Vec<String>,
     /// Whether the source has offsets, as a topic does and a queue does not.
-    is_log: bool,
+    pub(super) is_log: bool,
     /// Whether the message IDs contain the name of the source.
     id_has_source: bool,
     /// The kind of the feed's [`Origin`](crate::Origin), if it has one.

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use super::id_rules::UsedRule;
 use super::feed::{Feed, KeySpace};
 use crate::health::IssueKind;
 
@@ -24,6 +25,8 @@ struct RegistryState {
     unwritten: HashSet<Arc<Feed>>,
     /// Those of them that this process writes for the first time.
     new: Vec<Arc<Feed>>,
+    /// The ID rules that still have to be compared and written.
+    id_rules: Vec<UsedRule>,
     /// Whether the next exchange must also read the feeds of other processes.
     must_read: bool,
     read_at: Duration,
@@ -49,6 +52,7 @@ pub(super) struct Exchange {
     pub(super) write: Vec<Arc<Feed>>,
     /// The feeds to compare with the stored ones before they are written.
     pub(super) new: Vec<Arc<Feed>>,
+    pub(super) id_rules: Vec<UsedRule>,
     pub(super) read: bool,
 }
 
@@ -69,6 +73,7 @@ impl Registry {
     pub(super) fn add_local(
         &self,
         feed: Arc<Feed>,
+        id_rule: Option<UsedRule>,
         should_warn: bool,
         now: Duration,
         interval: Duration,
@@ -87,6 +92,8 @@ impl Registry {
         let has_capacity = local().count() < MAX_LOCAL_FEEDS || local().any(|known| known.feed == feed);
         if has_capacity && let Some(known) = merge(known_feeds, &feed, now.saturating_add(feed.lifetime)) {
             known.should_warn = should_warn;
+            let id_rule = id_rule.filter(|rule| !state.id_rules.contains(rule));
+            state.id_rules.extend(id_rule);
             if known.recorded_at.is_none_or(|at| now >= at + interval / 2) {
                 state.must_read |= known.recorded_at.is_none() || now >= state.read_at + interval / 2;
                 if known.recorded_at.replace(now).is_none() && !state.unwritten.contains(&feed) {
@@ -97,7 +104,8 @@ impl Registry {
         }
         let warning = first_warning(known_feeds, now);
         state.warn(warning);
-        !state.unwritten.is_empty() && !std::mem::replace(&mut state.is_exchanging, true)
+        let has_work = !state.unwritten.is_empty() || !state.id_rules.is_empty();
+        has_work && !std::mem::replace(&mut state.is_exchanging, true)
     }
 
     /// Adds feeds that were read from the store, each with its remaining lifetime.
@@ -130,9 +138,10 @@ impl Registry {
         let next = Exchange {
             write: state.unwritten.drain().collect(),
             new: std::mem::take(&mut state.new),
+            id_rules: std::mem::take(&mut state.id_rules),
             read: std::mem::take(&mut state.must_read),
         };
-        state.is_exchanging = next.read || !next.write.is_empty();
+        state.is_exchanging = next.read || !next.write.is_empty() || !next.id_rules.is_empty();
         state.is_exchanging.then_some(next)
     }
 
@@ -141,6 +150,7 @@ impl Registry {
         let mut state = self.lock();
         state.unwritten.extend(failed.write);
         state.new.extend(failed.new);
+        state.id_rules.extend(failed.id_rules);
         state.must_read |= failed.read;
     }
 

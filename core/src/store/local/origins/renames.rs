@@ -6,9 +6,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::message::identify::IdRule;
 use super::feed::Feed;
 use super::table::read_live;
-use super::{Registry, Tracker};
+use super::{Registry, Tracker, id_rules};
 use crate::check::{Finding, log_finding};
 use crate::error::StoreError;
 use crate::message::id::Scope;
@@ -31,18 +32,22 @@ impl fmt::Debug for Sources {
 }
 
 impl Tracker {
-    pub(crate) fn with_sources(self, sources: Option<Sources>) -> Self {
-        Self { sources, ..self }
+    pub(crate) fn with_sources(self, sources: Option<Sources>, id_rule: IdRule) -> Self {
+        Self { sources, id_rule: Some(id_rule), ..self }
     }
 
-    /// Logs a warning if the starting worker of `scope` may have been renamed.
+    /// Logs a warning if the starting worker of `scope` may have been renamed, or has a new ID rule.
     pub(crate) async fn warn_if_new(&self, scope: &Scope) {
         let Some(Sources(is_source)) = self.sources.as_ref().filter(|_| self.mode.get().is_enforced()) else {
             return;
         };
         let store = TimedStore::new(self.store.inner(), Arc::clone(&self.clock), START_TIMEOUT);
-        if let Ok(stored) = StoredFeeds::read(&store).await {
-            stored.warn_if_new(self.store.local().origins(), scope.as_str(), |feed| is_source(&feed.source));
+        let Ok(stored) = StoredFeeds::read(&store).await else { return };
+        let registry = self.store.local().origins();
+        stored.warn_if_new(registry, scope.as_str(), |feed| is_source(&feed.source));
+        if let Some(rule) = self.id_rule.as_ref().filter(|_| stored.has_broker(scope)) {
+            let is_consumed = |other: &str, source: &str| other == scope.as_str() && is_source(source);
+            id_rules::warn_at_start(&store, registry, rule, is_consumed).await;
         }
     }
 }

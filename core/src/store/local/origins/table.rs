@@ -87,6 +87,10 @@ async fn exchange(
         ORIGINS.append(store, feed).await?;
         next.write.pop();
     }
+    while let Some(rule) = next.id_rules.last() {
+        rule.record(store, registry).await?;
+        next.id_rules.pop();
+    }
     if !next.read {
         return Ok(None);
     }
@@ -110,4 +114,14 @@ async fn exchange(
 pub(super) async fn read_live(store: &TimedStore) -> Result<Vec<Feed>, StoreError> {
     let rows = ORIGINS.read(store).await?.into_iter().rev();
     Ok(rows.filter_map(|row| row.value.filter(|feed| row.age <= feed.lifetime)).collect())
+}
+
+/// Returns the age of the oldest stored feed whose scope and source are selected, even if its keys have expired.
+pub(crate) async fn oldest_feed(
+    store: &TimedStore,
+    is_selected: impl Fn(&str, &str) -> bool,
+) -> Result<Option<Duration>, StoreError> {
+    let rows = ORIGINS.read(store).await?.into_iter();
+    let selected = rows.filter(|row| row.value.as_ref().is_some_and(|feed| is_selected(&feed.scope, &feed.source)));
+    Ok(selected.map(|row| row.age).max())
 }

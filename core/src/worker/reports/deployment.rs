@@ -1,0 +1,113 @@
+//! Compares what an adapter sees at its broker with the worker's store, to detect a replaced store, a deleted queue,
+//! and replicas that don't share their store.
+
+use std::sync::{Arc, Mutex, Once, PoisonError, Weak};
+use std::time::Duration;
+
+use crate::check::{Finding, log_finding};
+use crate::error::StoreError;
+use crate::operator::history::oldest_history;
+use crate::store::local::origins::oldest_feed;
+use crate::store::timed::TimedStore;
+use crate::task;
+use crate::worker::{Shared, Worker};
+
+/// How long an old and a new replica can both count as consumers, including the session timeout of a killed replica.
+const ROLLOUT: Duration = Duration::from_secs(120);
+/// How long a check may delay a consumer's start.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An adapter's handle for these checks. It does not keep the worker's store open.
+#[derive(Debug, Default)]
+pub struct Deployment {
+    worker: Weak<Shared>,
+    /// An adapter's own threads have no runtime.
+    runtime: Option<tokio::runtime::Handle>,
+    has_others_since: Mutex<Option<Duration>>,
+}
+
+/// The checks that a worker makes only once, although its adapter may start several consumers.
+pub(in crate::worker) struct DoneChecks {
+    new_store: Once,
+    unshared_store: Once,
+}
+
+impl DoneChecks {
+    pub(in crate::worker) const fn new() -> Self {
+        Self { new_store: Once::new(), unshared_store: Once::new() }
+    }
+}
+
+impl Deployment {
+    /// Creates the handle of `worker`. The default handle has no worker, and reports nothing.
+    #[must_use]
+    pub fn new(worker: &Worker) -> Self {
+        let runtime = tokio::runtime::Handle::try_current().ok();
+        Self { worker: Arc::downgrade(&worker.shared), runtime, has_others_since: Mutex::default() }
+    }
+
+    fn worker(&self) -> Option<Arc<Shared>> {
+        self.worker.upgrade().filter(|shared| shared.flow.mode.get().uses_store())
+    }
+
+    /// Returns whether the store shows that the worker's scope has received messages from `source`.
+    pub async fn has_consumed(&self, source: &str) -> bool {
+        let Some(shared) = self.worker() else { return false };
+        let own = (shared.flow.identifier.scope.as_str(), source);
+        matches!(oldest_feed(&store_of(&shared), |scope, source| (scope, source) == own).await, Ok(Some(_)))
+    }
+
+    /// Reports that the consumer resumes at a position that Einmal has committed. Call it before the messages from
+    /// that position are delivered.
+    pub fn observe_own_position(&self, consumer: &str) {
+        let Some((shared, runtime)) = self.worker().zip(self.runtime.as_ref()) else { return };
+        let (store, has_received) = (store_of(&shared), shared.counters.summary(shared.flow.observer.observed()).received > 0);
+        if has_received || !shared.flow.mode.get().is_enforced() || !store.capabilities().durable || store.queue().is_none() {
+            return;
+        }
+        let found = format!(
+            "the store is new, but {consumer} has run on Einmal before. If its previous store was lost, so are the \
+             messages that waited there for a retry or in the outbox, and resent messages run again"
+        );
+        let fix = "check the store's path or address, and keep an embedded store on a persistent volume. Replicas must \
+                   share one store. If this consumer had no durable store before, there is nothing to do";
+        let observed_at = store.clock.monotonic();
+        let check = async move {
+            if let Ok(false) = was_used_before(&store, observed_at).await {
+                log_finding!(Finding::warning("new store", found, fix));
+            }
+        };
+        shared.done_checks.new_store.call_once(|| task::spawn_on(runtime, check));
+    }
+
+    /// Reports whether other consumers receive some of the messages of `source`. Returns whether that has lasted for
+    /// longer than a rollout.
+    pub fn observe_other_consumers(&self, source: &str, has_others: bool) -> bool {
+        let Some(shared) = self.worker.upgrade() else { return false };
+        let (flow, now) = (&shared.flow, shared.flow.clock.monotonic());
+        let mut since = self.has_others_since.lock().unwrap_or_else(PoisonError::into_inner);
+        *since = has_others.then(|| since.unwrap_or(now));
+        let is_lasting = since.is_some_and(|since| now.saturating_sub(since) >= ROLLOUT);
+        if is_lasting && flow.mode.get().is_enforced() && !flow.client.store.capabilities().shared {
+            shared.done_checks.unshared_store.call_once(|| {
+                let found = format!(
+                    "{source:?} has other consumers, but this store is local to one process, so a duplicate that \
+                     reaches another process runs again"
+                );
+                let fix = "run one replica, or use a shared store such as PostgreSQL or Redis";
+                log_finding!(Finding::warning("replicas", found, fix));
+            });
+        }
+        is_lasting
+    }
+}
+
+fn store_of(shared: &Shared) -> TimedStore {
+    TimedStore::new(shared.flow.client.store.inner(), Arc::clone(&shared.flow.clock), TIMEOUT)
+}
+
+/// The worker writes to both tables as soon as it receives messages, so only older rows count.
+async fn was_used_before(store: &TimedStore, time: Duration) -> Result<bool, StoreError> {
+    let is_older = |age: Duration| age >= store.clock.monotonic().saturating_sub(time);
+    Ok(oldest_feed(store, |_, _| true).await?.is_some_and(is_older) || oldest_history(store).await?.is_some_and(is_older))
+}
