@@ -10,10 +10,10 @@ use einmal::{InvalidSetting, Settings};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::consumer::await_broker;
 use crate::client::arguments::Expectations;
 use crate::client::connection::Broker;
 use crate::client::consumer::AmqpConsumer;
+use crate::client::consumer::await_broker;
 use crate::client::publisher::Publisher;
 use crate::config::AmqpConfig;
 use crate::dead_letter::{AmqpDeadLetters, DeadLetterQueue};

@@ -28,7 +28,7 @@ mod store_client;
 pub(crate) mod write;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use self::admission::control;
 use self::claim::single_write;
@@ -112,6 +112,8 @@ pub(crate) struct Flow {
     pub(crate) searches: Searches,
     pub(crate) expired_runs: ExpiredRuns,
     pub(crate) tx_share: TxShare,
+    /// Whether `shared_tx` is off, because a handler has ended a shared transaction.
+    pub(crate) has_stopped_sharing: AtomicBool,
     /// The pool of the handler's transactions, once it has asked for a connection.
     pub(crate) tx_capacity: std::sync::OnceLock<TxCapacity>,
     /// `None` if every message gets an ordinary claim.

@@ -7,6 +7,7 @@ mod effect;
 mod provisional;
 mod recover;
 mod run;
+pub(crate) mod shared_tx;
 mod steps;
 mod timer;
 

@@ -143,6 +143,7 @@ pub mod worker;
 #[doc(hidden)]
 pub mod __private {
     pub use crate::flow::claim::stored_content::StoredJob;
+    pub use crate::handler::shared_tx::REFUSED_COMMIT;
     pub use crate::handler::{UNSERIALIZABLE_RESULT, is_in_transactional_step, step_row};
     pub use crate::idempotent::erased::ErasedIdempotent;
     pub use crate::jobs::dead_letters::identify_dead_letters;
@@ -151,7 +152,6 @@ pub mod __private {
     pub use crate::logs::early::{retain_early_line, take_early_lines};
     pub use crate::logs::has_subscriber;
     pub use crate::logs::repeats::Repeats;
-    pub use crate::{__private_log_early as log_early, __private_log_repeated as log_repeated};
     pub use crate::message::delivery_id::{delivery_id_header, keep_delivery_id};
     pub use crate::message::expiry::{expiry_header, with_ttl};
     pub use crate::message::fingerprint::with_whole_path;
@@ -168,10 +168,11 @@ pub mod __private {
     pub use crate::store::local::closing::StoreUsers;
     pub use crate::store::local::endpoints::{Endpoint, EndpointReport};
     pub use crate::store::local::restores::report_database_identity;
-    pub use crate::worker::reports::deployment::Deployment;
     pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};
     pub use crate::worker::builder::{build_worker, orders_by_key};
+    pub use crate::worker::reports::deployment::Deployment;
+    pub use crate::{__private_log_early as log_early, __private_log_repeated as log_repeated};
 }
 
 /// For adapters: the functions that Einmal uses to read a payload as JSON.

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::message::identify::IdRule;
-use crate::logs::repeats::Repeats;
 use crate::activity::Activity;
 use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
@@ -19,10 +17,12 @@ use crate::flow::{
     Takeovers, UnusableMessages,
 };
 use crate::handler::{Context, Failure, Recover, Recovered};
+use crate::logs::repeats::Repeats;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::FingerprintPolicy;
 use crate::message::format::{Decoder, Format};
 use crate::message::id::Scope;
+use crate::message::identify::IdRule;
 use crate::message::identify::{Identifier, Identify, Tombstones};
 use crate::metric::Metric;
 use crate::mode::ModeSwitch;
@@ -405,7 +405,8 @@ impl Settings {
         let store = TrackedStore::new(store, &self.policy, Arc::clone(&clock), self.mode.clone());
         let activity = Arc::new(Activity::new(Arc::clone(&clock)));
         let repeats = Arc::new(Repeats::new(Arc::clone(&clock)));
-        let client = StoreClient { store, clock, activity, repeats, lease, scope_label: Arc::clone(&scope_label) };
+        let client =
+            StoreClient { store, clock, activity, repeats, lease, scope_label: Arc::clone(&scope_label) };
         let Self { decoder, identify, fingerprint, tombstones, .. } = self;
         let (retention, is_shared) = (self.policy.rules().retention, identify.is_shared_across_origins());
         let origins = Tracker::new(
@@ -441,6 +442,7 @@ impl Settings {
             },
             intake_identifier: Default::default(),
             endpoint: Default::default(),
+            has_stopped_sharing: false.into(),
             queue,
             origins,
             recover: self.recover,

@@ -19,8 +19,8 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::__private::log_repeated;
 use bytes::Bytes;
+use einmal::__private::log_repeated;
 use einmal::claim::Claim;
 use einmal::{Answer, DedupKey, Fingerprint, Mode, RunError, Steps, StoreError, StoreErrorKind};
 use futures_util::FutureExt;

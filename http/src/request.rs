@@ -11,8 +11,8 @@ use std::future::{pending, poll_fn};
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::__private::log_repeated;
 use bytes::Bytes;
+use einmal::__private::log_repeated;
 use einmal::{DedupKey, Mode};
 use http::{Request, Response, request};
 use tower_service::Service;

@@ -11,8 +11,8 @@ use einmal::{InvalidSetting, Settings};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::health::await_broker;
 use crate::client::consumer::KafkaConsumer;
+use crate::client::health::await_broker;
 use crate::client::progress::KafkaLog;
 use crate::client::rotation::PasswordRotation;
 use crate::client::topics::Expectations;
@@ -139,7 +139,8 @@ impl KafkaWorker {
 
     async fn work(&self, shutdown: CancellationToken) -> Result<Summary, KafkaWorkerError> {
         let health = self.worker.health().clone();
-        let worker_settings = (self.expectations.clone(), self.worker_config, Arc::new(Deployment::new(&self.worker)));
+        let worker_settings =
+            (self.expectations.clone(), self.worker_config, Arc::new(Deployment::new(&self.worker)));
         if let Some(password) = self.config.password.clone() {
             let (config, worker) = (self.config.clone(), Arc::clone(&self.worker));
             let (source, member) = PasswordRotation { config, password, worker, worker_settings }.start();

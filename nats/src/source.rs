@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use einmal::__private::Deployment;
 use async_nats::HeaderMap;
 use async_trait::async_trait;
 use bytes::Bytes;
+use einmal::__private::Deployment;
 use einmal::__private::with_ttl;
 use einmal::worker::pull::{
     Backlog, Discards, EntryResults, PullClient, PullError, Pulled, Receipt, Subscription,

@@ -297,6 +297,9 @@ pub(crate) fn describe_server_error(state: &str, message: &str) -> String {
              custom `TxPool`, the time before the first statement counts too)"
         }
         "40P01" => &format!("; {DEADLOCK_REMEDY}"),
+        "42704" if message.contains("einmal.the_transaction_ended") => {
+            "; the handler must not send COMMIT or ROLLBACK, because each retry repeats the writes that it has committed"
+        }
         _ if refuses_options(state, message) => {
             "; replace `options` and `schema` in the address with ALTER ROLE … SET, or set `pooler` if it has neither"
         }

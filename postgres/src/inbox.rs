@@ -50,6 +50,7 @@ use crate::isolation::postponed::Postponed;
 use crate::queue::attach::AttachArguments;
 use crate::queue::{PoolCheck, remedy};
 use crate::schema::QUEUE_VERSION;
+use crate::shared_tx::{NO_GUARD, REMOVE_GUARD, add_guard};
 use crate::single_write::arguments::LockArguments;
 use crate::stale::StaleStatements;
 use crate::store::PostgresStore;
@@ -463,6 +464,20 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
 
     fn handler_error(&self, claim: &Claim, error: &(dyn Error + 'static)) -> Option<StoreError> {
         self.classify_handler_error(&claim.key, error)
+    }
+
+    async fn __private_add_guard(&self, tx: &mut P::Tx) -> Result<(), StoreError> {
+        P::execute(tx, &add_guard(), &[]).await.map_err(|error| self.error(None, &explain::<P>(&error)))?;
+        begin::pause_timeouts::<P>(tx);
+        Ok(())
+    }
+
+    async fn __private_remove_guard(&self, tx: &mut P::Tx) -> Result<bool, StoreError> {
+        match P::execute(tx, REMOVE_GUARD, &[]).await.map_err(|error| explain::<P>(&error)) {
+            Ok(_) => Ok(true),
+            Err(ClientError::Server { state, .. }) if state == NO_GUARD.code() => Ok(false),
+            Err(error) => Err(self.error(None, &error)),
+        }
     }
 
     async fn __private_diagnose(

@@ -126,6 +126,7 @@ mod sequences;
 mod server;
 mod session;
 mod settle;
+mod shared_tx;
 mod single_key;
 mod single_write;
 mod stale;

@@ -4,17 +4,17 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use einmal::store::LocalState;
 use einmal::StoreError;
 use einmal::check::{Finding, Severity};
+use einmal::store::LocalState;
 use einmal::worker::{HealthCell, IssueKind};
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
-use crate::identity::IdentityReader;
 use crate::config::Names;
 use crate::data_loss::LossDetector;
 use crate::error::{CallError, Cause};
+use crate::identity::IdentityReader;
 use crate::pool::{Connections, Param};
 use crate::schema::fill_factor::FillFactor;
 use crate::vacuum::VacuumMonitor;

@@ -42,6 +42,7 @@ use crate::isolation::postponed::Postponed;
 use crate::queue::attach::AttachArguments;
 use crate::queue::with_remedy;
 use crate::session::PooledSession;
+use crate::shared_tx::{NO_GUARD, REMOVE_GUARD, add_guard};
 use crate::single_write::Inserted;
 use crate::store::{PostgresStore, StoreInner};
 
@@ -453,6 +454,20 @@ impl TransactionalStore for PostgresStore {
             true => StoreError::conflict(text),
             false => StoreError::new(cause.kind(), text).without_advice(),
         })
+    }
+
+    /// Sends the statement without waiting for it. If it fails, so does every later statement.
+    async fn __private_add_guard(&self, tx: &mut PostgresTx) -> Result<(), StoreError> {
+        let _ = tx.client.batch_execute(&add_guard()).now_or_never();
+        Ok(())
+    }
+
+    async fn __private_remove_guard(&self, tx: &mut PostgresTx) -> Result<bool, StoreError> {
+        match tx.run(REMOVE_GUARD).await {
+            Ok(()) => Ok(true),
+            Err(CallError { source: Some(source), .. }) if source.code() == Some(&NO_GUARD) => Ok(false),
+            Err(failure) => Err(tx.error(failure)),
+        }
     }
 
     fn failure_of(&self, tx: &PostgresTx) -> Option<StoreError> {

@@ -153,7 +153,7 @@ pub(crate) async fn properties(
                     consumer_timeout: None,
                     drops_oldest: false,
                     deleting_length: None,
-is_quorum: false,
+                    is_quorum: false,
                     single_active,
                     subscription_rule,
                 }
@@ -188,7 +188,7 @@ is_quorum: false,
         consumer_timeout,
         drops_oldest,
         deleting_length,
-is_quorum,
+        is_quorum,
         single_active,
         subscription_rule,
     }

@@ -7,8 +7,8 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use einmal::__private::{Deployment, log_repeated};
 use async_trait::async_trait;
+use einmal::__private::{Deployment, log_repeated};
 use einmal::Backoff;
 use einmal::worker::{Backups, HealthCell, IssueKind, Member, Worker};
 use futures_util::FutureExt;

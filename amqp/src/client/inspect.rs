@@ -101,7 +101,7 @@ impl ConsumerState {
                 consumer_timeout: None,
                 drops_oldest: false,
                 deleting_length: None,
-is_quorum: declared.quorum,
+                is_quorum: declared.quorum,
                 single_active: Some(declared.single_active_consumer),
                 subscription_rule: SubscriptionRule::MayCancel,
             },

@@ -7,8 +7,8 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use einmal::__private::log_repeated;
 use bytes::Bytes;
+use einmal::__private::log_repeated;
 use einmal::worker::{HealthCell, IssueKind};
 use einmal::{Backoff, DeadLetter, Delivery, Settled};
 use lapin::BasicProperties;

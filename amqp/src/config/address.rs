@@ -101,7 +101,9 @@ impl Address {
                 _ if self.query.contains('@') => {
                     log_early!(WARN; "a parameter of the broker's address has no effect")
                 }
-                _ => log_early!(WARN, parameter = format!("{:?}", name); "a parameter of the broker's address has no effect"),
+                _ => {
+                    log_early!(WARN, parameter = format!("{:?}", name); "a parameter of the broker's address has no effect")
+                }
             }
         }
         Ok(match certificate {

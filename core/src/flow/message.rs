@@ -157,6 +157,10 @@ impl Message {
         self.tried.store(true, Ordering::Relaxed);
     }
 
+    pub(super) fn forget_try(&self) {
+        self.tried.store(false, Ordering::Relaxed);
+    }
+
     pub(super) fn was_tried(&self) -> bool {
         self.tried.load(Ordering::Relaxed)
     }

@@ -18,13 +18,13 @@ use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
-use crate::logs::repeats::log_repeated;
 use super::claim::{Claimed, NoLease, Subject};
 use super::disposition::{Disposition, Later, Settled, Unsettled};
 use super::reports::observed::Observation;
 use super::{AttemptError, Flow, Lease, Message};
 use crate::claim::{Failing, SettleAnswer, Stage, Standing, Token};
 use crate::error::{StoreError, StoreErrorKind};
+use crate::logs::repeats::log_repeated;
 use crate::message::delivery::Delivery;
 use crate::message::id::{DedupKey, MessageId};
 use crate::mode::Mode;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::logs::repeats::Repeats;
 use super::disposition::Unsettled;
 use crate::activity::{Activity, STALL_AFTER, Wait, Waiting};
 use crate::claim::{ClaimAnswer, ClaimRequest, Record, Refusal, SettleAnswer, SettleRequest};
 use crate::clock::{Clock, timeout};
 use crate::error::{StoreError, timeout_error};
+use crate::logs::repeats::Repeats;
 use crate::message::id::DedupKey;
 use crate::names;
 use crate::store::local::TrackedStore;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
-use tracing::{Instrument, Span};
+use tracing::Span;
 
 use super::adapt::PERMANENT;
 use super::effect::{Commit, OpenTransaction, TxGuards};
@@ -17,9 +17,6 @@ use crate::error::{ErrorChain, InvalidSetting, StoreError, StoreErrorKind};
 use crate::policy::Policy;
 use crate::store::transactional::TransactionalStore;
 use crate::store::tx_capacity::TxCapacity;
-
-/// A shared transaction takes no more messages after this time, because it holds the locks of all of them.
-const MAX_SHARED_TX_TIME: Duration = Duration::from_millis(100);
 
 /// The future of one run.
 pub type Running<'a> = BoxFuture<'a, Result<Effect, Failure>>;
@@ -122,11 +119,14 @@ pub struct Effects {
     pub(crate) tx: Option<Box<dyn Commit>>,
     /// The transaction was rolled back, so none of the results count.
     pub(crate) is_rolled_back: bool,
+    /// Set if a handler has ended a shared transaction, which leaves no results. The handlers with these indexes may
+    /// have written outside the transaction.
+    pub(crate) ended_by_handler: Option<std::ops::Range<usize>>,
 }
 
 impl Effects {
-    pub(super) const fn new(results: Answers) -> Self {
-        Self { results, tx: None, is_rolled_back: false }
+    pub(crate) const fn new(results: Answers) -> Self {
+        Self { results, tx: None, is_rolled_back: false, ended_by_handler: None }
     }
 }
 
@@ -255,44 +255,7 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
     }
 
     async fn run_batch(&self, batch: Batch<'_>) -> Result<Effects, Failure> {
-        let mut tx = match self.begin(&batch).await {
-            Ok(tx) => tx,
-            Err(failed) => return Ok(failed),
-        };
-        let (until, mut results) = (batch.clock.monotonic() + MAX_SHARED_TX_TIME, Vec::new());
-        for (context, span) in batch.contexts.iter().zip(batch.spans) {
-            if batch.has_savepoints {
-                batch.time_limit.store_call(self.store.savepoint(&mut tx, results.len())).await?;
-            }
-            let result = self.handler.handle(context.clone(), &mut tx).instrument(span.clone()).await;
-            let is_last = (result.is_err() && batch.in_order) || batch.clock.monotonic() >= until;
-            let result = match self.translate(result, &mut tx, context.claim()).await {
-                // An error such as a deadlock can be caused by the locks of the other messages.
-                Err(failure) if failure.store_error().is_some() => return Err(failure),
-                Err(failure) if !batch.has_savepoints => {
-                    results.push(Err(failure));
-                    return Ok(Effects { is_rolled_back: true, ..Effects::new(results) });
-                }
-                Err(failure) => {
-                    let rollback = self.store.roll_back_to_savepoint(&mut tx, results.len());
-                    if !batch.time_limit.store_call(rollback).await {
-                        // As the failure of the whole batch, a snooze would delay the other messages too.
-                        if !matches!(failure.kind, FailureKind::Snooze(_)) {
-                            return Err(failure);
-                        }
-                        results.push(Err(failure));
-                        return Ok(Effects { is_rolled_back: true, ..Effects::new(results) });
-                    }
-                    Err(failure)
-                }
-                result => result,
-            };
-            results.push(result);
-            if is_last {
-                break;
-            }
-        }
-        Ok(self.effects(results, tx))
+        self.run_shared(batch).await
     }
 
     fn uses_transactions(&self) -> bool {

@@ -6,9 +6,9 @@
 use std::borrow::Cow;
 use std::fmt::Display;
 
-use crate::logs::early::retain_early_line;
 use super::{HealthCell, Issue, IssueKind, QueueIssueKind, Severity};
 use crate::error::StoreError;
+use crate::logs::early::retain_early_line;
 
 /// A handle to one issue of a [`HealthCell`], whether or not the issue is currently reported.
 #[derive(Debug)]

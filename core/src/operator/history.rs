@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::timed::TimedStore;
 use super::erase::Redaction;
 use super::{Operator, Report, Result};
 use crate::clock::Timestamp;
@@ -19,6 +18,7 @@ use crate::error::StoreError;
 use crate::message::id::Scope;
 use crate::store::queue::ListKind;
 use crate::store::system_tables::{Row, Table};
+use crate::store::timed::TimedStore;
 
 pub(crate) use recorder::Recorder;
 

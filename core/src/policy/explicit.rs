@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::logs::early::log_early;
 use super::{Policy, PolicyBuilder, YEAR};
 use crate::error::InvalidSetting;
+use crate::logs::early::log_early;
 
 /// Lists each setting once, with its name and the fields that hold its value.
 macro_rules! fields {

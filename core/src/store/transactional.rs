@@ -187,4 +187,16 @@ pub trait TransactionalStore: DedupStore {
     ) -> Option<StoreError> {
         None
     }
+
+    /// Not part of the public API. Makes every commit of a shared transaction fail until the guard is removed.
+    #[doc(hidden)]
+    async fn __private_add_guard(&self, _tx: &mut Self::Tx) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Not part of the public API. Returns `false` if a handler has ended the guarded transaction.
+    #[doc(hidden)]
+    async fn __private_remove_guard(&self, _tx: &mut Self::Tx) -> Result<bool, StoreError> {
+        Ok(true)
+    }
 }

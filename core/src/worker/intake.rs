@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use super::reports::missing_keys::MissingKeys;
 use self::in_flight::InFlight;
 use super::input::erased::{AnySource, ErasedIncoming};
 use super::lifecycle::tasks::Spawner;
@@ -18,6 +17,7 @@ use super::processing::ordering::LaneId;
 use super::processing::task_queues::TaskQueues;
 use super::processing::unordered::Unordered;
 use super::quota::Amount;
+use super::reports::missing_keys::MissingKeys;
 use super::{Lanes, Shared};
 
 /// The most deliveries that are received in one round.
@@ -48,10 +48,10 @@ pub(super) async fn run_intake(
             let lane = match item.message.queued() {
                 Some(entry) => entry.run.lane.map(LaneId::of_run),
                 None => {
-let lane = shared.order_rule.lane_id(lanes, &item.message.delivery);
-missing_keys.observe(item.message.delivery.position().source(), lane.is_some());
-lane
-}
+                    let lane = shared.order_rule.lane_id(lanes, &item.message.delivery);
+                    missing_keys.observe(item.message.delivery.position().source(), lane.is_some());
+                    lane
+                }
             };
             let Some(lane) = lane else { return Some(item) };
             let next = if gate.is_some() && lane.is_record_key() { &mut gated } else { &mut ordered };

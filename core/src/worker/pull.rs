@@ -39,9 +39,9 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::health::IssueKind;
 use self::source::Consumer;
 use super::{Adapter, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError};
+use crate::health::IssueKind;
 
 pub use client::{
     Backlog, EntryResults, PullClient, PullError, PullErrorKind, Pulled, Receipt, Subscription,
@@ -127,7 +127,10 @@ impl<A: PullAdapter> PullWorker<A> {
     /// For adapters: connects `worker` to `client`. Call it in [`Adapter::join`].
     #[must_use]
     pub fn new(worker: Worker, client: Arc<dyn PullClient>) -> Self {
-        worker.health().issue(IssueKind::Broker).fail_readiness(format!("not subscribed to {:?} yet", client.queue()));
+        worker
+            .health()
+            .issue(IssueKind::Broker)
+            .fail_readiness(format!("not subscribed to {:?} yet", client.queue()));
         Self { worker: Arc::new(worker), client, adapter: PhantomData }
     }
 

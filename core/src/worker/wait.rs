@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::logs::repeats::log_repeated;
 use self::handover::hold_key;
 use self::offload::OFFLOAD_AFTER;
 use self::place::{Cause, Place};
@@ -25,6 +24,7 @@ use crate::clock::jittered;
 use crate::flow::Message;
 use crate::flow::Order;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
+use crate::logs::repeats::log_repeated;
 use crate::names;
 use crate::policy::Backoff;
 use crate::task;

@@ -8,9 +8,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::__private::log_repeated;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use einmal::__private::log_repeated;
 use einmal::claim::Token;
 use einmal::{
     Answer, DedupKey, DedupStore, Idempotent, InvalidSetting, MessageId, Policy, RunError, Scope, Settings,

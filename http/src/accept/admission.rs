@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use einmal::__private::log_repeated;
 use bytes::Bytes;
+use einmal::__private::log_repeated;
 use einmal::jobs::{Enqueued, JobError, Status};
 use einmal::{DedupKey, Fingerprint};
 use http::{Response, request};

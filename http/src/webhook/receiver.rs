@@ -24,8 +24,8 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use einmal::__private::log_repeated;
 use bytes::Bytes;
+use einmal::__private::log_repeated;
 use einmal::worker::HealthCell;
 use einmal::{
     Clock, DeadLetter, DeadLetterReason, DeadLetters, Delivery, Disposition, Header, IdSource, Identify,

@@ -6,8 +6,8 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use einmal::__private::Deployment;
 use async_trait::async_trait;
+use einmal::__private::Deployment;
 use einmal::worker::quota::Amount;
 use einmal::worker::{HealthCell, Member, WorkerConfig};
 use futures_util::FutureExt;
@@ -103,7 +103,8 @@ impl KafkaConsumer {
         let ledger = Ledger::new(AckSender::new(commands.clone()), worker_config, waiting)
             .with_batches(config.limits.batch);
         let mut state = ConsumerState::new(ledger, queue.clone(), config, received, health.clone());
-        let (expectations, deployment) = worker.map(|(expectations, _, deployment)| (expectations, deployment)).unzip();
+        let (expectations, deployment) =
+            worker.map(|(expectations, _, deployment)| (expectations, deployment)).unzip();
         state.deployment = deployment.unwrap_or_default();
         state.client_health.start();
         let threads = Threads::default();

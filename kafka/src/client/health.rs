@@ -117,7 +117,7 @@ impl ClientHealth {
                 %code, reason, "authentication or the TLS handshake with the broker failed");
             self.has_connection_issue = true;
             self.health.issue(IssueKind::KafkaSecurity).fail_readiness(message);
-return self.stop_awaiting_broker();
+            return self.stop_awaiting_broker();
         }
         let advice = advice(code);
         log_repeated!(warn, format_args!("{code} {reason}"); %code, reason, "the Kafka client reports an error{advice}");

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use einmal::__private::Deployment;
 use einmal::__private::log_repeated;
-use async_trait::async_trait;
 use einmal::Password;
 use einmal::worker::{Incoming, IssueKind, Member, Source, Worker, WorkerConfig};
 use tokio::sync::mpsc;

@@ -52,8 +52,10 @@ impl Session {
         };
         let stream = match (self.stream(&config.stream).await?, &config.stream_subjects) {
             (None, Some(subjects)) => {
-let existed = has_subscribed || deployment.has_consumed(&config.queue).await;
-self.create_stream(&config.stream, subjects, 1).await?.inspect(|stream| report_loss(stream, existed))
+                let existed = has_subscribed || deployment.has_consumed(&config.queue).await;
+                self.create_stream(&config.stream, subjects, 1)
+                    .await?
+                    .inspect(|stream| report_loss(stream, existed))
             }
             (stream, _) => stream,
         };

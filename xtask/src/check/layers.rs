@@ -18,7 +18,10 @@ use lexer::Token;
 
 /// The layers of `core` with their top-level modules, lowest first. ARCHITECTURE.md describes them.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("base", &["activity", "cancellation", "check", "clock", "error", "health", "logs", "metric", "names", "task"]),
+    (
+        "base",
+        &["activity", "cancellation", "check", "clock", "error", "health", "logs", "metric", "names", "task"],
+    ),
     (
         "model",
         &["claim", "connect", "dead_letter", "message", "mode", "outcome", "policy", "scheduler", "unwind"],

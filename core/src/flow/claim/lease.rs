@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::logs::repeats::log_repeated;
 use crate::cancellation::Signal;
 use crate::claim::{Claim, Counters, Failing, Fence, SettleAnswer, SettleRequest, Stage, Token, Transition};
 use crate::clock::Clock;
@@ -25,6 +24,7 @@ use crate::flow::execution::isolation::RunPermit;
 use crate::flow::write::background::{self, Finished};
 use crate::flow::{AttemptError, Flow, Leases, Order};
 use crate::handler::{Context, HeldClaim, Journal, Provisional, Steps};
+use crate::logs::repeats::log_repeated;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use slab::Slab;
 
-use crate::logs::repeats::log_repeated;
 use crate::claim::{Refusal, SettleAnswer, SettleRequest, Transition};
 use crate::flow::store_client::StoreClient;
 use crate::handler::HeldClaim;
+use crate::logs::repeats::log_repeated;
 use crate::mode::Mode;
 use crate::names;
 use crate::policy::Policy;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use tracing::Instrument;
 
-use crate::logs::without_span;
 use super::batch::BatchRole;
 use super::start::Gate;
 use super::{expiry, late_messages, recover};
@@ -18,6 +17,7 @@ use crate::flow::outcome::deferral;
 use crate::flow::outcome::retries::other_sources;
 use crate::flow::{Flow, Lease, RunPermit, Starter};
 use crate::handler::{AttemptTimer, Context, Effect, Failure, FailureKind, Run};
+use crate::logs::without_span;
 use crate::message::delivery::Delivery;
 use crate::outbox::suppress_if;
 use crate::outcome::{CANCELLED, FailReason, truncate_reason};
@@ -203,7 +203,13 @@ pub(in crate::flow) async fn run(
         }
         Some(Ok(Err(failure))) => classify_failure(flow, lease, failure),
         Some(Err(panic)) => {
-            log_failure!(error, flow, key = without_span(&claim.key), panic = panic_text(&*panic), "the handler panicked");
+            log_failure!(
+                error,
+                flow,
+                key = without_span(&claim.key),
+                panic = panic_text(&*panic),
+                "the handler panicked"
+            );
             let error = format!("the handler panicked: {}", panic_text(&*panic));
             drop_caught(panic);
             retry_error(flow, claim, None, Some(ErrorChain::from_display(&error)))

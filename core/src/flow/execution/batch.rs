@@ -15,6 +15,7 @@ mod results;
 pub(in crate::flow) mod searches;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -22,7 +23,6 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tracing::{Instrument, Span};
 
-use crate::logs::repeats::log_repeated;
 use self::results::record_results;
 use self::searches::Search;
 use super::attempt::{AbortGuard, stop_reason, wait_for_stop};
@@ -34,8 +34,10 @@ use crate::error::StoreError;
 use crate::flow::claim::single_write::SingleWrite;
 use crate::flow::claim::single_write::promote::{self, Purpose};
 use crate::flow::claim::{Claimed, NoLease};
+use crate::flow::reports::ended_tx;
 use crate::flow::{AttemptError, Completion, Flow, Lease, Message, Order, RunPermit, Starter};
 use crate::handler::{AttemptTimer, Batch, Context, Effects, Failure, FailureKind, Reply, Run, TxGuards};
+use crate::logs::repeats::log_repeated;
 use crate::outbox::suppress_if;
 use crate::policy::OnLate;
 use crate::unwind::{Caught, drop_caught, panic_text};
@@ -153,7 +155,7 @@ pub(crate) async fn run(
     let (mut is_healthy, mut search) = (true, Search::MayBegin(max_search_time));
     while members.first().is_some_and(|first| can_join_batch(first.claimed)) {
         let mut batch = form_batch(flow, &mut members, order);
-        if batch.len() < 2 {
+        if batch.len() < 2 || flow.has_stopped_sharing.load(Ordering::Relaxed) {
             members.iter_mut().take(1).for_each(|first| first.set_role(BatchRole::Single));
             return false;
         }
@@ -183,6 +185,14 @@ pub(crate) async fn run(
                 }
                 (is_healthy, search) = (false, Search::Continues);
                 bisect(&mut batch, false);
+                Ok(())
+            }
+            BatchEnd::EndedByHandler => {
+                // Only under a provisional claim does the handler's own commit include the outcome.
+                batch
+                    .iter()
+                    .filter(|member| member.is_provisional())
+                    .for_each(|member| member.message.forget_try());
                 Ok(())
             }
             BatchEnd::Contended => {
@@ -319,6 +329,8 @@ enum BatchEnd {
     Unavailable(String),
     /// The transaction could not begin under provisional claims.
     Contended,
+    /// A handler has ended the shared transaction. No attempt is counted, and each message runs by itself.
+    EndedByHandler,
     /// The run panicked or timed out, with this cause. `None` means that one of its messages was cancelled.
     Interrupted(Option<String>),
 }
@@ -412,6 +424,10 @@ async fn run_handler(
     }
     flow.spans.record_run(&spans, run_result.as_ref());
     match run_result {
+        Some(Ok(Ok(Effects { ended_by_handler: Some(affected), .. }))) => {
+            ended_tx::stop_sharing(flow, contexts.get(affected).unwrap_or_default());
+            BatchEnd::EndedByHandler
+        }
         Some(Ok(Ok(effects))) if single_write.is_some() && is_contended(&effects) => BatchEnd::Contended,
         Some(Ok(Ok(effects))) => {
             std::mem::forget(abort_guard);
@@ -428,8 +444,7 @@ async fn run_handler(
             let (kind, error) = (failure.kind.clone(), failure.chain().map(|chain| chain.to_string()));
             drop_caught(failure);
             let copy = |_| Err(Failure { kind: kind.clone(), source: error.clone().map(Into::into) });
-            let effects =
-                Effects { results: contexts.iter().map(copy).collect(), tx: None, is_rolled_back: false };
+            let effects = Effects::new(contexts.iter().map(copy).collect());
             drop(abort_guard);
             BatchEnd::Ran(Ran { effects, contexts, spans })
         }

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use tracing::Instrument;
 
-use crate::logs::without_span;
 use super::attempt::{AbortGuard, Attempt, classify_failure, retry_error, run, wait_for_stop};
 use super::late_messages;
 use crate::cancellation::Stop;
@@ -19,6 +18,7 @@ use crate::error::ErrorChain;
 use crate::flow::disposition::Unsettled;
 use crate::flow::{AttemptError, Flow, Lease, Starter};
 use crate::handler::{Context, Recovered, Reply, Run};
+use crate::logs::without_span;
 use crate::message::delivery::Delivery;
 use crate::outbox::suppress_if;
 use crate::outcome::FailReason;

@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tracing::Instrument;
 
-use crate::logs::repeats::log_repeated;
 use super::failed_attempts::FailedAttempts;
 use crate::activity::Wait;
 use crate::claim::{Claim, Fence, Transition};
@@ -16,6 +15,7 @@ use crate::error::ErrorChain;
 use crate::flow::disposition::{Disposition, Settled, Unsettled};
 use crate::flow::write::writer::write_one;
 use crate::flow::{Flow, Lease, Message};
+use crate::logs::repeats::log_repeated;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::names;

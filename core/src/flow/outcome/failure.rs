@@ -12,6 +12,7 @@ use crate::flow::claim::unclaimed::dispose;
 use crate::flow::disposition::{Disposition, Later, Settled, Unsettled};
 use crate::flow::execution::attempt::{log_failure, retry_error};
 use crate::flow::execution::expiry;
+use crate::flow::reports::ended_tx;
 use crate::flow::write::commit;
 use crate::flow::write::writer::write_one;
 use crate::flow::{AttemptError, Flow, Lease, Message, Write, modes};
@@ -35,6 +36,13 @@ pub(in crate::flow) async fn store(
         AttemptError::Stopped(unsettled) if lease.is_provisional() => {
             if !matches!(unsettled, Unsettled::Cancelled) && lease.held.has_run_provisionally() {
                 message.mark_interrupted();
+            }
+            // Such as a deadlock after the handler's own commit. In an outage, the message must not wait for the check.
+            if matches!(unsettled, Unsettled::Store(_) | Unsettled::Cancelled)
+                && lease.held.has_run_provisionally()
+            {
+                let (flow, held) = (Arc::clone(flow), Arc::clone(&lease.held));
+                crate::task::spawn(async move { ended_tx::check_failed_run(&flow, &held).await });
             }
             return Disposition::Unsettled(unsettled);
         }

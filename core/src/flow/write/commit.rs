@@ -148,7 +148,7 @@ fn may_start_ahead(flow: &Flow, first: &Lease, next: &Lease, slot: Option<&TxSlo
 }
 
 /// Reads the record to find out whether a commit that reported an error was applied anyway.
-async fn was_committed(flow: &Flow, claim: &Claim) -> bool {
+pub(in crate::flow) async fn was_committed(flow: &Flow, claim: &Claim) -> bool {
     let ended = flow.client.get(&claim.key).await.map(|record| record?.ended);
     matches!(ended, Ok(Some(Ended { token, by: EndedBy::Complete, .. })) if token == claim.token)
 }

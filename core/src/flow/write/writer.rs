@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use crate::logs::repeats::log_repeated;
 use crate::cancellation::Stop;
 use crate::claim::{Refusal, SettleAnswer, Standing, Transition};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::disposition::Unsettled;
 use crate::flow::store_client::Responses;
 use crate::flow::{Flow, Lease, Order, Write, modes};
+use crate::logs::repeats::log_repeated;
 use crate::message::id::DedupKey;
 use crate::policy::Backoff;
 use crate::store::local::writes::Retrying;

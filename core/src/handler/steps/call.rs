@@ -12,7 +12,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::logs::repeats::log_repeated;
 use super::encode::Encoded;
 use super::journal::{Entry, Fault, Progress, RunState};
 use super::transaction::IN_TRANSACTION;
@@ -21,6 +20,7 @@ use crate::clock::jittered;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::Leases;
 use crate::handler::{Failure, FailureKind};
+use crate::logs::repeats::log_repeated;
 use crate::policy::Backoff;
 use crate::store::step_value::{StepState, StepValue};
 use crate::store::steps::{StepStore, StepWrite};

@@ -44,7 +44,9 @@ impl IdRule {
 fn describe(source: &IdSource) -> Option<String> {
     Some(match source {
         IdSource::CloudEvents => "the CloudEvents attributes".to_owned(),
-        IdSource::Header(name) | IdSource::DebeziumOutbox(name) => format!("the header `{}`", name.to_ascii_lowercase()),
+        IdSource::Header(name) | IdSource::DebeziumOutbox(name) => {
+            format!("the header `{}`", name.to_ascii_lowercase())
+        }
         IdSource::MassTransit => "the MassTransit envelope".to_owned(),
         IdSource::JsonPointer(pointer) => format!("the field `{pointer}`"),
         IdSource::JsonFields(pointers) => format!("the fields `{}`", pointers.join("`, `")),
@@ -83,7 +85,11 @@ mod tests {
             (Identify::default(), true),
         ] {
             let rule = IdRule::new(&identify);
-            assert_eq!([rule.changes_ids_of(&previous), previous.changes_ids_of(&rule)], [is_change; 2], "{rule:?}");
+            assert_eq!(
+                [rule.changes_ids_of(&previous), previous.changes_ids_of(&rule)],
+                [is_change; 2],
+                "{rule:?}"
+            );
         }
     }
 }

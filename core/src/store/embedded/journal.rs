@@ -26,11 +26,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::logs::early::log_early;
 use super::encoding;
 use super::format::StoreFormat;
 use crate::claim::Record;
 use crate::error::{StoreError, StoreErrorKind};
+use crate::logs::early::log_early;
 use crate::message::id::DedupKey;
 
 pub(super) const FILE_NAME: &str = "einmal.started";

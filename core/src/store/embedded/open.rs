@@ -9,7 +9,6 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock, RwLock};
 use std::time::Duration;
 
-use crate::logs::early::log_early;
 use super::config::{BaseConfig, EmbeddedConfig};
 use super::disk::{Batch, Database, Disk, Log, changes};
 use super::disk_usage::{self, DiskUsage};
@@ -30,6 +29,7 @@ use super::writer::Writer;
 use crate::check::{Severity, log_finding};
 use crate::claim::{Fence, Phase};
 use crate::error::{StoreError, StoreErrorKind};
+use crate::logs::early::log_early;
 use crate::message::id::{DedupKey, Scope};
 use crate::store::StoreTime;
 use crate::store::key_counts::KeyCounts;

@@ -6,8 +6,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use crate::logs::early::log_early;
 use super::file_system::allocated_bytes;
+use crate::logs::early::log_early;
 
 #[derive(Debug)]
 pub(super) struct Reserve {

@@ -19,9 +19,8 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::message::identify::IdRule;
-use self::id_rules::UsedRule;
 use self::feed::Feed;
+use self::id_rules::UsedRule;
 pub(crate) use self::registry::Registry;
 pub(crate) use self::renames::{Sources, StoredFeeds};
 pub(crate) use self::table::oldest_feed;
@@ -30,6 +29,7 @@ use crate::dead_letter::DeadLetter;
 use crate::health::{HealthCell, IssueKind};
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::Scope;
+use crate::message::identify::IdRule;
 use crate::message::origin::Origin;
 use crate::mode::ModeSwitch;
 use crate::store::local::TrackedStore;
@@ -91,7 +91,16 @@ impl Tracker {
         retention: Duration,
         is_shared: bool,
     ) -> Self {
-        Self { store, clock, mode, retention, is_shared, sources: None, id_rule: None, state: RwLock::default() }
+        Self {
+            store,
+            clock,
+            mode,
+            retention,
+            is_shared,
+            sources: None,
+            id_rule: None,
+            state: RwLock::default(),
+        }
     }
 
     /// Returns `false` only if the worker is known not to read the topic or queue of `position`.

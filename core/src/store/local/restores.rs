@@ -47,7 +47,8 @@ async fn compare(store: &TimedStore, current: &Identity) -> Result<(), StoreErro
         return Ok(());
     }
     let has_changed = |(name, old): &(&String, &String)| current.get(*name).is_some_and(|new| new != *old);
-    let changed: Vec<_> = previous.into_iter().flatten().filter(has_changed).map(|(name, _)| name.as_str()).collect();
+    let changed: Vec<_> =
+        previous.into_iter().flatten().filter(has_changed).map(|(name, _)| name.as_str()).collect();
     if !changed.is_empty() {
         let found = format!(
             "the store's database has another {} than when it was last used. If it was restored from a backup, or \

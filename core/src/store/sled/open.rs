@@ -5,11 +5,11 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use crate::logs::early::log_early;
 use super::disk::{SledDisk, catch_panic};
 use super::repair;
 use super::watchdog::FlushWatchdog;
 use crate::error::{StoreError, StoreErrorKind};
+use crate::logs::early::log_early;
 use crate::store::embedded::BaseConfig;
 use crate::store::embedded::disk::io_cause;
 use crate::store::embedded::journal::write_at;

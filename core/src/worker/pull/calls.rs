@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use crate::logs::repeats::log_repeated;
 use super::client::{
     CALL_TIMEOUT, CLOSE_TIMEOUT, EntryResults, PullError, PullErrorKind, Receipt, per_entry, with_timeout,
 };
@@ -14,6 +13,7 @@ use super::held::{Batch, Grant, Sweep};
 use super::source::Consumer;
 use crate::clock::timeout;
 use crate::health::IssueKind;
+use crate::logs::repeats::log_repeated;
 use crate::names;
 
 /// How long a failed acknowledgement is reported if no other follows.

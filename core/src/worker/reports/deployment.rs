@@ -61,8 +61,13 @@ impl Deployment {
     /// that position are delivered.
     pub fn observe_own_position(&self, consumer: &str) {
         let Some((shared, runtime)) = self.worker().zip(self.runtime.as_ref()) else { return };
-        let (store, has_received) = (store_of(&shared), shared.counters.summary(shared.flow.observer.observed()).received > 0);
-        if has_received || !shared.flow.mode.get().is_enforced() || !store.capabilities().durable || store.queue().is_none() {
+        let (store, has_received) =
+            (store_of(&shared), shared.counters.summary(shared.flow.observer.observed()).received > 0);
+        if has_received
+            || !shared.flow.mode.get().is_enforced()
+            || !store.capabilities().durable
+            || store.queue().is_none()
+        {
             return;
         }
         let found = format!(
@@ -109,5 +114,6 @@ fn store_of(shared: &Shared) -> TimedStore {
 /// The worker writes to both tables as soon as it receives messages, so only older rows count.
 async fn was_used_before(store: &TimedStore, time: Duration) -> Result<bool, StoreError> {
     let is_older = |age: Duration| age >= store.clock.monotonic().saturating_sub(time);
-    Ok(oldest_feed(store, |_, _| true).await?.is_some_and(is_older) || oldest_history(store).await?.is_some_and(is_older))
+    Ok(oldest_feed(store, |_, _| true).await?.is_some_and(is_older)
+        || oldest_history(store).await?.is_some_and(is_older))
 }

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use einmal::__private::log_repeated;
 use einmal::__private::enqueue_events;
+use einmal::__private::log_repeated;
 use einmal::jobs::{Enqueued, Job, JobDecoder, Jobs, MAX_JOB};
 use einmal::{
     DeadLetter, DeadLetterReason, DeadLetters, DedupKey, Delivery, FingerprintPolicy, Identify, MessageId,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::claim::{ClaimAnswer, ClaimRequest};
 use crate::flow::claim::{Claimed, NoLease, granted};
+use crate::flow::reports::ended_tx;
 use crate::flow::{Flow, Lease, Order};
 use crate::mode::Mode;
 use crate::policy::Backoff;
@@ -66,6 +67,11 @@ pub(in crate::flow) async fn many(flow: &Flow, mut leases: Vec<Lease>, purpose: 
         }
     };
     let responses = flow.client.call_many(call, leases.len(), limit).await;
+    for (lease, response) in leases.iter().zip(&responses) {
+        if let Ok(ClaimAnswer::Completed(_)) = response {
+            ended_tx::check_failed_run(flow, &lease.held).await;
+        }
+    }
     let promoted = |(mut old, response): (Lease, _)| {
         let (claim, position) = (granted(flow, response)?, old.held.position.clone());
         let mut lease = Lease::new(&flow.leases, claim, position, None, None, Mode::Enforce, sent_at);

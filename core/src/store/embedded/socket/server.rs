@@ -13,13 +13,13 @@ use bytes::Bytes;
 use serde::Serialize;
 use slab::Slab;
 
-use crate::logs::early::log_early;
 use super::file::{self, SocketFile};
 use super::protocol::{
     BackupPart, CLIENT_TIMEOUT, DeadlineStream, GREETING, Greeting, MAX_FRAME, MAX_GREETING, Request,
     Response, Welcome, WireError, frame,
 };
 use crate::error::{StoreError, StoreErrorKind};
+use crate::logs::early::log_early;
 use crate::store::embedded::backup::Backup;
 use crate::store::embedded::handle::StoreHandle;
 use crate::store::embedded::shared_state::closed_error;

@@ -37,14 +37,16 @@ impl UsedRule {
     /// Warns if the stored rule is different, and replaces it. The feed must have been written already.
     pub(super) async fn record(&self, store: &TimedStore, registry: &Registry) -> Result<(), StoreError> {
         let rows = ID_RULES.read(store).await?;
-        let previous = rows.iter().filter_map(|row| row.value.as_ref()).rfind(|used| used.key() == self.key());
+        let previous =
+            rows.iter().filter_map(|row| row.value.as_ref()).rfind(|used| used.key() == self.key());
         if previous == Some(self) {
             return Ok(());
         }
         previous.into_iter().for_each(|previous| previous.warn_if_changed(&self.rule, registry));
         ID_RULES.append(store, self).await?;
         let feeds = read_live(store).await?;
-        let has_feed = |used: &Self| feeds.iter().any(|feed| feed.scope == used.scope && feed.source == used.source);
+        let has_feed =
+            |used: &Self| feeds.iter().any(|feed| feed.scope == used.scope && feed.source == used.source);
         let is_obsolete = |used: &Self| used.key() == self.key() || !has_feed(used);
         let obsolete = rows.iter().filter(|row| row.value.as_ref().is_some_and(is_obsolete));
         ID_RULES.remove(store, &Vec::from_iter(obsolete.map(|row| row.number))).await
@@ -57,7 +59,8 @@ impl UsedRule {
              the same ID, a message that was handled before runs again if it is redelivered or resent"
         );
         if current.changes_ids_of(rule) && registry.is_new_warning(&found) {
-            let fix = "restore the previous ID setting, or make sure that no earlier message can arrive again";
+            let fix =
+                "restore the previous ID setting, or make sure that no earlier message can arrive again";
             log_finding!(Finding::warning("message IDs", found, fix), source = self.source);
         }
     }

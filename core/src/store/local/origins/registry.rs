@@ -4,8 +4,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::id_rules::UsedRule;
 use super::feed::{Feed, KeySpace};
+use super::id_rules::UsedRule;
 use crate::health::IssueKind;
 
 const MAX_KEY_SPACES: usize = 4096;

@@ -6,13 +6,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::message::identify::IdRule;
 use super::feed::Feed;
 use super::table::read_live;
 use super::{Registry, Tracker, id_rules};
 use crate::check::{Finding, log_finding};
 use crate::error::StoreError;
 use crate::message::id::Scope;
+use crate::message::identify::IdRule;
 use crate::store::timed::TimedStore;
 
 const CHECK: &str = "scope";

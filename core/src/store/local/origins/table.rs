@@ -122,6 +122,7 @@ pub(crate) async fn oldest_feed(
     is_selected: impl Fn(&str, &str) -> bool,
 ) -> Result<Option<Duration>, StoreError> {
     let rows = ORIGINS.read(store).await?.into_iter();
-    let selected = rows.filter(|row| row.value.as_ref().is_some_and(|feed| is_selected(&feed.scope, &feed.source)));
+    let selected =
+        rows.filter(|row| row.value.as_ref().is_some_and(|feed| is_selected(&feed.scope, &feed.source)));
     Ok(selected.map(|row| row.age).max())
 }
