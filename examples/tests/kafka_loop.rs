@@ -13,7 +13,7 @@ use einmal_services::wait::{until, until_async};
 use einmal_services::{Service::Kafka, address_or_skip, server_folder, short_or_long, skip};
 use einmal_test_support::example::{Worker, program};
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
-use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _, StreamConsumer};
+use rdkafka::consumer::{BaseConsumer, Consumer as _, StreamConsumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::mocking::{MockCluster, MockCoordinator};
 use rdkafka::producer::{FutureProducer, FutureRecord};
@@ -43,7 +43,10 @@ impl Topic {
     fn new(brokers: &str) -> Self {
         let (name, mut client) = (format!("payments-{:016x}", rand::random::<u64>()), ClientConfig::new());
         let producer = client.set("bootstrap.servers", brokers).create().unwrap();
-        client.set("group.id", &name).set("auto.offset.reset", "earliest").set("enable.auto.commit", "false");
+        client
+            .set("group.id", &name)
+            .set("auto.offset.reset", "earliest")
+            .set("enable.auto.offset.store", "false");
         Self { name, client, producer }
     }
 
@@ -207,7 +210,7 @@ async fn loops_that_exceed_the_poll_interval_rejoin_and_repeat_nothing() {
                 Ok(message) => {
                     seen.lock().unwrap().deliveries += 1;
                     ledger.process(kafka::delivery_of(&message)).await.unwrap();
-                    consumer.commit_message(&message, CommitMode::Async).unwrap();
+                    let _ = consumer.store_offset_from_message(&message);
                 }
                 Err(KafkaError::MessageConsumption(code)) => {
                     seen.lock().unwrap().has_exceeded_interval |= code == RDKafkaErrorCode::PollExceeded;

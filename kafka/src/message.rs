@@ -13,8 +13,8 @@ pub(crate) const UNREADABLE_HEADER_NAME: &str = "\u{fffd}";
 /// Copies an rdkafka message into a [`Delivery`], for your own loop around `einmal_app::Processor` or
 /// [`Idempotent::process`](einmal::Idempotent::process).
 ///
-/// By default, librdkafka commits the offsets of messages that you have not processed yet. Set `enable.auto.commit` or
-/// `enable.auto.offset.store` to `false`, and commit or store each offset afterwards.
+/// By default, librdkafka commits the offsets of messages that you have not processed yet. Set
+/// `enable.auto.offset.store` to `false`, and store each offset afterwards.
 #[doc(alias = "to_delivery")]
 pub fn delivery_of(message: &impl Message) -> Delivery {
     detach(message.topic().into(), message)

@@ -16,6 +16,7 @@ mod environment;
 mod failing_endpoints;
 mod http;
 mod incidents;
+mod loggers;
 mod mounted;
 mod nested;
 mod outbox;

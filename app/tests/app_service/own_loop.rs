@@ -252,6 +252,18 @@ async fn call_outlasts_an_outage_and_warns_before_the_poll_interval_ends() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn store_outage_is_logged_once_a_minute_with_a_count() {
+    let (rig, logs) = (Rig::new(Behaviour::Succeed), Logs::default());
+    let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+    let (_running, ledger) = rig.start(|payments| payments);
+    rig.store.faults().down(true);
+    let calls = (0..50).map(|partition| ledger.process(record_in("t", partition, 0)));
+    timeout(110 * SECOND, futures_util::future::join_all(calls)).await.unwrap_err();
+    let lines = logs.lines(&["the store failed; the message waits"]);
+    assert!(lines.len() == 2 && lines[1].contains("suppressed="), "{lines:#?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn call_returns_only_when_the_store_has_the_outcome() {
     let rig = Rig::new(Behaviour::Succeed);
     let (_running, ledger) = rig.start(|payments| payments);

@@ -34,6 +34,8 @@ async fn credit(db: &impl ConnectionTrait, event: &Value) -> Result<(), DbErr> {
     Ok(())
 }
 
+// Write through `tx`, not the pool: only `tx` is committed together with the message's ID.
+// Return every error: after `Ok`, the message counts as handled, and a resend is skipped.
 async fn on_event(Json(event): Json<Value>, tx: &mut DatabaseTransaction) -> anyhow::Result<()> {
     Ok(credit(tx, &event).await?)
 }

@@ -22,6 +22,7 @@ use einmal_app::{CancellationToken, MessageId, Service, handler, store};
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
+// A handler without a transaction can run twice if the process crashes.
 async fn place_order(item: String) -> String {
     println!("ordered {item}");
     format!("ordered {item}")
@@ -38,6 +39,7 @@ async fn main() -> anyhow::Result<()> {
     let listener = tokio::net::TcpListener::bind(var("LISTEN")?).await?;
 
     let stripe = WebhookReceiver::builder(Provider::stripe([var("STRIPE_WEBHOOK_SECRET")?])?, "shop");
+    // sled needs a persistent volume, and serves one replica.
     let (einmal, running) = Service::builder(store::sled(var("STORE")?).await?)
         // With more than one caller, use `scope` instead of `unscoped`.
         .api(Api::new(Router::new().route("/orders", post(place_order))).unscoped())

@@ -49,6 +49,7 @@ async fn main() -> Result<()> {
     let readings = readings.max_dead_letters(50).configure_client(|client| client.max_payload(64 << 10));
     let uplink = Mqtt::new(std::env::var("UPLINK_URL").context("set UPLINK_URL to the uplink's broker")?);
     let policy = Policy::builder().retention(Duration::from_hours(4 * 24)).build()?;
+    // sled needs a persistent volume, and serves one replica.
     let config = SledConfig::builder("edge-store").cache_bytes(2 << 20).build()?;
     Service::builder(SledStore::open(config).await?)
         .consume(readings.policy(policy), handler(add))

@@ -19,7 +19,8 @@ struct Payment {
     cents: i64,
 }
 
-/// Einmal commits the row together with the record that the message was handled.
+// Write through `tx`, not the pool: only `tx` is committed together with the message's ID.
+// Return every error: after `Ok`, the message counts as handled, and a resend is skipped.
 async fn record(Json(payment): Json<Payment>, tx: &mut PgTransaction<'static>) -> anyhow::Result<()> {
     sqlx::query("INSERT INTO ledger (account, cents) VALUES ($1, $2)")
         .bind(payment.account)

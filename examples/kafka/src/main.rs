@@ -1,4 +1,4 @@
-//! Handles each payment in the Kafka topic `payments` once. Set `KAFKA_BROKERS`.
+//! Handles the payments in the Kafka topic `payments`, and skips duplicates. Set `KAFKA_BROKERS`.
 //!
 //! ```toml
 //! [dependencies]
@@ -16,6 +16,8 @@ struct Payment {
     cents: i64,
 }
 
+// A handler without a transaction can run twice if the process crashes.
+// Return every error: after `Ok`, the message counts as handled, and a resend is skipped.
 async fn book(Json(payment): Json<Payment>) -> anyhow::Result<()> {
     println!("booked {}: {} cents", payment.id, payment.cents);
     Ok(())
@@ -25,5 +27,6 @@ async fn book(Json(payment): Json<Payment>) -> anyhow::Result<()> {
 async fn main() -> anyhow::Result<()> {
     // A message is a duplicate if its field `id` is already in the store, which is a directory.
     let payments = Kafka::from_env()?.subscribe("payments", "ledger").id_at("/id").order_by_key();
+    // sled needs a persistent volume, and serves one replica.
     Service::builder(store::sled("kafka-store").await?).consume(payments, handler(book)).run().await
 }

@@ -17,7 +17,7 @@ use std::env;
 use anyhow::Result;
 use einmal_app::{Consumer, DurableRetries, Json, Processor, Service, handler, kafka, store};
 use rdkafka::ClientConfig;
-use rdkafka::consumer::{CommitMode, Consumer as _, StreamConsumer};
+use rdkafka::consumer::{Consumer as _, StreamConsumer};
 use rdkafka::error::KafkaError;
 use sqlx::{PgPool, PgTransaction};
 use tokio::signal::{ctrl_c, unix};
@@ -29,8 +29,10 @@ struct Payment {
     cents: i64,
 }
 
+// Return every error: after `Ok`, the message counts as handled, and a resend is skipped.
 async fn book(Json(payment): Json<Payment>, tx: &mut PgTransaction<'static>) -> Result<()> {
     let insert = sqlx::query("INSERT INTO bookings (payment, account, cents) VALUES ($1, $2, $3)");
+    // Write through `tx`, not the pool: only `tx` is committed together with the message's ID.
     insert.bind(payment.id).bind(payment.account).bind(payment.cents).execute(&mut **tx).await?;
     Ok(())
 }
@@ -64,15 +66,16 @@ async fn consume(ledger: Processor) -> Result<()> {
         // With this ID, a restart after a crash does not wait for the old session to time out.
         .set("group.instance.id", env::var("REPLICA")?)
         .set("auto.offset.reset", "earliest")
-        .set("enable.auto.commit", "false")
+        // Leave auto-commit on. Without this setting, it would commit unprocessed messages, and a crash would lose them.
+        .set("enable.auto.offset.store", "false")
         .create()?;
     consumer.subscribe(&[&env::var("TOPIC")?])?;
     loop {
         match consumer.recv().await {
             Ok(message) => {
                 ledger.process(kafka::delivery_of(&message)).await?;
-                // After a failed commit, the next commit covers this offset, or the redelivery is a duplicate.
-                if let Err(error) = consumer.commit_message(&message, CommitMode::Async) {
+                // This fails after a rebalance, and the partition's new owner then skips the duplicate.
+                if let Err(error) = consumer.store_offset_from_message(&message) {
                     eprintln!("Kafka: {error}");
                 }
             }

@@ -28,11 +28,13 @@ struct Payment {
     cents: i64,
 }
 
+// Write through `tx`, not the pool: only `tx` is committed together with the message's ID.
 async fn book(tx: &mut MySqlConnection, payment: Payment) -> sqlx::Result<()> {
     let insert = sqlx::query("INSERT INTO ledger (payment, account, cents) VALUES (?, ?, ?)");
     insert.bind(payment.id).bind(payment.account).bind(payment.cents).execute(tx).await.map(drop)
 }
 
+// Return every error: after `Ok`, the message counts as handled, and a resend is skipped.
 async fn handle(Json(payment): Json<Payment>, State(pool): State<MySqlPool>, steps: Steps) -> Result<()> {
     Ok(steps.transaction(&pool, "book", |tx| Box::pin(book(tx, payment))).await?)
 }

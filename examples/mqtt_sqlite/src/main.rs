@@ -30,6 +30,7 @@ async fn insert(db: &mut SqliteConnection, reading: Reading) -> sqlx::Result<()>
     Ok(())
 }
 
+// Return every error: after `Ok`, the message counts as handled, and a resend is skipped.
 async fn log(Json(reading): Json<Reading>, State(pool): State<SqlitePool>, steps: Steps) -> Result<()> {
     Ok(steps.transaction(&pool, "insert", |tx| Box::pin(insert(tx, reading))).await?)
 }
@@ -45,6 +46,7 @@ async fn main() -> Result<()> {
     let (host, port): (String, u16) = (var("MQTT_HOST")?, var("MQTT_PORT")?.parse()?);
     let readings = Mqtt::new(format!("mqtt://{host}:{port}")).subscribe("sensors/#", "logger");
     let readings = readings.id_from_fields(["/sensor", "/time"]);
+    // sled needs a persistent volume, and serves one replica.
     let service = Service::builder(store::sled("logger-store").await?);
     service.consume(readings, handler(log).with_state(pool)).run().await
 }

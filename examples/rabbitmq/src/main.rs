@@ -1,4 +1,4 @@
-//! Handles each payment in a RabbitMQ queue once. Set `AMQP_URL`.
+//! Handles the payments in a RabbitMQ queue, and skips duplicates. Set `AMQP_URL`.
 //!
 //! ```toml
 //! [dependencies]
@@ -16,6 +16,8 @@ struct Payment {
     cents: i64,
 }
 
+// A handler without a transaction can run twice if the process crashes.
+// Return every error: after `Ok`, the message counts as handled, and a resend is skipped.
 async fn book(Json(payment): Json<Payment>) -> anyhow::Result<()> {
     println!("booked {}: {} cents", payment.id, payment.cents);
     Ok(())
@@ -27,5 +29,6 @@ async fn main() -> anyhow::Result<()> {
     // A message is a duplicate if its field `id` is already in the store, which is a directory.
     // The second argument is the scope, in which message IDs are remembered.
     let payments = RabbitMq::from_env()?.subscribe(&queue, &queue).declare().id_at("/id");
+    // sled needs a persistent volume, and serves one replica.
     Service::builder(store::sled("rabbitmq-store").await?).consume(payments, handler(book)).run().await
 }

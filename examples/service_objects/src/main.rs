@@ -50,6 +50,7 @@ async fn main() -> anyhow::Result<()> {
     declare(&receipts).await?;
     let rabbitmq = RabbitMq::from_env()?;
     let payments = rabbitmq.subscribe(&queue, &queue).declare().id_at("/id");
+    // sled needs a persistent volume, and serves one replica.
     Service::builder(store::sled("service-objects-store").await?)
         .consume(payments, handler(pay).with_state((ledger, loyalty)))
         .destination("receipts", rabbitmq.destination(receipts)?)

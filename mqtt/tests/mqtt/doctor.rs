@@ -48,6 +48,19 @@ async fn broker_settings_determine_the_findings() {
     }
 }
 
+#[tokio::test]
+async fn messages_that_overflowed_the_queue_of_a_stopped_worker_are_counted() {
+    let Some(server) = server("max_queued_messages 5\nsys_interval 1") else { return };
+    let until_found = async |text: &str| {
+        let is_found = async || assert_findings(config(server.address()), [Passed; 4]).await.contains(text);
+        einmal_services::wait::until_async(text, std::time::Duration::from_secs(60), is_found).await;
+    };
+    start(config(server.address()), MemoryStore::default(), Handled::default().handler()).await.stop().await;
+    until_found("has dropped no message").await;
+    send(&server, 0..12);
+    until_found("has dropped 7 messages").await;
+}
+
 /// Changes the broker's packets, to imitate faults that Debian's Mosquitto does not have.
 #[derive(Clone, Copy)]
 enum Fault {

@@ -17,6 +17,7 @@ mod check;
 mod clients;
 mod conformance;
 mod connections;
+mod ended_tx;
 mod error_text;
 mod failover;
 mod faults;

@@ -15,6 +15,7 @@ mod environment;
 mod http_nested;
 mod http_on_redis;
 mod key_fairness;
+mod mistakes;
 mod operating;
 mod postgres;
 mod postgres_handlers;

@@ -36,6 +36,8 @@ impl RestoreCheck {
         let Some(current) = self.pending().take() else { return };
         if compare(store, &current).await.is_err_and(|error| error.is_retryable()) {
             self.pending().get_or_insert(current);
+        } else {
+            tracing::debug!(identity = ?current, "checked for a restore");
         }
     }
 }

@@ -103,6 +103,7 @@ impl Deployment {
                 log_finding!(Finding::warning("replicas", found, fix));
             });
         }
+        tracing::trace!(has_others, is_lasting, "checked for other consumers");
         is_lasting
     }
 }

@@ -89,6 +89,7 @@ async fn exchange(
     }
     while let Some(rule) = next.id_rules.last() {
         rule.record(store, registry).await?;
+        tracing::debug!(?rule, "recorded the ID rule");
         next.id_rules.pop();
     }
     if !next.read {

@@ -1,0 +1,141 @@
+//! Handlers that end their transaction themselves, as a helper function with `BEGIN … COMMIT` does.
+
+use async_trait::async_trait;
+use einmal::worker::Lanes;
+use einmal::{Context, Failure, Idempotent, InboxMode, Reply, TransactionalStore, TxHandler};
+use einmal_postgres::PostgresStore;
+use einmal_services::wait::until;
+use einmal_test_support::logs::Logs;
+
+use crate::common::drivers::{Driver, test_every_driver};
+use crate::common::ledger::{Sql, run_worker, settings};
+use crate::common::pooler::Pooler;
+use crate::common::{Schema, WAIT_TIMEOUT};
+
+test_every_driver!(
+    failure_after_a_commit_is_logged_with_its_id,
+    commit_in_a_shared_transaction_loses_and_doubles_nothing,
+    unnoticed_end_of_a_shared_transaction_names_each_doubled_message,
+);
+
+/// Books each message, and then does what the start of its ID says.
+struct Helper(Schema);
+
+#[async_trait]
+impl<S: TransactionalStore<Tx: Sql>> TxHandler<S> for Helper {
+    async fn handle(&self, context: Context, tx: &mut S::Tx) -> Result<Reply, Failure> {
+        let (id, mut run) = (context.key().id().as_str(), async |sql: &str| tx.run(self.0.sql(sql)).await);
+        run(&format!("INSERT INTO @.booked VALUES ('{id}', {})", context.attempt())).await?;
+        match id.trim_end_matches(char::is_numeric) {
+            "commits" => run("BEGIN").await.and(run("COMMIT").await)?,
+            "rejects" => run("COMMIT").await.map_err(|_| Failure::reject("the helper failed"))?,
+            "swallows" => drop(run("COMMIT").await),
+            "rolls-back" if context.attempt() == 1 => run("ROLLBACK").await?,
+            "fails" => return run("COMMIT").await.and(Err(Failure::retry("a later step failed"))),
+            "deadlocks" => {
+                run("COMMIT").await.and(run("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").await)?
+            }
+            _ => {}
+        }
+        Ok(Reply::none())
+    }
+}
+
+struct Rig<S> {
+    schema: Schema,
+    store: S,
+    logs: Logs,
+    _capture: (tracing::dispatcher::DefaultGuard, tracing::Dispatch),
+}
+
+async fn rig<D: Driver>() -> Option<Rig<D::Store>> {
+    let schema = Schema::create().await?;
+    Some(Rig::new(D::wrap(schema.store().await, schema.address()).await, schema).await)
+}
+
+impl<S: TransactionalStore<Tx: Sql> + Clone> Rig<S> {
+    async fn new(store: S, schema: Schema) -> Self {
+        schema.run("CREATE TABLE @.booked (id text, attempt int)").await;
+        let logs = Logs::default();
+        // With a single subscriber, `tracing` caches the interest of whichever thread logs first.
+        let [first, second] = [(); 2].map(|()| logs.subscriber(tracing::Level::WARN));
+        Self { schema, store, logs, _capture: (tracing::dispatcher::set_default(&first), second) }
+    }
+
+    /// Returns the sorted rows, each as its ID and attempt.
+    async fn run(&self, shared_tx: usize, mode: InboxMode, lanes: Lanes, ids: &str) -> String {
+        self.schema.run("TRUNCATE @.booked").await;
+        let settings = settings(shared_tx).inbox_mode(mode);
+        let idempotent =
+            Idempotent::in_tx(self.store.clone(), Helper(self.schema.clone()), settings).unwrap();
+        run_worker(&idempotent, lanes, ids).await;
+        self.schema
+            .select_text("SELECT string_agg(id || '/' || attempt, ' ' ORDER BY id) FROM @.booked")
+            .await
+    }
+
+    async fn check_refused_commits(&self) {
+        for (n, lanes, first) in
+            [(1, Lanes::Partition, "commits"), (2, Lanes::None, "commits"), (3, Lanes::None, "rejects")]
+        {
+            assert_eq!(self.logs.count(&["ERROR"]), 0, "{}", self.logs.text());
+            let ids = format!("{first}{n} s{n} t{n}");
+            let booked = self.run(32, InboxMode::SingleWrite, lanes, &format!("{ids} commits0{n}")).await;
+            assert_eq!(booked, format!("commits0{n}/1 {first}{n}/1 s{n}/1 t{n}/1"));
+            assert_eq!(self.logs.count(&["`shared_tx` is off"]), n, "{}", self.logs.text());
+        }
+    }
+
+    async fn check_unnoticed_ends(&self) {
+        for (n, culprit) in [(4, "swallows"), (5, "rolls-back")] {
+            let ids = format!("{culprit}{n} x{n} y{n}");
+            let booked = self.run(32, InboxMode::SingleWrite, Lanes::Partition, &ids).await;
+            let is_named = |id: &str| self.logs.count(&["ERROR", "happened twice", &format!("{id:?}")]) == 1;
+            assert!(is_named(&format!("{culprit}{n}")), "{}", self.logs.text());
+            for id in ids.split(' ') {
+                let rows = booked.matches(id).count();
+                assert!(rows == 1 || rows == 2 && is_named(id), "{booked}: {}", self.logs.text());
+            }
+        }
+    }
+}
+
+async fn failure_after_a_commit_is_logged_with_its_id<D: Driver>() {
+    let Some(rig) = rig::<D>().await else { return };
+    assert_eq!(rig.run(1, InboxMode::SingleWrite, Lanes::None, "a commits").await, "a/1 commits/1");
+    assert_eq!(rig.logs.count(&["ERROR"]), 0, "{}", rig.logs.text());
+    for id in ["fails", "deadlocks"] {
+        assert_eq!(rig.run(1, InboxMode::SingleWrite, Lanes::Partition, id).await, format!("{id}/1"));
+        let parts = ["ERROR", "after it had sent COMMIT", "force", &format!("scope/{id}")];
+        until("the error", WAIT_TIMEOUT, || rig.logs.count(&parts) == 1).await;
+    }
+}
+
+async fn commit_in_a_shared_transaction_loses_and_doubles_nothing<D: Driver>() {
+    let Some(rig) = rig::<D>().await else { return };
+    rig.check_refused_commits().await;
+}
+
+async fn unnoticed_end_of_a_shared_transaction_names_each_doubled_message<D: Driver>() {
+    let Some(rig) = rig::<D>().await else { return };
+    rig.check_unnoticed_ends().await;
+}
+
+#[tokio::test]
+async fn own_client_stops_before_the_handler_after_a_swallowed_refusal() {
+    let Some(rig) = rig::<crate::common::drivers::TokioPostgres>().await else { return };
+    for (n, mode) in [(1, InboxMode::SingleWrite), (2, InboxMode::ClaimFirst)] {
+        let booked = rig.run(32, mode, Lanes::None, &format!("a{n} swallows{n} x{n}")).await;
+        assert_eq!(booked, format!("a{n}/1 swallows{n}/1 x{n}/1"));
+    }
+}
+
+#[tokio::test]
+async fn guard_works_through_a_pooler() {
+    let Some(pooler) = Pooler::start("guard_works_through_a_pooler", "").await else { return };
+    let Some(schema) = Schema::create().await else { return };
+    let config = schema.config_at(&pooler.address).pooler(true).build().unwrap();
+    let rig = Rig::new(PostgresStore::connect(config).await.unwrap(), schema).await;
+    rig.check_refused_commits().await;
+    rig.check_unnoticed_ends().await;
+}

@@ -1,0 +1,192 @@
+//! The table of ordinary mistakes. The running service must name each of them, and a correct one must stay silent.
+
+mod replica;
+mod site;
+
+use std::io::Write;
+use std::net::TcpListener;
+use std::process::Stdio;
+
+use self::replica::Choice::{ClassicQueue, IdHeader, OrderAll, OrderByKey, Released, SingleActiveConsumer};
+use self::replica::{Broker, Replica, Store};
+use self::site::Site;
+
+macro_rules! table {
+    ($($scenario:ident: $($name:ident = $broker:ident + $store:ident),+;)+) => {$(
+        mod $scenario {$(
+            #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+            async fn $name() {
+                let Some(mut site) = Box::pin(super::Site::new(super::Broker::$broker, super::Store::$store)).await else { return };
+                Box::pin(super::$scenario(&mut site)).await;
+            }
+        )+}
+    )+};
+}
+
+table! {
+    correct_service_is_silent: kafka_sled = Kafka + Sled, kafka_memory = Kafka + Memory, kafka_postgres = Kafka + Postgres,
+        rabbitmq_fjall = RabbitMq + Fjall, rabbitmq_redis = RabbitMq + Redis, nats = Nats + Sled, mqtt = Mqtt + Sled;
+    replaced_store: sled = Kafka + Sled, fjall = Kafka + Fjall, postgres = Kafka + Postgres, redis = Kafka + Redis;
+    deleted_queue: rabbitmq = RabbitMq + Sled, nats = Nats + Redis;
+    restored_database: postgres = RabbitMq + Postgres;
+    changed_id_rule: kafka = Kafka + Sled, rabbitmq = RabbitMq + Postgres, nats = Nats + Redis, sqs = Sqs + Fjall,
+        mqtt = Mqtt + Sled;
+    replicas: kafka = Kafka + Sled, rabbitmq = RabbitMq + Fjall, nats = Nats + Memory, shared = Kafka + Redis;
+    ordered_replicas: rabbitmq = RabbitMq + Redis;
+    ordered_replicas_with_a_single_active_consumer: rabbitmq = RabbitMq + Redis;
+    order_by_key_without_keys: rabbitmq = RabbitMq + Sled, nats = Nats + Sled, kafka = Kafka + Sled;
+    transient_messages: rabbitmq = RabbitMq + Sled;
+    silent_broker: kafka = Kafka + Memory, rabbitmq = RabbitMq + Memory, nats = Nats + Memory, sqs = Sqs + Memory,
+        mqtt = Mqtt + Memory;
+    refused_address: kafka = Kafka + Memory;
+}
+
+fn count(warnings: &[String], text: &str) -> usize {
+    warnings.iter().filter(|line| line.contains(text)).count()
+}
+
+/// A first adoption, an upgrade, a restart, and a rolling update if the store allows two processes.
+async fn correct_service_is_silent(site: &mut Site) {
+    let order = Vec::from_iter((site.setup.broker.0 == Broker::RabbitMq).then_some(OrderAll));
+    site.run(&[Released]).await.stop_with(&[]);
+    site.run(&order).await.stop_with(&[]);
+    let mut old = site.run(&order).await;
+    if matches!(site.setup.store.0, Store::Sled | Store::Fjall) {
+        return old.stop_with(&[]);
+    }
+    let mut new = site.start(&order);
+    old.until("has_others=true");
+    old.stop_with(&[]);
+    new.until(&site.send().await);
+    new.stop_with(&[]);
+}
+
+async fn replaced_store(site: &mut Site) {
+    site.run(&[]).await.stop_with(&[]);
+    site.replace_store();
+    let mut replica = site.run(&[]).await;
+    replica.until("the store is new");
+    replica.stop_with(&["persistent volume"]);
+}
+
+async fn deleted_queue(site: &mut Site) {
+    site.run(&[]).await.stop_with(&[]);
+    site.delete_queue().await;
+    let mut replica = site.run(&[]).await;
+    replica.until_issues(0);
+    replica.stop_with(&["was deleted with its messages"]);
+}
+
+async fn restored_database(site: &mut Site) {
+    site.run(&[]).await.stop_with(&[]);
+    let (server, folder) = (site.postgres.take().unwrap(), einmal_services::server_folder().unwrap());
+    let execute = |sql: &[u8]| {
+        let mut psql = server.client("psql");
+        let mut psql =
+            psql.arg("--set=ON_ERROR_STOP=1").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+        psql.stdin.take().unwrap().write_all(sql).unwrap();
+        assert!(psql.wait().unwrap().success());
+    };
+    let dump = server.client("pg_dump").output().unwrap().stdout;
+    execute(&[b"DROP SCHEMA einmal CASCADE;\n", &dump[..]].concat());
+    site.start(&[]).stop_with(&["another table OID than"]);
+
+    // A hosted service can lack a function.
+    execute(b"ALTER FUNCTION pg_control_system RENAME TO hidden");
+    site.start(&[]).stop_with(&[]);
+
+    let standby = server.standby(folder.path()).unwrap();
+    standby.start(&[]).and_then(|()| standby.promote()).unwrap();
+    site.setup.store.1 = standby.address();
+    site.start(&[]).stop_with(&["another timeline than"]);
+}
+
+async fn changed_id_rule(site: &mut Site) {
+    const CHANGE: &str = "from the field `/id`, and now takes them from the header `id`";
+    site.run(&[]).await.stop_with(&[]);
+    let mut replica = site.start(&[IdHeader]);
+    // The other consumers know their source before its first message.
+    if site.setup.broker.0 == Broker::Mqtt {
+        site.send().await;
+    }
+    replica.until(CHANGE);
+    assert_eq!(count(&replica.stop(), CHANGE), 1);
+}
+
+async fn replicas(site: &mut Site) {
+    let (mut first, is_shared) = (site.start(&[]), site.setup.store.0 == Store::Redis);
+    if !is_shared {
+        site.replace_store();
+    }
+    let _second = site.start(&[]);
+    first.outlast_rollout();
+    let warnings = first.stop();
+    assert_eq!(
+        count(&warnings, "this store is local to one process"),
+        usize::from(!is_shared),
+        "{warnings:?}"
+    );
+    assert_eq!(count(&warnings, "out of order"), 0);
+}
+
+async fn ordered_replicas(site: &mut Site) {
+    let (mut first, second) = (site.start(&[OrderAll]), site.start(&[OrderAll]));
+    first.outlast_rollout();
+    first.until("x-single-active-consumer");
+    first.until_issues(1);
+    second.stop_with(&[]);
+    first.until_issues(0);
+}
+
+async fn ordered_replicas_with_a_single_active_consumer(site: &mut Site) {
+    let [mut first, _second] = [(); 2].map(|()| site.start(&[OrderAll, SingleActiveConsumer]));
+    first.outlast_rollout();
+    assert_eq!(count(&first.stop(), "out of order"), 0);
+}
+
+async fn order_by_key_without_keys(site: &mut Site) {
+    let mut replica = site.start(&[OrderByKey]);
+    for _ in 1..100 {
+        site.send().await;
+    }
+    replica.until(&site.send().await);
+    // On Kafka, messages without a key have the order of their partition.
+    replica.stop_with(if site.setup.broker.0 == Broker::Kafka { &[] } else { &["had an ordering key"] });
+}
+
+async fn transient_messages(site: &mut Site) {
+    site.delivery_mode = 1;
+    site.run(&[]).await.stop_with(&[]);
+
+    let mut site = Site::new(Broker::RabbitMq, Store::Sled).await.unwrap();
+    site.run(&[ClassicQueue]).await.stop_with(&[]);
+    site.delivery_mode = 1;
+    let mut replica = site.run(&[ClassicQueue]).await;
+    replica.until(&site.send().await);
+    replica.until_issues(1);
+    replica.stop_with(&["`delivery_mode` 2"]);
+}
+
+fn spawn_on(site: &mut Site, listener: &TcpListener) -> Replica {
+    let scheme = site.setup.broker.1.split_once("://").map(|(scheme, _)| format!("{scheme}://"));
+    site.setup.broker.1 = format!("{}{}", scheme.unwrap_or_default(), listener.local_addr().unwrap());
+    Replica::spawn(&site.setup)
+}
+
+async fn silent_broker(site: &mut Site) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut replica = spawn_on(site, &listener);
+    replica.until("health: ");
+    let _connection = listener.accept().unwrap();
+    if site.setup.broker.0 == Broker::Kafka {
+        replica.until("checked for other consumers");
+    }
+    assert!(!replica.log().contains("ready=true"), "{}", replica.log());
+}
+
+async fn refused_address(site: &mut Site) {
+    let mut replica = spawn_on(site, &TcpListener::bind("127.0.0.1:0").unwrap());
+    // This follows the client's first statistics, after five seconds of attempts.
+    replica.until("checked for other consumers");
+    assert!((1..=4).contains(&replica.log().matches("Connection refused").count()), "{}", replica.log());
+}

@@ -1,0 +1,204 @@
+//! A service in a process of its own, so that a test sees everything that it logs.
+
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use einmal::store::queue::{ListKind, QueueName};
+use einmal_amqp::Queues;
+use einmal_app::{
+    Consumer, DedupStore, Kafka, Lanes, MemoryStore, MessageId, Mqtt, Nats, RabbitMq, Service, Source, Sqs,
+    handler, store,
+};
+use einmal_test_support::clock::SkippingClock;
+use einmal_test_support::example::Worker;
+use rustix::process::Signal;
+use serde::{Deserialize, Serialize};
+use tokio::signal::unix::{SignalKind, signal};
+
+const VARIABLE: &str = "REPLICA_SETUP";
+/// The lines of these modules show that a check has run, even if it has found nothing.
+const FILTER: &str =
+    "info,lapin=off,async_nats=off,einmal::worker::reports::deployment=trace,einmal::store::local=debug";
+
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(super) enum Broker {
+    Kafka,
+    RabbitMq,
+    Nats,
+    Sqs,
+    Mqtt,
+}
+
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(super) enum Store {
+    Memory,
+    Sled,
+    Fjall,
+    Postgres,
+    Redis,
+}
+
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(super) enum Choice {
+    IdHeader,
+    OrderByKey,
+    OrderAll,
+    ClassicQueue,
+    SingleActiveConsumer,
+    /// Leaves the store without the tables that are newer than 0.1.5.
+    Released,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Setup {
+    pub(super) broker: (Broker, String),
+    pub(super) store: (Store, String),
+    /// The name of the topic or queue, and of the scope.
+    pub(super) name: String,
+    pub(super) choices: Vec<Choice>,
+}
+
+type AnyStore = Arc<dyn DedupStore>;
+
+impl Setup {
+    fn has(&self, choice: Choice) -> bool {
+        self.choices.contains(&choice)
+    }
+
+    async fn open_store(&self) -> anyhow::Result<AnyStore> {
+        Ok(match &self.store {
+            (Store::Memory, _) => Arc::new(MemoryStore::default()),
+            (Store::Sled, path) => Arc::new(store::sled(path).await?),
+            (Store::Fjall, path) => Arc::new(store::fjall(path).await?),
+            (Store::Postgres, url) => Arc::new(Box::pin(store::postgres(url)).await?),
+            (Store::Redis, url) => Arc::new(Box::pin(store::redis(url)).await?),
+        })
+    }
+
+    fn service(&self, store: AnyStore) -> Service<AnyStore> {
+        let (name, (broker, address)) = (self.name.as_str(), &self.broker);
+        let queues = if self.has(Choice::ClassicQueue) { Queues::classic() } else { Queues::quorum() };
+        let queues =
+            if self.has(Choice::SingleActiveConsumer) { queues.single_active_consumer() } else { queues };
+        match broker {
+            Broker::Kafka => self.consume(
+                store,
+                Kafka::new(address).set("heartbeat.interval.ms", "500").subscribe(name, name),
+            ),
+            Broker::RabbitMq => {
+                self.consume(store, RabbitMq::new(address).subscribe(name, name).declare_as(queues))
+            }
+            Broker::Nats => {
+                self.consume(store, Nats::new(&**address).subscribe(name, name).declare_stream([name]))
+            }
+            Broker::Sqs => {
+                self.consume(store, Sqs::new(einmal_services::sqs::client(address)).subscribe(name, name))
+            }
+            Broker::Mqtt => self.consume(store, Mqtt::new(&**address).subscribe(name, name)),
+        }
+    }
+
+    fn consume(&self, store: AnyStore, consumer: Consumer<impl Source>) -> Service<AnyStore> {
+        async fn print(id: MessageId) {
+            eprintln!("handled {id}.");
+        }
+        let consumer =
+            if self.has(Choice::IdHeader) { consumer.id_header("id") } else { consumer.id_at("/id") };
+        let consumer = if self.has(Choice::OrderByKey) { consumer.order_by_key() } else { consumer };
+        let consumer = if self.has(Choice::OrderAll) { consumer.lanes(Lanes::Partition) } else { consumer };
+        Service::builder(store).consume(consumer, handler(print))
+    }
+}
+
+#[tokio::test]
+#[ignore = "the body of a child process"]
+async fn child() {
+    let Ok(setup) = std::env::var(VARIABLE) else { return };
+    let (setup, clock): (Setup, _) = (serde_json::from_str(&setup).unwrap(), SkippingClock::default());
+    let [mut stop, mut skip] =
+        [SignalKind::terminate(), SignalKind::user_defined1()].map(|kind| signal(kind).unwrap());
+    let store = setup.open_store().await.unwrap();
+    tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).with_env_filter(FILTER).init();
+    let (service, running) = setup.service(store.clone()).clock(clock.shared()).start().await.unwrap();
+    let report_health = async {
+        let mut last = None;
+        loop {
+            let health = service.health();
+            if last.replace(health.clone()).as_ref() != Some(&health) {
+                eprintln!("health: ready={} issues={}", health.ready, health.reasons.len());
+            }
+            tokio::select! {
+                _ = stop.recv() => break,
+                _ = skip.recv() => clock.skip(Duration::from_secs(120)).await,
+                () = tokio::time::sleep(Duration::from_millis(20)) => {}
+            }
+        }
+    };
+    running.run_until(report_health).await.unwrap();
+    for table in ["einmal:id-rules", "einmal:database"].into_iter().filter(|_| setup.has(Choice::Released)) {
+        let (queues, table) = (store.queue().unwrap(), QueueName::new(table).unwrap());
+        let rows = queues.list(&table, ListKind::Dead, None, 100).await.unwrap().entries;
+        queues.discard(&table, rows.iter().map(|row| row.number).collect()).await.unwrap();
+    }
+    store.close_store().await.unwrap();
+}
+
+pub(super) struct Replica(Worker);
+
+impl Replica {
+    pub(super) fn spawn(setup: &Setup) -> Self {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--exact", "mistakes::replica::child", "--ignored", "--nocapture"]);
+        Self(Worker::spawn(command.env_clear().env(VARIABLE, serde_json::to_string(setup).unwrap())))
+    }
+
+    pub(super) fn log(&self) -> String {
+        self.0.log.lock().unwrap().clone()
+    }
+
+    pub(super) fn until(&mut self, text: &str) {
+        self.0.until(text, |worker| worker.has_logged(text));
+    }
+
+    pub(super) fn until_issues(&mut self, count: usize) {
+        let expected = format!("health: ready=true issues={count}");
+        self.0.until(&expected, |worker| {
+            worker.log.lock().unwrap().lines().rfind(|line| line.starts_with("health: ")) == Some(&expected)
+        });
+    }
+
+    /// Waits until the replica has seen another consumer, and then lets more time pass than a rollout takes.
+    pub(super) fn outlast_rollout(&mut self) {
+        self.until("has_others=true");
+        self.0.signal(Signal::USR1);
+        self.until("is_lasting=true");
+    }
+
+    /// Shuts down, and returns the warnings and errors.
+    pub(super) fn stop(self) -> Vec<String> {
+        let log = Arc::clone(&self.0.log);
+        self.0.signal(Signal::TERM);
+        let (code, log) = (self.0.wait_for_exit().0, log.lock().unwrap());
+        assert_eq!(code, Some(0), "{log}");
+        let is_warning =
+            |line: &&str| [" WARN ", " ERROR ", "warning: "].iter().any(|level| line.contains(level));
+        // The tests' folder can be in memory, which is rightly reported.
+        log.lines()
+            .filter(is_warning)
+            .filter(|line| !line.contains("the store's file system"))
+            .map(str::to_owned)
+            .collect()
+    }
+
+    /// Shuts down, and checks that there was exactly one warning for each of `expected`, and no other.
+    #[track_caller]
+    pub(super) fn stop_with(self, expected: &[&str]) {
+        let warnings = self.stop();
+        let is_logged = |text: &&str| warnings.iter().any(|line| line.contains(text));
+        assert!(
+            warnings.len() == expected.len() && expected.iter().all(is_logged),
+            "{expected:?}: {warnings:#?}"
+        );
+    }
+}
