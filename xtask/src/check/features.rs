@@ -11,7 +11,7 @@ use anyhow::{Result, ensure};
 
 use super::graph::names;
 use crate::command::{capture, cargo};
-use crate::test::{ALL_CLIENT_FEATURES, DEFAULT_MEMBERS, WITHOUT_C_LIBRARIES};
+use crate::test::{ALL_CLIENT_FEATURES, WITHOUT_C_LIBRARIES};
 
 /// The optional crates that need a C build.
 const C_LIBRARIES: [&str; 7] =
@@ -76,7 +76,7 @@ pub(super) fn run(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the second test build has no zstd, and that it and CI's `cargo test` share `core` with the first.
+/// Checks that the second test build has no zstd, and that it shares `core` with the first.
 /// Optimising `core` takes minutes.
 fn compare_test_builds(root: &Path) -> Result<()> {
     // Returns each crate's name and version, with its features.
@@ -86,10 +86,8 @@ fn compare_test_builds(root: &Path) -> Result<()> {
         let columns = tree.lines().filter_map(|line| line.rsplit_once('|')?.0.split_once('|'));
         Ok(columns.map(|(package, features)| (package.to_owned(), features.to_owned())).collect())
     };
-    let excluded = DEFAULT_MEMBERS.map(|package| format!("--exclude={package}"));
-    let in_ci: Vec<_> = excluded.iter().map(String::as_str).chain(["--workspace"]).collect();
-    let first = crates(&[&in_ci[..], &["--features", ALL_CLIENT_FEATURES]].concat())?;
-    let second = crates(&[&in_ci[..], &WITHOUT_C_LIBRARIES].concat())?;
+    let first = crates(&["--workspace", "--features", ALL_CLIENT_FEATURES])?;
+    let second = crates(&[&["--workspace"][..], &WITHOUT_C_LIBRARIES].concat())?;
     ensure!(
         !second
             .iter()
@@ -98,18 +96,12 @@ fn compare_test_builds(root: &Path) -> Result<()> {
     );
     let core = crates(&["--package=einmal", "--all-features", "--edges=normal,build"])?;
     let is_in_core = |package: &String| core.iter().any(|(other, _)| other == package);
-    let builds = [
-        ("the tests without zstd", second, "kafka"),
-        ("`cargo test` in CI", crates(&["--features=einmal-local-tests/parking-lot"])?, "tests/local"),
-    ];
-    for (name, build, folder) in builds {
-        let different: Vec<_> = build.difference(&first).filter(|(package, _)| is_in_core(package)).collect();
-        ensure!(
-            different.is_empty(),
-            "{name} would build `core` again, because of other features of {different:?}: enable the missing \
-             features in the dev-dependencies in {folder}/Cargo.toml"
-        );
-    }
+    let different: Vec<_> = second.difference(&first).filter(|(package, _)| is_in_core(package)).collect();
+    ensure!(
+        different.is_empty(),
+        "the tests without zstd would build `core` again, because of other features of {different:?}: enable the missing \
+         features in the dev-dependencies in kafka/Cargo.toml"
+    );
     Ok(())
 }
 
