@@ -76,7 +76,7 @@ pub fn delivery_of(queue: impl Into<Arc<str>>, message: &mut LapinDelivery) -> D
     // The queue's type is unknown here, so this can't be a health issue.
     static WARNING: std::sync::Once = std::sync::Once::new();
     let queue = queue.into();
-    if is_transient(&message.properties) {
+    if is_transient(&message.properties) && message.properties.reply_to().is_none() {
         WARNING.call_once(|| tracing::warn!("{}", describe_transient(&queue)));
     }
     take(queue, &OrderKey::default(), message)

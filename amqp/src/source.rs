@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::__private::log_repeated;
 use einmal::worker::{Ack, Incoming, Source};
 use einmal::{Delivery, Settled};
 use futures_util::FutureExt;
@@ -145,7 +146,7 @@ impl AmqpAck {
             };
             match self.ack_context.requeuer.republish_to_tail(&self.delivery).await {
                 Ok(()) => return true,
-                Err(error) => tracing::warn!(
+                Err(error) => log_repeated!(warn, error;
                     queue = %self.mailbox.queue, %error,
                     "a message that waits for its retry could not be republished, and keeps its prefetch slot"
                 ),

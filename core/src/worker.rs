@@ -54,7 +54,7 @@ use processing::ordering::OrderRule;
 use processing::slow_lanes::SlowLanes;
 use processing::turns::Turns;
 use reports::blocked_partitions::BlockedPartitions;
-use reports::deployment::DoneChecks;
+use reports::deployment::OneTimeChecks;
 use reports::operator_agent::OperatorAgent;
 use reports::summary::Counters;
 use tokio::sync::mpsc::{Receiver, Sender};
@@ -232,7 +232,7 @@ struct Shared {
     batch: Option<(usize, Duration)>,
     /// Limits the warning about batches that can't fill.
     small_batch_warning: Once,
-    done_checks: DoneChecks,
+    one_time_checks: OneTimeChecks,
     /// The total number of slots.
     handlers: usize,
     counters: Counters,
@@ -298,7 +298,7 @@ impl Worker {
         let shared = Shared {
             batch,
             small_batch_warning: Once::new(),
-            done_checks: DoneChecks::new(),
+            one_time_checks: OneTimeChecks::new(flow.clock.monotonic()),
             order_rule: order_rule.clone(),
             blocked_partitions: (order_rule.is_partition_by_default() && batch.is_none())
                 .then(BlockedPartitions::default),

@@ -283,7 +283,7 @@ where
             }
             Err(RunError::NotCommitted(error)) => {
                 let problem = problem::describe_commit_error(&error);
-                tracing::error!(%key, %problem, "failed to commit the handler's transaction or outbox messages");
+                log_repeated!(error, problem; %key, %problem, "failed to commit the handler's transaction or outbox messages");
                 route.endpoint.record_failure(key, &problem);
                 return AttemptResult::Refused(problem::from_commit_error(&error));
             }
@@ -332,7 +332,7 @@ where
                 let Ok(_permit) = route.handler_permits.try_acquire() else {
                     return AttemptResult::Refused(busy());
                 };
-                tracing::error!(%key, %error, "store error; running the handler without a claim");
+                log_repeated!(error, error; %key, %error, "store error; running the handler without a claim");
                 let Call { inner, parts, body } = *call;
                 let mut request = Request::from_parts(parts, body);
                 request.extensions_mut().insert(Operation::unclaimed(key.clone()));

@@ -33,6 +33,8 @@ const MAX_WAIT: Duration = Duration::from_secs(1);
 const BATCH_WAIT: Duration = Duration::from_millis(20);
 /// An allowance for the subject and the reply subject, which count towards the size of a batch.
 const MAX_SUBJECTS_LEN: usize = 8192;
+/// After this many polls without another worker, it counts as gone.
+const MAX_POLLS_ALONE: u32 = 6;
 const SILENCE: Duration = Duration::from_millis(100);
 const CHECK_LIFETIME: Duration = Duration::from_secs(1);
 
@@ -63,6 +65,8 @@ struct State {
     has_new_settings: bool,
     was_disconnected: bool,
     last_received: u64,
+    /// How many polls of the backlog in a row have found no other worker.
+    polls_alone: u32,
     /// Whether the messages that an earlier worker has returned may still be waiting.
     expects_redeliveries: bool,
 }
@@ -328,8 +332,12 @@ impl PullClient for Source {
     async fn backlog(&self) -> Result<Option<Backlog>, PullError> {
         let consumer = self.read_consumer(&*self.connector.session().await?).await?;
         let Consumer { num_pending, num_ack_pending, num_waiting, .. } = self.update(consumer).consumer;
-        // A worker has one pull request at a time. Busy workers have none waiting, so they go unnoticed.
-        self.deployment.observe_other_consumers(&self.config.queue, num_waiting > 1);
+        // A worker has one pull request at a time, and none while it is busy.
+        let mut state = self.state();
+        state.polls_alone = if num_waiting > 1 { 0 } else { state.polls_alone.saturating_add(1) };
+        if state.polls_alone == 0 || state.polls_alone > MAX_POLLS_ALONE {
+            self.deployment.observe_other_consumers(&self.config.queue, num_waiting > 1);
+        }
         Ok(Some(Backlog::new(num_pending, num_ack_pending)))
     }
 

@@ -7,7 +7,7 @@ use tracing::Instrument;
 use super::run::{Batch, Effects, InTx};
 use super::{Answers, Failure, FailureKind, TxHandler};
 use crate::store::transactional::TransactionalStore;
-use crate::unwind::drop_caught;
+use crate::unwind::{Caught, drop_caught};
 
 /// A shared transaction takes no more messages after this time, because it holds the locks of all of them.
 const MAX_TIME: Duration = Duration::from_millis(100);
@@ -31,13 +31,13 @@ impl<S: TransactionalStore, H: TxHandler<S>> InTx<S, H> {
         };
         batch.time_limit.store_call(self.store.__private_add_guard(&mut tx)).await?;
         let mut progress = Progress::default();
-        let may_commit = self.run_each(&batch, &mut tx, &mut progress).await;
+        let may_commit = Caught::new(Box::pin(self.run_each(&batch, &mut tx, &mut progress))).await;
         let is_open = batch.time_limit.store_call(self.store.__private_remove_guard(&mut tx)).await;
         if let Ok(false) = is_open {
             drop_caught((may_commit, progress.results));
             return Ok(Effects { ended_by_handler: Some(progress.unchecked), ..Effects::new(Vec::new()) });
         }
-        if !may_commit? {
+        if !may_commit.unwrap_or_else(|panic| std::panic::resume_unwind(panic))? {
             return Ok(Effects { is_rolled_back: true, ..Effects::new(progress.results) });
         }
         is_open?;
@@ -56,10 +56,10 @@ impl<S: TransactionalStore, H: TxHandler<S>> InTx<S, H> {
             if batch.has_savepoints {
                 batch.time_limit.store_call(self.store.savepoint(tx, index)).await?;
             }
+            progress.unchecked.end = index + 1;
             let result = self.handler.handle(context.clone(), tx).instrument(span.clone()).await;
             let is_last = (result.is_err() && batch.in_order) || batch.clock.monotonic() >= until;
             let result = self.translate(result, tx, context.claim()).await;
-            progress.unchecked.end = index + 1;
             // A refusal shows that the transaction was still open when this handler started.
             if result.as_ref().err().and_then(Failure::chain).is_some_and(is_refusal) {
                 progress.unchecked.start = index + 1;

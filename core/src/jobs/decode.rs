@@ -9,6 +9,7 @@ use crate::flow::admission::decode;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::identify::NotNow;
+use crate::message::identify::{IdRule, Identify};
 
 pub(super) const TOO_LARGE_FOR_STORE: &str =
     "it is too large for the store's queue: raise `max_bytes` or free disk space";
@@ -17,7 +18,14 @@ pub(super) const TOO_LARGE_FOR_STORE: &str =
 ///
 /// # Errors
 /// The same as for [`Jobs::enqueue`]. Some of the jobs may be stored.
-pub async fn enqueue_events(jobs: &Jobs, events: Vec<Job>) -> Result<Vec<Enqueued>, JobError> {
+pub async fn enqueue_events(
+    jobs: &Jobs,
+    identify: &Identify,
+    events: Vec<Job>,
+) -> Result<Vec<Enqueued>, JobError> {
+    if let Some((origins, _)) = &jobs.shared.origins {
+        origins.id_rule.get_or_init(|| IdRule::new(identify));
+    }
     // A refusal delays no other request, whereas a dead letter of this size could fill the store.
     let too_large = || StoreError::new(StoreErrorKind::Full, TOO_LARGE_FOR_STORE).without_advice().into();
     jobs.write(events, Write::Divided).await?.into_iter().collect::<Option<_>>().ok_or_else(too_large)

@@ -29,6 +29,7 @@ impl<S: TransactionalStore<Tx: Sql>> TxHandler<S> for Helper {
         match id.trim_end_matches(char::is_numeric) {
             "commits" => run("BEGIN").await.and(run("COMMIT").await)?,
             "rejects" => run("COMMIT").await.map_err(|_| Failure::reject("the helper failed"))?,
+            "unwraps" => run("COMMIT").await.unwrap(),
             "swallows" => drop(run("COMMIT").await),
             "rolls-back" if context.attempt() == 1 => run("ROLLBACK").await?,
             "fails" => return run("COMMIT").await.and(Err(Failure::retry("a later step failed"))),
@@ -75,19 +76,23 @@ impl<S: TransactionalStore<Tx: Sql> + Clone> Rig<S> {
     }
 
     async fn check_refused_commits(&self) {
-        for (n, lanes, first) in
-            [(1, Lanes::Partition, "commits"), (2, Lanes::None, "commits"), (3, Lanes::None, "rejects")]
-        {
-            assert_eq!(self.logs.count(&["ERROR"]), 0, "{}", self.logs.text());
+        for (n, lanes, first) in [
+            (1, Lanes::Partition, "commits"),
+            (2, Lanes::None, "commits"),
+            (3, Lanes::None, "rejects"),
+            (4, Lanes::Partition, "unwraps"),
+        ] {
             let ids = format!("{first}{n} s{n} t{n}");
             let booked = self.run(32, InboxMode::SingleWrite, lanes, &format!("{ids} commits0{n}")).await;
             assert_eq!(booked, format!("commits0{n}/1 {first}{n}/1 s{n}/1 t{n}/1"));
             assert_eq!(self.logs.count(&["`shared_tx` is off"]), n, "{}", self.logs.text());
+            // A handler that hides the refusal may have written after it.
+            assert_eq!(self.logs.count(&["ERROR"]), n.saturating_sub(2), "{}", self.logs.text());
         }
     }
 
     async fn check_unnoticed_ends(&self) {
-        for (n, culprit) in [(4, "swallows"), (5, "rolls-back")] {
+        for (n, culprit) in [(6, "swallows"), (5, "rolls-back")] {
             let ids = format!("{culprit}{n} x{n} y{n}");
             let booked = self.run(32, InboxMode::SingleWrite, Lanes::Partition, &ids).await;
             let is_named = |id: &str| self.logs.count(&["ERROR", "happened twice", &format!("{id:?}")]) == 1;

@@ -246,7 +246,13 @@ pub(super) async fn at_start(client: &Client) -> Result<Guarantees, CallError> {
     let (finding, found) = read_markers(client, read).await?;
     require(client, &[finding])?;
     if found.iter().all(Option::is_none) {
-        tracing::warn!(prefix, placement = ?client.keys.placement, "Redis has no store with this prefix, so a new one is created; if one existed before, its completed IDs will run again");
+        const CREATED: &str = "Redis has no store with this prefix, so a new one is created; if one existed before, its completed IDs will run again";
+        tracing::warn!(prefix, placement = ?client.keys.placement, "{CREATED}");
+        // A service does not repeat this as a warning, because its first start is no mistake.
+        einmal::__private::retain_early_line(
+            tracing::Level::INFO,
+            &format_args!("{CREATED} prefix={prefix:?}"),
+        );
     }
     let (present, missing): (Vec<_>, Vec<_>) =
         markers.iter().zip(found).partition(|(_, value)| value.is_some());

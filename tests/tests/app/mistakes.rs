@@ -25,7 +25,7 @@ macro_rules! table {
 
 table! {
     correct_service_is_silent: kafka_sled = Kafka + Sled, kafka_memory = Kafka + Memory, kafka_postgres = Kafka + Postgres,
-        rabbitmq_fjall = RabbitMq + Fjall, rabbitmq_redis = RabbitMq + Redis, nats = Nats + Sled, mqtt = Mqtt + Sled;
+        rabbitmq_fjall = RabbitMq + Fjall, rabbitmq_redis = RabbitMq + Redis, nats = Nats + Sled, sqs = Sqs + Sled, mqtt = Mqtt + Sled;
     replaced_store: sled = Kafka + Sled, fjall = Kafka + Fjall, postgres = Kafka + Postgres, redis = Kafka + Redis;
     deleted_queue: rabbitmq = RabbitMq + Sled, nats = Nats + Redis;
     restored_database: postgres = RabbitMq + Postgres;
@@ -58,6 +58,7 @@ async fn correct_service_is_silent(site: &mut Site) {
     old.until("has_others=true");
     old.stop_with(&[]);
     new.until(&site.send().await);
+    new.until_alone();
     new.stop_with(&[]);
 }
 

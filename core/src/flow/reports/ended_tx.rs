@@ -21,8 +21,8 @@ pub(in crate::flow) fn stop_sharing(flow: &Flow, affected: &[Context]) {
         tracing::error!(
             %scope,
             ?ids,
-            "a handler sent ROLLBACK in a shared transaction, or ignored the error of its COMMIT, so later writes were \
-             committed without an outcome. These messages run again: check them for writes that happened twice"
+            "a handler sent ROLLBACK in a shared transaction, or did not return the error of its COMMIT, so any later \
+             writes were committed without an outcome. These messages run again: check them for writes that happened twice"
         );
     }
 }

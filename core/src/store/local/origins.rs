@@ -14,7 +14,7 @@ mod renames;
 mod table;
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -51,8 +51,8 @@ pub(crate) struct Tracker {
     /// recorded, because other consumers of the scope may not have declared that.
     is_shared: bool,
     sources: Option<Sources>,
-    /// `None` for a job queue, whose producers choose the IDs.
-    id_rule: Option<IdRule>,
+    /// Empty for a job queue whose producers choose the IDs.
+    pub(crate) id_rule: OnceLock<IdRule>,
     state: RwLock<TrackerState>,
 }
 
@@ -98,7 +98,7 @@ impl Tracker {
             retention,
             is_shared,
             sources: None,
-            id_rule: None,
+            id_rule: OnceLock::new(),
             state: RwLock::default(),
         }
     }
@@ -174,7 +174,7 @@ impl Tracker {
         }
         state.seen.insert(arrival.hash());
         let is_first = state.feeds.len() < MAX_ID_RULES && !state.feeds.contains_key(&feed);
-        let id_rule = self.id_rule.clone().filter(|_| is_first).map(|rule| UsedRule::new(&feed, rule));
+        let id_rule = self.id_rule.get().filter(|_| is_first).cloned().map(|rule| UsedRule::new(&feed, rule));
         if state.feeds.len() < MAX_FEEDS || state.feeds.contains_key(&feed) {
             state.feeds.insert(Arc::clone(&feed), now.saturating_add(feed.lifetime));
         }

@@ -23,6 +23,7 @@ use super::erased::{AnySource, ErasedIncoming};
 use super::shared_ack;
 use crate::flow::Message;
 use crate::flow::admission::decode;
+use crate::logs::repeats::log_repeated;
 use crate::message::delivery::Delivery;
 use crate::policy::Backoff;
 use crate::worker::intake::budget::BlockCause;
@@ -228,7 +229,7 @@ async fn decode_with_retries(shared: &Shared, delivery: &Delivery) -> Vec<Delive
         };
         let reason = format!("{position} can't be decoded now, and the messages behind it wait: {not_now}");
         if issue.replace(shared.budget.hold(BlockCause::IdLookup).with_reason(reason)).is_none() {
-            tracing::warn!(%position, %not_now, "the message can't be decoded now, and waits");
+            log_repeated!(warn, shared.flow.client.repeats, not_now; %position, %not_now, "the message can't be decoded now, and waits");
         }
         failures = failures.saturating_add(1);
         shared.flow.clock.sleep(BACKOFF.ceiling(failures)).await;

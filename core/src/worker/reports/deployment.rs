@@ -26,15 +26,16 @@ pub struct Deployment {
     has_others_since: Mutex<Option<Duration>>,
 }
 
-/// The checks that a worker makes only once, although its adapter may start several consumers.
-pub(in crate::worker) struct DoneChecks {
+/// The state of the checks that a worker makes only once, although its adapter may start several consumers.
+pub(in crate::worker) struct OneTimeChecks {
+    built_at: Duration,
     new_store: Once,
     unshared_store: Once,
 }
 
-impl DoneChecks {
-    pub(in crate::worker) const fn new() -> Self {
-        Self { new_store: Once::new(), unshared_store: Once::new() }
+impl OneTimeChecks {
+    pub(in crate::worker) const fn new(built_at: Duration) -> Self {
+        Self { built_at, new_store: Once::new(), unshared_store: Once::new() }
     }
 }
 
@@ -75,14 +76,16 @@ impl Deployment {
              messages that waited there for a retry or in the outbox, and resent messages run again"
         );
         let fix = "check the store's path or address, and keep an embedded store on a persistent volume. Replicas must \
-                   share one store. If this consumer had no durable store before, there is nothing to do";
-        let observed_at = store.clock.monotonic();
+                   share one store. If this consumer had no durable store before, or was in the mode `Off`, \
+                   there is nothing to do";
+        let (built_at, observed_at) = (shared.one_time_checks.built_at, store.clock.monotonic());
+        let scope = shared.flow.identifier.scope.clone();
         let check = async move {
-            if let Ok(false) = was_used_before(&store, observed_at).await {
+            if let Ok(false) = was_used(&store, scope.as_str(), built_at, observed_at).await {
                 log_finding!(Finding::warning("new store", found, fix));
             }
         };
-        shared.done_checks.new_store.call_once(|| task::spawn_on(runtime, check));
+        shared.one_time_checks.new_store.call_once(|| task::spawn_on(runtime, check));
     }
 
     /// Reports whether other consumers receive some of the messages of `source`. Returns whether that has lasted for
@@ -94,7 +97,7 @@ impl Deployment {
         *since = has_others.then(|| since.unwrap_or(now));
         let is_lasting = since.is_some_and(|since| now.saturating_sub(since) >= ROLLOUT);
         if is_lasting && flow.mode.get().is_enforced() && !flow.client.store.capabilities().shared {
-            shared.done_checks.unshared_store.call_once(|| {
+            shared.one_time_checks.unshared_store.call_once(|| {
                 let found = format!(
                     "{source:?} has other consumers, but this store is local to one process, so a duplicate that \
                      reaches another process runs again"
@@ -112,9 +115,16 @@ fn store_of(shared: &Shared) -> TimedStore {
     TimedStore::new(shared.flow.client.store.inner(), Arc::clone(&shared.flow.clock), TIMEOUT)
 }
 
-/// The worker writes to both tables as soon as it receives messages, so only older rows count.
-async fn was_used_before(store: &TimedStore, time: Duration) -> Result<bool, StoreError> {
-    let is_older = |age: Duration| age >= store.clock.monotonic().saturating_sub(time);
-    Ok(oldest_feed(store, |_, _| true).await?.is_some_and(is_older)
-        || oldest_history(store).await?.is_some_and(is_older))
+/// Returns whether anybody used the store before this worker was built, or another replica of `scope` has used it since.
+/// Other rows can come from this process.
+async fn was_used(
+    store: &TimedStore,
+    scope: &str,
+    built_at: Duration,
+    observed_at: Duration,
+) -> Result<bool, StoreError> {
+    let precedes = |age: Option<Duration>, time| age >= Some(store.clock.monotonic().saturating_sub(time));
+    Ok(precedes(oldest_feed(store, |other, _| other == scope).await?, observed_at)
+        || precedes(oldest_feed(store, |_, _| true).await?, built_at)
+        || precedes(oldest_history(store).await?, built_at))
 }

@@ -83,7 +83,7 @@ impl Admission {
             event.key().into_iter().fold(job, Job::ordering_key)
         };
         let jobs = identified.iter().map(job).collect();
-        let results = enqueue_events(&self.jobs, jobs).await.map_err(|error| {
+        let results = enqueue_events(&self.jobs, &self.identify, jobs).await.map_err(|error| {
             let first = identified.first().map(|(id, _)| tracing::field::display(id));
             log_repeated!(error, format_args!("{} {error}", endpoint.position);
                 endpoint = %endpoint.position, first, events = identified.len(), %error, "cannot store a webhook");

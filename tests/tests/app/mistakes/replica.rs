@@ -168,6 +168,13 @@ impl Replica {
         });
     }
 
+    pub(super) fn until_alone(&mut self) {
+        let earlier = self.log().len();
+        self.0.until("no other consumer", |worker| {
+            worker.log.lock().unwrap()[earlier..].contains("has_others=false")
+        });
+    }
+
     /// Waits until the replica has seen another consumer, and then lets more time pass than a rollout takes.
     pub(super) fn outlast_rollout(&mut self) {
         self.until("has_others=true");

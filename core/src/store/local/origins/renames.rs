@@ -33,7 +33,7 @@ impl fmt::Debug for Sources {
 
 impl Tracker {
     pub(crate) fn with_sources(self, sources: Option<Sources>, id_rule: IdRule) -> Self {
-        Self { sources, id_rule: Some(id_rule), ..self }
+        Self { sources, id_rule: id_rule.into(), ..self }
     }
 
     /// Logs a warning if the starting worker of `scope` may have been renamed, or has a new ID rule.
@@ -45,7 +45,7 @@ impl Tracker {
         let Ok(stored) = StoredFeeds::read(&store).await else { return };
         let registry = self.store.local().origins();
         stored.warn_if_new(registry, scope.as_str(), |feed| is_source(&feed.source));
-        if let Some(rule) = self.id_rule.as_ref().filter(|_| stored.has_broker(scope)) {
+        if let Some(rule) = self.id_rule.get().filter(|_| stored.has_broker(scope)) {
             let is_consumed = |other: &str, source: &str| other == scope.as_str() && is_source(source);
             id_rules::warn_at_start(&store, registry, rule, is_consumed).await;
         }
