@@ -418,6 +418,9 @@ impl PolicyBuilder {
     /// With [single writes](crate::InboxMode::SingleWrite), savepoints are set only after a recent failure. Without
     /// them, a failure rolls back the whole transaction, and its handlers run again.
     ///
+    /// On PostgreSQL, a guard makes a handler's own `COMMIT` fail, and sharing then stops until the next start. The
+    /// guard costs up to two round trips for each shared transaction.
+    ///
     /// Choose a size that fits in 100 ms, because ending before half of the messages have run suspends single writes.
     /// Don't share transactions if concurrent messages update the same rows, because each deadlock costs a second.
     pub const fn shared_tx(mut self, max: usize) -> Self {

@@ -20,7 +20,7 @@ use super::plan::{ErasedStore, Owner, Plan};
 
 impl<S: DedupStore + Clone> Service<S> {
     /// Starts the service inside an application that has its own server or main loop. Unlike [`run`](Self::run), it
-    /// installs no signal handler and no `tracing` subscriber. Without a subscriber, Einmal's warnings are not shown.
+    /// installs no signal handler and no `tracing` subscriber. If the program has no logger, it warns once on stderr.
     ///
     /// Webhooks and APIs are not added to an address that the service serves. Mount them on your own server:
     ///
