@@ -79,7 +79,7 @@ async fn consume(ledger: Processor) -> Result<()> {
                     eprintln!("Kafka: {error}");
                 }
             }
-            // The client recovers from these errors, which include a dead broker and an exceeded poll interval.
+            // The client recovers from these errors, but can stay disconnected after all brokers have shut down.
             Err(KafkaError::MessageConsumption(error)) => eprintln!("Kafka: {error}"),
             Err(fatal) => return Err(fatal.into()),
         }

@@ -71,6 +71,8 @@ pages! {
     guides_jobs: "../../../docs/guides/jobs.md",
     guides_rebuilding: "../../../docs/guides/rebuilding.md",
     guides_edge: "../../../docs/guides/edge.md",
+    guides_own_loop: "../../../docs/guides/own-loop.md",
+    guides_core_api: "../../../docs/guides/core-api.md",
     guides_testing: "../../../docs/guides/testing.md",
     guides_existing_application: "../../../docs/guides/existing-application.md",
     guides_service_objects: "../../../docs/guides/service-objects.md",

@@ -130,12 +130,16 @@ fn examples_of_existing_applications_turn_the_default_features_off() {
 }
 
 #[test]
-fn readme_shows_the_example_of_a_kafka_loop() {
-    let Example { dependencies, code, .. } = example("kafka_loop");
+fn readme_shows_the_handler_and_the_consumer_of_the_inbox_example() {
+    let Example { dependencies, code, .. } = example("inbox");
     let readme = read(&root().join("README.md"));
-    assert!(readme.contains(&format!("```rust,no_run\n{code}```")), "README.md lacks:\n{code}");
+    let handler = &code[code.find("#[derive").unwrap()..code.find("#[tokio::main]").unwrap()];
+    let consumer = code.lines().find(|line| line.contains(".subscribe(")).unwrap();
+    for part in [handler, consumer] {
+        assert!(readme.contains(part), "README.md lacks:\n{part}");
+    }
     let version = format!(
-        "version = \"={}\"",
+        "version = \"={}\", default-features = false",
         first_string(table(&read(&root().join("Cargo.toml")), "[workspace.package]")["version"])
     );
     let dependency =
@@ -151,6 +155,7 @@ fn guides_show_the_examples() {
         ("stripe_webhook", "webhooks"),
         ("inbox", "inbox"),
         ("gateway", "edge"),
+        ("kafka_loop", "own-loop"),
     ] {
         let Example { dependencies, code, .. } = example(folder);
         let blocks = format!("```toml\n{dependencies}```\n\n```rust,no_run\n{code}```");
