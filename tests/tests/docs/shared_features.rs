@@ -1,7 +1,7 @@
 //! Checks which features Einmal enables in the crates that an application is likely to use too.
 //!
 //! Cargo merges features, so each of them can change how the application behaves. Before you add one to a list here,
-//! find out what it changes, and describe that in `docs/guides/existing-application.md`.
+//! find out what it changes, and describe that in `docs/reference/dependencies.md`.
 //!
 //! The application is a package outside the workspace, whose tests and examples enable more. Nothing is compiled.
 

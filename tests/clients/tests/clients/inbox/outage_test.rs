@@ -1,4 +1,4 @@
-//! The listing of `docs/guides/existing-application.md` that finds a handler which discards an error.
+//! The listing of `docs/guides/testing.md` that finds a handler which discards an error.
 
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{Json, State, handler};
