@@ -91,6 +91,7 @@ pages! {
     operations_redis: "../../../docs/operations/redis.md",
     operations_embedded_stores: "../../../docs/operations/embedded-stores.md",
     reference_settings: "../../../docs/reference/settings.md",
+    reference_defaults: "../../../docs/reference/defaults.md",
     reference_dependencies: "../../../docs/reference/dependencies.md",
     reference_metrics: "../../../docs/reference/metrics.md",
     reference_dead_letter_headers: "../../../docs/reference/dead-letter-headers.md",
