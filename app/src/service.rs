@@ -122,7 +122,7 @@ impl<S: DedupStore + Clone> Service<S> {
     /// Use [`builder`](Self::builder) instead, unless your program relies on the defaults of version 0.1.2.
     ///
     /// With these, [durable retries](Consumer::durable_retries) are off, and outcomes are retained for five days on SQS,
-    /// and for one day on RabbitMQ and for jobs. `docs/reference/upgrading.md` lists all differences.
+    /// and for one day on RabbitMQ and for jobs. `docs/reference/defaults.md` lists all differences.
     pub fn new(store: S) -> Self {
         Self { store, plan: Plan::new(&Defaults::SERVICE) }
     }

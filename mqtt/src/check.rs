@@ -30,7 +30,7 @@ const SENT_OFFLINE: &str = "einmal doctor: offline";
 const SENT_ONLINE: &str = "einmal doctor: online";
 
 /// Checks the login, the subscriptions, and whether the broker keeps a session. It uses its own client IDs, so a running
-/// worker keeps its connection and its messages.
+/// worker keeps its connection and its messages. It also reads how many messages Mosquitto has dropped.
 ///
 /// With a `probe_topic`, it also checks that the broker queues messages for an offline client. For that it publishes two
 /// messages to a random topic below `probe_topic`, unless the worker would receive them.
