@@ -170,7 +170,7 @@ where
         };
         if !matches!(committed, Ok(true)) {
             let problem = committed.as_ref().err().map(problem::describe_commit_error);
-            log_repeated!(error, problem; problem, "failed to commit the handler's transaction or outbox messages");
+            log_repeated!(error, problem.as_deref().unwrap_or_default(); problem, "failed to commit the handler's transaction or outbox messages");
             let problem =
                 committed.as_ref().err().map_or_else(problem::not_committed, problem::from_commit_error);
             return Ok(route.refuse(&problem));

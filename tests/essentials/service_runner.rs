@@ -162,7 +162,7 @@ fn second_signal_exits_immediately() {
         .args(["--exact", "service_runner::second_signal_exits_immediately"])
         .env(IS_CHILD, "1")
         .env_remove("RUST_LOG");
-    let mut child = child.stderr(Stdio::piped()).spawn().unwrap();
+    let mut child = child.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut log = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
     for (expected, signal) in
         [("the service has started", Signal::TERM), ("send another signal", Signal::INT)]

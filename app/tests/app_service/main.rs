@@ -15,6 +15,7 @@ mod defaults;
 mod environment;
 mod failing_endpoints;
 mod http;
+mod id_rules;
 mod incidents;
 mod loggers;
 mod mounted;

@@ -55,7 +55,11 @@ async fn messages_that_overflowed_the_queue_of_a_stopped_worker_are_counted() {
         let is_found = async || assert_findings(config(server.address()), [Passed; 4]).await.contains(text);
         einmal_services::wait::until_async(text, std::time::Duration::from_secs(60), is_found).await;
     };
-    start(config(server.address()), MemoryStore::default(), Handled::default().handler()).await.stop().await;
+    start(config(server.address()), MemoryStore::default(), Handled::default().handler())
+        .await
+        .stop()
+        .await
+        .unwrap();
     until_found("has dropped no message").await;
     send(&server, 0..12);
     until_found("has dropped 7 messages").await;

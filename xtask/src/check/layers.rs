@@ -82,6 +82,12 @@ impl<'a> LayerChecker<'a> {
                     brace_depth = brace_depth.saturating_sub(1);
                     inline_modules.pop_if(|(_, depth)| *depth == brace_depth);
                 }
+                // An exported macro expands in other crates, which can reach Einmal's internals only through this path.
+                ("$", [Token { text: "crate", .. }, _, name, tail @ ..])
+                    if name.text.starts_with("__private") =>
+                {
+                    next = tail
+                }
                 ("crate" | "super", [Token { text: "::", .. }, ..]) => {
                     let mut targets = Vec::new();
                     next = resolve(rest, current().count(), &mut targets);

@@ -19,7 +19,7 @@ pub(super) async fn record_results(
     batch: &mut [&mut BatchMember<'_>],
     ran: Ran,
 ) -> Result<(), String> {
-    let Ran { effects: Effects { results, tx, is_rolled_back }, contexts, spans } = ran;
+    let Ran { effects: Effects { results, tx, is_rolled_back, .. }, contexts, spans } = ran;
     for (((member, result), context), span) in batch.iter_mut().zip(results).zip(contexts).zip(spans) {
         let Ok(lease) = member.claimed else { continue };
         lease.admission.spend();
