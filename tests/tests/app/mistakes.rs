@@ -75,7 +75,7 @@ async fn deleted_queue(site: &mut Site) {
     site.delete_queue().await;
     let mut replica = site.run(&[]).await;
     replica.until_issues(0);
-    replica.stop_with(&["was deleted with its messages"]);
+    assert_eq!(count(&replica.stop(), "was deleted with its messages"), 1);
 }
 
 async fn restored_database(site: &mut Site) {
@@ -139,18 +139,16 @@ async fn ordered_replicas(site: &mut Site) {
     first.until_issues(0);
 }
 
+/// A quorum queue does not even count its standby consumers.
 async fn ordered_replicas_with_a_single_active_consumer(site: &mut Site) {
-    let [mut first, _second] = [(); 2].map(|()| site.start(&[OrderAll, SingleActiveConsumer]));
+    let [mut first, _second] = [(); 2].map(|()| site.start(&[OrderAll, ClassicQueue, SingleActiveConsumer]));
     first.outlast_rollout();
     assert_eq!(count(&first.stop(), "out of order"), 0);
 }
 
 async fn order_by_key_without_keys(site: &mut Site) {
     let mut replica = site.start(&[OrderByKey]);
-    for _ in 1..100 {
-        site.send().await;
-    }
-    replica.until(&site.send().await);
+    replica.until(&site.send_many(100).await);
     // On Kafka, messages without a key have the order of their partition.
     replica.stop_with(if site.setup.broker.0 == Broker::Kafka { &[] } else { &["had an ordering key"] });
 }

@@ -11,7 +11,7 @@ use crate::{read, root};
 
 /// Einmal needs newer versions of the first three, and does not use the last.
 const LOCKED: [(&str, &str); 4] =
-    [("bytes", "1.6.0"), ("serde_json", "1.0.117"), ("tracing", "0.1.40"), ("hex", "0.4.2")];
+    [("bytes", "1.7.1"), ("serde_json", "1.0.117"), ("tracing", "0.1.40"), ("hex", "0.4.2")];
 
 fn run(command: &mut Command) -> Result<String, String> {
     let output = command.output().unwrap();

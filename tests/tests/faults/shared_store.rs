@@ -16,7 +16,7 @@ use einmal_tests::running::{POLL_INTERVAL, until};
 use einmal_tests::shared_store::{FAKETIME, SharedStoreWorkers};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shared-worker");
 const MESSAGES: usize = 10_000;
@@ -114,6 +114,8 @@ async fn worker_suspended_for_longer_than_its_lease_commits_nothing() {
         let worker = shared.spawn(None, 0).unwrap();
         shared.until_starts(&worker, 0).await.unwrap();
         kill_process(Pid::from_child(&worker), Signal::STOP).unwrap();
+        // On a busy machine, some threads run on after the signal was sent, and could finish their handlers.
+        waitpid(Some(Pid::from_child(&worker)), WaitOptions::UNTRACED).unwrap();
         worker
     };
     let stopped = shared.with_effects_blocked(suspend).await.unwrap();

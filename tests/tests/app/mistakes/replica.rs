@@ -107,6 +107,9 @@ impl Setup {
             if self.has(Choice::IdHeader) { consumer.id_header("id") } else { consumer.id_at("/id") };
         let consumer = if self.has(Choice::OrderByKey) { consumer.order_by_key() } else { consumer };
         let consumer = if self.has(Choice::OrderAll) { consumer.lanes(Lanes::Partition) } else { consumer };
+        // The other stores ask for this choice, because they can lose a waiting message.
+        let is_embedded = matches!(self.store.0, Store::Sled | Store::Fjall);
+        let consumer = if is_embedded { consumer } else { consumer.durable_retries(None) };
         Service::builder(store).consume(consumer, handler(print))
     }
 }
@@ -193,7 +196,7 @@ impl Replica {
         // The tests' folder can be in memory, which is rightly reported.
         log.lines()
             .filter(is_warning)
-            .filter(|line| !line.contains("the store's file system"))
+            .filter(|line| !line.contains("file system"))
             .map(str::to_owned)
             .collect()
     }

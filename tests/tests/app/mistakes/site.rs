@@ -50,6 +50,8 @@ impl Site {
             }
             Broker::Nats => {
                 let server = nats::Server::start(&nats::program_or_skip()?, "").unwrap();
+                let stream = serde_json::json!({ "name": name, "max_age": 86_400_000_000_000_u64 });
+                request(&server, &format!("$JS.API.STREAM.CREATE.{name}"), &stream.to_string());
                 (server.address(), Producer::Nats(server))
             }
             Broker::Sqs => {
@@ -121,27 +123,44 @@ impl Site {
         replica
     }
 
-    /// Sends a new message, and returns the line that its handler prints.
     pub(super) async fn send(&mut self) -> String {
-        self.sent += 1;
-        let payload = format!(r#"{{"id": "{}"}}"#, self.sent);
+        self.send_many(1).await
+    }
+
+    /// Sends new messages, and returns the line that the handler prints for the last of them.
+    pub(super) async fn send_many(&mut self, count: u32) -> String {
+        let payloads =
+            Vec::from_iter((1..=count).map(|number| format!(r#"{{"id": "{}"}}"#, self.sent + number)));
+        self.sent += count;
         match &self.producer {
             Producer::Kafka(topic) => {
-                let payload = Some(payload.as_bytes());
+                let record = |payload| CustomRecord {
+                    partition: 0,
+                    id: None,
+                    key: None,
+                    payload,
+                    headers: Vec::new(),
+                };
                 topic
-                    .send(&[CustomRecord { partition: 0, id: None, key: None, payload, headers: Vec::new() }])
+                    .send(&Vec::from_iter(payloads.iter().map(|payload| record(Some(payload.as_bytes())))))
                     .unwrap();
             }
             Producer::RabbitMq(queue) => {
-                let properties = BasicProperties::default().with_delivery_mode(self.delivery_mode);
-                queue.send(payload.into_bytes(), properties).await.unwrap();
+                for payload in payloads {
+                    let properties = BasicProperties::default().with_delivery_mode(self.delivery_mode);
+                    queue.send(payload.into_bytes(), properties).await.unwrap();
+                }
             }
-            Producer::Nats(server) => request(server, &self.setup.name, &payload),
+            Producer::Nats(server) => {
+                payloads.iter().for_each(|payload| request(server, &self.setup.name, payload))
+            }
             Producer::Sqs { url } => {
-                let message = einmal_services::sqs::client(&self.setup.broker.1).send_message();
-                Box::pin(message.queue_url(url).message_body(payload).send()).await.unwrap();
+                for payload in payloads {
+                    let message = einmal_services::sqs::client(&self.setup.broker.1).send_message();
+                    Box::pin(message.queue_url(url).message_body(payload).send()).await.unwrap();
+                }
             }
-            Producer::Mqtt(server) => server.publish(&self.setup.name, [payload], &[]).unwrap(),
+            Producer::Mqtt(server) => server.publish(&self.setup.name, payloads, &[]).unwrap(),
         }
         format!("handled {}.", self.sent)
     }

@@ -26,6 +26,7 @@ macro_rules! program {
             cents: i64,
         }
 
+        // Return every error: after `Ok`, the message counts as handled, and a resend is skipped.
         async fn record(Json(payment): Json<Payment>, out: Sender, tx: &mut SledTx) -> anyhow::Result<()> {
             tx.append("ledger", format!("{} {}", payment.account, payment.cents))?;
             out.send(Message::to("receipts").json(&payment.id)?)?;
@@ -35,6 +36,7 @@ macro_rules! program {
         #[tokio::main]
         async fn main() -> anyhow::Result<()> {
             let broker = $broker;
+            // sled needs a persistent volume, and serves one replica.
             Service::builder(store::sled("ledger-store").await?)
                 .consume(broker.subscribe("payments", "ledger").id_at("/id").order_by_key(), handler(record))
                 .destination("receipts", broker.destination("receipts")?)
