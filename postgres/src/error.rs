@@ -285,6 +285,11 @@ pub(crate) const ABORTED_REMEDY: &str = "the handler continued after a failed st
 const DEADLOCK_REMEDY: &str = "if concurrent handlers or batches update the same rows, lock those rows first and in \
     sorted order (SELECT … ORDER BY … FOR NO KEY UPDATE), and don't use `shared_tx` for them";
 
+/// Returns whether a statement has failed because a handler had ended its transaction.
+pub(crate) fn shows_ended_transaction(state: &str, message: &str) -> bool {
+    state == "25P01" || state == "42704" && message.contains("einmal.the_transaction_ended")
+}
+
 /// Formats a server error, with a suggested fix where one is known.
 pub(crate) fn describe_server_error(state: &str, message: &str) -> String {
     let remedy = match state {
@@ -297,8 +302,8 @@ pub(crate) fn describe_server_error(state: &str, message: &str) -> String {
              custom `TxPool`, the time before the first statement counts too)"
         }
         "40P01" => &format!("; {DEADLOCK_REMEDY}"),
-        "42704" if message.contains("einmal.the_transaction_ended") => {
-            "; the handler must not send COMMIT or ROLLBACK, because each retry repeats the writes that it has committed"
+        _ if shows_ended_transaction(state, message) => {
+            "; the handler must not send COMMIT or ROLLBACK, because a retry repeats the writes that it has committed"
         }
         _ if refuses_options(state, message) => {
             "; replace `options` and `schema` in the address with ALTER ROLE … SET, or set `pooler` if it has neither"

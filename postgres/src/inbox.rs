@@ -5,6 +5,7 @@ mod begin;
 pub(crate) mod diesel;
 mod encryption;
 mod errors;
+mod handler_commits;
 mod isolation;
 mod pool;
 #[cfg(any(feature = "sea-orm-1", feature = "sea-orm-2"))]
@@ -128,6 +129,7 @@ pub struct Inbox<P> {
     has_single_write: bool,
     /// Set by the first postponed removal, so that an inbox without jobs never checks for any.
     postpones_removals: Arc<AtomicBool>,
+    expects_handler_commits: Arc<AtomicBool>,
 }
 
 impl<P> Clone for Inbox<P> {
@@ -142,6 +144,7 @@ impl<P> Clone for Inbox<P> {
             server_clock: Arc::clone(&self.server_clock),
             has_single_write: self.has_single_write,
             postpones_removals: Arc::clone(&self.postpones_removals),
+            expects_handler_commits: Arc::clone(&self.expects_handler_commits),
         }
     }
 }
@@ -251,6 +254,7 @@ impl<P: TxPool> Inbox<P> {
             server_clock: Arc::default(),
             has_single_write: false,
             postpones_removals: Arc::default(),
+            expects_handler_commits: Arc::default(),
         };
         let (mut tx, matching_rows) = inbox.begin_with(begin::is_server(), vec![server]).await?;
         if matching_rows != 1 {
@@ -371,14 +375,15 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     ) -> Result<P::Tx, StoreError> {
         let (limits, is_retry) =
             (TimeLimits::new(&self.store.inner, first, time_limit), first.counters.failures > 0);
+        let only = others.is_empty().then_some(first);
         // If a claim is lost, no lock is needed, because the commit refuses it.
         if self.locks_claims()
             && let Some(tx) =
                 self.begin_with_locked_claims(LockArguments::new(first, others), limits, is_retry).await?
         {
-            return Ok(tx);
+            return self.mark(tx, only).await;
         }
-        self.begin_for_handler(limits, is_retry).await
+        self.mark(self.begin_for_handler(limits, is_retry).await?, only).await
     }
 
     fn tx_capacity(&self) -> Option<&TxCapacity> {
@@ -401,6 +406,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
 
     /// `tx` may also be a transaction that you began on the same pool and commit yourself.
     async fn attach(&self, tx: &mut P::Tx, mut changes: QueueChanges) -> Result<(), StoreError> {
+        self.resume(tx, None).await?;
         self.postpone_removal(tx, &mut changes).await?;
         if changes.is_empty() {
             return Ok(());
@@ -425,10 +431,9 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         true
     }
 
-    async fn commit_many(&self, tx: P::Tx, mut requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
-        if requests.is_empty() {
-            return self.commit_alone(tx).await;
-        }
+    async fn commit_many(&self, mut tx: P::Tx, mut requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
+        let Some(first) = requests.first() else { return self.commit_alone(tx).await };
+        self.resume(&mut tx, Some(&first.claim)).await?;
         let mut postponed = Postponed::default();
         postponed.take_start(self.store.inner.isolation, &mut requests);
         let params = commit::arguments(&self.store.inner, &requests).text_params();
@@ -440,8 +445,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn savepoint(&self, tx: &mut P::Tx, number: usize) -> Result<(), StoreError> {
-        let result = P::execute(tx, &format!("SAVEPOINT einmal_{number}"), &[]).await;
-        result.map_err(|error| self.error(None, &explain::<P>(&error)))?;
+        self.execute(tx, &format!("SAVEPOINT einmal_{number}"), &[]).await?;
         // Only the first handler of a shared transaction can start without locks.
         if number == 0 {
             begin::pause_timeouts::<P>(tx);
@@ -467,7 +471,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn __private_add_guard(&self, tx: &mut P::Tx) -> Result<(), StoreError> {
-        P::execute(tx, &add_guard(), &[]).await.map_err(|error| self.error(None, &explain::<P>(&error)))?;
+        self.execute(tx, &add_guard(), &[]).await?;
         begin::pause_timeouts::<P>(tx);
         Ok(())
     }
@@ -475,7 +479,10 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     async fn __private_remove_guard(&self, tx: &mut P::Tx) -> Result<bool, StoreError> {
         match P::execute(tx, REMOVE_GUARD, &[]).await.map_err(|error| explain::<P>(&error)) {
             Ok(_) => Ok(true),
-            Err(ClientError::Server { state, .. }) if state == NO_GUARD.code() => Ok(false),
+            Err(ClientError::Server { state, .. }) if state == NO_GUARD.code() => {
+                self.expect_handler_commits();
+                Ok(false)
+            }
             Err(error) => Err(self.error(None, &error)),
         }
     }

@@ -6,7 +6,7 @@ use einmal::{DedupKey, StoreError, StoreErrorKind};
 use tokio_postgres::error::SqlState;
 
 use super::{ClientError, Inbox, TxPool};
-use crate::error::{ErrorClass, IDLE_REMEDY, error_chain, error_class_of_sqlstate};
+use crate::error::{ErrorClass, IDLE_REMEDY, error_chain, error_class_of_sqlstate, shows_ended_transaction};
 use crate::handler_error::{PROBE_TIMEOUT, as_sqlx_error, causes, find, join_messages, without_quotations};
 use crate::stale::{STALE_PLAN, may_be_stale};
 
@@ -73,7 +73,10 @@ impl<P: TxPool> Inbox<P> {
             ClientError::Server { state, .. } if state == SqlState::T_R_SERIALIZATION_FAILURE.code() => {
                 return StoreError::conflict(text);
             }
-            ClientError::Server { state, .. } => {
+            ClientError::Server { state, message } => {
+                if shows_ended_transaction(state, message) {
+                    self.expect_handler_commits();
+                }
                 if may_be_stale(state) {
                     self.stale.report();
                 }

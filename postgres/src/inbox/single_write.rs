@@ -84,6 +84,7 @@ impl<P: TxPool> SingleWriteStore for Inbox<P> {
         let Some((tx, _)) = self.begin_with_locks(statement, params, limits, false).await? else {
             return Ok(None);
         };
+        let tx = self.mark(tx, None).await?;
         Ok(match unchecked {
             Some(after) => self.has_completion(after).await?.then_some(tx),
             None => Some(tx),

@@ -1,8 +1,10 @@
 //! Handlers that end their transaction themselves, as a helper function with `BEGIN … COMMIT` does.
 
 use async_trait::async_trait;
+use einmal::outbox::{Message, Outbox};
+use einmal::store::queue::{ListKind, QueueName};
 use einmal::worker::Lanes;
-use einmal::{Context, Failure, Idempotent, InboxMode, Reply, TransactionalStore, TxHandler};
+use einmal::{Context, DedupStore, Failure, Idempotent, InboxMode, Reply, TransactionalStore, TxHandler};
 use einmal_postgres::PostgresStore;
 use einmal_services::wait::until;
 use einmal_test_support::logs::Logs;
@@ -14,6 +16,7 @@ use crate::common::{Schema, WAIT_TIMEOUT};
 
 test_every_driver!(
     failure_after_a_commit_is_logged_with_its_id,
+    commit_under_an_ordinary_claim_is_not_repeated,
     commit_in_a_shared_transaction_loses_and_doubles_nothing,
     unnoticed_end_of_a_shared_transaction_names_each_doubled_message,
 );
@@ -29,7 +32,10 @@ impl<S: TransactionalStore<Tx: Sql>> TxHandler<S> for Helper {
         match id.trim_end_matches(char::is_numeric) {
             "commits" => run("BEGIN").await.and(run("COMMIT").await)?,
             "rejects" => run("COMMIT").await.map_err(|_| Failure::reject("the helper failed"))?,
-            "unwraps" => run("COMMIT").await.unwrap(),
+            "panics" => run("COMMIT").await.unwrap(),
+            "sends" => {
+                run("COMMIT").await.and(context.send(Message::to("out")).map(drop).map_err(Failure::from))?
+            }
             "swallows" => drop(run("COMMIT").await),
             "rolls-back" if context.attempt() == 1 => run("ROLLBACK").await?,
             "fails" => return run("COMMIT").await.and(Err(Failure::retry("a later step failed"))),
@@ -66,7 +72,7 @@ impl<S: TransactionalStore<Tx: Sql> + Clone> Rig<S> {
     /// Returns the sorted rows, each as its ID and attempt.
     async fn run(&self, shared_tx: usize, mode: InboxMode, lanes: Lanes, ids: &str) -> String {
         self.schema.run("TRUNCATE @.booked").await;
-        let settings = settings(shared_tx).inbox_mode(mode);
+        let settings = settings(shared_tx).inbox_mode(mode).outbox(Outbox::new(["out"]));
         let idempotent =
             Idempotent::in_tx(self.store.clone(), Helper(self.schema.clone()), settings).unwrap();
         run_worker(&idempotent, lanes, ids).await;
@@ -80,7 +86,7 @@ impl<S: TransactionalStore<Tx: Sql> + Clone> Rig<S> {
             (1, Lanes::Partition, "commits"),
             (2, Lanes::None, "commits"),
             (3, Lanes::None, "rejects"),
-            (4, Lanes::Partition, "unwraps"),
+            (4, Lanes::Partition, "panics"),
         ] {
             let ids = format!("{first}{n} s{n} t{n}");
             let booked = self.run(32, InboxMode::SingleWrite, lanes, &format!("{ids} commits0{n}")).await;
@@ -113,6 +119,19 @@ async fn failure_after_a_commit_is_logged_with_its_id<D: Driver>() {
         assert_eq!(rig.run(1, InboxMode::SingleWrite, Lanes::Partition, id).await, format!("{id}/1"));
         let parts = ["ERROR", "after it had sent COMMIT", "force", &format!("scope/{id}")];
         until("the error", WAIT_TIMEOUT, || rig.logs.count(&parts) == 1).await;
+    }
+}
+
+async fn commit_under_an_ordinary_claim_is_not_repeated<D: Driver>() {
+    let Some(rig) = rig::<D>().await else { return };
+    let booked = rig.run(32, InboxMode::ClaimFirst, Lanes::None, "commits1 commits2 sends x").await;
+    assert_eq!(booked, "commits1/1 commits2/1 sends/1 x/1");
+    let queues = rig.store.queue().unwrap();
+    let sent = queues.list(&QueueName::new("out").unwrap(), ListKind::Waiting, None, 10).await.unwrap();
+    assert_eq!(sent.entries.len(), 1);
+    // The connections still have the tokens of those commits.
+    if std::any::type_name::<D::Store>().contains("Inbox") {
+        assert_eq!(rig.run(1, InboxMode::ClaimFirst, Lanes::None, "rolls-back").await, "rolls-back/2");
     }
 }
 
