@@ -188,9 +188,9 @@ async fn lost_reply_is_a_retryable_error_and_keeps_the_key_counted<P: Pool>() {
 async fn cancelled_commit_is_atomic_and_returns_a_clean_connection<P: Pool>() {
     let Some(ledger) = Ledger::create().await else { return };
     let rig = Rig::<P>::new(&ledger, ledger.schema.address()).await;
-    let mut stored = Vec::new();
-    for max_polls in 0.. {
-        let id = max_polls.to_string();
+    let (mut stored, mut max_polls, mut was_cancelled_late) = (Vec::new(), 0, false);
+    for round in 0..200 {
+        let id = format!("{round:03}");
         let (claim, tx) = rig.book(&id).await;
         let (mut committing, mut polls) = (Box::pin(commit(&rig.inbox, claim, tx, false)), 0..max_polls);
         let has_finished = poll_fn(|context| match polls.next().map(|_| committing.as_mut().poll(context)) {
@@ -202,14 +202,17 @@ async fn cancelled_commit_is_atomic_and_returns_a_clean_connection<P: Pool>() {
         drop(committing);
         assert!(rig.pool.is_clean().await, "after {max_polls} polls");
         if rig.inbox.get(&request(&id).key).await.unwrap().is_some() {
+            was_cancelled_late |= !has_finished;
             stored.push(id);
         }
         rig.assert_committed(&Vec::from_iter(stored.iter().map(String::as_str))).await;
-        if has_finished {
-            break;
+        if has_finished && was_cancelled_late {
+            return;
         }
+        // On a busy machine, the response can arrive within the poll that has sent the request.
+        max_polls = if has_finished { 1 } else { max_polls + 1 };
     }
-    assert!(stored.len() > 1, "no commit was cancelled after its request was sent");
+    panic!("no commit was cancelled after its request was sent");
 }
 
 async fn shared_transaction_counts_only_its_completed_keys<P: Pool>() {
