@@ -21,5 +21,5 @@ cp "$target/debug/released-worker" "$checkout/"
 export EINMAL_RELEASED_WORKER="$checkout/released-worker" EINMAL_REQUIRE_SERVICES=1
 # The packages, features and wrapper are those of `cargo xtask test --services`, so that both share one build.
 export RUSTC_WRAPPER="${RUSTC_WRAPPER-$PWD/xtask/rustc.sh}"
-cargo test --workspace --features einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls,einmal-cli/kafka,einmal-client-tests/sqlx-0_9 \
+cargo test --workspace --exclude=einmal-bench-smoke --features einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls,einmal-cli/kafka,einmal-client-tests/sqlx-0_9 \
     --test app retries::rollback -- --ignored --nocapture

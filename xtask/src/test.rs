@@ -29,7 +29,7 @@ pub(crate) struct Args {
     /// another build of librdkafka. Those tests always run if services are required.
     #[arg(long)]
     services: bool,
-    /// Run the long suite: the same tests, with more seeds, larger sizes and longer chaos runs, the tests on
+    /// Run the long suite: more seeds, larger sizes, the tests in `.config/long-suite.txt`, the tests on
     /// clusters, and those of a second build of librdkafka without TLS, SASL and zstd.
     #[arg(long, default_value_t = einmal_services::is_long_suite())]
     long: bool,
@@ -117,7 +117,9 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let workspace_tests = |arguments: &[&str]| {
         let mut command = runner.command(root);
         command.args(args.packages()).args(arguments);
-        configure(command)
+        let mut command = configure(command);
+        command.args(args.left_to_long_suite().flat_map(|name| ["--skip", name]));
+        command
     };
     build()?;
     let mut tests = Ok(());
@@ -186,7 +188,18 @@ impl Args {
     /// Returns the arguments that select the packages. All steps use them, because they decide the features of the
     /// dependencies, and other features would cause another build.
     fn packages(&self) -> &'static [&'static str] {
-        &["--workspace"]
+        if self.long || self.benches {
+            &["--workspace"]
+        } else {
+            &["--workspace", "--exclude=einmal-bench-smoke"]
+        }
+    }
+
+    /// Returns parts of the names of the tests that this run leaves out.
+    fn left_to_long_suite(&self) -> impl Iterator<Item = &'static str> {
+        let is_short = !self.long && self.filter.is_empty();
+        let lines = include_str!("../../.config/long-suite.txt").lines();
+        lines.filter(move |line| is_short && !line.is_empty() && !line.starts_with('#'))
     }
 
     fn tests_all_features(&self) -> bool {
@@ -243,6 +256,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn long_suite_and_filters_leave_out_no_test() {
+        assert!(Args::default().left_to_long_suite().any(|name| name == "::valkey"));
+        assert_eq!(Args { long: true, ..Args::default() }.left_to_long_suite().count(), 0);
+        assert_eq!(
+            Args { filter: vec!["valkey".to_owned()], ..Args::default() }.left_to_long_suite().count(),
+            0
+        );
+    }
+
+    #[test]
     fn rollback_script_shares_the_build_of_the_tests() {
         let command = cargo_test(Path::new("/"), &Args { services: true, ..Args::default() });
         let arguments: Vec<_> = command.get_args().map(|word| word.to_str().unwrap()).collect();
@@ -261,6 +284,7 @@ mod tests {
             [
                 "test",
                 "--workspace",
+                "--exclude=einmal-bench-smoke",
                 "--doc",
                 "--no-fail-fast",
                 "--quiet",
