@@ -458,6 +458,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn check_tx(&self, tx: &mut P::Tx, claim: &Claim) -> Result<(), StoreError> {
+        self.resume(tx, Some(claim)).await?;
         for sql in [&format!("SELECT 1 WHERE {IS_OPEN}"), commit::CHECK] {
             P::execute(tx, sql, &[])
                 .await

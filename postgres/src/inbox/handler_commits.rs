@@ -4,7 +4,7 @@
 //! once a handler has ended a transaction, each later transaction stores its claim's token in a session setting, which
 //! survives only a commit. Other programs get neither the setting nor its round trips, and behind a pooler nobody does.
 //!
-//! Invariant: After a handler's rollback, no outcome is stored.
+//! Invariant: If the transaction that Einmal began was rolled back, no outcome is stored.
 //! Tested by `commit_under_an_ordinary_claim_is_not_repeated`.
 
 use std::sync::atomic::Ordering;
@@ -14,17 +14,22 @@ use einmal::claim::Claim;
 
 use super::begin::pause_timeouts;
 use super::errors::explain;
+use super::single_write::bytea;
 use super::{Inbox, TxPool};
-use crate::settle::bytea_literal;
 
-const MARK: &str = "SELECT set_config('einmal.committed', $1, false)";
+const MARK: &str =
+    "SELECT set_config('einmal.committed_token', $1, false), set_config('einmal.committed_key', $2, false)";
 /// Selects a row if the transaction with the token `$1` was committed. An empty token stands for any ordinary claim.
-const IS_COMMITTED: &str = "SELECT 1 WHERE current_setting('einmal.tx', true) IS DISTINCT FROM 'open'
-    AND current_setting('einmal.committed', true) <> '' AND $1::text IN ('', current_setting('einmal.committed', true))";
-const ACCEPT: &str = "SELECT set_config('einmal.tx', 'open', true)";
+const IS_COMMITTED: &str = "SELECT 1 FROM current_setting('einmal.committed_token', true) token
+    WHERE current_setting('einmal.tx', true) IS DISTINCT FROM 'open' AND token <> '' AND $1::text IN ('', token)";
+/// The settings outlive their claim, and the connection's next transaction can be the user's own.
+const IS_STILL_CLAIMED: &str =
+    "SELECT 1 FROM @@records WHERE key = current_setting('einmal.committed_key')::bytea
+    AND token = current_setting('einmal.committed_token')::bytea AND state = 0";
+const ACCEPT: &str = "SELECT set_config('einmal.tx', 'open', true), set_config('idle_in_transaction_session_timeout', $1, true)";
 
-fn token(claim: Option<&Claim>) -> [String; 1] {
-    [claim.map(|claim| bytea_literal(claim.token.as_bytes())).unwrap_or_default()]
+fn token_and_key(claim: Option<&Claim>) -> [String; 2] {
+    claim.map(|claim| [bytea(claim.token.as_bytes()), bytea(&claim.key.encode())]).unwrap_or_default()
 }
 
 impl<P: TxPool> Inbox<P> {
@@ -35,7 +40,7 @@ impl<P: TxPool> Inbox<P> {
     /// Marks a new transaction. `claim` is `None` unless the transaction belongs to a single, ordinary claim.
     pub(super) async fn mark(&self, mut tx: P::Tx, claim: Option<&Claim>) -> Result<P::Tx, StoreError> {
         if self.expects_handler_commits.load(Ordering::Relaxed) {
-            self.execute(&mut tx, MARK, &token(claim)).await?;
+            self.execute(&mut tx, MARK, &token_and_key(claim)).await?;
             pause_timeouts::<P>(&mut tx);
         }
         Ok(tx)
@@ -44,12 +49,16 @@ impl<P: TxPool> Inbox<P> {
     /// Begins a transaction for the outcome and the queue changes, if the handler has committed the previous one. It
     /// passes the final check only after a call with the right `claim`.
     pub(super) async fn resume(&self, tx: &mut P::Tx, claim: Option<&Claim>) -> Result<(), StoreError> {
-        if self.expects_handler_commits.load(Ordering::Relaxed)
-            && self.execute(tx, IS_COMMITTED, &token(claim)).await? > 0
+        if !self.expects_handler_commits.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let [token, _] = token_and_key(claim);
+        if self.execute(tx, IS_COMMITTED, &[token]).await? > 0
+            && self.execute(tx, &self.store.inner.names.render(IS_STILL_CLAIMED), &[]).await? > 0
         {
             self.execute(tx, "BEGIN", &[]).await?;
-            if claim.is_some() {
-                self.execute(tx, ACCEPT, &[]).await?;
+            if let Some(claim) = claim {
+                self.execute(tx, ACCEPT, &[claim.rules.lease.as_millis().to_string()]).await?;
             }
         }
         Ok(())

@@ -262,7 +262,7 @@ fn nullable_bytea_array(items: &[Option<Vec<u8>>]) -> String {
 }
 
 /// Formats bytes as a parameter, which has one backslash less than an array element.
-fn bytea(bytes: &[u8]) -> String {
+pub(super) fn bytea(bytes: &[u8]) -> String {
     let mut text = bytea_literal(bytes);
     text.remove(0);
     text

@@ -132,6 +132,9 @@ async fn commit_under_an_ordinary_claim_is_not_repeated<D: Driver>() {
     // The connections still have the tokens of those commits.
     if std::any::type_name::<D::Store>().contains("Inbox") {
         assert_eq!(rig.run(1, InboxMode::ClaimFirst, Lanes::None, "rolls-back").await, "rolls-back/2");
+        let mut tx = rig.store.begin(&crate::common::claim(&rig.store, "own").await).await.unwrap();
+        tx.run("ROLLBACK".to_owned()).await.unwrap();
+        rig.store.attach(&mut tx, vec![crate::queue::entry(1, "e")].into()).await.unwrap_err();
     }
 }
 
