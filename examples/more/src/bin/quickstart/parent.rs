@@ -204,7 +204,11 @@ impl RunTotals {
                 kill_at += total / 50;
             }
             let settled = committed_messages(&observer)?;
-            progress.update(settled, &format!("worker killed in the middle of {interrupted} handlers"));
+            let message = match interrupted {
+                0 => "worker killed between two handlers, which does not count".to_owned(),
+                _ => format!("worker killed in the middle of {interrupted} handlers"),
+            };
+            progress.update(settled, &message);
         }
     }
 
