@@ -4,22 +4,25 @@
 //! delivery is durable.
 
 // The stages of a delivery (ARCHITECTURE.md has a diagram):
-// 1. `input` yields it, from an adapter or from the store's queue. With a format, it is first turned into events.
+// 1. `input` yields it, from an adapter. With a format, it is first turned into events.
 // 2. `intake` receives it, within the worker's limits, and wraps it as an `InFlight`.
 // 3. `processing` passes it to the flow in its order, stores its outcome and settles it.
-// 4. If it can't finish yet, `wait` delays it, and step 3 is repeated. With durable retries, it moves into the store
-//    instead, and returns through step 1.
+// 4. If it can't finish yet, `wait` delays it, and step 3 is repeated. With durable retries, `stored` moves it
+//    into the store instead, and later returns it to step 2. Jobs come from there too.
 //
-// `builder` and `lifecycle` start and stop the worker, and `reports` has its health and its side of the operator tools.
+// `builder` and `lifecycle` start and stop the worker, `reports` has its health, and `operator_agent` is its side of
+// the operator tools.
 pub(crate) mod builder;
 pub(crate) mod input;
 mod intake;
 mod lifecycle;
+mod operator_agent;
 mod processing;
 pub mod pull;
 #[doc(hidden)]
 pub mod quota;
 pub(crate) mod reports;
+pub(crate) mod stored;
 mod wait;
 
 use std::fmt;
@@ -32,11 +35,11 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
+use self::input::decode;
 use self::input::erased::{AnySource, ErasedIncoming};
-use self::input::{decode, queue_source};
 use self::lifecycle::cutover;
 use self::reports::housekeeping;
-use self::wait::handover;
+use self::stored::{handover, queue_source};
 use crate::cancellation::Signal;
 use crate::clock::timeout;
 use crate::error::{InvalidSetting, StoreError, within};
@@ -50,12 +53,12 @@ use crate::store::DedupStore;
 use crate::store::local::TrackedStore;
 use intake::budget::Budget;
 use lifecycle::tasks::Tasks;
+use operator_agent::OperatorAgent;
 use processing::ordering::OrderRule;
 use processing::slow_lanes::SlowLanes;
 use processing::turns::Turns;
 use reports::blocked_partitions::BlockedPartitions;
 use reports::deployment::OneTimeChecks;
-use reports::operator_agent::OperatorAgent;
 use reports::summary::Counters;
 use tokio::sync::mpsc::{Receiver, Sender};
 

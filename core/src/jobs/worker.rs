@@ -14,7 +14,7 @@ use crate::mode::Mode;
 use crate::settings::Settings;
 use crate::store::queue::QueueName;
 use crate::worker::builder::build_worker;
-use crate::worker::input::queue_source;
+use crate::worker::stored::queue_source;
 use crate::worker::{
     Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
 };

@@ -1,4 +1,4 @@
-//! What a worker reports beside its deliveries: its health, its counters and its status for operators.
+//! What a worker reports beside its deliveries: its health and its counters.
 
 pub(super) mod blocked_partitions;
 pub(super) mod control_report;
@@ -7,6 +7,5 @@ pub(super) mod flood;
 mod full_pool;
 pub(super) mod housekeeping;
 pub(super) mod missing_keys;
-pub(super) mod operator_agent;
 pub(super) mod summary;
 pub(super) mod watchdog;

@@ -1,7 +1,6 @@
 //! Handles deliveries that can't be finished yet. They wait with backoff, holding neither a slot nor a claim, and the
 //! cause is reported as a health issue.
 
-pub(super) mod handover;
 pub(super) mod offload;
 pub(super) mod place;
 
@@ -11,13 +10,13 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use self::handover::hold_key;
 use self::offload::OFFLOAD_AFTER;
 use self::place::{Cause, Place};
 use super::Shared;
-use super::input::queue_source::wait_in_store;
 use super::intake::budget::{BlockCause, Hold};
 use super::intake::in_flight::InFlight;
+use super::stored::handover::hold_key;
+use super::stored::queue_source::wait_in_store;
 use crate::cancellation::Stop;
 use crate::claim::Stage;
 use crate::clock::jittered;

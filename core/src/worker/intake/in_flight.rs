@@ -22,8 +22,8 @@ use crate::worker::input::erased::{AnyAck, ErasedIncoming};
 use crate::worker::input::source::{Assignment, ClaimWatch};
 use crate::worker::processing::key_gate::Ticket;
 use crate::worker::reports::summary::FinalResult;
+use crate::worker::stored::handover::HandoverState;
 use crate::worker::wait::WaitState;
-use crate::worker::wait::handover::HandoverState;
 use crate::worker::wait::offload::Offloaded;
 
 /// How long a batch waits for the other entries that were taken from the store with its first.

@@ -5,7 +5,7 @@
 //! behind that message, because two lanes that contain duplicates of each other's messages could otherwise deadlock.
 //! If handlers are slow, the batches shrink, so that few claims are held ahead of their runs.
 //!
-//! With durable retries, a message that must wait [moves into the store](crate::worker::wait::handover), and the lane continues.
+//! With durable retries, a message that must wait [moves into the store](crate::worker::stored::handover), and the lane continues.
 //!
 //! A batch does not stop at a duplicate, because that would cost a round trip for each one.
 //!
@@ -45,7 +45,7 @@ use crate::policy::Policy;
 use crate::store::queued_entry::EntryKind;
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
-use crate::worker::wait::handover::hand_over;
+use crate::worker::stored::handover::hand_over;
 use crate::worker::wait::offload::OFFLOAD_AFTER;
 use crate::worker::wait::{key_release_token, settle_or_wait};
 

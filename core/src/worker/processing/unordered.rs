@@ -27,7 +27,7 @@ use crate::flow::{self, Completion, Handled, Lease, Order, RunPermit};
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::lifecycle::tasks::Spawner;
-use crate::worker::wait::handover::{hand_over, release_stored};
+use crate::worker::stored::handover::{hand_over, release_stored};
 use crate::worker::wait::{key_release_token, settle_or_wait};
 
 /// The maximum numbers of claims and of outcomes in one call to the store.

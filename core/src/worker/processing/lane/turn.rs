@@ -17,7 +17,7 @@ use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::pipeline::PendingOutcome;
 use crate::worker::processing::slow_lanes::SLOW_HANDLER;
 use crate::worker::processing::turns::Granted;
-use crate::worker::wait::handover::{hand_over_followers, release_stored};
+use crate::worker::stored::handover::{hand_over_followers, release_stored};
 use crate::worker::wait::offload::OFFLOAD_AFTER;
 
 use self::Interrupted::{Flushed, HeadChanged, HeadWaits, WriteFailed};

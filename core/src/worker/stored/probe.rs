@@ -18,7 +18,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 const OTHER_TRIES: u64 = 15;
 
 /// Runs until it is dropped. It calls the store only while a key has recently begun to fail.
-pub(super) async fn run(flow: &Flow) {
+pub(in crate::worker) async fn run(flow: &Flow) {
     let store = TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), QUEUE_TIMEOUT);
     let Some(queue) = store.in_order().filter(|_| plan::wakes_early(&flow.policy)) else { return };
     loop {

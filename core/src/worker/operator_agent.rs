@@ -4,13 +4,11 @@
 //! watches, records the history, executes redrives, and feeds stored and redriven messages to the worker. While the
 //! worker is idle and nobody watches, it writes nothing.
 
-mod probe;
 mod release;
 mod retry_report;
 mod status;
 mod stored_gauges;
 mod unattended;
-mod waker;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,7 +34,8 @@ use crate::store::queue::Counts;
 use crate::store::system_tables::{find, redrive_queue};
 use crate::worker::Shared;
 use crate::worker::input::erased::ErasedIncoming;
-use crate::worker::input::queue_source::QueueSource;
+use crate::worker::stored::queue_source::QueueSource;
+use crate::worker::stored::{probe, waker};
 
 /// The pause after a poll that failed permanently, for example because the database role has no privileges on the queue.
 const POLL_INTERVAL_AFTER_ERROR: Duration = Duration::from_secs(10);

@@ -30,7 +30,6 @@ use self::demand::{Demand, SWEEP_INTERVAL};
 use self::placeholders::DeadLetterIds;
 use self::share::Share;
 use self::verdicts::Verdicts;
-use super::erased::ErasedIncoming;
 use crate::claim::Token;
 use crate::clock::timeout;
 use crate::error::StoreError;
@@ -43,6 +42,7 @@ use crate::policy::Backoff;
 use crate::store::queue::{QueueName, Shard};
 use crate::store::taken_entries::{Access, TakenEntries};
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
+use crate::worker::input::erased::ErasedIncoming;
 use crate::worker::{Shared, Worker};
 
 /// The most entries, and bytes, that one call takes from the store.

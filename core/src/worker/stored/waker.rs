@@ -34,7 +34,7 @@ struct Waker<'a> {
 }
 
 /// Runs until it is dropped. It writes nothing unless a key is blocked.
-pub(super) async fn run(flow: &Flow) {
+pub(in crate::worker) async fn run(flow: &Flow) {
     let store = &TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), QUEUE_TIMEOUT);
     let Some(queue) = store.in_order() else { return };
     let (count_at, woken, blocked, pause, paused_until) = Default::default();

@@ -26,7 +26,6 @@ pub(in crate::worker) use self::dead_letter::hold_key;
 pub(in crate::worker) use self::followers::hand_over_followers;
 use self::held_keys::HeldKeys;
 pub(in crate::worker) use self::stored::release_stored;
-use super::place::{self, Place};
 use crate::error::StoreError;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
 use crate::flow::{Flow, Order};
@@ -40,6 +39,7 @@ use crate::worker::intake::budget::{BlockCause, Hold};
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::ordering::OrderRule;
 use crate::worker::reports::summary::FinalResult;
+use crate::worker::wait::place::{self, Place};
 use crate::worker::{Lanes, Shared};
 
 /// How soon a handover is tried again after an error, and while the queue is full.
