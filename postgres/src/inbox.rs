@@ -1,5 +1,6 @@
 //! The inbox for handlers that use another client, such as sqlx or SeaORM, with the user's own connection pool.
 
+mod attach;
 mod begin;
 #[cfg(feature = "diesel-async")]
 pub(crate) mod diesel;
@@ -48,7 +49,6 @@ use crate::durability::preserve_commit_level;
 use crate::error::is_contended;
 use crate::handler_error::with_role_remedy;
 use crate::isolation::postponed::Postponed;
-use crate::queue::attach::AttachArguments;
 use crate::queue::{PoolCheck, remedy};
 use crate::schema::QUEUE_VERSION;
 use crate::shared_tx::{NO_GUARD, REMOVE_GUARD, add_guard};
@@ -405,26 +405,12 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     /// `tx` may also be a transaction that you began on the same pool and commit yourself.
-    async fn attach(&self, tx: &mut P::Tx, mut changes: QueueChanges) -> Result<(), StoreError> {
-        self.resume(tx, None).await?;
-        self.postpone_removal(tx, &mut changes).await?;
-        if changes.is_empty() {
-            return Ok(());
-        }
-        let (store, params) = (&self.store.inner, AttachArguments::new([(1, &changes)]).text_params());
-        let attached = self.execute_queue_statement(tx, &self.sql.attach_if_open, &params).await;
-        if attached.map_err(with_role_remedy)? == 0 {
-            // The transaction is either the user's own, or has ended without its handler noticing. In the second case
-            // the `LOCK` fails, which keeps the entries from being autocommitted.
-            self.execute_queue_statement(
-                tx,
-                &store.names.render("LOCK @@queue_counts IN ACCESS SHARE MODE"),
-                &[],
-            )
-            .await?;
-            self.execute_queue_statement(tx, &store.queue.attach.text_params, &params).await?;
-        }
-        Ok(())
+    async fn attach(&self, tx: &mut P::Tx, changes: QueueChanges) -> Result<(), StoreError> {
+        self.attach_all(tx, vec![changes]).await
+    }
+
+    async fn __private_attach_all(&self, tx: &mut P::Tx, all: Vec<QueueChanges>) -> Result<(), StoreError> {
+        self.attach_all(tx, all).await
     }
 
     fn commits_many(&self) -> bool {

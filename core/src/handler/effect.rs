@@ -81,7 +81,7 @@ pub(crate) trait Commit: Send {
     fn guards(&mut self) -> &mut TxGuards;
 
     /// Adds queue changes to the transaction.
-    async fn attach(&mut self, queue_changes: QueueChanges) -> Result<(), StoreError>;
+    async fn attach(&mut self, all_changes: Vec<QueueChanges>) -> Result<(), StoreError>;
 
     /// Commits together with the completion of `claim`.
     async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError>;
@@ -108,8 +108,8 @@ impl<S: TransactionalStore> Commit for OpenTransaction<S> {
         &mut self.guards
     }
 
-    async fn attach(&mut self, queue_changes: QueueChanges) -> Result<(), StoreError> {
-        self.store.attach(&mut self.tx, queue_changes).await
+    async fn attach(&mut self, all_changes: Vec<QueueChanges>) -> Result<(), StoreError> {
+        self.store.__private_attach_all(&mut self.tx, all_changes).await
     }
 
     async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {

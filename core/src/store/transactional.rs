@@ -188,6 +188,20 @@ pub trait TransactionalStore: DedupStore {
         None
     }
 
+    /// Not part of the public API. Like [`attach`](Self::attach), for the changes of a whole batch. A store that takes
+    /// locks for them must do so in one order, which separate calls can't.
+    #[doc(hidden)]
+    async fn __private_attach_all(
+        &self,
+        tx: &mut Self::Tx,
+        all_changes: Vec<QueueChanges>,
+    ) -> Result<(), StoreError> {
+        for queue_changes in all_changes {
+            self.attach(tx, queue_changes).await?;
+        }
+        Ok(())
+    }
+
     /// Not part of the public API. Makes every commit of a shared transaction fail until the guard is removed.
     #[doc(hidden)]
     async fn __private_add_guard(&self, _tx: &mut Self::Tx) -> Result<(), StoreError> {

@@ -16,13 +16,14 @@ use super::{Inbox, TxPool};
 use crate::begin::TimeLimits;
 use crate::durability::preserve_commit_level;
 use crate::isolation::Isolation;
+use crate::queue::attach::AttachArguments;
 use crate::single_write::arguments::LockArguments;
 
 /// Adds to the transaction's [postponed](crate::isolation::postponed) removals. A setting of the session holds them,
 /// because a client's transaction type has no field for them.
-const POSTPONE_REMOVAL: &str = "SELECT set_config('einmal.removals', (
+const POSTPONE_REMOVALS: &str = "SELECT set_config('einmal.removals', (
         CASE current_setting('einmal.has_removals', true) WHEN 'on' THEN current_setting('einmal.removals') ELSE '[]' END::jsonb
-        || jsonb_build_object('queue', $1::text, 'ordering', $2::text, 'number', $3::text)
+        || (SELECT jsonb_agg(r) FROM unnest($1::text::text[], $2::text::int8[], $3::text::int8[]) r (queue, ordering, number))
     )::text, false), set_config('einmal.has_removals', 'on', true)
     WHERE current_setting('einmal.tx', true) = 'open'";
 const HAS_REMOVALS: &str = "SELECT 1 WHERE current_setting('einmal.has_removals', true) = 'on'";
@@ -70,23 +71,24 @@ impl<P: TxPool> Inbox<P> {
         }
     }
 
-    /// Moves the removal of a finished job from `changes` into the session, if it must follow the commit.
-    pub(super) async fn postpone_removal(
+    /// Moves the removals of finished jobs from `all_changes` into the session, if they must follow the commit.
+    pub(super) async fn postpone_removals(
         &self,
         tx: &mut P::Tx,
-        changes: &mut QueueChanges,
+        all_changes: &mut [QueueChanges],
     ) -> Result<(), StoreError> {
-        let Some((queue, location)) = changes.done.as_ref().filter(|_| self.locks_claims()) else {
+        let removal =
+            |changes: &QueueChanges| QueueChanges { entries: Arc::default(), done: changes.done.clone() };
+        let finished = all_changes.iter().filter(|changes| self.locks_claims() && changes.done.is_some());
+        let removals: Vec<_> = finished.map(removal).collect();
+        if removals.is_empty() {
             return Ok(());
-        };
-        let params = [
-            queue.as_str().to_owned(),
-            location.order.cast_signed().to_string(),
-            location.number.cast_signed().to_string(),
-        ];
+        }
+        let [.., queues, orders, numbers, _] =
+            AttachArguments::new(removals.iter().map(|changes| (1, changes))).text_params();
         self.postpones_removals.store(true, Ordering::Relaxed);
-        if self.execute_queue_statement(tx, POSTPONE_REMOVAL, &params).await? > 0 {
-            changes.done = None;
+        if self.execute_queue_statement(tx, POSTPONE_REMOVALS, &[queues, orders, numbers]).await? > 0 {
+            all_changes.iter_mut().for_each(|changes| changes.done = None);
         }
         Ok(())
     }

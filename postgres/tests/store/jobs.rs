@@ -7,8 +7,9 @@ use einmal::jobs::{Enqueued, Job, JobWorker, Jobs};
 use einmal::{DedupKey, DedupStore, MessageId, Policy, Scope, TransactionalStore};
 use tokio_util::sync::CancellationToken;
 
-use crate::common::claim;
+use crate::common::drivers::{Driver, test_every_driver};
 use crate::common::ledger::{Ledger, Sql};
+use crate::common::{claim, until_row};
 
 const RETENTION: Duration = Duration::from_secs(36 * 3600);
 
@@ -152,3 +153,33 @@ async fn job_guarantees_hold_with_diesel() {
     let pool = DieselPool::new(Pool::builder(manager).build().unwrap(), async |pool| pool.get().await);
     assert_job_guarantees(&ledger, Inbox::new(ledger.schema.store().await, pool).await.unwrap()).await;
 }
+
+/// Another session locks the shards in ascending order, as `queue_pool_finish` does, and is in the middle of that when
+/// the batch commits.
+async fn batch_from_the_queue_does_not_deadlock_on_its_shards<D: Driver>() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let (schema, other) = (&ledger.schema, ledger.schema.client().await);
+    let store = D::wrap(schema.store().await, schema.address()).await;
+    let jobs = Jobs::builder(store.clone(), "batch").build().unwrap();
+    let ids = Vec::from_iter((0..20).map(|number| number.to_string()));
+    jobs.enqueue_all(ids.iter().map(|id| Job::new(id, ""))).await.unwrap();
+    let lock = |shards: &str| {
+        schema.sql(&format!(
+            "SELECT pg_advisory_xact_lock(@.queue_key(queue), shard)
+            FROM (SELECT DISTINCT queue, shard FROM @.queue_ready ORDER BY shard {shards}) s"
+        ))
+    };
+    other.batch_execute(&format!("BEGIN; {}", lock("LIMIT 1"))).await.unwrap();
+
+    let policy = Policy::builder().batch(ids.len(), Duration::from_secs(60)).build().unwrap();
+    let worker = jobs.worker().policy(policy).build_batch_in_tx(store.clone(), ledger.clone()).unwrap();
+    tokio::join!(run_until_empty(&store, worker), async {
+        let waiter =
+            "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+        until_row(&other, waiter).await;
+        other.batch_execute(&format!("{}; COMMIT", lock(""))).await.unwrap();
+    });
+    assert_eq!((ledger.commits().await.len(), ledger.runs("0")), (1, 1));
+}
+
+test_every_driver!(batch_from_the_queue_does_not_deadlock_on_its_shards);

@@ -164,17 +164,17 @@ async fn attach(
     mut all_changes: Vec<QueueChanges>,
 ) -> Result<(), Unsettled> {
     if all_changes.len() > 1 {
-        // Each call can cost a statement, so all outbox messages are merged into one call. Only the removals of queue
-        // entries need a call each.
+        // A store may need a statement for each element, so all outbox messages are merged into one.
         let outbox_entries = all_changes
             .iter_mut()
             .flat_map(|queue_changes| std::mem::take(&mut queue_changes.entries).to_vec());
         let outbox_entries = QueueChanges::from(outbox_entries.collect::<Vec<_>>());
         all_changes.push(outbox_entries);
     }
-    for queue_changes in all_changes.into_iter().filter(|queue_changes| !queue_changes.is_empty()) {
-        let attach = flow.client.call(tx.attach(queue_changes), flow.client.lease);
-        attach.await.map_err(|error| Unsettled::OutcomeUnknown(Some(error)))?;
+    all_changes.retain(|queue_changes| !queue_changes.is_empty());
+    if all_changes.is_empty() {
+        return Ok(());
     }
-    Ok(())
+    let attach = flow.client.call(tx.attach(all_changes), flow.client.lease);
+    attach.await.map_err(|error| Unsettled::OutcomeUnknown(Some(error)))
 }
