@@ -53,6 +53,7 @@ pub(crate) use claim::takeovers::Takeovers;
 pub(crate) use claim::unclaimed::{dispose, reject, settle_duplicate};
 pub(crate) use execution::attempt::AttemptError;
 pub(crate) use execution::batch::searches::Searches;
+pub(crate) use execution::batch::throttling::{REFUSAL_INTERVAL, Throttling};
 pub(crate) use execution::expiry::ExpiredRuns;
 pub(crate) use execution::isolation::RunPermit;
 pub(crate) use execution::start::Starter;
@@ -110,6 +111,7 @@ pub(crate) struct Flow {
     pub(crate) schedule: Arc<retries::schedule::Schedule>,
     pub(crate) outage: Outage,
     pub(crate) searches: Searches,
+    pub(crate) throttling: Throttling,
     pub(crate) expired_runs: ExpiredRuns,
     pub(crate) tx_share: TxShare,
     /// Whether `shared_tx` is off, because a handler has ended a shared transaction.

@@ -120,6 +120,14 @@ impl Message {
         self.queued.is_some()
     }
 
+    /// Returns whether both messages have an ordering key, and it is the same.
+    pub(crate) fn shares_ordering_key(&self, other: &Self) -> bool {
+        match (&self.queued, &other.queued) {
+            (Some(one), Some(other)) => one.place.order == other.place.order,
+            _ => self.delivery.ordering_key().is_some_and(|key| Some(key) == other.delivery.ordering_key()),
+        }
+    }
+
     /// Sets the history with which the message waits in the store.
     pub(super) fn set_retry_history(&self, history: History) {
         match &self.queued {

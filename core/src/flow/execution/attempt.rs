@@ -61,6 +61,13 @@ pub(crate) enum AttemptError {
     Stopped(Unsettled),
 }
 
+impl AttemptError {
+    /// Returns whether the message is only delayed.
+    pub(in crate::flow) const fn is_deferral(&self) -> bool {
+        matches!(self, Self::Postponed(_) | Self::Unavailable { .. })
+    }
+}
+
 /// The result of an attempt: the handler's output and the context in which it ran, or why there is no output.
 pub(in crate::flow) type Attempt = Result<(Effect, Context), AttemptError>;
 

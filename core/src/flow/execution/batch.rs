@@ -5,14 +5,16 @@
 //! join a batch takes that path from the start.
 //!
 //! If a batch fails as a whole, no attempt is counted. It is bisected until a single message fails, and only that
-//! failure counts. If its dependency is unavailable, it is bisected within the limits of [`searches`], and otherwise
-//! waits as a whole. A batch that snoozes always does, because its handler has asked not to be called yet.
+//! failure counts. If it snoozes or its dependency is unavailable, [`refusal`] decides whether it is bisected, within
+//! the limits of [`searches`] and [`throttling`]. Otherwise it waits as a whole.
 //!
 //! Invariant: The writes of a failed message are not committed with its batch.
 //! Tested by `writes_of_a_failed_message_are_not_committed_with_its_batch`.
 
+mod refusal;
 mod results;
 pub(in crate::flow) mod searches;
+pub(in crate::flow) mod throttling;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,6 +25,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tracing::{Instrument, Span};
 
+use self::refusal::{Refusal, has_one_key, is_refusal};
 use self::results::record_results;
 use self::searches::Search;
 use super::attempt::{AbortGuard, stop_reason, wait_for_stop};
@@ -113,6 +116,12 @@ pub(crate) fn has_failed(claimed: &Claimed) -> bool {
     matches!(claimed, Ok(Lease { batch_role: BatchRole::Ran(ran), .. }) if ran.is_err())
 }
 
+/// Returns whether a batch has left a delay in `claimed` that counts no attempt.
+pub(crate) fn is_deferred(claimed: &Claimed) -> bool {
+    matches!(claimed, Ok(Lease { batch_role: BatchRole::Ran(ran), .. })
+        if ran.as_ref().as_ref().is_err_and(AttemptError::is_deferral))
+}
+
 fn has_succeeded(lease: &Lease) -> bool {
     matches!(&lease.batch_role, BatchRole::Ran(ran) if ran.is_ok())
 }
@@ -162,11 +171,26 @@ pub(crate) async fn run(
         let is_half = batch
             .last()
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
-        let mut began = flow.clock.monotonic();
-        let end = run_handler(flow, handler, &mut batch, order, permit.take(), &mut began, search).await;
+        let requested_at = flow.clock.monotonic();
+        let mut began = requested_at;
+        let mut end = run_handler(flow, handler, &mut batch, order, permit.take(), &mut began).await;
+        let now = flow.clock.monotonic();
+        if let BatchEnd::Refused(ran, cause, is_snooze) = end {
+            let refusal = Refusal { is_snooze, is_half, call_time: now.saturating_sub(began), order, search };
+            end = match refusal.decide(flow, &batch).await {
+                true => BatchEnd::Refused(ran, cause, is_snooze),
+                false => BatchEnd::Ran(ran),
+            };
+        }
         let batch_result = match end {
             BatchEnd::Ran(ran) => {
-                is_healthy &= ran.effects.results.iter().all(Result::is_ok);
+                let has_succeeded = ran.effects.results.iter().all(Result::is_ok);
+                if has_succeeded {
+                    let done = ran.contexts.iter().take(ran.effects.results.len());
+                    flow.throttling.record_time(requested_at, now, done.len(), has_one_key(&batch, order));
+                    flow.throttling.record_success(done.map(Context::key), is_half, now);
+                }
+                is_healthy &= has_succeeded;
                 record_results(flow, &mut batch, ran).await
             }
             BatchEnd::HeldBack => {
@@ -175,10 +199,12 @@ pub(crate) async fn run(
                 return is_healthy;
             }
             BatchEnd::Failed(cause) => Err(cause),
-            BatchEnd::Unavailable(cause) => {
+            BatchEnd::Refused(_, cause, is_snooze) => {
                 let (scope, messages) = (&flow.identifier.scope, batch.len());
                 const EVENT: &str = "a dependency is unavailable for a batch, which is retried in halves";
-                if flow.outage.may_warn(flow.clock.monotonic()) {
+                if is_snooze {
+                    tracing::debug!(%scope, messages, "a batch has snoozed again, and is retried in halves");
+                } else if flow.outage.may_warn(now) {
                     tracing::warn!(%scope, messages, cause, "{EVENT}");
                 } else {
                     tracing::debug!(%scope, messages, cause, "{EVENT}");
@@ -325,8 +351,9 @@ enum BatchEnd {
     HeldBack,
     /// The batch failed as a whole, with this cause.
     Failed(String),
-    /// A dependency is unavailable, and a [search](searches) is to find out for which messages.
-    Unavailable(String),
+    /// The handler has delayed the whole batch. This has the result of each message in case the batch is not searched,
+    /// the cause, and whether it was a snooze.
+    Refused(Ran, String, bool),
     /// The transaction could not begin under provisional claims.
     Contended,
     /// A handler has ended the shared transaction. No attempt is counted, and each message runs by itself.
@@ -343,7 +370,6 @@ async fn run_handler(
     order: Order,
     permit: Option<RunPermit>,
     began: &mut Duration,
-    search: Search,
 ) -> BatchEnd {
     let single_write =
         flow.single_write.as_ref().filter(|_| batch.first().is_some_and(|first| first.is_provisional()));
@@ -434,19 +460,13 @@ async fn run_handler(
             single_write.iter().for_each(|state| state.record_batch(&effects, contexts.len()));
             BatchEnd::Ran(Ran { effects, contexts, spans })
         }
-        Some(Ok(Err(failure))) if only_delays(&failure) => {
-            let now = clock.monotonic();
-            if !matches!(failure.kind, FailureKind::Snooze(_))
-                && flow.searches.allows(search, now, now.saturating_sub(*began))
-            {
-                return BatchEnd::Unavailable(describe_failure(failure));
-            }
+        Some(Ok(Err(failure))) if is_refusal(&failure) => {
             let (kind, error) = (failure.kind.clone(), failure.chain().map(|chain| chain.to_string()));
-            drop_caught(failure);
             let copy = |_| Err(Failure { kind: kind.clone(), source: error.clone().map(Into::into) });
             let effects = Effects::new(contexts.iter().map(copy).collect());
             drop(abort_guard);
-            BatchEnd::Ran(Ran { effects, contexts, spans })
+            let is_snooze = matches!(kind, FailureKind::Snooze(_));
+            BatchEnd::Refused(Ran { effects, contexts, spans }, describe_failure(failure), is_snooze)
         }
         Some(Ok(Err(failure))) => BatchEnd::Failed(describe_failure(failure)),
         Some(Err(panic)) => {
@@ -471,12 +491,6 @@ fn apply_step_faults(effects: &mut Effects, contexts: &[Context]) {
 
 fn is_contended(effects: &Effects) -> bool {
     matches!(effects.results.first(), Some(Err(failure)) if failure.store_error().is_some_and(StoreError::is_conflict))
-}
-
-/// Returns whether the failure of a whole batch counts no attempt, so that it can apply to each of its messages.
-fn only_delays(failure: &Failure) -> bool {
-    matches!(failure.kind, FailureKind::Unavailable | FailureKind::Unsupported | FailureKind::Snooze(_))
-        && failure.store_error().is_none()
 }
 
 fn describe_failure(failure: Failure) -> String {

@@ -37,6 +37,18 @@ impl AttemptEnd<'_> {
         endpoint.record_failure(key, error.as_deref().unwrap_or("the handler asked for a retry"));
     }
 
+    /// Records the run of a message that could not join a batch, or was isolated from one.
+    pub(in crate::flow) fn record_for_throttling(&self, flow: &Flow, message: &Message) {
+        let (Some(key), now) = (message.key(), flow.clock.monotonic()) else { return };
+        match self {
+            Self::Succeeded => flow.throttling.record_success([key], false, now),
+            Self::Failed(lease, error) if lease.has_started() && error.is_deferral() => {
+                flow.throttling.record_refusal(Some(key), now);
+            }
+            Self::Failed(..) => {}
+        }
+    }
+
     pub(in crate::flow) fn record(self, flow: &Flow) {
         match self {
             Self::Succeeded => {

@@ -48,6 +48,8 @@ pub(in crate::worker) struct InFlight {
     pub(in crate::worker) budget_index: usize,
     /// Set while it runs together with the messages of other keys.
     pub(in crate::worker) ticket: Option<Ticket>,
+    /// How often it has returned from its key's own lane to join a throttled batch.
+    pub(in crate::worker) rejoins: u8,
 }
 
 impl InFlight {
@@ -72,6 +74,7 @@ impl InFlight {
                 received_at,
                 budget_index,
                 ticket: None,
+                rejoins: 0,
             }
         };
         arrived.drain(..).zip(indexes).map(item).collect()

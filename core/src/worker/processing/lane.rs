@@ -14,6 +14,7 @@
 
 mod backlog;
 mod batch_size;
+mod deferred;
 mod failure_streak;
 pub(in crate::worker) mod mixed;
 mod next_move;
@@ -27,6 +28,7 @@ use std::time::Duration;
 
 use self::backlog::Backlog;
 use self::batch_size::BatchSize;
+use self::deferred::Waiting;
 use self::failure_streak::FailureStreak;
 use self::next_move::{Facts, HeadClaim, Move, next_move};
 use self::turn::Interrupted;
@@ -79,6 +81,9 @@ pub(in crate::worker) async fn process(
             {
                 wait_reason = Some(reason);
             }
+            if !lane.deferred.is_empty() {
+                wait_reason = Box::pin(lane.return_to_store()).await;
+            }
         } else if lane.pipeline.len() > 0 {
             tokio::select! {
                 biased;
@@ -97,7 +102,11 @@ pub(in crate::worker) async fn process(
             return;
         }
         if wait_reason.is_some() || lane.pipeline.has_failed_write() {
+            let is_deferred = matches!(wait_reason, Some(Disposition::Later { why: Later::NotYet, .. }));
             Box::pin(lane.wait(wait_reason)).await;
+            if ticket.is_some() && is_deferred && lane.rejoins_batches() {
+                return queues.put_back(&id, std::mem::take(&mut lane.window));
+            }
         }
     }
 }
@@ -105,8 +114,8 @@ pub(in crate::worker) async fn process(
 /// Why the head of a lane is not finished.
 enum Blocked {
     Waiting(Disposition),
-    /// It needs a new admission.
-    HeldBack,
+    /// It needs a new admission or a new claim.
+    TurnEnds,
 }
 
 /// The state of one lane. Its head is the first delivery in `window`.
@@ -129,6 +138,8 @@ struct Lane<'a> {
     split_after: Option<Duration>,
     /// Whether its remaining keys must continue in their own lanes.
     must_split: bool,
+    /// The stored messages that return to the store when the turn has ended.
+    deferred: Vec<Waiting>,
 }
 
 /// If the worker is dropped, the results of a finished batch handler are stored along with the pipeline's outcomes.
@@ -156,6 +167,7 @@ impl<'a> Lane<'a> {
             streak: FailureStreak::default(),
             split_after: None,
             must_split: false,
+            deferred: Vec::new(),
         }
     }
 
@@ -200,9 +212,13 @@ impl<'a> Lane<'a> {
                 Move::Run => any_ran = true,
                 Move::Dispose => {}
             }
-            match self.run_head().await {
+            let blocked = match self.deferred_len() {
+                0 => self.run_head().await,
+                count => Box::pin(self.defer(count)).await,
+            };
+            match blocked {
                 Some(Blocked::Waiting(wait_reason)) => return Some(wait_reason),
-                Some(Blocked::HeldBack) => break,
+                Some(Blocked::TurnEnds) => break,
                 None => {}
             }
             handled_count += 1;
@@ -316,7 +332,7 @@ impl<'a> Lane<'a> {
                 }
             }
             Handled::Decided(wait_reason) => return Some(Blocked::Waiting(wait_reason)),
-            Handled::HeldBack => return Some(Blocked::HeldBack),
+            Handled::HeldBack => return Some(Blocked::TurnEnds),
         }
         None
     }

@@ -43,6 +43,13 @@ impl<K: Clone + Eq + Hash, T> TaskQueues<K, T> {
         self.lock().insert(key, Queue { items, arrived: Arc::default() });
     }
 
+    /// Returns `items` to the front of a queue.
+    pub(in crate::worker) fn put_back(&self, key: &K, items: VecDeque<T>) {
+        if let Some(queue) = self.lock().get_mut(key) {
+            items.into_iter().rev().for_each(|item| queue.items.push_front(item));
+        }
+    }
+
     /// Removes a queue whose task has ended, and returns its items.
     pub(in crate::worker) fn remove(&self, key: &K) -> VecDeque<T> {
         self.lock().remove(key).map(|queue| queue.items).unwrap_or_default()

@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::sync::OwnedSemaphorePermit;
 
 use self::batch::{Batch, Slot};
@@ -282,6 +283,22 @@ impl Unordered {
                 break;
             }
             flow::execution::batch::run(flow, &**handler, members, Order::Any, None).await;
+        }
+        // Messages that begin their waits in the store together are due together, and so share a batch again.
+        let is_deferred = |(item, claimed): &mut (InFlight, Claimed)| {
+            flow::execution::batch::is_deferred(claimed)
+                && (item.message.is_queued() || item.may_move_into_store())
+        };
+        let mut deferred: Vec<_> = remaining.extract_if(.., is_deferred).collect();
+        while !deferred.is_empty() {
+            let next = deferred.drain(..deferred.len().min(MAX_CLAIM_BATCH));
+            let calls = next.map(|(mut item, claimed)| async {
+                let handled = self.handle(&mut item, claimed, None).await;
+                (item, handled)
+            });
+            for (item, handled) in join_all(calls).await {
+                self.route_result(item, handled);
+            }
         }
         let (mut held_back, mut leases) = (Vec::new(), Vec::new());
         for (mut item, claimed) in remaining {

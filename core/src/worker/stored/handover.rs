@@ -10,6 +10,7 @@
 //! Invariant: A message that a partition's previous owner stores late holds its key at the new owner.
 //! Tested by `redelivery_of_a_message_that_the_old_owner_stored_late_does_not_run`.
 
+mod batch;
 mod calls;
 mod capacity;
 mod dead_letter;
@@ -20,7 +21,9 @@ mod stored;
 
 use std::time::Duration;
 
+pub(in crate::worker) use self::batch::hand_over_batch;
 use self::calls::Calls;
+pub(in crate::worker) use self::calls::MAX_CALL_LEN;
 use self::capacity::Capacity;
 pub(in crate::worker) use self::dead_letter::hold_key;
 pub(in crate::worker) use self::followers::hand_over_followers;
@@ -115,6 +118,17 @@ impl Handovers {
         self.request_within(item, Some(&self.capacity))
     }
 
+    /// Returns the request that stores `item` until its next attempt, which is due after `delay`.
+    fn retry_request(&self, item: &mut InFlight, delay: Duration) -> Result<Handover, Obstacle> {
+        if let Some(history) = item.message.take_retry_history() {
+            item.handover.history = Some(Box::new(history));
+        }
+        // If another worker saw the failure, only its delay is known.
+        let guess = || History { failures: 1, postponed: (delay > MAX_FIRST_DELAY).into(), last_error: None };
+        let history = item.handover.history.as_deref().cloned().unwrap_or_else(guess);
+        Ok(Handover { kind: HandoverKind::Retry, delay, history, ..self.request(item)? })
+    }
+
     fn request_within(&self, item: &InFlight, capacity: Option<&Capacity>) -> Result<Handover, Obstacle> {
         let (flow, delivery) = (&item.shared.flow, &item.message.delivery);
         if self.waits_in_place {
@@ -188,18 +202,9 @@ pub(in crate::worker) async fn hand_over(
     if place::choose(item.origin(/* may_hand_over */ true), cause, order) != Place::Handover {
         return Err(wait_reason);
     }
-    if let Some(history) = item.message.take_retry_history() {
-        item.handover.history = Some(Box::new(history));
-    }
-    // If another worker saw the failure, only its delay is known.
-    let guess =
-        || History { failures: 1, postponed: (retry_after > MAX_FIRST_DELAY).into(), last_error: None };
-    let history = item.handover.history.as_deref().cloned().unwrap_or_else(guess);
-    let request =
-        handovers.request(item).map_err(|obstacle| item.wait_in_place(obstacle, why, retry_after))?;
-    let key = request.request.entry.order;
-    let request =
-        Handover { kind: HandoverKind::Retry, delay: retry_after, history: history.clone(), ..request };
+    let request = handovers.retry_request(item, retry_after);
+    let request = request.map_err(|obstacle| item.wait_in_place(obstacle, why, retry_after))?;
+    let (key, history) = (request.request.entry.order, request.history.clone());
     let result = store(shared, handovers, item, request, (why, retry_after)).await?;
     shared.flow.schedule.record_wait(key, &item.message, &history, retry_after);
     Ok(result)
@@ -224,6 +229,13 @@ async fn store(
 }
 
 impl InFlight {
+    /// Returns whether a handover is likely to succeed.
+    pub(in crate::worker) fn may_move_into_store(&self) -> bool {
+        self.shared.handovers_for(self).is_some_and(|handovers| {
+            !handovers.waits_in_place && self.can_hand_over() && handovers.capacity.check().is_ok()
+        })
+    }
+
     fn can_hand_over(&self) -> bool {
         self.ack.as_ref().is_some_and(|ack| ack.supports_handover())
     }

@@ -24,7 +24,7 @@ use crate::{Report, on_paused_clock, run_seeds};
 const KEYS: i64 = 100;
 const ROUNDS: i64 = 4;
 
-struct Log;
+pub(crate) struct Log;
 
 impl Adapter for Log {
     type Letters = ();
@@ -44,7 +44,7 @@ impl Adapter for Log {
     }
 }
 
-struct NoAck;
+pub(crate) struct NoAck;
 
 impl Ack for NoAck {
     fn settle(self) {}

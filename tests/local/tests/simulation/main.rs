@@ -24,6 +24,7 @@
 )]
 
 mod batch_outages;
+mod batch_throttles;
 mod broker;
 mod catch_up;
 mod checks;

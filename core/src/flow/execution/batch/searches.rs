@@ -4,7 +4,10 @@
 //! it halves a batch until the first part succeeds, or has one message. That costs at most two calls for each halving,
 //! because the other half runs too. Any success shows that the outage is partial, and allows further searches.
 //!
-//! Invariant: While no handler succeeds, a worker begins at most eight searches in ten seconds.
+//! Keys that have already failed by themselves tend to be retried together. Searches among only such keys have a limit
+//! of their own, or they would leave none for the healthy messages behind them.
+//!
+//! Invariant: While no handler succeeds, a worker begins at most eight searches of each kind in ten seconds.
 //! Tested by `total_outage_costs_few_calls_and_recovers_in_batches`.
 
 use std::sync::atomic::AtomicU32;
@@ -33,22 +36,47 @@ pub(super) enum Search {
 
 #[derive(Debug, Default)]
 pub(crate) struct Searches {
+    among_failed_keys: Limit,
+    others: Limit,
+}
+
+#[derive(Debug, Default)]
+struct Limit {
     /// How many have begun since the last success or pause.
     fruitless: AtomicU32,
     pause_ends_at: Mutex<Duration>,
 }
 
 impl Searches {
-    /// Returns whether to bisect a batch whose call has just failed, after `call_time`.
-    pub(super) fn allows(&self, search: Search, now: Duration, call_time: Duration) -> bool {
+    /// Returns whether to bisect a batch whose call has just failed, after `call_time`. `has_failed_keys_only` says
+    /// that each of its keys has failed by itself before.
+    pub(super) fn allows(
+        &self,
+        search: Search,
+        now: Duration,
+        call_time: Duration,
+        has_failed_keys_only: bool,
+    ) -> bool {
+        let limit = if has_failed_keys_only { &self.among_failed_keys } else { &self.others };
         match search {
             Search::Continues => true,
             Search::MayBegin(max_time) => {
-                call_time.saturating_mul(PAUSE_IN_CALLS) <= max_time && self.try_begin(now, call_time)
+                call_time.saturating_mul(PAUSE_IN_CALLS) <= max_time && limit.try_begin(now, call_time)
             }
         }
     }
 
+    pub(in crate::flow) fn record_success(&self) {
+        for Limit { fruitless, .. } in [&self.among_failed_keys, &self.others] {
+            // Every message passes here, so avoid a contended write.
+            if fruitless.load(Relaxed) > 0 {
+                fruitless.store(0, Relaxed);
+            }
+        }
+    }
+}
+
+impl Limit {
     fn try_begin(&self, now: Duration, call_time: Duration) -> bool {
         let mut pause_ends_at = self.pause_ends_at.lock().unwrap_or_else(PoisonError::into_inner);
         if now >= *pause_ends_at {
@@ -61,12 +89,5 @@ impl Searches {
             *pause_ends_at = now.saturating_add(call_time.saturating_mul(PAUSE_IN_CALLS).max(MIN_PAUSE));
         }
         may_begin
-    }
-
-    pub(in crate::flow) fn record_success(&self) {
-        // Every message passes here, so avoid a contended write.
-        if self.fruitless.load(Relaxed) > 0 {
-            self.fruitless.store(0, Relaxed);
-        }
     }
 }

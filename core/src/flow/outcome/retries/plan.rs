@@ -177,7 +177,8 @@ fn backoff(flow: &Flow, tries: u32, age: Duration, limit: Duration) -> Duration 
     // Early tries, as at each start of a rollout, must not give a recent failure the delays of an old one.
     let ceiling = BACKOFF.ceiling(tries).min(age.saturating_mul(2).saturating_add(BACKOFF.initial));
     let (mut delay, left) = (jittered(&*flow.clock, ceiling, 0.5..1.0), limit.saturating_sub(age));
-    if tries >= FIRST_STRETCHED_RETRY {
+    // Throttled batches are paced anyway, and stretched delays would break them up.
+    if tries >= FIRST_STRETCHED_RETRY && !flow.throttling.is_refusing(flow.clock.monotonic()) {
         // Full jitter lets some keys retry soon, and they discover the end of an outage for the others.
         let spread = (2 * RETRY_INTERVAL).saturating_mul(flow.schedule.blocked_keys()).min(MAX_STRETCH);
         delay = delay.max(jittered(&*flow.clock, spread, 0.0..1.0));

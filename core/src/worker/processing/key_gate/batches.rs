@@ -18,7 +18,8 @@ use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::lane::mixed;
 use crate::worker::processing::ordering::LaneId;
 
-/// For how long a running batch can delay a partial batch of other keys, while a slot is free.
+/// For how long a running batch can delay a partial batch of other keys, while a slot is free. If the worker is busy
+/// and its calls are throttled, the limit is the time that batches take, because an early start would only wait too.
 const MAX_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) struct Batches {
@@ -74,11 +75,11 @@ impl Batches {
 
 impl Partition {
     /// Returns when a partial batch may start, or `None` if there is none.
-    fn due_at(&mut self, keys: &Keys, linger: Duration) -> Option<Duration> {
+    fn due_at(&mut self, keys: &Keys, linger: Duration, max_delay: Duration) -> Option<Duration> {
         let received = self.ready.iter().filter_map(|&key| Some(keys.head(key)?.received_at));
         self.oldest = self.oldest.or_else(|| received.min());
         let lingered = self.oldest? + linger;
-        Some(if self.running_batches == 0 { lingered } else { lingered.max(self.last_start + MAX_DELAY) })
+        Some(if self.running_batches == 0 { lingered } else { lingered.max(self.last_start + max_delay) })
     }
 
     fn start(&mut self, id: PartitionId, keys: &mut Keys, max: usize, now: Duration) {
@@ -130,6 +131,8 @@ impl ReadyKeys for Batches {
     }
 
     fn start(&mut self, keys: &mut Keys, now: Duration) -> Option<Duration> {
+        let throttled = keys.shared.flow.throttling.batch_time(now);
+        let max_delay = throttled.filter(|_| keys.shared.budget.usage().0 >= self.max).unwrap_or(MAX_DELAY);
         let start = |(id, partition): (&PartitionId, &mut Partition)| {
             let has_reached_place = partition.place == Place::Reached;
             if has_reached_place {
@@ -138,7 +141,7 @@ impl ReadyKeys for Batches {
             while partition.messages >= self.max {
                 partition.start(id.clone(), keys, self.max, now);
             }
-            let due_at = partition.due_at(keys, self.linger)?;
+            let due_at = partition.due_at(keys, self.linger, max_delay)?;
             if now < due_at {
                 return Some(due_at);
             }

@@ -178,8 +178,10 @@ impl Keys {
     /// Offloads the messages behind slow ones, and gives closing messages to lanes, which drop them. The revocation of
     /// a partition waits until its messages are gone.
     pub(super) fn sweep(&mut self, ready: &mut impl ReadyKeys, now: Duration) {
+        // While all calls are throttled, the freed capacity would only take more messages that have to wait.
+        let slow_after = OFFLOAD_AFTER + self.shared.flow.throttling.batch_time(now).unwrap_or_default();
         for (_, key) in &mut self.keys {
-            if matches!(key.state, State::Running { since, .. } if since + OFFLOAD_AFTER <= now) {
+            if matches!(key.state, State::Running { since, .. } if since + slow_after <= now) {
                 key.waiting.iter_mut().rev().all(|item| item.can_offload() && item.offload());
             }
         }

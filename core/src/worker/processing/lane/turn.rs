@@ -63,9 +63,11 @@ impl Lane<'_> {
 
     /// Requests the offloaded deliveries of the next batch, and waits for the head.
     async fn load(&mut self) -> Stage {
+        let (clock, throttling) = (&*self.shared.flow.clock, &self.shared.flow.throttling);
+        let is_throttled = throttling.batch_time(clock.monotonic()).is_some();
         // A head that is retried will probably block the lane again.
-        let count =
-            if self.window.front().ok_or(HeadChanged)?.is_retry() { 1 } else { self.batch_size.current() };
+        let is_retry = self.window.front().ok_or(HeadChanged)?.is_retry();
+        let count = if is_retry && !is_throttled { 1 } else { self.batch_size.current() };
         self.window.iter_mut().take(count).for_each(|item| _ = item.try_load());
         let (head, behind) = self.window.make_contiguous().split_first_mut().ok_or(HeadChanged)?;
         // The deliveries behind the head may hold the capacity that the head needs.
@@ -79,6 +81,11 @@ impl Lane<'_> {
         if !is_loaded {
             self.window.pop_front();
             return Err(HeadChanged);
+        }
+        if is_throttled {
+            // Deliveries return a few at a time, which would make for many small batches.
+            let rest = join_all(self.window.iter_mut().take(count).map(InFlight::load));
+            self.pipeline.write_during(timeout(clock, OFFLOAD_AFTER, rest)).await;
         }
         self.window.iter_mut().take(count).for_each(|item| _ = item.try_load());
         Ok(())

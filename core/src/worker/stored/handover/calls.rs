@@ -17,7 +17,7 @@ use crate::store::missing_response;
 use crate::store::queue::{Handover, HandoverKind, HandoverResponse};
 
 /// A call gets no more requests once it has this many, or this many bytes.
-pub(super) const MAX_CALL_LEN: usize = 256;
+pub(in crate::worker) const MAX_CALL_LEN: usize = 256;
 const MAX_CALL_BYTES: usize = 4 << 20;
 
 type Responses = Result<Vec<HandoverResponse>, StoreError>;

@@ -152,11 +152,12 @@ impl QueueSource<'_> {
         // A run may have ended meanwhile.
         self.hand_back().await?;
         share.yield_to_others().await;
+        share.pause_if_throttled().await;
         let free = share.free_slots();
         let need = match share.room(Amount::default()) {
             _ if flow.pause.is_paused() => Need::Resumption,
             // Without an ordinary slot, a retry would find no free handler either.
-            Ok(room) if free.ordinary > 0 && !room.is_used_up() => {
+            Ok(room) if free.ordinary > 0 && !room.is_used_up() && !self.awaits_full_batch(room, share) => {
                 return self.fill(free, room, share).await.map(Some);
             }
             Ok(_) => Need::Time(SWEEP_INTERVAL),
@@ -166,15 +167,30 @@ impl QueueSource<'_> {
         Ok(None)
     }
 
+    /// Returns whether the rate of the handler's calls is limited, so that only full batches are worth a call.
+    fn is_throttled(&self) -> bool {
+        self.shared.flow.throttling.batch_time(self.shared.flow.clock.monotonic()).is_some()
+    }
+
+    fn awaits_full_batch(&self, room: Amount, share: &Share<'_>) -> bool {
+        room.messages < self.runs_per_slot().min(MAX_BATCH) && share.runs() > 0 && self.is_throttled()
+    }
+
     async fn fill(&self, free: FreeSlots, room: Amount, share: &mut Share<'_>) -> Result<Batch, StoreError> {
         let per_slot = self.runs_per_slot();
         let retry_runs =
             free.retries.saturating_mul(per_slot).min(room.messages).min(share.room_for_retries());
         let (look_ahead, refused) = share.look_ahead.plan(retry_runs, self.shared.flow.clock.monotonic());
         let limit = free.ordinary.saturating_mul(per_slot).min(room.messages).min(retry_runs + look_ahead);
+        let is_throttled = self.is_throttled();
+        let limit = if is_throttled { limit.min(per_slot) } else { limit };
         // The store gives half of the limit to due retries, even if none of them may start.
         let limit = limit.max(if retry_runs == 0 { 2 } else { 1 });
-        let (offered, more) = self.take_runs(limit, room.bytes, retry_runs, refused).await?;
+        let (mut offered, mut more) = self.take_runs(limit, room.bytes, retry_runs, refused).await?;
+        if is_throttled && next::limit_to_batches(&mut offered, per_slot) {
+            self.in_flight.taken.request_hand_back();
+            more = true;
+        }
         // Long runs must leave capacity for one entry in each other slot.
         let other_slots = free.ordinary.saturating_sub(offered.len());
         let entry = runs::amount(offered.first().and_then(|(_, run)| run.first()));
@@ -191,7 +207,7 @@ impl QueueSource<'_> {
         let more = share.look_ahead.record(&choice, retry_runs) || more;
         share.was_drained = !more;
         let full_batches = choice.ordinary.iter().flatten().count() / per_slot;
-        let slots = full_batches.max(MAX_PARTIAL_BATCHES).min(free.ordinary);
+        let slots = if is_throttled { 1 } else { full_batches.max(MAX_PARTIAL_BATCHES).min(free.ordinary) };
         let per_slot = choice.ordinary.len().div_ceil(slots).min(per_slot);
         Ok(Batch { groups: self.assign(choice, per_slot, share), more })
     }

@@ -137,7 +137,7 @@ struct Scene {
     state: Arc<Mutex<State>>,
     inbox: MemoryInbox,
     database: Arc<Database>,
-    _running: RunningWorker,
+    running: RunningWorker,
 }
 
 impl Scene {
@@ -181,7 +181,7 @@ impl Scene {
             );
             drop(running.source.push(delivery.with_key(Some((number % KEYS).to_string().into()))));
         }
-        Self { case, rig, state, inbox, database, _running: running }
+        Self { case, rig, state, inbox, database, running }
     }
 
     /// Returns the messages that have had their effect. They are in order, except in the store without savepoints.
@@ -286,6 +286,20 @@ async fn retries_finish_when_a_total_outage_becomes_partial() {
         scene.assert_only_failing_keys_wait();
         scene.recover().await;
     }
+}
+
+#[tokio::test]
+async fn keys_that_failed_before_leave_the_searches_to_the_others() {
+    let mut scene =
+        Scene::start(Case { order: Order::None, is_durable: true, style: Style::Batch }, first_ten);
+    scene.wait(BEFORE_FIRST_RETRY).await;
+    // The retries of the twenty failing messages are now searched without any success.
+    scene.wait(SECOND).await;
+    for number in [2 * KEYS, 2 * KEYS + 50] {
+        drop(scene.running.source.push(delivery_from(0, number.try_into().unwrap(), &number.to_string())));
+    }
+    scene.wait(SECOND / 10).await;
+    assert!(scene.done().contains(&(2 * KEYS + 50)));
 }
 
 #[tokio::test]

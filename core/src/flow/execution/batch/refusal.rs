@@ -1,0 +1,67 @@
+//! Decides whether a batch that snoozes or is `unavailable` as a whole is searched, or waits as a whole.
+
+use std::time::Duration;
+
+use super::BatchMember;
+use super::searches::Search;
+use crate::clock::timeout;
+use crate::flow::{Flow, Message, Order, Starter};
+use crate::handler::{Failure, FailureKind};
+use crate::store::queued_entry::EntryKind;
+
+/// Returns whether the failure of a whole batch counts no attempt, so that it can apply to each of its messages.
+pub(super) fn is_refusal(failure: &Failure) -> bool {
+    matches!(failure.kind, FailureKind::Unavailable | FailureKind::Unsupported | FailureKind::Snooze(_))
+        && failure.store_error().is_none()
+}
+
+/// Returns whether `batch` has only messages of one ordering key, which wait for each other.
+pub(super) fn has_one_key(batch: &[&mut BatchMember<'_>], order: Order) -> bool {
+    let is_of = |first: &Message| batch.iter().all(|member| member.message.shares_ordering_key(first));
+    order == Order::Strict && batch.first().is_some_and(|first| is_of(first.message))
+}
+
+/// The call of a batch that was refused.
+pub(super) struct Refusal {
+    pub(super) is_snooze: bool,
+    pub(super) is_half: bool,
+    pub(super) call_time: Duration,
+    pub(super) order: Order,
+    pub(super) search: Search,
+}
+
+impl Refusal {
+    /// Returns `true` if the batch is to run again in halves. Otherwise it returns when the batch may free its slot.
+    pub(super) async fn decide(self, flow: &Flow, batch: &[&mut BatchMember<'_>]) -> bool {
+        let (Some(first), now) = (batch.first(), flow.clock.monotonic()) else { return false };
+        let (has_one_key, entry) = (has_one_key(batch, self.order), first.message.queued());
+        let runs = batch.chunk_by(|one, next| {
+            self.order == Order::Strict && one.message.shares_ordering_key(next.message)
+        });
+        let has_failed_keys_only =
+            flow.throttling.were_all_refused(runs.filter_map(|run| run.first()?.message.key()));
+        flow.throttling.record_refusal(first.message.key().filter(|_| has_one_key), now);
+        // A handler that snoozes has asked not to be called yet. But its messages return from the store together, so
+        // one that always snoozes would hold the others until `max_age`.
+        let has_waited = entry.is_some_and(|entry| entry.run.lane.is_some() || entry.history().postponed > 0);
+        if (!self.is_snooze || (has_waited && !has_one_key))
+            && flow.searches.allows(self.search, now, self.call_time, has_failed_keys_only)
+            && flow.throttling.allows_halving(now)
+        {
+            return true;
+        }
+        if !self.is_half {
+            flow.throttling.extend_pause(now);
+        }
+        // Stored messages pause before they are taken, where they can add up to fuller batches.
+        if let (Starter::Worker(closing), pause) = (first.starter, flow.throttling.pause(now))
+            && !(pause.is_zero()
+                || self.is_half
+                || entry.is_some_and(|entry| entry.kind == EntryKind::Stored))
+        {
+            let _scheduled = flow.client.activity.progressing();
+            timeout(&*flow.clock, pause, closing.requested()).await;
+        }
+        false
+    }
+}

@@ -1,0 +1,217 @@
+//! Detects that the dependency of a batch handler throttles its calls, so that the worker makes few, full batches.
+//!
+//! A handler shows that in one of two ways:
+//!
+//! - **It waits.** Concurrent calls then take much longer than calls of their size have taken before.
+//! - **It is refused**, and snoozes or returns `unavailable`. A partial outage looks the same at first, and needs
+//!   [searches](super::searches), whose small batches would use up the accepted calls. The difference is that a key
+//!   which was refused by itself succeeds later, while most calls are still refused.
+//!
+//! Invariant: A backlog behind a throttling dependency drains in large batches, and with few refused calls.
+//! Tested by `throttled_backlog_drains_in_large_batches`.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::message::id::DedupKey;
+
+/// A call has waited if it took this much longer than twice the expected time.
+const MIN_WAIT: Duration = Duration::from_millis(100);
+/// This many successful calls in a row must have waited at the same time. Fewer may belong to slow keys.
+const WAITING_CALLS: usize = 3;
+/// How many of the last 32 calls must be refused for throttling to be detected, and for it to last.
+const REFUSALS_TO_BEGIN: u32 = 24;
+const REFUSALS_TO_LAST: u32 = 3;
+/// Keys from this many periods must have recovered. The end of a total outage accounts for only one period.
+const MIN_PERIODS: usize = 2;
+const RECOVERY_MEMORY: Duration = Duration::from_secs(30);
+const REFUSAL_MEMORY: Duration = Duration::from_secs(10);
+const MAX_REFUSED_KEYS: usize = 1024;
+/// Refused batches are paced to one per interval, although none pauses for longer than `MAX_PAUSE`.
+pub(crate) const REFUSAL_INTERVAL: Duration = Duration::from_millis(200);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// Throttled batches are still halved this often in each interval, because some keys may be failing as well.
+const HALVINGS: u32 = 12;
+const HALVINGS_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(crate) struct Throttling(Mutex<State>);
+
+/// All times are monotonic.
+#[derive(Debug, Default)]
+struct State {
+    /// The shortest time of a successful call, and the shortest time per message.
+    fastest: Option<(Duration, Duration)>,
+    /// The beginning and the end of the last successful calls, as far back as each has waited.
+    waiting_calls: VecDeque<(Duration, Duration)>,
+    /// One bit for each of the last calls, which is set if it was refused.
+    refusals: u32,
+    refused_at: Duration,
+    /// The number of successful calls. A *period* is the time between two of them.
+    period: u64,
+    /// The messages whose single-key calls were refused, each with the period of its last refusal.
+    refused_keys: HashMap<DedupKey, u64>,
+    /// When such a message of each period has last succeeded.
+    recovered: BTreeMap<u64, Duration>,
+    paced_until: Duration,
+    halvings: u32,
+    halvings_renew_at: Duration,
+}
+
+impl State {
+    fn is_refusing(&self, now: Duration) -> bool {
+        now < self.refused_at + REFUSAL_MEMORY
+            && self.refusals.count_ones() >= REFUSALS_TO_LAST
+            && self.recovered.values().filter(|at| now < **at + RECOVERY_MEMORY).count() >= MIN_PERIODS
+    }
+
+    /// Returns the time that calls take, if they are waiting for each other.
+    fn waiting_time(&self, now: Duration) -> Option<Duration> {
+        let (&(began, ended), &(_, first_end)) =
+            (self.waiting_calls.front()?, self.waiting_calls.get(WAITING_CALLS - 1)?);
+        let took = ended.saturating_sub(began);
+        (began < first_end && now < ended + took).then_some(took)
+    }
+}
+
+impl Throttling {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether the dependency throttles calls by refusing them.
+    pub(crate) fn is_refusing(&self, now: Duration) -> bool {
+        self.lock().is_refusing(now)
+    }
+
+    /// Returns the time within which a running batch should end, if calls are throttled. It is worth waiting that long
+    /// for a fuller batch.
+    pub(crate) fn batch_time(&self, now: Duration) -> Option<Duration> {
+        let state = self.lock();
+        let longest = state.waiting_time(now).max(state.is_refusing(now).then_some(MAX_PAUSE));
+        longest.map(|time| time.saturating_mul(2))
+    }
+
+    /// Returns for how long the next batch should wait, because earlier ones were refused.
+    pub(crate) fn pause(&self, now: Duration) -> Duration {
+        self.lock().paced_until.saturating_sub(now)
+    }
+
+    /// Records the time of a successful call, which includes its wait for a connection.
+    pub(super) fn record_time(&self, began: Duration, now: Duration, messages: usize, has_one_key: bool) {
+        let (messages, mut state) = (u32::try_from(messages).unwrap_or(u32::MAX).max(1), self.lock());
+        let (took, (call, per_message)) =
+            (now.saturating_sub(began), state.fastest.unwrap_or((Duration::MAX, Duration::MAX)));
+        let (call, per_message) = (call.min(took), per_message.min(took / messages));
+        state.fastest = Some((call, per_message));
+        // The two estimates suit a fixed and a proportional cost. Any mixture takes at most twice the larger one.
+        if took < call.max(per_message.saturating_mul(messages)).saturating_mul(2) + MIN_WAIT {
+            state.waiting_calls.clear();
+        } else if !has_one_key {
+            state.waiting_calls.push_front((began, now));
+            state.waiting_calls.truncate(WAITING_CALLS);
+        }
+    }
+
+    /// Records a successful call. `is_half` says that it was part of a batch that had failed.
+    pub(in crate::flow) fn record_success<'a>(
+        &self,
+        keys: impl IntoIterator<Item = &'a DedupKey>,
+        is_half: bool,
+        now: Duration,
+    ) {
+        let state = &mut *self.lock();
+        let counts = state.refusals.count_ones() >= REFUSALS_TO_BEGIN || state.is_refusing(now);
+        (state.period, state.refusals) = (state.period + 1, state.refusals << 1);
+        // A search that makes progress pays for itself.
+        state.halvings = state.halvings.saturating_add(is_half.into());
+        if state.refused_keys.is_empty() {
+            return;
+        }
+        let periods = keys.into_iter().filter_map(|key| state.refused_keys.remove(key)).filter(|_| counts);
+        state.recovered.extend(periods.map(|period| (period, now)));
+        state.recovered.retain(|_, at| now < *at + RECOVERY_MEMORY);
+    }
+
+    /// Records a refused call. `only_key` is its first message, if all of them have the same ordering key.
+    pub(in crate::flow) fn record_refusal(&self, only_key: Option<&DedupKey>, now: Duration) {
+        let state = &mut *self.lock();
+        (state.refusals, state.refused_at) = (state.refusals << 1 | 1, now);
+        if state.refused_keys.len() >= MAX_REFUSED_KEYS {
+            state.refused_keys.clear();
+        }
+        state.refused_keys.extend(only_key.map(|key| (key.clone(), state.period)));
+    }
+
+    /// Returns whether each of these messages was refused in a single-key call, and has not succeeded since.
+    pub(super) fn were_all_refused<'a>(&self, keys: impl IntoIterator<Item = &'a DedupKey>) -> bool {
+        let state = self.lock();
+        keys.into_iter().all(|key| state.refused_keys.contains_key(key))
+    }
+
+    /// Returns whether a refused batch may run again in halves.
+    pub(super) fn allows_halving(&self, now: Duration) -> bool {
+        let mut state = self.lock();
+        if !state.is_refusing(now) || now >= state.halvings_renew_at {
+            (state.halvings, state.halvings_renew_at) = (HALVINGS, now + HALVINGS_INTERVAL);
+        }
+        let is_allowed = state.halvings > 0;
+        state.halvings = state.halvings.saturating_sub(1);
+        is_allowed
+    }
+
+    /// Extends the [`pause`](Self::pause) for a refused batch that waits as a whole.
+    pub(super) fn extend_pause(&self, now: Duration) {
+        let mut state = self.lock();
+        if state.is_refusing(now) {
+            state.paced_until = (state.paced_until.max(now) + REFUSAL_INTERVAL).min(now + MAX_PAUSE);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::id::{MessageId, Scope};
+
+    const MILLI: Duration = Duration::from_millis(1);
+    const NOW: Duration = Duration::from_secs(100);
+
+    fn key(number: u32) -> DedupKey {
+        DedupKey::new(Scope::new("scope").unwrap(), MessageId::new(number.to_string()).unwrap())
+    }
+
+    #[test]
+    fn slow_calls_are_not_throttled_unless_they_were_faster_and_have_several_keys() {
+        for (fixed, per_message) in [(2000, 0), (0, 20), (500, 10)] {
+            let throttling = Throttling::default();
+            for messages in [2, 100, 100, 100, 10, 10, 10] {
+                let took = (fixed + per_message * messages) * MILLI;
+                throttling.record_time(NOW - took, NOW, messages as usize, false);
+                assert_eq!(throttling.batch_time(NOW), None);
+            }
+            for (has_one_key, expected) in [(true, None), (false, Some(10_000 * MILLI))] {
+                (0..WAITING_CALLS)
+                    .for_each(|_| throttling.record_time(NOW - 5000 * MILLI, NOW, 100, has_one_key));
+                assert_eq!(throttling.batch_time(NOW), expected);
+            }
+            assert_eq!(throttling.batch_time(NOW + 5000 * MILLI), None);
+        }
+    }
+
+    #[test]
+    fn only_recoveries_amid_refusals_are_throttling() {
+        let throttling = Throttling::default();
+        (0..40).for_each(|number| throttling.record_refusal(Some(&key(number)), NOW));
+        (0..40).for_each(|number| throttling.record_success([&key(number)], false, NOW));
+        for refusals in [1, 20] {
+            assert!(!throttling.is_refusing(NOW));
+            for number in 0..4 {
+                (0..refusals).for_each(|_| throttling.record_refusal(Some(&key(number)), NOW));
+                throttling.record_success([&key(number)], false, NOW);
+            }
+        }
+        assert!(throttling.is_refusing(NOW) && !throttling.is_refusing(NOW + REFUSAL_MEMORY));
+    }
+}

@@ -1,0 +1,147 @@
+//! Lets the messages of a batch that snoozes, or is `unavailable`, begin their waits together.
+//!
+//! One by one, each would cost round trips and become due at another time, so they would return in small batches. A
+//! lane that can't pass its head would also call the handler again for the rest of the batch.
+//!
+//! Invariant: A snoozed batch holds each of its keys, and a key that always snoozes holds no other.
+//! Tested by `key_that_always_snoozes_holds_no_other_key_of_its_batch`.
+
+use futures_util::future::join_all;
+
+use super::{Blocked, Lane};
+use crate::flow::disposition::{Disposition, Later};
+use crate::flow::execution::batch;
+use crate::flow::{self, Handled, Lease, Order};
+use crate::worker::intake::in_flight::InFlight;
+use crate::worker::stored::handover::{MAX_CALL_LEN, hand_over, hand_over_batch};
+use crate::worker::wait::settle_or_wait;
+
+/// How often a message that waits in place joins a batch again. After that, its batch may have a key that always fails.
+const MAX_REJOINS: u8 = 8;
+
+/// A message whose claim has ended, and why it must wait, if that is known.
+pub(super) type Waiting = (InFlight, Option<Disposition>);
+
+impl Lane<'_> {
+    fn is_throttled(&self) -> bool {
+        self.shared.flow.throttling.is_refusing(self.shared.flow.clock.monotonic())
+    }
+
+    /// Returns how many messages from the head on can begin their waits together.
+    pub(super) fn deferred_len(&self) -> usize {
+        let claims = self.claims.as_slice().iter().take(MAX_CALL_LEN);
+        let count = claims.take_while(|claimed| batch::is_deferred(claimed)).count();
+        // Unless calls are throttled, keys that wait in place are tried separately, because only some may be failing.
+        let waits_together = |head: &InFlight| {
+            head.message.is_queued()
+                || head.may_move_into_store()
+                || (self.split_after.is_some() && self.is_throttled())
+        };
+        if count > 1 && self.mode.is_enforced() && self.window.front().is_some_and(waits_together) {
+            count
+        } else {
+            0
+        }
+    }
+
+    /// Begins the waits of the first `count` messages. Returns `None` if all of them have moved into the store.
+    pub(super) async fn defer(&mut self, count: usize) -> Option<Blocked> {
+        if !self.pipeline.drain_to(0).await {
+            return Some(Blocked::TurnEnds);
+        }
+        let head = self.window.front()?;
+        let (is_queued, hands_over) = (head.message.is_queued(), head.may_move_into_store());
+        let mut waiting = self.end_claims(count, hands_over).await;
+        if is_queued {
+            self.deferred = waiting;
+            return Some(Blocked::TurnEnds);
+        }
+        if hands_over {
+            waiting = self.move_into_store(waiting).await;
+        }
+        if waiting.is_empty() {
+            return None;
+        }
+        self.must_split = true;
+        Some(self.put_back(waiting).map_or(Blocked::TurnEnds, Blocked::Waiting))
+    }
+
+    /// Returns whether the key of this lane goes back to the gate after its wait, because a single-key batch would
+    /// waste a throttled call.
+    pub(super) fn rejoins_batches(&mut self) -> bool {
+        let is_throttled = self.is_throttled();
+        let head = self.window.front_mut().filter(|head| is_throttled && head.rejoins < MAX_REJOINS);
+        head.map(|head| head.rejoins += 1).is_some()
+    }
+
+    /// Puts messages back in front of the window, and returns why the first must wait.
+    fn put_back(&mut self, mut waiting: Vec<Waiting>) -> Option<Disposition> {
+        let wait_reason = waiting.first_mut()?.1.take();
+        waiting.into_iter().rev().for_each(|(item, _)| self.window.push_front(item));
+        wait_reason
+    }
+
+    /// Stores the delay of the first message of each key. The others are only released, unless each is to be handed
+    /// over with its own delay.
+    async fn end_claims(&mut self, count: usize, hands_over: bool) -> Vec<Waiting> {
+        let (flow, handler) = (&self.shared.flow, &*self.shared.handler);
+        let items: Vec<_> = self.window.drain(..count.min(self.window.len())).collect();
+        let (mut previous, mut unused, mut calls) = (None, Vec::new(), Vec::new());
+        for (item, claimed) in items.iter().zip(self.claims.by_ref()) {
+            let follows =
+                previous.replace(&item.message).is_some_and(|other| item.message.shares_ordering_key(other));
+            let claimed = if follows && !hands_over {
+                unused.extend(claimed);
+                None
+            } else {
+                Some(claimed)
+            };
+            let (message, signals) = (&item.message, (item.starter(), item.stop()));
+            calls.push(async move {
+                match flow::handle(flow, handler, message, claimed?, signals, &mut ()).await {
+                    Handled::Decided(reason) => Some(reason),
+                    Handled::Succeeded(_) | Handled::HeldBack => None,
+                }
+            });
+        }
+        let (reasons, ()) = tokio::join!(join_all(calls), Lease::release_all(unused));
+        items.into_iter().zip(reasons).collect()
+    }
+
+    /// Hands over messages from a broker, and returns those that must stay in the lane.
+    async fn move_into_store(&mut self, mut waiting: Vec<Waiting>) -> Vec<Waiting> {
+        let mut results = hand_over_batch(self.shared, &mut waiting).await.into_iter();
+        let mut left = Vec::new();
+        for (mut item, mut reason) in waiting {
+            let mut result = results.next().flatten();
+            // A single handover finds out why a message was not stored.
+            if let Some(wait_reason) = reason.take_if(|_| result.is_none() && left.is_empty()) {
+                match hand_over(self.shared, &mut item, wait_reason, Order::Strict).await {
+                    Ok(stored) => result = Some(stored),
+                    Err(wait_reason) => reason = Some(wait_reason),
+                }
+            }
+            match result {
+                Some(result) => item.settle_stored(result),
+                None => left.push((item, reason)),
+            }
+        }
+        left
+    }
+
+    /// Returns the deferred entries to the store, which hands back the rest of their runs. It can take long if the
+    /// store fails, so the lane must have freed its slot. Returns why the head must wait, if it must.
+    pub(super) async fn return_to_store(&mut self) -> Option<Disposition> {
+        let (shared, waiting) = (self.shared, std::mem::take(&mut self.deferred));
+        let calls = waiting.into_iter().map(|(item, reason)| async move {
+            match reason {
+                Some(reason @ Disposition::Later { why: Later::NotYet, .. }) => {
+                    Some((settle_or_wait(shared, item, reason, None, Order::Strict).await?, None))
+                }
+                reason => Some((item, reason)),
+            }
+        });
+        let left = join_all(calls).await.into_iter().flatten().filter(|(item, _)| !item.is_closing());
+        self.put_back(left.collect())
+    }
+}

@@ -1,0 +1,50 @@
+//! Moves the messages of a delayed batch into the store in one call, so that they are due together.
+
+use crate::flow::disposition::{Disposition, Later};
+use crate::store::queue::HandoverResponse;
+use crate::worker::Shared;
+use crate::worker::intake::in_flight::InFlight;
+use crate::worker::reports::summary::FinalResult;
+
+/// Stores the first of the `waiting` messages, up to one that needs a [handover](super::hand_over) of its own. Returns
+/// the result with which to settle each of them, or `None` for one that the store did not take.
+pub(in crate::worker) async fn hand_over_batch(
+    shared: &Shared,
+    waiting: &mut [(InFlight, Option<Disposition>)],
+) -> Vec<Option<FinalResult>> {
+    let Some(handovers) = waiting.first().and_then(|(first, _)| shared.handovers_for(first)) else {
+        return Vec::new();
+    };
+    let (max_len, max_bytes) = handovers.capacity.remaining();
+    let (mut requests, mut bytes, mut holds_keys) = (Vec::new(), 0, None);
+    for (item, reason) in waiting.iter_mut().take(max_len) {
+        let Some(Disposition::Later { why: Later::NotYet, retry_after }) = *reason else { break };
+        let holds_key = handovers.holds_key(&item.message.delivery);
+        if *holds_keys.get_or_insert(holds_key) != holds_key
+            || bytes >= max_bytes.min(handovers.calls.max_bytes())
+        {
+            break;
+        }
+        let Ok(request) = handovers.retry_request(item, retry_after) else { break };
+        item.handover.is_stored = None;
+        bytes += request.request.entry.body.len();
+        requests.push(request);
+    }
+    let (Some((first, _)), Some(holds_keys), false) = (waiting.first(), holds_keys, requests.is_empty())
+    else {
+        return Vec::new();
+    };
+    let responses = handovers.send(&shared.flow, requests.clone(), holds_keys, first.cancellation()).await;
+    let results = responses.unwrap_or_default().into_iter().zip(requests).zip(&*waiting);
+    let record = |((response, request), (item, _)): ((_, super::Handover), &(InFlight, _))| {
+        let result = match response {
+            HandoverResponse::Stored => FinalResult::NotYet,
+            HandoverResponse::Known => FinalResult::Duplicate,
+            _ => return None,
+        };
+        let order = request.request.entry.order;
+        shared.flow.schedule.record_wait(order, &item.message, &request.history, request.delay);
+        Some(result)
+    };
+    results.map(record).collect()
+}
