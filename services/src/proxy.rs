@@ -1,9 +1,11 @@
 //! A TCP proxy that injects network faults between a client and its broker or database. It needs the feature `tokio`.
 //!
-//! The [`Proxy`] can reset connections, refuse new ones, stall or discard bytes, and close one direction only. A
+//! The [`Proxy`] can reset or silence connections, refuse new ones, stall or discard bytes, and close one direction only. A
 //! connection that stalls or discards bytes looks healthy to both sides, which is the fault that clients handle worst.
 //!
 //! For faults that depend on the protocol, such as losing the response to one kind of request, implement a [`Hook`].
+
+mod tripwire;
 
 use std::io::{Error, ErrorKind, Result};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,6 +18,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+
+pub use self::tripwire::Tripwire;
 
 /// One direction of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +65,8 @@ pub enum Action {
     Discard,
     /// Drops the frame and closes the connection on both sides.
     Close,
+    /// Drops the frame and [silences](Proxy::silence) the connection.
+    Silence,
 }
 
 /// The hook of a proxy that knows no protocol.
@@ -110,6 +116,9 @@ struct ProxyState {
     faults: watch::Sender<Faults>,
     /// Each call of [`Proxy::cut`] cancels and replaces this token.
     cut: watch::Sender<CancellationToken>,
+    /// Each call of [`Proxy::silence`] cancels and replaces this token.
+    silence: watch::Sender<CancellationToken>,
+    silent: AtomicU64,
     accepted: AtomicU64,
     refused: AtomicU64,
     open: watch::Sender<u64>,
@@ -166,6 +175,18 @@ impl Proxy {
     /// Resets ("cuts") every open connection on both sides. New connections are still accepted.
     pub fn cut(&self) {
         self.state.cut.send_replace(CancellationToken::new()).cancel();
+    }
+
+    /// Simulates a failover without a reset: every open connection loses its server, but stays open for its client,
+    /// which never gets another byte. New connections work.
+    pub fn silence(&self) {
+        self.state.silence.send_replace(CancellationToken::new()).cancel();
+    }
+
+    /// Returns the number of silenced connections that their clients have not closed yet.
+    #[must_use]
+    pub fn silent(&self) -> u64 {
+        self.state.silent.load(Ordering::SeqCst)
     }
 
     /// Resets new connections until [`Proxy::resume`] is called. Open connections are not affected.
@@ -266,13 +287,13 @@ async fn accept<H: Hook>(listener: TcpListener, state: Arc<ProxyState>, mut new_
         }
         state.accepted.fetch_add(1, Ordering::SeqCst);
         state.open.send_modify(|open| *open += 1);
-        let cut = state.cut.borrow().clone();
+        let (cut, silence) = (state.cut.borrow().clone(), state.silence.borrow().clone());
         let connection = Connection {
             state: Arc::clone(&state),
             hook: new_hook(),
             initial_half_closes: faults.half_closes,
         };
-        connections.spawn(connection.run(client, cut));
+        connections.spawn(connection.run(client, cut, silence));
     }
 }
 
@@ -293,6 +314,7 @@ impl<H> Drop for Connection<H> {
 enum Abort {
     Io,
     ClosedByHook,
+    Silenced,
 }
 
 impl From<Error> for Abort {
@@ -302,7 +324,7 @@ impl From<Error> for Abort {
 }
 
 impl<H: Hook> Connection<H> {
-    async fn run(self, mut client: TcpStream, cut: CancellationToken) {
+    async fn run(self, mut client: TcpStream, cut: CancellationToken, silence: CancellationToken) {
         let upstream = self.state.upstream.borrow().clone();
         let Some(Ok(mut broker)) = cut.run_until_cancelled(TcpStream::connect(upstream)).await else {
             return reset(client);
@@ -316,9 +338,18 @@ impl<H: Hook> Connection<H> {
                 self.copy(from_broker, to_client, Direction::ToClient),
             )
         };
-        if matches!(cut.run_until_cancelled(both_directions).await, None | Some(Err(Abort::Io))) {
-            reset(client);
-            reset(broker);
+        match cut.run_until_cancelled(silence.run_until_cancelled(both_directions)).await {
+            None | Some(Some(Err(Abort::Io))) => {
+                reset(client);
+                reset(broker);
+            }
+            Some(None | Some(Err(Abort::Silenced))) => {
+                drop(broker);
+                self.state.silent.fetch_add(1, Ordering::SeqCst);
+                cut.run_until_cancelled(tokio::io::copy(&mut client, &mut tokio::io::sink())).await;
+                self.state.silent.fetch_sub(1, Ordering::SeqCst);
+            }
+            Some(Some(_)) => {}
         }
     }
 
@@ -353,6 +384,7 @@ impl<H: Hook> Connection<H> {
                     }
                     Action::Discard => {}
                     Action::Close => return Err(Abort::ClosedByHook),
+                    Action::Silence => return Err(Abort::Silenced),
                 }
             }
         }
