@@ -64,6 +64,22 @@ impl<S: TransactionalStore> InboxInner<S> {
         };
         Ok((self.store.begin(&self.claim).await?, slot))
     }
+
+    /// Rolls back the transaction in `state`, if there is one.
+    fn abandon(&self, state: &mut TxState<S::Tx>) {
+        match std::mem::replace(state, TxState::Unused) {
+            TxState::Begun((tx, _slot)) => self.store.__private_abandon(tx),
+            other => *state = other,
+        }
+    }
+}
+
+impl<S: TransactionalStore> Drop for InboxInner<S> {
+    fn drop(&mut self) {
+        if let Ok(mut state) = self.tx.try_lock() {
+            self.abandon(&mut state);
+        }
+    }
 }
 
 enum TxState<T> {
@@ -121,9 +137,7 @@ impl<S: TransactionalStore> Inbox<S> {
     /// Fails if a guard returned by [`tx`](Inbox::tx) still exists.
     pub fn roll_back(&self) -> Result<(), StoreError> {
         let mut state = self.lock()?;
-        if matches!(*state, TxState::Begun(_)) {
-            *state = TxState::Unused;
-        }
+        self.0.abandon(&mut state);
         if !matches!(*state, TxState::Closed) {
             self.0.steps.end_tx();
         }

@@ -141,9 +141,11 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
         time_limit: &'a AttemptTimer<'a>,
     ) -> Running<'a> {
         Box::pin(async move {
-            let mut tx = time_limit.begin(&*self.0.store, claim, std::slice::from_ref(&context)).await?;
-            let reply = self.0.handler.handle(vec![context], &mut tx).await.and_then(single_result);
-            Ok(Effect::in_tx(self.0.translate(reply, &mut tx, claim).await?, Arc::clone(&self.0.store), tx))
+            let mut tx =
+                self.0.hold(time_limit.begin(&*self.0.store, claim, std::slice::from_ref(&context)).await?);
+            let reply = self.0.handler.handle(vec![context], tx.get()).await.and_then(single_result);
+            let reply = self.0.translate(reply, tx.get(), claim).await?;
+            Ok(tx.into_effect(reply))
         })
     }
 
@@ -156,9 +158,11 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
             Ok(tx) => tx,
             Err(failed) => return Ok(failed),
         };
-        let results = self.0.handler.handle(batch.contexts.to_vec(), &mut tx).await;
-        let results =
-            check_result_count(self.0.translate(results, &mut tx, batch.first).await?, batch.contexts.len())?;
+        let results = self.0.handler.handle(batch.contexts.to_vec(), tx.get()).await;
+        let results = check_result_count(
+            self.0.translate(results, tx.get(), batch.first).await?,
+            batch.contexts.len(),
+        )?;
         Ok(match results.iter().all(Result::is_ok) {
             true => self.0.effects(results, tx),
             false => Effects { is_rolled_back: true, ..Effects::new(results) },

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use scopeguard::ScopeGuard;
 use tracing::Span;
 
 use super::Reply;
@@ -30,11 +31,7 @@ impl Effect {
     /// Combines a result with the writes in `tx`, so that both are stored or neither is. `tx` must have been begun in
     /// `store` for this work's claim.
     pub fn in_tx<S: TransactionalStore>(result: impl Into<Reply>, store: Arc<S>, tx: S::Tx) -> Self {
-        Self {
-            reply: result.into(),
-            commit: Some(Box::new(OpenTransaction { store, tx, guards: TxGuards::default() })),
-            sender: None,
-        }
+        OpenTransaction::new(store, tx).into_effect(result.into())
     }
 
     /// Holds `slot` until the transaction has ended.
@@ -96,10 +93,28 @@ pub(crate) trait Commit: Send {
     async fn commit_alone(self: Box<Self>) -> Result<bool, StoreError>;
 }
 
+type StoreAndTx<S> = (Arc<S>, <S as TransactionalStore>::Tx);
+
+/// A transaction that goes back to its store unless it is committed. A plain drop would leave the rollback to the
+/// user's database client, which may wait forever on a connection that has gone silent.
 pub(super) struct OpenTransaction<S: TransactionalStore> {
-    pub(super) store: Arc<S>,
-    pub(super) tx: S::Tx,
-    pub(super) guards: TxGuards,
+    open: ScopeGuard<StoreAndTx<S>, fn(StoreAndTx<S>)>,
+    guards: TxGuards,
+}
+
+impl<S: TransactionalStore> OpenTransaction<S> {
+    pub(super) fn new(store: Arc<S>, tx: S::Tx) -> Self {
+        let abandon: fn(StoreAndTx<S>) = |(store, tx)| S::__private_abandon(&store, tx);
+        Self { open: scopeguard::guard((store, tx), abandon), guards: TxGuards::default() }
+    }
+
+    pub(super) fn get(&mut self) -> &mut S::Tx {
+        &mut self.open.1
+    }
+
+    pub(super) fn into_effect(self, reply: Reply) -> Effect {
+        Effect { reply, commit: Some(Box::new(self)), sender: None }
+    }
 }
 
 #[async_trait]
@@ -109,25 +124,30 @@ impl<S: TransactionalStore> Commit for OpenTransaction<S> {
     }
 
     async fn attach(&mut self, queue_changes: QueueChanges) -> Result<(), StoreError> {
-        self.store.attach(&mut self.tx, queue_changes).await
+        let (store, tx) = &mut *self.open;
+        store.attach(tx, queue_changes).await
     }
 
     async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {
-        self.store.commit(self.tx, claim, result).await
+        let (store, tx) = ScopeGuard::into_inner(self.open);
+        store.commit(tx, claim, result).await
     }
 
     async fn commit_many(self: Box<Self>, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
-        self.store.commit_many(self.tx, requests).await
+        let (store, tx) = ScopeGuard::into_inner(self.open);
+        store.commit_many(tx, requests).await
     }
 
     async fn commit_outcomes(self: Box<Self>, finish: Finish<'_>) -> Result<Finished<AnyTx>, StoreError> {
-        Ok(match require_single_write(&*self.store)?.commit_outcomes(self.tx, finish).await? {
+        let (store, tx) = ScopeGuard::into_inner(self.open);
+        Ok(match require_single_write(&*store)?.commit_outcomes(tx, finish).await? {
             Finished::Committed(next) => Finished::Committed(next.map(|tx| Box::new(tx) as AnyTx)),
             Finished::Conflict => Finished::Conflict,
         })
     }
 
     async fn commit_alone(self: Box<Self>) -> Result<bool, StoreError> {
-        self.store.commit_alone(self.tx).await
+        let (store, tx) = ScopeGuard::into_inner(self.open);
+        store.commit_alone(tx).await
     }
 }

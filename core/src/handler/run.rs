@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use tracing::Span;
 
 use super::adapt::PERMANENT;
-use super::effect::{Commit, OpenTransaction, TxGuards};
+use super::effect::{Commit, OpenTransaction};
 use super::{Answers, AttemptTimer, Context, Effect, Failure, FailureKind, Handler, LookupStore, TxHandler};
 use crate::claim::Claim;
 use crate::clock::Clock;
@@ -169,22 +169,20 @@ impl<S: TransactionalStore, H> InTx<S, H> {
 
     /// Begins the batch's transaction. If that fails, every message gets the error, because bisecting the batch would
     /// not help.
-    pub(super) async fn begin(&self, batch: &Batch<'_>) -> Result<S::Tx, Effects> {
+    pub(super) async fn begin(&self, batch: &Batch<'_>) -> Result<OpenTransaction<S>, Effects> {
         let begun = batch.time_limit.begin(&*self.store, batch.first, batch.contexts).await;
         begun
+            .map(|tx| self.hold(tx))
             .map_err(|error| Effects::new(batch.contexts.iter().map(|_| Err(error.clone().into())).collect()))
     }
 
+    pub(super) fn hold(&self, tx: S::Tx) -> OpenTransaction<S> {
+        OpenTransaction::new(Arc::clone(&self.store), tx)
+    }
+
     /// Returns `results` together with the transaction that is still to be committed.
-    pub(super) fn effects(&self, results: Answers, tx: S::Tx) -> Effects {
-        Effects {
-            tx: Some(Box::new(OpenTransaction {
-                store: Arc::clone(&self.store),
-                tx,
-                guards: TxGuards::default(),
-            })),
-            ..Effects::new(results)
-        }
+    pub(super) fn effects(&self, results: Answers, tx: OpenTransaction<S>) -> Effects {
+        Effects { tx: Some(Box::new(tx)), ..Effects::new(results) }
     }
 
     /// Replaces a database client's error with the corresponding store error.
@@ -243,10 +241,11 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
         time_limit: &'a AttemptTimer<'a>,
     ) -> Running<'a> {
         Box::pin(async move {
-            let mut tx = time_limit.begin(&*self.store, claim, std::slice::from_ref(&context)).await?;
-            let result = self.handler.handle(context, &mut tx).await;
-            let reply = self.translate(result, &mut tx, claim).await?;
-            Ok(Effect::in_tx(reply, Arc::clone(&self.store), tx))
+            let mut tx =
+                self.hold(time_limit.begin(&*self.store, claim, std::slice::from_ref(&context)).await?);
+            let result = self.handler.handle(context, tx.get()).await;
+            let reply = self.translate(result, tx.get(), claim).await?;
+            Ok(tx.into_effect(reply))
         })
     }
 

@@ -29,10 +29,10 @@ impl<S: TransactionalStore, H: TxHandler<S>> InTx<S, H> {
             Ok(tx) => tx,
             Err(failed) => return Ok(failed),
         };
-        batch.time_limit.store_call(self.store.__private_add_guard(&mut tx)).await?;
+        batch.time_limit.store_call(self.store.__private_add_guard(tx.get())).await?;
         let mut progress = Progress::default();
-        let may_commit = Caught::new(Box::pin(self.run_each(&batch, &mut tx, &mut progress))).await;
-        let is_open = batch.time_limit.store_call(self.store.__private_remove_guard(&mut tx)).await;
+        let may_commit = Caught::new(Box::pin(self.run_each(&batch, tx.get(), &mut progress))).await;
+        let is_open = batch.time_limit.store_call(self.store.__private_remove_guard(tx.get())).await;
         if let Ok(false) = is_open {
             drop_caught((may_commit, progress.results));
             return Ok(Effects { ended_by_handler: Some(progress.unchecked), ..Effects::new(Vec::new()) });

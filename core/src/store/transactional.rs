@@ -199,4 +199,8 @@ pub trait TransactionalStore: DedupStore {
     async fn __private_remove_guard(&self, _tx: &mut Self::Tx) -> Result<bool, StoreError> {
         Ok(true)
     }
+
+    /// Not part of the public API. Rolls back like a drop, but lets the store limit the wait for the rollback.
+    #[doc(hidden)]
+    fn __private_abandon(&self, _tx: Self::Tx) {}
 }
