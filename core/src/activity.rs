@@ -28,7 +28,8 @@ impl Wait {
         match self {
             Self::Store => "the store has not responded to a call; check its server and the network",
             Self::Connection => {
-                "a message is waiting for a database connection, because other handlers hold them; enlarge the pool"
+                "a message is waiting for a database connection, because other handlers hold them; unless their \
+                 connections have gone silent, enlarge the pool"
             }
             Self::Transaction => {
                 "a handler is waiting for a database transaction; check the database, and whether the pool is exhausted"

@@ -1,10 +1,12 @@
-//! Cleanup after a handler that is cancelled in the middle of a statement.
+//! Cleanup after a handler that is cancelled in the middle of a statement, and after an unconfirmed commit.
 //!
 //! Without it, the server would keep running the statement until its timeout, and keep all the locks of its
 //! transaction. Redelivered messages would wait for those locks, the next user of the connection would wait for the
 //! statement, and both would have the delay counted as a failed attempt. So the statement is cancelled and the
 //! connection is closed.
 
+use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -12,11 +14,12 @@ use scopeguard::ScopeGuard;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
+use crate::pool::Connections;
 use crate::session::PooledSession;
 
 /// How long a statement may take to finish on its own, in which case its connection is reused.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection that a handler is using. Dropping it stops any statement that is still running.
 pub(crate) type HandlerConnection = ScopeGuard<PooledSession, fn(PooledSession)>;
@@ -29,8 +32,17 @@ pub(crate) fn cancel_on_drop(client: PooledSession, is_direct: bool) -> HandlerC
     scopeguard::guard(client, if is_direct { return_to_pool } else { roll_back_behind_pooler })
 }
 
+/// Keeps the connection of an unconfirmed commit from the next handler until it responds. That handler would time out
+/// and replace the connection, although its session may still be waiting for a standby.
+pub(crate) async fn await_commit(client: Arc<HandlerConnection>, connections: Connections) {
+    let responds = connections.responds(pin!(client.batch_execute(""))).await;
+    client.is_silent.store(!responds, Ordering::Relaxed);
+}
+
 fn return_to_pool(client: PooledSession) {
-    if client.in_flight.swap(0, Ordering::Relaxed) > 0
+    if client.is_silent.load(Ordering::Relaxed) {
+        drop(PooledSession::take(client));
+    } else if client.in_flight.swap(0, Ordering::Relaxed) > 0
         && let Ok(runtime) = Handle::try_current()
     {
         runtime.spawn(cancel_if_busy(client));
@@ -54,7 +66,9 @@ fn roll_back_behind_pooler(client: PooledSession) {
         return;
     }
     let client = scopeguard::guard(client, |client| drop(PooledSession::take(client)));
-    if let Ok(runtime) = Handle::try_current() {
+    if !client.is_silent.load(Ordering::Relaxed)
+        && let Ok(runtime) = Handle::try_current()
+    {
         runtime.spawn(async move {
             if matches!(timeout(limit, client.batch_execute("ROLLBACK")).await, Ok(Ok(()))) {
                 drop(ScopeGuard::into_inner(client));

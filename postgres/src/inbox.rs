@@ -8,6 +8,7 @@ mod errors;
 mod handler_commits;
 mod isolation;
 mod pool;
+mod release;
 #[cfg(any(feature = "sea-orm-1", feature = "sea-orm-2"))]
 pub(crate) mod sea_orm;
 mod server_clock;
@@ -36,6 +37,7 @@ use einmal::{
     Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, TransactionalStore,
     TxAnswer,
 };
+use scopeguard::ScopeGuard;
 
 use self::begin::{IS_WRITABLE, READ_ONLY};
 use self::errors::explain;
@@ -328,15 +330,15 @@ impl<P: TxPool> Inbox<P> {
     /// Runs `sql`, and commits if it selects a row for each of `requests`, or one row if there are none.
     async fn commit_after(
         &self,
-        mut tx: P::Tx,
+        tx: P::Tx,
         requests: &[SettleRequest],
         sql: &str,
         params: &[String],
     ) -> Result<bool, StoreError> {
-        let key = requests.first().map(|first| &first.claim.key);
+        let (mut tx, key) = (self.hold(tx), requests.first().map(|first| &first.claim.key));
         let committed = match P::execute(&mut tx, sql, params).await {
             Ok(rows) if rows == requests.len().max(1) as u64 => {
-                self.commit_and_remove(tx).await.map(|()| true)
+                self.commit_and_remove(ScopeGuard::into_inner(tx)).await.map(|()| true)
             }
             Ok(_) => {
                 drop(tx);
@@ -431,13 +433,15 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         true
     }
 
-    async fn commit_many(&self, mut tx: P::Tx, mut requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
+    async fn commit_many(&self, tx: P::Tx, mut requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
         let Some(first) = requests.first() else { return self.commit_alone(tx).await };
+        let mut tx = self.hold(tx);
         self.resume(&mut tx, Some(&first.claim)).await?;
         let mut postponed = Postponed::default();
         postponed.take_start(self.store.inner.isolation, &mut requests);
         let params = commit::arguments(&self.store.inner, &requests).text_params();
-        let is_committed = self.commit_after(tx, &requests, &self.settle, &params).await?;
+        let is_committed =
+            self.commit_after(ScopeGuard::into_inner(tx), &requests, &self.settle, &params).await?;
         if is_committed && !postponed.is_empty() {
             Box::pin(postponed.send(Arc::clone(&self.store.inner))).await;
         }
@@ -454,7 +458,8 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn roll_back_to_savepoint(&self, tx: &mut P::Tx, number: usize) -> bool {
-        P::execute(tx, &format!("ROLLBACK TO einmal_{number}"), &[]).await.is_ok()
+        let sql = format!("ROLLBACK TO einmal_{number}");
+        matches!(self.store.inner.connections.in_time(P::execute(tx, &sql, &[])).await, Ok(Ok(_)))
     }
 
     async fn check_tx(&self, tx: &mut P::Tx, claim: &Claim) -> Result<(), StoreError> {
@@ -478,7 +483,8 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn __private_remove_guard(&self, tx: &mut P::Tx) -> Result<bool, StoreError> {
-        match P::execute(tx, REMOVE_GUARD, &[]).await.map_err(|error| explain::<P>(&error)) {
+        let response = self.store.inner.connections.in_time(P::execute(tx, REMOVE_GUARD, &[])).await;
+        match response.map_err(|failure| failure.error)?.map_err(|error| explain::<P>(&error)) {
             Ok(_) => Ok(true),
             Err(ClientError::Server { state, .. }) if state == NO_GUARD.code() => {
                 self.expect_handler_commits();
@@ -486,6 +492,10 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
             }
             Err(error) => Err(self.error(None, &error)),
         }
+    }
+
+    fn __private_abandon(&self, tx: P::Tx) {
+        self.abandon(tx);
     }
 
     async fn __private_diagnose(

@@ -127,6 +127,7 @@ mod server;
 mod session;
 mod settle;
 mod shared_tx;
+mod silence;
 mod single_key;
 mod single_write;
 mod stale;
@@ -143,6 +144,7 @@ pub mod __private {
     pub use crate::durability::COMMIT_LEVEL;
     pub use crate::error::{ErrorClass, error_class_of_sqlstate};
     pub use crate::handler_error::redacted_text;
+    pub use crate::silence::{find_hanging_commit, responds};
     pub use crate::stale::{STALE_PLAN, StaleStatements, end_session, has_older_statements, may_be_stale};
 }
 

@@ -1,6 +1,8 @@
 //! The periodic health check of the server, which runs before a purge. It reports `fsync = off`, unlogged tables, an
-//! unresponsive synchronous standby, data loss, and obstacles to vacuum. It also adapts the fill factor.
+//! unresponsive synchronous standby, silent connections, data loss, and obstacles to vacuum. It also adapts the fill
+//! factor.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -17,6 +19,7 @@ use crate::error::{CallError, Cause};
 use crate::identity::IdentityReader;
 use crate::pool::{Connections, Param};
 use crate::schema::fill_factor::FillFactor;
+use crate::silence;
 use crate::vacuum::VacuumMonitor;
 
 /// A large purge makes many calls in quick succession. During it, the server is checked at most this often.
@@ -120,6 +123,8 @@ struct MonitorState {
     skip_until: Option<Instant>,
     /// Identifies the commit that waited for a standby at the previous check.
     waiting_commit: Option<String>,
+    /// Until when silent connections are reported.
+    silent_until: Option<Instant>,
 }
 
 impl Monitor {
@@ -174,7 +179,20 @@ impl Monitor {
         let standby_problem = (previous.is_some() && previous == server.waiting_commit)
             .then(|| server.missing_standby().to_string());
         self.health.issue(IssueKind::PostgresStandby).set_degraded(standby_problem);
+        self.report_silence(connections, &server);
         Ok(())
+    }
+
+    /// The server has just responded, so a call without a response was the fault of its connection or of a standby.
+    fn report_silence(&self, connections: &Connections, server: &ServerState) {
+        let (mut state, now) = (self.state(), Instant::now());
+        if connections.has_met_silence.swap(false, Ordering::Relaxed) {
+            // It takes one timeout to find the next silent connection.
+            state.silent_until = Some(now + connections.timeout * 2);
+        }
+        state.silent_until.take_if(|until| *until <= now || server.waiting_commit.is_some());
+        let reason = state.silent_until.map(|_| silence::ISSUE.to_owned());
+        self.health.issue(IssueKind::ConnectionPool).set_degraded(reason);
     }
 }
 

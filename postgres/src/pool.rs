@@ -6,6 +6,7 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use deadpool::Runtime;
@@ -27,6 +28,7 @@ use crate::pipeline::{ReadyStatement, pipeline};
 use crate::sequences::{self, Sequences};
 use crate::server::{CurrentServer, IDENTITY};
 use crate::session::{ConnectContext, Manager, PooledSession};
+use crate::silence::{self, spawn_cleanup};
 
 type Pool = managed::Pool<Manager>;
 
@@ -56,6 +58,8 @@ pub(crate) struct Connections {
     pub(crate) sequences: Option<Arc<Sequences>>,
     /// Set if the store connected with `allow_read_only`, and can't write.
     pub(crate) read_only_reason: Option<Arc<str>>,
+    /// Set when a connection has not responded, until the monitor reports that.
+    pub(crate) has_met_silence: Arc<AtomicBool>,
 }
 
 impl std::fmt::Debug for Connections {
@@ -109,6 +113,7 @@ impl Connections {
             current_server,
             sequences: None,
             read_only_reason: None,
+            has_met_silence: Arc::default(),
         })
     }
 
@@ -132,6 +137,24 @@ impl Connections {
             Some(sequences) => Box::pin(Arc::clone(sequences).check(client, self.timeout + GRACE)).await,
             None => Ok(client),
         }
+    }
+
+    /// Returns a connection for one call of the store. A caller's timeout can be shorter than the store's, so a
+    /// cancelled call returns its connection only once that responds.
+    async fn for_call(
+        &self,
+    ) -> Result<ScopeGuard<PooledSession, impl FnOnce(PooledSession) + Send>, CallError> {
+        Ok(scopeguard::guard(self.for_store().await?, move |client| {
+            // The next call would be pipelined behind the cancelled one, and a pooler could lose its response.
+            if self.pooler {
+                return drop(PooledSession::take(client));
+            }
+            let connections = self.clone();
+            spawn_cleanup(async move {
+                let response = connections.execute_on(&client, "").await;
+                return_to_pool(client, &response);
+            });
+        }))
     }
 
     pub(crate) async fn for_handler(&self) -> Result<PooledSession, CallError> {
@@ -179,6 +202,31 @@ impl Connections {
         self.handlers.manager().invalidate();
     }
 
+    /// Replaces all connections, because those that are as old as a silent one would each cost another timeout.
+    pub(crate) fn observe_silence(&self) {
+        self.has_met_silence.store(true, Ordering::Relaxed);
+        self.reconnect_all();
+        for pool in [&self.store, &self.handlers] {
+            drop(pool.retain(|_, _| false));
+        }
+    }
+
+    /// Awaits the `response` of a handler's connection that nobody else waits for. Returns `false` if that connection
+    /// is [silent](silence), and must be closed.
+    pub(crate) async fn responds(&self, response: impl Future + Unpin) -> bool {
+        let has_hanging_commit = || async move {
+            // The store's own connections may be silent too, or wait for the same standby.
+            let Ok(session) = managed::Manager::create(self.store.manager()).await else { return false };
+            let found = session.query_typed(&silence::find_hanging_commit(self.timeout), &[]).await;
+            found.is_ok_and(|rows| !rows.is_empty())
+        };
+        let responds = silence::responds(response, self.timeout, has_hanging_commit).await;
+        if !responds {
+            self.observe_silence();
+        }
+        responds
+    }
+
     /// Queries the identity of the server that the store's connections currently lead to.
     pub(crate) async fn identify_server(&self) -> Result<String, CallError> {
         let identity: String = self.value(&format!("SELECT {IDENTITY}")).await?;
@@ -193,12 +241,7 @@ impl Connections {
 
     /// Runs one statement on a connection from the store's pool.
     pub(crate) async fn query(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, CallError> {
-        // If this call is cancelled, the next one would be pipelined behind it, and a pooler could lose its response.
-        let client = scopeguard::guard(self.for_store().await?, |client| {
-            if self.pooler {
-                drop(PooledSession::take(client));
-            }
-        });
+        let client = self.for_call().await?;
         let response = self.query_on(&client, sql, params).await;
         return_to_pool(ScopeGuard::into_inner(client), &response);
         response
@@ -206,14 +249,14 @@ impl Connections {
 
     /// Like [`query`](Self::query), but returns the number of rows written. It must not be used behind a pooler.
     pub(crate) async fn execute(&self, sql: &str, params: &[Param<'_>]) -> Result<u64, CallError> {
-        let client = self.for_store().await?;
+        let client = self.for_call().await?;
         let response = self
             .with_timeout(pin!(async {
                 let (statement, values) = prepared(&client, sql, params).await?;
                 client.execute(&statement, &values).await
             }))
             .await;
-        return_to_pool(client, &response);
+        return_to_pool(ScopeGuard::into_inner(client), &response);
         response
     }
 
@@ -246,10 +289,10 @@ impl Connections {
             self.query(first, first_params).await?;
             return self.query(sql, params).await;
         }
-        let client = self.for_store().await?;
+        let client = self.for_call().await?;
         let response =
             self.send_then(&client, first, first_params, self.query_on(&client, sql, params)).await.flatten();
-        return_to_pool(client, &response);
+        return_to_pool(ScopeGuard::into_inner(client), &response);
         response
     }
 
@@ -322,12 +365,15 @@ impl Connections {
         &self,
         call: Pin<&mut impl Future<Output = Result<T, tokio_postgres::Error>>>,
     ) -> Result<T, CallError> {
-        match tokio::time::timeout(self.timeout + GRACE, call).await {
-            Ok(response) => response.map_err(|error| self.call_error(error)),
-            Err(_) => {
-                Err(CallError::unavailable(format!("PostgreSQL did not respond within {:?}", self.timeout)))
-            }
-        }
+        self.in_time(call).await?.map_err(|error| self.call_error(error))
+    }
+
+    /// Like [`with_timeout`](Self::with_timeout), for a call of any client.
+    pub(crate) async fn in_time<T>(&self, call: impl Future<Output = T> + Unpin) -> Result<T, CallError> {
+        tokio::time::timeout(self.timeout + GRACE, call).await.map_err(|_| {
+            self.observe_silence();
+            CallError::unavailable(format!("PostgreSQL did not respond within {:?}", self.timeout))
+        })
     }
 }
 

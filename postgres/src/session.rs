@@ -56,6 +56,8 @@ pub(crate) struct Session {
     pub(crate) in_flight: AtomicUsize,
     /// Set behind a pooler if the transaction must be rolled back before the connection is reused.
     pub(crate) needs_rollback: AtomicBool,
+    /// Set if the connection must be closed when its handler's transaction is gone.
+    pub(crate) is_silent: AtomicBool,
     /// Asks the server to cancel the running statement.
     pub(crate) cancel: Box<dyn Fn() -> BoxFuture<'static, Result<(), Error>> + Send + Sync>,
 }
@@ -114,6 +116,7 @@ impl Manager {
                     heartbeat: Heartbeat::default(),
                     in_flight,
                     needs_rollback: AtomicBool::new(false),
+                    is_silent: AtomicBool::new(false),
                     cancel,
                 })
             })

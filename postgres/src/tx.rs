@@ -28,7 +28,7 @@ use tokio_postgres::{Client, Row};
 
 use crate::ClientError;
 use crate::begin::{COMMIT_AND_BEGIN, EarlyBegin, TimeLimits, begin};
-use crate::cancel::{HandlerConnection, cancel_on_drop};
+use crate::cancel::{HandlerConnection, await_commit, cancel_on_drop};
 use crate::commit::{self, NOT_HELD, Statement};
 use crate::error::{
     ABORTED_REMEDY, CallError, Cause, ErrorClass, error_chain, error_class, error_class_of_sqlstate,
@@ -43,6 +43,7 @@ use crate::queue::attach::AttachArguments;
 use crate::queue::with_remedy;
 use crate::session::PooledSession;
 use crate::shared_tx::{NO_GUARD, REMOVE_GUARD, add_guard};
+use crate::silence::spawn_cleanup;
 use crate::single_write::Inserted;
 use crate::store::{PostgresStore, StoreInner};
 
@@ -80,7 +81,7 @@ use crate::store::{PostgresStore, StoreInner};
 ///
 /// After an error, the transaction is unusable unless it is rolled back to a savepoint.
 pub struct PostgresTx {
-    /// Shared only with the heartbeat, while that runs.
+    /// Shared only with the heartbeat, while that runs, and with [`await_commit`].
     pub(crate) client: Arc<HandlerConnection>,
     pub(crate) store: Arc<StoreInner>,
     key: DedupKey,
@@ -97,6 +98,7 @@ pub struct PostgresTx {
     pub(crate) inserted: Option<Inserted>,
     /// Whether the timeouts that end the transaction have yet to be started.
     timeouts_paused: AtomicBool,
+    is_committing: AtomicBool,
     is_committed: bool,
 }
 
@@ -114,6 +116,9 @@ impl Drop for PostgresTx {
             self.client.needs_rollback.store(!self.is_committed, Ordering::Relaxed);
         } else if !self.is_committed {
             let _ = self.client.batch_execute("ROLLBACK").now_or_never();
+        }
+        if *self.is_committing.get_mut() {
+            spawn_cleanup(await_commit(Arc::clone(&self.client), self.store.connections.clone()));
         }
     }
 }
@@ -136,6 +141,7 @@ impl PostgresTx {
             postponed: Postponed::default(),
             inserted: None,
             timeouts_paused: AtomicBool::new(true),
+            is_committing: AtomicBool::new(false),
             is_committed: false,
         }
     }
@@ -147,6 +153,7 @@ impl PostgresTx {
         self.first_error = Mutex::default();
         self.changes.clear();
         self.timeouts_paused = AtomicBool::new(true);
+        self.is_committing = AtomicBool::new(false);
     }
 
     fn clear_suspicion(&mut self) {
@@ -260,6 +267,7 @@ impl PostgresTx {
     pub(crate) fn prepare_commit(&self) {
         self.resume_timeouts();
         self.client.in_flight.store(0, Ordering::Relaxed);
+        self.is_committing.store(true, Ordering::Relaxed);
     }
 
     async fn run(&self, sql: &str) -> Result<(), CallError> {
@@ -289,6 +297,8 @@ impl PostgresTx {
         committed: Result<(), CallError>,
         early_begin: Option<EarlyBegin>,
     ) -> Result<bool, StoreError> {
+        let is_unanswered = committed.as_ref().is_err_and(|failure| failure.cause == Cause::Connection);
+        self.is_committing = AtomicBool::new(is_unanswered);
         if let Err(failure) = committed {
             return match failure.cause {
                 Cause::Contended => Ok(false),

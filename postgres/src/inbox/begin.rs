@@ -10,10 +10,12 @@ use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 
 use super::errors::explain;
+use super::release::close;
 use super::statements::TextStatements;
 use super::{ClientError, Inbox, TxPool};
 use crate::begin::TimeLimits;
 use crate::error::error_chain;
+use crate::isolation::Isolation;
 use crate::server::{IDENTITY, timeout_millis};
 use crate::single_write::sql::{NOT_OPEN, needs_claim};
 use crate::stale::{end_session, has_older_statements};
@@ -78,7 +80,7 @@ impl<P: TxPool> Inbox<P> {
     ) -> Result<(P::Tx, u64), StoreError> {
         let pool = Arc::clone(&self.pool);
         self.detached(async move {
-            let mut tx = pool.begin().await.map_err(error_text::<P>)?;
+            let mut tx = begin_on(&pool, Isolation::ReadCommitted).await?;
             P::execute(&mut tx, &sql, &params).await.map(|rows| (tx, rows)).map_err(error_text::<P>)
         })
         .await
@@ -130,22 +132,29 @@ impl<P: TxPool> Inbox<P> {
     }
 
     /// Runs `begin` as a task, because a client that is cancelled during `BEGIN` returns the connection with its
-    /// transaction open. No failure here counts as an attempt.
+    /// transaction open. After a timeout, the task closes its connection. No failure here counts as an attempt.
     async fn detached<T: Send + 'static>(
         &self,
         begin: impl Future<Output = Result<T, String>> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let timeout = self.store.inner.connections.timeout;
-        let reason = match tokio::time::timeout(timeout, tokio::spawn(begin)).await {
-            Ok(Ok(Ok(begun))) => return Ok(begun),
-            Ok(Ok(Err(reason))) => reason,
-            Ok(Err(ended)) => error_chain(&ended),
-            Err(_) => {
-                format!(
-                    "no connection within {timeout:?}; either all of them are in use and the pool is too small, or it \
-                     cannot reach the server"
-                )
+        let (timeout, pool, mut begin) =
+            (self.store.inner.connections.timeout, Arc::clone(&self.pool), Box::pin(begin));
+        let task = tokio::spawn(async move {
+            if let Ok(begun) = tokio::time::timeout(timeout, &mut begin).await {
+                return begun;
             }
+            close::<P>(begin);
+            // A busy pool has no idle connections, and each silent one would cost another timeout.
+            pool.__private_close_idle();
+            Err(format!(
+                "no connection responded within {timeout:?}: they have gone silent, as in a failover without a reset, \
+                 the server is unreachable, or the rest of the program holds all of them"
+            ))
+        });
+        let reason = match task.await {
+            Ok(Ok(begun)) => return Ok(begun),
+            Ok(Err(reason)) => reason,
+            Err(ended) => error_chain(&ended),
         };
         Err(StoreError::new(
             StoreErrorKind::Unavailable,
@@ -165,12 +174,7 @@ impl<P: TxPool> Inbox<P> {
     }
 
     async fn begin_on_pool(&self, is_retry: bool) -> Result<P::Tx, String> {
-        let begin = if self.locks_claims() {
-            self.pool.begin_with_isolation(self.store.inner.isolation)
-        } else {
-            self.pool.begin()
-        };
-        let mut tx = begin.await.map_err(error_text::<P>)?;
+        let mut tx = begin_on(&self.pool, self.store.inner.isolation).await?;
         // The handler may have failed on a stale statement without passing the client's error on.
         if is_retry {
             P::clear_statement_cache(&mut tx).await.map_err(error_text::<P>)?;
@@ -244,6 +248,22 @@ impl<P: TxPool> Inbox<P> {
             .await
             .map_err(|failure| error_chain(&failure.error))?;
         Ok((!selects_row::<P>(tx, &is_server(), &[server]).await?).then_some(OTHER_SERVER))
+    }
+}
+
+/// Begins a transaction, at the pool's own level unless `isolation` is above `READ COMMITTED`. This may be cancelled,
+/// because the call of a client that can't close its connection runs as a task.
+async fn begin_on<P: TxPool>(pool: &Arc<P>, isolation: Isolation) -> Result<P::Tx, String> {
+    let pool = Arc::clone(pool);
+    let begin = async move {
+        let is_raised = isolation > Isolation::ReadCommitted;
+        let begin = if is_raised { pool.begin_with_isolation(isolation) } else { pool.begin() };
+        begin.await.map_err(error_text::<P>)
+    };
+    if P::__private_is_closable() {
+        begin.await
+    } else {
+        tokio::spawn(begin).await.map_err(|ended| error_chain(&ended))?
     }
 }
 

@@ -16,7 +16,9 @@ use futures_util::{FutureExt, TryFutureExt};
 use scopeguard::ScopeGuard;
 
 use super::{ClientError, TxPool};
+use crate::cancel::CLEANUP_TIMEOUT;
 use crate::isolation::Isolation;
+use crate::silence::spawn_cleanup;
 
 type Connection = Box<dyn DerefMut<Target = AsyncPgConnection> + Send>;
 
@@ -71,7 +73,7 @@ impl DieselPool {
             |reason| Error::DatabaseError(DatabaseErrorKind::UnableToSendCommand, Box::new(reason));
         let connection = (self.get)().await.map_err(no_connection)?;
         Ok(DieselTx {
-            connection: scopeguard::guard(connection, roll_back),
+            connection: scopeguard::guard(connection, roll_back_on_drop),
             before_next_use: Cell::new(None),
         })
     }
@@ -92,17 +94,16 @@ pub struct DieselTx {
     before_next_use: Cell<Option<&'static str>>,
 }
 
-impl DieselTx {
-    /// Sends `sql` without waiting for the result. The client sends a statement when its future is first polled. If
-    /// the statement fails, so does the next one.
-    fn send(&self, sql: &str) {
-        let mut connection: &AsyncPgConnection = &self.connection;
-        let _ = SimpleAsyncConnection::batch_execute(&mut connection, sql).now_or_never();
-    }
+/// Sends `sql` without waiting for the result. The client sends a statement when its future is first polled. If the
+/// statement fails, so does the next one.
+fn send(mut connection: &AsyncPgConnection, sql: &str) {
+    let _ = SimpleAsyncConnection::batch_execute(&mut connection, sql).now_or_never();
+}
 
+impl DieselTx {
     fn resume_timeouts(&self) {
         if let Some(sql) = self.before_next_use.take() {
-            self.send(sql);
+            send(&self.connection, sql);
         }
     }
 }
@@ -131,11 +132,19 @@ impl DerefMut for DieselTx {
 
 /// Rolls back a dropped transaction. The pool would otherwise keep it open, with its locks, until the connection's
 /// next checkout.
-fn roll_back(mut connection: Connection) {
-    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+fn roll_back_on_drop(connection: Connection) {
+    let rollback = roll_back(connection);
+    spawn_cleanup(async move { tokio::time::timeout(CLEANUP_TIMEOUT, rollback).await.unwrap_or_default() });
+}
+
+/// If the returned future is dropped, diesel still counts the transaction as open, so the pool discards its connection.
+fn roll_back(connection: Connection) -> BoxFuture<'static, ()> {
+    let mut connection = scopeguard::guard(connection, |connection| send(&connection, "ROLLBACK"));
+    Box::pin(async move {
         // Each call rolls back one savepoint, until no transaction is left.
-        runtime.spawn(async move { while Manager::rollback_transaction(&mut **connection).await.is_ok() {} });
-    }
+        while Manager::rollback_transaction(&mut ***connection).await.is_ok() {}
+        drop(ScopeGuard::into_inner(connection));
+    })
 }
 
 #[async_trait]
@@ -176,9 +185,17 @@ impl TxPool for DieselPool {
         Ok(())
     }
 
+    fn __private_is_closable() -> bool {
+        true
+    }
+
+    fn __private_roll_back(tx: DieselTx) -> Option<BoxFuture<'static, ()>> {
+        Some(roll_back(ScopeGuard::into_inner(tx.connection)))
+    }
+
     fn pause_until_next_use(tx: &mut DieselTx, pause: &'static str, resume: &'static str) {
         tx.resume_timeouts();
-        tx.send(pause);
+        send(&tx.connection, pause);
         tx.before_next_use.set(Some(resume));
     }
 

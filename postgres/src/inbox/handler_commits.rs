@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 
 use einmal::StoreError;
 use einmal::claim::Claim;
+use scopeguard::ScopeGuard;
 
 use super::begin::pause_timeouts;
 use super::errors::explain;
@@ -38,12 +39,13 @@ impl<P: TxPool> Inbox<P> {
     }
 
     /// Marks a new transaction. `claim` is `None` unless the transaction belongs to a single, ordinary claim.
-    pub(super) async fn mark(&self, mut tx: P::Tx, claim: Option<&Claim>) -> Result<P::Tx, StoreError> {
+    pub(super) async fn mark(&self, tx: P::Tx, claim: Option<&Claim>) -> Result<P::Tx, StoreError> {
+        let mut tx = self.hold(tx);
         if self.expects_handler_commits.load(Ordering::Relaxed) {
             self.execute(&mut tx, MARK, &token_and_key(claim)).await?;
             pause_timeouts::<P>(&mut tx);
         }
-        Ok(tx)
+        Ok(ScopeGuard::into_inner(tx))
     }
 
     /// Begins a transaction for the outcome and the queue changes, if the handler has committed the previous one. It
@@ -64,12 +66,14 @@ impl<P: TxPool> Inbox<P> {
         Ok(())
     }
 
+    /// Runs a statement that waits for no lock, so that it can have the store's timeout.
     pub(super) async fn execute(
         &self,
         tx: &mut P::Tx,
         sql: &str,
         params: &[String],
     ) -> Result<u64, StoreError> {
-        P::execute(tx, sql, params).await.map_err(|error| self.error(None, &explain::<P>(&error)))
+        let response = self.store.inner.connections.in_time(P::execute(tx, sql, params)).await;
+        response.map_err(|failure| failure.error)?.map_err(|error| self.error(None, &explain::<P>(&error)))
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use einmal::StoreError;
 use einmal::store::queue::QueueChanges;
+use scopeguard::ScopeGuard;
 
 use super::errors::explain;
 use super::statements::bytea_array;
@@ -92,18 +93,19 @@ impl<P: TxPool> Inbox<P> {
     }
 
     /// Commits `tx`, and then runs its postponed removals.
-    pub(super) async fn commit_and_remove(&self, mut tx: P::Tx) -> Result<(), P::Error> {
+    pub(super) async fn commit_and_remove(&self, tx: P::Tx) -> Result<(), P::Error> {
+        let mut tx = self.hold(tx);
         if !self.postpones_removals.load(Ordering::Relaxed)
             || P::execute(&mut tx, HAS_REMOVALS, &[]).await? == 0
         {
-            return P::commit(tx).await;
+            return self.send_commit(ScopeGuard::into_inner(tx)).await;
         }
         // A chained transaction stays in the same session, also behind a pooler.
         P::execute(&mut tx, "COMMIT AND CHAIN", &[]).await?;
         let remove = async move {
             P::execute(&mut tx, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED", &[]).await?;
             P::execute(&mut tx, &preserve_commit_level(&self.store.inner.names.render(REMOVE)), &[]).await?;
-            P::commit(tx).await
+            self.send_commit(ScopeGuard::into_inner(tx)).await
         };
         if let Err(error) = remove.await {
             tracing::warn!(error = %explain::<P>(&error), "finished jobs stay in the queue until they are recognised as duplicates");

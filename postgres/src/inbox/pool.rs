@@ -4,6 +4,7 @@ use std::error::Error;
 use std::fmt;
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 
 use crate::config::PostgresConfigBuilder;
@@ -27,7 +28,8 @@ pub trait TxPool: Send + Sync + 'static {
     /// The client's error type, which handlers also return.
     type Error: Error + Send + Sync + 'static;
 
-    /// Takes a connection, and begins a transaction.
+    /// Takes a connection, and begins a transaction. Einmal never cancels this call, because that could leave the
+    /// transaction open, so it needs a timeout of its own.
     async fn begin(&self) -> Result<Self::Tx, Self::Error>;
 
     /// Like [`begin`](Self::begin), for a level above `READ COMMITTED`. By default it follows `begin` with
@@ -81,6 +83,23 @@ pub trait TxPool: Send + Sync + 'static {
     ) -> Option<BoxStream<'a, Result<(), Self::Error>>> {
         None
     }
+
+    /// Returns whether the pool discards a connection whose destructor's tasks never run. Any call may then be cancelled.
+    #[doc(hidden)]
+    #[must_use]
+    fn __private_is_closable() -> bool {
+        false
+    }
+
+    /// Returns the rollback of `tx` as a future, or leaves it to the destructor.
+    #[doc(hidden)]
+    fn __private_roll_back(_tx: Self::Tx) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+
+    /// Closes the pool's idle connections, without waiting for any of them.
+    #[doc(hidden)]
+    fn __private_close_idle(&self) {}
 }
 
 /// A client's error, as classified by [`TxPool::explain`].

@@ -26,6 +26,7 @@ macro_rules! pool {
         use std::error::Error;
 
         use async_trait::async_trait;
+        use futures_util::future::{BoxFuture, FutureExt};
         use $orm::sqlx::{self, PgPool};
         use $orm::{
             ConnAcquireErr, ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, DbErr,
@@ -81,6 +82,20 @@ macro_rules! pool {
                 // This ends the empty chained transaction, so its result does not affect the outcome.
                 let _ = tx.commit().await;
                 Ok(())
+            }
+
+            fn __private_is_closable() -> bool {
+                true
+            }
+
+            fn __private_roll_back(tx: Self::Tx) -> Option<BoxFuture<'static, ()>> {
+                Some(tx.rollback().map(drop).boxed())
+            }
+
+            fn __private_close_idle(&self) {
+                if let Some(pool) = sqlx_pool(self) {
+                    pool.__private_close_idle();
+                }
             }
 
             fn max_connections(&self) -> Option<usize> {

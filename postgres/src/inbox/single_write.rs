@@ -20,6 +20,7 @@ use einmal::store::single_write::{
 };
 use einmal::{StoreError, StoreErrorKind};
 use futures_util::{FutureExt, TryStreamExt};
+use scopeguard::ScopeGuard;
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
@@ -150,7 +151,8 @@ impl<P: TxPool> Inbox<P> {
         Ok(!self.store.rows(sql, &[(&key, Type::BYTEA), (&token, Type::BYTEA)]).await?.is_empty())
     }
 
-    async fn finish_and_commit(&self, mut tx: P::Tx, finish: Finish<'_>) -> Result<(), Refusal> {
+    async fn finish_and_commit(&self, tx: P::Tx, finish: Finish<'_>) -> Result<(), Refusal> {
+        let mut tx = self.hold(tx);
         if !finish.unused.is_empty() {
             let keys = text_array(finish.unused.iter().map(|claim| Some(bytea_literal(&claim.key.encode()))));
             P::execute(&mut tx, &self.sql.delete_unused, &[keys]).await.map_err(Refusal::from_check::<P>)?;
@@ -160,9 +162,9 @@ impl<P: TxPool> Inbox<P> {
                 // The chained transaction is empty, so nothing waits for its end. Dropping it would save this request,
                 // but would add a rollback for each message to `pg_stat_database`, on which operators alert.
                 // The first poll sends the request, even if the caller does not drive the runtime between messages.
-                let mut ending = P::commit(tx);
+                let mut ending = P::commit(ScopeGuard::into_inner(tx));
                 if unconstrained(&mut ending).now_or_never().is_none() {
-                    tokio::spawn(ending);
+                    self.finish_in_background(ending);
                 }
                 Ok(())
             }
@@ -172,7 +174,7 @@ impl<P: TxPool> Inbox<P> {
             }
             None => {
                 self.finish(&mut tx, finish).await?;
-                P::commit(tx).await
+                self.send_commit(ScopeGuard::into_inner(tx)).await
             }
         };
         let committed = committed.map_err(|error| explain::<P>(&error));

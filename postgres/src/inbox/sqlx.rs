@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use async_trait::async_trait;
 use einmal::Tls;
+use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{BoxStream, StreamExt, TryStreamExt};
 use percent_encoding::percent_decode_str;
 
@@ -68,6 +69,20 @@ macro_rules! pool {
                 sql: &'a str,
             ) -> Option<BoxStream<'a, Result<(), Self::Error>>> {
                 Some($sqlx::Executor::execute_many(&mut **tx, $trusted(sql)).map_ok(drop).boxed())
+            }
+
+            fn __private_is_closable() -> bool {
+                true
+            }
+
+            fn __private_roll_back(tx: Self::Tx) -> Option<BoxFuture<'static, ()>> {
+                Some(tx.rollback().map(drop).boxed())
+            }
+
+            fn __private_close_idle(&self) {
+                for connection in std::iter::from_fn(|| self.try_acquire()).take(self.num_idle()) {
+                    drop(connection.detach());
+                }
             }
 
             async fn clear_statement_cache(tx: &mut Self::Tx) -> Result<(), Self::Error> {

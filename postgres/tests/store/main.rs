@@ -48,6 +48,7 @@ mod released_worker;
 mod schema_change;
 mod sequences;
 mod server_failures;
+mod silence;
 mod single_write;
 mod slow_calls;
 mod state_machine;

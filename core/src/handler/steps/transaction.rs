@@ -138,7 +138,11 @@ impl Limits {
     }
 
     fn timed_out(&self) -> Failure {
-        Failure::retry(format!("no response within {:?}", self.call))
+        Failure::retry(format!(
+            "no response within {:?}, because the database hangs, its pool is busy, or a connection has gone silent, as \
+             in a failover without a reset",
+            self.call
+        ))
     }
 
     fn row(&self, id: &str, value: Vec<u8>, keep_until: i64) -> StepRow {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::flow::Flow;
+use crate::health::IssueKind;
 use crate::policy::Policy;
 use crate::worker::Shared;
 
@@ -21,6 +22,8 @@ const CLEAR_AFTER: Duration = Duration::from_secs(10);
 pub(super) struct FullPool {
     /// When each slot in use was first seen, by its ticket.
     first_seen: BTreeMap<u64, Duration>,
+    /// When the store last reported connections that have gone silent.
+    silent_at: Option<Duration>,
     incident: Option<Incident>,
 }
 
@@ -29,6 +32,8 @@ struct Incident {
     last_at: Duration,
     held: usize,
     connections: usize,
+    /// Whether most of the slow transactions were open while the store reported silent connections.
+    is_silent: bool,
 }
 
 impl FullPool {
@@ -36,8 +41,15 @@ impl FullPool {
     pub(super) fn check(&mut self, shared: &Shared, now: Duration) -> Option<String> {
         self.incident.take_if(|incident| now >= incident.last_at + CLEAR_AFTER);
         self.sample(&shared.flow, now);
-        let Incident { held, connections, .. } =
+        let Incident { held, connections, is_silent, .. } =
             self.incident.as_ref().filter(|incident| incident.checks >= REPORT_AFTER_CHECKS)?;
+        if *is_silent {
+            return Some(format!(
+                "messages wait for the connection pool, because handlers hold {held} of its {connections} connections, \
+                 which have probably gone silent: a handler that waits for a statement is retried after its \
+                 `time_limit`, or after a restart"
+            ));
+        }
         let prepare = match shared.handler.batch(&Policy::default()) {
             Some(_) => "",
             None => ", or move slow calls out of the transaction with `prepare`",
@@ -50,6 +62,9 @@ impl FullPool {
     }
 
     fn sample(&mut self, flow: &Flow, now: Duration) {
+        if flow.client.store.health().issue(IssueKind::ConnectionPool).is_reported() {
+            self.silent_at = Some(now);
+        }
         let earlier = std::mem::take(&mut self.first_seen);
         let Some(shortage) = flow.tx_capacity.get().and_then(|pool| pool.shortage(&flow.tx_share)) else {
             return;
@@ -60,7 +75,9 @@ impl FullPool {
         let slow = self.first_seen.values().filter(|since| now >= **since + SLOW_AFTER).count();
         if slow * 2 > held {
             let checks = self.incident.as_ref().map_or(1, |incident| incident.checks.saturating_add(1));
-            self.incident = Some(Incident { checks, last_at: now, held, connections: shortage.connections });
+            let silent = self.first_seen.values().filter(|since| Some(**since) <= self.silent_at).count();
+            let (connections, is_silent) = (shortage.connections, silent * 2 > slow);
+            self.incident = Some(Incident { checks, last_at: now, held, connections, is_silent });
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use einmal::worker::{CircuitBreaker, Lanes, Overrides, PauseSwitch, RateLimit, WorkerBuilder};
-use einmal::{Clock, Idempotent, InboxMode, OnExpired, Policy};
+use einmal::worker::{CircuitBreaker, IssueKind, Lanes, Overrides, PauseSwitch, RateLimit, WorkerBuilder};
+use einmal::{Clock, DedupStore, Idempotent, InboxMode, OnExpired, Policy};
 use einmal_test_support::database::Client;
 use tokio_util::sync::CancellationToken;
 
@@ -89,6 +89,23 @@ async fn message_that_waits_for_a_connection_stays_ready_and_does_not_start_in_a
         pool.rig.settle(&running, &handles).await;
         assert_eq!((pool.runs("m").len(), running.worker.summary().ran_ok), (6, 6), "{variant:?}");
     }
+}
+
+#[tokio::test]
+async fn pool_that_is_full_of_silent_connections_is_not_called_too_small() {
+    let pool = Pool::new(1, true);
+    let running = pool.occupy("busy", 2).await;
+    pool.rig.wait(10 * SECOND).await;
+    assert_degraded(&running, &["enlarge the pool"]);
+
+    // The store has replaced its own connections long before the handler reaches its time limit.
+    let silence = pool.store.local_state().unwrap().health().issue(IssueKind::ConnectionPool);
+    silence.degrade("the store's report");
+    pool.rig.wait(2 * SECOND).await;
+    silence.clear();
+    pool.rig.wait(10 * SECOND).await;
+    assert_degraded(&running, &["gone silent", "`time_limit`"]);
+    assert!(!health(&running).reasons.concat().contains("enlarge"));
 }
 
 #[tokio::test]
