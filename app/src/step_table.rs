@@ -7,6 +7,7 @@ mod dialect;
 mod errors;
 mod pool;
 pub(crate) mod redact;
+mod silence;
 mod stale;
 mod turns;
 

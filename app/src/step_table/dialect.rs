@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use einmal::StepRow;
-use einmal_postgres::__private::{COMMIT_LEVEL, has_older_statements};
+use einmal_postgres::__private::{COMMIT_LEVEL, find_hanging_commit, has_older_statements};
 
 pub(super) const PROBE: &str = "SELECT id FROM einmal_step_results WHERE 1 = 0";
 pub(super) const SAVEPOINT: &str = "SAVEPOINT einmal_step";
@@ -202,6 +202,17 @@ impl Dialect {
                          AS paths (own, changed) \
                      WHERE own <> changed)"
             ),
+        }
+    }
+
+    /// Returns a query that selects a row if a commit on the server has been running for a good part of `limit`.
+    pub(super) fn find_hanging_commit(self, limit: Duration) -> String {
+        match self {
+            Self::MySql => format!(
+                "SELECT 1 FROM information_schema.processlist WHERE info LIKE 'COMMIT%' AND time >= {}",
+                limit.as_secs() / 2
+            ),
+            Self::Postgres | Self::Sqlite => find_hanging_commit(limit),
         }
     }
 

@@ -59,9 +59,11 @@ macro_rules! implement {
 
         use super::super::dialect::{self, Locked, MysqlStage, PROBE, RELEASE, Rows, SAVEPOINT, SqliteSync};
         use super::super::errors::{self, Cause, EndedEarly, ServerError};
-        use super::super::stale;
+        use super::super::{silence, stale};
         use super::super::turns::{self, Turn};
         use super::*;
+
+        silence::implement!($sqlx);
 
         /// A driver of sqlx. This trait states the bounds on its types once.
         pub trait Driver: Database + HasStatementCache {
@@ -126,6 +128,10 @@ macro_rules! implement {
         #[derive(Debug)]
         struct Session<DB: Driver> {
             connection: PoolConnection<DB>,
+            /// `None` on SQLite, which can't go silent, and whose in-memory database would be lost with its connection.
+            server: Option<Server<DB>>,
+            /// Whether a commit was sent, and the server has not responded yet.
+            is_committing: bool,
             /// The statements that give the connection its own settings back.
             restore: String,
             /// On SQLite, the turn ends with the session, so it also covers the rollback of a cancelled step.
@@ -164,7 +170,17 @@ macro_rules! implement {
             }
 
             fn close(session: Session<DB>) {
-                drop(session.connection.detach());
+                match session.server.filter(|_| session.is_committing) {
+                    Some(server) => server.close_after_commit(session.connection),
+                    None => drop(session.connection.detach()),
+                }
+            }
+
+            fn return_to_pool(self) {
+                let session = ScopeGuard::into_inner(self.session);
+                if let Some(server) = session.server {
+                    server.return_to_pool(session.connection);
+                }
             }
 
             fn roll_back_sqlite(session: Session<DB>) {
@@ -181,7 +197,7 @@ macro_rules! implement {
                 mut turn: Option<Turn>,
             ) -> Result<(Self, Vec<u8>), Failure> {
                 loop {
-                    let mut tx = Self::open(&pool, dialect, turn.take()).await.map_err(begin_failure)?;
+                    let mut tx = Self::open(&pool, dialect, &row, turn.take()).await.map_err(begin_failure)?;
                     let sql = dialect.lock(&row, stale::min_age(id(&pool)));
                     let locked = Locked::new(DB::run(&mut tx, &sql).await.map_err(|error| {
                         let is_missing = server_error(&error).is_some_and(|error| error.is_missing_table(dialect));
@@ -200,8 +216,13 @@ macro_rules! implement {
                 }
             }
 
-            async fn open(pool: &Pool<DB>, dialect: Dialect, turn: Option<Turn>) -> Result<Self, Error> {
-                let session = Session { connection: pool.acquire().await?, restore: String::new(), _turn: turn };
+            async fn open(pool: &Pool<DB>, dialect: Dialect, row: &StepRow, turn: Option<Turn>) -> Result<Self, Error> {
+                let server = Server::new(pool, dialect, row);
+                let connection = match &server {
+                    Some(server) => server.acquire().await?,
+                    None => pool.acquire().await?,
+                };
+                let session = Session { connection, server, is_committing: false, restore: String::new(), _turn: turn };
                 let mut tx = Self::new(session, dialect, Self::close);
                 if dialect == Dialect::Sqlite && let Err(error) = tx.make_sqlite_durable().await {
                     tx.release().await;
@@ -251,7 +272,10 @@ macro_rules! implement {
                 if updated.is_empty() && dialect == Dialect::Postgres {
                     return Err(errors::may_have_written());
                 }
-                DB::TransactionManager::commit(&mut *self).await?;
+                self.session.is_committing = true;
+                let committed = DB::TransactionManager::commit(&mut *self).await;
+                self.session.is_committing = false;
+                committed?;
                 self.release().await;
                 Ok(())
             }
@@ -266,7 +290,8 @@ macro_rules! implement {
                 let is_refusal = |error: &Error| cause(error, Dialect::MySql) == Cause::Message;
                 match self.send_mysql_commit(inserted, row).await {
                     Ok(()) => {
-                        tokio::spawn(self.end_after_commit());
+                        let limit = self.session.server.as_ref().map(|server| server.limit).unwrap_or_default();
+                        tokio::spawn(tokio::time::timeout(limit, self.end_after_commit()));
                         return Ok(());
                     }
                     // The connection lacks its own settings, so it is closed.
@@ -290,14 +315,17 @@ macro_rules! implement {
                         (commit, MysqlStage::Release)
                     }
                 };
-                DB::run_counted(self, &sql).await.map_err(|(succeeded, error)| (first.after(succeeded), error))
+                self.session.is_committing = true;
+                let committed = DB::run_counted(self, &sql).await;
+                self.session.is_committing = false;
+                committed.map_err(|(succeeded, error)| (first.after(succeeded), error))
             }
 
             /// Lets sqlx learn that the transaction is over, which takes a request. A rollback would do too, but the
             /// server's statistics would show one for each step.
             async fn end_after_commit(mut self) {
                 if DB::TransactionManager::commit(&mut *self).await.is_ok() {
-                    drop(ScopeGuard::into_inner(self.session));
+                    self.return_to_pool();
                 }
             }
 
@@ -336,7 +364,7 @@ macro_rules! implement {
             async fn release(mut self) {
                 let restore = self.session.restore.clone();
                 if restore.is_empty() || DB::run(&mut self, &restore).await.is_ok() {
-                    drop(ScopeGuard::into_inner(self.session));
+                    self.return_to_pool();
                 }
             }
         }

@@ -9,6 +9,7 @@ pub(crate) mod pools;
 mod requests;
 pub(crate) mod rig;
 mod sessions;
+mod silence;
 mod turns;
 
 use std::sync::Arc;
@@ -55,6 +56,7 @@ use self::durability::*;
 use self::kills::*;
 use self::requests::*;
 use self::sessions::*;
+use self::silence::*;
 use self::turns::*;
 
 cases! {
@@ -67,6 +69,9 @@ cases! {
     ignored_error_that_ends_the_transaction_sends_nothing: sqlite postgres,
     lock_timeout_counts_no_attempt: sqlite mysql postgres,
     outage_counts_no_attempt_and_leaks_no_connection: mysql postgres,
+    silent_connection_leaves_the_pool: mysql postgres,
+    silent_idle_connections_fail_no_step: mysql postgres,
+    hanging_commit_is_not_replaced_by_another_session: mysql postgres,
     frozen_worker_loses_its_locks: mysql postgres,
     deadlock_counts_no_attempt_and_leaves_no_row: mysql mysql_without_result postgres,
     inserts_that_wait_for_a_rollback_write_once: mysql postgres,

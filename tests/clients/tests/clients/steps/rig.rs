@@ -86,11 +86,20 @@ impl Rig {
         &self,
         hook: impl Fn() -> H + Send + Sync + 'static,
     ) -> (Proxy, Arc<dyn Pool>) {
+        let (proxy, url) = self.proxy(hook).await;
+        (proxy, pools::connect(self.version, &url, 1))
+    }
+
+    /// Like [`behind`](Self::behind), but returns the address.
+    pub(super) async fn proxy<H: Hook>(
+        &self,
+        hook: impl Fn() -> H + Send + Sync + 'static,
+    ) -> (Proxy, String) {
         let Url { host, port, .. } = Url::parse(&self.url).unwrap();
         let upstream = format!("{host}:{}", port.unwrap());
         let proxy = Proxy::start_with_hook(&upstream, move |_| hook()).await.unwrap();
         let url = self.url.replace(&upstream, &proxy.address().to_string());
-        (proxy, pools::connect(self.version, &url, 1))
+        (proxy, url)
     }
 }
 

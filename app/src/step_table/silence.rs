@@ -1,0 +1,74 @@
+//! Keeps the connections that a failover has silenced from occupying a step's pool. It is a macro, because each sqlx
+//! version has its own types.
+//!
+//! Invariant: A silent connection leaves the pool, even if it goes silent after its step has finished.
+//! Tested by `silent_connection_leaves_the_pool`.
+//!
+//! Invariant: A commit that hangs in the server keeps its place in the pool.
+//! Tested by `hanging_commit_is_not_replaced_by_another_session`.
+
+macro_rules! implement {
+    ($sqlx:ident) => {
+        /// The pool of a database server.
+        #[derive(Debug)]
+        struct Server<DB: Driver> {
+            pool: Pool<DB>,
+            dialect: Dialect,
+            /// How long a connection may take to respond.
+            limit: std::time::Duration,
+        }
+
+        impl<DB: Driver> Server<DB> {
+            fn new(pool: &Pool<DB>, dialect: Dialect, row: &StepRow) -> Option<Self> {
+                let limit = row.lock_timeout.max(std::time::Duration::from_secs(1));
+                (dialect != Dialect::Sqlite).then(|| Self { pool: pool.clone(), dialect, limit })
+            }
+
+            /// sqlx pings an idle connection without a timeout of its own, so each silent one would fail a step.
+            async fn acquire(&self) -> Result<PoolConnection<DB>, Error> {
+                let mut acquire = Box::pin(self.pool.acquire());
+                if let Ok(acquired) = tokio::time::timeout(self.limit, &mut acquire).await {
+                    return acquired;
+                }
+                // A busy pool has no idle connections, and the step keeps its position in the queue.
+                let idle = std::iter::from_fn(|| self.pool.try_acquire()).take(self.pool.num_idle());
+                if !Vec::from_iter(idle.map(PoolConnection::detach)).is_empty() {
+                    acquire = Box::pin(self.pool.acquire());
+                }
+                acquire.await
+            }
+
+            /// Does what a drop does, but closes the connection if sqlx's ping gets no response.
+            fn return_to_pool(self, mut connection: PoolConnection<DB>) {
+                tokio::spawn(tokio::time::timeout(self.limit, connection.return_to_pool()));
+            }
+
+            /// Closes `connection` once its commit has ended, or is not running in the server.
+            fn close_after_commit(self, connection: PoolConnection<DB>) {
+                let mut connection = scopeguard::guard(connection, |connection| drop(connection.detach()));
+                if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+                    runtime.spawn(async move {
+                        let (ping, ask) = (Box::pin(connection.ping()), || self.has_hanging_commit());
+                        einmal_postgres::__private::responds(ping, self.limit, ask).await;
+                    });
+                }
+            }
+
+            /// Opens a connection of its own, because hanging commits may hold all of the pool's.
+            fn has_hanging_commit(&self) -> BoxFuture<'_, bool> {
+                Box::pin(async move {
+                    let options = self.pool.connect_options();
+                    let Ok(mut connection) = $sqlx::ConnectOptions::connect(&*options).await else {
+                        return false;
+                    };
+                    let found = DB::run(&mut connection, &self.dialect.find_hanging_commit(self.limit)).await;
+                    // MySQL counts and logs a connection that is only dropped.
+                    drop(connection.close().await);
+                    found.is_ok_and(|rows| !rows.is_empty())
+                })
+            }
+        }
+    };
+}
+
+pub(super) use implement;
