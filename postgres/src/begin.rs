@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use tokio_postgres::Error;
 
 use crate::error::CallError;
+use crate::handler_rollback::set_number;
 use crate::isolation::Isolation;
 use crate::pipeline::{ReadyStatement, pipeline};
 use crate::pool::Connections;
@@ -113,7 +114,10 @@ impl TimeLimits {
     }
 }
 
-pub(crate) const COMMIT_AND_BEGIN: &str = "COMMIT; BEGIN ISOLATION LEVEL READ COMMITTED";
+/// Returns the statements that commit the transaction on `client`, and begin its next one.
+pub(crate) fn commit_and_begin(client: &PooledSession) -> String {
+    format!("COMMIT; BEGIN ISOLATION LEVEL READ COMMITTED; {}", set_number(client.tx_number + 1))
+}
 
 /// Returns a warning if handlers' transactions get a weaker isolation level than the user's other transactions.
 pub(crate) async fn check_isolation(connections: &Connections) -> Option<Finding> {
@@ -190,7 +194,7 @@ pub(crate) async fn begin(
     {
         return Ok(client);
     }
-    let opening = Opening::new(store, client, limits, "");
+    let opening = Opening::new(store, client, limits, "").numbered(store);
     if !connections.begin_on(&opening.client, &opening.sql).await? {
         return Err(read_only_error(connections));
     }
@@ -233,11 +237,21 @@ impl Opening {
         let sql = match (store.has_session_state(), has_limits) {
             (true, true) => format!("{rollback}BEGIN ISOLATION LEVEL {level}{mode}"),
             (true, false) => {
-                format!("{rollback}BEGIN; {}; COMMIT; BEGIN ISOLATION LEVEL {level}{mode}", set("SESSION"))
+                let (set, number) = (set("SESSION"), set_number(0));
+                format!("{rollback}BEGIN; {set}; {number}; COMMIT; BEGIN ISOLATION LEVEL {level}{mode}")
             }
             (false, _) => format!("BEGIN ISOLATION LEVEL {level}{mode}; {}", set("LOCAL")),
         };
         Self { client: scopeguard::guard(client, |client| drop(PooledSession::take(client))), limits, sql }
+    }
+
+    /// Gives the transaction of an ordinary claim its [number](crate::handler_rollback).
+    pub(crate) fn numbered(mut self, store: &StoreInner) -> Self {
+        if store.has_session_state() {
+            self.client.tx_number += 1;
+            self.sql = format!("{}; {}", self.sql, set_number(self.client.tx_number));
+        }
+        self
     }
 
     /// Acquires a connection for a transaction whose first statement locks its records. The transaction is marked as

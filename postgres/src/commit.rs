@@ -16,6 +16,7 @@ use tokio_postgres::types::Type;
 
 use crate::config::Names;
 use crate::durability::{COMMIT_LEVEL, preserve_commit_level};
+use crate::handler_rollback::assert_not_rolled_back;
 use crate::pool::Param;
 use crate::record::{STARTED, TOO_LONG, count_to_sql, fence_to_sql, micros};
 use crate::settle::{SettleArguments, encode_result};
@@ -32,7 +33,7 @@ pub(crate) const CHECK: &str = "SET CONSTRAINTS ALL IMMEDIATE";
 const IS_PRIMARY: &str = "(current_setting('default_transaction_read_only') = 'off')";
 
 /// The general statement, for any set of requests. A response code of 9 or more means that a request was not applied.
-const MANY: &str = "SELECT CASE WHEN s.answer >= 9 OR NOT s.changed OR NOT @IS_PRIMARY THEN (@MESSAGE || s.answer)::boolean END
+const MANY: &str = "SELECT CASE WHEN s.answer >= 9 OR NOT s.changed OR NOT @MAY_COMMIT THEN (@MESSAGE || s.answer)::boolean END
     FROM @@settle($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12) s";
 
 /// The statement for one completion, which can also mark the next claim as started. It costs little more than half as
@@ -47,7 +48,7 @@ const UPSERT: &str = "INSERT INTO @@records AS t VALUES @ROWS ON CONFLICT (key) 
     ended_fence = coalesce(excluded.ended_fence, t.ended_fence), ended_by = coalesce(excluded.ended_by, t.ended_by),
     ended_token = coalesce(excluded.ended_token, t.ended_token)
 WHERE CASE WHEN t.token = coalesce(excluded.token, excluded.ended_token) AND t.fence = excluded.fence
-        AND t.generation = excluded.generation AND t.state = 0 AND t.expires_at > @@now() AND @IS_PRIMARY
+        AND t.generation = excluded.generation AND t.state = 0 AND t.expires_at > @@now() AND @MAY_COMMIT
     THEN true ELSE (@MESSAGE || t.state)::boolean END
 RETURNING set_config('synchronous_commit', @LEVEL, CASE WHEN t.first_at >= 0 THEN true ELSE (@MESSAGE || t.first_at)::boolean END)";
 /// The `@ROWS` of [`UPSERT`]: the completed claim, and the claim that starts next.
@@ -64,17 +65,19 @@ pub(crate) struct CommitStatements {
 
 impl CommitStatements {
     pub(crate) fn new(names: &Names) -> Self {
-        let sql = |sql: &str, rows: &[&str]| {
+        // The last parameter is the transaction's number.
+        let sql = |sql: &str, rows: &[&str], params: usize| {
+            let may_commit = format!("({IS_PRIMARY} AND {} IS NOT NULL)", assert_not_rolled_back(params));
             let sql = sql
                 .replace("@MESSAGE", NOT_HELD_MESSAGE)
-                .replace("@IS_PRIMARY", IS_PRIMARY)
+                .replace("@MAY_COMMIT", &may_commit)
                 .replace("@LEVEL", COMMIT_LEVEL);
             names.render(&sql.replace("@ROWS", &rows.join(", ")))
         };
         Self {
-            many: preserve_commit_level(&sql(MANY, &[])),
-            one: sql(UPSERT, &[COMPLETED_ROW]),
-            one_and_next: sql(UPSERT, &[COMPLETED_ROW, NEXT_CLAIM_ROW]),
+            many: preserve_commit_level(&sql(MANY, &[], 13)),
+            one: sql(UPSERT, &[COMPLETED_ROW], 9),
+            one_and_next: sql(UPSERT, &[COMPLETED_ROW, NEXT_CLAIM_ROW], 15),
         }
     }
 }

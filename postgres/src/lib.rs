@@ -109,6 +109,7 @@ mod early_expiry;
 mod error;
 mod group_commit;
 mod handler_error;
+mod handler_rollback;
 mod heartbeat;
 mod identity;
 mod inbox;

@@ -51,6 +51,8 @@ pub(crate) struct Session {
     pub(crate) early_begin: Option<EarlyBegin>,
     /// The timeouts of the last handler transaction on this connection.
     pub(crate) time_limits: Option<TimeLimits>,
+    /// The [number](crate::handler_rollback) of the last transaction under an ordinary claim.
+    pub(crate) tx_number: i64,
     pub(crate) heartbeat: Heartbeat,
     /// The number of the handler's statements that may still be running.
     pub(crate) in_flight: AtomicUsize,
@@ -113,6 +115,7 @@ impl Manager {
                     server,
                     early_begin: None,
                     time_limits: None,
+                    tx_number: 0,
                     heartbeat: Heartbeat::default(),
                     in_flight,
                     needs_rollback: AtomicBool::new(false),

@@ -8,6 +8,7 @@
 //! long: it would time out on every run, and the handler's external effects would repeat without end. An ambiguous
 //! error counts when it recurs on a new connection.
 
+use std::borrow::Cow;
 use std::error::Error;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,11 +24,11 @@ use einmal::store::tx_capacity::TxCapacity;
 use einmal::{DedupKey, StoreError, StoreErrorKind, TransactionalStore, TxAnswer};
 use futures_util::FutureExt;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::ToSql;
+use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row};
 
 use crate::ClientError;
-use crate::begin::{COMMIT_AND_BEGIN, EarlyBegin, TimeLimits, begin};
+use crate::begin::{EarlyBegin, TimeLimits, begin, commit_and_begin};
 use crate::cancel::{HandlerConnection, await_commit, cancel_on_drop};
 use crate::commit::{self, NOT_HELD, Statement};
 use crate::error::{
@@ -35,6 +36,7 @@ use crate::error::{
     handler_store_error,
 };
 use crate::handler_error::{PROBE_TIMEOUT, as_server_error, find, join_messages, with_role_remedy};
+use crate::handler_rollback::assert_not_rolled_back;
 use crate::heartbeat::Heartbeat;
 use crate::isolation::Isolation;
 use crate::isolation::lock::begin_with_locks;
@@ -274,6 +276,11 @@ impl PostgresTx {
         self.store.connections.execute_on(&self.client, sql).await
     }
 
+    /// Returns the [number](crate::handler_rollback) of this transaction, if it has one.
+    fn number(&self) -> Option<String> {
+        (self.inserted.is_none() && self.store.has_session_state()).then(|| self.client.tx_number.to_string())
+    }
+
     /// Sends the queue changes and the statement in `then` in one round trip. If the changes fail, the server refuses
     /// that statement, or treats a `COMMIT` as a rollback.
     pub(crate) async fn send_changes_then<T>(
@@ -284,8 +291,14 @@ impl PostgresTx {
             return then.await;
         }
         let attach = AttachArguments::new(self.changes.iter().map(|changes| (1, changes)));
-        let (sql, params) = attach.statement(&self.store);
-        Box::pin(self.store.connections.send_then(&self.client, sql, &params, then))
+        let (number, (sql, mut params)) = (self.number(), attach.statement(&self.store));
+        let mut sql = Cow::Borrowed(sql);
+        if number.is_some() {
+            // The statement ends with a `RETURNING` or `FROM` list, and either can take a function call.
+            params.push((&number, Type::TEXT));
+            sql = format!("{sql}, {}", assert_not_rolled_back(params.len())).into();
+        }
+        Box::pin(self.store.connections.send_then(&self.client, &sql, &params, then))
             .await
             .map_err(with_remedy)?
     }
@@ -308,6 +321,7 @@ impl PostgresTx {
         self.clear_suspicion();
         // The heartbeat has stopped, so the connection is no longer shared.
         if let Some(client) = Arc::get_mut(&mut self.client) {
+            client.tx_number += i64::from(early_begin.is_some());
             client.early_begin = early_begin;
             self.is_committed = true;
         }
@@ -418,9 +432,11 @@ impl TransactionalStore for PostgresStore {
         tx.prepare_commit();
         tx.postponed.take_start(store.isolation, &mut requests);
         let early_begin = EarlyBegin::after(store, &requests);
-        let commit = if early_begin.is_some() { COMMIT_AND_BEGIN } else { "COMMIT" };
-        let statement = Statement::new(store, &requests);
-        let (sql, params) = statement.sql_and_params(&store.sql.commits);
+        let chained = early_begin.as_ref().map(|_| commit_and_begin(&tx.client));
+        let commit = chained.as_deref().unwrap_or("COMMIT");
+        let (statement, number) = (Statement::new(store, &requests), tx.number());
+        let (sql, mut params) = statement.sql_and_params(&store.sql.commits);
+        params.push((&number, Type::TEXT));
         match tx.send_changes_then(store.connections.execute_then(&tx.client, sql, &params, commit)).await {
             Err(CallError { source: Some(source), .. }) if source.code() == Some(&NOT_HELD) => {
                 commit::confirm_refusal(self, &requests).await.map(|()| false)

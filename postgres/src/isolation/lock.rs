@@ -26,7 +26,7 @@ pub(crate) async fn begin_with_locks(
 ) -> Result<Option<PooledSession>, CallError> {
     let (connections, arguments) = (&store.connections, LockArguments::new(first, others));
     let (sql, params) = (&store.outcomes.lock_claims, arguments.params());
-    let opening = Opening::with_locks(store, first, time_limit, new_connection).await?;
+    let opening = Opening::with_locks(store, first, time_limit, new_connection).await?.numbered(store);
     let not_held = connections
         .with_timeout(pin!(async {
             opening

@@ -17,6 +17,7 @@ use crate::common::{Schema, WAIT_TIMEOUT};
 test_every_driver!(
     failure_after_a_commit_is_logged_with_its_id,
     commit_under_an_ordinary_claim_is_not_repeated,
+    rollback_under_an_ordinary_claim_fails_the_attempt,
     commit_in_a_shared_transaction_loses_and_doubles_nothing,
     unnoticed_end_of_a_shared_transaction_names_each_doubled_message,
 );
@@ -38,6 +39,12 @@ impl<S: TransactionalStore<Tx: Sql>> TxHandler<S> for Helper {
             }
             "swallows" => drop(run("COMMIT").await),
             "rolls-back" if context.attempt() == 1 => run("ROLLBACK").await?,
+            "sends-and-rolls-back" => {
+                for _ in 0..id.trim_start_matches(|c: char| !c.is_numeric()).parse().unwrap() {
+                    context.send(Message::to("out"))?;
+                }
+                run(if context.attempt() == 1 { "ROLLBACK" } else { "SELECT" }).await?
+            }
             "fails" => return run("COMMIT").await.and(Err(Failure::retry("a later step failed"))),
             "deadlocks" => {
                 run("COMMIT").await.and(run("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").await)?
@@ -136,6 +143,19 @@ async fn commit_under_an_ordinary_claim_is_not_repeated<D: Driver>() {
         tx.run("ROLLBACK".to_owned()).await.unwrap();
         rig.store.attach(&mut tx, vec![crate::queue::entry(1, "e")].into()).await.unwrap_err();
     }
+}
+
+async fn rollback_under_an_ordinary_claim_fails_the_attempt<D: Driver>() {
+    let Some(rig) = rig::<D>().await else { return };
+    // In a lane, the previous commit on the same connection has begun the transaction.
+    let ids = "a rolls-back1 b sends-and-rolls-back1 sends-and-rolls-back2 rolls-back2";
+    assert_eq!(
+        rig.run(1, InboxMode::ClaimFirst, Lanes::Partition, ids).await,
+        "a/1 b/1 rolls-back1/2 rolls-back2/2 sends-and-rolls-back1/2 sends-and-rolls-back2/2"
+    );
+    let (queues, out) = (rig.store.queue().unwrap(), QueueName::new("out").unwrap());
+    assert_eq!(queues.list(&out, ListKind::Waiting, None, 10).await.unwrap().entries.len(), 3);
+    assert!(rig.logs.count(&["einmal.the_transaction_ended_in_its_handler"]) > 0, "{}", rig.logs.text());
 }
 
 async fn commit_in_a_shared_transaction_loses_and_doubles_nothing<D: Driver>() {
