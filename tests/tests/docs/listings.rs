@@ -19,6 +19,7 @@ fn guides_show_the_tested_code() {
         ("existing-application", code("tests/clients/tests/clients/inbox/bad_data.rs")),
         ("other-clients", code("tests/clients/tests/clients/inbox/tx_pool.rs")),
         ("other-clients", code("examples/tests/own_delivery/listing.rs")),
+        ("../operations/postgresql", code("tests/clients/tests/clients/inbox/pool_options.rs")),
         ("service-objects", code("examples/service_objects/src/services.rs") + "\n" + handler),
     ] {
         let page = read(&root().join(format!("docs/guides/{guide}.md")));

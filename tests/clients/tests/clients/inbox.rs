@@ -3,7 +3,9 @@
 mod bad_data;
 pub(crate) mod deadpool;
 mod outage_test;
+mod pool_options;
 mod requests;
+mod silence;
 mod switching;
 pub(crate) mod tx_pool;
 

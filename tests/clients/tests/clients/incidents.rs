@@ -9,6 +9,7 @@ mod roles;
 mod services;
 
 use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
 use einmal_services::is_long_suite;
 
@@ -40,26 +41,29 @@ macro_rules! table {
 }
 
 table! {
-    [transaction]                           lost_reply   crash          migration   tenants     outage;
-    [built_in_inbox = BuiltIn]              runs         runs           runs        runs        runs;
-    [sqlx_0_8_inbox = Sqlx08]               runs         runs           runs        runs        runs;
+    [transaction]                           lost_reply   crash          migration   tenants     outage      silence;
+    [built_in_inbox = BuiltIn]              runs         runs           runs        runs        runs        runs;
+    [sqlx_0_8_inbox = Sqlx08]               runs         runs           runs        runs        runs        runs;
     #[cfg(feature = "sqlx-0_9")]
-    [sqlx_0_9_inbox = Sqlx09]               runs         runs           runs        runs        runs;
-    [sea_orm_1_inbox = SeaOrm1]             runs         runs           runs        runs        runs;
-    [diesel_inbox = Diesel]                 runs         runs           runs        runs        runs;
-    [deadpool_inbox = Deadpool]             runs         runs           runs        runs        runs;
-    [sled_inbox = Sled]                     NO_SERVER    POWER_SLED     NO_SCHEMA   runs        NO_SERVER;
-    [fjall_inbox = Fjall]                   NO_SERVER    POWER_FJALL    NO_SCHEMA   runs        NO_SERVER;
-    [sqlite_step_0_8 = Step(Sqlite, 8)]     NO_SERVER    POWER_SQLITE   runs        ONE_SCHEMA  runs;
-    [mysql_step_0_8 = Step(MySql, 8)]       runs         runs           runs        runs        runs;
-    [postgres_step_0_8 = Step(Postgres, 8)] runs         runs           runs        runs        runs;
+    [sqlx_0_9_inbox = Sqlx09]               runs         runs           runs        runs        runs        runs;
+    [sea_orm_1_inbox = SeaOrm1]             runs         runs           runs        runs        runs        runs;
+    [diesel_inbox = Diesel]                 runs         runs           runs        runs        runs        runs;
+    [deadpool_inbox = Deadpool]             runs         runs           runs        runs        runs        runs;
+    [sled_inbox = Sled]                     NO_SERVER    POWER_SLED     NO_SCHEMA   runs        NO_SERVER   NO_SERVER;
+    [fjall_inbox = Fjall]                   NO_SERVER    POWER_FJALL    NO_SCHEMA   runs        NO_SERVER   NO_SERVER;
+    [sqlite_step_0_8 = Step(Sqlite, 8)]     NO_SERVER    POWER_SQLITE   runs        ONE_SCHEMA  runs        NO_SERVER;
+    [mysql_step_0_8 = Step(MySql, 8)]       runs         runs           runs        runs        runs        runs;
+    [postgres_step_0_8 = Step(Postgres, 8)] runs         runs           runs        runs        runs        runs;
     #[cfg(feature = "sqlx-0_9")]
-    [sqlite_step_0_9 = Step(Sqlite, 9)]     NO_SERVER    POWER_SQLITE   runs        ONE_SCHEMA  runs;
+    [sqlite_step_0_9 = Step(Sqlite, 9)]     NO_SERVER    POWER_SQLITE   runs        ONE_SCHEMA  runs        NO_SERVER;
     #[cfg(feature = "sqlx-0_9")]
-    [mysql_step_0_9 = Step(MySql, 9)]       runs         runs           runs        runs        runs;
+    [mysql_step_0_9 = Step(MySql, 9)]       runs         runs           runs        runs        runs        runs;
     #[cfg(feature = "sqlx-0_9")]
-    [postgres_step_0_9 = Step(Postgres, 9)] runs         runs           runs        runs        runs;
+    [postgres_step_0_9 = Step(Postgres, 9)] runs         runs           runs        runs        runs        runs;
 }
+
+/// Stands for the lease and the store's `timeout`, where a scenario has to wait for them.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 const NO_SERVER: &str = "The database runs in the process, so there is no connection to lose.";
 const NO_SCHEMA: &str = "A tree holds bytes, and has no schema to migrate.";
@@ -258,5 +262,26 @@ async fn outage(transaction: Transaction) {
     }
     rig.check().await;
     rig.assert_no_attempt_counted();
+    rig.finish().await;
+}
+
+/// A failover sends no reset: all open connections go silent, idle or in any part of a transaction, and new ones work.
+async fn silence(transaction: Transaction) {
+    let Some(mut rig) = Rig::start_with_timeout(transaction, Shared, Some(SHORT_TIMEOUT)).await else {
+        return;
+    };
+    rig.send(BATCH);
+    rig.check().await;
+    // These handlers hang in a statement of their own, and the others in their commit.
+    rig.hold_with(&["SELECT 1"]).await;
+    rig.database.proxy().silence();
+    rig.release();
+    rig.until("silent connections", |rig| rig.database.proxy().silent() > 0).await;
+    if !matches!(transaction, Step(..)) {
+        rig.until("health to name the cause", |rig| rig.reports("gone silent")).await;
+    }
+    assert!(rig.health().live);
+    rig.check().await;
+    rig.send_until("all silent connections to be closed", |rig| rig.database.proxy().silent() == 0).await;
     rig.finish().await;
 }

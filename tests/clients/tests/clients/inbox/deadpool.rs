@@ -1,8 +1,10 @@
 //! Tests the manual's `TxPool` for deadpool-postgres. It also has a row in the table of incidents.
 
+use std::time::Duration;
+
 use axum::routing::post;
 use deadpool_postgres::tokio_postgres::{Error, NoTls};
-use deadpool_postgres::{Manager, Pool};
+use deadpool_postgres::{Manager, ManagerConfig, Pool, RecyclingMethod, Runtime};
 use einmal_app::api::{self, Tx};
 use einmal_app::postgres::TxPool;
 use einmal_app::testing::{Harness, Outcome};
@@ -13,6 +15,13 @@ use super::tx_pool::{AppPool, AppTx, inbox};
 use super::{BAD_VALUE, DEADLOCK, DISCONNECT, Database, assert_service_writes_once};
 
 const INSERT: &str = "INSERT INTO ledger VALUES ($1)";
+
+/// Returns a pool with the options that the manual gives for a failover without a reset.
+pub(crate) fn verified_pool(url: &str, size: usize) -> Pool {
+    let config = ManagerConfig { recycling_method: RecyclingMethod::Verified };
+    let pool = Pool::builder(Manager::from_config(url.parse().unwrap(), NoTls, config)).max_size(size);
+    pool.runtime(Runtime::Tokio1).recycle_timeout(Some(Duration::from_secs(1))).build().unwrap()
+}
 
 pub(crate) fn pool(url: &str, size: usize) -> Pool {
     Pool::builder(Manager::new(url.parse().unwrap(), NoTls)).max_size(size).build().unwrap()

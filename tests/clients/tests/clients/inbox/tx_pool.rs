@@ -39,7 +39,8 @@ impl TxPool for AppPool {
         })?;
         // This value exists before `BEGIN` is sent, so a cancelled call rolls back too.
         let tx = AppTx { client, is_open: true };
-        tx.client.batch_execute("BEGIN").await?;
+        let begin = tokio::time::timeout(std::time::Duration::from_secs(5), tx.client.batch_execute("BEGIN"));
+        begin.await.map_err(|_| Error::__private_api_timeout())??;
         Ok(tx)
     }
 

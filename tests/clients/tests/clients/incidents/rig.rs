@@ -37,9 +37,19 @@ pub(super) struct Rig {
 impl Rig {
     /// Returns `None` if the test is skipped.
     pub(super) async fn start(transaction: Transaction, server: Server) -> Option<Self> {
+        Self::start_with_timeout(transaction, server, None).await
+    }
+
+    /// Like [`start`](Self::start), but `timeout` replaces the default timeouts.
+    pub(super) async fn start_with_timeout(
+        transaction: Transaction,
+        server: Server,
+        timeout: Option<Duration>,
+    ) -> Option<Self> {
         let kind = transaction.database().unwrap_or(Kind::Sqlite);
         let database = Box::pin(Database::create(kind, server)).await?;
-        let (folder, handlers) = (server_folder().unwrap(), Arc::default());
+        let (folder, handlers) =
+            (server_folder().unwrap(), Arc::new(Handlers { timeout, ..Handlers::default() }));
         let path = folder.path().join("store");
         let app = Box::pin(App::start(transaction, &database.url, &path, &handlers)).await.unwrap();
         Some(Self { transaction, app, handlers, payments: vec![], deliveries: vec![], database, folder })
@@ -93,10 +103,18 @@ impl Rig {
 
     /// Sends a batch, whose handlers stop between their insert and their commit. Returns how many at least have stopped.
     pub(super) async fn hold(&mut self) -> usize {
+        self.hold_with(&[]).await
+    }
+
+    /// Like [`hold`](Self::hold), but every other handler continues with the statements in `after`.
+    pub(super) async fn hold_with(&mut self, after: &[&str]) -> usize {
         let held = if self.transaction.database() == Some(Kind::Sqlite) { 1 } else { 4 };
         self.handlers.probe.held.store(0, SeqCst);
         self.handlers.probe.is_holding.send_replace(true);
-        self.send(BATCH);
+        for _ in 0..BATCH / 2 {
+            self.send_with(1, None, &[], after);
+            self.send(1);
+        }
         self.until("transactions in flight", |rig| rig.handlers.probe.held.load(SeqCst) >= held).await;
         held
     }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
 
 use diesel::QueryDsl;
 use diesel_async::AsyncPgConnection;
@@ -11,16 +12,18 @@ use einmal::store::embedded::EmbeddedView;
 use einmal::{DedupStore, FjallTx, SledTx};
 use einmal_app::extract::Attempt;
 use einmal_app::{
-    Consumer, IntoHandler, Json, Message, RunningService, Sender, Service, ServiceHandle, State, Steps,
-    handler, store,
+    Consumer, IntoHandler, Json, Message, Policy, RunningService, Sender, Service, ServiceHandle, State,
+    Steps, handler, store,
 };
-use einmal_postgres::{DieselPool, DieselTx, Inbox, PostgresTx};
+use einmal_postgres::{
+    DieselPool, DieselTx, Inbox, PostgresConfig, PostgresConfigBuilder, PostgresStore, PostgresTx, inbox_with,
+};
 use einmal_test_support::service::Collect;
 use einmal_testkit::{SourceController, manual_source};
 use sea_orm::{ConnectionTrait, DatabaseTransaction, DbBackend, Statement};
 use serde::{Deserialize, Serialize};
 
-use crate::inbox::tx_pool::{self, AppTx};
+use crate::inbox::tx_pool::{AppPool, AppTx};
 use crate::steps::pools::{self, HOLD, Pool, Probe};
 use crate::steps::rig::Kind;
 
@@ -73,6 +76,8 @@ pub(super) struct Handlers {
     pub(super) probe: Probe,
     pub(super) runs: AtomicUsize,
     pub(super) max_attempt: AtomicU32,
+    /// Replaces the default timeouts.
+    pub(super) timeout: Option<Duration>,
 }
 
 impl Handlers {
@@ -187,58 +192,71 @@ impl App {
         folder: &Path,
         handlers: &Arc<Handlers>,
     ) -> anyhow::Result<Self> {
-        let state = Arc::clone(handlers);
+        let (state, timeout) = (Arc::clone(handlers), handlers.timeout);
+        let configure = |config| timeout.into_iter().fold(config, PostgresConfigBuilder::timeout);
+        let postgres = || async move {
+            anyhow::Ok(
+                PostgresStore::migrate_and_connect(configure(PostgresConfig::builder(url)).build()?).await?,
+            )
+        };
         match transaction {
             Transaction::BuiltIn => {
-                Self::with(store::postgres(url).await?, handler(on_built_in).with_state(state)).await
+                Self::with(postgres().await?, handler(on_built_in).with_state(state), timeout).await
             }
             Transaction::Sqlx08 => {
-                let store = store::inbox(sqlx::PgPool::connect(url).await?).await?;
-                Self::with(store, handler(on_sqlx_0_8).with_state(state)).await
+                let store = inbox_with(sqlx::PgPool::connect(url).await?, configure).await?;
+                Self::with(store, handler(on_sqlx_0_8).with_state(state), timeout).await
             }
             #[cfg(feature = "sqlx-0_9")]
             Transaction::Sqlx09 => {
-                let store = store::inbox(sqlx_0_9::PgPool::connect(url).await?).await?;
-                Self::with(store, handler(on_sqlx_0_9).with_state(state)).await
+                let store = inbox_with(sqlx_0_9::PgPool::connect(url).await?, configure).await?;
+                Self::with(store, handler(on_sqlx_0_9).with_state(state), timeout).await
             }
             Transaction::SeaOrm1 => {
-                let store = store::inbox(sea_orm::Database::connect(url).await?).await?;
-                Self::with(store, handler(on_sea_orm).with_state(state)).await
+                let store = inbox_with(sea_orm::Database::connect(url).await?, configure).await?;
+                Self::with(store, handler(on_sea_orm).with_state(state), timeout).await
             }
             Transaction::Diesel => {
                 let (manager, size) = (AsyncDieselConnectionManager::new(url), POOL_SIZE as usize);
                 let pool = deadpool::Pool::<AsyncPgConnection>::builder(manager).max_size(size).build()?;
                 let pool = DieselPool::new(pool, async |pool| pool.get().await).max_size(size);
-                let store = Inbox::new(store::postgres(url).await?, pool).await?;
-                Self::with(store, handler(on_diesel).with_state(state)).await
+                let store = Inbox::new(postgres().await?, pool).await?;
+                Self::with(store, handler(on_diesel).with_state(state), timeout).await
             }
             Transaction::Deadpool => {
-                let store =
-                    tx_pool::inbox(url, crate::inbox::deadpool::pool(url, POOL_SIZE as usize)).await?;
-                Self::with(store, handler(on_deadpool).with_state(state)).await
+                let pool = crate::inbox::deadpool::verified_pool(url, POOL_SIZE as usize);
+                let store = Inbox::new(postgres().await?, AppPool(pool)).await?;
+                Self::with(store, handler(on_deadpool).with_state(state), timeout).await
             }
             Transaction::Sled => {
                 let store = store::sled(folder).await?;
-                let app = Self::with(store.clone(), handler(on_sled).with_state(state)).await?;
+                let app = Self::with(store.clone(), handler(on_sled).with_state(state), timeout).await?;
                 Ok(Self { open_tree: Some(Box::new(move |tree| store.view(tree).unwrap())), ..app })
             }
             Transaction::Fjall => {
                 let store = store::fjall(folder).await?;
-                let app = Self::with(store.clone(), handler(on_fjall).with_state(state)).await?;
+                let app = Self::with(store.clone(), handler(on_fjall).with_state(state), timeout).await?;
                 Ok(Self { open_tree: Some(Box::new(move |tree| store.view(tree).unwrap())), ..app })
             }
             Transaction::Step(_, version) => {
                 let state = (state, pools::connect(version, url, POOL_SIZE));
-                Self::with(store::sled(folder).await?, handler(in_step).with_state(state)).await
+                Self::with(store::sled(folder).await?, handler(in_step).with_state(state), timeout).await
             }
         }
     }
 
-    async fn with<S: DedupStore + Clone>(store: S, handler: impl IntoHandler<S>) -> anyhow::Result<Self> {
+    async fn with<S: DedupStore + Clone>(
+        store: S,
+        handler: impl IntoHandler<S>,
+        timeout: Option<Duration>,
+    ) -> anyhow::Result<Self> {
         let ((broker, source), receipts) = (manual_source(), Collect::default());
-        let service = Service::builder(store)
-            .consume(Consumer::from_source(source, "ledger").id_at("/id").order_by_key(), handler)
-            .destination("receipts", receipts.clone());
+        let mut consumer = Consumer::from_source(source, "ledger").id_at("/id").order_by_key();
+        if let Some(timeout) = timeout {
+            consumer = consumer.policy(Policy::builder().lease(timeout).time_limit(timeout * 2).build()?);
+        }
+        let service =
+            Service::builder(store).consume(consumer, handler).destination("receipts", receipts.clone());
         let (handle, running) = service.start().await?;
         Ok(Self { broker, receipts, handle, running, open_tree: None })
     }
