@@ -51,11 +51,15 @@ pub(crate) struct Session {
     pub(crate) early_begin: Option<EarlyBegin>,
     /// The timeouts of the last handler transaction on this connection.
     pub(crate) time_limits: Option<TimeLimits>,
+    /// The [number](crate::handler_rollback) of the last transaction under an ordinary claim.
+    pub(crate) tx_number: i64,
     pub(crate) heartbeat: Heartbeat,
     /// The number of the handler's statements that may still be running.
     pub(crate) in_flight: AtomicUsize,
     /// Set behind a pooler if the transaction must be rolled back before the connection is reused.
     pub(crate) needs_rollback: AtomicBool,
+    /// Set if the connection must be closed when its handler's transaction is gone.
+    pub(crate) is_silent: AtomicBool,
     /// Asks the server to cancel the running statement.
     pub(crate) cancel: Box<dyn Fn() -> BoxFuture<'static, Result<(), Error>> + Send + Sync>,
 }
@@ -111,9 +115,11 @@ impl Manager {
                     server,
                     early_begin: None,
                     time_limits: None,
+                    tx_number: 0,
                     heartbeat: Heartbeat::default(),
                     in_flight,
                     needs_rollback: AtomicBool::new(false),
+                    is_silent: AtomicBool::new(false),
                     cancel,
                 })
             })

@@ -8,6 +8,7 @@
 //! long: it would time out on every run, and the handler's external effects would repeat without end. An ambiguous
 //! error counts when it recurs on a new connection.
 
+use std::borrow::Cow;
 use std::error::Error;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,18 +24,19 @@ use einmal::store::tx_capacity::TxCapacity;
 use einmal::{DedupKey, StoreError, StoreErrorKind, TransactionalStore, TxAnswer};
 use futures_util::FutureExt;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::ToSql;
+use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row};
 
 use crate::ClientError;
-use crate::begin::{COMMIT_AND_BEGIN, EarlyBegin, TimeLimits, begin};
-use crate::cancel::{HandlerConnection, cancel_on_drop};
+use crate::begin::{EarlyBegin, TimeLimits, begin, commit_and_begin};
+use crate::cancel::{HandlerConnection, await_commit, cancel_on_drop};
 use crate::commit::{self, NOT_HELD, Statement};
 use crate::error::{
     ABORTED_REMEDY, CallError, Cause, ErrorClass, error_chain, error_class, error_class_of_sqlstate,
     handler_store_error,
 };
 use crate::handler_error::{PROBE_TIMEOUT, as_server_error, find, join_messages, with_role_remedy};
+use crate::handler_rollback::assert_not_rolled_back;
 use crate::heartbeat::Heartbeat;
 use crate::isolation::Isolation;
 use crate::isolation::lock::begin_with_locks;
@@ -43,6 +45,7 @@ use crate::queue::attach::AttachArguments;
 use crate::queue::with_remedy;
 use crate::session::PooledSession;
 use crate::shared_tx::{NO_GUARD, REMOVE_GUARD, add_guard};
+use crate::silence::spawn_cleanup;
 use crate::single_write::Inserted;
 use crate::store::{PostgresStore, StoreInner};
 
@@ -80,7 +83,7 @@ use crate::store::{PostgresStore, StoreInner};
 ///
 /// After an error, the transaction is unusable unless it is rolled back to a savepoint.
 pub struct PostgresTx {
-    /// Shared only with the heartbeat, while that runs.
+    /// Shared only with the heartbeat, while that runs, and with [`await_commit`].
     pub(crate) client: Arc<HandlerConnection>,
     pub(crate) store: Arc<StoreInner>,
     key: DedupKey,
@@ -97,6 +100,7 @@ pub struct PostgresTx {
     pub(crate) inserted: Option<Inserted>,
     /// Whether the timeouts that end the transaction have yet to be started.
     timeouts_paused: AtomicBool,
+    is_committing: AtomicBool,
     is_committed: bool,
 }
 
@@ -114,6 +118,9 @@ impl Drop for PostgresTx {
             self.client.needs_rollback.store(!self.is_committed, Ordering::Relaxed);
         } else if !self.is_committed {
             let _ = self.client.batch_execute("ROLLBACK").now_or_never();
+        }
+        if *self.is_committing.get_mut() {
+            spawn_cleanup(await_commit(Arc::clone(&self.client), self.store.connections.clone()));
         }
     }
 }
@@ -136,6 +143,7 @@ impl PostgresTx {
             postponed: Postponed::default(),
             inserted: None,
             timeouts_paused: AtomicBool::new(true),
+            is_committing: AtomicBool::new(false),
             is_committed: false,
         }
     }
@@ -147,6 +155,7 @@ impl PostgresTx {
         self.first_error = Mutex::default();
         self.changes.clear();
         self.timeouts_paused = AtomicBool::new(true);
+        self.is_committing = AtomicBool::new(false);
     }
 
     fn clear_suspicion(&mut self) {
@@ -260,10 +269,16 @@ impl PostgresTx {
     pub(crate) fn prepare_commit(&self) {
         self.resume_timeouts();
         self.client.in_flight.store(0, Ordering::Relaxed);
+        self.is_committing.store(true, Ordering::Relaxed);
     }
 
     async fn run(&self, sql: &str) -> Result<(), CallError> {
         self.store.connections.execute_on(&self.client, sql).await
+    }
+
+    /// Returns the [number](crate::handler_rollback) of this transaction, if it has one.
+    fn number(&self) -> Option<String> {
+        (self.inserted.is_none() && self.store.has_session_state()).then(|| self.client.tx_number.to_string())
     }
 
     /// Sends the queue changes and the statement in `then` in one round trip. If the changes fail, the server refuses
@@ -276,8 +291,14 @@ impl PostgresTx {
             return then.await;
         }
         let attach = AttachArguments::new(self.changes.iter().map(|changes| (1, changes)));
-        let (sql, params) = attach.statement(&self.store);
-        Box::pin(self.store.connections.send_then(&self.client, sql, &params, then))
+        let (number, (sql, mut params)) = (self.number(), attach.statement(&self.store));
+        let mut sql = Cow::Borrowed(sql);
+        if number.is_some() {
+            // The statement ends with a `RETURNING` or `FROM` list, and either can take a function call.
+            params.push((&number, Type::TEXT));
+            sql = format!("{sql}, {}", assert_not_rolled_back(params.len())).into();
+        }
+        Box::pin(self.store.connections.send_then(&self.client, &sql, &params, then))
             .await
             .map_err(with_remedy)?
     }
@@ -289,6 +310,8 @@ impl PostgresTx {
         committed: Result<(), CallError>,
         early_begin: Option<EarlyBegin>,
     ) -> Result<bool, StoreError> {
+        let is_unanswered = committed.as_ref().is_err_and(|failure| failure.cause == Cause::Connection);
+        self.is_committing = AtomicBool::new(is_unanswered);
         if let Err(failure) = committed {
             return match failure.cause {
                 Cause::Contended => Ok(false),
@@ -298,6 +321,7 @@ impl PostgresTx {
         self.clear_suspicion();
         // The heartbeat has stopped, so the connection is no longer shared.
         if let Some(client) = Arc::get_mut(&mut self.client) {
+            client.tx_number += i64::from(early_begin.is_some());
             client.early_begin = early_begin;
             self.is_committed = true;
         }
@@ -408,9 +432,11 @@ impl TransactionalStore for PostgresStore {
         tx.prepare_commit();
         tx.postponed.take_start(store.isolation, &mut requests);
         let early_begin = EarlyBegin::after(store, &requests);
-        let commit = if early_begin.is_some() { COMMIT_AND_BEGIN } else { "COMMIT" };
-        let statement = Statement::new(store, &requests);
-        let (sql, params) = statement.sql_and_params(&store.sql.commits);
+        let chained = early_begin.as_ref().map(|_| commit_and_begin(&tx.client));
+        let commit = chained.as_deref().unwrap_or("COMMIT");
+        let (statement, number) = (Statement::new(store, &requests), tx.number());
+        let (sql, mut params) = statement.sql_and_params(&store.sql.commits);
+        params.push((&number, Type::TEXT));
         match tx.send_changes_then(store.connections.execute_then(&tx.client, sql, &params, commit)).await {
             Err(CallError { source: Some(source), .. }) if source.code() == Some(&NOT_HELD) => {
                 commit::confirm_refusal(self, &requests).await.map(|()| false)
