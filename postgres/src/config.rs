@@ -41,6 +41,8 @@ pub struct PostgresConfig {
     pub(crate) limits: StoreLimits,
     pub(crate) store_connections: usize,
     pub(crate) tx_connections: usize,
+    /// The size of the user's pool, if that replaces the `tx_connections`.
+    pub(crate) own_pool_size: Option<usize>,
     pub(crate) timeout: Duration,
     pub(crate) durable_claims: bool,
     pub(crate) isolation: Isolation,
@@ -361,6 +363,7 @@ impl PostgresConfigBuilder {
             limits,
             store_connections: self.store_connections,
             tx_connections: self.tx_connections,
+            own_pool_size: None,
             timeout: self.timeout,
             durable_claims: self.durable_claims,
             isolation: self.isolation,

@@ -73,6 +73,7 @@ impl Connections {
             password: config.password.clone(),
             has_connected: Arc::default(),
             current_server: current_server.clone(),
+            limit_remedy: connection_limit_remedy(config).into(),
         };
         // Handlers' connections get no extra options, because those would hide the user's own settings.
         let mut store_server = config.server.clone();
@@ -347,6 +348,21 @@ fn return_to_pool<T>(client: PooledSession, response: &Result<T, CallError>) {
     if response.as_ref().is_err_and(|failure| failure.cause == Cause::Connection) {
         drop(PooledSession::take(client));
     }
+}
+
+/// Explains a connection limit of the server. Users tend to count only the pool of their handlers.
+fn connection_limit_remedy(config: &PostgresConfig) -> String {
+    let (handlers, setting) = match config.own_pool_size {
+        Some(size) => (size, "your pool"),
+        None => (config.tx_connections, "`tx_connections`, or instead your own pool"),
+    };
+    let store = config.store_connections;
+    format!(
+        "this process opens up to {} connections, {store} for the store (`store_connections`) and {handlers} for \
+         handlers ({setting}): lower these, or raise the server's `max_connections` and any CONNECTION LIMIT to cover \
+         that sum for every replica",
+        store.saturating_add(handlers)
+    )
 }
 
 const CONNECT_TIMED_OUT: &str = "PostgreSQL did not accept a connection in time";

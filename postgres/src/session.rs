@@ -11,10 +11,11 @@ use std::time::Instant;
 
 use deadpool::managed::{self, Metrics, RecycleError, RecycleResult};
 use deadpool_postgres::ClientWrapper;
-use einmal::Password;
+use einmal::{Password, StoreError};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio_postgres::config::SslMode;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Config, Error, Socket};
 
@@ -42,6 +43,21 @@ pub(crate) struct ConnectContext {
     pub(crate) password: Option<Password>,
     pub(crate) has_connected: Arc<AtomicBool>,
     pub(crate) current_server: CurrentServer,
+    /// What to do if the server has too many connections.
+    pub(crate) limit_remedy: Arc<str>,
+}
+
+impl ConnectContext {
+    fn refused(&self, error: Error) -> CallError {
+        let is_at_limit = error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS);
+        let failure = connect_error(error, self.has_connected.load(Ordering::Relaxed));
+        if !is_at_limit {
+            return failure;
+        }
+        let kind = failure.error.kind();
+        let message = format!("{}; {}", failure.error.without_advice(), self.limit_remedy);
+        CallError { error: StoreError::new(kind, message).without_advice(), ..failure }
+    }
 }
 
 pub(crate) struct Session {
@@ -77,7 +93,6 @@ impl Manager {
                         password.get().await.map_err(|error| CallError::unavailable(error_chain(&error)))?,
                     );
                 }
-                let refused = |error| connect_error(error, context.has_connected.load(Ordering::Relaxed));
                 let connected = match server.connect(tls.clone()).await {
                     // A server can offer TLS, and then fail the handshake or admit this role only without it.
                     Err(first) if server.get_ssl_mode() == SslMode::Prefer && is_tls_refused(&first) => {
@@ -86,7 +101,7 @@ impl Manager {
                     }
                     connected => connected,
                 };
-                let (client, mut connection) = connected.map_err(refused)?;
+                let (client, mut connection) = connected.map_err(|error| context.refused(error))?;
                 context.has_connected.store(true, Ordering::Relaxed);
                 let close_reason = Arc::new(OnceLock::new());
                 let close_error = Arc::clone(&close_reason);

@@ -63,6 +63,21 @@ async fn role_with_only_the_documented_privileges_can_use_the_store() {
     schema.run("DROP OWNED BY @_user; DROP ROLE @_user").await;
 }
 
+#[tokio::test]
+async fn refusal_at_the_connection_limit_gives_the_sum_of_both_pools_and_names_the_settings() {
+    let Some(schema) = Schema::create().await else { return };
+    schema.run("CREATE ROLE @_user LOGIN CONNECTION LIMIT 0").await;
+    let config = schema.config_as(&schema.sql("@_user")).tx_connections(10).build().unwrap();
+    let error = PostgresStore::connect(config).await.unwrap_err();
+    schema.run("DROP ROLE @_user").await;
+    assert!(error.is_retryable(), "{error}");
+    for part in
+        ["53300", "up to 14 connections", "4 for the store (`store_connections`)", "`max_connections`"]
+    {
+        assert!(error.to_string().contains(part), "{error}");
+    }
+}
+
 /// A healthy owner must keep its lease, whatever the handlers do to the database.
 #[tokio::test]
 async fn exhausted_handler_pool_does_not_block_renewals() {
