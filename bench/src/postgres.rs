@@ -36,11 +36,15 @@ impl Server {
 
     /// Starts a server on which the fsync of each commit takes `micros` microseconds longer.
     pub fn start_with_sync_delay(dir: &Path, micros: u32) -> Result<Self> {
+        Self::start_with(dir, &[&format!("commit_delay={micros}"), "commit_siblings=0"])
+    }
+
+    /// Starts a server with further `settings`.
+    pub fn start_with(dir: &Path, settings: &[&str]) -> Result<Self> {
         let data_dir = tempfile::tempdir_in(dir)?;
         let cluster = Cluster::make(data_dir.path())?
             .context("PostgreSQL is not installed: install the package `postgresql`")?;
-        let delay = format!("commit_delay={micros}");
-        cluster.start(&[SETTINGS.as_slice(), &[&delay, "commit_siblings=0"]].concat())?;
+        cluster.start(&[SETTINGS.as_slice(), settings].concat())?;
         Ok(Self { cluster, data_dir })
     }
 

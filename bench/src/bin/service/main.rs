@@ -11,6 +11,7 @@ mod consumer;
 mod counters;
 mod hand_sqlx;
 mod hand_written;
+mod idle;
 mod network;
 mod payment;
 mod rig;
@@ -64,6 +65,9 @@ struct Args {
     /// Delay each fsync of PostgreSQL, as on a cloud disk. Without a value, the delay is 1,000 microseconds.
     #[arg(long, value_name = "MICROSECONDS", default_value_t = 0, num_args = 0..=1, default_missing_value = "1000")]
     sync_delay: u32,
+    /// Instead of the tables, measure for this long what 3 and 30 consumers without traffic cost PostgreSQL.
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "30")]
+    idle: Option<u64>,
     /// Count allocations. This slows down the worker, so take the timings from another run.
     #[arg(long)]
     allocations: bool,
@@ -80,6 +84,10 @@ fn main() -> Result<()> {
         let usage = tokio::runtime::Runtime::new()?.block_on(serde_json::from_str::<Run>(run)?.execute())?;
         println!("{}", serde_json::to_string(&usage)?);
         return Ok(());
+    }
+    if let Some(seconds) = args.idle {
+        let period = Duration::from_secs(seconds);
+        return tokio::runtime::Runtime::new()?.block_on(Box::pin(idle::run(&args.dir, period)));
     }
     ensure!(
         args.allocations == cfg!(feature = "allocations"),
