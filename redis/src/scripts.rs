@@ -115,6 +115,7 @@ pub(crate) static HAND_OVER_WHEN_FULL: Script =
     script!("formats" "record" "queue/common" "queue/accept_rules" "queue/blocked" "queue/hand_over");
 pub(crate) static BLOCKED_KEYS: Script = script!("queue/common" "queue/blocked_keys");
 pub(crate) static COUNT_BLOCKED_KEYS: Script = script!("queue/common" "queue/count_blocked_keys");
+pub(crate) static NEXT_DUE: Script = script!("queue/common" "queue/next_due");
 pub(crate) static FIRST_ENTRIES: Script = script!("queue/common" "queue/blocked" "queue/first_entries");
 pub(crate) static WAKE: Script = script!(once "queue/common" "queue/merge" "queue/blocked", "queue/wake");
 pub(crate) static FINISH_POOLED: Script = script!("queue/common" "queue/consume" "queue/finish_pooled");
@@ -134,7 +135,7 @@ pub(crate) static REMOVE_STEPS: Script = script!("steps/common" "steps/remove");
 
 pub(crate) static MARKER: Script = script!("marker");
 
-pub(crate) static ALL: [&Script; 41] = [
+pub(crate) static ALL: [&Script; 42] = [
     &CLAIM,
     &CLAIM_WHEN_FULL,
     &SETTLE,
@@ -161,6 +162,7 @@ pub(crate) static ALL: [&Script; 41] = [
     &HAND_OVER_WHEN_FULL,
     &BLOCKED_KEYS,
     &COUNT_BLOCKED_KEYS,
+    &NEXT_DUE,
     &WAKE,
     &FINISH_POOLED,
     &AMEND,

@@ -17,12 +17,11 @@ use crate::error::StoreError;
 use crate::message::id::Scope;
 use crate::mode::Mode;
 use crate::store::local::endpoints::EndpointReport;
+pub(crate) use crate::store::local::poll::POLL_INTERVAL;
 use crate::store::queue::Counts;
 pub(super) use crate::store::system_tables::MAX_REPORT_AGE;
 use crate::store::system_tables::{REQUEST_LIFETIME, Row, Table, WATCHERS, find};
 
-/// How often a worker polls the store for operator requests.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Like [`MAX_REPORT_AGE`], for the reports that busy workers store in the history once a minute.
 const MAX_RECORDED_AGE: Duration = Duration::from_secs(90);
 

@@ -12,9 +12,9 @@ use super::{Bound, Outbox};
 use crate::clock::{Clock, timeout};
 use crate::defaults::Defaults;
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind, timeout_error, within};
-use crate::store::DedupStore;
 use crate::store::queue::{Counts, Entry, QueueName};
 use crate::store::system_tables::{is_consumer_queue, is_internal};
+use crate::store::{DedupStore, LocalState};
 use crate::task;
 
 /// How long the store's counts are cached. The second value applies while the outbox is full.
@@ -203,11 +203,24 @@ impl OutboxMonitor {
                 loop {
                     clock.sleep(NO_RELAY_AFTER / 2).await;
                     let Some(outbox) = outbox.upgrade() else { return };
-                    // The next claim reports any error.
-                    let _ = outbox.refresh().await;
+                    outbox.refresh_if_idle().await;
                 }
             });
         });
+    }
+
+    /// Uses the workers' poll if there is one. The counts remain stale, so the next check of the capacity reads them.
+    async fn refresh_if_idle(&self) {
+        match self.store.local_state().and_then(LocalState::polled_counts) {
+            Some(counts) => {
+                let _guard = self.refresh_lock.lock().await;
+                if self.is_stale() {
+                    self.update(&counts);
+                }
+            }
+            // The next claim reports any error.
+            None => drop(self.refresh().await),
+        }
     }
 
     /// Checks that there is capacity for more work.

@@ -19,7 +19,7 @@ pub(super) async fn run(Relay { context, targets }: &Relay) -> Infallible {
         context.clock.sleep(INTERVAL).await;
         for (target, upkeep) in &mut queues {
             if target.counters.summary().queue.dead_letters() >= MIN_DEAD_LETTERS
-                && let Ok(counts) = operator.store.all_counts().await
+                && let Ok(counts) = operator.store.recent_counts().await
                 && let Err(error) = operator.maintain_index(&target.queue, &counts, upkeep).await
             {
                 tracing::debug!(%error, "the dead letters can't be indexed");

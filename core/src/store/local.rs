@@ -3,6 +3,7 @@
 //! - `key_table` tracks which keys this process holds.
 //! - `tracked_store` routes claims through that table.
 //! - `maintenance` purges expired records, as fast as `pacing` says.
+//! - `poll` reads the statistics of the queues once for all workers.
 //! - `step_sweep` removes the steps that no message needs any more.
 //! - `step_durability` reports a database of transactional steps that can lose commits.
 //! - `forecast` warns hours before the store is full.
@@ -21,6 +22,7 @@ mod key_table;
 mod maintenance;
 pub(crate) mod origins;
 mod pacing;
+pub(crate) mod poll;
 pub(crate) mod projection;
 pub(crate) mod restores;
 mod step_durability;
@@ -67,6 +69,7 @@ struct State {
     keys: Keys,
     reserves_connections: AtomicBool,
     maintenance: Maintenance,
+    poll: AssertUnwindSafe<poll::Poll>,
     dead_letter_filter: std::sync::OnceLock<step_sweep::DeadLetterFilter>,
     writes: Arc<writes::PendingWrites>,
     health: HealthCell,

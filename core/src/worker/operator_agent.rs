@@ -1,8 +1,8 @@
 //! The worker's side of the [operator](crate::operator) tools.
 //!
-//! The agent polls the store once a second. It applies an operator's pause, reports the worker's status while an operator
-//! watches, records the history, executes redrives, and feeds stored and redriven messages to the worker. While the
-//! worker is idle and nobody watches, it writes nothing.
+//! The agent acts on the process's [poll](crate::store::local::poll) of the store. It applies an operator's pause,
+//! reports the worker's status while an operator watches, records the history, executes redrives, and feeds stored and
+//! redriven messages to the worker. While the worker is idle and nobody watches, it writes nothing.
 
 mod release;
 mod retry_report;
@@ -27,9 +27,9 @@ use crate::flow::disposition::Unsettled;
 use crate::health::IssueKind;
 use crate::operator::index::Upkeep;
 use crate::operator::originals::OriginalSweep;
-use crate::operator::workers::POLL_INTERVAL;
 use crate::operator::{Operator, RetryCounts, pause};
 use crate::outbox::{Bound, FillLevel};
+use crate::store::local::poll::{Poller, Snapshot};
 use crate::store::queue::Counts;
 use crate::store::system_tables::{find, redrive_queue};
 use crate::worker::Shared;
@@ -37,8 +37,6 @@ use crate::worker::input::erased::ErasedIncoming;
 use crate::worker::stored::queue_source::QueueSource;
 use crate::worker::stored::{probe, waker};
 
-/// The pause after a poll that failed permanently, for example because the database role has no privileges on the queue.
-const POLL_INTERVAL_AFTER_ERROR: Duration = Duration::from_secs(10);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a starting worker waits to learn whether its scope is paused, and how often it asks.
 const INITIAL_READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,6 +60,7 @@ impl PendingWork {
 pub(in crate::worker) struct OperatorAgent<'a> {
     shared: &'a Shared,
     operator: Operator,
+    poller: Poller,
     /// Identifies this worker as the holder of shard leases.
     holder: Token,
     pending: watch::Sender<PendingWork>,
@@ -85,8 +84,10 @@ impl<'a> OperatorAgent<'a> {
         crate::operator::steps::assist_sweep(&*operator.store);
         let (pending, fill_level) = (watch::Sender::default(), FillLevel::new(Bound::default()));
         let (counts, status) = (watch::Sender::default(), Mutex::new(Status::new(shared)));
+        let local = shared.flow.client.store.local().clone();
         Self {
             shared,
+            poller: Poller::new(operator.store.clone(), local, shared.flow.mode.clone()),
             operator,
             holder: Token::random(),
             is_feeding: AtomicBool::new(false),
@@ -142,7 +143,7 @@ impl<'a> OperatorAgent<'a> {
         let flow = &self.shared.flow;
         let read = async {
             for _ in 0..INITIAL_READ_ATTEMPTS {
-                if !self.read_counts().await.is_err_and(|error| error.is_retryable()) {
+                if !self.read_pause().await.is_err_and(|error| error.is_retryable()) {
                     break;
                 }
             }
@@ -179,50 +180,54 @@ impl<'a> OperatorAgent<'a> {
         timeout(&*self.shared.flow.clock, RELEASE_TIMEOUT, release_leases).await;
     }
 
-    /// Reads the statistics of all queues, and pauses or resumes the worker accordingly.
-    async fn read_counts(&self) -> Result<Vec<Counts>, StoreError> {
-        let flow = &self.shared.flow;
-        let counts =
-            if flow.mode.get().uses_store() { self.operator.store.all_counts().await? } else { Vec::new() };
-        self.shared
-            .handover
-            .iter()
-            .for_each(|handover| handover.capacity.observe(find(&counts, &flow.queue)));
-        flow.pause.set_by_operator(pause::is_paused(&counts, &flow.identifier.scope));
-        Ok(counts)
+    async fn read_pause(&self) -> Result<(), StoreError> {
+        if self.shared.flow.mode.get().uses_store() {
+            let counts = self.operator.store.all_counts().await?;
+            self.poller.skip_started_reads();
+            self.apply(&counts);
+        }
+        Ok(())
     }
 
-    /// Polls the store in a loop. It only reads, so that no slow write delays a pause.
+    /// Pauses or resumes the worker, and updates the size of its queue.
+    fn apply(&self, all_counts: &[Counts]) {
+        let Shared { flow, handover, .. } = self.shared;
+        handover.iter().for_each(|handover| handover.capacity.observe(find(all_counts, &flow.queue)));
+        flow.pause.set_by_operator(pause::is_paused(all_counts, &flow.identifier.scope));
+    }
+
+    /// Follows the polls of the store. It only reads, so that no slow write delays a pause.
     async fn poll(&self) {
-        let flow = &self.shared.flow;
         loop {
-            flow.clock.sleep(POLL_INTERVAL).await;
-            match self.read_counts().await {
-                Ok(all_counts) => self.publish(all_counts),
-                Err(error) if error.is_retryable() => {}
-                Err(error) => {
-                    tracing::debug!(%error, "operator requests can't be read from the store");
-                    flow.clock.sleep(POLL_INTERVAL_AFTER_ERROR - POLL_INTERVAL).await;
-                }
-            }
+            let snapshot = self.poller.next().await;
+            self.apply(&snapshot.counts);
+            self.publish(&snapshot);
         }
     }
 
-    /// Exports the queue's gauges, and passes the result of a poll to the agent's other loops.
-    fn publish(&self, all_counts: Vec<Counts>) {
-        let flow = &self.shared.flow;
+    /// Exports the queue's gauges, and passes the result of a poll to the agent's other loops and the queue source.
+    fn publish(&self, snapshot: &Snapshot) {
+        let (flow, all_counts) = (&self.shared.flow, &snapshot.counts);
         let has_waiting = |queue| {
-            flow.mode.get().is_enforced() && find(&all_counts, queue).is_some_and(|counts| counts.waiting > 0)
+            flow.mode.get().is_enforced() && find(all_counts, queue).is_some_and(|counts| counts.waiting > 0)
         };
         let (has_redrive, has_entries) = (has_waiting(&redrive_queue(&flow.queue)), has_waiting(&flow.queue));
+        // A job worker always polls for itself, and so does a consumer for which another process may be redriving.
+        if self.redriven.is_some() && flow.mode.get().is_enforced() {
+            flow.schedule.record_poll(if has_redrive {
+                Duration::ZERO
+            } else {
+                snapshot.next_due(&flow.queue)
+            });
+        }
         self.pending.send_replace(PendingWork { has_redrive, has_entries });
         let had_counts = find(&self.counts.borrow(), &flow.queue).is_some();
-        match find(&all_counts, &flow.queue) {
+        match find(all_counts, &flow.queue) {
             Some(counts) => counts.export_gauges(),
             None if had_counts => Counts::empty(flow.queue.clone()).export_gauges(),
             None => {}
         }
-        self.counts.send_replace(all_counts.into());
+        self.counts.send_replace(Arc::clone(all_counts));
     }
 
     async fn report(&self) {

@@ -1,6 +1,7 @@
 //! The [`InOrderQueue`] implementation, through the SQL functions in `sql/additive/queue_in_order.sql`.
 
 use std::sync::Once;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::claim::Token;
@@ -29,6 +30,15 @@ const PRIORITIZE: &str = "UPDATE @@queue_waits t SET until = @@now() / 8 * 7 WHE
         OFFSET 0 FOR UPDATE SKIP LOCKED
     ) w WHERE w.until BETWEEN @@now() / 8 * 7 AND @@now()
 ))";
+/// Selects for each queue the time until its next entry is due, or NULL. It reads only the first row of each index
+/// range, and needs no migration.
+const NEXT_DUE: &str = "SELECT least(
+    (SELECT 0 FROM @@queue_ready t WHERE t.queue = q.name ORDER BY t.shard, t.number LIMIT 1),
+    (SELECT min(least(
+        (SELECT t.at FROM @@queue_delayed t WHERE t.queue = q.name AND t.shard = s ORDER BY t.at LIMIT 1),
+        (SELECT t.until FROM @@queue_waits t WHERE t.queue = q.name AND t.shard = s AND t.until >= 0 ORDER BY t.until LIMIT 1)
+    )) FROM generate_series(0, 15) s)
+) - (SELECT @@now()) FROM unnest($1) WITH ORDINALITY q (name, position) ORDER BY q.position";
 
 #[derive(Debug)]
 pub(super) struct Statements {
@@ -38,6 +48,7 @@ pub(super) struct Statements {
     move_blocked: String,
     keys: String,
     count: String,
+    next_due: String,
     prioritize: String,
     wake: String,
     wake_soonest: String,
@@ -55,6 +66,7 @@ impl Statements {
             move_blocked: call("move", 2),
             keys: call("keys", 3),
             count: call("count", 2),
+            next_due: names.render(NEXT_DUE),
             prioritize: names.render(PRIORITIZE),
             wake: preserve_commit_level(&call("wake", 3)),
             wake_soonest: preserve_commit_level(&call("wake_soonest", 3)),
@@ -167,6 +179,15 @@ impl InOrderQueue for PostgresStore {
     async fn count_blocked_keys(&self, queue: &QueueName) -> Result<u64> {
         let params: [Param<'_>; 2] = [(&queue.as_str(), Type::TEXT), (&MAX_COUNTED, Type::INT8)];
         first_count(&self.query_queue(&self.inner.queue.in_order.count, &params).await?)
+    }
+
+    async fn __private_next_due(&self, queues: &[QueueName]) -> Result<Vec<Duration>> {
+        let names: Vec<_> = queues.iter().map(QueueName::as_str).collect();
+        let rows =
+            self.query_queue(&self.inner.queue.in_order.next_due, &[(&names, Type::TEXT_ARRAY)]).await?;
+        let due_in =
+            |row: &Row| Some(row.try_get::<_, Option<i64>>(0).ok()?.map_or(Duration::MAX, rows::duration));
+        rows.iter().map(due_in).collect::<Option<_>>().ok_or_else(unexpected_response)
     }
 
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {

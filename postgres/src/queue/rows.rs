@@ -21,7 +21,7 @@ const DEAD_LETTER_TABLE: i64 = 3;
 
 /// Converts microseconds. A negative value, from an entry that is not due yet or a clock that went back, becomes
 /// zero.
-fn duration(micros: i64) -> Duration {
+pub(super) fn duration(micros: i64) -> Duration {
     Duration::from_micros(u64::try_from(micros).unwrap_or(0))
 }
 

@@ -1,5 +1,7 @@
 //! The [`InOrderQueue`] implementation.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use einmal::claim::Token;
 use einmal::store::queue::{
@@ -12,7 +14,8 @@ use super::{accept_argument, bytes, encode_history, entry_arguments, text};
 use crate::batch::StoreResult;
 use crate::client::error::CallError;
 use crate::scripts::{
-    BLOCKED_KEYS, COUNT_BLOCKED_KEYS, FIRST_ENTRIES, HAND_OVER, HAND_OVER_WHEN_FULL, TAKE_IN_ORDER, WAKE,
+    BLOCKED_KEYS, COUNT_BLOCKED_KEYS, FIRST_ENTRIES, HAND_OVER, HAND_OVER_WHEN_FULL, NEXT_DUE, TAKE_IN_ORDER,
+    WAKE,
 };
 use crate::store::RedisStore;
 
@@ -104,6 +107,10 @@ impl InOrderQueue for RedisStore {
 
     async fn count_blocked_keys(&self, queue: &QueueName) -> StoreResult<u64> {
         self.run_script(&COUNT_BLOCKED_KEYS, vec![text(queue)], false, |mut reader| reader.count()).await
+    }
+
+    async fn __private_next_due(&self, queues: &[QueueName]) -> StoreResult<Vec<Duration>> {
+        self.run_script(&NEXT_DUE, queues.iter().map(text).collect(), false, ReplyReader::due_times).await
     }
 
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> StoreResult<()> {

@@ -53,6 +53,12 @@ impl ReplyReader {
         self.bytes()?.chunks(8).map(|mut order| order.try_get_u64().ok()).collect()
     }
 
+    /// Decodes the times until entries are due. A negative time stands for a queue without entries.
+    pub(super) fn due_times(mut self) -> Option<Vec<Duration>> {
+        let due_in = |micros: i64| u64::try_from(micros).map_or(Duration::MAX, Duration::from_micros);
+        (0..self.values.len()).map(|_| self.next().map(due_in)).collect()
+    }
+
     /// Decodes the response to a handover, and the generation of the record that it wrote.
     pub(super) fn handover(&mut self) -> Option<(HandoverResponse, Option<Fence>)> {
         let response = match self.count()? {

@@ -180,6 +180,10 @@ impl<S: DedupStore> InOrderQueue for FaultyStore<S> {
         self.faults.inject(Method::Get, self.inner_in_order()?.count_blocked_keys(queue)).await
     }
 
+    async fn __private_next_due(&self, queues: &[QueueName]) -> Result<Vec<Duration>> {
+        self.faults.inject(Method::Get, self.inner_in_order()?.__private_next_due(queues)).await
+    }
+
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
         self.faults.inject(Method::Get, self.inner_in_order()?.prioritize(queue, orders)).await
     }

@@ -3,6 +3,8 @@
 //! A handover depends on records, which callers decide, and on the queue, which only the writer thread can read. The
 //! caller therefore reserves every key that could be accepted, and the writer releases those that it does not store.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use tokio::sync::oneshot;
 
@@ -99,6 +101,11 @@ impl<E: Engine> InOrderQueue for EmbeddedStore<E> {
     async fn count_blocked_keys(&self, queue: &QueueName) -> Result<u64> {
         let queue = queue.clone();
         self.access(0, move |access| Ok(access.count_blocked_keys(&queue))).await
+    }
+
+    async fn __private_next_due(&self, queues: &[QueueName]) -> Result<Vec<Duration>> {
+        let queues = queues.to_vec();
+        self.access(0, move |access| Ok(access.next_due(&queues))).await
     }
 
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {

@@ -283,6 +283,10 @@ impl InOrderQueue for MemoryStore {
         Ok(self.access(|access| access.count_blocked_keys(queue)))
     }
 
+    async fn __private_next_due(&self, queues: &[QueueName]) -> Result<Vec<Duration>> {
+        Ok(self.access(|access| access.next_due(queues)))
+    }
+
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
         self.access(|access| {
             access.prioritize(queue, &orders);

@@ -98,6 +98,16 @@ pub trait InOrderQueue: fmt::Debug + Send + Sync + 'static {
         let _ = (queue, orders);
         Ok(())
     }
+
+    /// Returns for each queue, in order, the time until its next entry is due. That is zero if an entry is ready or
+    /// due, even a reserved one, and [`Duration::MAX`] if the queue has no entries. This call must be cheap enough to
+    /// make every second.
+    ///
+    /// The default returns no times, so that each consumer finds out by taking.
+    #[doc(hidden)]
+    async fn __private_next_due(&self, _queues: &[QueueName]) -> Result<Vec<Duration>, StoreError> {
+        Ok(Vec::new())
+    }
 }
 
 /// A request to [store a message](InOrderQueue::hand_over) that must wait.

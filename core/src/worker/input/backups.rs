@@ -140,7 +140,7 @@ impl Backups {
 
     /// Counts the scope's dead letters that may be backups. This is cheap, unlike [`find`](Self::find).
     pub(in crate::worker) async fn count_candidates(&self) -> Result<u64, StoreError> {
-        let all = self.store.call(self.store.queue_store()?.look()).await?;
+        let all = self.store.recent_counts().await?;
         let own = all.iter().find(|counts| counts.queue == self.flow.queue);
         Ok(own.and_then(|counts| counts.dead.get(FOREIGN).copied()).unwrap_or(0))
     }

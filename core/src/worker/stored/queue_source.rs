@@ -48,7 +48,8 @@ use crate::worker::{Shared, Worker};
 /// The most entries, and bytes, that one call takes from the store.
 const MAX_BATCH: usize = 256;
 const MAX_BATCH_BYTES: usize = 4 << 20;
-/// Entries from other processes are found by polling. The interval grows while idle.
+/// Entries from other processes are found by polling. The interval grows while idle. A consumer stops polling
+/// while the store's shared poll finds nothing due.
 const POLL_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(4), Duration::from_millis(250));
 /// How long an entry that could not be removed waits before it is taken again. Its health issue lasts five times as
 /// long.
@@ -162,7 +163,7 @@ impl<'a> QueueSource<'a> {
 
     /// Takes entries and sends them to `worker`, in a loop.
     async fn take(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
-        let InFlightEntries { store, taken, .. } = &*self.in_flight;
+        let InFlightEntries { store, taken, schedule, .. } = &*self.in_flight;
         let (is_shared, mut poll_after) = (store.capabilities().shared, POLL_BACKOFF.initial);
         let (mut demand, mut share) = (Demand::new(self.shared, taken), Share::new(self.shared, taken));
         while !worker.is_closed() {
@@ -192,9 +193,13 @@ impl<'a> QueueSource<'a> {
                 // Another worker in this process may have a free slot.
                 self.arrivals.notify_waiters();
                 tokio::task::coop::consume_budget().await;
-            } else if is_shared {
+                continue;
+            }
+            if is_shared {
                 // A call costs the server about the same whatever its size, so let a batch accumulate.
                 store.clock.sleep(POLL_BACKOFF.initial).await;
+            }
+            if is_shared && !schedule.is_quiet() {
                 timeout(&*store.clock, poll_after - POLL_BACKOFF.initial, self.wait_for_entries()).await;
             } else if is_pooled && !taken.is_empty() {
                 timeout(&*store.clock, SWEEP_INTERVAL, self.wait_for_entries()).await;

@@ -2,6 +2,7 @@
 //! store without [`InOrderQueue`].
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use einmal::StoreErrorKind;
@@ -279,8 +280,10 @@ pub async fn waking_makes_keys_due_unless_they_are_postponed<H: Harness>(harness
     let postponed = Handover { history: history(1), ..retry(1, "postponed") };
     test.hand_over([postponed, after(40, 2, "d"), after(30, 3, "c"), after(10, 4, "a"), after(20, 5, "b")])
         .await;
+    assert_next_due(&test, MINUTE..=5 * MINUTE).await;
     assert_eq!(test.in_order().wake(&name("other"), Wake::Soonest(9)).await.unwrap(), 0);
     assert_eq!((test.wake(Wake::Soonest(0)).await, test.wake(Wake::Soonest(1)).await), (0, 1));
+    assert_next_due(&test, Duration::ZERO..=Duration::ZERO).await;
     let test = test.crash_if_durable().await;
     let worker = test.member().await.unwrap();
     let mut held = worker.runs(&[], 9).await;
@@ -299,6 +302,13 @@ pub async fn waking_makes_keys_due_unless_they_are_postponed<H: Harness>(harness
         worker.finish_pooled(&held[4], Verdict::Wait { delay: MINUTE, history }).await;
         assert_eq!(test.wake(Wake::Soonest(9)).await, woken, "only the last delay counts");
     }
+}
+
+/// Checks the time until the next entry is due, if the store reports it.
+async fn assert_next_due<H: Harness>(test: &Fixture<'_, H>, expected: RangeInclusive<Duration>) {
+    let found = test.in_order().__private_next_due(&[name("other"), name("q")]).await.unwrap();
+    let is_right = matches!(found[..], [other, due] if other == Duration::MAX && expected.contains(&due));
+    assert!(is_right || found.is_empty(), "the next entry is due in {expected:?}, not {found:?}");
 }
 
 /// The first entry of each blocked key is read with its history, its key's delay and the number of its followers.

@@ -131,6 +131,10 @@ impl InOrderQueue for Connection {
         self.call(self.world.in_order().first_entries(queue, orders)).await
     }
 
+    async fn __private_next_due(&self, queues: &[QueueName]) -> Result<Vec<Duration>> {
+        self.call(self.world.in_order().__private_next_due(queues)).await
+    }
+
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
         self.call(self.world.in_order().prioritize(queue, orders)).await
     }

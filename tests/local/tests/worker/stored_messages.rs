@@ -1,5 +1,6 @@
 //! Tests when and how a worker runs the messages and jobs that wait in its store.
 
+mod many_consumers;
 mod world;
 
 use std::time::Duration;

@@ -7,13 +7,19 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::recent::RecentFailures;
-use crate::clock::{Clock, timeout};
+use crate::clock::{Clock, jittered, timeout};
 use crate::flow::Message;
+use crate::store::local::poll::POLL_INTERVAL;
 use crate::store::queue::History;
 
 /// Later and further due times are found by polling.
 const MAX_TIMER_DELAY: Duration = Duration::from_secs(60);
 const MAX_TIMERS: usize = 4096;
+/// How long a poll that found nothing due is trusted, in case no further one succeeds.
+const QUIET_PERIOD: Duration = POLL_INTERVAL.saturating_mul(2);
+/// All workers of a queue learn the same due time from their polls. This gives each a chance to be the first, which a
+/// message needs if only some of them read its topic.
+const MAX_JITTER: Duration = Duration::from_millis(250);
 /// Failures are paced to one per interval, after a burst that is worth `FAILURE_BURST`.
 const FAILURE_INTERVAL: Duration = Duration::from_millis(1);
 const FAILURE_BURST: Duration = Duration::from_millis(250);
@@ -42,6 +48,7 @@ pub(crate) struct Schedule {
 #[derive(Debug, Default)]
 struct State {
     due: BTreeSet<Duration>,
+    quiet_until: Duration,
     blocked_keys: u32,
     /// The successful retries that have not woken other keys yet.
     recoveries: usize,
@@ -85,6 +92,27 @@ impl Schedule {
         if state.due.first() == Some(&at) {
             self.timer_changed.notify_one();
         }
+    }
+
+    /// Records that, by the store's last poll, the queue's next entry is due after `next_due`.
+    pub(crate) fn record_poll(&self, next_due: Duration) {
+        let now = self.clock.monotonic();
+        let quiet_until = if next_due.is_zero() { Duration::ZERO } else { now + QUIET_PERIOD };
+        let was_quiet = now < std::mem::replace(&mut self.lock().quiet_until, quiet_until);
+        // The next poll finds a later entry, and a source that was not quiet finds a due one itself.
+        if next_due <= POLL_INTERVAL && (was_quiet || !next_due.is_zero()) {
+            self.expect_due(next_due + jittered(&*self.clock, MAX_JITTER, 0.0..1.0));
+        }
+    }
+
+    /// Returns whether nothing is due before [`next_due`](Self::next_due) says so, so that a take would be in vain.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.clock.monotonic() < self.lock().quiet_until
+    }
+
+    /// Records that entries may become due without a timer, until the next poll.
+    pub(crate) fn end_quiet(&self) {
+        self.lock().quiet_until = Duration::ZERO;
     }
 
     /// Waits until an expected entry is due. This is cancel safe, and for one caller at a time.

@@ -47,6 +47,11 @@ impl BlockedKeys {
         self.keys.get(&order).copied()
     }
 
+    /// Returns the earliest `until` of all keys.
+    pub(super) fn soonest(&self) -> Option<Timestamp> {
+        self.by_time.first().map(|(until, _)| *until)
+    }
+
     /// Updates a key in `rows` and in memory. A key without entries is unblocked.
     pub(super) fn set(
         &mut self,

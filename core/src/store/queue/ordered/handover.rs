@@ -1,6 +1,7 @@
 //! Decides and stores handovers, and lists and wakes the keys that they block.
 
 use std::collections::HashSet;
+use std::time::Duration;
 
 use super::{QueueAccess, Result, note};
 use crate::claim::Phase;
@@ -83,6 +84,11 @@ impl QueueAccess<'_> {
 
     pub(crate) fn count_blocked_keys(&self, queue: &QueueName) -> u64 {
         self.queues.lists.get(queue).map_or(0, |lists| lists.blocked().count())
+    }
+
+    pub(crate) fn next_due(&self, queues: &[QueueName]) -> Vec<Duration> {
+        let due_in = |queue: &QueueName| self.queues.lists.get(queue)?.due_in(self.now);
+        queues.iter().map(|queue| due_in(queue).unwrap_or(Duration::MAX)).collect()
     }
 
     pub(crate) fn first_entries(

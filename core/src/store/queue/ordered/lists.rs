@@ -256,8 +256,15 @@ impl QueueLists {
         self.next_due.filter(|[due, _]| *due <= now.as_micros())
     }
 
+    /// Returns the time until the next entry is due, or `None` if there are no entries.
+    pub(super) fn due_in(&self, now: Timestamp) -> Option<Duration> {
+        let ready = (self.counters.ready > 0).then_some(now);
+        let delayed = self.next_due.map(|[due, _]| Timestamp::from_micros(due));
+        [ready, delayed, self.blocked.soonest()].into_iter().flatten().min().map(|due| due.since(now))
+    }
+
     pub(super) fn is_due(&self, now: Timestamp) -> bool {
-        self.counters.ready > 0 || self.due_delayed(now).is_some() || self.blocked.due(now).next().is_some()
+        self.due_in(now) == Some(Duration::ZERO)
     }
 
     pub(super) fn finish(

@@ -129,7 +129,11 @@ impl Drop for QueueAck {
             // With a timer, this worker would always take the entry before its own consumer does.
             Some(_) if self.entry.has_other_source => {}
             Some(delay) => schedule.expect_due(delay),
-            None if self.ends_run => taken.poll_now.notify_one(),
+            None if self.ends_run => {
+                // A follower that is being stored right now is due immediately, but may miss the next take.
+                schedule.end_quiet();
+                taken.poll_now.notify_one();
+            }
             None => {}
         }
     }

@@ -11,6 +11,8 @@ use crate::store::taken_entries::Access;
 
 /// How often leases are renewed. The same call discovers delayed entries that have become due.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest interval while nothing is due or running. A quarter of the lease applies if that is shorter.
+const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(10);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl QueueSource<'_> {
@@ -42,7 +44,7 @@ impl QueueSource<'_> {
     /// Renews the membership in the pool, or else the shard leases. `held` is the number of shards that this worker
     /// has, or `None` if it is not registered as a holder.
     async fn renew(&self, lease: Duration, held: &mut Option<usize>) -> Result<(), StoreError> {
-        let InFlightEntries { store, queue, taken, .. } = &*self.in_flight;
+        let InFlightEntries { store, queue, taken, schedule, .. } = &*self.in_flight;
         let pool = self.join_pool(lease).await?;
         let access = match pool {
             Some(_) => Access::Pool,
@@ -54,7 +56,7 @@ impl QueueSource<'_> {
             if has_changed {
                 self.shared.health.issue(IssueKind::JobOrder).clear();
             }
-            self.report_counts(&counts, counts.waiting > 0 || has_changed);
+            self.report_counts(&counts, (counts.waiting > 0 && !schedule.is_quiet()) || has_changed);
             if held.is_some() {
                 lock(&self.shards).clear();
                 store.call(store.queue_store()?.release(self.holder, queue, None)).await?;
@@ -95,9 +97,17 @@ impl QueueSource<'_> {
     }
 
     pub(super) async fn renew_leases(&self) -> Result<(), StoreError> {
-        let (store, lease, mut held) = (&self.in_flight.store, self.shared.flow.policy.rules().lease, None);
+        let InFlightEntries { store, taken, schedule, .. } = &*self.in_flight;
+        let (lease, mut held, mut renew_at) = (self.shared.flow.policy.rules().lease, None, Duration::ZERO);
         loop {
-            self.issue(QueueIssueKind::Hold).track_store_call(self.renew(lease, &mut held).await)?;
+            let now = store.clock.monotonic();
+            // An idle member has no reservation to lose. It stays a member so that its queue counts as held.
+            let is_idle = taken.access() == Access::Pool && taken.is_empty() && schedule.is_quiet();
+            if !is_idle || now >= renew_at {
+                let renewed =
+                    self.issue(QueueIssueKind::Hold).track_store_call(self.renew(lease, &mut held).await)?;
+                renew_at = renewed.map_or(now, |()| now + MAX_IDLE_INTERVAL.min(lease / 4));
+            }
             self.report_finish_error();
             // The jitter spreads out workers that started together.
             store.clock.sleep(jittered(&*store.clock, RENEW_INTERVAL.min(lease / 8), 1.0..1.1)).await;
