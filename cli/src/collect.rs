@@ -29,6 +29,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use einmal::__private::parse_duration;
 use einmal::Scope;
 
 use crate::args::GlobalArgs;
@@ -125,7 +126,7 @@ pub(crate) struct RabbitmqArgs {
     #[arg(long, value_name = "NAME")]
     vhost: Option<String>,
     /// The timeout for connecting and for each response. Defaults to 10s.
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     connect_timeout: Option<Duration>,
     /// The name under which the broker lists the connection.
     #[arg(long, value_name = "NAME")]

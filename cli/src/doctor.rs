@@ -22,7 +22,7 @@ mod sqs;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use einmal::__private::check_stored_messages;
+use einmal::__private::{check_stored_messages, parse_duration};
 use einmal::check::Finding;
 use einmal::operator::Operator;
 use einmal::{Policy, PolicyBuilder};
@@ -56,7 +56,7 @@ pub(crate) struct DoctorArgs {
     strict: bool,
     /// The time limit for all checks together.
     #[arg(long, global = true, value_name = "DURATION", default_value = "30s")]
-    #[arg(value_parser = humantime::parse_duration)]
+    #[arg(value_parser = parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     scope: scope::ScopeArgs,
@@ -68,13 +68,13 @@ pub(crate) struct DoctorArgs {
 #[command(next_help_heading = "The worker's policy, if it differs from a Service's defaults")]
 struct WorkerArgs {
     /// How long outcomes are retained.
-    #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = parse_duration)]
     retention: Option<Duration>,
     /// How often a message may fail.
     #[arg(long, global = true, value_name = "COUNT")]
     max_attempts: Option<u32>,
     /// How long a handler may run.
-    #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = parse_duration)]
     time_limit: Option<Duration>,
 }
 

@@ -1,6 +1,8 @@
 //! The [`Clock`] trait, the [`SystemClock`], [`Timestamp`], and helpers for timeouts and jitter. Einmal reads time
 //! only through a clock, so that tests can control it.
 
+pub(crate) mod duration;
+
 use std::fmt;
 use std::ops::Range;
 use std::time::Duration;

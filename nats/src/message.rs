@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use async_nats::{HeaderName, HeaderValue, Message};
 use bytes::Bytes;
+use einmal::__private::parse_duration;
 use einmal::Header;
 
 /// A header that the worker adds to each delivery, with the value `<stream>.<sequence>.<time stored>`. As a message ID,
@@ -60,7 +61,7 @@ impl Received {
     pub(crate) fn ttl(&self) -> Option<Duration> {
         let (_, value) = self.headers.iter().find(|(name, _)| &**name == "Nats-TTL")?;
         let text = str::from_utf8(value.as_ref()?).ok()?;
-        let ttl = text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text));
+        let ttl = text.parse().map(Duration::from_secs).or_else(|_| parse_duration(text));
         ttl.ok().filter(|ttl| !ttl.is_zero())
     }
 

@@ -4,7 +4,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use einmal::__private::{decide_with_rerun, supports_reruns, with_warnings};
+use einmal::__private::{decide_with_rerun, parse_duration, supports_reruns, with_warnings};
 use einmal::DedupKey;
 use einmal::operator::{Decided, Decision, Key};
 use einmal::store::State;
@@ -128,8 +128,7 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
         return confirmation(&context, record.as_ref(), decision, label).await;
     }
     if let Decision::Force(within) = &mut decision {
-        let given =
-            humantime::parse_duration(context.form.get("within").unwrap_or(DEFAULT_FORCE_WINDOW)).ok();
+        let given = parse_duration(context.form.get("within").unwrap_or(DEFAULT_FORCE_WINDOW)).ok();
         let given = given.filter(|within| !within.is_zero());
         *within = given.ok_or_else(|| Problem::invalid("Enter a duration such as 30m or 2days."))?;
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use einmal::__private::parse_duration;
 use einmal_nats::{DeadLetterSubject, NatsConfig, NatsConfigBuilder as Builder};
 
 use super::scope::{SourceName, Subscription};
@@ -36,7 +37,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "SUBJECT")]
     filter: Option<String>,
     /// The AckWait that the worker sets.
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ack_wait: Option<Duration>,
     #[command(flatten)]
     connection: ConnectionArgs,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use einmal::__private::parse_duration;
 use einmal_amqp::{AmqpConfigBuilder as Builder, DeadLetterQueue, Queues};
 
 use super::scope::Subscription;
@@ -34,7 +35,7 @@ pub(crate) struct Args {
     #[arg(long, requires = "declare")]
     only_beside: bool,
     /// The broker's consumer_timeout, if it is not 30m.
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     consumer_timeout: Option<Duration>,
     #[command(flatten)]
     login: LoginArgs,

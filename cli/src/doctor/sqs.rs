@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use einmal::__private::parse_duration;
 use einmal::check::Finding;
 use einmal_sqs::{DeadLetterQueue, SqsConfig, SqsConfigBuilder as Builder};
 
@@ -18,7 +19,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "QUEUE")]
     dead_letter_queue: Option<String>,
     /// The worker's visibility timeout, if it overrides the queue's.
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     visibility_timeout: Option<Duration>,
 }
 

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use einmal::__private::parse_duration;
 
 use crate::args::GlobalArgs;
 use crate::credentials::Credentials;
@@ -35,7 +36,7 @@ pub(crate) struct ConnectionArgs {
     #[arg(long, global = true, value_name = "PATH")]
     store_key_file: Option<PathBuf>,
     /// The timeout for connecting and for each call. Defaults to 10s, or 5s on Redis.
-    #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) store_timeout: Option<Duration>,
     /// PostgreSQL: the maximum number of connections. Defaults to 4.
     #[arg(long, global = true, value_name = "COUNT")]

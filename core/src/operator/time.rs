@@ -19,6 +19,7 @@ use chrono::{
 };
 
 use crate::clock::Timestamp;
+use crate::clock::duration::parse_duration;
 
 /// Later times are printed as this one, because RFC 3339 ends here and a header can hold any time.
 const END_OF_9999: u64 = 253_402_300_799_999_999;
@@ -135,9 +136,9 @@ fn from_date(date: &DateTime<impl TimeZone>) -> Option<Timestamp> {
 
 fn relative(text: &str, now: Timestamp) -> Option<Timestamp> {
     let duration = |text: &str| match text.split_once(' ') {
-        Some(("a" | "an", unit)) => humantime::parse_duration(&format!("1{unit}")).ok(),
+        Some(("a" | "an", unit)) => parse_duration(&format!("1{unit}")).ok(),
         _ if text == "now" => Some(Duration::ZERO),
-        _ => humantime::parse_duration(text).ok(),
+        _ => parse_duration(text).ok(),
     };
     if let Some(delay) = text.strip_prefix("in ") {
         return Some(now.after(duration(delay)?));

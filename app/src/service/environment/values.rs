@@ -3,6 +3,7 @@
 use std::mem::discriminant;
 use std::time::Duration;
 
+use einmal::__private::parse_duration;
 use einmal::worker::RateLimit;
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -58,7 +59,7 @@ pub(super) fn retention(text: &str) -> Result<Value, &'static str> {
         None => lowercase,
     };
     // The parser's years have 365.25 days, and those of a policy have 365.
-    humantime::parse_duration(&retention)
+    parse_duration(&retention)
         .ok()
         .filter(|retention| (Duration::from_secs(1)..=3653 * DAY).contains(retention))
         .map(|retention| Value::Retention(retention.min(3650 * DAY)))
@@ -83,7 +84,7 @@ fn rate(text: &str) -> Option<RateLimit> {
         .unwrap_or(count);
     let (messages, periods) = fraction(count.trim())?;
     let one = if period.starts_with(char::is_alphabetic) { "1" } else { "" };
-    let period = humantime::parse_duration(&format!("{one}{period}")).ok()?;
+    let period = parse_duration(&format!("{one}{period}")).ok()?;
     let is_valid =
         (1..=1_000_000).contains(&messages) && (Duration::from_millis(1)..=31 * DAY).contains(&period);
     is_valid.then(|| RateLimit::per_period(messages, period * periods))
