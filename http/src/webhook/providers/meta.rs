@@ -13,6 +13,9 @@ use crate::webhook::events::MAX_EVENTS;
 use crate::webhook::verify::decode_hex;
 use crate::webhook::{Answer, Event, Refused, Verified, Webhook};
 
+/// Each event has a copy of everything around it, so a body could otherwise grow to the square of its size.
+const MAX_COPIED_BYTES: usize = 64 << 20;
+
 type Object = Map<String, Value>;
 
 /// An event's ID, and the part of the body that contains only this event.
@@ -26,7 +29,8 @@ impl Provider {
     ///
     /// The handler gets a body in Meta's own format that contains one event: one entry with one change, message or
     /// status. A WhatsApp message is identified by its ID and type. Everything else is identified by its content,
-    /// because all statuses of a message share the message's ID.
+    /// because all statuses of a message share the message's ID. If these bodies would together be 64 MiB larger than
+    /// the webhook, it is treated like one with too many events.
     ///
     /// # Errors
     /// Fails if there is no secret, or a secret or the token is empty.
@@ -55,46 +59,50 @@ impl Provider {
 fn events(webhook: &Webhook<'_>) -> Option<Vec<Event>> {
     let Value::Object(mut body) = webhook.json()? else { return None };
     let Value::Array(entries) = body.remove("entry")? else { return None };
-    let mut events = Vec::new();
+    let (mut events, mut bytes_left) = (Vec::new(), webhook.body.len().saturating_add(MAX_COPIED_BYTES));
     for entry in entries {
         let Value::Object(entry) = entry else { return None };
-        for (id, entry) in split_entry(entry) {
-            events.push(Event::new(id, Value::from(with_member(&body, "entry", json!([entry]))).to_string()));
-        }
+        split_entry(entry, |(id, entry)| {
+            let payload = Value::from(with_member(&body, "entry", json!([entry]))).to_string();
+            bytes_left = bytes_left.checked_sub(payload.len())?;
+            events.push(Event::new(id, payload));
+            (events.len() <= MAX_EVENTS).then_some(())
+        })?;
     }
-    (events.len() <= MAX_EVENTS).then_some(events)
+    Some(events)
 }
 
-fn split_entry(mut entry: Object) -> Vec<Part> {
+/// Passes each part to `add` as soon as it is built, and stops if `add` returns `None`.
+fn split_entry(mut entry: Object, mut add: impl FnMut(Part) -> Option<()>) -> Option<()> {
     let account = entry.get("id").map(|id| id.as_str().map_or_else(|| id.to_string(), str::to_owned));
-    let mut parts = Vec::new();
-    for (list, item) in take_arrays(&mut entry, &["changes", "messaging", "standby"]) {
-        let mut add = |id: Option<String>, item: Value| {
+    let account = account.unwrap_or_default();
+    let items = take_arrays(&mut entry, &["changes", "messaging", "standby"]);
+    if items.is_empty() {
+        return add((ids::qualified(&account, &ids::from_content(entry.clone().into())), entry));
+    }
+    for (list, item) in items {
+        let mut add_item = |id: Option<String>, item: Value| {
             // A Messenger item has its own timestamp, but a change has none. Two changes may differ only in their
             // entry's timestamp, so a change's ID includes that timestamp.
             let time = entry.get("time").filter(|_| list == "changes");
             let id = id.unwrap_or_else(|| ids::from_content(json!([list, time, item])));
-            parts.push((id, with_member(&entry, list, json!([item]))));
+            add((ids::qualified(&account, &id), with_member(&entry, list, json!([item]))))
         };
         match split_whatsapp_change(&item) {
-            Some(changes) => changes.into_iter().for_each(|(id, change)| add(id, change.into())),
-            None => add(None, item),
+            Some(mut changes) => changes.try_for_each(|(id, change)| add_item(id, change.into()))?,
+            None => add_item(None, item)?,
         }
     }
-    if parts.is_empty() {
-        parts.push((ids::from_content(entry.clone().into()), entry));
-    }
-    let account = account.unwrap_or_default();
-    parts.into_iter().map(|(id, entry)| (ids::qualified(&account, &id), entry)).collect()
+    Some(())
 }
 
 /// Splits a WhatsApp change into one change per event. Returns `None` if the change has no list of events.
-fn split_whatsapp_change(change: &Value) -> Option<Vec<Part>> {
+fn split_whatsapp_change(change: &Value) -> Option<impl Iterator<Item = Part> + use<>> {
     let mut change = change.as_object()?.clone();
     let Value::Object(mut value) = change.remove("value")? else { return None };
     let items = take_arrays(&mut value, &["messages", "statuses", "message_echoes", "calls"]);
     let contacts = take_arrays(&mut value, &["contacts"]);
-    let part = |(list, item): (&str, Value)| {
+    let part = move |(list, item): (&str, Value)| {
         let text = |name: &str| item.get(name).and_then(Value::as_str);
         let id = match (list, text("id")) {
             // A message that cannot be displayed yet may be sent again with the same ID and its real type.
@@ -116,7 +124,7 @@ fn split_whatsapp_change(change: &Value) -> Option<Vec<Part>> {
         }
         (Some(id), with_member(&change, "value", value.into()))
     };
-    (!items.is_empty()).then(|| items.into_iter().map(part).collect())
+    (!items.is_empty()).then(|| items.into_iter().map(part))
 }
 
 /// Removes the arrays named in `lists` from `object`, and returns each element with the name of its array.

@@ -73,6 +73,15 @@ async fn meta_event_is_deduplicated_across_batches() {
     assert_eq!(receiver.dead_letters.published().len(), 2);
 }
 
+#[tokio::test]
+async fn meta_webhook_whose_events_would_fill_the_memory_is_one_dead_letter() {
+    let receiver = RecordingReceiver::new(Provider::meta(["hush"], "typed")).await;
+    let value = json!({ "metadata": "x".repeat(1 << 20), "statuses": vec![0; 100] });
+    let hook = meta_webhook(json!([{ "changes": [{ "value": value }] }]));
+    assert_eq!(receiver.status(&hook).await, 200);
+    assert_eq!((receiver.ids().len(), receiver.dead_letters.published().len()), (0, 1));
+}
+
 const ADYEN: &str = "44782DEF547AAA06C910C43932B1EB0C71FC68D9D0C057550C48EC2ACF6BA056";
 
 #[tokio::test]
