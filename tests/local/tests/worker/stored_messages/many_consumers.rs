@@ -1,5 +1,7 @@
 //! Tests the poll that the consumers of a process share, and how often they call a store in which nothing is due.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use einmal::operator::{Actor, Operator};
 use einmal::outbox::Outbox;
@@ -15,6 +17,9 @@ use super::QUICK;
 use super::world::*;
 use crate::common::controlled::MINUTE;
 use crate::common::*;
+
+/// A worker stores its history within a minute of its last message.
+const UNTIL_IDLE: Duration = Duration::from_secs(70);
 
 /// One process's connection to a shared store.
 #[derive(Clone, Debug)]
@@ -90,7 +95,7 @@ async fn thirty_idle_consumers_read_as_often_as_one() {
         let mut running: Vec<_> =
             (0..consumers).map(|number| process.start_with(&world, builder(number))).collect();
         running.iter_mut().for_each(|running| send(running, "good", "k"));
-        sleep(10 * SECOND).await;
+        sleep(UNTIL_IDLE).await;
         let reads = process.reads_in_a_minute().await;
         process.store.faults().down(true);
         (reads, process.reads_in_a_minute().await)
@@ -109,8 +114,8 @@ async fn consumers_do_not_take_while_nothing_is_due() {
     let world = World::new(QUICK);
     let process = Process::new(&world);
     let mut running: Vec<_> = (0..30).map(|number| process.start(&world, number)).collect();
-    running.iter_mut().for_each(|running| send(running, "throttled", "k"));
-    sleep(10 * SECOND).await;
+    running.iter_mut().for_each(|running| send(running, "snooze", "k"));
+    sleep(UNTIL_IDLE).await;
     // The poll makes two calls a second. Each consumer renews its membership, and reports what waits.
     let reads = process.reads_in_a_minute().await;
     assert!(reads <= 2 * 60 + 30 * 30, "{reads} reads");
