@@ -213,6 +213,7 @@ pub async fn inbox_with<P: TxPool>(
             ),
         ),
     })?;
+    config.own_pool_size = pool.max_connections();
     let pool = Arc::new(pool);
     // The next steps report why a pool can't connect.
     if let Some(level) = isolation::pool_default(Arc::clone(&pool), config.timeout).await {

@@ -36,7 +36,7 @@ type Pool = managed::Pool<Manager>;
 pub(crate) type Param<'a> = (&'a (dyn ToSql + Sync), Type);
 
 /// How much longer than the server's own timeout the client waits, before it considers the server unavailable.
-const GRACE: Duration = Duration::from_secs(1);
+pub(crate) const GRACE: Duration = Duration::from_secs(1);
 
 /// The session settings of the store's own connections, which override the options in the address. The statements in
 /// the module `single_key` rely on them, whereas the SQL functions set their own. `einmal.store` makes a new session
@@ -152,8 +152,9 @@ impl Connections {
             }
             let connections = self.clone();
             spawn_cleanup(async move {
-                let response = connections.execute_on(&client, "").await;
-                return_to_pool(client, &response);
+                if !connections.responds(pin!(client.batch_execute(""))).await {
+                    drop(PooledSession::take(client));
+                }
             });
         }))
     }
@@ -212,20 +213,29 @@ impl Connections {
         }
     }
 
-    /// Awaits the `response` of a handler's connection that nobody else waits for. Returns `false` if that connection
-    /// is [silent](silence), and must be closed.
+    /// Awaits the `response` of a connection that nobody else waits for. Returns `false` if that connection is
+    /// [silent](silence), and must be closed. The other connections are then replaced too.
     pub(crate) async fn responds(&self, response: impl Future + Unpin) -> bool {
-        let has_hanging_commit = || async move {
-            // The store's own connections may be silent too, or wait for the same standby.
-            let Ok(session) = managed::Manager::create(self.store.manager()).await else { return false };
-            let found = session.query_typed(&silence::find_hanging_commit(self.timeout), &[]).await;
-            found.is_ok_and(|rows| !rows.is_empty())
-        };
-        let responds = silence::responds(response, self.timeout, has_hanging_commit).await;
+        let responds = self.responds_in_time(response).await;
         if !responds {
             self.observe_silence();
         }
         responds
+    }
+
+    /// Like [`responds`](Self::responds), for a call that can also be late on a healthy server, and so says nothing
+    /// about the other connections.
+    pub(crate) async fn responds_in_time(&self, response: impl Future + Unpin) -> bool {
+        let has_hanging_commit = || async move {
+            // The store's own connections may be silent too, or wait for the same standby.
+            let Ok(session) = managed::Manager::create(self.store.manager()).await else {
+                // A server that has no connection left must not lose more of them.
+                return std::future::pending().await;
+            };
+            let found = session.query_typed(&silence::find_hanging_commit(self.timeout), &[]).await;
+            found.is_ok_and(|rows| !rows.is_empty())
+        };
+        silence::responds(response, self.timeout, has_hanging_commit).await
     }
 
     /// Queries the identity of the server that the store's connections currently lead to.

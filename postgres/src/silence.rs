@@ -17,17 +17,19 @@ use tokio::time::timeout;
 /// A pooler may have no server connection for the question until a silent client is closed.
 const MAX_UNANSWERED: usize = 6;
 
-pub(crate) const ISSUE: &str = "connections to PostgreSQL have gone silent while others work, as in a failover without a \
-    reset, and are being replaced: a larger pool does not help. If this recurs, look for a proxy or firewall that drops \
-    connections, and for slow statements in pg_stat_activity";
+pub(crate) const ISSUE: &str = "connections to PostgreSQL have not responded in time, and are being replaced: they have \
+    gone silent, as in a failover without a reset, or the server is very slow. If this recurs, look for a proxy or \
+    firewall that drops connections, and for slow statements in pg_stat_activity";
 
-/// Returns a query that selects a row if a commit has been running for a good part of `limit`.
+/// Returns a query that selects a row if a commit has been running for a good part of `limit`, or if an inbox has been
+/// waiting that long for a locked table.
 #[must_use]
 pub fn find_hanging_commit(limit: Duration) -> String {
     format!(
         "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()
-            AND state = 'active' AND (wait_event = 'SyncRep' OR query LIKE '%COMMIT%')
-            AND query_start < now() - interval '{} ms'",
+            AND state = 'active' AND query_start < now() - interval '{} ms'
+            AND (wait_event = 'SyncRep' OR query ~ '[[:<:]]COMMIT[[:>:]]'
+                OR wait_event = 'relation' AND query LIKE '%einmal.tx%')",
         limit.as_millis() / 2
     )
 }

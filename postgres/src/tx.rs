@@ -36,7 +36,7 @@ use crate::error::{
     handler_store_error,
 };
 use crate::handler_error::{PROBE_TIMEOUT, as_server_error, find, join_messages, with_role_remedy};
-use crate::handler_rollback::assert_not_rolled_back;
+use crate::handler_rollback::{assert_not_rolled_back, assert_outcome_not_rolled_back};
 use crate::heartbeat::Heartbeat;
 use crate::isolation::Isolation;
 use crate::isolation::lock::begin_with_locks;
@@ -291,12 +291,17 @@ impl PostgresTx {
             return then.await;
         }
         let attach = AttachArguments::new(self.changes.iter().map(|changes| (1, changes)));
-        let (number, (sql, mut params)) = (self.number(), attach.statement(&self.store));
-        let mut sql = Cow::Borrowed(sql);
+        let (number, key, token) = (self.number(), self.key.encode(), self.token.as_bytes().as_slice());
+        let (sql, mut params) = attach.statement(&self.store);
+        let (mut sql, index) = (Cow::Borrowed(sql), params.len() + 1);
+        // The statement ends with a `RETURNING` or `FROM` list, and either can take a function call.
         if number.is_some() {
-            // The statement ends with a `RETURNING` or `FROM` list, and either can take a function call.
             params.push((&number, Type::TEXT));
-            sql = format!("{sql}, {}", assert_not_rolled_back(params.len())).into();
+            sql = format!("{sql}, {}", assert_not_rolled_back(index)).into();
+        } else if self.inserted.is_some() {
+            params.push((&key, Type::BYTEA));
+            params.push((&token, Type::BYTEA));
+            sql = format!("{sql}, {}", assert_outcome_not_rolled_back(&self.store.names, index)).into();
         }
         Box::pin(self.store.connections.send_then(&self.client, &sql, &params, then))
             .await

@@ -32,7 +32,8 @@ macro_rules! implement {
                 }
                 // A busy pool has no idle connections, and the step keeps its position in the queue.
                 let idle = std::iter::from_fn(|| self.pool.try_acquire()).take(self.pool.num_idle());
-                if !Vec::from_iter(idle.map(PoolConnection::detach)).is_empty() {
+                let has_closed_any = !Vec::from_iter(idle.map(PoolConnection::detach)).is_empty();
+                if has_closed_any || self.pool.size() < self.pool.options().get_max_connections() {
                     acquire = Box::pin(self.pool.acquire());
                 }
                 acquire.await
@@ -59,7 +60,8 @@ macro_rules! implement {
                 Box::pin(async move {
                     let options = self.pool.connect_options();
                     let Ok(mut connection) = $sqlx::ConnectOptions::connect(&*options).await else {
-                        return false;
+                        // A server that has no connection left must not lose more of them.
+                        return std::future::pending().await;
                     };
                     let found = DB::run(&mut connection, &self.dialect.find_hanging_commit(self.limit)).await;
                     // MySQL counts and logs a connection that is only dropped.

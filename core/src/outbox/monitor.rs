@@ -214,7 +214,9 @@ impl OutboxMonitor {
         match self.store.local_state().and_then(LocalState::polled_counts) {
             Some(counts) => {
                 let _guard = self.refresh_lock.lock().await;
-                if self.is_stale() {
+                // The result of a poll can be two seconds old, and must not replace a later read.
+                let now = self.clock.monotonic();
+                if self.last_refresh().as_ref().is_none_or(|(at, _)| now >= *at + 3 * CACHE_TTL) {
                     self.update(&counts);
                 }
             }

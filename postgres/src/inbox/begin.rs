@@ -6,16 +6,17 @@
 use std::sync::{Arc, LazyLock};
 
 use einmal::{StoreError, StoreErrorKind};
+use futures_util::future::maybe_done;
 use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 
 use super::errors::explain;
-use super::release::close;
 use super::statements::TextStatements;
 use super::{ClientError, Inbox, TxPool};
 use crate::begin::TimeLimits;
 use crate::error::error_chain;
 use crate::isolation::Isolation;
+use crate::pool::GRACE;
 use crate::server::{IDENTITY, timeout_millis};
 use crate::single_write::sql::{NOT_OPEN, needs_claim};
 use crate::stale::{end_session, has_older_statements};
@@ -132,29 +133,30 @@ impl<P: TxPool> Inbox<P> {
     }
 
     /// Runs `begin` as a task, because a client that is cancelled during `BEGIN` returns the connection with its
-    /// transaction open. After a timeout, the task closes its connection. No failure here counts as an attempt.
+    /// transaction open. The task closes a connection that has gone silent. No failure here counts as an attempt.
     async fn detached<T: Send + 'static>(
         &self,
         begin: impl Future<Output = Result<T, String>> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let (timeout, pool, mut begin) =
-            (self.store.inner.connections.timeout, Arc::clone(&self.pool), Box::pin(begin));
+        let (connections, pool) = (self.store.inner.connections.clone(), Arc::clone(&self.pool));
+        let (timeout, mut begin) = (connections.timeout, Box::pin(maybe_done(begin)));
         let task = tokio::spawn(async move {
-            if let Ok(begun) = tokio::time::timeout(timeout, &mut begin).await {
-                return begun;
+            if connections.responds_in_time(&mut begin).await {
+                return begin.as_mut().take_output();
             }
-            close::<P>(begin);
+            P::__private_close(begin);
             // A busy pool has no idle connections, and each silent one would cost another timeout.
             pool.__private_close_idle();
-            Err(format!(
+            None
+        });
+        let reason = match tokio::time::timeout(timeout + GRACE, task).await {
+            Ok(Ok(Some(Ok(begun)))) => return Ok(begun),
+            Ok(Ok(Some(Err(reason)))) => reason,
+            Ok(Err(ended)) => error_chain(&ended),
+            Ok(Ok(None)) | Err(_) => format!(
                 "no connection responded within {timeout:?}: they have gone silent, as in a failover without a reset, \
                  the server is unreachable, or the rest of the program holds all of them"
-            ))
-        });
-        let reason = match task.await {
-            Ok(Ok(begun)) => return Ok(begun),
-            Ok(Err(reason)) => reason,
-            Err(ended) => error_chain(&ended),
+            ),
         };
         Err(StoreError::new(
             StoreErrorKind::Unavailable,

@@ -84,7 +84,11 @@ pub trait TxPool: Send + Sync + 'static {
         None
     }
 
-    /// Returns whether the pool discards a connection whose destructor's tasks never run. Any call may then be cancelled.
+    /// Cancels `call`, and closes its connection if the client allows that.
+    #[doc(hidden)]
+    fn __private_close<T>(_call: T) {}
+
+    /// Returns whether the pool discards the connection of a closed call. Any call may then be cancelled.
     #[doc(hidden)]
     #[must_use]
     fn __private_is_closable() -> bool {

@@ -9,14 +9,7 @@ use futures_util::future::BoxFuture;
 use scopeguard::ScopeGuard;
 
 use super::{Inbox, TxPool};
-use crate::silence::{drop_without_tasks, spawn_cleanup};
-
-/// Cancels `call`, and closes its connection if the client allows that.
-pub(super) fn close<P: TxPool>(call: impl Sized) {
-    if P::__private_is_closable() {
-        drop_without_tasks(call);
-    }
-}
+use crate::silence::spawn_cleanup;
 
 impl<P: TxPool> Inbox<P> {
     /// Finishes `call`, which owns a connection, unless that connection is silent.
@@ -24,15 +17,20 @@ impl<P: TxPool> Inbox<P> {
         let connections = self.store.inner.connections.clone();
         spawn_cleanup(async move {
             if !connections.responds(&mut call).await {
-                close::<P>(call);
+                P::__private_close(call);
             }
         });
     }
 
     pub(super) fn abandon(&self, tx: P::Tx) {
-        if let Some(rollback) = P::__private_roll_back(tx) {
-            self.finish_in_background(rollback);
-        }
+        let Some(mut rollback) = P::__private_roll_back(tx) else { return };
+        let connections = self.store.inner.connections.clone();
+        spawn_cleanup(async move {
+            // The rollback may only be waiting behind a slow statement of the cancelled handler.
+            if !connections.responds_in_time(&mut rollback).await {
+                P::__private_close(rollback);
+            }
+        });
     }
 
     /// Returns a guard that [abandons](Self::abandon) `tx` after an error or a cancellation.

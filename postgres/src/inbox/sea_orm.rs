@@ -84,6 +84,10 @@ macro_rules! pool {
                 Ok(())
             }
 
+            fn __private_close<T>(call: T) {
+                crate::silence::drop_without_tasks(call);
+            }
+
             fn __private_is_closable() -> bool {
                 true
             }

@@ -71,6 +71,10 @@ macro_rules! pool {
                 Some($sqlx::Executor::execute_many(&mut **tx, $trusted(sql)).map_ok(drop).boxed())
             }
 
+            fn __private_close<T>(call: T) {
+                crate::silence::drop_without_tasks(call);
+            }
+
             fn __private_is_closable() -> bool {
                 true
             }

@@ -19,7 +19,7 @@ pub(crate) const NOT_PRIMARY: SqlState = SqlState::INVALID_DATETIME_FORMAT;
 
 /// Recognises a transaction that was begun as `DEFERRABLE`. That mode has no effect on a transaction that writes, so it
 /// serves as a mark that costs no statement.
-const IS_MARKED: &str =
+pub(crate) const IS_MARKED: &str =
     "current_setting('transaction_deferrable') <> current_setting('default_transaction_deferrable')";
 
 /// Returns whether an insert that failed with this SQLSTATE leaves its keys to ordinary claims: a key has a record or is

@@ -18,6 +18,7 @@ test_every_driver!(
     failure_after_a_commit_is_logged_with_its_id,
     commit_under_an_ordinary_claim_is_not_repeated,
     rollback_under_an_ordinary_claim_fails_the_attempt,
+    rollback_under_a_single_write_sends_nothing,
     commit_in_a_shared_transaction_loses_and_doubles_nothing,
     unnoticed_end_of_a_shared_transaction_names_each_doubled_message,
 );
@@ -156,6 +157,19 @@ async fn rollback_under_an_ordinary_claim_fails_the_attempt<D: Driver>() {
     let (queues, out) = (rig.store.queue().unwrap(), QueueName::new("out").unwrap());
     assert_eq!(queues.list(&out, ListKind::Waiting, None, 10).await.unwrap().entries.len(), 3);
     assert!(rig.logs.count(&["einmal.the_transaction_ended_in_its_handler"]) > 0, "{}", rig.logs.text());
+}
+
+async fn rollback_under_a_single_write_sends_nothing<D: Driver>() {
+    let Some(rig) = rig::<D>().await else { return };
+    let booked =
+        rig.run(1, InboxMode::SingleWrite, Lanes::None, "sends-and-rolls-back1 sends-and-rolls-back2").await;
+    assert_eq!(booked, "sends-and-rolls-back1/2 sends-and-rolls-back2/2");
+    let (queues, out) = (rig.store.queue().unwrap(), QueueName::new("out").unwrap());
+    let count_sent = async || queues.list(&out, ListKind::Waiting, None, 10).await.unwrap().entries.len();
+    assert_eq!(count_sent().await, 3);
+    // The message of a handler that commits is still stored.
+    assert_eq!(rig.run(1, InboxMode::SingleWrite, Lanes::None, "sends").await, "sends/1");
+    assert_eq!(count_sent().await, 4);
 }
 
 async fn commit_in_a_shared_transaction_loses_and_doubles_nothing<D: Driver>() {

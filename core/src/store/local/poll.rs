@@ -169,14 +169,17 @@ impl Poller {
     }
 
     async fn read(&self) -> Result<Snapshot, StoreError> {
+        let began = self.store.clock.monotonic();
         let counts = self.store.all_counts().await?;
+        // On a slow store, the next call would only time out.
+        let is_slow = self.store.clock.monotonic() > began + POLL_INTERVAL / 2;
         let queues = counts.iter().filter(|counts| counts.waiting > 0).map(|counts| &counts.queue);
         let queues: Vec<_> = queues
             .filter(|queue| is_consumer_queue(queue) && self.local.has_worker(queue))
             .cloned()
             .collect();
         let mut delays = Vec::new();
-        if let Some(in_order) = self.store.in_order().filter(|_| !queues.is_empty()) {
+        if let Some(in_order) = self.store.in_order().filter(|_| !queues.is_empty() && !is_slow) {
             // These times only save calls, so they must not hold back a pause for long.
             let call = timeout(&*self.store.clock, POLL_INTERVAL, in_order.__private_next_due(&queues));
             delays = call.await.and_then(Result::ok).unwrap_or_default();

@@ -3,6 +3,8 @@
 //! A body contains entries, an entry contains changes, and a WhatsApp change contains messages and statuses. This
 //! module flattens them into separate events.
 
+use std::collections::HashMap;
+
 use einmal::InvalidSetting;
 use http::Method;
 use serde_json::{Map, Value, json};
@@ -102,6 +104,11 @@ fn split_whatsapp_change(change: &Value) -> Option<impl Iterator<Item = Part> + 
     let Value::Object(mut value) = change.remove("value")? else { return None };
     let items = take_arrays(&mut value, &["messages", "statuses", "message_echoes", "calls"]);
     let contacts = take_arrays(&mut value, &["contacts"]);
+    // In reverse, so that the first contact with a number stays.
+    let numbered = contacts.iter().enumerate().rev();
+    let by_number: HashMap<_, _> = numbered
+        .filter_map(|(index, (_, contact))| Some((contact.get("wa_id")?.as_str()?.to_owned(), index)))
+        .collect();
     let part = move |(list, item): (&str, Value)| {
         let text = |name: &str| item.get(name).and_then(Value::as_str);
         let id = match (list, text("id")) {
@@ -116,7 +123,7 @@ fn split_whatsapp_change(change: &Value) -> Option<impl Iterator<Item = Part> + 
             let all = contacts.iter().map(|(_, contact)| contact);
             let number = text("from").or_else(|| text("recipient_id"));
             let own =
-                all.clone().find(|it| number.is_some() && it.get("wa_id").and_then(Value::as_str) == number);
+                number.and_then(|number| contacts.get(*by_number.get(number)?)).map(|(_, contact)| contact);
             value.insert(
                 "contacts".to_owned(),
                 own.map_or_else(|| all.cloned().collect(), |own| json!([own])),

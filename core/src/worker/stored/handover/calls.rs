@@ -138,9 +138,12 @@ impl Handovers {
         }
         if response == HandoverResponse::Stored {
             self.capacity.add(entry.body.len());
-            if handover.kind == HandoverKind::Retry {
-                flow.schedule.expect_due(handover.delay);
-            }
+        }
+        // `Known` can follow a call whose response was lost.
+        if handover.kind == HandoverKind::Retry
+            && matches!(response, HandoverResponse::Stored | HandoverResponse::Known)
+        {
+            flow.schedule.expect_due(handover.delay);
         }
     }
 }
