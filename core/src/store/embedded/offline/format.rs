@@ -23,6 +23,8 @@ const COMPACT_SUFFIX: &str = ", compact";
 
 /// The maximum length of a key or value. All entries of a store are much smaller.
 const MAX_LEN: u32 = 16 << 20;
+/// No store writes this many batches, and counting on from a higher number could overflow.
+const MAX_BATCH: u64 = u64::MAX / 2;
 
 /// The tag of the header frame, which holds the store's metadata.
 pub(super) const HEADER: u8 = b'h';
@@ -167,7 +169,8 @@ impl<R: Read> ExportReader<R> {
         let frame = source.frame()?;
         let header = Some(frame)
             .filter(|frame| frame.tag == HEADER)
-            .and_then(|header| encoding::decode(&header.value));
+            .and_then(|header| encoding::decode::<ExportHeader>(&header.value))
+            .filter(|header| header.metadata.is_none_or(|metadata| metadata.batch <= MAX_BATCH));
         Ok((source, header.ok_or_else(|| damaged_error("has no valid header"))?))
     }
 
@@ -226,4 +229,20 @@ pub(super) fn damaged_error(detail: &str) -> StoreError {
 fn read_error(error: io::Error) -> StoreError {
     let detail = format!("the export cannot be read ({error})");
     StoreError::new(StoreErrorKind::Unavailable, detail).with_source(error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn export_whose_batch_number_would_overflow_is_refused() {
+        for (batch, is_valid) in [(1, true), (u64::MAX, false)] {
+            let metadata = StoreMetadata { batch, ..StoreMetadata::default() };
+            let mut export = Vec::new();
+            let writer = ExportWriter::begin(&mut export, &ExportHeader::new("fjall", None, Some(metadata)));
+            writer.unwrap().end(&ExportSummary::default()).unwrap();
+            assert_eq!(ExportReader::begin(&export[..]).is_ok(), is_valid, "{batch}");
+        }
+    }
 }

@@ -43,11 +43,11 @@ pub(crate) fn recount(rows: &mut dyn Rows) -> Result<u64> {
             counters.last = counters.last.max(number);
             if kind == DEAD {
                 *counters.dead.entry(row.reason.unwrap_or_default()).or_default() += 1;
-                counters.dead_bytes += row.len;
+                counters.dead_bytes = counters.dead_bytes.saturating_add(row.len);
                 continue;
             }
             counters.waiting += 1;
-            counters.bytes += row.len;
+            counters.bytes = counters.bytes.saturating_add(row.len);
             counters.ready += u64::from(kind == READY);
             if kind == BLOCKED {
                 let blocked_key = BlockedKey { until: Timestamp::MIN, first: number, entries: 0 };
@@ -83,6 +83,19 @@ mod tests {
             .take(&Take { queue: queue.clone(), shards, skip: Vec::new(), limit: 100, bytes: usize::MAX })
             .unwrap()
             .entries
+    }
+
+    #[test]
+    fn impossible_lengths_do_not_overflow_the_counters() {
+        let (queue, mut rows) = (QueueName::new("q").unwrap(), BTreeMap::new());
+        let (keys, id) = (KeyBuilder::new(&queue), EntryId::from_bytes([0; 16]));
+        let entry = Entry { queue, id, order: 1, delay: Duration::ZERO, body: Bytes::new() };
+        for (kind, number) in [(READY, 1), (READY, 2), (DEAD, 3), (DEAD, 4)] {
+            let mut row = keys.row(&mut rows, &entry, number, Timestamp::MIN);
+            row.len = u64::MAX;
+            row.put(&mut rows, keys.key(kind, &[number])).unwrap();
+        }
+        assert_eq!(recount(&mut rows).unwrap(), 0);
     }
 
     #[test]
