@@ -3,6 +3,7 @@
 mod deny;
 mod edge;
 mod features;
+mod fuzz;
 mod graph;
 mod layers;
 mod length;
@@ -29,7 +30,7 @@ pub(crate) struct Args {
     /// Run only the checks that compile nothing.
     #[arg(long)]
     quick: bool,
-    /// Leave out the rarer builds: other features, another target, the benchmarks' workspace and the HTML of the docs.
+    /// Leave out the rarer builds: other features, another target, the other workspaces and the HTML of the docs.
     #[arg(long, conflicts_with = "quick")]
     short: bool,
 }
@@ -37,6 +38,7 @@ pub(crate) struct Args {
 const QUICK_STEPS: &[Step] = &[
     ("format", format),
     ("format of the benchmarks", bench::format),
+    ("format of the fuzz targets", fuzz::format),
     ("file length", length::run),
     ("the dependencies of core, the quickstart and `cargo test`", graph::run),
     ("the dependencies of the edge examples", edge::dependencies),
@@ -60,6 +62,7 @@ const RARER_BUILDS: &[Step] = &[
     ("core with only fjall", lints_with_only_fjall),
     ("the command with its default features", lints_of_default_command),
     ("lints of the benchmarks", bench::lints),
+    ("lints of the fuzz targets", fuzz::lints),
     ("the edge examples on aarch64", edge::compile),
 ];
 
