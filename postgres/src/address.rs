@@ -172,7 +172,8 @@ fn split_url(url: &str) -> Result<(&str, Parameters), InvalidSetting> {
     let parameters: Parameters =
         query.split('&').filter(|pair| !pair.is_empty()).map(parameter).collect::<Result<_, _>>()?;
     // The query string may be the tail of an unescaped password, so the error must not name any of its parameters.
-    if credentials > 0 && query.contains('@') && ExtraOptions::extract(parameters.clone()).is_err() {
+    let may_have_password = credentials > 0 || location.contains(':');
+    if may_have_password && query.contains('@') && ExtraOptions::extract(parameters.clone()).is_err() {
         return Err(unescaped());
     }
     Ok((url.split_at(credentials + location.len()).0, parameters))
@@ -365,5 +366,11 @@ mod tests {
             let message = read(text).map(drop).unwrap_err().to_string();
             assert!(message.contains(expected) && !message.contains("hush"), "{text}: {message}");
         }
+    }
+
+    #[test]
+    fn password_that_looks_like_a_jdbc_query_is_not_shown() {
+        let error = crate::PostgresConfig::new("postgres://app:14?hush=&user=m@db").unwrap_err();
+        assert!(!error.to_string().contains("hush"), "{error}");
     }
 }
