@@ -35,7 +35,7 @@ struct Book {
     waiting: CancellationToken,
     resumed: CancellationToken,
     thawed: Arc<Barrier>,
-    /// Whether handlers wait until the worker has recorded its topic. That background write flushes the WAL.
+    /// Whether handlers wait until the worker has recorded its topic and its ID rule. Those writes flush the WAL.
     awaits_origin: bool,
 }
 
@@ -44,8 +44,10 @@ impl TxHandler<PostgresStore> for Book {
     async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
         let id = context.key().id().as_str();
         self.runs.lock().unwrap().push(id.to_owned());
-        let origins = self.ledger.schema.sql("SELECT FROM @.queue_dead");
-        while self.awaits_origin && tx.query(&origins, &[]).await?.is_empty() {}
+        let tables = self.ledger.schema.sql(
+            "SELECT DISTINCT queue FROM @.queue_dead WHERE queue IN ('einmal:origins', 'einmal:id-rules')",
+        );
+        while self.awaits_origin && tx.query(&tables, &[]).await?.len() < 2 {}
         if id.starts_with("waits") {
             self.wait().await;
         } else if id == "freezes" && !self.waiting.is_cancelled() {
