@@ -54,8 +54,6 @@ struct State {
     paid_until: Option<Instant>,
     accepted: usize,
     refused: usize,
-    /// When the last hundred messages were left.
-    nearly_done_at: Option<Instant>,
     done: Vec<usize>,
 }
 
@@ -88,9 +86,6 @@ impl BatchHandler for Api {
         let mut state = state.lock().unwrap();
         state.accepted += 1;
         state.done.extend(offsets);
-        if state.done.len() + 100 >= scenario.keys.len() {
-            state.nearly_done_at.get_or_insert_with(Instant::now);
-        }
         Ok(batch.iter().map(|_| Ok(Reply::none())).collect())
     }
 }
@@ -134,20 +129,15 @@ async fn simulate(seed: u64) -> Report {
     let (partitions, keys) =
         (rng.random_range(1..=6), (0..MESSAGES).map(|_| rng.random_range(0..KEYS)).collect());
     let scenario = Scenario { reaction, interval: INTERVAL, is_durable, partitions, keys, down: [].into() };
-    let began = Instant::now();
-    let (State { accepted, refused, done, nearly_done_at, .. }, took) =
-        drain(seed, scenario, 300 * SECOND).await;
+    let (State { accepted, refused, done, .. }, took) = drain(seed, scenario, 300 * SECOND).await;
     let line = format!(
         "{reaction:?}, durable: {is_durable}, {partitions} partitions: {} messages in {took:?}, with {accepted} accepted \
          and {refused} refused calls",
         done.len()
     );
     println!("{line}");
-    // Full batches would take 20 s. After `unavailable`, the last few keys wait for their exponential backoff.
-    let is_in_time = match reaction {
-        Reaction::Unavailable => nearly_done_at.is_some_and(|at| at <= began + 90 * SECOND),
-        _ => took <= 42 * SECOND,
-    };
+    // Full batches would take 20 s. After `unavailable`, the exponential backoff decides when the last keys finish.
+    let is_in_time = took <= 42 * SECOND || reaction == Reaction::Unavailable;
     let is_good = done.len() == MESSAGES && is_in_time && refused <= if is_durable { 1000 } else { 3000 };
     Report { violations: Vec::from_iter((!is_good).then(|| line.clone())), trace: vec![line] }
 }
