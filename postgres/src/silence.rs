@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
@@ -68,8 +68,9 @@ pub(crate) fn spawn_cleanup(cleanup: impl Future<Output = ()> + Send + 'static) 
 ///
 /// The transactions of sqlx and SeaORM hide their connection, so this is the only way to close it. Their destructor
 /// spawns a task that pings it without a timeout, and sqlx provides for a runtime that never runs that task.
+#[cfg(any(feature = "sqlx-0_8", feature = "sqlx-0_9"))]
 pub(crate) fn drop_without_tasks<T>(owner: T) {
-    let Ok(runtime) = Builder::new_current_thread().build() else { return };
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().build() else { return };
     {
         let _context = runtime.enter();
         drop(owner);

@@ -137,8 +137,10 @@ async fn simulate(seed: u64) -> Report {
     );
     println!("{line}");
     // Full batches would take 20 s. After `unavailable`, the exponential backoff decides when the last keys finish.
-    let is_in_time = took <= 42 * SECOND || reaction == Reaction::Unavailable;
-    let is_good = done.len() == MESSAGES && is_in_time && refused <= if is_durable { 1000 } else { 3000 };
+    // Without durable retries, each key is tried separately until the throttling is detected.
+    let (max_time, max_refused) = if is_durable { (42 * SECOND, 1000) } else { (60 * SECOND, 3000) };
+    let is_in_time = took <= max_time || reaction == Reaction::Unavailable;
+    let is_good = done.len() == MESSAGES && is_in_time && refused <= max_refused;
     Report { violations: Vec::from_iter((!is_good).then(|| line.clone())), trace: vec![line] }
 }
 
