@@ -409,11 +409,16 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
 
     /// `tx` may also be a transaction that you began on the same pool and commit yourself.
     async fn attach(&self, tx: &mut P::Tx, changes: QueueChanges) -> Result<(), StoreError> {
-        self.attach_all(tx, vec![changes]).await
+        self.attach_all(tx, vec![changes], None).await
     }
 
-    async fn __private_attach_all(&self, tx: &mut P::Tx, all: Vec<QueueChanges>) -> Result<(), StoreError> {
-        self.attach_all(tx, all).await
+    async fn __private_attach_all(
+        &self,
+        tx: &mut P::Tx,
+        all: Vec<QueueChanges>,
+        inserted: Option<&Claim>,
+    ) -> Result<(), StoreError> {
+        self.attach_all(tx, all, inserted).await
     }
 
     fn commits_many(&self) -> bool {

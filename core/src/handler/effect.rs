@@ -78,7 +78,11 @@ pub(crate) trait Commit: Send {
     fn guards(&mut self) -> &mut TxGuards;
 
     /// Adds queue changes to the transaction.
-    async fn attach(&mut self, all_changes: Vec<QueueChanges>) -> Result<(), StoreError>;
+    async fn attach(
+        &mut self,
+        all_changes: Vec<QueueChanges>,
+        inserted: Option<&Claim>,
+    ) -> Result<(), StoreError>;
 
     /// Commits together with the completion of `claim`.
     async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError>;
@@ -123,9 +127,13 @@ impl<S: TransactionalStore> Commit for OpenTransaction<S> {
         &mut self.guards
     }
 
-    async fn attach(&mut self, all_changes: Vec<QueueChanges>) -> Result<(), StoreError> {
+    async fn attach(
+        &mut self,
+        all_changes: Vec<QueueChanges>,
+        inserted: Option<&Claim>,
+    ) -> Result<(), StoreError> {
         let (store, tx) = &mut *self.open;
-        store.__private_attach_all(tx, all_changes).await
+        store.__private_attach_all(tx, all_changes, inserted).await
     }
 
     async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {

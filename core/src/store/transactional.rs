@@ -189,12 +189,14 @@ pub trait TransactionalStore: DedupStore {
     }
 
     /// Not part of the public API. Like [`attach`](Self::attach), for the changes of a whole batch. A store that takes
-    /// locks for them must do so in one order, which separate calls can't.
+    /// locks for them must do so in one order, which separate calls can't. `inserted` is a claim whose outcome the
+    /// transaction has contained from its start.
     #[doc(hidden)]
     async fn __private_attach_all(
         &self,
         tx: &mut Self::Tx,
         all_changes: Vec<QueueChanges>,
+        _inserted: Option<&Claim>,
     ) -> Result<(), StoreError> {
         for queue_changes in all_changes {
             self.attach(tx, queue_changes).await?;

@@ -1,6 +1,7 @@
 //! Adds queue changes to a transaction on the user's pool.
 
 use einmal::StoreError;
+use einmal::claim::Claim;
 use einmal::store::queue::QueueChanges;
 
 use super::{Inbox, TxPool};
@@ -13,6 +14,7 @@ impl<P: TxPool> Inbox<P> {
         &self,
         tx: &mut P::Tx,
         mut all_changes: Vec<QueueChanges>,
+        inserted: Option<&Claim>,
     ) -> Result<(), StoreError> {
         self.resume(tx, None).await?;
         self.postpone_removals(tx, &mut all_changes).await?;
@@ -20,15 +22,41 @@ impl<P: TxPool> Inbox<P> {
             return Ok(());
         }
         let store = &self.store.inner;
-        let params = AttachArguments::new(all_changes.iter().map(|changes| (1, changes))).text_params();
+        let arguments = AttachArguments::new(all_changes.iter().map(|changes| (1, changes)));
+        let params = arguments.text_params();
         let attached = self.execute_queue_statement(tx, &self.sql.attach_if_open, &params).await;
-        if attached.map_err(with_role_remedy)? == 0 {
-            // The transaction is either the user's own, or has ended without its handler noticing. In the second case
-            // the `LOCK` fails, which keeps the entries from being autocommitted.
-            let lock = store.names.render("LOCK @@queue_counts IN ACCESS SHARE MODE");
-            self.execute_queue_statement(tx, &lock, &[]).await?;
-            self.execute_queue_statement(tx, &store.queue.attach.text_params, &params).await?;
+        if attached.map_err(with_role_remedy)? > 0 {
+            return Ok(());
         }
-        Ok(())
+        if let Some(claim) = inserted
+            && self.attach_after_commit(claim, &arguments).await?
+        {
+            return Ok(());
+        }
+        // The transaction is either the user's own, or has ended without its handler noticing. In the second case the
+        // `LOCK` fails, which keeps the entries from being autocommitted.
+        let lock = store.names.render("LOCK @@queue_counts IN ACCESS SHARE MODE");
+        self.execute_queue_statement(tx, &lock, &[]).await?;
+        self.execute_queue_statement(tx, &store.queue.attach.text_params, &params).await.map(drop)
+    }
+
+    /// Writes the changes of a handler that has committed the outcome of `claim` itself, and so never runs again.
+    /// Returns `false` if it has not. The handler's connection may be in another transaction, which is rolled back.
+    async fn attach_after_commit(
+        &self,
+        claim: &Claim,
+        arguments: &AttachArguments<'_>,
+    ) -> Result<bool, StoreError> {
+        let attach = async {
+            let (sql, params) = arguments.statement(&self.store.inner);
+            Ok(self.has_completion(claim).await? && self.store.rows(sql, &params).await.map(|_| true)?)
+        };
+        attach.await.inspect_err(|error: &StoreError| {
+            tracing::error!(
+                key = %claim.key,
+                %error,
+                "a handler has ended its transaction: if it sent COMMIT, its outgoing messages may be lost, so check them"
+            );
+        })
     }
 }

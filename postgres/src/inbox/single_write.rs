@@ -145,7 +145,7 @@ impl<P: TxPool> Inbox<P> {
         Ok(false)
     }
 
-    async fn has_completion(&self, claim: &Claim) -> Result<bool, StoreError> {
+    pub(super) async fn has_completion(&self, claim: &Claim) -> Result<bool, StoreError> {
         let (key, token) = (claim.key.encode(), claim.token.as_bytes().as_slice());
         let sql = &self.store.inner.outcomes.find_completion;
         Ok(!self.store.rows(sql, &[(&key, Type::BYTEA), (&token, Type::BYTEA)]).await?.is_empty())

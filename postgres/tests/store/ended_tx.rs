@@ -18,7 +18,7 @@ test_every_driver!(
     failure_after_a_commit_is_logged_with_its_id,
     commit_under_an_ordinary_claim_is_not_repeated,
     rollback_under_an_ordinary_claim_fails_the_attempt,
-    rollback_under_a_single_write_sends_nothing,
+    single_write_sends_after_a_commit_but_not_after_a_rollback,
     commit_in_a_shared_transaction_loses_and_doubles_nothing,
     unnoticed_end_of_a_shared_transaction_names_each_doubled_message,
 );
@@ -37,6 +37,10 @@ impl<S: TransactionalStore<Tx: Sql>> TxHandler<S> for Helper {
             "panics" => run("COMMIT").await.unwrap(),
             "sends" => {
                 run("COMMIT").await.and(context.send(Message::to("out")).map(drop).map_err(Failure::from))?
+            }
+            "chains" => {
+                run("COMMIT AND CHAIN").await?;
+                context.send(Message::to("out"))?;
             }
             "swallows" => drop(run("COMMIT").await),
             "rolls-back" if context.attempt() == 1 => run("ROLLBACK").await?,
@@ -159,7 +163,7 @@ async fn rollback_under_an_ordinary_claim_fails_the_attempt<D: Driver>() {
     assert!(rig.logs.count(&["einmal.the_transaction_ended_in_its_handler"]) > 0, "{}", rig.logs.text());
 }
 
-async fn rollback_under_a_single_write_sends_nothing<D: Driver>() {
+async fn single_write_sends_after_a_commit_but_not_after_a_rollback<D: Driver>() {
     let Some(rig) = rig::<D>().await else { return };
     let booked =
         rig.run(1, InboxMode::SingleWrite, Lanes::None, "sends-and-rolls-back1 sends-and-rolls-back2").await;
@@ -167,10 +171,12 @@ async fn rollback_under_a_single_write_sends_nothing<D: Driver>() {
     let (queues, out) = (rig.store.queue().unwrap(), QueueName::new("out").unwrap());
     let count_sent = async || queues.list(&out, ListKind::Waiting, None, 10).await.unwrap().entries.len();
     assert_eq!(count_sent().await, 3);
-    // The built-in client still stores the message of a handler that commits.
-    if !std::any::type_name::<D::Store>().contains("Inbox") {
-        assert_eq!(rig.run(1, InboxMode::SingleWrite, Lanes::None, "sends").await, "sends/1");
-        assert_eq!(count_sent().await, 4);
+    // A handler that commits has stored its outcome, and never runs again.
+    assert_eq!(rig.run(1, InboxMode::SingleWrite, Lanes::None, "sends").await, "sends/1");
+    assert_eq!(count_sent().await, 4);
+    if std::any::type_name::<D::Store>().contains("Inbox") {
+        assert_eq!(rig.run(1, InboxMode::SingleWrite, Lanes::None, "chains").await, "chains/1");
+        assert_eq!(count_sent().await, 5);
     }
 }
 

@@ -70,7 +70,7 @@ async fn send(
     contents: Contents<'_>,
 ) -> Result<CommitResult, Unsettled> {
     let Contents { first, completed, queue_changes, unused, next, is_deferred } = contents;
-    attach(flow, &mut *tx, queue_changes).await?;
+    attach(flow, &mut *tx, queue_changes, first.is_provisional().then(|| first.claim())).await?;
     let has_claim = first.is_enforced() || first.remaining().is_some();
     // The next handler counts as started, or holds a lock, so it must not have to wait for a permit.
     let next = next
@@ -162,6 +162,7 @@ async fn attach(
     flow: &Flow,
     tx: &mut dyn Commit,
     mut all_changes: Vec<QueueChanges>,
+    inserted: Option<&Claim>,
 ) -> Result<(), Unsettled> {
     if all_changes.len() > 1 {
         // A store may need a statement for each element, so all outbox messages are merged into one.
@@ -175,6 +176,6 @@ async fn attach(
     if all_changes.is_empty() {
         return Ok(());
     }
-    let attach = flow.client.call(tx.attach(all_changes), flow.client.lease);
+    let attach = flow.client.call(tx.attach(all_changes, inserted), flow.client.lease);
     attach.await.map_err(|error| Unsettled::OutcomeUnknown(Some(error)))
 }
