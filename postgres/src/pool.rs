@@ -60,6 +60,8 @@ pub(crate) struct Connections {
     pub(crate) read_only_reason: Option<Arc<str>>,
     /// Set when a connection has not responded, until the monitor reports that.
     pub(crate) has_met_silence: Arc<AtomicBool>,
+    /// What to do if the server has too many connections.
+    pub(crate) limit_remedy: Arc<str>,
 }
 
 impl std::fmt::Debug for Connections {
@@ -115,6 +117,7 @@ impl Connections {
             sequences: None,
             read_only_reason: None,
             has_met_silence: Arc::default(),
+            limit_remedy: context.limit_remedy,
         })
     }
 

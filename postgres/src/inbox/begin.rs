@@ -10,7 +10,7 @@ use futures_util::future::maybe_done;
 use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 
-use super::errors::explain;
+use super::errors::{POOL_REMEDY, explain};
 use super::statements::TextStatements;
 use super::{ClientError, Inbox, TxPool};
 use crate::begin::TimeLimits;
@@ -149,14 +149,20 @@ impl<P: TxPool> Inbox<P> {
             pool.__private_close_idle();
             None
         });
+        // sqlx retries a refused connection until its timeout, and then does not reveal the refusal.
+        let or_refused = |reason: &str| {
+            let remedy = &self.store.inner.connections.limit_remedy;
+            format!("{reason}. If the server refuses connections instead, note that {remedy}")
+        };
         let reason = match tokio::time::timeout(timeout + GRACE, task).await {
             Ok(Ok(Some(Ok(begun)))) => return Ok(begun),
+            Ok(Ok(Some(Err(reason)))) if reason.contains(POOL_REMEDY) => or_refused(&reason),
             Ok(Ok(Some(Err(reason)))) => reason,
             Ok(Err(ended)) => error_chain(&ended),
-            Ok(Ok(None)) | Err(_) => format!(
+            Ok(Ok(None)) | Err(_) => or_refused(&format!(
                 "no connection responded within {timeout:?}: they have gone silent, as in a failover without a reset, \
                  the server is unreachable, or the rest of the program holds all of them"
-            ),
+            )),
         };
         Err(StoreError::new(
             StoreErrorKind::Unavailable,

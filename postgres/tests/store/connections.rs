@@ -78,6 +78,28 @@ async fn refusal_at_the_connection_limit_gives_the_sum_of_both_pools_and_names_t
     }
 }
 
+#[cfg(feature = "sqlx-0_8")]
+#[tokio::test]
+async fn refusal_that_sqlx_turns_into_a_timeout_gives_the_sum_too() {
+    let Some((_dir, server)) = crate::common::dedicated::cluster("refusal_that_sqlx_turns") else { return };
+    server.start(&[]).unwrap();
+    let admin = crate::common::connect(&server.address()).await;
+    let role = "CREATE ROLE app LOGIN; GRANT CREATE ON DATABASE postgres TO app";
+    admin.batch_execute(role).await.unwrap();
+    let login = server.address().parse::<sqlx::postgres::PgConnectOptions>().unwrap().username("app");
+    let options =
+        sqlx::postgres::PgPoolOptions::new().max_connections(3).acquire_timeout(Duration::from_secs(3));
+    let inbox = einmal_postgres::inbox(options.connect_with(login).await.unwrap()).await.unwrap();
+    let held = crate::common::claim(&inbox, "a").await;
+
+    admin.batch_execute("ALTER ROLE app CONNECTION LIMIT 0").await.unwrap();
+    let begun = join_all([(); 3].map(|()| inbox.begin(&held))).await;
+    let error = begun.iter().find_map(|begun| begun.as_ref().err()).unwrap().to_string();
+    for part in ["up to 7 connections", "(`store_connections`) and 3 for handlers (your pool)"] {
+        assert!(error.contains(part), "{error}");
+    }
+}
+
 /// A healthy owner must keep its lease, whatever the handlers do to the database.
 #[tokio::test]
 async fn exhausted_handler_pool_does_not_block_renewals() {
