@@ -101,6 +101,10 @@ impl<'a> AttemptTimer<'a> {
         self.hold.get().cloned()
     }
 
+    pub(crate) fn slot(&self) -> Option<&TxSlot> {
+        self.slot.get()
+    }
+
     pub(crate) fn into_slot(self) -> Option<TxSlot> {
         self.slot.into_inner()
     }

@@ -57,6 +57,8 @@ struct Inner {
 struct State {
     /// The tickets of the slots in use.
     holders: BTreeSet<u64>,
+    /// Those of them whose connections have probably gone silent.
+    silent: BTreeSet<u64>,
     /// In the order of their tickets, which number the requests for slots.
     waiters: VecDeque<Waiter>,
     last_ticket: u64,
@@ -115,11 +117,14 @@ impl TxShare {
     }
 }
 
-/// A pool whose slots are taken, while a consumer waits for one.
-pub(crate) struct Shortage {
-    pub(crate) connections: usize,
+/// The state of a pool, as one consumer sees it.
+pub(crate) struct Usage {
+    /// The size of the pool, if a handler of this consumer is waiting for a slot.
+    pub(crate) exhausted_size: Option<usize>,
     /// The tickets of the slots in use, by any consumer. A ticket is never reused.
     pub(crate) holders: BTreeSet<u64>,
+    /// How many of their connections have probably gone silent.
+    pub(crate) silent: usize,
 }
 
 impl State {
@@ -208,14 +213,29 @@ impl TxCapacity {
         self.state().highest_granted <= ticket
     }
 
-    /// Returns the state of the pool if a handler of this consumer is waiting for a slot.
-    pub(crate) fn shortage(&self, share: &TxShare) -> Option<Shortage> {
-        let (PoolSize::Dedicated(connections) | PoolSize::Shared(connections)) = self.0.size else {
-            return None;
+    /// Returns whether a handler of this consumer is waiting for a slot.
+    pub(crate) fn is_awaited_by(&self, share: &TxShare) -> bool {
+        self.state().waiters.iter().any(|waiter| Arc::ptr_eq(&waiter.share.0, &share.0))
+    }
+
+    /// Returns the state of the pool, unless this consumer neither holds a slot nor waits for one.
+    pub(crate) fn usage(&self, share: &TxShare) -> Option<Usage> {
+        let (is_waiting, state) = (self.is_awaited_by(share), self.state());
+        let exhausted_size = match self.0.size {
+            PoolSize::Dedicated(size) | PoolSize::Shared(size) if is_waiting => Some(size),
+            _ => None,
         };
-        let state = self.state();
-        let is_waiting = state.waiters.iter().any(|waiter| Arc::ptr_eq(&waiter.share.0, &share.0));
-        is_waiting.then(|| Shortage { connections, holders: state.holders.clone() })
+        (is_waiting || share.held() > 0).then(|| Usage {
+            exhausted_size,
+            holders: state.holders.clone(),
+            silent: state.silent.len(),
+        })
+    }
+
+    /// Records that the connections of these slots have probably gone silent.
+    pub(crate) fn mark_silent(&self, tickets: impl Iterator<Item = u64>) {
+        let State { holders, silent, .. } = &mut *self.state();
+        silent.extend(tickets.filter(|ticket| holders.contains(ticket)));
     }
 
     /// Returns whether each of `partitions` waits for more slots than it holds. A further request of such a partition
@@ -346,6 +366,10 @@ impl TxSlot {
         self.capacity.waiting_ticket().is_some()
     }
 
+    pub(crate) fn may_be_silent(&self) -> bool {
+        self.capacity.state().silent.contains(&self.ticket)
+    }
+
     /// Returns whether handlers may hold every connection of a pool that they can also use directly.
     pub(crate) fn may_exhaust_pool(&self) -> bool {
         match self.capacity.0.size {
@@ -369,6 +393,7 @@ impl Drop for TxSlot {
         }
         self.share.0.held.fetch_sub(1, Ordering::Relaxed);
         state.holders.remove(&self.ticket);
+        state.silent.remove(&self.ticket);
         let next = self.capacity.grant_next(&mut state);
         drop(state);
         next.and_then(|next| next.waker).into_iter().for_each(Waker::wake);

@@ -26,8 +26,19 @@ use crate::store::only;
 use crate::store::tx_capacity::TxSlot;
 use crate::unwind::{Caught, drop_caught, panic_text};
 
-const POOL_HINT: &str = "; if it uses its pool besides its transaction, it may have waited for a connection while \
-    handlers held all of them";
+/// Returns what may have kept a handler with this slot beyond its time limit.
+pub(super) fn time_limit_hint(slot: Option<&TxSlot>) -> &'static str {
+    match slot {
+        Some(slot) if slot.may_be_silent() => {
+            "; connections to the database went silent while it ran, so it was probably waiting for its own"
+        }
+        Some(slot) if slot.may_exhaust_pool() => {
+            "; if it uses its pool besides its transaction, it may have waited for a connection while handlers held \
+             all of them"
+        }
+        _ => "",
+    }
+}
 
 /// Logs a retryable failure at `$level`, or at the debug level if durable retries have logged too many recently.
 macro_rules! log_failure {
@@ -225,7 +236,7 @@ pub(in crate::flow) async fn run(
             if let Some(error) = lease.held.journal.outage() {
                 return Err(AttemptError::Stopped(Unsettled::Store(error)));
             }
-            let hint = if slot.as_ref().is_some_and(TxSlot::may_exhaust_pool) { POOL_HINT } else { "" };
+            let hint = time_limit_hint(slot.as_ref());
             log_failure!(
                 error,
                 flow,

@@ -15,6 +15,7 @@ mod refusal;
 mod results;
 pub(in crate::flow) mod searches;
 pub(in crate::flow) mod throttling;
+mod waits;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,7 +29,8 @@ use tracing::{Instrument, Span};
 use self::refusal::{Refusal, has_one_key, is_refusal};
 use self::results::record_results;
 use self::searches::Search;
-use super::attempt::{AbortGuard, stop_reason, wait_for_stop};
+use self::waits::Call;
+use super::attempt::{AbortGuard, stop_reason, time_limit_hint, wait_for_stop};
 use super::start::Gate;
 use super::{expiry, late_messages, recover};
 use crate::cancellation::Stop;
@@ -187,7 +189,13 @@ pub(crate) async fn run(
                 let has_succeeded = ran.effects.results.iter().all(Result::is_ok);
                 if has_succeeded {
                     let done = ran.contexts.iter().take(ran.effects.results.len());
-                    flow.throttling.record_time(requested_at, now, done.len(), has_one_key(&batch, order));
+                    let (messages, has_one_key) = (done.len(), has_one_key(&batch, order));
+                    flow.throttling.record_time(Call {
+                        began: requested_at,
+                        ended: now,
+                        messages,
+                        has_one_key,
+                    });
                     flow.throttling.record_success(done.map(Context::key), is_half, now);
                 }
                 is_healthy &= has_succeeded;
@@ -438,6 +446,7 @@ async fn run_handler(
         gate.cancel();
         return BatchEnd::HeldBack;
     }
+    let hint = if run_result.is_none() { time_limit_hint(timer.slot()) } else { "" };
     flow.handler_seconds.record(clock.monotonic().saturating_sub(*began));
     let ran = if let Some(Ok(Ok(effects))) = &run_result { effects.results.len() } else { contexts.len() };
     flow.runs.add(ran as u64);
@@ -474,7 +483,9 @@ async fn run_handler(
             drop_caught(panic);
             BatchEnd::Interrupted(Some(cause))
         }
-        None => BatchEnd::Interrupted(Some(format!("the handler exceeded its time limit of {time_limit:?}"))),
+        None => BatchEnd::Interrupted(Some(format!(
+            "the handler exceeded its time limit of {time_limit:?}{hint}"
+        ))),
     }
 }
 

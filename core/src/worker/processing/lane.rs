@@ -48,7 +48,7 @@ use crate::store::queued_entry::EntryKind;
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::stored::handover::hand_over;
-use crate::worker::wait::offload::OFFLOAD_AFTER;
+use crate::worker::wait::offload::{OFFLOAD_AFTER, offload_delay};
 use crate::worker::wait::{key_release_token, settle_or_wait};
 
 /// How long a handler may run before the deferred commits ahead of it are confirmed without it.
@@ -254,7 +254,7 @@ impl<'a> Lane<'a> {
         let members = members.take_while(|(item, claimed)| !must_follow(item, claimed));
         let members = members.map(|(item, claimed)| item.batch_member(claimed)).collect();
         let run = Box::pin(batch::run(flow, &**handler, members, Order::Strict, split_at));
-        let offloading = self.backlog.offload_after(OFFLOAD_AFTER, &mut [], InFlight::offload);
+        let offloading = self.backlog.offload_after(offload_delay(self.shared), &mut [], InFlight::offload);
         tokio::select! {
             biased;
             is_healthy = run => is_healthy,

@@ -1,4 +1,5 @@
-//! Detects slow transactions that fill the connection pool while other messages wait for it.
+//! Detects slow transactions that fill the connection pool while other messages wait for it, and transactions whose
+//! connections have gone silent.
 //!
 //! Waiting alone proves nothing, because every backlog fills the pool. So this compares the holders of the slots from
 //! one check to the next, and a transaction never has to read the clock.
@@ -18,11 +19,17 @@ const REPORT_AFTER_CHECKS: u32 = 5;
 /// This spans the gaps in which slow transactions end and the next ones begin.
 const CLEAR_AFTER: Duration = Duration::from_secs(10);
 
+const SILENT: &str = "handlers have been in their transactions since before other connections were found to have \
+    gone silent, so theirs have probably done the same: each is retried after its `time_limit`, or after a restart";
+
 #[derive(Default)]
 pub(super) struct FullPool {
     /// When each slot in use was first seen, by its ticket.
     first_seen: BTreeMap<u64, Duration>,
-    /// When the store last reported connections that have gone silent.
+    /// Whether the store reported silent connections at the last check, and when it last began to.
+    store_reports_silence: bool,
+    silence_began_at: Duration,
+    /// When most of the slow transactions were last found to have silent connections.
     silent_at: Option<Duration>,
     incident: Option<Incident>,
 }
@@ -32,52 +39,57 @@ struct Incident {
     last_at: Duration,
     held: usize,
     connections: usize,
-    /// Whether most of the slow transactions were open while the store reported silent connections.
-    is_silent: bool,
 }
 
 impl FullPool {
-    /// Returns the reason of the health issue, if there is one. Call this about once a second.
-    pub(super) fn check(&mut self, shared: &Shared, now: Duration) -> Option<String> {
+    /// Call this about once a second.
+    pub(super) fn update_health(&mut self, shared: &Shared, now: Duration) {
+        let (issue, was_silent) = (shared.health.issue(IssueKind::ConnectionPool), self.silent_at.is_some());
         self.incident.take_if(|incident| now >= incident.last_at + CLEAR_AFTER);
+        self.silent_at.take_if(|at| now >= *at + CLEAR_AFTER);
         self.sample(&shared.flow, now);
-        let Incident { held, connections, is_silent, .. } =
-            self.incident.as_ref().filter(|incident| incident.checks >= REPORT_AFTER_CHECKS)?;
-        if *is_silent {
-            return Some(format!(
-                "messages wait for the connection pool, because handlers hold {held} of its {connections} connections, \
-                 which have probably gone silent: a handler that waits for a statement is retried after its \
-                 `time_limit`, or after a restart"
-            ));
+        if self.silent_at.is_some() != was_silent {
+            // Only a new issue is logged, and the other cause has another remedy.
+            issue.clear();
         }
-        let prepare = match shared.handler.batch(&Policy::default()) {
-            Some(_) => "",
-            None => ", or move slow calls out of the transaction with `prepare`",
+        issue.set_degraded(self.silent_at.map(|_| SILENT.to_owned()).or_else(|| self.shortage(shared)));
+    }
+
+    fn shortage(&self, shared: &Shared) -> Option<String> {
+        let Incident { held, connections, .. } =
+            self.incident.as_ref().filter(|incident| incident.checks >= REPORT_AFTER_CHECKS)?;
+        let (unless, or) = match shared.handler.batch(&Policy::default()) {
+            Some(_) => (", or the handler waits for a rate limit", ""),
+            None => ("", ", or move slow calls out of the transaction with `prepare`"),
         };
         Some(format!(
             "messages wait for the connection pool, because handlers hold {held} of its {connections} connections, \
-             which is all that they may use, and most of their transactions are slow: unless the log shows deadlocks, \
-             enlarge the pool (`max_connections` or `tx_connections`){prepare}"
+             which is all that they may use, and most of their transactions are slow: unless the log shows deadlocks \
+             or silent connections{unless}, enlarge the pool (`max_connections` or `tx_connections`){or}"
         ))
     }
 
     fn sample(&mut self, flow: &Flow, now: Duration) {
-        if flow.client.store.health().issue(IssueKind::ConnectionPool).is_reported() {
-            self.silent_at = Some(now);
-        }
+        let is_reported = flow.client.store.health().issue(IssueKind::ConnectionPool).is_reported();
+        let is_new_silence = !std::mem::replace(&mut self.store_reports_silence, is_reported) && is_reported;
         let earlier = std::mem::take(&mut self.first_seen);
-        let Some(shortage) = flow.tx_capacity.get().and_then(|pool| pool.shortage(&flow.tx_share)) else {
-            return;
-        };
+        let Some(pool) = flow.tx_capacity.get() else { return };
+        let Some(usage) = pool.usage(&flow.tx_share) else { return };
         let first_seen = |ticket: &u64| (*ticket, earlier.get(ticket).copied().unwrap_or(now));
-        self.first_seen = shortage.holders.iter().map(first_seen).collect();
-        let held = self.first_seen.len();
-        let slow = self.first_seen.values().filter(|since| now >= **since + SLOW_AFTER).count();
-        if slow * 2 > held {
+        self.first_seen = usage.holders.iter().map(first_seen).collect();
+        let slow = self.first_seen.iter().filter(|(_, since)| now >= **since + SLOW_AFTER);
+        if is_new_silence {
+            self.silence_began_at = now;
+            pool.mark_silent(slow.clone().map(|(ticket, _)| *ticket));
+        }
+        let (held, slow) = (self.first_seen.len(), slow.count());
+        if usage.silent * 2 > slow {
+            // The store's own report comes first, and handlers that are only slow end meanwhile.
+            (self.silent_at, self.incident) =
+                ((now >= self.silence_began_at + CLEAR_AFTER).then_some(now), None);
+        } else if let Some(connections) = usage.exhausted_size.filter(|_| slow * 2 > held) {
             let checks = self.incident.as_ref().map_or(1, |incident| incident.checks.saturating_add(1));
-            let silent = self.first_seen.values().filter(|since| Some(**since) <= self.silent_at).count();
-            let (connections, is_silent) = (shortage.connections, silent * 2 > slow);
-            self.incident = Some(Incident { checks, last_at: now, held, connections, is_silent });
+            self.incident = Some(Incident { checks, last_at: now, held, connections });
         }
     }
 }

@@ -69,7 +69,7 @@ impl<'a> Watchdog<'a> {
         self.shared.blocked_partitions.iter().for_each(|blocked| blocked.update_health(self.shared));
         let no_progress_reason = self.no_progress_reason(now);
         health.issue(IssueKind::NoProgress).set_degraded(self.long_wait_reason(now).or(no_progress_reason));
-        health.issue(IssueKind::ConnectionPool).set_degraded(self.full_pool.check(self.shared, now));
+        self.full_pool.update_health(self.shared, now);
         match self.failing_writes_reason() {
             Some(reason) if self.is_blocked_by_outage() => {
                 health.issue(IssueKind::StoreWrites).fail_readiness(reason)

@@ -6,11 +6,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::worker::{Assignment, DurableRetries, Incoming, Lanes, WorkerBuilder, WorkerConfig};
-use einmal::{
-    Answers, BatchHandler, Context, Delivery, Failure, IdSource, Identify, MemoryConfig, MemoryStore,
-    Position, Reply,
+use einmal::worker::{
+    Ack, Assignment, DurableRetries, Incoming, Lanes, Refetch, WorkerBuilder, WorkerConfig,
 };
+use einmal::{
+    Answers, BatchHandler, BatchTxHandler, Context, Delivery, Failure, IdSource, Identify, MemoryConfig,
+    MemoryStore, Position, Reply,
+};
+use einmal_test_support::database::{Client, Database, Direct, Tx};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -18,13 +21,12 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::batch_outages::{Log, NoAck};
+use crate::batch_outages::Log;
 use crate::world::{SECOND, World};
 use crate::{Report, on_paused_clock, run_seeds};
 
 const MESSAGES: usize = 10_000;
 const KEYS: usize = 1_000;
-const CALL_TIME: Duration = Duration::from_millis(10);
 /// The dependency accepts one call in each interval, and a burst of five.
 const INTERVAL: Duration = Duration::from_millis(200);
 const BURST: Duration = Duration::from_millis(800);
@@ -32,7 +34,10 @@ const BURST: Duration = Duration::from_millis(800);
 /// What the handler does at the limit.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Reaction {
-    Waits,
+    /// It waits in a first-come queue, which another process has filled for this long.
+    Waits(Duration),
+    /// It tries again after this interval, without returning.
+    Polls(Duration),
     Snoozes(Duration),
     Unavailable,
 }
@@ -41,7 +46,13 @@ enum Reaction {
 struct Scenario {
     reaction: Reaction,
     interval: Duration,
+    /// The time of a call, and the further time for each of its messages.
+    cost: (Duration, Duration),
     is_durable: bool,
+    /// Whether each call holds one of seven connections.
+    has_pool: bool,
+    /// How long it takes to read the whole log again.
+    refetch_time: Duration,
     partitions: usize,
     /// The key of each message.
     keys: Vec<usize>,
@@ -49,16 +60,50 @@ struct Scenario {
     down: BTreeSet<usize>,
 }
 
+impl Scenario {
+    /// Returns a backlog over this many random keys, for a quick handler whose dependency has no limit.
+    fn new(rng: &mut StdRng, key_count: usize) -> Self {
+        Self {
+            reaction: Reaction::Unavailable,
+            interval: Duration::ZERO,
+            cost: (Duration::from_millis(10), Duration::ZERO),
+            is_durable: true,
+            has_pool: false,
+            refetch_time: SECOND,
+            partitions: 6,
+            keys: (0..MESSAGES).map(|_| rng.random_range(0..key_count)).collect(),
+            down: BTreeSet::new(),
+        }
+    }
+}
+
 #[derive(Default)]
 struct State {
     paid_until: Option<Instant>,
     accepted: usize,
     refused: usize,
+    offloaded: usize,
     done: Vec<usize>,
 }
 
 #[derive(Clone)]
 struct Api(Arc<Scenario>, Arc<Mutex<State>>);
+
+impl Api {
+    /// Returns when the call is served, or `None` if it is refused.
+    fn request(&self, offsets: &[usize]) -> Option<Instant> {
+        let (scenario, state, now) = (&self.0, &mut *self.1.lock().unwrap(), Instant::now());
+        let queue = if let Reaction::Waits(queue) = scenario.reaction { Some(queue) } else { None };
+        let paid_until = state.paid_until.unwrap_or(now + queue.unwrap_or_default()).max(now);
+        let is_down = offsets.iter().any(|offset| scenario.down.contains(&scenario.keys[*offset]));
+        if is_down || (paid_until > now + BURST && queue.is_none()) {
+            state.refused += 1;
+            return None;
+        }
+        state.paid_until = Some(paid_until + scenario.interval);
+        Some(now + paid_until.duration_since(now).saturating_sub(BURST))
+    }
+}
 
 #[async_trait]
 impl BatchHandler for Api {
@@ -67,26 +112,46 @@ impl BatchHandler for Api {
         let offset = |context: &Context| usize::try_from(context.delivery().position().offset().unwrap());
         let offsets: Vec<_> = batch.iter().map(|context| offset(context).unwrap()).collect();
         assert!(batch.iter().all(|context| context.attempt() == 1), "an attempt was counted");
-        sleep(CALL_TIME).await;
-        let start = {
-            let (state, now) = (&mut *state.lock().unwrap(), Instant::now());
-            let paid_until = state.paid_until.unwrap_or(now).max(now);
-            let is_down = offsets.iter().any(|offset| scenario.down.contains(&scenario.keys[*offset]));
-            if is_down || (paid_until > now + BURST && scenario.reaction != Reaction::Waits) {
-                state.refused += 1;
-                return Err(match scenario.reaction {
-                    Reaction::Snoozes(delay) => Failure::snooze(delay),
-                    _ => Failure::unavailable("too many requests"),
-                });
+        sleep(scenario.cost.0 + scenario.cost.1 * batch.len() as u32).await;
+        loop {
+            match (self.request(&offsets), scenario.reaction) {
+                (Some(start), _) => break sleep_until(start).await,
+                (None, Reaction::Polls(interval)) => sleep(interval).await,
+                (None, Reaction::Snoozes(delay)) => return Err(Failure::snooze(delay)),
+                (None, _) => return Err(Failure::unavailable("too many requests")),
             }
-            state.paid_until = Some(paid_until + scenario.interval);
-            now + paid_until.duration_since(now).saturating_sub(BURST)
-        };
-        sleep_until(start).await;
+        }
         let mut state = state.lock().unwrap();
         state.accepted += 1;
         state.done.extend(offsets);
         Ok(batch.iter().map(|_| Ok(Reply::none())).collect())
+    }
+}
+
+#[async_trait]
+impl BatchTxHandler<Client> for Api {
+    async fn handle(&self, batch: Vec<Context>, _: &mut Tx) -> Result<Answers, Failure> {
+        BatchHandler::handle(self, batch).await
+    }
+}
+
+/// Like Kafka, this returns offloaded content in the order of the log, and not in the order of the requests.
+struct Refetches(Delivery, Api);
+
+impl Ack for Refetches {
+    fn settle(self) {}
+
+    fn can_offload(&self) -> bool {
+        true
+    }
+
+    fn offload(&mut self) -> Option<Refetch> {
+        self.1.1.lock().unwrap().offloaded += 1;
+        let (delivery, log_time) = (self.0.clone(), self.1.0.refetch_time);
+        Some(Box::pin(async move {
+            sleep(log_time * delivery.position().offset().unwrap() as u32 / MESSAGES as u32).await;
+            Some(delivery)
+        }))
     }
 }
 
@@ -99,15 +164,20 @@ async fn drain(seed: u64, scenario: Scenario, limit: Duration) -> (State, Durati
         .clock(clock.clone())
         .durable_retries(scenario.is_durable.then(DurableRetries::default))
         .order_by_key();
-    let worker = worker.build_batch(MemoryStore::new(MemoryConfig::default(), clock), api).unwrap();
+    let store = MemoryStore::new(MemoryConfig::default(), clock.clone());
+    let worker = if scenario.has_pool {
+        let client = Database::new(clock, store).connect(Arc::new(Direct));
+        worker.build_batch_in_tx(client.with_pool(10, true), api.clone()).unwrap()
+    } else {
+        worker.build_batch(store, api.clone()).unwrap()
+    };
     let (source, receiver) = mpsc::channel(MESSAGES);
     tokio::spawn(async move { worker.run(receiver, CancellationToken::new()).await });
     for (offset, key) in (0..).zip(&scenario.keys) {
         let position = Position::in_log("log", (key % scenario.partitions).try_into().unwrap(), offset);
         let delivery = Delivery::new(position, Some("data".into())).with_key(Some(key.to_string().into()));
-        assert!(
-            source.try_send(Incoming { delivery, assignment: Assignment::default(), ack: NoAck }).is_ok()
-        );
+        let ack = Refetches(delivery.clone(), api.clone());
+        assert!(source.try_send(Incoming { delivery, assignment: Assignment::default(), ack }).is_ok());
     }
     let healthy = scenario.keys.iter().filter(|key| !scenario.down.contains(key)).count();
     while state.lock().unwrap().done.len() < healthy && began.elapsed() < limit {
@@ -123,12 +193,18 @@ async fn drain(seed: u64, scenario: Scenario, limit: Duration) -> (State, Durati
 async fn simulate(seed: u64) -> Report {
     let mut rng = StdRng::seed_from_u64(seed);
     let snoozes = Reaction::Snoozes(*[INTERVAL, SECOND].choose(&mut rng).unwrap());
-    let (reaction, is_durable) =
-        [(Reaction::Waits, true), (snoozes, true), (Reaction::Unavailable, true), (snoozes, false)]
-            [(seed % 4) as usize];
-    let (partitions, keys) =
-        (rng.random_range(1..=6), (0..MESSAGES).map(|_| rng.random_range(0..KEYS)).collect());
-    let scenario = Scenario { reaction, interval: INTERVAL, is_durable, partitions, keys, down: [].into() };
+    let polls = Reaction::Polls(*[INTERVAL / 4, INTERVAL, SECOND].choose(&mut rng).unwrap());
+    let (reaction, is_durable) = [
+        (Reaction::Waits(Duration::ZERO), true),
+        (Reaction::Waits(3 * SECOND), true),
+        (polls, true),
+        (snoozes, true),
+        (Reaction::Unavailable, true),
+        (snoozes, false),
+    ][(seed % 6) as usize];
+    let partitions = rng.random_range(1..=6);
+    let scenario =
+        Scenario { reaction, interval: INTERVAL, is_durable, partitions, ..Scenario::new(&mut rng, KEYS) };
     let (State { accepted, refused, done, .. }, took) = drain(seed, scenario, 300 * SECOND).await;
     let line = format!(
         "{reaction:?}, durable: {is_durable}, {partitions} partitions: {} messages in {took:?}, with {accepted} accepted \
@@ -140,13 +216,13 @@ async fn simulate(seed: u64) -> Report {
     // Without durable retries, each key is tried separately until the throttling is detected.
     let (max_time, max_refused) = if is_durable { (42 * SECOND, 1000) } else { (60 * SECOND, 3000) };
     let is_in_time = took <= max_time || reaction == Reaction::Unavailable;
-    let is_good = done.len() == MESSAGES && is_in_time && refused <= max_refused;
+    let is_good = done.len() == MESSAGES && is_in_time && (refused <= max_refused || reaction == polls);
     Report { violations: Vec::from_iter((!is_good).then(|| line.clone())), trace: vec![line] }
 }
 
 #[test]
 fn throttled_backlog_drains_in_large_batches() {
-    run_seeds(|seed| on_paused_clock(simulate(seed)), einmal_services::short_or_long(0..4, 0..24));
+    run_seeds(|seed| on_paused_clock(simulate(seed)), einmal_services::short_or_long(0..6, 0..24));
 }
 
 #[test]
@@ -155,12 +231,48 @@ fn key_that_always_snoozes_holds_no_other_key_of_its_batch() {
         [(true, Duration::ZERO), (false, Duration::ZERO), (true, INTERVAL), (false, INTERVAL)]
     {
         let (keys, down) = ((0..600).map(|offset| offset % 200).collect(), [0, 77, 199].into());
-        let scenario =
-            Scenario { reaction: Reaction::Snoozes(SECOND), interval, is_durable, partitions: 2, keys, down };
+        let (reaction, base) = (Reaction::Snoozes(SECOND), Scenario::new(&mut StdRng::seed_from_u64(0), 1));
+        let scenario = Scenario { reaction, interval, is_durable, partitions: 2, keys, down, ..base };
         // Without throttling, the other keys are done at the first retry.
         let limit = if interval.is_zero() { 2 * SECOND } else { 120 * SECOND };
         let (state, took) = on_paused_clock(drain(0, scenario, limit));
         println!("durable: {is_durable}, {interval:?}: {took:?}, {} refused calls", state.refused);
         assert_eq!(state.done.len(), 591, "durable: {is_durable}, a call in each {interval:?}");
     }
+}
+
+/// Drains a backlog over this many keys, after `change` has adapted its scenario.
+fn drain_with(key_count: usize, change: impl FnOnce(&mut Scenario)) -> (State, Duration) {
+    let mut scenario = Scenario::new(&mut StdRng::seed_from_u64(0), key_count);
+    change(&mut scenario);
+    let (state, took) = on_paused_clock(drain(0, scenario, 300 * SECOND));
+    println!("{took:?}, {} calls, {} offloaded", state.accepted, state.offloaded);
+    assert_eq!(state.done.len(), MESSAGES);
+    (state, took)
+}
+
+#[test]
+fn slow_handler_that_is_not_throttled_keeps_its_rate() {
+    // With one partial batch at a time for each partition, these would take 34 s and 18 s.
+    for (fixed, per_message, limit) in [(2000, 0, 25), (300, 10, 10)] {
+        let cost = (Duration::from_millis(fixed), Duration::from_millis(per_message));
+        let (_, took) = drain_with(MESSAGES, |scenario| scenario.cost = cost);
+        assert!(took <= limit * SECOND, "{cost:?}: {took:?}");
+    }
+}
+
+#[test]
+fn slow_handler_fills_its_few_connections_with_large_batches() {
+    let (state, _) = drain_with(400, |scenario| (scenario.cost.0, scenario.has_pool) = (2 * SECOND, true));
+    assert_eq!(state.offloaded, 0);
+    assert!(state.accepted <= 200, "{} calls", state.accepted);
+}
+
+#[test]
+fn offloaded_backlog_returns_in_large_batches() {
+    let (state, _) = drain_with(400, |scenario| {
+        (scenario.reaction, scenario.cost.0) = (Reaction::Waits(10 * SECOND), SECOND / 5);
+        scenario.refetch_time = 5 * SECOND;
+    });
+    assert!(state.offloaded > 1000 && state.accepted <= 400, "{} calls", state.accepted);
 }

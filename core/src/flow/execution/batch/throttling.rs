@@ -2,7 +2,7 @@
 //!
 //! A handler shows that in one of two ways:
 //!
-//! - **It waits.** Concurrent calls then take much longer than calls of their size have taken before.
+//! - **It [waits](super::waits).**
 //! - **It is refused**, and snoozes or returns `unavailable`. A partial outage looks the same at first, and needs
 //!   [searches](super::searches), whose small batches would use up the accepted calls. The difference is that a key
 //!   which was refused by itself succeeds later, while most calls are still refused.
@@ -10,16 +10,15 @@
 //! Invariant: A backlog behind a throttling dependency drains in large batches, and with few refused calls.
 //! Tested by `throttled_backlog_drains_in_large_batches`.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use super::waits::{Call, Waits};
 use crate::message::id::DedupKey;
 
-/// A call has waited if it took this much longer than twice the expected time.
-const MIN_WAIT: Duration = Duration::from_millis(100);
-/// This many successful calls in a row must have waited at the same time. Fewer may belong to slow keys.
-const WAITING_CALLS: usize = 3;
+/// The time that a call is assumed to take if none has ended recently.
+const UNKNOWN_CALL_TIME: Duration = Duration::from_secs(2);
 /// How many of the last 32 calls must be refused for throttling to be detected, and for it to last.
 const REFUSALS_TO_BEGIN: u32 = 24;
 const REFUSALS_TO_LAST: u32 = 3;
@@ -41,10 +40,7 @@ pub(crate) struct Throttling(Mutex<State>);
 /// All times are monotonic.
 #[derive(Debug, Default)]
 struct State {
-    /// The shortest time of a successful call, and the shortest time per message.
-    fastest: Option<(Duration, Duration)>,
-    /// The beginning and the end of the last successful calls, as far back as each has waited.
-    waiting_calls: VecDeque<(Duration, Duration)>,
+    waits: Waits,
     /// One bit for each of the last calls, which is set if it was refused.
     refusals: u32,
     refused_at: Duration,
@@ -65,14 +61,6 @@ impl State {
             && self.refusals.count_ones() >= REFUSALS_TO_LAST
             && self.recovered.values().filter(|at| now < **at + RECOVERY_MEMORY).count() >= MIN_PERIODS
     }
-
-    /// Returns the time that calls take, if they are waiting for each other.
-    fn waiting_time(&self, now: Duration) -> Option<Duration> {
-        let (&(began, ended), &(_, first_end)) =
-            (self.waiting_calls.front()?, self.waiting_calls.get(WAITING_CALLS - 1)?);
-        let took = ended.saturating_sub(began);
-        (began < first_end && now < ended + took).then_some(took)
-    }
 }
 
 impl Throttling {
@@ -89,8 +77,14 @@ impl Throttling {
     /// for a fuller batch.
     pub(crate) fn batch_time(&self, now: Duration) -> Option<Duration> {
         let state = self.lock();
-        let longest = state.waiting_time(now).max(state.is_refusing(now).then_some(MAX_PAUSE));
+        let longest = state.waits.call_time(now).max(state.is_refusing(now).then_some(MAX_PAUSE));
         longest.map(|time| time.saturating_mul(2))
+    }
+
+    /// Returns the time within which a running batch should end, whether or not calls are throttled.
+    pub(crate) fn usual_batch_time(&self, now: Duration) -> Duration {
+        let usual = self.lock().waits.usual_time(now).unwrap_or(UNKNOWN_CALL_TIME);
+        usual.saturating_mul(2).max(self.batch_time(now).unwrap_or_default())
     }
 
     /// Returns for how long the next batch should wait, because earlier ones were refused.
@@ -98,20 +92,8 @@ impl Throttling {
         self.lock().paced_until.saturating_sub(now)
     }
 
-    /// Records the time of a successful call, which includes its wait for a connection.
-    pub(super) fn record_time(&self, began: Duration, now: Duration, messages: usize, has_one_key: bool) {
-        let (messages, mut state) = (u32::try_from(messages).unwrap_or(u32::MAX).max(1), self.lock());
-        let (took, (call, per_message)) =
-            (now.saturating_sub(began), state.fastest.unwrap_or((Duration::MAX, Duration::MAX)));
-        let (call, per_message) = (call.min(took), per_message.min(took / messages));
-        state.fastest = Some((call, per_message));
-        // The two estimates suit a fixed and a proportional cost. Any mixture takes at most twice the larger one.
-        if took < call.max(per_message.saturating_mul(messages)).saturating_mul(2) + MIN_WAIT {
-            state.waiting_calls.clear();
-        } else if !has_one_key {
-            state.waiting_calls.push_front((began, now));
-            state.waiting_calls.truncate(WAITING_CALLS);
-        }
+    pub(super) fn record_time(&self, call: Call) {
+        self.lock().waits.record(call);
     }
 
     /// Records a successful call. `is_half` says that it was part of a batch that had failed.
@@ -175,29 +157,10 @@ mod tests {
     use super::*;
     use crate::message::id::{MessageId, Scope};
 
-    const MILLI: Duration = Duration::from_millis(1);
     const NOW: Duration = Duration::from_secs(100);
 
     fn key(number: u32) -> DedupKey {
         DedupKey::new(Scope::new("scope").unwrap(), MessageId::new(number.to_string()).unwrap())
-    }
-
-    #[test]
-    fn slow_calls_are_not_throttled_unless_they_were_faster_and_have_several_keys() {
-        for (fixed, per_message) in [(2000, 0), (0, 20), (500, 10)] {
-            let throttling = Throttling::default();
-            for messages in [2, 100, 100, 100, 10, 10, 10] {
-                let took = (fixed + per_message * messages) * MILLI;
-                throttling.record_time(NOW - took, NOW, messages as usize, false);
-                assert_eq!(throttling.batch_time(NOW), None);
-            }
-            for (has_one_key, expected) in [(true, None), (false, Some(10_000 * MILLI))] {
-                (0..WAITING_CALLS)
-                    .for_each(|_| throttling.record_time(NOW - 5000 * MILLI, NOW, 100, has_one_key));
-                assert_eq!(throttling.batch_time(NOW), expected);
-            }
-            assert_eq!(throttling.batch_time(NOW + 5000 * MILLI), None);
-        }
     }
 
     #[test]

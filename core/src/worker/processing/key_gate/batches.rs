@@ -14,13 +14,27 @@ use futures_util::stream::FuturesUnordered;
 
 use super::keys::{Key, Keys};
 use super::{Event, ReadyKeys};
+use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::lane::mixed;
 use crate::worker::processing::ordering::LaneId;
 
-/// For how long a running batch can delay a partial batch of other keys, while a slot is free. If the worker is busy
-/// and its calls are throttled, the limit is the time that batches take, because an early start would only wait too.
 const MAX_DELAY: Duration = Duration::from_millis(100);
+
+/// Returns for how long a running batch can delay a partial batch of other keys, while a slot is free. If a busy
+/// worker's calls wait for a connection or are throttled, that is the time that batches take, because an early start
+/// would only wait too.
+fn max_delay(shared: &Shared, batch_size: usize, now: Duration) -> Duration {
+    let flow = &shared.flow;
+    let lacks_connections = || flow.tx_capacity.get().is_some_and(|pool| pool.is_awaited_by(&flow.tx_share));
+    if shared.budget.usage().0 >= batch_size
+        && (flow.throttling.batch_time(now).is_some() || lacks_connections())
+    {
+        flow.throttling.usual_batch_time(now).max(MAX_DELAY)
+    } else {
+        MAX_DELAY
+    }
+}
 
 pub(super) struct Batches {
     max: usize,
@@ -131,8 +145,7 @@ impl ReadyKeys for Batches {
     }
 
     fn start(&mut self, keys: &mut Keys, now: Duration) -> Option<Duration> {
-        let throttled = keys.shared.flow.throttling.batch_time(now);
-        let max_delay = throttled.filter(|_| keys.shared.budget.usage().0 >= self.max).unwrap_or(MAX_DELAY);
+        let max_delay = max_delay(&keys.shared, self.max, now);
         let start = |(id, partition): (&PartitionId, &mut Partition)| {
             let has_reached_place = partition.place == Place::Reached;
             if has_reached_place {

@@ -17,7 +17,7 @@ use crate::worker::lifecycle::tasks::Spawner;
 use crate::worker::processing::lane;
 use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::task_queues::TaskQueues;
-use crate::worker::wait::offload::OFFLOAD_AFTER;
+use crate::worker::wait::offload::{OFFLOAD_AFTER, offload_delay};
 
 pub(super) struct Keys {
     pub(super) shared: Arc<Shared>,
@@ -178,9 +178,11 @@ impl Keys {
     /// Offloads the messages behind slow ones, and gives closing messages to lanes, which drop them. The revocation of
     /// a partition waits until its messages are gone.
     pub(super) fn sweep(&mut self, ready: &mut impl ReadyKeys, now: Duration) {
-        // While all calls are throttled, the freed capacity would only take more messages that have to wait.
-        let slow_after = OFFLOAD_AFTER + self.shared.flow.throttling.batch_time(now).unwrap_or_default();
+        let (delay, batch_size) =
+            (offload_delay(&self.shared), self.shared.batch.map_or(0, |(size, _)| size));
         for (_, key) in &mut self.keys {
+            // A key with a whole batch waiting would take the capacity of the others.
+            let slow_after = if key.waiting.len() >= batch_size { OFFLOAD_AFTER } else { delay };
             if matches!(key.state, State::Running { since, .. } if since + slow_after <= now) {
                 key.waiting.iter_mut().rev().all(|item| item.can_offload() && item.offload());
             }

@@ -47,3 +47,23 @@ pub(in crate::worker) async fn process(
         });
     }
 }
+
+impl Lane<'_> {
+    /// Lets every message that is in memory pass the offloaded messages of other keys. The broker returns them in its
+    /// own order and as capacity allows, so the batch would otherwise end after the first few messages of one key.
+    pub(super) fn move_loaded_to_front(&mut self) {
+        let (mut behind, mut blocked_key) = (Vec::new(), None);
+        for item in std::mem::take(&mut self.window) {
+            // The messages of a key are adjacent.
+            if item.is_offloaded() || blocked_key == Some(item.key_hash()) {
+                blocked_key = Some(item.key_hash());
+                behind.push(item);
+            } else {
+                self.window.push_back(item);
+            }
+        }
+        self.window.extend(behind);
+        let tickets = self.window.iter_mut().filter_map(|item| item.ticket.as_mut());
+        tickets.enumerate().for_each(|(place, ticket)| ticket.place = place);
+    }
+}

@@ -88,6 +88,9 @@ impl Lane<'_> {
             self.pipeline.write_during(timeout(clock, OFFLOAD_AFTER, rest)).await;
         }
         self.window.iter_mut().take(count).for_each(|item| _ = item.try_load());
+        if self.split_after.is_some() {
+            self.move_loaded_to_front();
+        }
         Ok(())
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use einmal::worker::{CircuitBreaker, IssueKind, Lanes, Overrides, PauseSwitch, RateLimit, WorkerBuilder};
 use einmal::{Clock, DedupStore, Idempotent, InboxMode, OnExpired, Policy};
 use einmal_test_support::database::Client;
+use einmal_test_support::logs::Logs;
 use tokio_util::sync::CancellationToken;
 
 use super::fixture::{Probe, Server, Style, variants};
@@ -106,6 +107,51 @@ async fn pool_that_is_full_of_silent_connections_is_not_called_too_small() {
     pool.rig.wait(10 * SECOND).await;
     assert_degraded(&running, &["gone silent", "`time_limit`"]);
     assert!(!health(&running).reasons.concat().contains("enlarge"));
+}
+
+#[tokio::test]
+async fn handler_on_a_silent_connection_is_reported_although_no_message_waits() {
+    let (pool, logs) = (Pool::new(4, true), Logs::default());
+    // With a single subscriber, `tracing` caches the interest of whichever thread logs first.
+    let [first, _second] = [(); 2].map(|()| logs.subscriber(tracing::Level::WARN));
+    let _capture = tracing::dispatcher::set_default(&first);
+    let policy = Policy::builder().time_limit(60 * SECOND).build().unwrap();
+    let mut running = pool.start(pool.builder(Lanes::None).policy(policy));
+    pool.probe.gates.close("m0");
+    push_many(&mut running, "m", 1, 1);
+    pool.rig.wait(10 * SECOND).await;
+    assert_eq!(health(&running).reasons, [""; 0]);
+
+    let silence = pool.store.local_state().unwrap().health().issue(IssueKind::ConnectionPool);
+    silence.degrade("the store's report");
+    pool.rig.wait(2 * SECOND).await;
+    silence.clear();
+    pool.rig.wait(30 * SECOND).await;
+    assert_degraded(&running, &["gone silent", "`time_limit`"]);
+
+    pool.rig.wait(40 * SECOND).await;
+    assert_eq!(logs.count(&["exceeded its time limit", "went silent while it ran"]), 1, "{}", logs.text());
+    assert!(!health(&running).reasons.concat().contains("gone silent"));
+}
+
+#[tokio::test]
+async fn partial_batch_fills_up_while_its_consumer_waits_for_a_connection() {
+    let pool = Pool::new(1, true);
+    let _busy = pool.occupy("busy", 1).await;
+    let policy = Policy::builder().batch(4, Duration::ZERO).build().unwrap();
+    let builder = WorkerBuilder::new(pool.rig.clone(), config(Lanes::Partition)).order_by_key();
+    let builder = builder.inbox_mode(InboxMode::SingleWrite).policy(policy);
+    let mut running = run(builder.build_batch_in_tx(pool.store.clone(), pool.probe.clone()).unwrap());
+    let mut handles = push_many(&mut running, "m", 4, 1);
+    for number in 4..7 {
+        pool.rig.wait(SECOND / 2).await;
+        let delivery = delivery_from(0, number, &format!("m{number}"));
+        handles.push(running.source.push(delivery.with_key(Some(number.to_string().into()))));
+    }
+    pool.rig.wait(SECOND / 2).await;
+    pool.open("busy0").await;
+    pool.rig.settle(&running, &handles).await;
+    assert_eq!(pool.probe.calls_of("insert"), ["busy0", "m0 m1 m2 m3", "m4 m5 m6"]);
 }
 
 #[tokio::test]
