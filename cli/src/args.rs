@@ -125,7 +125,7 @@ pub(crate) enum Command {
     /// Import dead letters from a broker into the store, so that they can be redriven.
     #[command(subcommand)]
     Collect(crate::collect::Broker),
-    /// Check a store and a broker before a deployment, as a starting worker would. Your data is not changed.
+    /// Check a store and a broker before a deployment. Your data is not changed.
     #[command(after_help = crate::doctor::HELP)]
     Doctor(Box<crate::doctor::DoctorArgs>),
     /// Serve the admin UI, which offers these commands in a browser.

@@ -1,4 +1,4 @@
-//! Draws the comparison with the hand-written loops. Each pair of bars has its own scale.
+//! Draws the comparison with the hand-written loops.
 
 use std::fmt::Write;
 
@@ -17,16 +17,17 @@ pub(crate) fn svg(table: &Table, delay_micros: u64) -> Result<String> {
         let rates = Spread::new(table.rounds(subject).map(|round| round.usage.rate));
         rates.map(|rates| rates.median).context("the chart needs the table `loops`")
     };
+    let mut subjects = HEADLINES.iter().flat_map(|[_, own, other]| [*own, *other]);
+    let fastest = subjects.try_fold(0.0, |fastest, subject| median(subject).map(|rate| rate.max(fastest)))?;
     let (height, delay) = (TOP + PAIR_HEIGHT * HEADLINES.len(), delay_micros as f64 / 1000.0);
     let mut svg = format!(
         r##"<svg xmlns="http://www.w3.org/2000/svg" width="780" height="{height}" font-family="sans-serif" font-size="14" fill="#1f2328">
 <rect width="780" height="{height}" rx="6" fill="#fff"/>
 <text x="12" y="24" font-weight="bold">Messages a second, from Kafka into a database {delay} ms away</text>
-<text x="12" y="43" font-size="12">Both sides use sqlx's default pool. Each pair has its own scale.</text>
+<text x="12" y="43" font-size="12">Both sides use sqlx's default pool, and a transaction for each message.</text>
 "##
     );
     for (top, [title, own, other]) in (TOP..).step_by(PAIR_HEIGHT).zip(HEADLINES) {
-        let fastest = median(own)?.max(median(other)?);
         writeln!(svg, r#"<text x="12" y="{}">{title}</text>"#, top + 26)?;
         for (y, name, colour, subject) in
             [(top, "Einmal", "#0969da", own), (top + 22, "hand-written", "#8c959f", other)]

@@ -115,13 +115,9 @@ fn value<T: ValueEnum>(name: &str) -> Result<T> {
 }
 
 /// The rows of the chart: a title, a subject, and the subject that it is compared with.
-pub(crate) const HEADLINES: [[&str; 3]; 6] = [
-    ["A transaction per message", "sqlx/single/key/1000", "hand-sqlx/single/partition/1000"],
-    ["32 per transaction (shared_tx)", "sqlx/shared/key/1000", "hand-sqlx/shared/partition/1000"],
-    ["Batches of 100", "sqlx/batch/key/1000", "hand-sqlx/batch/partition/1000"],
-    ["A handler that waits 20 ms", "sqlx/waiting/key/1000", "hand-sqlx/waiting/partition/1000"],
-    ["Your own loop", "sqlx/retries/topic/1000", "hand-sqlx/single/topic/1000"],
-    ["A step on MySQL", "sled/step/key/1000", "hand-sqlx/step/partition/1000"],
+pub(crate) const HEADLINES: [[&str; 3]; 2] = [
+    ["Against one sequential loop", "sqlx/single/key/1000", "hand-sqlx/single/topic/1000"],
+    ["Against a loop per partition", "sqlx/single/key/1000", "hand-sqlx/single/partition/1000"],
 ];
 
 /// Returns the rows of a table, each with a subject and the subject that it is compared with. Any other `name` is a
@@ -138,8 +134,13 @@ pub(crate) fn rows(name: &str) -> Vec<[String; 2]> {
             .into_iter()
             .chain([
                 row("sqlx/shared/key/1000", "hand-sqlx/single/partition/1000"),
+                row("sqlx/shared/key/1000", "hand-sqlx/shared/partition/1000"),
+                row("sqlx/batch/key/1000", "hand-sqlx/batch/partition/1000"),
+                row("sqlx/waiting/key/1000", "hand-sqlx/waiting/partition/1000"),
                 row("sqlx/single/topic/1000", "hand-sqlx/single/topic/1000"),
+                row("sqlx/retries/topic/1000", "hand-sqlx/single/topic/1000"),
                 row("sqlx/webhook/topic/1000", "hand-sqlx/single/topic/1000"),
+                row("sled/step/key/1000", "hand-sqlx/step/partition/1000"),
                 row("sled/step/topic/1000", "hand-sqlx/step/topic/1000"),
                 row("sqlx/step/topic/1000", "hand-sqlx/step/topic/1000"),
             ])
