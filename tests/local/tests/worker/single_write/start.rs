@@ -151,7 +151,7 @@ async fn partial_batch_fills_up_while_its_consumer_waits_for_a_connection() {
     pool.rig.wait(SECOND / 2).await;
     pool.open("busy0").await;
     pool.rig.settle(&running, &handles).await;
-    assert_eq!(pool.probe.calls_of("insert"), ["busy0", "m0 m1 m2 m3", "m4 m5 m6"]);
+    assert_eq!(pool.probe.calls_of("insert"), ["m0 m1 m2 m3", "m4 m5 m6"]);
 }
 
 #[tokio::test]
