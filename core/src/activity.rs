@@ -29,7 +29,7 @@ impl Wait {
             Self::Store => "the store has not responded to a call; check its server and the network",
             Self::Connection => {
                 "a message is waiting for a database connection, because other handlers hold them; unless their \
-                 connections have gone silent, enlarge the pool"
+                 connections have gone silent or they wait for a rate limit, enlarge the pool"
             }
             Self::Transaction => {
                 "a handler is waiting for a database transaction; check the database, and whether the pool is exhausted"

@@ -77,9 +77,14 @@ pub(in crate::worker) async fn process(
             lane.backlog.can_offload = head.can_offload();
             if wait_reason.is_none()
                 && !lane.pipeline.write_during(head.wait_for_batch(batch_len, &arrived)).await
-                && let Err(Interrupted::HeadWaits(reason)) = lane.advance().await
             {
-                wait_reason = Some(reason);
+                match lane.advance().await {
+                    Err(Interrupted::HeadWaits(reason)) => wait_reason = Some(reason),
+                    Err(Interrupted::Rejoins) => {
+                        return queues.put_back(&id, std::mem::take(&mut lane.window));
+                    }
+                    _ => {}
+                }
             }
             if !lane.deferred.is_empty() {
                 wait_reason = Box::pin(lane.return_to_store()).await;
@@ -103,6 +108,8 @@ pub(in crate::worker) async fn process(
         }
         if wait_reason.is_some() || lane.pipeline.has_failed_write() {
             let is_deferred = matches!(wait_reason, Some(Disposition::Later { why: Later::NotYet, .. }));
+            lane.awaits_other_claim = ticket.is_some()
+                && matches!(wait_reason, Some(Disposition::Later { why: Later::InProgress, .. }));
             Box::pin(lane.wait(wait_reason)).await;
             if ticket.is_some() && is_deferred && lane.rejoins_batches() {
                 return queues.put_back(&id, std::mem::take(&mut lane.window));
@@ -138,6 +145,8 @@ struct Lane<'a> {
     split_after: Option<Duration>,
     /// Whether its remaining keys must continue in their own lanes.
     must_split: bool,
+    /// Whether it belongs to a key of the gate, and its head has waited for a claim that is held elsewhere.
+    awaits_other_claim: bool,
     /// The stored messages that return to the store when the turn has ended.
     deferred: Vec<Waiting>,
 }
@@ -167,6 +176,7 @@ impl<'a> Lane<'a> {
             streak: FailureStreak::default(),
             split_after: None,
             must_split: false,
+            awaits_other_claim: false,
             deferred: Vec::new(),
         }
     }

@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::claim::{ClaimRequest, Token};
 use einmal::worker::{
-    Ack, Assignment, DurableRetries, Incoming, Lanes, Refetch, WorkerBuilder, WorkerConfig,
+    Ack, Adapter, Assignment, DurableRetries, Incoming, Lanes, Refetch, WorkerBuilder, WorkerConfig,
 };
 use einmal::{
-    Answers, BatchHandler, BatchTxHandler, Context, Delivery, Failure, IdSource, Identify, MemoryConfig,
-    MemoryStore, Position, Reply,
+    Answers, BatchHandler, BatchTxHandler, Context, DedupKey, DedupStoreExt, Delivery, Failure, IdSource,
+    Identify, MemoryConfig, MemoryStore, MessageId, Policy, Position, Reply, Scope,
 };
 use einmal_test_support::database::{Client, Database, Direct, Tx};
 use rand::rngs::StdRng;
@@ -53,6 +54,8 @@ struct Scenario {
     has_pool: bool,
     /// How long it takes to read the whole log again.
     refetch_time: Duration,
+    /// For how many of the first messages a crashed process has left its claims.
+    abandoned: usize,
     partitions: usize,
     /// The key of each message.
     keys: Vec<usize>,
@@ -70,6 +73,7 @@ impl Scenario {
             is_durable: true,
             has_pool: false,
             refetch_time: SECOND,
+            abandoned: 0,
             partitions: 6,
             keys: (0..MESSAGES).map(|_| rng.random_range(0..key_count)).collect(),
             down: BTreeSet::new(),
@@ -111,7 +115,10 @@ impl BatchHandler for Api {
         let Self(scenario, state) = self;
         let offset = |context: &Context| usize::try_from(context.delivery().position().offset().unwrap());
         let offsets: Vec<_> = batch.iter().map(|context| offset(context).unwrap()).collect();
-        assert!(batch.iter().all(|context| context.attempt() == 1), "an attempt was counted");
+        for (context, offset) in batch.iter().zip(&offsets) {
+            let interruptions = u32::from(*offset < scenario.abandoned);
+            assert_eq!(context.attempt(), 1 + interruptions, "an attempt was counted");
+        }
         sleep(scenario.cost.0 + scenario.cost.1 * batch.len() as u32).await;
         loop {
             match (self.request(&offsets), scenario.reaction) {
@@ -160,11 +167,20 @@ async fn drain(seed: u64, scenario: Scenario, limit: Duration) -> (State, Durati
     let (clock, api) = (World::new(seed).process_clock(), Api(Arc::new(scenario), Arc::default()));
     let (Api(scenario, state), began) = (api.clone(), Instant::now());
     let worker = WorkerBuilder::new(Log, WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() })
-        .identify(Identify::new([IdSource::Position]))
+        .identify(Identify::new([IdSource::JsonPointer("/id".into())]))
         .clock(clock.clone())
         .durable_retries(scenario.is_durable.then(DurableRetries::default))
         .order_by_key();
     let store = MemoryStore::new(MemoryConfig::default(), clock.clone());
+    for offset in 0..scenario.abandoned {
+        let key =
+            DedupKey::new(Scope::new(Log.scope()).unwrap(), MessageId::new(offset.to_string()).unwrap());
+        let (token, rules) = (Token::random(), Policy::default().rules());
+        store
+            .claim(ClaimRequest { key, token, fingerprint: None, rules, started: true, group: None })
+            .await
+            .unwrap();
+    }
     let worker = if scenario.has_pool {
         let client = Database::new(clock, store).connect(Arc::new(Direct));
         worker.build_batch_in_tx(client.with_pool(10, true), api.clone()).unwrap()
@@ -175,7 +191,8 @@ async fn drain(seed: u64, scenario: Scenario, limit: Duration) -> (State, Durati
     tokio::spawn(async move { worker.run(receiver, CancellationToken::new()).await });
     for (offset, key) in (0..).zip(&scenario.keys) {
         let position = Position::in_log("log", (key % scenario.partitions).try_into().unwrap(), offset);
-        let delivery = Delivery::new(position, Some("data".into())).with_key(Some(key.to_string().into()));
+        let delivery = Delivery::new(position, Some(format!(r#"{{"id":"{offset}"}}"#).into()))
+            .with_key(Some(key.to_string().into()));
         let ack = Refetches(delivery.clone(), api.clone());
         assert!(source.try_send(Incoming { delivery, assignment: Assignment::default(), ack }).is_ok());
     }
@@ -275,4 +292,15 @@ fn offloaded_backlog_returns_in_large_batches() {
         scenario.refetch_time = 5 * SECOND;
     });
     assert!(state.offloaded > 1000 && state.accepted <= 400, "{} calls", state.accepted);
+}
+
+#[test]
+fn keys_that_waited_for_the_claims_of_a_crashed_process_share_batches_again() {
+    for is_durable in [true, false] {
+        let (state, _) = drain_with(KEYS, |scenario| {
+            (scenario.reaction, scenario.interval) = (Reaction::Waits(Duration::ZERO), INTERVAL);
+            (scenario.abandoned, scenario.is_durable) = (1000, is_durable);
+        });
+        assert!(state.accepted <= 300, "durable: {is_durable}, {} calls", state.accepted);
+    }
 }

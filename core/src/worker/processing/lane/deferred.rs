@@ -69,8 +69,12 @@ impl Lane<'_> {
     /// Returns whether the key of this lane goes back to the gate after its wait, because a single-key batch would
     /// waste a throttled call.
     pub(super) fn rejoins_batches(&mut self) -> bool {
-        let is_throttled = self.is_throttled();
-        let head = self.window.front_mut().filter(|head| is_throttled && head.rejoins < MAX_REJOINS);
+        self.is_throttled() && self.count_rejoin()
+    }
+
+    /// Returns `false` if the head has gone back to the gate too often.
+    pub(super) fn count_rejoin(&mut self) -> bool {
+        let head = self.window.front_mut().filter(|head| head.rejoins < MAX_REJOINS);
         head.map(|head| head.rejoins += 1).is_some()
     }
 

@@ -12,6 +12,7 @@ use crate::flow::claim::{self, Subject};
 use crate::flow::disposition::Disposition;
 use crate::flow::execution::batch;
 use crate::flow::{Lease, Order, RunPermit, SHORT_TIMEOUT};
+use crate::policy::Policy;
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::pipeline::PendingOutcome;
@@ -20,7 +21,7 @@ use crate::worker::processing::turns::Granted;
 use crate::worker::stored::handover::{hand_over_followers, release_stored};
 use crate::worker::wait::offload::OFFLOAD_AFTER;
 
-use self::Interrupted::{Flushed, HeadChanged, HeadWaits, WriteFailed};
+use self::Interrupted::{Flushed, HeadChanged, HeadWaits, Rejoins, WriteFailed};
 
 /// Why a turn has ended early.
 pub(super) enum Interrupted {
@@ -31,6 +32,8 @@ pub(super) enum Interrupted {
     /// An earlier outcome was not stored, so its message becomes the head again.
     WriteFailed,
     HeadWaits(Disposition),
+    /// The lane's key goes back to the gate, to run in a batch with other keys.
+    Rejoins,
 }
 
 type Stage<T = ()> = Result<T, Interrupted>;
@@ -58,6 +61,10 @@ impl Lane<'_> {
         let (mut slot, permit) = self.acquire_slot().await?;
         let has_pending_outcomes = self.pipeline.len() > 0;
         self.claim(&mut slot.admission, permit).await?;
+        if self.rejoins_after_takeover() {
+            Box::pin(Lease::release_all(std::mem::take(&mut self.claims).flatten().collect())).await;
+            return Err(Rejoins);
+        }
         self.run_claims(has_pending_outcomes).await
     }
 
@@ -223,6 +230,16 @@ impl Lane<'_> {
             () = self.pipeline.write_until_failure() => Err(WriteFailed),
             never = self.backlog.offload_after(OFFLOAD_AFTER, behind, InFlight::offload) => match never {},
         }
+    }
+
+    /// Returns whether the head has now got the claim that it waited for, and should join a batch of other keys. After a
+    /// crash, every key waits for a lease at the same time, and would otherwise make a call of its own.
+    fn rejoins_after_takeover(&mut self) -> bool {
+        std::mem::take(&mut self.awaits_other_claim)
+            && self.shared.handler.batch(&Policy::default()).is_some()
+            && self.pipeline.len() == 0
+            && self.claims.as_slice().first().is_some_and(batch::can_join_batch)
+            && self.count_rejoin()
     }
 
     /// Returns whether the window has followers, or its held keys are unknown. A paused worker leaves followers in the
