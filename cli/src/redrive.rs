@@ -251,7 +251,8 @@ fn explain_skipped(selection: &Selection, needs_id: u64) {
         errln!(
             "A dead letter without an ID is skipped if the worker finds no new ID, or is older than version 0.1.3. \
              It is also skipped if other content has completed under its new ID. \
-             Redrive again when all workers have the right ID setting, or assign an ID with --dead-letter and --as."
+             Redrive again when all workers have the right ID setting, or assign an ID with --dead-letter and --as. \
+             If the payload itself is invalid, publish a corrected message, and archive the dead letter."
         );
     }
 }
@@ -290,7 +291,8 @@ fn describe_preview(preview: &Preview) -> String {
         (run, "will run"),
         (
             run_as_new,
-            "will run as new: the ID is no longer remembered, so the message may have been completed in the meantime",
+            "will run as new: the store has no record of the ID, so unless you have assigned a new ID, the message may \
+             have been completed in the meantime",
         ),
         (answered, "will be removed without running: the message is already completed"),
         (

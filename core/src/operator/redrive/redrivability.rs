@@ -62,8 +62,8 @@ impl Redrivability {
                  redrive this one."
             }
             Self::NeedsId => {
-                "This message's ID is missing or used by a different message. Assign an ID, or, if the worker's ID \
-                 setting is wrong, fix it and redrive the message."
+                "This message's ID is missing or used by a different message. If it is a duplicate or is invalid, archive \
+                 it. Otherwise assign an ID, or, if the worker's ID setting is wrong, fix it and redrive the message."
             }
             Self::IdReused => {
                 "This message's ID has been completed since, possibly by a different message. A redrive compares \
