@@ -91,6 +91,17 @@ pub(crate) const fn can_join_batch(claimed: &Claimed) -> bool {
     matches!(claimed, Ok(Lease { batch_role: BatchRole::Open | BatchRole::Last, .. }))
 }
 
+/// Returns whether `claimed` would run in one call with other messages. A message that has failed before does not,
+/// because it could fail every batch that it joins.
+pub(crate) fn can_share_call(flow: &Flow, claimed: &Claimed) -> bool {
+    can_join_batch(claimed)
+        && claimed.as_ref().is_ok_and(|lease| {
+            lease.runs_concurrently()
+                && lease.claim().counters.failures == 0
+                && !(flow.recovers() && recover::was_interrupted(lease))
+        })
+}
+
 /// Returns whether the batch of `claimed` did not start, so that it needs a new admission.
 pub(crate) const fn is_held_back(claimed: &Claimed) -> bool {
     matches!(claimed, Ok(Lease { batch_role: BatchRole::HeldBack, .. }))
@@ -309,9 +320,8 @@ async fn check_before_batch(flow: &Flow, members: &mut [BatchMember<'_>]) {
     }
 }
 
-/// Returns the batch that starts with the first of `members`. A message that has failed before is left out, because
-/// it could fail every batch that it joins. Provisional and ordinary claims are never mixed, and neither are rebuilt
-/// and new messages.
+/// Returns the batch that starts with the first of `members`. Provisional and ordinary claims are never mixed, and
+/// neither are rebuilt and new messages.
 fn form_batch<'m, 'a>(
     flow: &Flow,
     members: &'m mut [BatchMember<'a>],
@@ -324,12 +334,9 @@ fn form_batch<'m, 'a>(
     for member in members {
         match &*member.claimed {
             Ok(lease)
-                if can_join_batch(member.claimed)
-                    && lease.runs_concurrently()
+                if can_share_call(flow, member.claimed)
                     && lease.is_provisional() == is_provisional
                     && lease.is_rebuilding == is_rebuilding
-                    && lease.claim().counters.failures == 0
-                    && !(flow.recovers() && recover::was_interrupted(lease))
                     && stop_reason(lease, member.stop).is_none() =>
             {
                 let is_last = matches!(lease.batch_role, BatchRole::Last);

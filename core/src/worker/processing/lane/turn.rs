@@ -238,7 +238,11 @@ impl Lane<'_> {
         std::mem::take(&mut self.awaits_other_claim)
             && self.shared.handler.batch(&Policy::default()).is_some()
             && self.pipeline.len() == 0
-            && self.claims.as_slice().first().is_some_and(batch::can_join_batch)
+            && self
+                .claims
+                .as_slice()
+                .first()
+                .is_some_and(|head| batch::can_share_call(&self.shared.flow, head))
             && self.count_rejoin()
     }
 
