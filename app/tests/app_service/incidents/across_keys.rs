@@ -496,8 +496,9 @@ async fn duplicate_keeps_the_order_of_its_own_key_after_a_failed_write() {
 #[tokio::test(start_paused = true)]
 async fn refetch_of_an_offloaded_key_delays_no_other_key() {
     let mut shop = Shop::warm(Takes::Batch, DEFAULTS).await;
-    (0..2).for_each(|key| shop.send(key, 2 * SECOND, 0));
-    sleep(SECOND / 2).await;
+    // Nothing is offloaded behind a first batch for five seconds, because the handler may always be slow.
+    (0..2).for_each(|key| shop.send(key, 6 * SECOND, 0));
+    sleep(4 * SECOND + SECOND / 2).await;
     // Both keys become ready when the slow batch ends, and only the first key is offloaded by then.
     for (key, refetch_time) in [(0, Some(5 * SECOND)), (1, None)] {
         shop.refetch_time = refetch_time;
