@@ -156,7 +156,8 @@ impl Ack for Refetches {
         self.1.1.lock().unwrap().offloaded += 1;
         let (delivery, log_time) = (self.0.clone(), self.1.0.refetch_time);
         Some(Box::pin(async move {
-            sleep(log_time * delivery.position().offset().unwrap() as u32 / MESSAGES as u32).await;
+            let offset = u32::try_from(delivery.position().offset().unwrap()).unwrap();
+            sleep(log_time * offset / MESSAGES as u32).await;
             Some(delivery)
         }))
     }
