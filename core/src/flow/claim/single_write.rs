@@ -2,7 +2,8 @@
 //! are duplicates, which get a provisional claim, and which need an ordinary one.
 //!
 //! A message needs an ordinary claim if it has a record, was tried before, or is a suspect. A suspect may have been
-//! running when another worker crashed. With an ordinary claim, its next crash is counted.
+//! running when another worker crashed. With an ordinary claim, its next crash is counted. New messages get one too
+//! if their batch would otherwise be [split](would_alternate).
 //!
 //! Invariants:
 //!
@@ -28,7 +29,7 @@ use crate::flow::{Flow, Message, Order};
 use crate::handler::{Effects, LookupStore, Provisional, Run, Series};
 use crate::metric::Metric;
 use crate::names;
-use crate::store::single_write::{Found, Lookup, LookupResponse};
+use crate::store::single_write::{Found, Lookup, LookupResponse, Marker};
 use crate::store::{Groups, missing_response};
 
 /// How many messages get ordinary claims after a slow run. A slow handler gains nothing from a saved write, and would
@@ -65,10 +66,10 @@ pub enum InboxMode {
     /// has crashed or failed over as well. If a first attempt loses its connection, a duplicate can start on another
     /// worker before the handler notices. Only one of them can commit.
     ///
-    /// Redeliveries, webhooks and handlers with `prepare` also commit a claim first. Single writes are suspended for
-    /// the next 256 messages after a run that takes a quarter of the lease, or a shared transaction that ends before
-    /// half of its messages have run. The metric `einmal_single_writes_total` shows how many messages took a single
-    /// write.
+    /// Redeliveries, webhooks and handlers with `prepare` also commit a claim first, and so can the other messages of
+    /// a redelivery's batch. Single writes are suspended for the next 256 messages after a run that takes a quarter of
+    /// the lease, or a shared transaction that ends before half of its messages have run. The metric
+    /// `einmal_single_writes_total` shows how many messages took a single write.
     SingleWrite,
     /// Like `SingleWrite`, but a lane commits consecutive messages without waiting for the disk, and waits once before
     /// it settles them. Batches, unordered messages and handlers that send messages still wait at each commit.
@@ -87,6 +88,8 @@ pub enum InboxMode {
 pub(crate) struct SingleWrite {
     store: Arc<dyn LookupStore>,
     defers: bool,
+    /// Whether each message has a transaction of its own.
+    runs_singly: bool,
     /// Whether a commit may begin the next message's transaction, which a batch could not use.
     pub(in crate::flow) begins_ahead: bool,
     worker: Token,
@@ -104,6 +107,36 @@ pub(in crate::flow) enum ClaimKind {
     /// An ordinary claim for a suspect.
     Suspect,
     Provisional(Provisional),
+}
+
+/// What a message needs after its lookup.
+enum Need {
+    NoClaim(ClaimAnswer),
+    AnyClaim,
+    OrdinaryClaim { is_suspect: bool },
+}
+
+impl Need {
+    /// `message` is `None` unless it is [`traceable`].
+    fn of(message: Option<&Message>, found: Found, markers: &[Marker]) -> Self {
+        let is_suspect = message.is_some_and(|Message { delivery, .. }| {
+            delivery.redelivered() == Some(true) || markers::cover(markers, delivery.position())
+        });
+        match found {
+            Found::Outcome(outcome) => Self::NoClaim(outcome),
+            Found::Absent if !is_suspect && message.is_some_and(|message| !message.was_tried()) => {
+                Self::AnyClaim
+            }
+            Found::Absent | Found::Other => Self::OrdinaryClaim { is_suspect },
+        }
+    }
+}
+
+/// Returns whether an ordinary claim would follow a provisional one. The two kinds can't share a transaction, so an
+/// ordered batch would end at each change. In a batch of several keys, each key may begin with suspects.
+fn would_alternate<T>(needs: &[(Need, T)]) -> bool {
+    let mut rest = needs.iter().skip_while(|(need, _)| !matches!(need, Need::AnyClaim));
+    rest.any(|(need, _)| matches!(need, Need::OrdinaryClaim { .. }))
 }
 
 impl SingleWrite {
@@ -126,6 +159,7 @@ impl SingleWrite {
         Ok(store.map(|store| Self {
             store,
             defers: defers && runs_singly,
+            runs_singly,
             begins_ahead: runs_singly && handler.begins_immediately(),
             worker: Token::random(),
             open: OpenSeries::default(),
@@ -190,27 +224,31 @@ impl SingleWrite {
 
         kinds.resize_with(subjects.len(), ClaimKind::default);
         let mut remaining = subjects.iter().zip(kinds);
-        let (mut decided, mut ordinary) = (Vec::with_capacity(requests.len()), Vec::new());
-        for (request, found) in requests.into_iter().zip(std::mem::take(&mut response.found)) {
+        let mut needs = Vec::with_capacity(requests.len());
+        for (request, found) in requests.iter().zip(std::mem::take(&mut response.found)) {
             let Some((subject, kind)) = remaining.find(|(subject, _)| subject.key() == Some(&request.key))
             else {
                 break;
             };
-            let message = traceable(subject);
-            let is_suspect = message.is_some_and(|Message { delivery, .. }| {
-                delivery.redelivered() == Some(true) || markers::cover(&response.markers, delivery.position())
-            });
-            let is_new = message.is_some_and(|message| !message.was_tried());
-            decided.push(match found {
-                Found::Outcome(outcome) => Some(outcome),
-                Found::Absent if is_new && !is_suspect && !is_suspended => {
+            needs.push((Need::of(traceable(subject), found, &response.markers), kind));
+        }
+        let shares_calls = order == Order::Strict && !self.runs_singly;
+        let allows_provisional = !(is_suspended || shares_calls && would_alternate(&needs));
+
+        let (mut decided, mut ordinary) = (Vec::with_capacity(requests.len()), Vec::new());
+        for (request, (need, kind)) in requests.into_iter().zip(needs) {
+            decided.push(match need {
+                Need::NoClaim(outcome) => Some(outcome),
+                Need::AnyClaim if allows_provisional => {
                     let (fingerprint, series) = (request.fingerprint, Arc::clone(&series));
                     *kind =
                         ClaimKind::Provisional(Provisional { fingerprint, series, has_run: false.into() });
                     Some(ClaimAnswer::Acquired(provisional_claim(request, &response)))
                 }
-                Found::Absent | Found::Other => {
-                    *kind = if is_suspect { ClaimKind::Suspect } else { ClaimKind::Ordinary };
+                Need::AnyClaim | Need::OrdinaryClaim { .. } => {
+                    if matches!(need, Need::OrdinaryClaim { is_suspect: true }) {
+                        *kind = ClaimKind::Suspect;
+                    }
                     ordinary.push(request);
                     None
                 }

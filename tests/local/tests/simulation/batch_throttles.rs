@@ -6,24 +6,24 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::claim::{ClaimRequest, Token};
 use einmal::worker::{
     Ack, Adapter, Assignment, DurableRetries, Incoming, Lanes, Refetch, WorkerBuilder, WorkerConfig,
 };
 use einmal::{
-    Answers, BatchHandler, BatchTxHandler, Context, DedupKey, DedupStoreExt, Delivery, Failure, IdSource,
-    Identify, MemoryConfig, MemoryStore, MessageId, Policy, Position, Reply, Scope,
+    Answers, BatchHandler, BatchTxHandler, Context, Delivery, Failure, IdSource, Identify, InboxMode,
+    MemoryConfig, MemoryStore, Position, Reply, StoreError,
 };
-use einmal_test_support::database::{Client, Database, Direct, Tx};
+use einmal_test_support::database::{Client, Database, Network, Tx, connection_lost};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::batch_outages::Log;
-use crate::world::{SECOND, World};
+use crate::world::{SECOND, SimClock, World};
 use crate::{Report, on_paused_clock, run_seeds};
 
 const MESSAGES: usize = 10_000;
@@ -50,12 +50,12 @@ struct Scenario {
     /// The time of a call, and the further time for each of its messages.
     cost: (Duration, Duration),
     is_durable: bool,
-    /// Whether each call holds one of seven connections.
-    has_pool: bool,
+    /// With an inbox, each call holds one of seven connections.
+    inbox: Option<InboxMode>,
     /// How long it takes to read the whole log again.
     refetch_time: Duration,
-    /// For how many of the first messages a crashed process has left its claims.
-    abandoned: usize,
+    /// When the process is killed, and how long it takes until another receives its messages.
+    crash: Option<(Duration, Duration)>,
     partitions: usize,
     /// The key of each message.
     keys: Vec<usize>,
@@ -71,9 +71,9 @@ impl Scenario {
             interval: Duration::ZERO,
             cost: (Duration::from_millis(10), Duration::ZERO),
             is_durable: true,
-            has_pool: false,
+            inbox: None,
             refetch_time: SECOND,
-            abandoned: 0,
+            crash: None,
             partitions: 6,
             keys: (0..MESSAGES).map(|_| rng.random_range(0..key_count)).collect(),
             down: BTreeSet::new(),
@@ -115,9 +115,9 @@ impl BatchHandler for Api {
         let Self(scenario, state) = self;
         let offset = |context: &Context| usize::try_from(context.delivery().position().offset().unwrap());
         let offsets: Vec<_> = batch.iter().map(|context| offset(context).unwrap()).collect();
-        for (context, offset) in batch.iter().zip(&offsets) {
-            let interruptions = u32::from(*offset < scenario.abandoned);
-            assert_eq!(context.attempt(), 1 + interruptions, "an attempt was counted");
+        for context in &batch {
+            let interruptions = u32::from(scenario.crash.is_some() && context.interrupted());
+            assert!(context.attempt() <= 1 + interruptions, "an attempt was counted");
         }
         sleep(scenario.cost.0 + scenario.cost.1 * batch.len() as u32).await;
         loop {
@@ -163,33 +163,46 @@ impl Ack for Refetches {
     }
 }
 
-/// Delivers all messages, and returns the state when those of the healthy keys are done, with the time until then.
-async fn drain(seed: u64, scenario: Scenario, limit: Duration) -> (State, Duration) {
-    let (clock, api) = (World::new(seed).process_clock(), Api(Arc::new(scenario), Arc::default()));
-    let (Api(scenario, state), began) = (api.clone(), Instant::now());
+/// The connection of one process to its database, which ends when the clock of that process stops.
+#[derive(Debug)]
+struct Link(Arc<SimClock>);
+
+#[async_trait]
+impl Network for Link {
+    async fn request(&self, _: &str) -> Result<(), StoreError> {
+        if self.0.is_stopped() { Err(connection_lost()) } else { Ok(()) }
+    }
+
+    async fn response(&self, _: &str) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn rollback_time(&self) -> Duration {
+        Duration::ZERO
+    }
+}
+
+/// Starts a process that receives all messages. Returns its source, which must stay open, and its task.
+fn start(
+    api: &Api,
+    clock: &Arc<SimClock>,
+    store: &MemoryStore,
+    database: &Arc<Database>,
+) -> (mpsc::Sender<Incoming<Refetches>>, AbortHandle) {
+    let scenario = &api.0;
     let worker = WorkerBuilder::new(Log, WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() })
         .identify(Identify::new([IdSource::JsonPointer("/id".into())]))
         .clock(clock.clone())
         .durable_retries(scenario.is_durable.then(DurableRetries::default))
         .order_by_key();
-    let store = MemoryStore::new(MemoryConfig::default(), clock.clone());
-    for offset in 0..scenario.abandoned {
-        let key =
-            DedupKey::new(Scope::new(Log.scope()).unwrap(), MessageId::new(offset.to_string()).unwrap());
-        let (token, rules) = (Token::random(), Policy::default().rules());
-        store
-            .claim(ClaimRequest { key, token, fingerprint: None, rules, started: true, group: None })
-            .await
-            .unwrap();
-    }
-    let worker = if scenario.has_pool {
-        let client = Database::new(clock, store).connect(Arc::new(Direct));
-        worker.build_batch_in_tx(client.with_pool(10, true), api.clone()).unwrap()
-    } else {
-        worker.build_batch(store, api.clone()).unwrap()
+    let client = database.connect(Arc::new(Link(Arc::clone(clock))));
+    let worker = match scenario.inbox {
+        Some(mode) => worker.inbox_mode(mode).build_batch_in_tx(client.with_pool(10, true), api.clone()),
+        None if scenario.crash.is_some() => worker.build_batch(client, api.clone()),
+        None => worker.build_batch(store.clone(), api.clone()),
     };
-    let (source, receiver) = mpsc::channel(MESSAGES);
-    tokio::spawn(async move { worker.run(receiver, CancellationToken::new()).await });
+    let (worker, (source, receiver)) = (worker.unwrap(), mpsc::channel(MESSAGES));
+    let task = tokio::spawn(async move { worker.run(receiver, CancellationToken::new()).await });
     for (offset, key) in (0..).zip(&scenario.keys) {
         let position = Position::in_log("log", (key % scenario.partitions).try_into().unwrap(), offset);
         let delivery = Delivery::new(position, Some(format!(r#"{{"id":"{offset}"}}"#).into()))
@@ -197,6 +210,25 @@ async fn drain(seed: u64, scenario: Scenario, limit: Duration) -> (State, Durati
         let ack = Refetches(delivery.clone(), api.clone());
         assert!(source.try_send(Incoming { delivery, assignment: Assignment::default(), ack }).is_ok());
     }
+    (source, task.abort_handle())
+}
+
+/// Delivers all messages, and returns the state when those of the healthy keys are done, with the time until then.
+async fn drain(seed: u64, scenario: Scenario, limit: Duration) -> (State, Duration) {
+    let (world, api) = (World::new(seed), Api(Arc::new(scenario), Arc::default()));
+    let (Api(scenario, state), began) = (api.clone(), Instant::now());
+    let store = MemoryStore::new(MemoryConfig::default(), world.process_clock());
+    let database = Database::new(world.process_clock(), store.clone());
+    if let Some((killed_after, replaced_after)) = scenario.crash {
+        let clock = world.process_clock();
+        let (_source, task) = start(&api, &clock, &store, &database);
+        // Between two calls, so that no effect is left without its outcome.
+        sleep(killed_after + Duration::from_millis(3)).await;
+        clock.stop();
+        task.abort();
+        sleep(replaced_after).await;
+    }
+    let _process = start(&api, &world.process_clock(), &store, &database);
     let healthy = scenario.keys.iter().filter(|key| !scenario.down.contains(key)).count();
     while state.lock().unwrap().done.len() < healthy && began.elapsed() < limit {
         sleep(SECOND / 10).await;
@@ -281,7 +313,9 @@ fn slow_handler_that_is_not_throttled_keeps_its_rate() {
 
 #[test]
 fn slow_handler_fills_its_few_connections_with_large_batches() {
-    let (state, _) = drain_with(400, |scenario| (scenario.cost.0, scenario.has_pool) = (2 * SECOND, true));
+    let (state, _) = drain_with(400, |scenario| {
+        (scenario.cost.0, scenario.inbox) = (2 * SECOND, Some(InboxMode::ClaimFirst));
+    });
     assert_eq!(state.offloaded, 0);
     assert!(state.accepted <= 200, "{} calls", state.accepted);
 }
@@ -295,13 +329,30 @@ fn offloaded_backlog_returns_in_large_batches() {
     assert!(state.offloaded > 1000 && state.accepted <= 400, "{} calls", state.accepted);
 }
 
+/// Returns the calls of a waiting handler whose process is killed, and replaced after this time. Full batches would
+/// need 100.
+fn calls_with_crash(inbox: Option<InboxMode>, is_durable: bool, replaced_after: Duration) -> usize {
+    let (state, _) = drain_with(300, |scenario| {
+        (scenario.reaction, scenario.interval) = (Reaction::Waits(Duration::ZERO), SECOND);
+        (scenario.inbox, scenario.is_durable) = (inbox, is_durable);
+        scenario.crash = Some((15 * SECOND, replaced_after));
+    });
+    state.accepted
+}
+
 #[test]
 fn keys_that_waited_for_the_claims_of_a_crashed_process_share_batches_again() {
-    for is_durable in [true, false] {
-        let (state, _) = drain_with(KEYS, |scenario| {
-            (scenario.reaction, scenario.interval) = (Reaction::Waits(Duration::ZERO), INTERVAL);
-            (scenario.abandoned, scenario.is_durable) = (1000, is_durable);
-        });
-        assert!(state.accepted <= 300, "durable: {is_durable}, {} calls", state.accepted);
+    for (inbox, is_durable) in [(None, true), (None, false), (Some(InboxMode::ClaimFirst), true)] {
+        let calls = calls_with_crash(inbox, is_durable, 6 * SECOND);
+        assert!(calls <= 280, "{inbox:?}, durable: {is_durable}: {calls} calls");
+    }
+}
+
+#[test]
+fn suspects_of_a_crashed_process_share_batches_with_new_messages() {
+    // Before and after the leases have expired.
+    for replaced_after in [6 * SECOND, 45 * SECOND] {
+        let calls = calls_with_crash(Some(InboxMode::SingleWrite), true, replaced_after);
+        assert!(calls <= 160, "replaced after {replaced_after:?}: {calls} calls");
     }
 }

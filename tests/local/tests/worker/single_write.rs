@@ -90,6 +90,21 @@ async fn message_without_an_offset_is_provisional_only_if_the_broker_calls_it_ne
 }
 
 #[tokio::test]
+async fn redeliveries_among_new_messages_split_no_batch() {
+    for style in [Style::Shared, Style::Batch] {
+        let (process, probe) = server().start(style, Lanes::Partition);
+        for (id, is_redelivered) in [("a", false), ("b", true), ("c", false), ("d", true), ("e", false)] {
+            let delivery = Delivery::new(Position::in_queue("orders"), Some("1".into()));
+            let delivery = delivery.with_headers(vec![header("message-id", id)]);
+            process.running.source.push(delivery.with_redelivered(is_redelivered));
+        }
+        process.finish().await;
+        assert_eq!(probe.calls_of("update"), ["a b c d e"], "{style:?}");
+        assert_eq!(probe.runs.lines(), ["a", "b!", "c", "d!", "e"]);
+    }
+}
+
+#[tokio::test]
 async fn failures_are_stored_after_a_slow_rollback_and_conflicts_are_not_counted() {
     for (style, lanes) in variants() {
         let mut server = server();
