@@ -222,7 +222,7 @@ impl<'a> Lane<'a> {
                 Move::Run => any_ran = true,
                 Move::Dispose => {}
             }
-            let blocked = match self.deferred_len() {
+            let blocked = match self.gather_deferred() {
                 0 => self.run_head().await,
                 count => Box::pin(self.defer(count)).await,
             };

@@ -2,6 +2,7 @@
 //! limit, and that keys which always fail hold no others meanwhile.
 
 use std::collections::BTreeSet;
+use std::iter::repeat_n;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -56,6 +57,8 @@ struct Scenario {
     refetch_time: Duration,
     /// When the process is killed, and how long it takes until another receives its messages.
     crash: Option<(Duration, Duration)>,
+    /// Whether every twentieth message is sent twice.
+    has_duplicates: bool,
     partitions: usize,
     /// The key of each message.
     keys: Vec<usize>,
@@ -74,6 +77,7 @@ impl Scenario {
             inbox: None,
             refetch_time: SECOND,
             crash: None,
+            has_duplicates: false,
             partitions: 6,
             keys: (0..MESSAGES).map(|_| rng.random_range(0..key_count)).collect(),
             down: BTreeSet::new(),
@@ -95,11 +99,11 @@ struct Api(Arc<Scenario>, Arc<Mutex<State>>);
 
 impl Api {
     /// Returns when the call is served, or `None` if it is refused.
-    fn request(&self, offsets: &[usize]) -> Option<Instant> {
+    fn request(&self, ids: &[usize]) -> Option<Instant> {
         let (scenario, state, now) = (&self.0, &mut *self.1.lock().unwrap(), Instant::now());
         let queue = if let Reaction::Waits(queue) = scenario.reaction { Some(queue) } else { None };
         let paid_until = state.paid_until.unwrap_or(now + queue.unwrap_or_default()).max(now);
-        let is_down = offsets.iter().any(|offset| scenario.down.contains(&scenario.keys[*offset]));
+        let is_down = ids.iter().any(|id| scenario.down.contains(&scenario.keys[*id]));
         if is_down || (paid_until > now + BURST && queue.is_none()) {
             state.refused += 1;
             return None;
@@ -113,15 +117,14 @@ impl Api {
 impl BatchHandler for Api {
     async fn handle(&self, batch: Vec<Context>) -> Result<Answers, Failure> {
         let Self(scenario, state) = self;
-        let offset = |context: &Context| usize::try_from(context.delivery().position().offset().unwrap());
-        let offsets: Vec<_> = batch.iter().map(|context| offset(context).unwrap()).collect();
+        let ids: Vec<_> = batch.iter().map(|context| context.key().id().as_str().parse().unwrap()).collect();
         for context in &batch {
             let interruptions = u32::from(scenario.crash.is_some() && context.interrupted());
             assert!(context.attempt() <= 1 + interruptions, "an attempt was counted");
         }
         sleep(scenario.cost.0 + scenario.cost.1 * batch.len() as u32).await;
         loop {
-            match (self.request(&offsets), scenario.reaction) {
+            match (self.request(&ids), scenario.reaction) {
                 (Some(start), _) => break sleep_until(start).await,
                 (None, Reaction::Polls(interval)) => sleep(interval).await,
                 (None, Reaction::Snoozes(delay)) => return Err(Failure::snooze(delay)),
@@ -130,7 +133,7 @@ impl BatchHandler for Api {
         }
         let mut state = state.lock().unwrap();
         state.accepted += 1;
-        state.done.extend(offsets);
+        state.done.extend(ids);
         Ok(batch.iter().map(|_| Ok(Reply::none())).collect())
     }
 }
@@ -201,11 +204,13 @@ fn start(
         None if scenario.crash.is_some() => worker.build_batch(client, api.clone()),
         None => worker.build_batch(store.clone(), api.clone()),
     };
-    let (worker, (source, receiver)) = (worker.unwrap(), mpsc::channel(MESSAGES));
+    let (worker, (source, receiver)) = (worker.unwrap(), mpsc::channel(2 * MESSAGES));
     let task = tokio::spawn(async move { worker.run(receiver, CancellationToken::new()).await });
-    for (offset, key) in (0..).zip(&scenario.keys) {
+    let copies = |id: usize| repeat_n(id, 1 + usize::from(scenario.has_duplicates && id.is_multiple_of(20)));
+    for (offset, id) in (0..).zip((0..scenario.keys.len()).flat_map(copies)) {
+        let key = scenario.keys[id];
         let position = Position::in_log("log", (key % scenario.partitions).try_into().unwrap(), offset);
-        let delivery = Delivery::new(position, Some(format!(r#"{{"id":"{offset}"}}"#).into()))
+        let delivery = Delivery::new(position, Some(format!(r#"{{"id":"{id}"}}"#).into()))
             .with_key(Some(key.to_string().into()));
         let ack = Refetches(delivery.clone(), api.clone());
         assert!(source.try_send(Incoming { delivery, assignment: Assignment::default(), ack }).is_ok());
@@ -235,7 +240,7 @@ async fn drain(seed: u64, scenario: Scenario, limit: Duration) -> (State, Durati
     }
     let state = std::mem::take(&mut *state.lock().unwrap());
     let mut by_key = state.done.clone();
-    by_key.sort_by_key(|offset| scenario.keys[*offset]);
+    by_key.sort_by_key(|id| scenario.keys[*id]);
     assert!(by_key.is_sorted_by(|one, next| scenario.keys[*one] != scenario.keys[*next] || one < next));
     (state, began.elapsed())
 }
@@ -262,10 +267,10 @@ async fn simulate(seed: u64) -> Report {
         done.len()
     );
     println!("{line}");
-    // Full batches would take 20 s. After `unavailable`, the exponential backoff decides when the last keys finish.
+    // Full batches would take 20 s. After `unavailable`, keys that were refused by themselves back off exponentially.
     // Without durable retries, each key is tried separately until the throttling is detected.
     let (max_time, max_refused) = if is_durable { (42 * SECOND, 1000) } else { (60 * SECOND, 3000) };
-    let is_in_time = took <= max_time || reaction == Reaction::Unavailable;
+    let is_in_time = took <= if reaction == Reaction::Unavailable { 100 * SECOND } else { max_time };
     let is_good = done.len() == MESSAGES && is_in_time && (refused <= max_refused || reaction == polls);
     Report { violations: Vec::from_iter((!is_good).then(|| line.clone())), trace: vec![line] }
 }
@@ -280,7 +285,7 @@ fn key_that_always_snoozes_holds_no_other_key_of_its_batch() {
     for (is_durable, interval) in
         [(true, Duration::ZERO), (false, Duration::ZERO), (true, INTERVAL), (false, INTERVAL)]
     {
-        let (keys, down) = ((0..600).map(|offset| offset % 200).collect(), [0, 77, 199].into());
+        let (keys, down) = ((0..600).map(|id| id % 200).collect(), [0, 77, 199].into());
         let (reaction, base) = (Reaction::Snoozes(SECOND), Scenario::new(&mut StdRng::seed_from_u64(0), 1));
         let scenario = Scenario { reaction, interval, is_durable, partitions: 2, keys, down, ..base };
         // Without throttling, the other keys are done at the first retry.
@@ -296,9 +301,27 @@ fn drain_with(key_count: usize, change: impl FnOnce(&mut Scenario)) -> (State, D
     let mut scenario = Scenario::new(&mut StdRng::seed_from_u64(0), key_count);
     change(&mut scenario);
     let (state, took) = on_paused_clock(drain(0, scenario, 300 * SECOND));
-    println!("{took:?}, {} calls, {} offloaded", state.accepted, state.offloaded);
+    println!("{took:?}, {} calls, {} refused, {} offloaded", state.accepted, state.refused, state.offloaded);
     assert_eq!(state.done.len(), MESSAGES);
     (state, took)
+}
+
+#[test]
+fn duplicates_do_not_split_a_snoozed_batch_by_key() {
+    for (is_durable, max_refused) in [(true, 700), (false, 3500)] {
+        let (state, _) = drain_with(KEYS, |scenario| {
+            (scenario.reaction, scenario.interval) = (Reaction::Snoozes(SECOND), INTERVAL);
+            (scenario.has_duplicates, scenario.is_durable) = (true, is_durable);
+        });
+        assert!(state.refused <= max_refused, "durable: {is_durable}, {} refused calls", state.refused);
+    }
+}
+
+#[test]
+fn throttling_does_not_back_off_keys_that_were_only_refused_with_others() {
+    let (_, took) = drain_with(KEYS, |scenario| scenario.interval = 3 * INTERVAL);
+    // With a backoff for every key, not even half of the messages would be done by then.
+    assert!(took <= 250 * SECOND, "{took:?}");
 }
 
 #[test]

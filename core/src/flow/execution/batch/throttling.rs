@@ -132,6 +132,12 @@ impl Throttling {
         keys.into_iter().all(|key| state.refused_keys.contains_key(key))
     }
 
+    /// Returns whether throttling explains the refusal of this message, which has not been refused by itself.
+    pub(in crate::flow) fn explains_refusal(&self, key: &DedupKey, now: Duration) -> bool {
+        let state = self.lock();
+        state.is_refusing(now) && !state.refused_keys.contains_key(key)
+    }
+
     /// Returns whether a refused batch may run again in halves.
     pub(super) fn allows_halving(&self, now: Duration) -> bool {
         let mut state = self.lock();

@@ -144,8 +144,11 @@ pub(in crate::flow) fn next_try(
             });
         }
         AttemptError::Unavailable { delay, error } => {
-            // Without an entry, nothing has counted these tries, so the delay follows from the age.
-            if entry.is_some() {
+            if flow.throttling.explains_refusal(&lease.claim().key, flow.clock.monotonic()) {
+                // Throttled batches are paced anyway, and growing delays would scatter their messages.
+                *delay = BACKOFF.initial;
+            } else if entry.is_some() {
+                // Without an entry, nothing has counted these tries, so the delay follows from the age.
                 let limit = if policy.is_set(Field::MaxAge) { policy.max_age() } else { retries.period };
                 *delay = backoff(if outlasts_outages(flow, entry) { Duration::MAX } else { limit });
             }

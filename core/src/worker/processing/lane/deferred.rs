@@ -9,6 +9,7 @@
 use futures_util::future::join_all;
 
 use super::{Blocked, Lane};
+use crate::flow::claim::NoLease;
 use crate::flow::disposition::{Disposition, Later};
 use crate::flow::execution::batch;
 use crate::flow::{self, Handled, Lease, Order};
@@ -27,21 +28,34 @@ impl Lane<'_> {
         self.shared.flow.throttling.is_refusing(self.shared.flow.clock.monotonic())
     }
 
-    /// Returns how many messages from the head on can begin their waits together.
-    pub(super) fn deferred_len(&self) -> usize {
-        let claims = self.claims.as_slice().iter().take(MAX_CALL_LEN);
-        let count = claims.take_while(|claimed| batch::is_deferred(claimed)).count();
+    /// Returns how many messages from the head on can begin their waits together, and moves the duplicates among them
+    /// behind them. A duplicate would end the turn, and each key behind it would then make a call of its own.
+    pub(super) fn gather_deferred(&mut self) -> usize {
         // Unless calls are throttled, keys that wait in place are tried separately, because only some may be failing.
         let waits_together = |head: &InFlight| {
             head.message.is_queued()
                 || head.may_move_into_store()
                 || (self.split_after.is_some() && self.is_throttled())
         };
-        if count > 1 && self.mode.is_enforced() && self.window.front().is_some_and(waits_together) {
-            count
-        } else {
-            0
+        if !(self.claims.as_slice().first().is_some_and(batch::is_deferred)
+            && self.mode.is_enforced()
+            && self.window.front().is_some_and(waits_together))
+        {
+            return 0;
         }
+        let (claims, mut count) = (self.claims.as_mut_slice(), 0);
+        for index in 0..self.window.len() {
+            match claims.get(index) {
+                Some(claimed) if batch::is_deferred(claimed) && count < MAX_CALL_LEN => {
+                    claims.swap(count, index);
+                    self.window.swap(count, index);
+                    count += 1;
+                }
+                Some(Err(NoLease::Duplicate(outcome))) if outcome.get().is_none() => {}
+                _ => break,
+            }
+        }
+        if count > 1 { count } else { 0 }
     }
 
     /// Begins the waits of the first `count` messages. Returns `None` if all of them have moved into the store.
