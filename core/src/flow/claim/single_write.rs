@@ -66,8 +66,8 @@ pub enum InboxMode {
     /// has crashed or failed over as well. If a first attempt loses its connection, a duplicate can start on another
     /// worker before the handler notices. Only one of them can commit.
     ///
-    /// Redeliveries, webhooks and handlers with `prepare` also commit a claim first, and so can the other messages of
-    /// a redelivery's batch. Single writes are suspended for the next 256 messages after a run that takes a quarter of
+    /// Redeliveries, webhooks and handlers with `prepare` also commit a claim first, and so does a whole batch if one
+    /// of its later messages must. Single writes are suspended for the next 256 messages after a run that takes a quarter of
     /// the lease, or a shared transaction that ends before half of its messages have run. The metric
     /// `einmal_single_writes_total` shows how many messages took a single write.
     SingleWrite,
@@ -111,7 +111,7 @@ pub(in crate::flow) enum ClaimKind {
 
 /// What a message needs after its lookup.
 enum Need {
-    NoClaim(ClaimAnswer),
+    Nothing(ClaimAnswer),
     AnyClaim,
     OrdinaryClaim { is_suspect: bool },
 }
@@ -123,7 +123,7 @@ impl Need {
             delivery.redelivered() == Some(true) || markers::cover(markers, delivery.position())
         });
         match found {
-            Found::Outcome(outcome) => Self::NoClaim(outcome),
+            Found::Outcome(outcome) => Self::Nothing(outcome),
             Found::Absent if !is_suspect && message.is_some_and(|message| !message.was_tried()) => {
                 Self::AnyClaim
             }
@@ -238,7 +238,7 @@ impl SingleWrite {
         let (mut decided, mut ordinary) = (Vec::with_capacity(requests.len()), Vec::new());
         for (request, (need, kind)) in requests.into_iter().zip(needs) {
             decided.push(match need {
-                Need::NoClaim(outcome) => Some(outcome),
+                Need::Nothing(outcome) => Some(outcome),
                 Need::AnyClaim if allows_provisional => {
                     let (fingerprint, series) = (request.fingerprint, Arc::clone(&series));
                     *kind =

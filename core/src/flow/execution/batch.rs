@@ -26,7 +26,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tracing::{Instrument, Span};
 
-use self::refusal::{Refusal, has_one_key, is_refusal};
+use self::refusal::{Refusal, has_one_key, is_refusal, mark_throttled};
 use self::results::record_results;
 use self::searches::Search;
 use self::waits::Call;
@@ -190,9 +190,11 @@ pub(crate) async fn run(
         let now = flow.clock.monotonic();
         if let BatchEnd::Refused(ran, cause, is_snooze) = end {
             let refusal = Refusal { is_snooze, is_half, call_time: now.saturating_sub(began), order, search };
-            end = match refusal.decide(flow, &batch).await {
-                true => BatchEnd::Refused(ran, cause, is_snooze),
-                false => BatchEnd::Ran(ran),
+            end = if refusal.decide(flow, &batch).await {
+                BatchEnd::Refused(ran, cause, is_snooze)
+            } else {
+                mark_throttled(flow, &mut batch, &ran);
+                BatchEnd::Ran(ran)
             };
         }
         let batch_result = match end {

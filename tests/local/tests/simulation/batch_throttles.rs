@@ -64,6 +64,10 @@ struct Scenario {
     keys: Vec<usize>,
     /// The keys for which every call is refused.
     down: BTreeSet<usize>,
+    /// The keys whose messages are `unavailable` in a call that is accepted.
+    down_in_call: BTreeSet<usize>,
+    /// The offset of a message that can't move into the store.
+    unstorable: Option<i64>,
 }
 
 impl Scenario {
@@ -81,6 +85,8 @@ impl Scenario {
             partitions: 6,
             keys: (0..MESSAGES).map(|_| rng.random_range(0..key_count)).collect(),
             down: BTreeSet::new(),
+            down_in_call: BTreeSet::new(),
+            unstorable: None,
         }
     }
 }
@@ -91,6 +97,9 @@ struct State {
     accepted: usize,
     refused: usize,
     offloaded: usize,
+    settled: usize,
+    /// How many accepted calls had a message that was `unavailable`.
+    partly_down: usize,
     done: Vec<usize>,
 }
 
@@ -133,8 +142,11 @@ impl BatchHandler for Api {
         }
         let mut state = state.lock().unwrap();
         state.accepted += 1;
-        state.done.extend(ids);
-        Ok(batch.iter().map(|_| Ok(Reply::none())).collect())
+        let is_down = |id: &usize| scenario.down_in_call.contains(&scenario.keys[*id]);
+        state.partly_down += usize::from(ids.iter().any(is_down));
+        state.done.extend(ids.iter().filter(|id| !is_down(id)));
+        let answer = |id| if is_down(id) { Err(Failure::unavailable("down")) } else { Ok(Reply::none()) };
+        Ok(ids.iter().map(answer).collect())
     }
 }
 
@@ -149,7 +161,13 @@ impl BatchTxHandler<Client> for Api {
 struct Refetches(Delivery, Api);
 
 impl Ack for Refetches {
-    fn settle(self) {}
+    fn settle(self) {
+        self.1.1.lock().unwrap().settled += 1;
+    }
+
+    fn can_hand_over(&self) -> bool {
+        self.0.position().offset() != self.1.0.unstorable
+    }
 
     fn can_offload(&self) -> bool {
         true
@@ -234,7 +252,8 @@ async fn drain(seed: u64, scenario: Scenario, limit: Duration) -> (State, Durati
         sleep(replaced_after).await;
     }
     let _process = start(&api, &world.process_clock(), &store, &database);
-    let healthy = scenario.keys.iter().filter(|key| !scenario.down.contains(key)).count();
+    let is_healthy = |key: &&usize| !scenario.down.contains(key) && !scenario.down_in_call.contains(key);
+    let healthy = scenario.keys.iter().filter(is_healthy).count();
     while state.lock().unwrap().done.len() < healthy && began.elapsed() < limit {
         sleep(SECOND / 10).await;
     }
@@ -322,6 +341,30 @@ fn throttling_does_not_back_off_keys_that_were_only_refused_with_others() {
     let (_, took) = drain_with(KEYS, |scenario| scenario.interval = 3 * INTERVAL);
     // With a backoff for every key, not even half of the messages would be done by then.
     assert!(took <= 250 * SECOND, "{took:?}");
+}
+
+#[test]
+fn key_that_is_down_still_backs_off_while_calls_are_throttled() {
+    let base = Scenario::new(&mut StdRng::seed_from_u64(0), KEYS);
+    let scenario = Scenario { interval: 3 * INTERVAL, down_in_call: (0..10).collect(), ..base };
+    let (state, took) = on_paused_clock(drain(0, scenario, 600 * SECOND));
+    assert!(took <= 250 * SECOND, "{took:?}");
+    assert!(state.partly_down <= 50, "{} calls had a key that is down", state.partly_down);
+}
+
+#[test]
+fn duplicate_does_not_wait_for_another_key_that_stays_in_place() {
+    // The first partition has a message, its duplicate and the unstorable message. The second is healthy.
+    let scenario = Scenario {
+        reaction: Reaction::Snoozes(60 * SECOND),
+        has_duplicates: true,
+        partitions: 2,
+        keys: vec![0, 2, 1],
+        down: [0, 2].into(),
+        unstorable: Some(2),
+        ..Scenario::new(&mut StdRng::seed_from_u64(0), 1)
+    };
+    assert_eq!(on_paused_clock(drain(0, scenario, SECOND)).0.settled, 3);
 }
 
 #[test]

@@ -90,17 +90,24 @@ async fn message_without_an_offset_is_provisional_only_if_the_broker_calls_it_ne
 }
 
 #[tokio::test]
-async fn redeliveries_among_new_messages_split_no_batch() {
-    for style in [Style::Shared, Style::Batch] {
+async fn new_messages_get_ordinary_claims_only_if_redeliveries_would_split_their_batch() {
+    // An exclamation mark stands for a redelivery.
+    for (style, messages, claimed, commits) in [
+        (Style::Batch, "a b! c d! e", "a b c d e", 1),
+        (Style::Shared, "a b! c d! e", "a b c d e", 1),
+        (Style::Batch, "a! b! c d e", "a b", 2),
+        (Style::Single, "a b! c d! e", "b d", 5),
+    ] {
         let (process, probe) = server().start(style, Lanes::Partition);
-        for (id, is_redelivered) in [("a", false), ("b", true), ("c", false), ("d", true), ("e", false)] {
-            let delivery = Delivery::new(Position::in_queue("orders"), Some("1".into()));
-            let delivery = delivery.with_headers(vec![header("message-id", id)]);
-            process.running.source.push(delivery.with_redelivered(is_redelivered));
+        for message in messages.split(' ') {
+            let delivery = Delivery::new(Position::in_queue("orders"), Some("1".into()))
+                .with_headers(vec![header("message-id", message.trim_end_matches('!'))]);
+            process.running.source.push(delivery.with_redelivered(message.ends_with('!')));
         }
         process.finish().await;
-        assert_eq!(probe.calls_of("update"), ["a b c d e"], "{style:?}");
-        assert_eq!(probe.runs.lines(), ["a", "b!", "c", "d!", "e"]);
+        assert_eq!(probe.runs.lines().join(" "), messages, "{style:?}");
+        assert_eq!(probe.calls_of("claim"), [claimed], "{style:?}");
+        assert_eq!(probe.calls_of("update").len() + probe.calls_of("commit").len(), commits, "{style:?}");
     }
 }
 

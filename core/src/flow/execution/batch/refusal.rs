@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::BatchMember;
 use super::searches::Search;
+use super::{BatchMember, Ran};
 use crate::clock::timeout;
 use crate::flow::{Flow, Message, Order, Starter};
 use crate::handler::{Failure, FailureKind};
@@ -19,6 +19,16 @@ pub(super) fn is_refusal(failure: &Failure) -> bool {
 pub(super) fn has_one_key(batch: &[&mut BatchMember<'_>], order: Order) -> bool {
     let is_of = |first: &Message| batch.iter().all(|member| member.message.shares_ordering_key(first));
     order == Order::Strict && batch.first().is_some_and(|first| is_of(first.message))
+}
+
+/// Marks the messages of a batch that waits as a whole, if throttling explains that it was `unavailable`.
+pub(super) fn mark_throttled(flow: &Flow, batch: &mut [&mut BatchMember<'_>], ran: &Ran) {
+    if matches!(ran.effects.results.first(), Some(Err(Failure { kind: FailureKind::Unavailable, .. }))) {
+        let now = flow.clock.monotonic();
+        for lease in batch.iter_mut().filter_map(|member| member.claimed.as_mut().ok()) {
+            lease.was_throttled = flow.throttling.explains_refusal(&lease.claim().key, now);
+        }
+    }
 }
 
 /// The call of a batch that was refused.

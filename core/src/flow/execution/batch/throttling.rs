@@ -133,7 +133,7 @@ impl Throttling {
     }
 
     /// Returns whether throttling explains the refusal of this message, which has not been refused by itself.
-    pub(in crate::flow) fn explains_refusal(&self, key: &DedupKey, now: Duration) -> bool {
+    pub(super) fn explains_refusal(&self, key: &DedupKey, now: Duration) -> bool {
         let state = self.lock();
         state.is_refusing(now) && !state.refused_keys.contains_key(key)
     }
@@ -182,5 +182,9 @@ mod tests {
             }
         }
         assert!(throttling.is_refusing(NOW) && !throttling.is_refusing(NOW + REFUSAL_MEMORY));
+
+        throttling.record_refusal(Some(&key(0)), NOW);
+        assert_eq!([0, 1].map(|number| throttling.explains_refusal(&key(number), NOW)), [false, true]);
+        assert!(!throttling.explains_refusal(&key(1), NOW + REFUSAL_MEMORY));
     }
 }

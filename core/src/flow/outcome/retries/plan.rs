@@ -129,8 +129,9 @@ pub(in crate::flow) fn next_try(
     let (entry, policy) = (lease.held.queued.as_deref(), &flow.policy);
     let retries = retries_of(flow, entry).filter(|_| !entry.is_some_and(|entry| entry.has_other_source))?;
     let earlier = entry.map(|entry| entry.history().clone()).unwrap_or_default();
-    let (tries, postponed) =
-        (failed_tries(entry, lease.claim()).saturating_add(1), earlier.postponed.saturating_add(1));
+    // A throttled try says nothing about the message, so it neither lengthens a later delay nor uses up a try.
+    let tries = failed_tries(entry, lease.claim()).saturating_add((!lease.was_throttled).into()).max(1);
+    let postponed = earlier.postponed.saturating_add(1);
     let backoff = |limit| backoff(flow, tries, deferral::age(&*flow.clock, lease), limit);
     let (delay, postponed, error) = match attempt_error {
         AttemptError::Postponed(delay) => {
@@ -144,7 +145,7 @@ pub(in crate::flow) fn next_try(
             });
         }
         AttemptError::Unavailable { delay, error } => {
-            if flow.throttling.explains_refusal(&lease.claim().key, flow.clock.monotonic()) {
+            if lease.was_throttled {
                 // Throttled batches are paced anyway, and growing delays would scatter their messages.
                 *delay = BACKOFF.initial;
             } else if entry.is_some() {

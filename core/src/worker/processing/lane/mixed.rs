@@ -36,10 +36,12 @@ pub(in crate::worker) async fn process(
     let mut wait_reason = lane.put_back_unstored().await.or(wait_reason);
     // In another batch, the other messages would meet the same fault immediately, without a backoff.
     lane.must_split |= matches!(wait_reason, Some(Disposition::Unsettled(_)));
-    // A duplicate is put back right behind its original, which may have another key.
-    lane.window.make_contiguous().sort_by_key(|item| item.ticket.as_ref().map(|ticket| ticket.place));
+    // Duplicates have moved: either right behind their originals, which may have other keys, or behind a delayed batch.
+    let place = |item: &InFlight| item.ticket.as_ref().map(|ticket| ticket.place);
+    let head_place = lane.window.front().and_then(place);
+    lane.window.make_contiguous().sort_by_key(place);
     while let Some(item) = lane.window.pop_back() {
-        let reason = wait_reason.take_if(|_| lane.window.is_empty());
+        let reason = wait_reason.take_if(|_| place(&item) == head_place);
         item.return_to_gate(if lane.must_split || reason.is_some() {
             Resume::InLane(reason)
         } else {
