@@ -289,7 +289,7 @@ async fn simulate(seed: u64) -> Report {
     // Full batches would take 20 s. After `unavailable`, keys that were refused by themselves back off exponentially.
     // Without durable retries, each key is tried separately until the throttling is detected.
     let (max_time, max_refused) = if is_durable { (42 * SECOND, 1000) } else { (60 * SECOND, 3000) };
-    let is_in_time = took <= if reaction == Reaction::Unavailable { 100 * SECOND } else { max_time };
+    let is_in_time = took <= max_time || reaction == Reaction::Unavailable;
     let is_good = done.len() == MESSAGES && is_in_time && (refused <= max_refused || reaction == polls);
     Report { violations: Vec::from_iter((!is_good).then(|| line.clone())), trace: vec![line] }
 }

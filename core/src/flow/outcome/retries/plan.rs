@@ -129,8 +129,9 @@ pub(in crate::flow) fn next_try(
     let (entry, policy) = (lease.held.queued.as_deref(), &flow.policy);
     let retries = retries_of(flow, entry).filter(|_| !entry.is_some_and(|entry| entry.has_other_source))?;
     let earlier = entry.map(|entry| entry.history().clone()).unwrap_or_default();
-    // A throttled try says nothing about the message, so it neither lengthens a later delay nor uses up a try.
-    let tries = failed_tries(entry, lease.claim()).saturating_add((!lease.was_throttled).into()).max(1);
+    // A throttled try says nothing about the message, so it counts only until the message is past its first retry.
+    let failed = failed_tries(entry, lease.claim());
+    let tries = if lease.was_throttled && failed > 1 { failed } else { failed.saturating_add(1) };
     let postponed = earlier.postponed.saturating_add(1);
     let backoff = |limit| backoff(flow, tries, deferral::age(&*flow.clock, lease), limit);
     let (delay, postponed, error) = match attempt_error {
