@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use einmal::__private::fit_to_batches;
+use einmal::__private::{batch_needs, fit_to_batches};
 use einmal::worker::{
     Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
 };
@@ -213,6 +213,16 @@ impl Adapter for AmqpConfig {
         let limits = &mut self.limits;
         let prefetch = fit_to_batches(&chosen, "prefetch", limits.prefetch.into(), limits.is_prefetch_set);
         limits.prefetch = u16::try_from(prefetch).unwrap_or(u16::MAX);
+        if matches!(self.order_key, crate::OrderKey::Header(_))
+            && chosen.worker.lanes == Lanes::Key
+            && batch_needs(&chosen).is_some_and(|batch| !batch.is_per_partition)
+        {
+            tracing::warn!(
+                queue = self.queue(),
+                "each batch has the messages of only one key: to fill batches from several, call `order_by_key()` \
+                 after `order_by_header`"
+            );
+        }
         let Chosen { mut settings, policy, letters: dead_letters, worker: worker_config, .. } = chosen;
         let policy = self.fit_time_limit(policy)?;
         settings = settings.policy(policy);

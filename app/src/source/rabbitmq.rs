@@ -272,6 +272,8 @@ impl Consumer<RabbitMqQueue> {
 
     /// Handles messages in order if they have the same value in the header `name`. Across replicas, that also needs a
     /// [single active consumer](Queues::single_active_consumer).
+    ///
+    /// A batch has only one value, unless you call [`order_by_key`](Self::order_by_key) afterwards.
     pub fn order_by_header(self, name: impl Into<String>) -> Self {
         self.lanes(Lanes::Key).configure_client(|config| config.order_key(OrderKey::Header(name.into())))
     }

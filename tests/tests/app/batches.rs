@@ -81,6 +81,24 @@ async fn prefetch_follows_the_batch_size_unless_it_is_set() {
     assert_eq!(logs.count(&["can't reach 300 messages, because `prefetch` is 256"]), 1);
 }
 
+#[tokio::test]
+async fn order_by_header_warns_unless_its_keys_share_batches() {
+    let Some(queue) = Queue::for_test("batches", Queues::quorum()).await.unwrap() else { return };
+    let (logs, _guard) = capture();
+    let consumer = || {
+        let consumer = RabbitMq::new(&queue.address).queue(&queue.name).id_header("number").declare();
+        consumer.order_by_header("number")
+    };
+    queue.publish(0..5).await.unwrap();
+    assert_eq!(sizes(MemoryStore::default(), consumer().order_by_key().policy(policy(5)), 5).await, [5]);
+    assert_eq!(logs.count(&["only one key"]), 0);
+
+    queue.publish(0..5).await.unwrap();
+    let brief = Policy::builder().batch(5, Duration::from_millis(10)).build().unwrap();
+    assert_eq!(sizes(MemoryStore::default(), consumer().policy(brief), 5).await, [1; 5]);
+    assert_eq!(logs.count(&["only one key"]), 1);
+}
+
 /// The batch is larger than the 1,000 keys that the store sends in one statement.
 #[tokio::test]
 async fn large_batch_commits_its_rows_and_sends_in_one_postgres_transaction() {

@@ -26,7 +26,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tracing::{Instrument, Span};
 
-use self::refusal::{Refusal, has_one_key, is_refusal, mark_throttled};
+use self::refusal::{Refusal, has_one_key, is_refusal, mark_throttled, pause};
 use self::results::record_results;
 use self::searches::Search;
 use self::waits::Call;
@@ -49,6 +49,8 @@ use crate::unwind::{Caught, drop_caught, panic_text};
 
 /// The cause of a conflict with another transaction, which is routine at a high isolation level.
 const CONFLICT: &str = "a claim, or data that the transaction had read, has changed";
+/// The calls that it takes to isolate one message of a few hundred.
+const BISECTION_CALLS: u32 = 16;
 
 /// How a claim takes part in batches.
 #[derive(Debug, Default)]
@@ -140,7 +142,7 @@ fn has_succeeded(lease: &Lease) -> bool {
 }
 
 /// Runs the first of `members` in a batch with as many others as possible. Returns when that member has a result, or
-/// has to run by itself. From the time `until` on, it also returns instead of retrying a failed batch.
+/// has to run by itself. Once `until` [has passed](is_time_to_split), it also returns instead of retrying a failed batch.
 ///
 /// Returns `false` if anything has failed, or the member could not join a batch.
 pub(crate) async fn run(
@@ -184,6 +186,9 @@ pub(crate) async fn run(
         let is_half = batch
             .last()
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
+        if let Some(first) = batch.first().filter(|_| is_half) {
+            pause(flow, first.starter, flow.throttling.pause_for_search(flow.clock.monotonic())).await;
+        }
         let requested_at = flow.clock.monotonic();
         let mut began = requested_at;
         let mut end = run_handler(flow, handler, &mut batch, order, permit.take(), &mut began).await;
@@ -209,7 +214,7 @@ pub(crate) async fn run(
                         messages,
                         has_one_key,
                     });
-                    flow.throttling.record_success(done.map(Context::key), is_half, now);
+                    flow.throttling.record_success(done.map(Context::key), now);
                 }
                 is_healthy &= has_succeeded;
                 record_results(flow, &mut batch, ran).await
@@ -268,11 +273,19 @@ pub(crate) async fn run(
             let stops_bisecting = is_half && flow.clock.monotonic() >= began + flow.policy.time_limit();
             bisect(&mut batch, stops_bisecting);
         }
-        if !is_healthy && until.is_some_and(|until| flow.clock.monotonic() >= until) {
+        if !is_healthy && until.is_some_and(|until| is_time_to_split(flow, until)) {
             break;
         }
     }
     is_healthy
+}
+
+/// Returns whether to split a batch by key, which is due at `until`. If calls are throttled, those of the keys would
+/// only wait for each other, so there is time for a whole bisection. A call that timed out still ends it.
+pub(crate) fn is_time_to_split(flow: &Flow, until: Duration) -> bool {
+    let now = flow.clock.monotonic();
+    let bisection_time = flow.throttling.batch_time(now).unwrap_or_default().saturating_mul(BISECTION_CALLS);
+    now >= until + bisection_time.min(flow.policy.time_limit() / 2)
 }
 
 /// Makes `batch` run again in two halves, or else `into_singles`.

@@ -41,7 +41,7 @@ impl AttemptEnd<'_> {
     pub(in crate::flow) fn record_for_throttling(&self, flow: &Flow, message: &Message) {
         let (Some(key), now) = (message.key(), flow.clock.monotonic()) else { return };
         match self {
-            Self::Succeeded => flow.throttling.record_success([key], false, now),
+            Self::Succeeded => flow.throttling.record_success([key], now),
             Self::Failed(lease, error) if lease.has_started() && error.is_deferral() => {
                 flow.throttling.record_refusal(Some(key), now);
             }

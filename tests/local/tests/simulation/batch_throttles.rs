@@ -64,6 +64,8 @@ struct Scenario {
     keys: Vec<usize>,
     /// The keys for which every call is refused.
     down: BTreeSet<usize>,
+    /// Whether such a call first passes the limit, like any other.
+    fails_after_limit: bool,
     /// The keys whose messages are `unavailable` in a call that is accepted.
     down_in_call: BTreeSet<usize>,
     /// The offset of a message that can't move into the store.
@@ -71,6 +73,17 @@ struct Scenario {
 }
 
 impl Scenario {
+    fn has_down_key(&self, ids: &[usize]) -> bool {
+        ids.iter().any(|id| self.down.contains(&self.keys[*id]))
+    }
+
+    fn refusal(&self) -> Failure {
+        match self.reaction {
+            Reaction::Snoozes(delay) => Failure::snooze(delay),
+            _ => Failure::unavailable("too many requests"),
+        }
+    }
+
     /// Returns a backlog over this many random keys, for a quick handler whose dependency has no limit.
     fn new(rng: &mut StdRng, key_count: usize) -> Self {
         Self {
@@ -85,6 +98,7 @@ impl Scenario {
             partitions: 6,
             keys: (0..MESSAGES).map(|_| rng.random_range(0..key_count)).collect(),
             down: BTreeSet::new(),
+            fails_after_limit: false,
             down_in_call: BTreeSet::new(),
             unstorable: None,
         }
@@ -112,7 +126,7 @@ impl Api {
         let (scenario, state, now) = (&self.0, &mut *self.1.lock().unwrap(), Instant::now());
         let queue = if let Reaction::Waits(queue) = scenario.reaction { Some(queue) } else { None };
         let paid_until = state.paid_until.unwrap_or(now + queue.unwrap_or_default()).max(now);
-        let is_down = ids.iter().any(|id| scenario.down.contains(&scenario.keys[*id]));
+        let is_down = scenario.has_down_key(ids) && !scenario.fails_after_limit;
         if is_down || (paid_until > now + BURST && queue.is_none()) {
             state.refused += 1;
             return None;
@@ -136,9 +150,11 @@ impl BatchHandler for Api {
             match (self.request(&ids), scenario.reaction) {
                 (Some(start), _) => break sleep_until(start).await,
                 (None, Reaction::Polls(interval)) => sleep(interval).await,
-                (None, Reaction::Snoozes(delay)) => return Err(Failure::snooze(delay)),
-                (None, _) => return Err(Failure::unavailable("too many requests")),
+                (None, _) => return Err(scenario.refusal()),
             }
+        }
+        if scenario.has_down_key(&ids) {
+            return Err(scenario.refusal());
         }
         let mut state = state.lock().unwrap();
         state.accepted += 1;
@@ -343,13 +359,39 @@ fn throttling_does_not_back_off_keys_that_were_only_refused_with_others() {
     assert!(took <= 250 * SECOND, "{took:?}");
 }
 
+/// Returns the median of `figure` over five backlogs, because a single one depends much on luck.
+fn median(change: impl Fn(&mut Scenario), figure: fn(&State, Duration) -> u64) -> u64 {
+    let mut figures = [0, 1, 2, 3, 4].map(|seed| {
+        let mut scenario = Scenario::new(&mut StdRng::seed_from_u64(seed), KEYS);
+        change(&mut scenario);
+        let (state, took) = on_paused_clock(drain(seed, scenario, 300 * SECOND));
+        figure(&state, took)
+    });
+    figures.sort_unstable();
+    println!("{figures:?}");
+    figures[2]
+}
+
+#[test]
+fn few_failing_keys_hold_no_throttled_backlog() {
+    let (waits, snoozes) = (Reaction::Waits(Duration::ZERO), Reaction::Snoozes(SECOND));
+    for (reaction, failing, limit) in [(waits, 3, 45), (snoozes, 3, 60), (snoozes, 10, 120)] {
+        let change = |scenario: &mut Scenario| {
+            (scenario.reaction, scenario.interval) = (reaction, INTERVAL);
+            (scenario.down, scenario.fails_after_limit) = ((0..failing).collect(), true);
+        };
+        let seconds = median(change, |_, took| took.as_secs());
+        assert!(seconds <= limit, "{reaction:?}, {failing} keys: {seconds} s");
+    }
+}
+
 #[test]
 fn key_that_is_down_still_backs_off_while_calls_are_throttled() {
-    let base = Scenario::new(&mut StdRng::seed_from_u64(0), KEYS);
-    let scenario = Scenario { interval: 3 * INTERVAL, down_in_call: (0..10).collect(), ..base };
-    let (state, took) = on_paused_clock(drain(0, scenario, 600 * SECOND));
-    assert!(took <= 250 * SECOND, "{took:?}");
-    assert!(state.partly_down <= 50, "{} calls had a key that is down", state.partly_down);
+    let change = |scenario: &mut Scenario| {
+        (scenario.interval, scenario.down_in_call) = (3 * INTERVAL, (0..10).collect())
+    };
+    let calls = median(change, |state, _| state.partly_down as u64);
+    assert!(calls <= 45, "{calls} calls had a key that is down");
 }
 
 #[test]

@@ -56,22 +56,27 @@ impl Refusal {
         let has_waited = entry.is_some_and(|entry| entry.run.lane.is_some() || entry.history().postponed > 0);
         if (!self.is_snooze || (has_waited && !has_one_key))
             && flow.searches.allows(self.search, now, self.call_time, has_failed_keys_only)
-            && flow.throttling.allows_halving(now)
+            && (self.is_half || flow.throttling.allows_search(now))
         {
             return true;
         }
         if !self.is_half {
             flow.throttling.extend_pause(now);
-        }
-        // Stored messages pause before they are taken, where they can add up to fuller batches.
-        if let (Starter::Worker(closing), pause) = (first.starter, flow.throttling.pause(now))
-            && !(pause.is_zero()
-                || self.is_half
-                || entry.is_some_and(|entry| entry.kind == EntryKind::Stored))
-        {
-            let _scheduled = flow.client.activity.progressing();
-            timeout(&*flow.clock, pause, closing.requested()).await;
+            // Stored messages pause before they are taken, where they can add up to fuller batches.
+            if entry.is_none_or(|entry| entry.kind != EntryKind::Stored) {
+                pause(flow, first.starter, flow.throttling.pause(now)).await;
+            }
         }
         false
+    }
+}
+
+/// Lets a worker's batch wait for `time`, or until its messages are closing.
+pub(super) async fn pause(flow: &Flow, starter: Starter<'_>, time: Duration) {
+    if let Starter::Worker(closing) = starter
+        && !time.is_zero()
+    {
+        let _scheduled = flow.client.activity.progressing();
+        timeout(&*flow.clock, time, closing.requested()).await;
     }
 }

@@ -7,15 +7,24 @@
 //!   [searches](super::searches), whose small batches would use up the accepted calls. The difference is that a key
 //!   which was refused by itself succeeds later, while most calls are still refused.
 //!
-//! Invariant: A backlog behind a throttling dependency drains in large batches, and with few refused calls.
-//! Tested by `throttled_backlog_drains_in_large_batches`.
+//! Some keys may be failing as well. Their batches are searched at the pace of the limit, and the keys that are found
+//! get batches of their own.
+//!
+//! Invariants:
+//!
+//! - A backlog behind a throttling dependency drains in large batches, and with few refused calls.
+//!   Tested by `throttled_backlog_drains_in_large_batches`.
+//! - A few failing keys don't hold a throttled backlog.
+//!   Tested by `few_failing_keys_hold_no_throttled_backlog`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::waits::{Call, Waits};
 use crate::message::id::DedupKey;
+use crate::queue_format::entry_id;
+use crate::store::queue::EntryId;
 
 /// The time that a call is assumed to take if none has ended recently.
 const UNKNOWN_CALL_TIME: Duration = Duration::from_secs(2);
@@ -30,9 +39,9 @@ const MAX_REFUSED_KEYS: usize = 1024;
 /// Refused batches are paced to one per interval, although none pauses for longer than `MAX_PAUSE`.
 pub(crate) const REFUSAL_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
-/// Throttled batches are still halved this often in each interval, because some keys may be failing as well.
-const HALVINGS: u32 = 12;
-const HALVINGS_INTERVAL: Duration = Duration::from_secs(10);
+/// While throttled calls succeed, one refused batch in each interval is still searched, because it may have a failing key.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
+const RECENT_GAPS: usize = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct Throttling(Mutex<State>);
@@ -51,11 +60,23 @@ struct State {
     /// When such a message of each period has last succeeded.
     recovered: BTreeMap<u64, Duration>,
     paced_until: Duration,
-    halvings: u32,
-    halvings_renew_at: Duration,
+    /// See [`Throttling::is_isolated`].
+    isolated: HashSet<EntryId>,
+    succeeded_at: Duration,
+    /// The lengths of the last periods in which a call was refused.
+    gaps: VecDeque<Duration>,
+    next_search_at: Duration,
+    searching_until: Duration,
 }
 
 impl State {
+    /// Returns how long it usually takes until the dependency accepts another call.
+    fn usual_gap(&self) -> Duration {
+        let mut gaps = Vec::from_iter(self.gaps.iter().copied());
+        gaps.sort_unstable();
+        gaps.get(gaps.len() / 2).copied().unwrap_or_default().clamp(REFUSAL_INTERVAL, MAX_PAUSE)
+    }
+
     fn is_refusing(&self, now: Duration) -> bool {
         now < self.refused_at + REFUSAL_MEMORY
             && self.refusals.count_ones() >= REFUSALS_TO_LAST
@@ -96,18 +117,20 @@ impl Throttling {
         self.lock().waits.record(call);
     }
 
-    /// Records a successful call. `is_half` says that it was part of a batch that had failed.
+    /// Records a successful call.
     pub(in crate::flow) fn record_success<'a>(
         &self,
         keys: impl IntoIterator<Item = &'a DedupKey>,
-        is_half: bool,
         now: Duration,
     ) {
         let state = &mut *self.lock();
         let counts = state.refusals.count_ones() >= REFUSALS_TO_BEGIN || state.is_refusing(now);
+        let gap = now.saturating_sub(std::mem::replace(&mut state.succeeded_at, now));
+        if state.refusals & 1 == 1 {
+            state.gaps.push_front(gap);
+            state.gaps.truncate(RECENT_GAPS);
+        }
         (state.period, state.refusals) = (state.period + 1, state.refusals << 1);
-        // A search that makes progress pays for itself.
-        state.halvings = state.halvings.saturating_add(is_half.into());
         if state.refused_keys.is_empty() {
             return;
         }
@@ -123,6 +146,10 @@ impl Throttling {
         if state.refused_keys.len() >= MAX_REFUSED_KEYS {
             state.refused_keys.clear();
         }
+        if state.isolated.len() >= MAX_REFUSED_KEYS {
+            state.isolated.clear();
+        }
+        state.isolated.extend(only_key.filter(|_| state.is_refusing(now)).map(entry_id));
         state.refused_keys.extend(only_key.map(|key| (key.clone(), state.period)));
     }
 
@@ -138,15 +165,40 @@ impl Throttling {
         state.is_refusing(now) && !state.refused_keys.contains_key(key)
     }
 
-    /// Returns whether a refused batch may run again in halves.
-    pub(super) fn allows_halving(&self, now: Duration) -> bool {
+    /// Returns whether this stored message was refused by itself although calls were paced, so that it would probably
+    /// fail the batches of others.
+    pub(crate) fn is_isolated(&self, id: &EntryId) -> bool {
+        self.lock().isolated.contains(id)
+    }
+
+    /// Returns whether a search may begin. Under throttling, its small calls are worth it only if successes have
+    /// stopped for longer than the limit explains.
+    pub(super) fn allows_search(&self, now: Duration) -> bool {
         let mut state = self.lock();
-        if !state.is_refusing(now) || now >= state.halvings_renew_at {
-            (state.halvings, state.halvings_renew_at) = (HALVINGS, now + HALVINGS_INTERVAL);
+        if !state.is_refusing(now) || now >= state.succeeded_at + state.usual_gap() * 5 / 2 {
+            return true;
         }
-        let is_allowed = state.halvings > 0;
-        state.halvings = state.halvings.saturating_sub(1);
-        is_allowed
+        let is_due = now >= state.next_search_at;
+        if is_due {
+            state.next_search_at = now + SEARCH_INTERVAL;
+        }
+        is_due
+    }
+
+    /// Returns for how long the next call of a search should wait, so that the limit does not refuse it.
+    pub(super) fn pause_for_search(&self, now: Duration) -> Duration {
+        let mut state = self.lock();
+        if !state.is_refusing(now) {
+            return Duration::ZERO;
+        }
+        state.paced_until = (state.paced_until.max(now) + state.usual_gap()).min(now + MAX_PAUSE);
+        state.searching_until = state.paced_until + REFUSAL_INTERVAL / 2;
+        state.paced_until.saturating_sub(now)
+    }
+
+    /// Returns whether a paced search is about to make a call, which another batch would get refused.
+    pub(crate) fn is_searching(&self, now: Duration) -> bool {
+        now < self.lock().searching_until
     }
 
     /// Extends the [`pause`](Self::pause) for a refused batch that waits as a whole.
@@ -173,12 +225,12 @@ mod tests {
     fn only_recoveries_amid_refusals_are_throttling() {
         let throttling = Throttling::default();
         (0..40).for_each(|number| throttling.record_refusal(Some(&key(number)), NOW));
-        (0..40).for_each(|number| throttling.record_success([&key(number)], false, NOW));
+        (0..40).for_each(|number| throttling.record_success([&key(number)], NOW));
         for refusals in [1, 20] {
             assert!(!throttling.is_refusing(NOW));
             for number in 0..4 {
                 (0..refusals).for_each(|_| throttling.record_refusal(Some(&key(number)), NOW));
-                throttling.record_success([&key(number)], false, NOW);
+                throttling.record_success([&key(number)], NOW);
             }
         }
         assert!(throttling.is_refusing(NOW) && !throttling.is_refusing(NOW + REFUSAL_MEMORY));

@@ -190,7 +190,7 @@ impl<'a> Share<'a> {
     }
 
     /// While calls are refused because of throttling, lets one batch run at a time for up to an interval, and pauses
-    /// after a refusal. Messages become due meanwhile, and fill the next batch.
+    /// after a refusal and during a search. Messages become due meanwhile, and fill the next batch.
     pub(super) async fn pause_if_throttled(&self) {
         let (clock, throttling) = (&*self.shared.flow.clock, &self.shared.flow.throttling);
         if !throttling.is_refusing(clock.monotonic()) {
@@ -206,6 +206,9 @@ impl<'a> Share<'a> {
         let pause = throttling.pause(clock.monotonic()).max(min_pause);
         if !pause.is_zero() {
             clock.sleep(pause).await;
+        }
+        while throttling.is_searching(clock.monotonic()) {
+            clock.sleep(throttling.pause(clock.monotonic()).max(REFUSAL_INTERVAL)).await;
         }
     }
 

@@ -110,7 +110,8 @@ impl QueueSource<'_> {
         }
     }
 
-    /// Assigns the chosen runs to slots, of which each takes `ordinary_per_slot` ordinary runs.
+    /// Assigns the chosen runs to slots, of which each takes `ordinary_per_slot` ordinary runs. Runs that have probably
+    /// failed the batches of others get slots of their own.
     fn assign(&self, choice: Choice, ordinary_per_slot: usize, share: &mut Share<'_>) -> Vec<Group> {
         let (flow, mut groups) = (&self.shared.flow, Vec::new());
         for retry in choice.retries.iter().flatten() {
@@ -120,7 +121,12 @@ impl QueueSource<'_> {
             (Kind::Retry, choice.retries, self.runs_per_slot()),
             (Kind::Ordinary, choice.ordinary, ordinary_per_slot),
         ];
-        for (kind, runs, per_slot) in kinds {
+        let is_isolated = |run: &Run| run.first().is_some_and(|first| flow.throttling.is_isolated(&first.id));
+        let apart = kinds.into_iter().flat_map(|(kind, runs, per_slot)| {
+            let (isolated, others): (Vec<_>, _) = runs.into_iter().partition(is_isolated);
+            [(kind, others, per_slot), (kind, isolated, per_slot)]
+        });
+        for (kind, runs, per_slot) in apart {
             let mut rest = runs.into_iter();
             while rest.len() > 0 {
                 let mut group = Group::new(rest.by_ref().take(per_slot).collect());
