@@ -53,7 +53,7 @@ pub(crate) use claim::takeovers::Takeovers;
 pub(crate) use claim::unclaimed::{dispose, reject, settle_duplicate};
 pub(crate) use execution::attempt::AttemptError;
 pub(crate) use execution::batch::searches::Searches;
-pub(crate) use execution::batch::throttling::{REFUSAL_INTERVAL, Throttling};
+pub(crate) use execution::batch::throttling::{REFUSAL_INTERVAL, SEARCH_INTERVAL, Throttling};
 pub(crate) use execution::expiry::ExpiredRuns;
 pub(crate) use execution::isolation::RunPermit;
 pub(crate) use execution::start::Starter;

@@ -44,7 +44,7 @@ use crate::flow::{AttemptError, Completion, Flow, Lease, Message, Order, RunPerm
 use crate::handler::{AttemptTimer, Batch, Context, Effects, Failure, FailureKind, Reply, Run, TxGuards};
 use crate::logs::repeats::log_repeated;
 use crate::outbox::suppress_if;
-use crate::policy::OnLate;
+use crate::policy::{OnLate, Policy};
 use crate::unwind::{Caught, drop_caught, panic_text};
 
 /// The cause of a conflict with another transaction, which is routine at a high isolation level.
@@ -179,15 +179,15 @@ pub(crate) async fn run(
     let (mut is_healthy, mut search) = (true, Search::MayBegin(max_search_time));
     while members.first().is_some_and(|first| can_join_batch(first.claimed)) {
         let mut batch = form_batch(flow, &mut members, order);
-        if batch.len() < 2 || flow.has_stopped_sharing.load(Ordering::Relaxed) {
-            members.iter_mut().take(1).for_each(|first| first.set_role(BatchRole::Single));
-            return false;
-        }
         let is_half = batch
             .last()
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
         if let Some(first) = batch.first().filter(|_| is_half) {
             pause(flow, first.starter, flow.throttling.pause_for_search(flow.clock.monotonic())).await;
+        }
+        if batch.len() < 2 || flow.has_stopped_sharing.load(Ordering::Relaxed) {
+            members.iter_mut().take(1).for_each(|first| first.set_role(BatchRole::Single));
+            return false;
         }
         let requested_at = flow.clock.monotonic();
         let mut began = requested_at;
@@ -273,19 +273,20 @@ pub(crate) async fn run(
             let stops_bisecting = is_half && flow.clock.monotonic() >= began + flow.policy.time_limit();
             bisect(&mut batch, stops_bisecting);
         }
-        if !is_healthy && until.is_some_and(|until| is_time_to_split(flow, until)) {
+        if !is_healthy && until.is_some_and(|until| is_time_to_split(flow, handler, until)) {
             break;
         }
     }
     is_healthy
 }
 
-/// Returns whether to split a batch by key, which is due at `until`. If calls are throttled, those of the keys would
-/// only wait for each other, so there is time for a whole bisection. A call that timed out still ends it.
-pub(crate) fn is_time_to_split(flow: &Flow, until: Duration) -> bool {
+/// Returns whether to split a batch by key, which is due at `until`. If the calls of a batch handler are throttled, those
+/// of the keys would only wait for each other, so there is time for a whole bisection. A timeout still ends it.
+pub(crate) fn is_time_to_split(flow: &Flow, handler: &dyn Run, until: Duration) -> bool {
     let now = flow.clock.monotonic();
-    let bisection_time = flow.throttling.batch_time(now).unwrap_or_default().saturating_mul(BISECTION_CALLS);
-    now >= until + bisection_time.min(flow.policy.time_limit() / 2)
+    let batch_time = handler.batch(&Policy::default()).and_then(|_| flow.throttling.batch_time(now));
+    let max_delay = flow.policy.time_limit().saturating_sub(Duration::from_secs(1)) / 2;
+    now >= until + batch_time.unwrap_or_default().saturating_mul(BISECTION_CALLS).min(max_delay)
 }
 
 /// Makes `batch` run again in two halves, or else `into_singles`.

@@ -276,7 +276,7 @@ impl<'a> Lane<'a> {
     fn check_split(&mut self, split_at: Option<Duration>) -> bool {
         self.must_split = split_at.is_some_and(|at| {
             self.claims.as_slice().first().is_some_and(batch::awaits_run)
-                && batch::is_time_to_split(&self.shared.flow, at)
+                && batch::is_time_to_split(&self.shared.flow, &*self.shared.handler, at)
         });
         self.must_split
     }

@@ -98,7 +98,7 @@ async fn new_messages_get_ordinary_claims_only_if_redeliveries_would_split_their
         (Style::Batch, "a! b! c d e", "a b", 2),
         (Style::Single, "a b! c d! e", "b d", 5),
     ] {
-        let (process, probe) = server().start(style, Lanes::Partition);
+        let (mut process, probe) = server().start(style, Lanes::Partition);
         for message in messages.split(' ') {
             let delivery = Delivery::new(Position::in_queue("orders"), Some("1".into()))
                 .with_headers(vec![header("message-id", message.trim_end_matches('!'))]);

@@ -55,8 +55,8 @@ impl Refusal {
         // one that always snoozes would hold the others until `max_age`.
         let has_waited = entry.is_some_and(|entry| entry.run.lane.is_some() || entry.history().postponed > 0);
         if (!self.is_snooze || (has_waited && !has_one_key))
-            && flow.searches.allows(self.search, now, self.call_time, has_failed_keys_only)
             && (self.is_half || flow.throttling.allows_search(now))
+            && flow.searches.allows(self.search, now, self.call_time, has_failed_keys_only)
         {
             return true;
         }

@@ -8,7 +8,7 @@
 //!   which was refused by itself succeeds later, while most calls are still refused.
 //!
 //! Some keys may be failing as well. Their batches are searched at the pace of the limit, and the keys that are found
-//! get batches of their own.
+//! get batches of their own when an ordered consumer takes them from the store.
 //!
 //! Invariants:
 //!
@@ -40,7 +40,7 @@ const MAX_REFUSED_KEYS: usize = 1024;
 pub(crate) const REFUSAL_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// While throttled calls succeed, one refused batch in each interval is still searched, because it may have a failing key.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 const RECENT_GAPS: usize = 8;
 
 #[derive(Debug, Default)]
@@ -125,9 +125,10 @@ impl Throttling {
     ) {
         let state = &mut *self.lock();
         let counts = state.refusals.count_ones() >= REFUSALS_TO_BEGIN || state.is_refusing(now);
-        let gap = now.saturating_sub(std::mem::replace(&mut state.succeeded_at, now));
-        if state.refusals & 1 == 1 {
-            state.gaps.push_front(gap);
+        let previous = std::mem::replace(&mut state.succeeded_at, now);
+        // A search would otherwise measure its own pauses, and become ever slower.
+        if state.refusals & 1 == 1 && state.searching_until <= previous {
+            state.gaps.push_front(now.saturating_sub(previous));
             state.gaps.truncate(RECENT_GAPS);
         }
         (state.period, state.refusals) = (state.period + 1, state.refusals << 1);

@@ -16,7 +16,7 @@ use super::look_ahead::LookAhead;
 use super::next::Kind;
 use super::{MAX_BATCH, MAX_BATCH_BYTES, POLL_BACKOFF};
 use crate::clock::timeout;
-use crate::flow::REFUSAL_INTERVAL;
+use crate::flow::{REFUSAL_INTERVAL, SEARCH_INTERVAL};
 use crate::store::taken_entries::TakenEntries;
 use crate::worker::Shared;
 use crate::worker::quota::Amount;
@@ -207,7 +207,12 @@ impl<'a> Share<'a> {
         if !pause.is_zero() {
             clock.sleep(pause).await;
         }
-        while throttling.is_searching(clock.monotonic()) {
+        // Searches can follow each other without end.
+        let end = clock.monotonic() + SEARCH_INTERVAL;
+        while throttling.is_searching(clock.monotonic())
+            && clock.monotonic() < end
+            && !self.shared.flow.pause.is_paused()
+        {
             clock.sleep(throttling.pause(clock.monotonic()).max(REFUSAL_INTERVAL)).await;
         }
     }

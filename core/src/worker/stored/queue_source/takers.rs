@@ -133,7 +133,9 @@ impl QueueSource<'_> {
                 if kind == Kind::Retry || self.role == Role::Consumer {
                     group.permit = Some(share.acquire(kind, runs::amount(group.runs.iter().flatten())));
                 }
-                if kind == Kind::Ordinary && self.role == Role::Consumer && self.shared.has_order {
+                // Without a lane, isolated runs would join the others again.
+                let needs_lane = kind == Kind::Ordinary || group.runs.first().is_some_and(is_isolated);
+                if needs_lane && self.role == Role::Consumer && self.shared.has_order {
                     // A key keeps its lane between runs, so that a slow one leaves the reserve to others.
                     group.lane = group.runs.iter().flatten().next().map(|first| first.place.order);
                 }
