@@ -91,7 +91,8 @@ fn fjall_opens_after_a_power_loss_during_creation() {
 
 /// Confirms the documented risk of `Durability::Flush`: the database fails to open, or acknowledged keys are missing.
 fn assert_loss(test: &str, subject: &str) {
-    let Some(report) = power_losses(test, subject, 4, false) else { return };
+    // A power loss can be harmless by chance, so this takes as many as the tests that must find no loss.
+    let Some(report) = power_losses(test, subject, 8, false) else { return };
     assert!(report.losing > 0);
 }
 

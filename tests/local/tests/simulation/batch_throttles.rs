@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::worker::{
-    Ack, Adapter, Assignment, DurableRetries, Incoming, Lanes, Refetch, WorkerBuilder, WorkerConfig,
+    Ack, Assignment, DurableRetries, Incoming, Lanes, Refetch, WorkerBuilder, WorkerConfig,
 };
 use einmal::{
     Answers, BatchHandler, BatchTxHandler, Context, Delivery, Failure, IdSource, Identify, InboxMode,
@@ -354,9 +354,9 @@ fn duplicates_do_not_split_a_snoozed_batch_by_key() {
 
 #[test]
 fn throttling_does_not_back_off_keys_that_were_only_refused_with_others() {
-    let (_, took) = drain_with(KEYS, |scenario| scenario.interval = 3 * INTERVAL);
+    let seconds = median(|scenario| scenario.interval = 3 * INTERVAL, |_, took| took.as_secs());
     // With a backoff for every key, not even half of the messages would be done by then.
-    assert!(took <= 250 * SECOND, "{took:?}");
+    assert!(seconds <= 250, "{seconds} s");
 }
 
 /// Returns the median of `figure` over five backlogs, because a single one depends much on luck.
