@@ -143,7 +143,10 @@ impl BatchHandler for Api {
         let ids: Vec<_> = batch.iter().map(|context| context.key().id().as_str().parse().unwrap()).collect();
         for context in &batch {
             let interruptions = u32::from(scenario.crash.is_some() && context.interrupted());
-            assert!(context.attempt() <= 1 + interruptions, "an attempt was counted");
+            // A crash under a provisional claim leaves nothing to count.
+            let is_uncounted = scenario.inbox == Some(InboxMode::SingleWrite) && context.attempt() == 1;
+            let expected = if is_uncounted { 1 } else { 1 + interruptions };
+            assert_eq!(context.attempt(), expected, "an attempt was counted");
         }
         sleep(scenario.cost.0 + scenario.cost.1 * batch.len() as u32).await;
         loop {
