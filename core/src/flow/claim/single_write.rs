@@ -66,10 +66,10 @@ pub enum InboxMode {
     /// has crashed or failed over as well. If a first attempt loses its connection, a duplicate can start on another
     /// worker before the handler notices. Only one of them can commit.
     ///
-    /// Redeliveries, webhooks and handlers with `prepare` also commit a claim first, and so does a whole batch if one
-    /// of its later messages must. Single writes are suspended for the next 256 messages after a run that takes a quarter of
-    /// the lease, or a shared transaction that ends before half of its messages have run. The metric
-    /// `einmal_single_writes_total` shows how many messages took a single write.
+    /// Redeliveries, webhooks and handlers with `prepare` also commit a claim first, and so does a whole ordered batch
+    /// in which a message that needs a claim follows a new one. Single writes are suspended for the next 256 messages
+    /// after a run that takes a quarter of the lease, or a shared transaction that ends before half of its messages
+    /// have run. The metric `einmal_single_writes_total` shows how many messages took a single write.
     SingleWrite,
     /// Like `SingleWrite`, but a lane commits consecutive messages without waiting for the disk, and waits once before
     /// it settles them. Batches, unordered messages and handlers that send messages still wait at each commit.

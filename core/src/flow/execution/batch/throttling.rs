@@ -60,8 +60,8 @@ struct State {
     /// When such a message of each period has last succeeded.
     recovered: BTreeMap<u64, Duration>,
     paced_until: Duration,
-    /// See [`Throttling::is_isolated`].
-    isolated: HashSet<EntryId>,
+    /// See [`Throttling::fails_batches`].
+    failing_entries: HashSet<EntryId>,
     succeeded_at: Duration,
     /// The lengths of the last periods in which a call was refused.
     gaps: VecDeque<Duration>,
@@ -147,10 +147,10 @@ impl Throttling {
         if state.refused_keys.len() >= MAX_REFUSED_KEYS {
             state.refused_keys.clear();
         }
-        if state.isolated.len() >= MAX_REFUSED_KEYS {
-            state.isolated.clear();
+        if state.failing_entries.len() >= MAX_REFUSED_KEYS {
+            state.failing_entries.clear();
         }
-        state.isolated.extend(only_key.filter(|_| state.is_refusing(now)).map(entry_id));
+        state.failing_entries.extend(only_key.filter(|_| state.is_refusing(now)).map(entry_id));
         state.refused_keys.extend(only_key.map(|key| (key.clone(), state.period)));
     }
 
@@ -168,8 +168,8 @@ impl Throttling {
 
     /// Returns whether this stored message was refused by itself although calls were paced, so that it would probably
     /// fail the batches of others.
-    pub(crate) fn is_isolated(&self, id: &EntryId) -> bool {
-        self.lock().isolated.contains(id)
+    pub(crate) fn fails_batches(&self, id: &EntryId) -> bool {
+        self.lock().failing_entries.contains(id)
     }
 
     /// Returns whether a search may begin. Under throttling, its small calls are worth it only if successes have

@@ -121,10 +121,11 @@ impl QueueSource<'_> {
             (Kind::Retry, choice.retries, self.runs_per_slot()),
             (Kind::Ordinary, choice.ordinary, ordinary_per_slot),
         ];
-        let is_isolated = |run: &Run| run.first().is_some_and(|first| flow.throttling.is_isolated(&first.id));
+        let fails_batches =
+            |run: &Run| run.first().is_some_and(|first| flow.throttling.fails_batches(&first.id));
         let apart = kinds.into_iter().flat_map(|(kind, runs, per_slot)| {
-            let (isolated, others): (Vec<_>, _) = runs.into_iter().partition(is_isolated);
-            [(kind, others, per_slot), (kind, isolated, per_slot)]
+            let (failing, others): (Vec<_>, _) = runs.into_iter().partition(fails_batches);
+            [(kind, others, per_slot), (kind, failing, per_slot)]
         });
         for (kind, runs, per_slot) in apart {
             let mut rest = runs.into_iter();
@@ -133,8 +134,8 @@ impl QueueSource<'_> {
                 if kind == Kind::Retry || self.role == Role::Consumer {
                     group.permit = Some(share.acquire(kind, runs::amount(group.runs.iter().flatten())));
                 }
-                // Without a lane, isolated runs would join the others again.
-                let needs_lane = kind == Kind::Ordinary || group.runs.first().is_some_and(is_isolated);
+                // Without a lane, failing runs would join the others again.
+                let needs_lane = kind == Kind::Ordinary || group.runs.first().is_some_and(fails_batches);
                 if needs_lane && self.role == Role::Consumer && self.shared.has_order {
                     // A key keeps its lane between runs, so that a slow one leaves the reserve to others.
                     group.lane = group.runs.iter().flatten().next().map(|first| first.place.order);
