@@ -225,7 +225,7 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
     /// when queues have drained or records have expired. Accepted work always finishes, even if it exceeds the limit.
     /// The [reserve](Self::watch_free_space) and the temporary copy that fjall makes to free space do not count.
     ///
-    /// A store in the [original format](StoreFormat::Original) refuses only new IDs, from 2 MiB above this size, and
+    /// A store in the [original format](StoreFormat::Original) refuses only new IDs, a few MiB above this size, and
     /// then still takes one for each ID that expires. Its files can therefore grow well beyond the limit.
     pub const fn max_bytes(mut self, bytes: u64) -> Self {
         self.config.base.max_bytes = bytes;

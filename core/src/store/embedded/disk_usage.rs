@@ -18,7 +18,7 @@ use super::file_system::{directory_bytes, free_bytes};
 use super::format::StoreFormat;
 use super::journal::{self, Journal};
 use super::reserve::Reserve;
-use super::soft_limit::{SoftLimit, TOLERANCE_BYTES};
+use super::soft_limit::SoftLimit;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::key_counts::KeyCounts;
 
@@ -218,8 +218,8 @@ impl DiskUsage {
             Space::Rewritten { current_bytes } => last.used_bytes = current_bytes.min(files),
         }
         last.free_bytes = self.watches_free_space.then(|| free_bytes(&self.path)).flatten();
-        let below_max = match self.soft_limit {
-            Some(_) => (self.max_bytes + TOLERANCE_BYTES).saturating_sub(last.used_bytes),
+        let below_max = match &self.soft_limit {
+            Some(soft_limit) => soft_limit.record_size(last.used_bytes),
             None => self.max_bytes.saturating_sub(last.used_bytes + self.headroom + REUSE_LAG_BYTES),
         };
         let on_disk =
@@ -296,6 +296,7 @@ impl DiskUsage {
     /// Counts `bytes` as written, and measures the files if a measurement is due.
     pub(super) fn count_written(&self, bytes: usize, disk: &dyn Disk, journal: &Journal) {
         if let Some(soft_limit) = &self.soft_limit {
+            soft_limit.count_written(bytes as u64);
             soft_limit.save(journal);
         }
         if self.unmeasured_bytes.fetch_add(bytes as u64, Relaxed) + bytes as u64 >= self.measure_every_bytes {
@@ -432,6 +433,23 @@ mod tests {
         fn space(&self) -> Space {
             Space::Reused { net_bytes: 0, surplus: Some(self.1) }
         }
+    }
+
+    #[test]
+    fn original_store_takes_its_late_writes_once_however_much_its_file_grows() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = EmbeddedConfig::<Any>::builder(directory.path()).max_bytes(16 * MIB).log_bytes(MIB / 8);
+        let base = config.watch_free_space(false).build().unwrap().base;
+        let (journal, _) = Journal::open(directory.path(), true).unwrap();
+        let file = |mib| ReusedFile(mib * MIB, Surplus::Garbage);
+        let open = |mib| DiskUsage::new(&base, StoreFormat::Original, &file(mib), &journal);
+        let usage = open(15);
+        for (file_mib, left_mib) in [(22, 1), (28, 0)] {
+            usage.count_written(1 << 20, &file(file_mib), &journal);
+            assert_eq!(usage.bytes_left(), left_mib * MIB);
+            usage.check_queued().unwrap();
+        }
+        assert_eq!(open(28).bytes_left(), 0);
     }
 
     #[test]

@@ -11,11 +11,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use super::journal::Journal;
 
 /// Version 0.1.2 noticed the limit up to 1 MiB of writes late, and each write goes to the log and to the database.
-pub(super) const TOLERANCE_BYTES: u64 = 2 << 20;
+const TOLERANCE_BYTES: u64 = 2 << 20;
+/// Another MiB could still be in its log. These writes are counted, because sled's file can grow by several times their
+/// size.
+const LATE_WRITE_BYTES: u64 = 2 << 20;
 
 #[derive(Debug)]
 pub(super) struct SoftLimit {
+    max_bytes: u64,
     headroom: u64,
+    /// What is left of [`LATE_WRITE_BYTES`] since the store was last below `max_bytes`.
+    late_bytes: AtomicU64,
     /// The largest size that the store has been allowed to have, which is at least `max_bytes`.
     allowed_bytes: AtomicU64,
     saved_bytes: AtomicU64,
@@ -26,11 +32,30 @@ pub(super) struct SoftLimit {
 impl SoftLimit {
     pub(super) fn new(max_bytes: u64, headroom: u64) -> Self {
         Self {
+            max_bytes,
             headroom,
+            late_bytes: 0.into(),
             allowed_bytes: max_bytes.into(),
             saved_bytes: 0.into(),
             is_draining_jobs: false.into(),
         }
+    }
+
+    /// Records the store's size, and returns how many more bytes it takes before it refuses new IDs.
+    pub(super) fn record_size(&self, used_bytes: u64) -> u64 {
+        if used_bytes < self.max_bytes {
+            self.late_bytes.store(LATE_WRITE_BYTES, Relaxed);
+        }
+        let late_bytes = self.late_bytes.load(Relaxed);
+        if late_bytes > 0 {
+            // The late writes must not use up the headroom.
+            self.allow(used_bytes.saturating_sub(TOLERANCE_BYTES));
+        }
+        (self.max_bytes + TOLERANCE_BYTES).saturating_sub(used_bytes).max(late_bytes)
+    }
+
+    pub(super) fn count_written(&self, bytes: u64) {
+        let _ = self.late_bytes.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(bytes)));
     }
 
     pub(super) fn allow(&self, bytes: u64) {
