@@ -14,6 +14,7 @@
 mod refusal;
 mod results;
 pub(in crate::flow) mod searches;
+mod split;
 pub(in crate::flow) mod throttling;
 mod waits;
 
@@ -26,7 +27,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tracing::{Instrument, Span};
 
-use self::refusal::{Refusal, has_one_key, is_refusal, mark_throttled, pause};
+use self::refusal::{Refusal, has_one_key, is_refusal, mark_throttled};
 use self::results::record_results;
 use self::searches::Search;
 use self::waits::Call;
@@ -44,13 +45,14 @@ use crate::flow::{AttemptError, Completion, Flow, Lease, Message, Order, RunPerm
 use crate::handler::{AttemptTimer, Batch, Context, Effects, Failure, FailureKind, Reply, Run, TxGuards};
 use crate::logs::repeats::log_repeated;
 use crate::outbox::suppress_if;
-use crate::policy::{OnLate, Policy};
+use crate::policy::OnLate;
 use crate::unwind::{Caught, drop_caught, panic_text};
+
+pub(super) use self::refusal::pause_for_search;
+pub(crate) use self::split::SplitDeadline;
 
 /// The cause of a conflict with another transaction, which is routine at a high isolation level.
 const CONFLICT: &str = "a claim, or data that the transaction had read, has changed";
-/// The calls that it takes to isolate one message of a few hundred.
-const BISECTION_CALLS: u32 = 16;
 
 /// How a claim takes part in batches.
 #[derive(Debug, Default)]
@@ -62,6 +64,8 @@ pub(in crate::flow) enum BatchRole {
     Last,
     /// It must run by itself.
     Single,
+    /// It is a whole half of a failed batch, so it runs by itself, at the pace of the search.
+    SingleHalf,
     /// Its batch did not [start](super::start).
     HeldBack,
     /// It has run in a batch, with this result.
@@ -142,7 +146,7 @@ fn has_succeeded(lease: &Lease) -> bool {
 }
 
 /// Runs the first of `members` in a batch with as many others as possible. Returns when that member has a result, or
-/// has to run by itself. Once `until` [has passed](is_time_to_split), it also returns instead of retrying a failed batch.
+/// has to run by itself. Once `until` has passed, it also returns instead of retrying a failed batch.
 ///
 /// Returns `false` if anything has failed, or the member could not join a batch.
 pub(crate) async fn run(
@@ -150,7 +154,7 @@ pub(crate) async fn run(
     handler: &dyn Run,
     mut members: Vec<BatchMember<'_>>,
     order: Order,
-    until: Option<Duration>,
+    mut until: Option<&mut SplitDeadline>,
 ) -> bool {
     // A waiting message must not hold a permit, because an isolated run would wait for that permit and block all
     // other handlers meanwhile. So the batch takes one permit, and the others are dropped.
@@ -160,8 +164,11 @@ pub(crate) async fn run(
         let delivery = &member.message.delivery;
         let is_expired =
             member.claimed.as_ref().is_ok_and(|lease| expiry::must_dead_letter(flow, lease, delivery));
+        // An ordered consumer has separated such messages when it took them from the store.
+        let fails_batches = order == Order::Any
+            && member.message.queued().is_some_and(|entry| flow.throttling.fails_batches(&entry.id));
         if can_join_batch(member.claimed)
-            && (is_expired || crate::flow::admission::decode::refusal(delivery).is_some())
+            && (is_expired || fails_batches || crate::flow::admission::decode::refusal(delivery).is_some())
         {
             member.set_role(BatchRole::Single);
         }
@@ -182,19 +189,28 @@ pub(crate) async fn run(
         let is_half = batch
             .last()
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
-        if let Some(first) = batch.first().filter(|_| is_half) {
-            pause(flow, first.starter, flow.throttling.pause_for_search(flow.clock.monotonic())).await;
-        }
         if batch.len() < 2 || flow.has_stopped_sharing.load(Ordering::Relaxed) {
-            members.iter_mut().take(1).for_each(|first| first.set_role(BatchRole::Single));
+            let is_single_half = is_half && batch.len() == 1;
+            if let Some(first) = members.first_mut() {
+                first.set_role(if is_single_half { BatchRole::SingleHalf } else { BatchRole::Single });
+            }
             return false;
+        }
+        if let Some(first) = batch.first().filter(|_| is_half) {
+            pause_for_search(flow, first.starter).await;
         }
         let requested_at = flow.clock.monotonic();
         let mut began = requested_at;
         let mut end = run_handler(flow, handler, &mut batch, order, permit.take(), &mut began).await;
         let now = flow.clock.monotonic();
+        let call_time = now.saturating_sub(began);
+        let has_succeeded =
+            matches!(&end, BatchEnd::Ran(ran) if ran.effects.results.iter().all(Result::is_ok));
+        if let Some(until) = &mut until {
+            until.failed_call = if has_succeeded { Duration::ZERO } else { call_time };
+        }
         if let BatchEnd::Refused(ran, cause, is_snooze) = end {
-            let refusal = Refusal { is_snooze, is_half, call_time: now.saturating_sub(began), order, search };
+            let refusal = Refusal { is_snooze, is_half, call_time, order, search };
             end = if refusal.decide(flow, &batch).await {
                 BatchEnd::Refused(ran, cause, is_snooze)
             } else {
@@ -204,7 +220,6 @@ pub(crate) async fn run(
         }
         let batch_result = match end {
             BatchEnd::Ran(ran) => {
-                let has_succeeded = ran.effects.results.iter().all(Result::is_ok);
                 if has_succeeded {
                     let done = ran.contexts.iter().take(ran.effects.results.len());
                     let (messages, has_one_key) = (done.len(), has_one_key(&batch, order));
@@ -273,20 +288,11 @@ pub(crate) async fn run(
             let stops_bisecting = is_half && flow.clock.monotonic() >= began + flow.policy.time_limit();
             bisect(&mut batch, stops_bisecting);
         }
-        if !is_healthy && until.is_some_and(|until| is_time_to_split(flow, handler, until)) {
+        if !is_healthy && until.as_ref().is_some_and(|until| until.has_passed(flow, handler)) {
             break;
         }
     }
     is_healthy
-}
-
-/// Returns whether to split a batch by key, which is due at `until`. If the calls of a batch handler are throttled, those
-/// of the keys would only wait for each other, so there is time for a whole bisection. A timeout still ends it.
-pub(crate) fn is_time_to_split(flow: &Flow, handler: &dyn Run, until: Duration) -> bool {
-    let now = flow.clock.monotonic();
-    let batch_time = handler.batch(&Policy::default()).and_then(|_| flow.throttling.batch_time(now));
-    let max_delay = flow.policy.time_limit().saturating_sub(Duration::from_secs(1)) / 2;
-    now >= until + batch_time.unwrap_or_default().saturating_mul(BISECTION_CALLS).min(max_delay)
 }
 
 /// Makes `batch` run again in two halves, or else `into_singles`.

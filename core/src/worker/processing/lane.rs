@@ -39,7 +39,7 @@ use super::task_queues::TaskQueues;
 use crate::claim::Failing;
 use crate::flow::claim::{Claimed, NoLease};
 use crate::flow::disposition::{Disposition, Later};
-use crate::flow::execution::batch;
+use crate::flow::execution::batch::{self, SplitDeadline};
 use crate::flow::{self, AttemptError, Caller, Handled, Lease, Order};
 use crate::message::delivery::Position;
 use crate::mode::Mode;
@@ -186,10 +186,10 @@ impl<'a> Lane<'a> {
     async fn run(&mut self, mut any_ran: bool) -> Option<Disposition> {
         let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
         let (began, mut handled_count) = (flow.clock.monotonic(), 0);
-        let split_at = self.split_after.map(|after| began + after);
+        let mut split_at = self.split_after.map(|limit| SplitDeadline::new(began, limit));
         // A batch handler may always be slow, whereas the handlers in a shared transaction should be quick.
         let mut may_split = split_at.is_some() && self.shared.handler.batch(&Policy::default()).is_none();
-        while !(may_split && self.check_split(split_at)) {
+        while !(may_split && self.check_split(split_at.as_ref())) {
             let (claimed, head) = (self.claims.as_slice().first()?, self.window.front());
             let facts = Facts {
                 claim: HeadClaim::new(claimed, in_batches),
@@ -213,8 +213,8 @@ impl<'a> Lane<'a> {
                     continue;
                 }
                 Move::RunBatch => {
-                    may_split |= !self.run_batch(split_at).await;
-                    if may_split && self.check_split(split_at) {
+                    may_split |= !self.run_batch(split_at.as_mut()).await;
+                    if may_split && self.check_split(split_at.as_ref()) {
                         break;
                     }
                     any_ran = true;
@@ -258,7 +258,7 @@ impl<'a> Lane<'a> {
     }
 
     /// Runs a batch that starts with the head, and leaves each result in its claim. Returns `false` if anything failed.
-    async fn run_batch(&mut self, split_at: Option<Duration>) -> bool {
+    async fn run_batch(&mut self, split_at: Option<&mut SplitDeadline>) -> bool {
         let Shared { flow, handler, .. } = self.shared;
         let members = self.window.iter_mut().zip(self.claims.as_mut_slice());
         let members = members.take_while(|(item, claimed)| !must_follow(item, claimed));
@@ -273,10 +273,10 @@ impl<'a> Lane<'a> {
     }
 
     /// Records and returns whether it is too late to call the handler for the head.
-    fn check_split(&mut self, split_at: Option<Duration>) -> bool {
+    fn check_split(&mut self, split_at: Option<&SplitDeadline>) -> bool {
         self.must_split = split_at.is_some_and(|at| {
             self.claims.as_slice().first().is_some_and(batch::awaits_run)
-                && batch::is_time_to_split(&self.shared.flow, &*self.shared.handler, at)
+                && at.has_passed(&self.shared.flow, &*self.shared.handler)
         });
         self.must_split
     }

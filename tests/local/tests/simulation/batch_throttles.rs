@@ -29,7 +29,7 @@ use crate::{Report, on_paused_clock, run_seeds};
 
 const MESSAGES: usize = 10_000;
 const KEYS: usize = 1_000;
-/// The dependency accepts one call in each interval, and a burst of five.
+/// By default, the dependency accepts one call in each interval, and a burst of five.
 const INTERVAL: Duration = Duration::from_millis(200);
 const BURST: Duration = Duration::from_millis(800);
 
@@ -48,9 +48,11 @@ enum Reaction {
 struct Scenario {
     reaction: Reaction,
     interval: Duration,
+    burst: Duration,
     /// The time of a call, and the further time for each of its messages.
     cost: (Duration, Duration),
     is_durable: bool,
+    is_ordered: bool,
     /// With an inbox, each call holds one of seven connections.
     inbox: Option<InboxMode>,
     /// How long it takes to read the whole log again.
@@ -66,6 +68,8 @@ struct Scenario {
     down: BTreeSet<usize>,
     /// Whether such a call first passes the limit, like any other.
     fails_after_limit: bool,
+    /// The time after which it then returns an error, instead of a refusal.
+    error_after: Option<Duration>,
     /// The keys whose messages are `unavailable` in a call that is accepted.
     down_in_call: BTreeSet<usize>,
     /// The offset of a message that can't move into the store.
@@ -75,6 +79,10 @@ struct Scenario {
 impl Scenario {
     fn has_down_key(&self, ids: &[usize]) -> bool {
         ids.iter().any(|id| self.down.contains(&self.keys[*id]))
+    }
+
+    fn healthy_messages(&self) -> usize {
+        self.keys.iter().filter(|key| !self.down.contains(key) && !self.down_in_call.contains(key)).count()
     }
 
     fn refusal(&self) -> Failure {
@@ -89,8 +97,10 @@ impl Scenario {
         Self {
             reaction: Reaction::Unavailable,
             interval: Duration::ZERO,
+            burst: BURST,
             cost: (Duration::from_millis(10), Duration::ZERO),
             is_durable: true,
+            is_ordered: true,
             inbox: None,
             refetch_time: SECOND,
             crash: None,
@@ -99,6 +109,7 @@ impl Scenario {
             keys: (0..MESSAGES).map(|_| rng.random_range(0..key_count)).collect(),
             down: BTreeSet::new(),
             fails_after_limit: false,
+            error_after: None,
             down_in_call: BTreeSet::new(),
             unstorable: None,
         }
@@ -114,6 +125,8 @@ struct State {
     settled: usize,
     /// How many accepted calls had a message that was `unavailable`.
     partly_down: usize,
+    /// How many calls of several messages have returned an error.
+    failed_batches: usize,
     done: Vec<usize>,
 }
 
@@ -127,12 +140,12 @@ impl Api {
         let queue = if let Reaction::Waits(queue) = scenario.reaction { Some(queue) } else { None };
         let paid_until = state.paid_until.unwrap_or(now + queue.unwrap_or_default()).max(now);
         let is_down = scenario.has_down_key(ids) && !scenario.fails_after_limit;
-        if is_down || (paid_until > now + BURST && queue.is_none()) {
+        if is_down || (paid_until > now + scenario.burst && queue.is_none()) {
             state.refused += 1;
             return None;
         }
         state.paid_until = Some(paid_until + scenario.interval);
-        Some(now + paid_until.duration_since(now).saturating_sub(BURST))
+        Some(now + paid_until.duration_since(now).saturating_sub(scenario.burst))
     }
 }
 
@@ -141,7 +154,8 @@ impl BatchHandler for Api {
     async fn handle(&self, batch: Vec<Context>) -> Result<Answers, Failure> {
         let Self(scenario, state) = self;
         let ids: Vec<_> = batch.iter().map(|context| context.key().id().as_str().parse().unwrap()).collect();
-        for context in &batch {
+        for context in batch.iter().filter(|_| scenario.error_after.is_none() || !scenario.has_down_key(&ids))
+        {
             let interruptions = u32::from(scenario.crash.is_some() && context.interrupted());
             // A crash under a provisional claim leaves nothing to count.
             let is_uncounted = scenario.inbox == Some(InboxMode::SingleWrite) && context.attempt() == 1;
@@ -157,7 +171,10 @@ impl BatchHandler for Api {
             }
         }
         if scenario.has_down_key(&ids) {
-            return Err(scenario.refusal());
+            let Some(time) = scenario.error_after else { return Err(scenario.refusal()) };
+            sleep(time).await;
+            state.lock().unwrap().failed_batches += usize::from(ids.len() > 1);
+            return Err(Failure::retry("the request failed"));
         }
         let mut state = state.lock().unwrap();
         state.accepted += 1;
@@ -233,8 +250,8 @@ fn start(
     let worker = WorkerBuilder::new(Log, WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() })
         .identify(Identify::new([IdSource::JsonPointer("/id".into())]))
         .clock(clock.clone())
-        .durable_retries(scenario.is_durable.then(DurableRetries::default))
-        .order_by_key();
+        .durable_retries(scenario.is_durable.then(DurableRetries::default));
+    let worker = if scenario.is_ordered { worker.order_by_key() } else { worker.lanes(Lanes::None) };
     let client = database.connect(Arc::new(Link(Arc::clone(clock))));
     let worker = match scenario.inbox {
         Some(mode) => worker.inbox_mode(mode).build_batch_in_tx(client.with_pool(10, true), api.clone()),
@@ -271,13 +288,15 @@ async fn drain(seed: u64, scenario: Scenario, limit: Duration) -> (State, Durati
         sleep(replaced_after).await;
     }
     let _process = start(&api, &world.process_clock(), &store, &database);
-    let is_healthy = |key: &&usize| !scenario.down.contains(key) && !scenario.down_in_call.contains(key);
-    let healthy = scenario.keys.iter().filter(is_healthy).count();
+    let healthy = scenario.healthy_messages();
     while state.lock().unwrap().done.len() < healthy && began.elapsed() < limit {
         sleep(SECOND / 10).await;
     }
     let state = std::mem::take(&mut *state.lock().unwrap());
     let mut by_key = state.done.clone();
+    if !scenario.is_ordered {
+        by_key.sort_unstable();
+    }
     by_key.sort_by_key(|id| scenario.keys[*id]);
     assert!(by_key.is_sorted_by(|one, next| scenario.keys[*one] != scenario.keys[*next] || one < next));
     (state, began.elapsed())
@@ -362,12 +381,14 @@ fn throttling_does_not_back_off_keys_that_were_only_refused_with_others() {
     assert!(seconds <= 250, "{seconds} s");
 }
 
-/// Returns the median of `figure` over five backlogs, because a single one depends much on luck.
+/// Returns the median of `figure` over five backlogs, because a single one depends much on luck. Each must drain.
 fn median(change: impl Fn(&mut Scenario), figure: fn(&State, Duration) -> u64) -> u64 {
     let mut figures = [0, 1, 2, 3, 4].map(|seed| {
         let mut scenario = Scenario::new(&mut StdRng::seed_from_u64(seed), KEYS);
         change(&mut scenario);
-        let (state, took) = on_paused_clock(drain(seed, scenario, 300 * SECOND));
+        let healthy = scenario.healthy_messages();
+        let (state, took) = on_paused_clock(drain(seed, scenario, 600 * SECOND));
+        assert_eq!(state.done.len(), healthy, "seed {seed} has stalled");
         figure(&state, took)
     });
     figures.sort_unstable();
@@ -386,6 +407,31 @@ fn few_failing_keys_hold_no_throttled_backlog() {
         let seconds = median(change, |_, took| took.as_secs());
         assert!(seconds <= limit, "{reaction:?}, {failing} keys: {seconds} s");
     }
+}
+
+#[test]
+fn few_failing_keys_hold_no_backlog_without_order_or_bursts() {
+    for (is_ordered, burst, limit) in [(false, BURST, 150), (true, Duration::ZERO, 90)] {
+        let change = |scenario: &mut Scenario| {
+            (scenario.reaction, scenario.interval) = (Reaction::Snoozes(SECOND), INTERVAL);
+            (scenario.is_ordered, scenario.burst) = (is_ordered, burst);
+            (scenario.down, scenario.fails_after_limit) = ((0..3).collect(), true);
+        };
+        let seconds = median(change, |_, took| took.as_secs());
+        assert!(seconds <= limit, "ordered: {is_ordered}, a burst of {burst:?}: {seconds} s");
+    }
+}
+
+#[test]
+fn slow_failure_holds_the_other_keys_of_a_throttled_batch_once() {
+    let change = |scenario: &mut Scenario| {
+        (scenario.reaction, scenario.interval) = (Reaction::Waits(Duration::ZERO), 2 * INTERVAL);
+        // The call fails after the throttling has been detected, and long before the backlog has drained.
+        scenario.keys[MESSAGES / 4] = KEYS;
+        (scenario.down, scenario.fails_after_limit) = ([KEYS].into(), true);
+        scenario.error_after = Some(15 * SECOND);
+    };
+    assert_eq!(median(change, |state, _| state.failed_batches as u64), 1);
 }
 
 #[test]

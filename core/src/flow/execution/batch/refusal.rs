@@ -71,8 +71,13 @@ impl Refusal {
     }
 }
 
+/// Waits until a throttling dependency should accept the next call of a bisection.
+pub(in crate::flow::execution) async fn pause_for_search(flow: &Flow, starter: Starter<'_>) {
+    pause(flow, starter, flow.throttling.pause_for_search(flow.clock.monotonic())).await;
+}
+
 /// Lets a worker's batch wait for `time`, or until its messages are closing.
-pub(super) async fn pause(flow: &Flow, starter: Starter<'_>, time: Duration) {
+async fn pause(flow: &Flow, starter: Starter<'_>, time: Duration) {
     if let Starter::Worker(closing) = starter
         && !time.is_zero()
     {

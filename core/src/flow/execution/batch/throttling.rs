@@ -8,7 +8,7 @@
 //!   which was refused by itself succeeds later, while most calls are still refused.
 //!
 //! Some keys may be failing as well. Their batches are searched at the pace of the limit, and the keys that are found
-//! get batches of their own when an ordered consumer takes them from the store.
+//! get calls of their own when they return from the store.
 //!
 //! Invariants:
 //!
@@ -135,8 +135,11 @@ impl Throttling {
         if state.refused_keys.is_empty() {
             return;
         }
-        let periods = keys.into_iter().filter_map(|key| state.refused_keys.remove(key)).filter(|_| counts);
-        state.recovered.extend(periods.map(|period| (period, now)));
+        for key in keys {
+            let Some(period) = state.refused_keys.remove(key) else { continue };
+            state.failing_entries.remove(&entry_id(key));
+            state.recovered.extend(counts.then_some((period, now)));
+        }
         state.recovered.retain(|_, at| now < *at + RECOVERY_MEMORY);
     }
 

@@ -136,6 +136,10 @@ pub(in crate::flow) fn next_try(
     let backoff = |limit| backoff(flow, tries, deferral::age(&*flow.clock, lease), limit);
     let (delay, postponed, error) = match attempt_error {
         AttemptError::Postponed(delay) => {
+            if entry.is_some_and(|entry| flow.throttling.fails_batches(&entry.id)) {
+                // With equal delays, the limit would refuse the same message in every round, even a healthy one.
+                *delay = delay.saturating_add(jittered(&*flow.clock, BACKOFF.initial.min(*delay), 0.0..1.0));
+            }
             // An open breaker turns failures into delays, and such a message is still retrying.
             let is_breaker_open = flow.control.as_ref().is_some_and(|control| control.is_breaker_open());
             let last_error = earlier.last_error.filter(|_| is_breaker_open);

@@ -16,7 +16,7 @@ use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::task_queues::TaskQueues;
 
 /// After this time, a mixed lane neither retries a failed batch nor begins another shared transaction. Its keys
-/// continue concurrently instead, [unless calls are throttled](crate::flow::execution::batch::is_time_to_split).
+/// continue concurrently instead, [unless calls are throttled](crate::flow::execution::batch::SplitDeadline).
 const SPLIT_AFTER: Duration = Duration::from_secs(1);
 
 pub(in crate::worker) async fn process(
