@@ -103,7 +103,7 @@ pub(crate) async fn handle(
         };
         // A batch records the results of its messages after its own commit.
         let is_recorded = matches!(lease.batch_role, BatchRole::Ran(_));
-        let is_single = matches!(lease.batch_role, BatchRole::Single | BatchRole::SingleHalf);
+        let is_single = matches!(lease.batch_role, BatchRole::Single | BatchRole::PacedSingle);
         let record = move |end: AttemptEnd<'_>| {
             if is_single {
                 end.record_for_throttling(flow, message);

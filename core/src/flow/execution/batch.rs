@@ -64,8 +64,8 @@ pub(in crate::flow) enum BatchRole {
     Last,
     /// It must run by itself.
     Single,
-    /// It is a whole half of a failed batch, so it runs by itself, at the pace of the search.
-    SingleHalf,
+    /// It must run by itself, at the pace of a search if calls are throttled.
+    PacedSingle,
     /// Its batch did not [start](super::start).
     HeldBack,
     /// It has run in a batch, with this result.
@@ -189,15 +189,16 @@ pub(crate) async fn run(
         let is_half = batch
             .last()
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
+        // Without an order, single messages run only after the other halves.
+        let pauses_later = is_half && batch.len() == 1 && order == Order::Any;
+        if let Some(first) = batch.first().filter(|_| is_half && !pauses_later) {
+            pause_for_search(flow, first.starter).await;
+        }
         if batch.len() < 2 || flow.has_stopped_sharing.load(Ordering::Relaxed) {
-            let is_single_half = is_half && batch.len() == 1;
             if let Some(first) = members.first_mut() {
-                first.set_role(if is_single_half { BatchRole::SingleHalf } else { BatchRole::Single });
+                first.set_role(if pauses_later { BatchRole::PacedSingle } else { BatchRole::Single });
             }
             return false;
-        }
-        if let Some(first) = batch.first().filter(|_| is_half) {
-            pause_for_search(flow, first.starter).await;
         }
         let requested_at = flow.clock.monotonic();
         let mut began = requested_at;

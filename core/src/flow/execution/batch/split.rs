@@ -1,6 +1,6 @@
 //! Decides when a batch of several ordering keys stops being bisected, so that its keys continue separately.
 //!
-//! Invariant: Even under throttling, a key that fails slowly delays the other keys of its batch for only one call.
+//! Invariant: Even under throttling, an unusually slow failure of the handler delays the other keys only once.
 //! Tested by `slow_failure_holds_the_other_keys_of_a_throttled_batch_once`.
 
 use std::time::Duration;
@@ -26,13 +26,13 @@ impl SplitDeadline {
     }
 
     /// If the calls of a batch handler are throttled, those of the keys would only wait for each other, so there is time
-    /// for a whole bisection. A timeout still ends it, and so does a failure that took longer than throttling explains.
+    /// for a whole bisection. A timeout still ends it, and so does a failure that took much longer than other calls.
     pub(crate) fn has_passed(&self, flow: &Flow, handler: &dyn Run) -> bool {
         let now = flow.clock.monotonic();
         let batch_time = handler
             .batch(&Policy::default())
             .and_then(|_| flow.throttling.batch_time(now))
-            .filter(|time| self.failed_call <= time.saturating_add(self.limit));
+            .filter(|_| self.failed_call <= flow.throttling.usual_batch_time(now).saturating_add(self.limit));
         let max_delay = flow.policy.time_limit().saturating_sub(self.limit) / 2;
         let delay = batch_time.unwrap_or_default().saturating_mul(BISECTION_CALLS).min(max_delay);
         now >= self.began + self.limit + delay
