@@ -289,9 +289,32 @@ impl Unordered {
             flow::execution::batch::is_deferred(claimed)
                 && (item.message.is_queued() || item.may_move_into_store())
         };
-        let mut deferred: Vec<_> = remaining.extract_if(.., is_deferred).collect();
-        while !deferred.is_empty() {
-            let next = deferred.drain(..deferred.len().min(MAX_CLAIM_BATCH));
+        self.finish_together(remaining.extract_if(.., is_deferred).collect()).await;
+        let (mut held_back, mut leases, mut closing) = (Vec::new(), Vec::new(), Vec::new());
+        for (mut item, claimed) in remaining {
+            if flow::execution::batch::is_held_back(&claimed) {
+                held_back.push(item);
+                leases.extend(claimed);
+            } else if item.is_closing() {
+                closing.push((item, claimed));
+            } else {
+                let handled = self.handle(&mut item, claimed, None).await;
+                self.route_result(item, handled);
+            }
+        }
+        // One by one, the releases of a large batch could take the whole drain period.
+        self.finish_together(closing).await;
+        if !held_back.is_empty() {
+            Lease::release_all(leases).await;
+            held_back.iter().for_each(|item| item.message.wait_for_slot());
+            self.enqueue(held_back);
+        }
+    }
+
+    /// Ends the claims of messages that make no further call of the handler, so that they share the store's writes.
+    async fn finish_together(self: &Arc<Self>, mut items: Vec<(InFlight, Claimed)>) {
+        while !items.is_empty() {
+            let next = items.drain(..items.len().min(MAX_CLAIM_BATCH));
             let calls = next.map(|(mut item, claimed)| async {
                 let handled = self.handle(&mut item, claimed, None).await;
                 (item, handled)
@@ -299,21 +322,6 @@ impl Unordered {
             for (item, handled) in join_all(calls).await {
                 self.route_result(item, handled);
             }
-        }
-        let (mut held_back, mut leases) = (Vec::new(), Vec::new());
-        for (mut item, claimed) in remaining {
-            if flow::execution::batch::is_held_back(&claimed) {
-                held_back.push(item);
-                leases.extend(claimed);
-                continue;
-            }
-            let handled = self.handle(&mut item, claimed, None).await;
-            self.route_result(item, handled);
-        }
-        if !held_back.is_empty() {
-            Lease::release_all(leases).await;
-            held_back.iter().for_each(|item| item.message.wait_for_slot());
-            self.enqueue(held_back);
         }
     }
 

@@ -4,12 +4,13 @@
 #![allow(clippy::panic, reason = "the tests include a handler that panics")]
 
 use async_trait::async_trait;
-use einmal::claim::{ClaimAnswer, ClaimRequest, SettleRequest, Token, Transition};
+use einmal::claim::{ClaimAnswer, ClaimRequest, SettleAnswer, SettleRequest, Token, Transition};
 use einmal::worker::{Lanes, Worker};
 use einmal::{
     Answers, BatchHandler, BatchTxHandler, Context, DedupStore, DedupStoreExt, Failure, FjallConfig,
-    FjallStore, FjallTx, Idempotent, Mode, Reply, Run, Settings, TransactionalStore,
+    FjallStore, FjallTx, Idempotent, Mode, Reply, Run, Settings, StoreError, TransactionalStore,
 };
+use einmal_test_support::hooks::{Hooked, Hooks};
 use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 
 use crate::common::inbox::{CommitFault, MemoryInbox, RowWriter};
@@ -324,4 +325,38 @@ async fn embedded_store_commits_a_batch_atomically() {
     }
     let rows = store.view("ledger").unwrap().scan(None, 10).unwrap();
     assert_eq!(rows.into_iter().map(|(_, row)| row).collect::<Vec<_>>(), ["a", "b", "c", "true"]);
+}
+
+/// A store that responds to no write until it has received four.
+#[derive(Clone, Debug)]
+struct AwaitsFourWrites(TestStore, tokio::sync::watch::Sender<usize>);
+
+#[async_trait]
+impl Hooks for AwaitsFourWrites {
+    fn wrapped(&self) -> &dyn DedupStore {
+        &self.0
+    }
+
+    async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
+        self.1.send_modify(|writes| *writes += requests.len());
+        let _ = self.1.subscribe().wait_for(|writes| *writes >= 4).await.unwrap();
+        self.0.settle_many(requests).await
+    }
+}
+
+#[tokio::test]
+async fn shutdown_during_a_bisection_releases_the_claims_together() {
+    let fixture = Fixture::new();
+    let (handler, hooks) = (&fixture.handler, AwaitsFourWrites(store(&fixture.clock), Default::default()));
+    let idempotent = Idempotent::batch(Hooked(hooks.clone()), handler.clone(), fixture.settings()).unwrap();
+    handler.gates.close("breaks b");
+    let running = start_and_push(&idempotent, Lanes::None, "breaks b c d");
+    handler.journal.wait_count("breaks b", 1).await;
+    running.shutdown.cancel();
+    run_until_idle().await;
+    handler.gates.open("breaks b");
+    run_until_idle().await;
+    assert_eq!(*hooks.1.borrow(), 4, "each release waits for the previous one");
+    assert_counters_add_up(running.ended().await.unwrap());
+    assert_eq!(handler.journal.lines(), ["breaks b c d", "breaks b"]);
 }
