@@ -176,10 +176,6 @@ pub(crate) async fn run(
     if flow.policy.on_late() != OnLate::Run {
         exclude_late_messages(flow, &mut members);
     }
-    if members.iter().any(|member| member.claimed.as_ref().is_ok_and(|lease| recover::is_needed(flow, lease)))
-    {
-        Box::pin(check_before_batch(flow, &mut members)).await;
-    }
     // A long search could exceed the broker's deadline, unless `until` ends it or the messages are in the store.
     let has_deadline = until.is_none() && members.first().is_some_and(|first| !first.message.is_queued());
     let max_search_time = if has_deadline { flow.policy.time_limit() } else { Duration::MAX };
@@ -199,6 +195,13 @@ pub(crate) async fn run(
                 first.set_role(if pauses_later { BatchRole::PacedSingle } else { BatchRole::Single });
             }
             return false;
+        }
+        if batch
+            .iter()
+            .any(|member| member.claimed.as_ref().is_ok_and(|lease| recover::is_needed(flow, lease)))
+            && !Box::pin(check_before_batch(flow, &mut batch)).await
+        {
+            continue;
         }
         let requested_at = flow.clock.monotonic();
         let mut began = requested_at;
@@ -328,19 +331,18 @@ fn exclude_late_messages(flow: &Flow, members: &mut [BatchMember<'_>]) {
     }
 }
 
-/// Does the checks of [`recover`] for the whole batch: whether a job was cancelled, and whether the starts are
-/// durable. A message that fails a check runs by itself, and is checked again then.
-async fn check_before_batch(flow: &Flow, members: &mut [BatchMember<'_>]) {
-    let mut open: Vec<_> = members.iter_mut().filter(|member| can_join_batch(member.claimed)).collect();
-    open.retain(|member| member.claimed.as_ref().is_ok_and(Lease::runs_concurrently));
-    let leases: Vec<_> = open.iter().filter_map(|member| member.claimed.as_ref().ok()).collect();
+/// Does the checks of [`recover`] for one call: whether a job was cancelled, and whether the starts are durable.
+/// Returns whether all messages pass. A message that fails a check runs by itself, and is checked again then.
+async fn check_before_batch(flow: &Flow, batch: &mut [&mut BatchMember<'_>]) -> bool {
+    let leases: Vec<_> = batch.iter().filter_map(|member| member.claimed.as_ref().ok()).collect();
     let cancelled = join_all(leases.iter().map(|lease| recover::is_cancelled(flow, lease))).await;
     let are_synced = recover::sync_starts(flow, &leases).await.is_ok();
-    for (member, cancelled) in open.into_iter().zip(cancelled) {
+    for (member, cancelled) in batch.iter_mut().zip(cancelled) {
         if !are_synced || !matches!(cancelled, Ok(false)) {
             member.set_role(BatchRole::Single);
         }
     }
+    batch.iter().all(|member| can_join_batch(member.claimed))
 }
 
 /// Returns the batch that starts with the first of `members`. Provisional and ordinary claims are never mixed, and

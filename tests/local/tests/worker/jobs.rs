@@ -364,3 +364,24 @@ async fn cancelled_job_is_left_out_of_its_batch() {
         (vec!["ac".to_owned()], Some(Status::Cancelled))
     );
 }
+
+#[tokio::test]
+async fn bisection_checks_only_the_jobs_of_each_call_for_a_cancellation() {
+    let fixture = Fixture::new();
+    for number in 0..64 {
+        fixture.jobs.enqueue(Job::new(number.to_string().as_str(), "")).await.unwrap();
+    }
+    let journal = fixture.journal.clone();
+    let handler = move |batch: Vec<Context>| {
+        journal.append(batch.len().to_string());
+        let answers = (batch.len() == 1).then(|| Answers::from([Ok(Reply::none())]));
+        std::future::ready(answers.ok_or_else(|| Failure::retry("too large")))
+    };
+    let _job_worker =
+        RunningJobWorker::spawn(fixture.worker().build_batch(fixture.store.clone(), handler).unwrap());
+    fixture.wait_until_queue_is_empty().await;
+    assert_eq!(["64", "1"].map(|size| fixture.journal.count(size)), [1, 64]);
+    // Each job is in seven calls. Checking all remaining jobs each time would take over 2,000 reads.
+    let reads = fixture.store.faults().calls(einmal_testkit::Method::Get);
+    assert!(reads <= 64 * 10, "{reads} reads");
+}
