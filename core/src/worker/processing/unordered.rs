@@ -298,11 +298,13 @@ impl Unordered {
             } else if item.is_closing() {
                 closing.push((item, claimed));
             } else {
+                // A revoked partition must not wait for the handlers behind its messages.
+                self.finish_together(std::mem::take(&mut closing)).await;
                 let handled = self.handle(&mut item, claimed, None).await;
                 self.route_result(item, handled);
             }
         }
-        // One by one, the releases of a large batch could take the whole drain period.
+        // One by one, the releases of a large batch would delay a shutdown.
         self.finish_together(closing).await;
         if !held_back.is_empty() {
             Lease::release_all(leases).await;
