@@ -174,10 +174,8 @@ async fn single_write_sends_after_a_commit_but_not_after_a_rollback<D: Driver>()
     // A handler that commits has stored its outcome, and never runs again.
     assert_eq!(rig.run(1, InboxMode::SingleWrite, Lanes::None, "sends").await, "sends/1");
     assert_eq!(count_sent().await, 4);
-    if std::any::type_name::<D::Store>().contains("Inbox") {
-        assert_eq!(rig.run(1, InboxMode::SingleWrite, Lanes::None, "chains").await, "chains/1");
-        assert_eq!(count_sent().await, 5);
-    }
+    assert_eq!(rig.run(1, InboxMode::SingleWrite, Lanes::None, "chains").await, "chains/1");
+    assert_eq!(count_sent().await, 5);
 }
 
 async fn commit_in_a_shared_transaction_loses_and_doubles_nothing<D: Driver>() {
