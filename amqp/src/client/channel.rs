@@ -119,10 +119,8 @@ impl ConsumerState {
         if self.origin.get().is_none() {
             let _ = self.origin.set(super::origin::origin(&self.broker, &self.config).await);
         }
-        Box::pin(self.check_for_deletion(&connection)).await;
-        let dead_letters = self.dead_letters.as_ref();
-        match Box::pin(self.config.declare_missing_queues(&self.broker, &connection, dead_letters)).await {
-            Ok(()) => self.record_declaration(),
+        match Box::pin(self.declare_queues(&connection)).await {
+            Ok(()) => {}
             Err(DeclareError::Mismatch(error)) => return ChannelEnd::Fatal(error),
             Err(DeclareError::Broker(error)) => return ChannelEnd::Lost(error.into()),
         }

@@ -38,9 +38,11 @@ impl CustomQueue {
         broker: &Broker,
         connection: &Connection,
         queue: &str,
+        must_exist: bool,
     ) -> Result<(), DeclareError> {
-        let declared =
-            arguments::declare(broker, connection, queue, self.options, self.arguments.clone()).await;
+        let table = self.arguments.clone();
+        let table = if must_exist { arguments::with_guard(table) } else { table };
+        let declared = arguments::declare(broker, connection, queue, self.options, table).await;
         let Err(error) = declared else { return Ok(()) };
         match error.reply() {
             Some((PRECONDITION_FAILED, text)) if text.contains("inequivalent arg") => {
@@ -52,7 +54,7 @@ impl CustomQueue {
                 );
                 Ok(())
             }
-            Some((PRECONDITION_FAILED, text)) => {
+            Some((PRECONDITION_FAILED, text)) if !(must_exist && arguments::is_guard_rejection(text)) => {
                 let problem =
                     format!("the broker refuses the options of `declare_queue_with` for {queue:?}: {text}");
                 Err(DeclareError::Mismatch(AmqpError::new(AmqpErrorKind::Queues, problem)))

@@ -13,6 +13,7 @@ use lapin::Connection;
 use crate::client::arguments::declare_passively;
 use crate::client::channel::ConsumerState;
 use crate::client::connection::NOT_FOUND;
+use crate::client::queues::{DeclareError, is_missing_queue};
 use crate::names;
 
 #[derive(Debug, Default)]
@@ -25,8 +26,27 @@ pub(crate) struct DeletionWatch {
 }
 
 impl ConsumerState {
-    pub(crate) fn record_declaration(&self) {
+    /// Declares the missing queues. The first replica to declare a deleted queue again reports the deletion.
+    pub(crate) async fn declare_queues(&self, connection: &Connection) -> Result<(), DeclareError> {
+        self.check_for_deletion(connection).await;
+        let declare = |must_exist| {
+            self.config.declare_missing_queues(
+                &self.broker,
+                connection,
+                self.dead_letters.as_ref(),
+                must_exist,
+            )
+        };
+        // A quorum queue cancels its consumers before it disappears, so the check may have come too early.
+        match declare(self.deletion.is_declared.load(Relaxed)).await {
+            Err(DeclareError::Broker(error)) if is_missing_queue(&error) => {
+                self.report_deletion();
+                declare(false).await?;
+            }
+            declared => declared?,
+        }
         self.deletion.is_declared.store(self.declares_queue() || self.config.custom_queue.is_some(), Relaxed);
+        Ok(())
     }
 
     /// A queue that is meant to disappear has a warning of its own.
@@ -37,17 +57,20 @@ impl ConsumerState {
             && self.deployment.has_consumed(self.config.queue()).await
     }
 
-    /// Call this before declaring the queue, so that the first replica to declare it again reports the deletion.
-    pub(crate) async fn check_for_deletion(&self, connection: &Connection) {
+    async fn check_for_deletion(&self, connection: &Connection) {
         if !self.deletion.is_declared.load(Relaxed) && !self.was_declared_by_earlier_run().await {
             return;
         }
         let queue = &self.config.queue;
         let Err(error) = declare_passively(&self.broker, connection, queue).await else { return };
         // A queue whose node is down has the same code with another text, and keeps its bindings.
-        if !error.reply().is_some_and(|(code, text)| code == NOT_FOUND && text.contains("no queue '")) {
-            return;
+        if error.reply().is_some_and(|(code, text)| code == NOT_FOUND && text.contains("no queue '")) {
+            self.report_deletion();
         }
+    }
+
+    fn report_deletion(&self) {
+        let queue = &self.config.queue;
         self.deletion.is_declared.store(false, Relaxed);
         self.deletion.is_reported.store(true, Relaxed);
         metrics::counter!(names::QUEUE_DELETIONS, "queue" => Arc::clone(queue)).increment(1);

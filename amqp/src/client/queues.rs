@@ -137,10 +137,14 @@ impl Queues {
         connection: &Connection,
         config: &AmqpConfig,
         dead_letters: Option<&DeadLetterQueue>,
+        must_exist: bool,
     ) -> Result<(), DeclareError> {
         for (name, table) in self.declarations(config, dead_letters) {
+            let table =
+                if must_exist && name == *config.queue { arguments::with_guard(table) } else { table };
             match arguments::declare(broker, connection, &name, QueueDeclareOptions::durable(), table).await {
                 Ok(_) => {}
+                Err(error) if is_missing_queue(&error) => return Err(error.into()),
                 // The queue exists with other arguments, and is used as it is.
                 Err(error) if error.has_code(PRECONDITION_FAILED) && self.only_beside => {}
                 Err(error) if error.has_code(PRECONDITION_FAILED) => {
@@ -162,18 +166,20 @@ impl AmqpConfig {
         delays.map(|delay| Delays::queue(&self.queue, *delay)).collect()
     }
 
-    /// Declares the missing queues that are configured, if any.
+    /// Declares the missing queues that are configured, if any. If the main queue `must_exist`, it is not created, and
+    /// the error [says so](is_missing_queue).
     pub(crate) async fn declare_missing_queues(
         &self,
         broker: &Broker,
         connection: &Connection,
         dead_letters: Option<&DeadLetterQueue>,
+        must_exist: bool,
     ) -> Result<(), DeclareError> {
         if let Some(queues) = &self.queues {
-            queues.declare(broker, connection, self, dead_letters).await?;
+            queues.declare(broker, connection, self, dead_letters, must_exist).await?;
         }
         if let Some(queue) = &self.custom_queue {
-            queue.declare(broker, connection, &self.queue).await?;
+            queue.declare(broker, connection, &self.queue, must_exist).await?;
         }
         Ok(())
     }
@@ -192,7 +198,7 @@ impl AmqpConfig {
         let broker = Broker::new(self);
         let declared = async {
             let connection = broker.connect("declaring").await?;
-            Box::pin(self.declare_missing_queues(&broker, &connection, dead_letters)).await?;
+            Box::pin(self.declare_missing_queues(&broker, &connection, dead_letters, false)).await?;
             let problem = Box::pin(self.bindings.apply(&broker, &connection, &self.queue)).await?;
             broker.close(connection).await;
             problem.map_or(Ok(()), |problem| Err(DeclareError::Broker(BrokerError::Other(problem))))
@@ -213,6 +219,11 @@ pub(crate) enum DeclareError {
     Mismatch(AmqpError),
     #[error(transparent)]
     Broker(#[from] BrokerError),
+}
+
+/// Returns whether a declaration has failed because it was not allowed to create its queue.
+pub(crate) fn is_missing_queue(error: &BrokerError) -> bool {
+    error.reply().is_some_and(|(_, text)| arguments::is_guard_rejection(text))
 }
 
 pub(crate) fn mismatch(queue: &str, reply_text: &str) -> AmqpError {

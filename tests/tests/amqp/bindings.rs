@@ -1,16 +1,21 @@
 //! Tests that a worker declares exchanges, keeps its queue bound, and names the cause of a refused binding.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use einmal::MemoryStore;
 use einmal_amqp::ExchangeKind::{Fanout, Topic};
 use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues};
+use einmal_services::Service;
+use einmal_services::proxy::{Action, Direction, Hook, Proxy};
 use einmal_services::wait::until_async;
 use einmal_tests::amqp::Queue;
 use einmal_tests::amqp_broker::DedicatedBroker;
 use einmal_tests::running::{Running, Runs, WAIT_TIMEOUT};
-use lapin::options::{ExchangeDeclareOptions, ExchangeDeleteOptions};
+use lapin::options::{ExchangeDeclareOptions, ExchangeDeleteOptions, QueueDeclareOptions};
 use lapin::types::FieldTable;
+use lapin::uri::AMQPUri;
 
 use crate::existing_queues::{proxy_to, text};
 
@@ -55,6 +60,57 @@ async fn bindings_return(queue: Queue) {
 async fn bindings_select_messages_and_return_with_a_deleted_queue() {
     let Some(queue) = Queue::for_test("bound", Queues::quorum()).await.unwrap() else { return };
     bindings_return(queue).await;
+}
+
+/// Once its flag is set, deletes the queue right before the next declaration that is not passive.
+#[derive(Clone)]
+struct LateDeletion(Arc<Queue>, Arc<AtomicBool>);
+
+impl Hook for LateDeletion {
+    fn frame_len(&self, _: Direction, buffer: &[u8]) -> Option<usize> {
+        let size = u32::from_be_bytes(buffer.get(3..7)?.try_into().unwrap());
+        Some(if buffer.starts_with(b"AMQP") { 8 } else { size as usize + 8 })
+    }
+
+    async fn on_frame(&self, _: Direction, frame: &mut Vec<u8>) -> Action {
+        let is_declaration = frame[0] == 1 && frame[7..11] == [0, 50, 0, 10];
+        let is_active = is_declaration && frame[14 + usize::from(frame[13])] & 1 == 0;
+        if is_active && self.1.swap(false, Ordering::SeqCst) {
+            self.0.delete().await.unwrap();
+        }
+        Action::Forward
+    }
+}
+
+#[tokio::test]
+async fn deletion_that_ends_during_a_reconnection_is_reported() {
+    for (kind, is_custom) in
+        [(Queues::quorum(), false), (Queues::classic(), false), (Queues::classic(), true)]
+    {
+        let Some(queue) = Queue::for_test("late", kind.clone()).await.unwrap() else { return };
+        let hook = LateDeletion(Arc::new(queue), Arc::default());
+        let LateDeletion(queue, is_armed) = hook.clone();
+        let broker = queue.address.parse::<AMQPUri>().unwrap().authority;
+        let upstream = format!("{}:{}", broker.host, broker.port);
+        let proxy = Proxy::start_with_hook(upstream, move |_| hook.clone()).await.unwrap();
+        let address = Service::RabbitMq.address_at("127.0.0.1", proxy.address().port());
+        let config = AmqpConfig::builder(address, &queue.name).bind("amq.direct", &queue.name);
+        let config = match is_custom {
+            true => config.declare_queue_with(QueueDeclareOptions::durable(), FieldTable::default()),
+            false => config.declare(kind),
+        };
+        let (running, _) = start(&queue, config).await;
+        proxy.down();
+        is_armed.store(true, Ordering::SeqCst);
+        proxy.resume();
+        running.until_degraded_by("was deleted").await.unwrap();
+        until_async("the binding", WAIT_TIMEOUT, async || {
+            queue.route("amq.direct", &queue.name).await.unwrap()
+        })
+        .await;
+        running.until_processed(1).await.unwrap();
+        running.stop().await.unwrap();
+    }
 }
 
 #[tokio::test]
