@@ -1,6 +1,6 @@
-//! Decides when a batch of several ordering keys stops being bisected, so that its keys continue separately.
+//! Decides when a batch from the broker stops being bisected, so that its ordering keys continue separately.
 //!
-//! Invariant: Even under throttling, an unusually slow failure of the handler delays the other keys only once.
+//! Invariant: Even under throttling, an unusually slow failure of the handler delays the other keys of such a batch once.
 //! Tested by `slow_failure_holds_the_other_keys_of_a_throttled_batch_once`.
 
 use std::time::Duration;
