@@ -45,7 +45,7 @@ impl CustomQueue {
         let declared = arguments::declare(broker, connection, queue, self.options, table).await;
         let Err(error) = declared else { return Ok(()) };
         match error.reply() {
-            Some((PRECONDITION_FAILED, text)) if text.contains("inequivalent arg") => {
+            Some((PRECONDITION_FAILED, text)) if text.contains("inequivalent arg") && !must_exist => {
                 tracing::warn!(
                     queue,
                     reply = text,
@@ -54,7 +54,7 @@ impl CustomQueue {
                 );
                 Ok(())
             }
-            Some((PRECONDITION_FAILED, text)) if !(must_exist && arguments::is_guard_rejection(text)) => {
+            Some((PRECONDITION_FAILED, text)) => {
                 let problem =
                     format!("the broker refuses the options of `declare_queue_with` for {queue:?}: {text}");
                 Err(DeclareError::Mismatch(AmqpError::new(AmqpErrorKind::Queues, problem)))

@@ -13,7 +13,7 @@ use lapin::Connection;
 use crate::client::arguments::declare_passively;
 use crate::client::channel::ConsumerState;
 use crate::client::connection::NOT_FOUND;
-use crate::client::queues::{DeclareError, is_missing_queue};
+use crate::client::queues::DeclareError;
 use crate::names;
 
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ pub(crate) struct DeletionWatch {
 impl ConsumerState {
     /// Declares the missing queues. The first replica to declare a deleted queue again reports the deletion.
     pub(crate) async fn declare_queues(&self, connection: &Connection) -> Result<(), DeclareError> {
-        self.check_for_deletion(connection).await;
+        let is_expected = self.check_for_deletion(connection).await;
         let declare = |must_exist| {
             self.config.declare_missing_queues(
                 &self.broker,
@@ -38,9 +38,10 @@ impl ConsumerState {
             )
         };
         // A quorum queue cancels its consumers before it disappears, so the check may have come too early.
-        match declare(self.deletion.is_declared.load(Relaxed)).await {
-            Err(DeclareError::Broker(error)) if is_missing_queue(&error) => {
-                self.report_deletion();
+        match declare(is_expected).await {
+            // Either the queue is gone, or it has other arguments, or the broker counts the guard as a difference.
+            Err(DeclareError::Mismatch(_)) if is_expected => {
+                self.check_for_deletion(connection).await;
                 declare(false).await?;
             }
             declared => declared?,
@@ -57,16 +58,19 @@ impl ConsumerState {
             && self.deployment.has_consumed(self.config.queue()).await
     }
 
-    async fn check_for_deletion(&self, connection: &Connection) {
+    /// Returns whether the queue was declared before, and has not been found missing.
+    async fn check_for_deletion(&self, connection: &Connection) -> bool {
         if !self.deletion.is_declared.load(Relaxed) && !self.was_declared_by_earlier_run().await {
-            return;
+            return false;
         }
         let queue = &self.config.queue;
-        let Err(error) = declare_passively(&self.broker, connection, queue).await else { return };
+        let Err(error) = declare_passively(&self.broker, connection, queue).await else { return true };
         // A queue whose node is down has the same code with another text, and keeps its bindings.
         if error.reply().is_some_and(|(code, text)| code == NOT_FOUND && text.contains("no queue '")) {
             self.report_deletion();
         }
+        // Other brokers have other texts, and might create the missing queue with the guard.
+        !error.has_code(NOT_FOUND)
     }
 
     fn report_deletion(&self) {

@@ -144,7 +144,6 @@ impl Queues {
                 if must_exist && name == *config.queue { arguments::with_guard(table) } else { table };
             match arguments::declare(broker, connection, &name, QueueDeclareOptions::durable(), table).await {
                 Ok(_) => {}
-                Err(error) if is_missing_queue(&error) => return Err(error.into()),
                 // The queue exists with other arguments, and is used as it is.
                 Err(error) if error.has_code(PRECONDITION_FAILED) && self.only_beside => {}
                 Err(error) if error.has_code(PRECONDITION_FAILED) => {
@@ -167,7 +166,7 @@ impl AmqpConfig {
     }
 
     /// Declares the missing queues that are configured, if any. If the main queue `must_exist`, it is not created, and
-    /// the error [says so](is_missing_queue).
+    /// its absence is a mismatch.
     pub(crate) async fn declare_missing_queues(
         &self,
         broker: &Broker,
@@ -219,11 +218,6 @@ pub(crate) enum DeclareError {
     Mismatch(AmqpError),
     #[error(transparent)]
     Broker(#[from] BrokerError),
-}
-
-/// Returns whether a declaration has failed because it was not allowed to create its queue.
-pub(crate) fn is_missing_queue(error: &BrokerError) -> bool {
-    error.reply().is_some_and(|(_, text)| arguments::is_guard_rejection(text))
 }
 
 pub(crate) fn mismatch(queue: &str, reply_text: &str) -> AmqpError {

@@ -18,6 +18,7 @@ use lapin::types::FieldTable;
 use lapin::uri::AMQPUri;
 
 use crate::existing_queues::{proxy_to, text};
+use crate::imitations::frame_len;
 
 /// As the `connect_timeout`, this also makes the worker repeat its bindings sooner.
 const SECOND: Duration = Duration::from_secs(1);
@@ -62,14 +63,32 @@ async fn bindings_select_messages_and_return_with_a_deleted_queue() {
     bindings_return(queue).await;
 }
 
+/// Starts a worker that declares its queue through a proxy.
+async fn start_with_hook(
+    queue: &Queue,
+    kind: Queues,
+    is_custom: bool,
+    hook: impl Hook + Clone,
+) -> (Running<AmqpWorker>, Proxy) {
+    let broker = queue.address.parse::<AMQPUri>().unwrap().authority;
+    let upstream = format!("{}:{}", broker.host, broker.port);
+    let proxy = Proxy::start_with_hook(upstream, move |_| hook.clone()).await.unwrap();
+    let address = Service::RabbitMq.address_at("127.0.0.1", proxy.address().port());
+    let config = AmqpConfig::builder(address, &queue.name).bind("amq.direct", &queue.name);
+    let config = match is_custom {
+        true => config.declare_queue_with(QueueDeclareOptions::durable(), FieldTable::default()),
+        false => config.declare(kind),
+    };
+    (start(queue, config).await.0, proxy)
+}
+
 /// Once its flag is set, deletes the queue right before the next declaration that is not passive.
 #[derive(Clone)]
 struct LateDeletion(Arc<Queue>, Arc<AtomicBool>);
 
 impl Hook for LateDeletion {
     fn frame_len(&self, _: Direction, buffer: &[u8]) -> Option<usize> {
-        let size = u32::from_be_bytes(buffer.get(3..7)?.try_into().unwrap());
-        Some(if buffer.starts_with(b"AMQP") { 8 } else { size as usize + 8 })
+        frame_len(buffer)
     }
 
     async fn on_frame(&self, _: Direction, frame: &mut Vec<u8>) -> Action {
@@ -90,16 +109,7 @@ async fn deletion_that_ends_during_a_reconnection_is_reported() {
         let Some(queue) = Queue::for_test("late", kind.clone()).await.unwrap() else { return };
         let hook = LateDeletion(Arc::new(queue), Arc::default());
         let LateDeletion(queue, is_armed) = hook.clone();
-        let broker = queue.address.parse::<AMQPUri>().unwrap().authority;
-        let upstream = format!("{}:{}", broker.host, broker.port);
-        let proxy = Proxy::start_with_hook(upstream, move |_| hook.clone()).await.unwrap();
-        let address = Service::RabbitMq.address_at("127.0.0.1", proxy.address().port());
-        let config = AmqpConfig::builder(address, &queue.name).bind("amq.direct", &queue.name);
-        let config = match is_custom {
-            true => config.declare_queue_with(QueueDeclareOptions::durable(), FieldTable::default()),
-            false => config.declare(kind),
-        };
-        let (running, _) = start(&queue, config).await;
+        let (running, proxy) = start_with_hook(&queue, kind, is_custom, hook).await;
         proxy.down();
         is_armed.store(true, Ordering::SeqCst);
         proxy.resume();
@@ -108,6 +118,36 @@ async fn deletion_that_ends_during_a_reconnection_is_reported() {
             queue.route("amq.direct", &queue.name).await.unwrap()
         })
         .await;
+        running.until_processed(1).await.unwrap();
+        running.stop().await.unwrap();
+    }
+}
+
+/// Imitates a broker that compares all arguments, by renaming the guard to an argument that RabbitMQ compares.
+#[derive(Clone)]
+struct ComparedGuard;
+
+impl Hook for ComparedGuard {
+    fn frame_len(&self, _: Direction, buffer: &[u8]) -> Option<usize> {
+        frame_len(buffer)
+    }
+
+    async fn on_frame(&self, _: Direction, frame: &mut Vec<u8>) -> Action {
+        if let Some(start) = frame.windows(9).position(|name| name == b"x-max-age") {
+            frame[start..start + 9].copy_from_slice(b"x-expires");
+        }
+        Action::Forward
+    }
+}
+
+#[tokio::test]
+async fn worker_reconnects_to_a_broker_that_compares_all_arguments() {
+    for is_custom in [false, true] {
+        let Some(queue) = Queue::for_test("compared", Queues::classic()).await.unwrap() else { return };
+        let (running, proxy) = start_with_hook(&queue, Queues::classic(), is_custom, ComparedGuard).await;
+        proxy.down();
+        assert!(queue.route("amq.direct", &queue.name).await.unwrap());
+        proxy.resume();
         running.until_processed(1).await.unwrap();
         running.stop().await.unwrap();
     }

@@ -21,13 +21,17 @@ const CHANNEL_CLOSE: [u8; 4] = [0, 20, 0, 40];
 const QUEUE_DECLARE: [u8; 4] = [0, 50, 0, 10];
 const BASIC_PUBLISH: [u8; 4] = [0, 60, 0, 40];
 
+pub(crate) fn frame_len(buffer: &[u8]) -> Option<usize> {
+    let size = u32::from_be_bytes(buffer.get(3..7)?.try_into().unwrap());
+    Some(if buffer.starts_with(b"AMQP") { 8 } else { size as usize + 8 })
+}
+
 /// Refuses every declaration, as RabbitMQ 4.2.6 does for a user without `configure`, and counts the publishes.
 struct Imitation(Arc<AtomicUsize>);
 
 impl Hook for Imitation {
     fn frame_len(&self, _: Direction, buffer: &[u8]) -> Option<usize> {
-        let size = u32::from_be_bytes(buffer.get(3..7)?.try_into().unwrap());
-        Some(if buffer.starts_with(b"AMQP") { 8 } else { size as usize + 8 })
+        frame_len(buffer)
     }
 
     async fn on_frame(&self, _: Direction, frame: &mut Vec<u8>) -> Action {
