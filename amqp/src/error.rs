@@ -58,7 +58,7 @@ impl AmqpError {
 
     const fn fix(&self) -> &'static str {
         match self.kind {
-            AmqpErrorKind::Queues => "change the settings, or delete the queue",
+            AmqpErrorKind::Queues => "change the settings, or delete the queue once it is empty",
             AmqpErrorKind::Stream => "bind a quorum queue to the same exchange, and consume that",
             AmqpErrorKind::Refused => {
                 "check user, password and vhost, and the user's permissions on the vhost"

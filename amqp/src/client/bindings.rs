@@ -163,8 +163,9 @@ impl ConsumerState {
         Ok(is_bound)
     }
 
-    /// Repeats the bindings until the connection fails: by default every 30 s, and every 5 s while one is refused.
-    pub(crate) async fn keep_bound(&self, connection: &Connection, mut is_bound: bool) -> ChannelError {
+    /// Restores the bindings and the auxiliary queues until the connection fails: by default every 30 s, and every 5 s
+    /// while a binding is refused.
+    pub(crate) async fn keep_topology(&self, connection: &Connection, mut is_bound: bool) -> ChannelError {
         let timeout = self.config.limits.connect.min(crate::config::CONNECT_TIMEOUT);
         loop {
             sleep(if is_bound { timeout * 3 } else { timeout / 2 }).await;
@@ -172,6 +173,7 @@ impl ConsumerState {
                 Ok(is_bound) => is_bound,
                 Err(error) => return error.into(),
             };
+            Box::pin(self.restore_auxiliary_queues(connection)).await;
         }
     }
 }

@@ -177,7 +177,7 @@ impl ConsumerState {
             ended = self.dispatch_and_acknowledge(&mut deliveries) => ended,
             lost = self.subscribe_while_store_is_available(&channel, &subscription, consumers) => Err(lost),
             lost = self.monitor(connection, &monitor_channel, &subscription) => Err(lost),
-            lost = self.keep_bound(connection, is_bound) => Err(lost),
+            lost = self.keep_topology(connection, is_bound) => Err(lost),
         };
         self.clear_channel_issues();
         deliveries.mailbox.end();

@@ -1,4 +1,4 @@
-//! Reports that a queue which Einmal declares was deleted.
+//! Reports that a queue which Einmal declares was deleted, and declares it again.
 //!
 //! Only the bindings from `bind` return with it. Without the others, its exchanges drop messages while the consumer
 //! looks idle. AMQP can't list bindings, so only a delivery shows that they are back.
@@ -9,10 +9,11 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use einmal::worker::IssueKind;
 use lapin::Connection;
+use lapin::options::QueueDeclareOptions;
 
-use crate::client::arguments::declare_passively;
+use crate::client::arguments::{self, declare_passively};
 use crate::client::channel::ConsumerState;
-use crate::client::connection::NOT_FOUND;
+use crate::client::connection::{BrokerError, NOT_FOUND};
 use crate::client::queues::DeclareError;
 use crate::names;
 
@@ -23,6 +24,11 @@ pub(crate) struct DeletionWatch {
     /// Whether a message has ever arrived through an exchange other than the default one.
     needs_binding: AtomicBool,
     is_reported: AtomicBool,
+}
+
+/// A queue whose node is down has the same code with another text, and keeps its messages and bindings.
+fn is_deleted(error: &BrokerError) -> bool {
+    error.reply().is_some_and(|(code, text)| code == NOT_FOUND && text.contains("no queue '"))
 }
 
 impl ConsumerState {
@@ -50,6 +56,28 @@ impl ConsumerState {
         Ok(())
     }
 
+    /// Declares a deleted dead-letter queue or delay queue again. Its deletion causes no reconnection, and the messages
+    /// that wait for it would fill the prefetch.
+    pub(crate) async fn restore_auxiliary_queues(&self, connection: &Connection) {
+        let Some(queues) = &self.config.queues else { return };
+        let declarations = queues.declarations(&self.config, self.dead_letters.as_ref());
+        for (queue, table) in declarations.into_iter().filter(|(name, _)| name != self.config.queue()) {
+            let found = declare_passively(&self.broker, connection, &queue).await;
+            if !found.is_err_and(|error| is_deleted(&error)) {
+                continue;
+            }
+            tracing::error!(
+                queue,
+                "a dead-letter queue or delay queue was deleted, and is declared again without bindings: if it held \
+                 messages that you need, have the producers resend them, after `einmal force` for each dead letter"
+            );
+            let options = QueueDeclareOptions::durable();
+            if let Err(error) = arguments::declare(&self.broker, connection, &queue, options, table).await {
+                tracing::warn!(queue, %error, "the deleted queue could not be declared; this is tried again");
+            }
+        }
+    }
+
     /// A queue that is meant to disappear has a warning of its own.
     async fn was_declared_by_earlier_run(&self) -> bool {
         let custom = self.config.custom_queue.as_ref().map(|queue| queue.options);
@@ -65,8 +93,7 @@ impl ConsumerState {
         }
         let queue = &self.config.queue;
         let Err(error) = declare_passively(&self.broker, connection, queue).await else { return true };
-        // A queue whose node is down has the same code with another text, and keeps its bindings.
-        if error.reply().is_some_and(|(code, text)| code == NOT_FOUND && text.contains("no queue '")) {
+        if is_deleted(&error) {
             self.report_deletion();
         }
         // Other brokers have other texts, and might create the missing queue with the guard.

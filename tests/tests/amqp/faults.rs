@@ -7,15 +7,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use einmal::{Context, Failure, MemoryStore, Policy};
-use einmal_amqp::Queues;
+use einmal_amqp::{Delays, Queues};
 use einmal_services::proxy::{Direction, Flow};
 use einmal_services::rabbitmq::Release;
+use einmal_services::wait::until_async;
 use einmal_tests::amqp::{KINDS, Queue, header, properties};
 use einmal_tests::amqp_broker::DedicatedBroker;
 use einmal_tests::kafka_worker::ids_of;
 use einmal_tests::log_broker::id_of;
-use einmal_tests::running::{Running, Runs, until};
-use lapin::options::{BasicPublishOptions, QueueBindOptions};
+use einmal_tests::running::{Running, Runs, WAIT_TIMEOUT, until};
+use lapin::options::{BasicPublishOptions, QueueBindOptions, QueueDeleteOptions};
 use lapin::types::FieldTable;
 use rustix::process::Signal;
 use tokio::sync::watch;
@@ -259,6 +260,34 @@ async fn memory_alarm_blocks_dead_letters_but_not_acks() {
         let ids: BTreeSet<_> =
             dead_letters.iter().map(|dead_letter| header(dead_letter, "einmal-letter-id")).collect();
         assert!(dead_letters.len() >= 3 && ids.len() == 3 && !ids.contains(&None), "{ids:?}");
+    }
+}
+
+/// Without its dead-letter queue, bad messages fill the prefetch and stall the worker.
+#[tokio::test]
+async fn deleted_dead_letter_and_delay_queues_are_declared_again() {
+    let second = Duration::from_secs(1);
+    for (kind, declared) in
+        [(Queues::quorum(), Queues::quorum()), (Queues::classic(), Queues::classic().only_beside())]
+    {
+        let Some(queue) = Queue::for_test("auxiliary", kind).await.unwrap() else { return };
+        let config = queue.config().declare(declared).delays(Delays::new([second]));
+        let (running, runs) =
+            crate::bindings::start(&queue, config.prefetch(4).connect_timeout(second)).await;
+        let names = [queue.dead_letters(), format!("{}.delay-1000", queue.name)];
+        for name in &names {
+            queue.channel().queue_delete(name.as_str().into(), QueueDeleteOptions::default()).await.unwrap();
+        }
+        for _ in 0..10 {
+            queue.send(b"no ID".to_vec(), lapin::BasicProperties::default()).await.unwrap();
+        }
+        queue.publish(0..1).await.unwrap();
+        for name in &names {
+            until_async(name, WAIT_TIMEOUT, async || queue.count(name).await.is_ok()).await;
+        }
+        running.until("the good message", || Ok(runs.ids() == 1)).await.unwrap();
+        queue.until_count(&names[0], 10).await.unwrap();
+        running.stop().await.unwrap();
     }
 }
 
