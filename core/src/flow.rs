@@ -47,13 +47,13 @@ use crate::store::local::origins::Tracker;
 use crate::store::queue::QueueName;
 use crate::store::tx_capacity::{TxCapacity, TxShare};
 
+pub(crate) use admission::window::{Place, Window};
 pub(crate) use claim::lease::{Lease, Write, placeholder_claim};
 pub(crate) use claim::renewal::Leases;
 pub(crate) use claim::takeovers::Takeovers;
 pub(crate) use claim::unclaimed::{dispose, reject, settle_duplicate};
 pub(crate) use execution::attempt::AttemptError;
 pub(crate) use execution::batch::searches::Searches;
-pub(crate) use execution::batch::throttling::{REFUSAL_INTERVAL, SEARCH_INTERVAL, Throttling};
 pub(crate) use execution::expiry::ExpiredRuns;
 pub(crate) use execution::isolation::RunPermit;
 pub(crate) use execution::start::Starter;
@@ -111,7 +111,7 @@ pub(crate) struct Flow {
     pub(crate) schedule: Arc<retries::schedule::Schedule>,
     pub(crate) outage: Outage,
     pub(crate) searches: Searches,
-    pub(crate) throttling: Throttling,
+    pub(crate) window: Window,
     pub(crate) expired_runs: ExpiredRuns,
     pub(crate) tx_share: TxShare,
     /// Whether `shared_tx` is off, because a handler has ended a shared transaction.

@@ -14,7 +14,7 @@ use crate::flow::outcome::retries::DurableRetries;
 use crate::flow::reports::rewind::RewindWatch;
 use crate::flow::{
     ExpiredRuns, Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Searches, Spans, StoreClient,
-    Takeovers, Throttling, UnusableMessages,
+    Takeovers, UnusableMessages, Window,
 };
 use crate::handler::{Context, Failure, Recover, Recovered};
 use crate::logs::repeats::Repeats;
@@ -459,7 +459,7 @@ impl Settings {
             retries: self.retries,
             outage: Outage::default(),
             searches: Searches::default(),
-            throttling: Throttling::default(),
+            window: Window::default(),
             expired_runs: ExpiredRuns::default(),
             single_write: None,
             runs: Metric::new(names::RUNS, &scope_label),

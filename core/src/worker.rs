@@ -43,12 +43,13 @@ use self::stored::{handover, queue_source};
 use crate::cancellation::Signal;
 use crate::clock::timeout;
 use crate::error::{InvalidSetting, StoreError, within};
-use crate::flow::Flow;
 use crate::flow::disposition::Unsettled;
+use crate::flow::{Flow, Place, Window};
 use crate::handler::Run;
 use crate::health::HealthGauges;
 use crate::idempotent::Idempotent;
 use crate::mode::Mode;
+use crate::policy::Policy;
 use crate::store::DedupStore;
 use crate::store::local::TrackedStore;
 use intake::budget::Budget;
@@ -252,6 +253,17 @@ impl Shared {
     /// Returns the batch size and linger time in `mode`. Batches are formed only under `Enforce`.
     fn batch(&self, mode: Mode) -> Option<(usize, Duration)> {
         self.batch.filter(|_| mode.is_enforced())
+    }
+
+    /// Returns whether the handler takes batches itself, and does not merely share transactions.
+    fn has_window(&self) -> bool {
+        self.handler.batch(&Policy::default()).is_some()
+    }
+
+    /// Waits for a place in the window, if there is one. This is cancel safe.
+    async fn enter_window(&self) -> Option<Place> {
+        self.batch(self.flow.mode.get()).filter(|_| self.has_window())?;
+        Some(Box::pin(Window::enter(&self.flow, self.handlers)).await)
     }
 
     /// Stops the worker with a fatal error.

@@ -26,7 +26,12 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
 fn command(root: &Path, args: &Args) -> Command {
     let mut command = test::cargo_test(root, &test::Args::default());
     command.args(["--test", "simulation", "--", "overlapping_faults", "after_any_incident", "--nocapture"]);
-    command.args(["partitions_take_turns", "unavailable_batches", "throttled_backlog"]);
+    command.args([
+        "partitions_take_turns",
+        "unavailable_batches",
+        "throttled_backlog_drains",
+        "throttled_steady",
+    ]);
     let seconds = args.minutes.map(|minutes| u64::from(minutes) * 60).or(args.seed.is_none().then_some(30));
     command.envs(seconds.map(|seconds| ("EINMAL_SIM_SECONDS", seconds.to_string())));
     command.envs(args.seed.map(|seed| ("EINMAL_SIM_SEED", seed.to_string())));

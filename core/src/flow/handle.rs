@@ -103,10 +103,10 @@ pub(crate) async fn handle(
         };
         // A batch records the results of its messages after its own commit.
         let is_recorded = matches!(lease.batch_role, BatchRole::Ran(_));
-        let is_single = matches!(lease.batch_role, BatchRole::Single | BatchRole::PacedSingle);
+        let single_since = matches!(lease.batch_role, BatchRole::Single).then(|| flow.clock.monotonic());
         let record = move |end: AttemptEnd<'_>| {
-            if is_single {
-                end.record_for_throttling(flow, message);
+            if let Some(began) = single_since {
+                end.record_single(flow, message, began);
             }
             end.record_for_endpoint(flow, message);
             if !is_recorded {

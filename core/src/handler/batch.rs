@@ -28,7 +28,7 @@ pub type Answers = Vec<Result<Reply, Failure>>;
 /// A wrong number of results or a refused commit bisects the batch, as an error does. If a half exceeds the time
 /// limit, each of its messages runs by itself, as does every retry. [`Failure::unavailable`] bisects the batch
 /// too, but while no call succeeds, most batches wait as a whole. After [`Failure::snooze`], the whole batch waits.
-/// If it returns from the store and snoozes again, it can be bisected. After a crash, all of its messages count as
+/// If it snoozes again after that, it can be bisected. After a crash, all of its messages count as
 /// interrupted.
 ///
 /// Without a worker, use `Idempotent::batch` or `Idempotent::batch_in_tx`. With `Idempotent::process`, and in

@@ -92,7 +92,6 @@ pub(in crate::flow) async fn attempt(
     match std::mem::take(&mut lease.batch_role) {
         BatchRole::Ran(ran) => return ran.map(|(reply, context)| (reply.into(), context)),
         BatchRole::HeldBack => return Err(AttemptError::HeldBack),
-        BatchRole::PacedSingle => Box::pin(super::batch::pause_for_search(flow, starter)).await,
         BatchRole::Open | BatchRole::Last | BatchRole::Single => {}
     }
     if let Stage::DeadLetter(reason) = &lease.claim().stage {

@@ -6,7 +6,7 @@
 //!
 //! If a batch fails as a whole, no attempt is counted. It is bisected until a single message fails, and only that
 //! failure counts. If it snoozes or its dependency is unavailable, [`refusal`] decides whether it is bisected, within
-//! the limits of [`searches`] and [`throttling`]. Otherwise it waits as a whole.
+//! the limits of [`searches`]. Otherwise it waits as a whole.
 //!
 //! Invariant: The writes of a failed message are not committed with its batch.
 //! Tested by `writes_of_a_failed_message_are_not_committed_with_its_batch`.
@@ -14,9 +14,6 @@
 mod refusal;
 mod results;
 pub(in crate::flow) mod searches;
-mod split;
-pub(in crate::flow) mod throttling;
-mod waits;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,10 +24,9 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tracing::{Instrument, Span};
 
-use self::refusal::{Refusal, has_one_key, is_refusal, mark_throttled};
+use self::refusal::{Next, Refusal, is_refusal};
 use self::results::record_results;
 use self::searches::Search;
-use self::waits::Call;
 use super::attempt::{AbortGuard, stop_reason, time_limit_hint, wait_for_stop};
 use super::start::Gate;
 use super::{expiry, late_messages, recover};
@@ -41,15 +37,13 @@ use crate::flow::claim::single_write::SingleWrite;
 use crate::flow::claim::single_write::promote::{self, Purpose};
 use crate::flow::claim::{Claimed, NoLease};
 use crate::flow::reports::ended_tx;
-use crate::flow::{AttemptError, Completion, Flow, Lease, Message, Order, RunPermit, Starter};
+use crate::flow::{AttemptError, Completion, Flow, Lease, Message, Order, Place, RunPermit, Starter};
 use crate::handler::{AttemptTimer, Batch, Context, Effects, Failure, FailureKind, Reply, Run, TxGuards};
 use crate::logs::repeats::log_repeated;
+use crate::message::id::DedupKey;
 use crate::outbox::suppress_if;
 use crate::policy::OnLate;
 use crate::unwind::{Caught, drop_caught, panic_text};
-
-pub(super) use self::refusal::pause_for_search;
-pub(crate) use self::split::SplitDeadline;
 
 /// The cause of a conflict with another transaction, which is routine at a high isolation level.
 const CONFLICT: &str = "a claim, or data that the transaction had read, has changed";
@@ -64,8 +58,6 @@ pub(in crate::flow) enum BatchRole {
     Last,
     /// It must run by itself.
     Single,
-    /// It must run by itself, at the pace of a search if calls are throttled.
-    PacedSingle,
     /// Its batch did not [start](super::start).
     HeldBack,
     /// It has run in a batch, with this result.
@@ -141,12 +133,30 @@ pub(crate) fn is_deferred(claimed: &Claimed) -> bool {
         if ran.as_ref().as_ref().is_err_and(AttemptError::is_deferral))
 }
 
+/// Returns whether that delay is a snooze.
+pub(crate) fn is_snoozed(claimed: &Claimed) -> bool {
+    matches!(claimed, Ok(Lease { batch_role: BatchRole::Ran(ran), .. })
+        if matches!(**ran, Err(AttemptError::Postponed(_))))
+}
+
+/// Records the success of a call that `began` at this time.
+pub(in crate::flow) fn record_success<'a>(
+    flow: &Flow,
+    keys: impl IntoIterator<Item = &'a DedupKey>,
+    began: Duration,
+    is_repeat: bool,
+) {
+    let has_recovered = flow.searches.forget_refusals(keys);
+    flow.window.record_success(flow, began, has_recovered || is_repeat);
+}
+
 fn has_succeeded(lease: &Lease) -> bool {
     matches!(&lease.batch_role, BatchRole::Ran(ran) if ran.is_ok())
 }
 
 /// Runs the first of `members` in a batch with as many others as possible. Returns when that member has a result, or
 /// has to run by itself. Once `until` has passed, it also returns instead of retrying a failed batch.
+/// `place` is `None` for a shared transaction, which has no window.
 ///
 /// Returns `false` if anything has failed, or the member could not join a batch.
 pub(crate) async fn run(
@@ -154,7 +164,8 @@ pub(crate) async fn run(
     handler: &dyn Run,
     mut members: Vec<BatchMember<'_>>,
     order: Order,
-    mut until: Option<&mut SplitDeadline>,
+    mut until: Option<&mut Duration>,
+    mut place: Option<&mut Place>,
 ) -> bool {
     // A waiting message must not hold a permit, because an isolated run would wait for that permit and block all
     // other handlers meanwhile. So the batch takes one permit, and the others are dropped.
@@ -164,11 +175,8 @@ pub(crate) async fn run(
         let delivery = &member.message.delivery;
         let is_expired =
             member.claimed.as_ref().is_ok_and(|lease| expiry::must_dead_letter(flow, lease, delivery));
-        // An ordered consumer has separated such messages when it took them from the store.
-        let fails_batches = order == Order::Any
-            && member.message.queued().is_some_and(|entry| flow.throttling.fails_batches(&entry.id));
         if can_join_batch(member.claimed)
-            && (is_expired || fails_batches || crate::flow::admission::decode::refusal(delivery).is_some())
+            && (is_expired || crate::flow::admission::decode::refusal(delivery).is_some())
         {
             member.set_role(BatchRole::Single);
         }
@@ -179,20 +187,16 @@ pub(crate) async fn run(
     // A long search could exceed the broker's deadline, unless `until` ends it or the messages are in the store.
     let has_deadline = until.is_none() && members.first().is_some_and(|first| !first.message.is_queued());
     let max_search_time = if has_deadline { flow.policy.time_limit() } else { Duration::MAX };
-    let (mut is_healthy, mut search) = (true, Search::MayBegin(max_search_time));
+    let (mut is_healthy, mut search, mut repeats) = (true, Search::MayBegin(max_search_time), 0);
     while members.first().is_some_and(|first| can_join_batch(first.claimed)) {
         let mut batch = form_batch(flow, &mut members, order);
         let is_half = batch
             .last()
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
-        // Without an order, single messages run only after the other halves.
-        let pauses_later = is_half && batch.len() == 1 && order == Order::Any;
-        if let Some(first) = batch.first().filter(|_| is_half && !pauses_later) {
-            pause_for_search(flow, first.starter).await;
-        }
+        place.iter_mut().filter(|_| repeats == 0).for_each(|place| place.record_call());
         if batch.len() < 2 || flow.has_stopped_sharing.load(Ordering::Relaxed) {
             if let Some(first) = members.first_mut() {
-                first.set_role(if pauses_later { BatchRole::PacedSingle } else { BatchRole::Single });
+                first.set_role(BatchRole::Single);
             }
             return false;
         }
@@ -203,39 +207,34 @@ pub(crate) async fn run(
         {
             continue;
         }
-        let requested_at = flow.clock.monotonic();
-        let mut began = requested_at;
+        let mut began = flow.clock.monotonic();
         let mut end = run_handler(flow, handler, &mut batch, order, permit.take(), &mut began).await;
-        let now = flow.clock.monotonic();
-        let call_time = now.saturating_sub(began);
-        let has_succeeded =
-            matches!(&end, BatchEnd::Ran(ran) if ran.effects.results.iter().all(Result::is_ok));
-        if let Some(until) = &mut until {
-            until.failed_call = if has_succeeded { Duration::ZERO } else { call_time };
-        }
-        if let BatchEnd::Refused(ran, cause, is_snooze) = end {
-            let refusal = Refusal { is_snooze, is_half, call_time, order, search };
-            end = if refusal.decide(flow, &batch).await {
-                BatchEnd::Refused(ran, cause, is_snooze)
-            } else {
-                mark_throttled(flow, &mut batch, &ran);
-                BatchEnd::Ran(ran)
+        let (now, earlier_repeats) = (flow.clock.monotonic(), std::mem::take(&mut repeats));
+        if let BatchEnd::Refused(ran, cause, snooze) = end {
+            let refusal = Refusal { snooze, began, is_half, repeats: earlier_repeats, order, search };
+            let next = Box::pin(refusal.decide(flow, &batch, place.as_deref_mut())).await;
+            until.iter_mut().for_each(|until| **until += flow.clock.monotonic().saturating_sub(now));
+            end = match next {
+                Next::Repeat => {
+                    repeats = earlier_repeats + 1;
+                    continue;
+                }
+                Next::Bisect => BatchEnd::Refused(ran, cause, snooze),
+                Next::Wait => {
+                    let leases = batch.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
+                    leases.for_each(|lease| lease.shares_refusal = true);
+                    BatchEnd::Ran(ran)
+                }
             };
         }
         let batch_result = match end {
             BatchEnd::Ran(ran) => {
-                if has_succeeded {
+                if ran.effects.results.iter().all(Result::is_ok) {
                     let done = ran.contexts.iter().take(ran.effects.results.len());
-                    let (messages, has_one_key) = (done.len(), has_one_key(&batch, order));
-                    flow.throttling.record_time(Call {
-                        began: requested_at,
-                        ended: now,
-                        messages,
-                        has_one_key,
-                    });
-                    flow.throttling.record_success(done.map(Context::key), now);
+                    record_success(flow, done.map(Context::key), began, earlier_repeats > 0);
+                } else {
+                    is_healthy = false;
                 }
-                is_healthy &= has_succeeded;
                 record_results(flow, &mut batch, ran).await
             }
             BatchEnd::HeldBack => {
@@ -244,10 +243,10 @@ pub(crate) async fn run(
                 return is_healthy;
             }
             BatchEnd::Failed(cause) => Err(cause),
-            BatchEnd::Refused(_, cause, is_snooze) => {
+            BatchEnd::Refused(_, cause, snooze) => {
                 let (scope, messages) = (&flow.identifier.scope, batch.len());
                 const EVENT: &str = "a dependency is unavailable for a batch, which is retried in halves";
-                if is_snooze {
+                if snooze.is_some() {
                     tracing::debug!(%scope, messages, "a batch has snoozed again, and is retried in halves");
                 } else if flow.outage.may_warn(now) {
                     tracing::warn!(%scope, messages, cause, "{EVENT}");
@@ -292,7 +291,7 @@ pub(crate) async fn run(
             let stops_bisecting = is_half && flow.clock.monotonic() >= began + flow.policy.time_limit();
             bisect(&mut batch, stops_bisecting);
         }
-        if !is_healthy && until.as_ref().is_some_and(|until| until.has_passed(flow, handler)) {
+        if !is_healthy && until.as_ref().is_some_and(|until| flow.clock.monotonic() >= **until) {
             break;
         }
     }
@@ -392,8 +391,8 @@ enum BatchEnd {
     /// The batch failed as a whole, with this cause.
     Failed(String),
     /// The handler has delayed the whole batch. This has the result of each message in case the batch is not searched,
-    /// the cause, and whether it was a snooze.
-    Refused(Ran, String, bool),
+    /// the cause, and the delay if it was a snooze.
+    Refused(Ran, String, Option<Duration>),
     /// The transaction could not begin under provisional claims.
     Contended,
     /// A handler has ended the shared transaction. No attempt is counted, and each message runs by itself.
@@ -506,8 +505,8 @@ async fn run_handler(
             let copy = |_| Err(Failure { kind: kind.clone(), source: error.clone().map(Into::into) });
             let effects = Effects::new(contexts.iter().map(copy).collect());
             drop(abort_guard);
-            let is_snooze = matches!(kind, FailureKind::Snooze(_));
-            BatchEnd::Refused(Ran { effects, contexts, spans }, describe_failure(failure), is_snooze)
+            let snooze = if let FailureKind::Snooze(delay) = kind { Some(delay) } else { None };
+            BatchEnd::Refused(Ran { effects, contexts, spans }, describe_failure(failure), snooze)
         }
         Some(Ok(Err(failure))) => BatchEnd::Failed(describe_failure(failure)),
         Some(Err(panic)) => {

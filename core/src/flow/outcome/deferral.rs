@@ -13,7 +13,7 @@ use crate::flow::{AttemptError, Flow, Lease};
 use crate::outcome::FailReason;
 use crate::store::queued_entry::{EntryKind, QueuedEntry};
 
-const MIN_SNOOZE: Duration = Duration::from_millis(50);
+pub(in crate::flow) const MIN_SNOOZE: Duration = Duration::from_millis(50);
 const MIN_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(30);
 /// How long an outage is still reported after the last retry was due, which gives that retry time to fail again.
@@ -112,9 +112,15 @@ pub(in crate::flow) fn snooze(
     error: Option<ErrorChain>,
 ) -> AttemptError {
     let (claim, left) = (lease.claim(), flow.policy.max_age().saturating_sub(age(&*flow.clock, lease)));
-    if left.is_zero() {
+    if left.is_zero() && !lease.shares_refusal {
         return too_old(flow, claim, "snoozed for longer than `max_age`", error);
     }
+    let delay = if flow.window.is_in_use() && flow.searches.were_all_refused([&claim.key]) {
+        // With equal delays, each search would begin with the same messages, and a limit would refuse the same ones.
+        delay.saturating_add(jittered(&*flow.clock, delay.min(MIN_DELAY), 0.0..1.0))
+    } else {
+        delay
+    };
     // If the record expired during the delay, the message's age would start again.
     AttemptError::Postponed(delay.min(left).min(claim.rules.retention / 2).max(MIN_SNOOZE))
 }

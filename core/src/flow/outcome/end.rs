@@ -7,9 +7,12 @@
 //! Tested by `refused_commits_open_the_breaker_and_lose_no_message`.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use crate::claim::Failing;
+use crate::flow::admission::window::Snooze;
 use crate::flow::disposition::Unsettled;
+use crate::flow::execution::batch;
 use crate::flow::{AttemptError, Flow, Lease, Message};
 
 /// The result of one attempt.
@@ -37,13 +40,18 @@ impl AttemptEnd<'_> {
         endpoint.record_failure(key, error.as_deref().unwrap_or("the handler asked for a retry"));
     }
 
-    /// Records the run of a message that could not join a batch, or was isolated from one.
-    pub(in crate::flow) fn record_for_throttling(&self, flow: &Flow, message: &Message) {
-        let (Some(key), now) = (message.key(), flow.clock.monotonic()) else { return };
+    /// Records a run, which `began` at this time, of a message that could not join a batch or was isolated from one.
+    pub(in crate::flow) fn record_single(&self, flow: &Flow, message: &Message, began: Duration) {
+        let Some(key) = message.key() else { return };
         match self {
-            Self::Succeeded => flow.throttling.record_success([key], now),
+            Self::Succeeded => batch::record_success(flow, [key], began, false),
             Self::Failed(lease, error) if lease.has_started() && error.is_deferral() => {
-                flow.throttling.record_refusal(Some(key), now);
+                if let AttemptError::Postponed(delay) = error {
+                    let is_again = flow.searches.were_all_refused([key]);
+                    flow.window
+                        .record_snooze(flow, Snooze { began, delay: *delay, is_again, has_one_key: true });
+                }
+                flow.searches.record_refusal(key);
             }
             Self::Failed(..) => {}
         }

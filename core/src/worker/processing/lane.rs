@@ -39,11 +39,10 @@ use super::task_queues::TaskQueues;
 use crate::claim::Failing;
 use crate::flow::claim::{Claimed, NoLease};
 use crate::flow::disposition::{Disposition, Later};
-use crate::flow::execution::batch::{self, SplitDeadline};
-use crate::flow::{self, AttemptError, Caller, Handled, Lease, Order};
+use crate::flow::execution::batch;
+use crate::flow::{self, AttemptError, Caller, Handled, Lease, Order, Place};
 use crate::message::delivery::Position;
 use crate::mode::Mode;
-use crate::policy::Policy;
 use crate::store::queued_entry::EntryKind;
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
@@ -147,7 +146,7 @@ struct Lane<'a> {
     must_split: bool,
     /// Whether it belongs to a key of the gate, and its head has waited for a claim that is held elsewhere.
     awaits_other_claim: bool,
-    /// The stored messages that return to the store when the turn has ended.
+    /// The messages that return to the store, or from a mixed lane to the gate, when the turn has ended.
     deferred: Vec<Waiting>,
 }
 
@@ -183,13 +182,13 @@ impl<'a> Lane<'a> {
 
     /// Handles the claimed messages in order, until the batch's time is used up. `any_ran` says whether outcomes were
     /// in flight during the claim. Returns why the head must wait, if it must.
-    async fn run(&mut self, mut any_ran: bool) -> Option<Disposition> {
+    async fn run(&mut self, mut any_ran: bool, mut place: Option<Place>) -> Option<Disposition> {
         let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
         let (began, mut handled_count) = (flow.clock.monotonic(), 0);
-        let mut split_at = self.split_after.map(|limit| SplitDeadline::new(began, limit));
+        let mut split_at = self.split_after.map(|limit| began + limit);
         // A batch handler may always be slow, whereas the handlers in a shared transaction should be quick.
-        let mut may_split = split_at.is_some() && self.shared.handler.batch(&Policy::default()).is_none();
-        while !(may_split && self.check_split(split_at.as_ref())) {
+        let mut may_split = split_at.is_some() && !self.shared.has_window();
+        while !(may_split && self.check_split(split_at)) {
             let (claimed, head) = (self.claims.as_slice().first()?, self.window.front());
             let facts = Facts {
                 claim: HeadClaim::new(claimed, in_batches),
@@ -213,8 +212,8 @@ impl<'a> Lane<'a> {
                     continue;
                 }
                 Move::RunBatch => {
-                    may_split |= !self.run_batch(split_at.as_mut()).await;
-                    if may_split && self.check_split(split_at.as_ref()) {
+                    may_split |= !self.run_batch(split_at.as_mut(), place.as_mut()).await;
+                    if may_split && self.check_split(split_at) {
                         break;
                     }
                     any_ran = true;
@@ -258,12 +257,12 @@ impl<'a> Lane<'a> {
     }
 
     /// Runs a batch that starts with the head, and leaves each result in its claim. Returns `false` if anything failed.
-    async fn run_batch(&mut self, split_at: Option<&mut SplitDeadline>) -> bool {
+    async fn run_batch(&mut self, split_at: Option<&mut Duration>, place: Option<&mut Place>) -> bool {
         let Shared { flow, handler, .. } = self.shared;
         let members = self.window.iter_mut().zip(self.claims.as_mut_slice());
         let members = members.take_while(|(item, claimed)| !must_follow(item, claimed));
         let members = members.map(|(item, claimed)| item.batch_member(claimed)).collect();
-        let run = Box::pin(batch::run(flow, &**handler, members, Order::Strict, split_at));
+        let run = Box::pin(batch::run(flow, &**handler, members, Order::Strict, split_at, place));
         let offloading = self.backlog.offload_after(offload_delay(self.shared), &mut [], InFlight::offload);
         tokio::select! {
             biased;
@@ -273,10 +272,10 @@ impl<'a> Lane<'a> {
     }
 
     /// Records and returns whether it is too late to call the handler for the head.
-    fn check_split(&mut self, split_at: Option<&SplitDeadline>) -> bool {
+    fn check_split(&mut self, split_at: Option<Duration>) -> bool {
         self.must_split = split_at.is_some_and(|at| {
             self.claims.as_slice().first().is_some_and(batch::awaits_run)
-                && at.has_passed(&self.shared.flow, &*self.shared.handler)
+                && self.shared.flow.clock.monotonic() >= at
         });
         self.must_split
     }

@@ -24,7 +24,7 @@ use crate::clock::timeout;
 use crate::flow::admission::control::Admission;
 use crate::flow::claim::{self, Claimed, NoLease, Subject};
 use crate::flow::disposition::Disposition;
-use crate::flow::{self, Completion, Handled, Lease, Order, RunPermit};
+use crate::flow::{self, Completion, Handled, Lease, Order, Place, RunPermit};
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::lifecycle::tasks::Spawner;
@@ -134,7 +134,7 @@ impl Unordered {
             (VecDeque::new(), self.shared.flow.clock.monotonic() + SWEEP_INTERVAL);
         loop {
             self.wait_for_full_batch(queue, &mut ready).await;
-            let Some(((turn, mut slots), mut admission, permit)) =
+            let Some(((turn, mut slots), place, mut admission, permit)) =
                 self.acquire_slot(queue, &mut ready, &mut sweep_at).await
             else {
                 if self.ready.remove_if_empty(&queue) { return } else { continue }
@@ -147,7 +147,13 @@ impl Unordered {
             }
             if let Some((max, _)) = self.shared.batch(self.shared.flow.mode.get()) {
                 let items = ready.drain(..admission.extend_to(max.min(ready.len()), true)).collect();
-                self.tasks.spawn(Arc::clone(&self).run_as_batch(items, (turn, slots), admission, permit));
+                self.tasks.spawn(Arc::clone(&self).run_as_batch(
+                    items,
+                    (turn, slots),
+                    place,
+                    admission,
+                    permit,
+                ));
                 continue;
             }
             if self.shared.handler.commits_on_server() {
@@ -195,7 +201,7 @@ impl Unordered {
         queue: usize,
         ready: &mut VecDeque<InFlight>,
         sweep_at: &mut Duration,
-    ) -> Option<(Granted, Admission, RunPermit)> {
+    ) -> Option<(Granted, Option<Place>, Admission, RunPermit)> {
         let Shared { flow, turns, order_rule, .. } = &*self.shared;
         self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
         let head = Some(&ready.front()?.message).filter(|_| order_rule.orders_by_key());
@@ -205,8 +211,9 @@ impl Unordered {
         });
         let mut slot = pin!(async {
             let slot = turns.acquire(lane.and_then(|lane| turns.queue(&lane))).await?;
+            let place = self.shared.enter_window().await;
             let (admission, permit) = Admission::acquire(flow).await;
-            Some((slot, admission, permit))
+            Some((slot, place, admission, permit))
         });
         loop {
             let now = flow.clock.monotonic();
@@ -250,6 +257,7 @@ impl Unordered {
         self: Arc<Self>,
         mut items: Vec<InFlight>,
         _slot: Granted,
+        mut place: Option<Place>,
         mut admission: Admission,
         permit: RunPermit,
     ) {
@@ -282,7 +290,7 @@ impl Unordered {
             if members.is_empty() {
                 break;
             }
-            flow::execution::batch::run(flow, &**handler, members, Order::Any, None).await;
+            flow::execution::batch::run(flow, &**handler, members, Order::Any, None, place.as_mut()).await;
         }
         // Messages that begin their waits in the store together are due together, and so share a batch again.
         let is_deferred = |(item, claimed): &mut (InFlight, Claimed)| {

@@ -11,7 +11,6 @@ use futures_util::future::{MaybeDone, maybe_done};
 
 use crate::cancellation::Stop;
 use crate::message::delivery::Delivery;
-use crate::policy::Policy;
 use crate::worker::Shared;
 use crate::worker::input::source::Refetch;
 use crate::worker::intake::in_flight::InFlight;
@@ -27,12 +26,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Returns for how long a batch may run until the deliveries behind it are offloaded. They return in pieces, which would
 /// break up the next batches, so a batch handler's ordinary calls don't count, however slow they are.
 pub(in crate::worker) fn offload_delay(shared: &Shared) -> Duration {
-    let flow = &shared.flow;
-    let usual = shared
-        .handler
-        .batch(&Policy::default())
-        .map(|_| flow.throttling.usual_batch_time(flow.clock.monotonic()));
-    OFFLOAD_AFTER + usual.unwrap_or_default()
+    OFFLOAD_AFTER + if shared.has_window() { shared.flow.window.batch_time() } else { Duration::ZERO }
 }
 
 /// What is needed to restore an offloaded delivery.

@@ -1,13 +1,26 @@
-//! Decides whether a batch that snoozes or is `unavailable` as a whole is searched, or waits as a whole.
+//! Decides what happens to a batch that snoozes or is `unavailable` as a whole.
+//!
+//! A short snooze is spent in place, because a batch falls apart on its way through the store. A batch that snoozes
+//! after it has waited may have a key that always does, so it is [searched](super::searches).
+//!
+//! Invariants:
+//!
+//! - No message runs before its snooze has ended, except in a search.
+//!   Tested by `no_message_runs_before_its_snooze_has_ended`.
+//! - The snooze of one key never dead-letters the message of another.
+//!   Tested by `long_snooze_of_one_key_dead_letters_no_other`.
 
 use std::time::Duration;
 
+use super::BatchMember;
 use super::searches::Search;
-use super::{BatchMember, Ran};
-use crate::clock::timeout;
-use crate::flow::{Flow, Message, Order, Starter};
+use crate::flow::admission::window::{MAX_PAUSE, Snooze};
+use crate::flow::outcome::deferral::{self, MIN_SNOOZE};
+use crate::flow::{Flow, Message, Order, Place, Starter};
 use crate::handler::{Failure, FailureKind};
-use crate::store::queued_entry::EntryKind;
+
+/// How often a batch waits in place and runs again unchanged.
+const MAX_REPEATS: u32 = 3;
 
 /// Returns whether the failure of a whole batch counts no attempt, so that it can apply to each of its messages.
 pub(super) fn is_refusal(failure: &Failure) -> bool {
@@ -15,73 +28,72 @@ pub(super) fn is_refusal(failure: &Failure) -> bool {
         && failure.store_error().is_none()
 }
 
-/// Returns whether `batch` has only messages of one ordering key, which wait for each other.
-pub(super) fn has_one_key(batch: &[&mut BatchMember<'_>], order: Order) -> bool {
-    let is_of = |first: &Message| batch.iter().all(|member| member.message.shares_ordering_key(first));
-    order == Order::Strict && batch.first().is_some_and(|first| is_of(first.message))
-}
-
-/// Marks the messages of a batch that waits as a whole, if throttling explains that it was `unavailable`.
-pub(super) fn mark_throttled(flow: &Flow, batch: &mut [&mut BatchMember<'_>], ran: &Ran) {
-    if matches!(ran.effects.results.first(), Some(Err(Failure { kind: FailureKind::Unavailable, .. }))) {
-        let now = flow.clock.monotonic();
-        for lease in batch.iter_mut().filter_map(|member| member.claimed.as_mut().ok()) {
-            lease.was_throttled = flow.throttling.explains_refusal(&lease.claim().key, now);
-        }
-    }
-}
-
 /// The call of a batch that was refused.
 pub(super) struct Refusal {
-    pub(super) is_snooze: bool,
+    /// `None` if it was `unavailable`.
+    pub(super) snooze: Option<Duration>,
+    pub(super) began: Duration,
     pub(super) is_half: bool,
-    pub(super) call_time: Duration,
+    pub(super) repeats: u32,
     pub(super) order: Order,
     pub(super) search: Search,
 }
 
+#[derive(PartialEq, Eq)]
+pub(super) enum Next {
+    /// It has waited in place, and runs again.
+    Repeat,
+    Bisect,
+    /// Each of its messages waits for the delay.
+    Wait,
+}
+
 impl Refusal {
-    /// Returns `true` if the batch is to run again in halves. Otherwise it returns when the batch may free its slot.
-    pub(super) async fn decide(self, flow: &Flow, batch: &[&mut BatchMember<'_>]) -> bool {
-        let (Some(first), now) = (batch.first(), flow.clock.monotonic()) else { return false };
-        let (has_one_key, entry) = (has_one_key(batch, self.order), first.message.queued());
-        let runs = batch.chunk_by(|one, next| {
-            self.order == Order::Strict && one.message.shares_ordering_key(next.message)
-        });
-        let has_failed_keys_only =
-            flow.throttling.were_all_refused(runs.filter_map(|run| run.first()?.message.key()));
-        flow.throttling.record_refusal(first.message.key().filter(|_| has_one_key), now);
-        // A handler that snoozes has asked not to be called yet. But its messages return from the store together, so
-        // one that always snoozes would hold the others until `max_age`.
-        let has_waited = entry.is_some_and(|entry| entry.run.lane.is_some() || entry.history().postponed > 0);
-        if (!self.is_snooze || (has_waited && !has_one_key))
-            && (self.is_half || flow.throttling.allows_search(now))
-            && flow.searches.allows(self.search, now, self.call_time, has_failed_keys_only)
-        {
-            return true;
+    pub(super) async fn decide(
+        self,
+        flow: &Flow,
+        batch: &[&mut BatchMember<'_>],
+        place: Option<&mut Place>,
+    ) -> Next {
+        let (Some(first), now) = (batch.first(), flow.clock.monotonic()) else { return Next::Wait };
+        let waits_for = |one: &Message, next| self.order == Order::Strict && one.shares_ordering_key(next);
+        let runs = batch.chunk_by(|one, next| waits_for(one.message, next.message));
+        let has_one_key = runs.clone().count() == 1;
+        let were_refused = flow.searches.were_all_refused(runs.filter_map(|run| run.first()?.message.key()));
+        first.message.key().filter(|_| has_one_key).inspect(|key| flow.searches.record_refusal(key));
+        let call_time = now.saturating_sub(self.began);
+        let is_costly = self.snooze.is_some() && !flow.window.blames_keys(now);
+        let may_search = || flow.searches.allows(self.search, now, call_time, were_refused, is_costly);
+        let Some(delay) = self.snooze.map(|delay| delay.max(MIN_SNOOZE)) else {
+            return if may_search() { Next::Bisect } else { Next::Wait };
+        };
+        let leases = batch.iter().filter_map(|member| member.claimed.as_ref().ok());
+        let age = leases.map(|lease| deferral::age(&*flow.clock, lease)).max().unwrap_or_default();
+        // Only a message that snoozes by itself is dead-lettered.
+        if age >= flow.policy.max_age() {
+            return Next::Bisect;
         }
-        if !self.is_half {
-            flow.throttling.extend_pause(now);
-            // Stored messages pause before they are taken, where they can add up to fuller batches.
-            if entry.is_none_or(|entry| entry.kind != EntryKind::Stored) {
-                pause(flow, first.starter, flow.throttling.pause(now)).await;
+        let is_again = self.is_half || self.repeats > 0 || were_refused;
+        let snooze = Snooze { began: self.began, delay, is_again, has_one_key };
+        // With `recover`, a crash during a wait in place would look like one in the handler.
+        let place = place.filter(|_| flow.window.record_snooze(flow, snooze) && !flow.recovers());
+        let next = if place.is_some() && !self.is_half && self.repeats < MAX_REPEATS && delay <= MAX_PAUSE {
+            Next::Repeat
+        // Half of the delay counts as having waited, because a handler may lengthen its snoozes.
+        } else if !has_one_key && age >= call_time + delay / 2 && may_search() {
+            Next::Bisect
+        } else {
+            Next::Wait
+        };
+        // Under throttling, halves that ran at once would be refused too.
+        if let (Some(place), Starter::Worker(closing)) = (place.filter(|_| next != Next::Wait), first.starter)
+        {
+            tokio::select! {
+                biased;
+                () = closing.requested() => return Next::Wait,
+                () = place.wait(now + delay.min(MAX_PAUSE)) => {}
             }
         }
-        false
-    }
-}
-
-/// Waits until a throttling dependency should accept the next call of a bisection.
-pub(in crate::flow::execution) async fn pause_for_search(flow: &Flow, starter: Starter<'_>) {
-    pause(flow, starter, flow.throttling.pause_for_search(flow.clock.monotonic())).await;
-}
-
-/// Lets a worker's batch wait for `time`, or until its messages are closing.
-async fn pause(flow: &Flow, starter: Starter<'_>, time: Duration) {
-    if let Starter::Worker(closing) = starter
-        && !time.is_zero()
-    {
-        let _scheduled = flow.client.activity.progressing();
-        timeout(&*flow.clock, time, closing.requested()).await;
+        next
     }
 }

@@ -129,17 +129,11 @@ pub(in crate::flow) fn next_try(
     let (entry, policy) = (lease.held.queued.as_deref(), &flow.policy);
     let retries = retries_of(flow, entry).filter(|_| !entry.is_some_and(|entry| entry.has_other_source))?;
     let earlier = entry.map(|entry| entry.history().clone()).unwrap_or_default();
-    // A throttled try says nothing about the message, so it counts only until the message is past its first retry.
-    let failed = failed_tries(entry, lease.claim());
-    let tries = if lease.was_throttled && failed > 1 { failed } else { failed.saturating_add(1) };
+    let tries = failed_tries(entry, lease.claim()).saturating_add(1);
     let postponed = earlier.postponed.saturating_add(1);
     let backoff = |limit| backoff(flow, tries, deferral::age(&*flow.clock, lease), limit);
     let (delay, postponed, error) = match attempt_error {
         AttemptError::Postponed(delay) => {
-            if entry.is_some_and(|entry| flow.throttling.fails_batches(&entry.id)) {
-                // With equal delays, the limit would refuse the same message in every round, even a healthy one.
-                *delay = delay.saturating_add(jittered(&*flow.clock, BACKOFF.initial.min(*delay), 0.0..1.0));
-            }
             // An open breaker turns failures into delays, and such a message is still retrying.
             let is_breaker_open = flow.control.as_ref().is_some_and(|control| control.is_breaker_open());
             let last_error = earlier.last_error.filter(|_| is_breaker_open);
@@ -150,10 +144,7 @@ pub(in crate::flow) fn next_try(
             });
         }
         AttemptError::Unavailable { delay, error } => {
-            if lease.was_throttled {
-                // Throttled batches are paced anyway, and growing delays would scatter their messages.
-                *delay = BACKOFF.initial;
-            } else if entry.is_some() {
+            if entry.is_some() {
                 // Without an entry, nothing has counted these tries, so the delay follows from the age.
                 let limit = if policy.is_set(Field::MaxAge) { policy.max_age() } else { retries.period };
                 *delay = backoff(if outlasts_outages(flow, entry) { Duration::MAX } else { limit });
@@ -186,8 +177,7 @@ fn backoff(flow: &Flow, tries: u32, age: Duration, limit: Duration) -> Duration 
     // Early tries, as at each start of a rollout, must not give a recent failure the delays of an old one.
     let ceiling = BACKOFF.ceiling(tries).min(age.saturating_mul(2).saturating_add(BACKOFF.initial));
     let (mut delay, left) = (jittered(&*flow.clock, ceiling, 0.5..1.0), limit.saturating_sub(age));
-    // Throttled batches are paced anyway, and stretched delays would break them up.
-    if tries >= FIRST_STRETCHED_RETRY && !flow.throttling.is_refusing(flow.clock.monotonic()) {
+    if tries >= FIRST_STRETCHED_RETRY {
         // Full jitter lets some keys retry soon, and they discover the end of an outage for the others.
         let spread = (2 * RETRY_INTERVAL).saturating_mul(flow.schedule.blocked_keys()).min(MAX_STRETCH);
         delay = delay.max(jittered(&*flow.clock, spread, 0.0..1.0));

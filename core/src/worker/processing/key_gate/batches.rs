@@ -24,13 +24,11 @@ const MAX_DELAY: Duration = Duration::from_millis(100);
 /// Returns for how long a running batch can delay a partial batch of other keys, while a slot is free. If a busy
 /// worker's calls wait for a connection or are throttled, that is the time that batches take, because an early start
 /// would only wait too.
-fn max_delay(shared: &Shared, batch_size: usize, now: Duration) -> Duration {
+fn max_delay(shared: &Shared, batch_size: usize) -> Duration {
     let flow = &shared.flow;
     let lacks_connections = || flow.tx_capacity.get().is_some_and(|pool| pool.is_awaited_by(&flow.tx_share));
-    if shared.budget.usage().0 >= batch_size
-        && (flow.throttling.batch_time(now).is_some() || lacks_connections())
-    {
-        flow.throttling.usual_batch_time(now).max(MAX_DELAY)
+    if shared.budget.usage().0 >= batch_size && (lacks_connections() || flow.window.is_shrunk()) {
+        flow.window.batch_time().max(MAX_DELAY)
     } else {
         MAX_DELAY
     }
@@ -71,7 +69,7 @@ struct Partition {
     place: Place,
 }
 
-/// A place in the partition's queue, which is taken while all slots are busy. When it is reached, the earlier batches
+/// A place in the partition's queue, which is taken while all slots are busy or the window is full. When it is reached, the earlier batches
 /// have started, and the partition may add a partial one. More of them would only stay small while they wait.
 #[derive(Default, PartialEq, Eq)]
 enum Place {
@@ -145,7 +143,8 @@ impl ReadyKeys for Batches {
     }
 
     fn start(&mut self, keys: &mut Keys, now: Duration) -> Option<Duration> {
-        let max_delay = max_delay(&keys.shared, self.max, now);
+        let max_delay = max_delay(&keys.shared, self.max);
+        let has_room = keys.shared.flow.window.has_room(now);
         let start = |(id, partition): (&PartitionId, &mut Partition)| {
             let has_reached_place = partition.place == Place::Reached;
             if has_reached_place {
@@ -158,16 +157,15 @@ impl ReadyKeys for Batches {
             if now < due_at {
                 return Some(due_at);
             }
-            if partition.running_batches == 0
-                || has_reached_place
-                || keys.shared.slots.available_permits() > 0
-            {
+            let has_slot = partition.running_batches == 0 || keys.shared.slots.available_permits() > 0;
+            if has_reached_place || (has_slot && has_room) {
                 partition.start(id.clone(), keys, self.max, now);
             } else if partition.place == Place::None {
                 partition.place = Place::Taken;
                 let (shared, id) = (Arc::clone(&keys.shared), id.clone());
                 self.places.push(Box::pin(async move {
                     drop(shared.turns.acquire(shared.turns.queue(&id.lane)).await);
+                    drop(shared.enter_window().await);
                     id
                 }));
             }

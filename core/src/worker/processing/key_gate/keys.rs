@@ -10,7 +10,7 @@ use slab::Slab;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{Event, ReadyKeys, Resume, Ticket};
-use crate::flow::disposition::Disposition;
+use crate::flow::disposition::{Disposition, Later};
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::lifecycle::tasks::Spawner;
@@ -101,7 +101,11 @@ impl Keys {
         let Some(key) = item.ticket.take().and_then(|ticket| self.keys.get_mut(ticket.key)) else { return };
         key.waiting.push_front(item);
         if let Resume::InLane(wait_reason) = resume {
-            (key.needs_lane, key.wait_reason) = (true, wait_reason.map(Box::new));
+            // A snooze also holds the duplicates in front of its message.
+            let is_delay =
+                |reason: &mut Box<_>| matches!(**reason, Disposition::Later { why: Later::NotYet, .. });
+            (key.needs_lane, key.wait_reason) =
+                (true, wait_reason.map(Box::new).or(key.wait_reason.take_if(is_delay)));
         }
     }
 

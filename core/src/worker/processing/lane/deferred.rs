@@ -24,19 +24,14 @@ const MAX_REJOINS: u8 = 8;
 pub(super) type Waiting = (InFlight, Option<Disposition>);
 
 impl Lane<'_> {
-    fn is_throttled(&self) -> bool {
-        self.shared.flow.throttling.is_refusing(self.shared.flow.clock.monotonic())
-    }
-
     /// Returns how many messages from the head on can begin their waits together, and moves the duplicates among them
-    /// behind them. A duplicate would end the turn, and each key behind it would then make a call of its own.
+    /// behind them. A duplicate would end the turn, and each key behind it would then run again without its wait.
     pub(super) fn gather_deferred(&mut self) -> usize {
-        // Unless calls are throttled, keys that wait in place are tried separately, because only some may be failing.
-        let waits_together = |head: &InFlight| {
-            head.message.is_queued()
-                || head.may_move_into_store()
-                || (self.split_after.is_some() && self.is_throttled())
-        };
+        // After `unavailable`, keys that wait in place are tried separately, because only some may be failing.
+        let is_snoozed =
+            self.split_after.is_some() && self.claims.as_slice().first().is_some_and(batch::is_snoozed);
+        let hands_over = self.window.front().is_some_and(InFlight::may_move_into_store);
+        let waits_together = |head: &InFlight| head.message.is_queued() || hands_over || is_snoozed;
         if !(self.claims.as_slice().first().is_some_and(batch::is_deferred)
             && self.mode.is_enforced()
             && self.window.front().is_some_and(waits_together))
@@ -46,15 +41,17 @@ impl Lane<'_> {
         let (claims, mut count) = (self.claims.as_mut_slice(), 0);
         for index in 0..self.window.len() {
             match claims.get(index) {
-                Some(claimed) if batch::is_deferred(claimed) && count < MAX_CALL_LEN => {
+                Some(claimed) if batch::is_deferred(claimed) => {
                     claims.swap(count, index);
                     self.window.swap(count, index);
                     count += 1;
                 }
                 Some(Err(NoLease::Duplicate(outcome))) if outcome.get().is_none() => {}
+                Some(Err(NoLease::Completed(_) | NoLease::Failed(_))) => {}
                 _ => break,
             }
         }
+        let count = if hands_over { count.min(MAX_CALL_LEN) } else { count };
         if count > 1 { count } else { 0 }
     }
 
@@ -76,14 +73,17 @@ impl Lane<'_> {
         if waiting.is_empty() {
             return None;
         }
-        self.must_split = true;
+        if self.split_after.is_some() {
+            self.deferred = waiting;
+            return Some(Blocked::TurnEnds);
+        }
         Some(self.put_back(waiting).map_or(Blocked::TurnEnds, Blocked::Waiting))
     }
 
     /// Returns whether the key of this lane goes back to the gate after its wait, because a single-key batch would
     /// waste a throttled call.
     pub(super) fn rejoins_batches(&mut self) -> bool {
-        self.is_throttled() && self.count_rejoin()
+        self.shared.flow.window.is_shrunk() && self.count_rejoin()
     }
 
     /// Returns `false` if the head has gone back to the gate too often.

@@ -16,7 +16,7 @@ use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::task_queues::TaskQueues;
 
 /// After this time, a mixed lane neither retries a failed batch nor begins another shared transaction. Its keys
-/// continue concurrently instead, [unless calls are throttled](crate::flow::execution::batch::SplitDeadline).
+/// continue concurrently instead.
 const SPLIT_AFTER: Duration = Duration::from_secs(1);
 
 pub(in crate::worker) async fn process(
@@ -36,12 +36,12 @@ pub(in crate::worker) async fn process(
     let mut wait_reason = lane.put_back_unstored().await.or(wait_reason);
     // In another batch, the other messages would meet the same fault immediately, without a backoff.
     lane.must_split |= matches!(wait_reason, Some(Disposition::Unsettled(_)));
+    lane.must_split |= !lane.deferred.is_empty();
+    let mut left = std::mem::take(&mut lane.deferred);
+    left.extend(lane.window.drain(..).map(|item| (item, wait_reason.take())));
     // Duplicates have moved: either right behind their originals, which may have other keys, or behind a delayed batch.
-    let place = |item: &InFlight| item.ticket.as_ref().map(|ticket| ticket.place);
-    let head_place = lane.window.front().and_then(place);
-    lane.window.make_contiguous().sort_by_key(place);
-    while let Some(item) = lane.window.pop_back() {
-        let reason = wait_reason.take_if(|_| place(&item) == head_place);
+    left.sort_by_key(|(item, _)| item.ticket.as_ref().map(|ticket| ticket.place));
+    while let Some((item, reason)) = left.pop() {
         item.return_to_gate(if lane.must_split || reason.is_some() {
             Resume::InLane(reason)
         } else {

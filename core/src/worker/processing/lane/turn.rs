@@ -11,8 +11,7 @@ use crate::flow::admission::control::Admission;
 use crate::flow::claim::{self, Subject};
 use crate::flow::disposition::Disposition;
 use crate::flow::execution::batch;
-use crate::flow::{Lease, Order, RunPermit, SHORT_TIMEOUT};
-use crate::policy::Policy;
+use crate::flow::{Lease, Order, Place, RunPermit, SHORT_TIMEOUT};
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::pipeline::PendingOutcome;
@@ -41,6 +40,7 @@ type Stage<T = ()> = Result<T, Interrupted>;
 /// The capacity that a lane holds during its turn.
 struct Slot {
     admission: Admission,
+    place: Option<Place>,
     _handler: Option<Granted>,
     _slow_lane: Option<Granted>,
 }
@@ -65,13 +65,12 @@ impl Lane<'_> {
             Box::pin(Lease::release_all(std::mem::take(&mut self.claims).flatten().collect())).await;
             return Err(Rejoins);
         }
-        self.run_claims(has_pending_outcomes).await
+        self.run_claims(has_pending_outcomes, slot.place.take()).await
     }
 
     /// Requests the offloaded deliveries of the next batch, and waits for the head.
     async fn load(&mut self) -> Stage {
-        let (clock, throttling) = (&*self.shared.flow.clock, &self.shared.flow.throttling);
-        let is_throttled = throttling.batch_time(clock.monotonic()).is_some();
+        let (clock, is_throttled) = (&*self.shared.flow.clock, self.shared.flow.window.is_shrunk());
         // A head that is retried will probably block the lane again.
         let is_retry = self.window.front().ok_or(HeadChanged)?.is_retry();
         let count = if is_retry && !is_throttled { 1 } else { self.batch_size.current() };
@@ -143,17 +142,17 @@ impl Lane<'_> {
         }
         let head = self.window.front().ok_or(HeadChanged)?;
         let (closing, is_retry, received_at) = (head.closing(), head.is_retry(), head.received_at);
-        let (handler, (admission, permit)) = tokio::select! {
+        let (handler, place, (admission, permit)) = tokio::select! {
             biased;
             acquired = async {
                 let acquire = || turns.acquire(turns.queue(id));
                 let (_turn, handler) = Admission::lane_turn(flow, is_retry, received_at, acquire).await;
-                (handler, Admission::acquire(flow).await)
+                (handler, self.shared.enter_window().await, Admission::acquire(flow).await)
             } => acquired,
             () = closing.requested() => return Err(HeadChanged),
             () = self.pipeline.write_until_failure() => return Err(WriteFailed),
         };
-        let slot = Slot { admission, _handler: handler, _slow_lane: slow_lane };
+        let slot = Slot { admission, place, _handler: handler, _slow_lane: slow_lane };
         let key = self.window.front().filter(|head| !head.is_closing()).ok_or(HeadChanged)?.message.key();
         let mode = flow.mode.get();
         // If the mode has changed, first store the outcomes of the previous mode. In `Observe`, a duplicate also
@@ -194,11 +193,11 @@ impl Lane<'_> {
     }
 
     /// Runs the claimed messages, and releases the claims that are left.
-    async fn run_claims(&mut self, has_pending_outcomes: bool) -> Stage {
+    async fn run_claims(&mut self, has_pending_outcomes: bool, place: Option<Place>) -> Stage {
         let flow = &self.shared.flow;
         let unclaimed_count = self.window.len().saturating_sub(self.claims.len());
         let (began, runnable_count) = (flow.clock.monotonic(), self.runnable_count());
-        let wait_reason = self.run(has_pending_outcomes).await;
+        let wait_reason = self.run(has_pending_outcomes, place).await;
         self.record_speed(began, runnable_count.saturating_sub(self.runnable_count()));
         let mut claims = std::mem::take(&mut self.claims);
         self.must_split |= claims.as_slice().iter().any(batch::has_failed);
@@ -236,7 +235,7 @@ impl Lane<'_> {
     /// crash, every key waits for a lease at the same time, and would otherwise make a call of its own.
     fn rejoins_after_takeover(&mut self) -> bool {
         std::mem::take(&mut self.awaits_other_claim)
-            && self.shared.handler.batch(&Policy::default()).is_some()
+            && self.shared.has_window()
             && self.pipeline.len() == 0
             && self
                 .claims

@@ -30,19 +30,6 @@ pub(super) struct Choice {
     pub(super) surplus: Vec<u64>,
 }
 
-/// Keeps as many whole runs as fit into one batch of ordinary runs and one of the others. A key then needs one
-/// successful call for its run, and not one for each message. Returns whether any run was left out.
-pub(super) fn limit_to_batches(offered: &mut Vec<(Kind, Run)>, batch_size: usize) -> bool {
-    let (count, mut ordinary, mut others) = (offered.len(), 0, 0);
-    offered.retain(|(kind, run)| {
-        let total = if *kind == Kind::Ordinary { &mut ordinary } else { &mut others };
-        let fits = *total == 0 || *total + run.len() <= batch_size;
-        *total += if fits { run.len() } else { 0 };
-        fits
-    });
-    offered.len() < count
-}
-
 pub(super) fn choose(mut offered: Vec<(Kind, Run)>, capacity: Capacity) -> Choice {
     let mut choice = Choice { ordinary: Vec::new(), retries: Vec::new(), surplus: Vec::new() };
     offered.sort_by_key(|(kind, _)| *kind != capacity.preferred);

@@ -16,7 +16,6 @@ use super::look_ahead::LookAhead;
 use super::next::Kind;
 use super::{MAX_BATCH, MAX_BATCH_BYTES, POLL_BACKOFF};
 use crate::clock::timeout;
-use crate::flow::{REFUSAL_INTERVAL, SEARCH_INTERVAL};
 use crate::store::taken_entries::TakenEntries;
 use crate::worker::Shared;
 use crate::worker::quota::Amount;
@@ -186,34 +185,6 @@ impl<'a> Share<'a> {
             while self.should_yield() && clock.monotonic() < end {
                 timeout(clock, SATURATION_CHECK_INTERVAL, self.usage.freed.notified()).await;
             }
-        }
-    }
-
-    /// While calls are refused because of throttling, lets one batch run at a time for up to an interval, and pauses
-    /// after a refusal and during a search. Messages become due meanwhile, and fill the next batch.
-    pub(super) async fn pause_if_throttled(&self) {
-        let (clock, throttling) = (&*self.shared.flow.clock, &self.shared.flow.throttling);
-        if !throttling.is_refusing(clock.monotonic()) {
-            return;
-        }
-        let runs_ended = async {
-            while self.runs() > 0 {
-                self.usage.freed.notified().await;
-            }
-        };
-        timeout(clock, REFUSAL_INTERVAL, runs_ended).await;
-        let min_pause = if self.was_drained { REFUSAL_INTERVAL } else { Duration::ZERO };
-        let pause = throttling.pause(clock.monotonic()).max(min_pause);
-        if !pause.is_zero() {
-            clock.sleep(pause).await;
-        }
-        // Searches can follow each other without end.
-        let end = clock.monotonic() + SEARCH_INTERVAL;
-        while throttling.is_searching(clock.monotonic())
-            && clock.monotonic() < end
-            && !self.shared.flow.pause.is_paused()
-        {
-            clock.sleep(throttling.pause(clock.monotonic()).max(REFUSAL_INTERVAL)).await;
         }
     }
 

@@ -110,8 +110,7 @@ impl QueueSource<'_> {
         }
     }
 
-    /// Assigns the chosen runs to slots, of which each takes `ordinary_per_slot` ordinary runs. Runs that have probably
-    /// failed the batches of others get slots of their own.
+    /// Assigns the chosen runs to slots, of which each takes `ordinary_per_slot` ordinary runs.
     fn assign(&self, choice: Choice, ordinary_per_slot: usize, share: &mut Share<'_>) -> Vec<Group> {
         let (flow, mut groups) = (&self.shared.flow, Vec::new());
         for retry in choice.retries.iter().flatten() {
@@ -121,22 +120,14 @@ impl QueueSource<'_> {
             (Kind::Retry, choice.retries, self.runs_per_slot()),
             (Kind::Ordinary, choice.ordinary, ordinary_per_slot),
         ];
-        let fails_batches =
-            |run: &Run| run.first().is_some_and(|first| flow.throttling.fails_batches(&first.id));
-        let apart = kinds.into_iter().flat_map(|(kind, runs, per_slot)| {
-            let (failing, others): (Vec<_>, _) = runs.into_iter().partition(fails_batches);
-            [(kind, others, per_slot), (kind, failing, per_slot)]
-        });
-        for (kind, runs, per_slot) in apart {
+        for (kind, runs, per_slot) in kinds {
             let mut rest = runs.into_iter();
             while rest.len() > 0 {
                 let mut group = Group::new(rest.by_ref().take(per_slot).collect());
                 if kind == Kind::Retry || self.role == Role::Consumer {
                     group.permit = Some(share.acquire(kind, runs::amount(group.runs.iter().flatten())));
                 }
-                // Without a lane, failing runs would join the others again.
-                let needs_lane = kind == Kind::Ordinary || group.runs.first().is_some_and(fails_batches);
-                if needs_lane && self.role == Role::Consumer && self.shared.has_order {
+                if kind == Kind::Ordinary && self.role == Role::Consumer && self.shared.has_order {
                     // A key keeps its lane between runs, so that a slow one leaves the reserve to others.
                     group.lane = group.runs.iter().flatten().next().map(|first| first.place.order);
                 }
@@ -161,12 +152,15 @@ impl QueueSource<'_> {
         // A run may have ended meanwhile.
         self.hand_back().await?;
         share.yield_to_others().await;
-        share.pause_if_throttled().await;
+        if !flow.window.has_room(flow.clock.monotonic()) {
+            // More messages become due meanwhile, and fill the next batch.
+            drop(self.shared.enter_window().await);
+        }
         let free = share.free_slots();
         let need = match share.room(Amount::default()) {
             _ if flow.pause.is_paused() => Need::Resumption,
             // Without an ordinary slot, a retry would find no free handler either.
-            Ok(room) if free.ordinary > 0 && !room.is_used_up() && !self.awaits_full_batch(room, share) => {
+            Ok(room) if free.ordinary > 0 && !room.is_used_up() => {
                 return self.fill(free, room, share).await.map(Some);
             }
             Ok(_) => Need::Time(SWEEP_INTERVAL),
@@ -176,30 +170,15 @@ impl QueueSource<'_> {
         Ok(None)
     }
 
-    /// Returns whether the rate of the handler's calls is limited, so that only full batches are worth a call.
-    fn is_throttled(&self) -> bool {
-        self.shared.flow.throttling.batch_time(self.shared.flow.clock.monotonic()).is_some()
-    }
-
-    fn awaits_full_batch(&self, room: Amount, share: &Share<'_>) -> bool {
-        room.messages < self.runs_per_slot().min(MAX_BATCH) && share.runs() > 0 && self.is_throttled()
-    }
-
     async fn fill(&self, free: FreeSlots, room: Amount, share: &mut Share<'_>) -> Result<Batch, StoreError> {
         let per_slot = self.runs_per_slot();
         let retry_runs =
             free.retries.saturating_mul(per_slot).min(room.messages).min(share.room_for_retries());
         let (look_ahead, refused) = share.look_ahead.plan(retry_runs, self.shared.flow.clock.monotonic());
         let limit = free.ordinary.saturating_mul(per_slot).min(room.messages).min(retry_runs + look_ahead);
-        let is_throttled = self.is_throttled();
-        let limit = if is_throttled { limit.min(per_slot) } else { limit };
         // The store gives half of the limit to due retries, even if none of them may start.
         let limit = limit.max(if retry_runs == 0 { 2 } else { 1 });
-        let (mut offered, mut more) = self.take_runs(limit, room.bytes, retry_runs, refused).await?;
-        if is_throttled && next::limit_to_batches(&mut offered, per_slot) {
-            self.in_flight.taken.request_hand_back();
-            more = true;
-        }
+        let (offered, more) = self.take_runs(limit, room.bytes, retry_runs, refused).await?;
         // Long runs must leave capacity for one entry in each other slot.
         let other_slots = free.ordinary.saturating_sub(offered.len());
         let entry = runs::amount(offered.first().and_then(|(_, run)| run.first()));
@@ -216,7 +195,8 @@ impl QueueSource<'_> {
         let more = share.look_ahead.record(&choice, retry_runs) || more;
         share.was_drained = !more;
         let full_batches = choice.ordinary.iter().flatten().count() / per_slot;
-        let slots = if is_throttled { 1 } else { full_batches.max(MAX_PARTIAL_BATCHES).min(free.ordinary) };
+        let partial_batches = if self.shared.flow.window.is_shrunk() { 1 } else { MAX_PARTIAL_BATCHES };
+        let slots = full_batches.max(partial_batches).min(free.ordinary);
         let per_slot = choice.ordinary.len().div_ceil(slots).min(per_slot);
         Ok(Batch { groups: self.assign(choice, per_slot, share), more })
     }
