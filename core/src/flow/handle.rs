@@ -103,10 +103,12 @@ pub(crate) async fn handle(
         };
         // A batch records the results of its messages after its own commit.
         let is_recorded = matches!(lease.batch_role, BatchRole::Ran(_));
-        let single_since = matches!(lease.batch_role, BatchRole::Single).then(|| flow.clock.monotonic());
+        let is_half = matches!(lease.batch_role, BatchRole::Isolated);
+        let single_since =
+            (is_half || matches!(lease.batch_role, BatchRole::Single)).then(|| flow.clock.monotonic());
         let record = move |end: AttemptEnd<'_>| {
             if let Some(began) = single_since {
-                end.record_single(flow, message, began);
+                end.record_single(flow, message, began, is_half);
             }
             end.record_for_endpoint(flow, message);
             if !is_recorded {

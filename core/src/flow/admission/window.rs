@@ -51,8 +51,8 @@ struct State {
     snoozed_again_at: Option<Duration>,
     /// The waiting batches by the number of their arrival, each with its earliest start.
     waiting: BTreeMap<u64, Duration>,
-    /// The running batches by the number of their start, each with its time.
-    running: BTreeMap<u64, Duration>,
+    /// The running batches by the number of their start, each with the time and whether it has called the handler.
+    running: BTreeMap<u64, (Duration, bool)>,
     last_number: u64,
     last_ended: u64,
     /// The first batch after this number runs by itself, to show whether the slow ones were queueing.
@@ -74,7 +74,7 @@ impl State {
     /// Returns when each running batch becomes overdue and stops counting, so that one that hangs blocks no other.
     fn counted(&self, now: Duration) -> impl Iterator<Item = Duration> {
         let time = self.batch_time().max(MAX_PAUSE);
-        self.running.values().map(move |began| began.saturating_add(time)).filter(move |end| now < *end)
+        self.running.values().map(move |(began, _)| began.saturating_add(time)).filter(move |end| now < *end)
     }
 
     /// Returns when the batch of this `arrival` may start, or should ask again.
@@ -96,8 +96,9 @@ impl State {
 
     fn check_queue(&mut self, flow: &Flow, now: Duration) {
         let Some(usual) = self.usual.filter(|_| self.probe_after.is_none()) else { return };
-        let last_in_queue = self.running.range(self.last_ended..).nth(QUEUE_LEN - 1);
-        if last_in_queue.is_some_and(|(_, began)| now.saturating_sub(*began) > 2 * usual + MIN_SLOW) {
+        let mut calls = self.running.range(self.last_ended..).filter(|(_, (_, has_called))| *has_called);
+        let is_slow = |began| now.saturating_sub(began) > 2 * usual + MIN_SLOW;
+        if calls.nth(QUEUE_LEN - 1).is_some_and(|(_, (began, _))| is_slow(*began)) {
             self.shrink(flow, 1, "they take much longer than usual", now);
             self.probe_after = Some(self.last_number);
         }
@@ -232,6 +233,10 @@ impl Place {
             state.waiting.insert(self.arrival, earliest);
             state.running.remove(&self.start).inspect(|_| window.changed.notify_waiters());
         }
+        let _waiting = scopeguard::guard(self.arrival, |arrival| {
+            window.lock().waiting.remove(&arrival);
+            window.changed.notify_waiters();
+        });
         loop {
             let (changed, now) = (window.changed.notified(), clock.monotonic());
             let opens_at = {
@@ -240,9 +245,8 @@ impl Place {
                 if opens_at <= now {
                     state.last_number += 1;
                     self.start = state.last_number;
-                    state.waiting.remove(&self.arrival);
-                    state.running.insert(self.start, now);
-                    return window.changed.notify_waiters();
+                    state.running.insert(self.start, (now, self.has_called));
+                    return;
                 }
                 opens_at
             };
@@ -254,11 +258,12 @@ impl Place {
     /// Records the start of a call that is no repetition. Several would look like one slow call, so the batch stops
     /// counting at the second, unless calls are scarce.
     pub(in crate::flow) fn record_call(&mut self) {
-        if std::mem::replace(&mut self.has_called, true) {
-            let mut state = self.flow.window.lock();
-            if !state.is_shrunk && state.running.remove(&self.start).is_some() {
-                self.flow.window.changed.notify_waiters();
-            }
+        let mut state = self.flow.window.lock();
+        if !std::mem::replace(&mut self.has_called, true) {
+            // Its waits for flow control and for its claim say nothing about the handler.
+            state.running.insert(self.start, (self.flow.clock.monotonic(), true));
+        } else if !state.is_shrunk && state.running.remove(&self.start).is_some() {
+            self.flow.window.changed.notify_waiters();
         }
     }
 }
@@ -266,8 +271,7 @@ impl Place {
 impl Drop for Place {
     fn drop(&mut self) {
         let mut state = self.flow.window.lock();
-        state.waiting.remove(&self.arrival);
-        if let Some(began) = state.running.remove(&self.start).filter(|_| self.has_called) {
+        if let Some((began, true)) = state.running.remove(&self.start) {
             state.record_time(self.start, self.flow.clock.monotonic().saturating_sub(began));
         }
         self.flow.window.changed.notify_waiters();

@@ -58,6 +58,8 @@ pub(in crate::flow) enum BatchRole {
     Last,
     /// It must run by itself.
     Single,
+    /// Bisection has left it by itself.
+    Isolated,
     /// Its batch did not [start](super::start).
     HeldBack,
     /// It has run in a batch, with this result.
@@ -196,7 +198,7 @@ pub(crate) async fn run(
         place.iter_mut().filter(|_| repeats == 0).for_each(|place| place.record_call());
         if batch.len() < 2 || flow.has_stopped_sharing.load(Ordering::Relaxed) {
             if let Some(first) = members.first_mut() {
-                first.set_role(BatchRole::Single);
+                first.set_role(if is_half { BatchRole::Isolated } else { BatchRole::Single });
             }
             return false;
         }
@@ -229,12 +231,12 @@ pub(crate) async fn run(
         }
         let batch_result = match end {
             BatchEnd::Ran(ran) => {
-                if ran.effects.results.iter().all(Result::is_ok) {
-                    let done = ran.contexts.iter().take(ran.effects.results.len());
-                    record_success(flow, done.map(Context::key), began, earlier_repeats > 0);
-                } else {
-                    is_healthy = false;
+                let results = || ran.effects.results.iter().zip(&ran.contexts);
+                if results().any(|(result, _)| !result.as_ref().is_err_and(is_refusal)) {
+                    let done = results().filter(|(result, _)| result.is_ok());
+                    record_success(flow, done.map(|(_, context)| context.key()), began, earlier_repeats > 0);
                 }
+                is_healthy &= results().all(|(result, _)| result.is_ok());
                 record_results(flow, &mut batch, ran).await
             }
             BatchEnd::HeldBack => {

@@ -41,13 +41,19 @@ impl AttemptEnd<'_> {
     }
 
     /// Records a run, which `began` at this time, of a message that could not join a batch or was isolated from one.
-    pub(in crate::flow) fn record_single(&self, flow: &Flow, message: &Message, began: Duration) {
+    pub(in crate::flow) fn record_single(
+        &self,
+        flow: &Flow,
+        message: &Message,
+        began: Duration,
+        is_half: bool,
+    ) {
         let Some(key) = message.key() else { return };
         match self {
             Self::Succeeded => batch::record_success(flow, [key], began, false),
             Self::Failed(lease, error) if lease.has_started() && error.is_deferral() => {
                 if let AttemptError::Postponed(delay) = error {
-                    let is_again = flow.searches.were_all_refused([key]);
+                    let is_again = is_half || flow.searches.were_all_refused([key]);
                     flow.window
                         .record_snooze(flow, Snooze { began, delay: *delay, is_again, has_one_key: true });
                 }

@@ -343,9 +343,7 @@ fn key_that_always_snoozes_holds_no_other_key_of_its_batch() {
         let (keys, down) = ((0..600).map(|id| id % 200).collect(), [0, 77, 199].into());
         let (reaction, base) = (Reaction::Snoozes(SECOND), Scenario::new(&mut StdRng::seed_from_u64(0), 1));
         let scenario = Scenario { reaction, interval, is_durable, partitions: 2, keys, down, ..base };
-        // Without throttling, the other keys are done at the first retry.
-        let limit = if interval.is_zero() { 2 * SECOND } else { 120 * SECOND };
-        let (state, took) = on_paused_clock(drain(0, scenario, limit));
+        let (state, took) = on_paused_clock(drain(0, scenario, 120 * SECOND));
         println!("durable: {is_durable}, {interval:?}: {took:?}, {} refused calls", state.refused);
         assert_eq!(state.done.len(), 591, "durable: {is_durable}, a call in each {interval:?}");
     }

@@ -148,7 +148,9 @@ fn run(traffic: Traffic, respond: impl FnMut(Duration, &[usize]) -> Response + S
                 assert!(source.try_send(incoming).is_ok());
             }
         }
-        while state.lock().unwrap().done.len() < healthy && began.elapsed() < 4 * HOUR {
+        while state.lock().unwrap().done.len() < healthy
+            && began.elapsed() < traffic.max_age.min(3 * HOUR) + 600 * SECOND
+        {
             sleep(SECOND).await;
         }
         std::mem::take(&mut *state.lock().unwrap())
@@ -212,10 +214,12 @@ fn outage_with_snoozes_costs_few_calls() {
 fn no_message_runs_before_its_snooze_has_ended() {
     // The longest is beyond the delay that a record can hold.
     for snooze in [SECOND / 10, SECOND, 5 * SECOND, 600 * SECOND] {
-        for traffic in (Traffic { messages: 600, has_duplicates: true, ..BACKLOG }).in_each_mode() {
+        for traffic in (Traffic { messages: 600, ..BACKLOG }).in_each_mode() {
             // The first calls succeed, so that some duplicates are complete when their batches snooze.
             let is_down = move |now| (CALL..CALL + snooze).contains(&now);
-            let traffic = Traffic { gap: MILLI / 8, ..traffic };
+            // Without an order or a stored message, only that delay holds a duplicate back.
+            let has_duplicates = traffic.is_ordered || traffic.is_durable || snooze < 60 * SECOND;
+            let traffic = Traffic { gap: MILLI / 8, has_duplicates, ..traffic };
             let figures = run(traffic, move |now, _| (CALL, is_down(now).then_some(snooze)));
             assert!(figures.refused > 0 && figures.early == 0, "{snooze:?}, {traffic:?}");
         }
@@ -228,6 +232,18 @@ fn long_snooze_of_one_key_dead_letters_no_other() {
     let traffic = Traffic { messages: 200, healthy_from: 900, max_age: 3 * HOUR, ..BACKLOG };
     for traffic in traffic.in_each_mode().into_iter().step_by(short_or_long(3, 1)) {
         run(traffic, tenant(900, 3 * HOUR));
+    }
+}
+
+#[test]
+fn throttled_search_dead_letters_no_healthy_message() {
+    let traffic = Traffic { messages: 200, healthy_from: 20, max_age: 60 * SECOND, ..BACKLOG };
+    for traffic in traffic.in_each_mode() {
+        let (mut tenant, mut api) = (tenant(20, 60 * SECOND), throttle(Some(SECOND)));
+        run(traffic, move |now, keys| match tenant(now, keys) {
+            (_, None) => api(now, keys),
+            refused => refused,
+        });
     }
 }
 

@@ -39,7 +39,6 @@ pub(super) struct Refusal {
     pub(super) search: Search,
 }
 
-#[derive(PartialEq, Eq)]
 pub(super) enum Next {
     /// It has waited in place, and runs again.
     Repeat,
@@ -69,25 +68,25 @@ impl Refusal {
         };
         let leases = batch.iter().filter_map(|member| member.claimed.as_ref().ok());
         let age = leases.map(|lease| deferral::age(&*flow.clock, lease)).max().unwrap_or_default();
-        // Only a message that snoozes by itself is dead-lettered.
-        if age >= flow.policy.max_age() {
-            return Next::Bisect;
-        }
         let is_again = self.is_half || self.repeats > 0 || were_refused;
         let snooze = Snooze { began: self.began, delay, is_again, has_one_key };
+        let may_be_throttled = place.is_some() && flow.window.record_snooze(flow, snooze);
+        // Only a message that snoozes by itself is dead-lettered.
+        let is_too_old = age >= flow.policy.max_age();
         // With `recover`, a crash during a wait in place would look like one in the handler.
-        let place = place.filter(|_| flow.window.record_snooze(flow, snooze) && !flow.recovers());
-        let next = if place.is_some() && !self.is_half && self.repeats < MAX_REPEATS && delay <= MAX_PAUSE {
-            Next::Repeat
+        let place = place.filter(|_| (may_be_throttled || is_too_old) && !flow.recovers());
+        let may_repeat = place.is_some() && !self.is_half && self.repeats < MAX_REPEATS && delay <= MAX_PAUSE;
         // Half of the delay counts as having waited, because a handler may lengthen its snoozes.
-        } else if !has_one_key && age >= call_time + delay / 2 && may_search() {
+        let has_waited = age >= call_time + delay / 2;
+        let next = if may_repeat && !is_too_old {
+            Next::Repeat
+        } else if is_too_old || (has_waited && !has_one_key && may_search()) {
             Next::Bisect
         } else {
-            Next::Wait
+            return Next::Wait;
         };
         // Under throttling, halves that ran at once would be refused too.
-        if let (Some(place), Starter::Worker(closing)) = (place.filter(|_| next != Next::Wait), first.starter)
-        {
+        if let (Some(place), Starter::Worker(closing)) = (place, first.starter) {
             tokio::select! {
                 biased;
                 () = closing.requested() => return Next::Wait,

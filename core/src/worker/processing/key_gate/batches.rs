@@ -69,8 +69,8 @@ struct Partition {
     place: Place,
 }
 
-/// A place in the partition's queue, which is taken while all slots are busy or the window is full. When it is reached, the earlier batches
-/// have started, and the partition may add a partial one. More of them would only stay small while they wait.
+/// A place in the partition's queue, which is taken while the slots or the window are full. When it is reached, the
+/// earlier batches have started, and the partition may add a partial one. More would only stay small while they wait.
 #[derive(Default, PartialEq, Eq)]
 enum Place {
     #[default]

@@ -46,8 +46,8 @@ impl Lane<'_> {
                     self.window.swap(count, index);
                     count += 1;
                 }
-                Some(Err(NoLease::Duplicate(outcome))) if outcome.get().is_none() => {}
-                Some(Err(NoLease::Completed(_) | NoLease::Failed(_))) => {}
+                Some(Err(NoLease::Duplicate(_) | NoLease::Completed(_))) => {}
+                Some(Err(NoLease::Failed(_))) if !self.shared.flow.dead_letter_holds_key() => {}
                 _ => break,
             }
         }
