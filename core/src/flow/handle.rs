@@ -186,8 +186,7 @@ async fn run_and_commit(
         Err(AttemptError::Stopped(Unsettled::Store(error))) if error.is_conflict() => {
             count_conflict(flow);
             // The cause may be that the previous deferred commit was lost, and its handler must run again first.
-            let follows_deferred =
-                lease.held.series().is_some_and(|series| series.handover().last_deferred.is_some());
+            let follows_deferred = lease.held.series().is_some_and(|series| series.last_deferred().is_some());
             if follows_deferred && !caller.before_write(None).await {
                 return RunEnd::Failed(lease, CANCELLED);
             }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::{Context, HeldClaim};
-use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Token};
+use crate::claim::{Claim, ClaimAnswer, ClaimRequest};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::fingerprint::Fingerprint;
 use crate::store::single_write::{Begin, Lookup, LookupResponse, Marker, NewKey, SingleWriteStore};
@@ -25,6 +25,8 @@ pub(crate) struct Provisional {
     pub(crate) series: Arc<Series>,
     /// Whether a handler was given a transaction under this claim.
     pub(crate) has_run: AtomicBool,
+    /// The transaction that another message's commit has begun for this claim.
+    pub(crate) begun: Mutex<Option<AnyTx>>,
 }
 
 /// The state that the provisional claims of one lookup share.
@@ -34,24 +36,17 @@ pub(crate) struct Series {
     pub(crate) markers: Vec<Marker>,
     /// Whether the commit of a single message may be deferred.
     pub(crate) may_defer: bool,
-    handover: Mutex<Handover>,
-}
-
-/// What one commit in a lane leaves for the next message.
-#[derive(Debug, Default)]
-pub(crate) struct Handover {
-    /// The transaction that was begun with that commit, and the token of its claim.
-    pub(crate) begun: Option<(Token, AnyTx)>,
-    pub(crate) last_deferred: Option<Claim>,
+    last_deferred: Mutex<Option<Claim>>,
 }
 
 impl Series {
     pub(crate) fn new(markers: Vec<Marker>, may_defer: bool) -> Self {
-        Self { markers, may_defer, handover: Mutex::default() }
+        Self { markers, may_defer, last_deferred: Mutex::default() }
     }
 
-    pub(crate) fn handover(&self) -> MutexGuard<'_, Handover> {
-        self.handover.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns the claim of the lane's previous commit, if that was deferred.
+    pub(crate) fn last_deferred(&self) -> MutexGuard<'_, Option<Claim>> {
+        self.last_deferred.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -70,9 +65,14 @@ impl HeldClaim {
         NewKey { claim: &self.claim, fingerprint }
     }
 
-    /// Takes the transaction that the previous commit began for this claim.
+    /// Replaces the transaction that an earlier commit has begun for this claim.
+    pub(crate) fn replace_begun(&self, tx: Option<AnyTx>) -> Option<AnyTx> {
+        let begun = &self.provisional.as_ref()?.begun;
+        std::mem::replace(&mut begun.lock().unwrap_or_else(PoisonError::into_inner), tx)
+    }
+
     pub(crate) fn take_begun(&self) -> Option<AnyTx> {
-        self.series()?.handover().begun.take_if(|(token, _)| *token == self.claim.token).map(|(_, tx)| tx)
+        self.replace_begun(None)
     }
 }
 
@@ -95,7 +95,7 @@ pub(super) async fn begin<S: TransactionalStore>(
         return Ok(hand_out(*tx));
     }
     let keys: Vec<_> = contexts.iter().map(|context| context.held().new_key()).collect();
-    let (may_defer, after) = (series.may_defer && keys.len() == 1, series.handover().last_deferred.clone());
+    let (may_defer, after) = (series.may_defer && keys.len() == 1, series.last_deferred().clone());
     let begin = Begin { keys: &keys, time_limit, may_defer, after: after.as_ref() };
     let begun = require_single_write(store)?.begin_with_outcomes(begin).await?;
     begun.map(hand_out).ok_or_else(|| {

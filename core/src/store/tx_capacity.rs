@@ -3,6 +3,7 @@
 //! A handler takes a [`TxSlot`] before it asks the pool for a connection. It therefore waits here, where waiting is
 //! no error and flow control can still hold it back, and not in the pool.
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -96,7 +97,13 @@ struct Waiter {
     /// The event of its request.
     since: u64,
     waker: Option<Waker>,
+    /// Its claim, if a commit may begin its transaction.
+    claim: Option<AnyClaim>,
+    /// Whether a commit is doing that. It gets the slot of that commit, which its partition already counts as held.
+    is_successor: bool,
 }
+
+type AnyClaim = Arc<dyn Any + Send + Sync>;
 
 /// One consumer's part of a pool.
 #[derive(Clone, Debug, Default)]
@@ -111,6 +118,10 @@ struct Share {
 impl TxShare {
     fn held(&self) -> usize {
         self.0.held.load(Ordering::Relaxed)
+    }
+
+    fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
     }
 
     /// Lets the consumer's partitions take turns. Otherwise its requests are granted in their order.
@@ -148,13 +159,25 @@ impl State {
         }
     }
 
-    /// The waiter with the lowest rank is next.
-    fn rank(&self, waiter: &Waiter) -> (usize, usize, u64) {
+    /// The waiter with the lowest rank is next, once the slot `ending` is free.
+    fn rank(&self, waiter: &Waiter, ending: Option<&TxSlot>) -> (usize, usize, u64) {
         let (held, since) = match waiter.partition.and_then(|id| self.partitions.get(&id)) {
-            Some(partition) => (partition.held, partition.since),
+            Some(partition) => {
+                let ends = ending.is_some_and(|slot| slot.partition == waiter.partition);
+                (partition.held - usize::from(ends), partition.since)
+            }
             None => (0, waiter.since),
         };
-        (waiter.share.held(), if self.events - since > MAX_PASSING { 0 } else { held }, since)
+        let ends = ending.is_some_and(|slot| slot.share.is(&waiter.share));
+        (
+            waiter.share.held() - usize::from(ends),
+            if self.events - since > MAX_PASSING { 0 } else { held },
+            since,
+        )
+    }
+
+    fn partition(&mut self, id: Option<u64>) -> Option<&mut Partition> {
+        self.partitions.get_mut(&id?)
     }
 
     fn end_request(&mut self, id: u64, was_granted: bool) {
@@ -225,7 +248,7 @@ impl TxCapacity {
 
     /// Returns whether a handler of this consumer is waiting for a slot.
     pub(crate) fn is_awaited_by(&self, share: &TxShare) -> bool {
-        self.state().waiters.iter().any(|waiter| Arc::ptr_eq(&waiter.share.0, &share.0))
+        self.state().waiters.iter().any(|waiter| waiter.share.is(share))
     }
 
     /// Returns the state of the pool, unless this consumer neither holds a slot nor waits for one.
@@ -292,6 +315,8 @@ impl TxCapacity {
                 partition,
                 since,
                 waker: None,
+                claim: None,
+                is_successor: false,
             }),
         }
         drop(state);
@@ -304,7 +329,14 @@ impl TxCapacity {
                 );
             });
         }
-        TxSlot { capacity: self.clone(), share: share.clone(), partition, ticket, is_granted }
+        TxSlot {
+            capacity: self.clone(),
+            share: share.clone(),
+            partition,
+            ticket,
+            is_granted,
+            successor: None,
+        }
     }
 
     /// Returns the number of slots in use at which this consumer must wait.
@@ -317,20 +349,26 @@ impl TxCapacity {
         };
         let routes = &self.0.routes;
         let routes_need_one = self.0.has_routes.load(Ordering::Relaxed) && routes.held() == 0;
-        let limit = limit - usize::from(routes_need_one && limit > 2 && !Arc::ptr_eq(&share.0, &routes.0));
+        let limit = limit - usize::from(routes_need_one && limit > 2 && !share.is(routes));
         // The last slot is for a consumer that has none, which would otherwise wait for another's slow handlers.
         limit.max(1) - usize::from(reserves && limit > 2 && share.held() > 0)
     }
 
-    /// Grants a slot to the next waiter, if it may have one.
-    fn grant_next(&self, state: &mut State) -> Option<Waiter> {
-        let eligible = state
-            .waiters
-            .iter()
-            .enumerate()
-            .filter(|(_, waiter)| state.holders.len() < self.limit_for(&waiter.share));
-        let (index, _) = eligible.min_by_key(|(_, waiter)| state.rank(waiter))?;
-        state.waiters.remove(index).inspect(|next| state.grant(next.ticket, &next.share, next.partition))
+    /// Grants a slot to the waiter with the ticket `successor`, or else to the next one, if it may have one.
+    fn grant_next(&self, state: &mut State, successor: Option<u64>) -> Option<Waiter> {
+        let index = successor.and_then(|ticket| state.waiter_index(ticket)).or_else(|| {
+            let eligible = state.waiters.iter().enumerate().filter(|(_, waiter)| {
+                !waiter.is_successor && state.holders.len() < self.limit_for(&waiter.share)
+            });
+            Some(eligible.min_by_key(|(_, waiter)| state.rank(waiter, None))?.0)
+        })?;
+        let next = state.waiters.remove(index)?;
+        state
+            .partition(next.partition)
+            .into_iter()
+            .for_each(|own| own.held -= usize::from(next.is_successor));
+        state.grant(next.ticket, &next.share, next.partition);
+        Some(next)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -346,6 +384,8 @@ pub struct TxSlot {
     partition: Option<u64>,
     ticket: u64,
     is_granted: bool,
+    /// The ticket of the waiter that gets this slot next.
+    successor: Option<u64>,
 }
 
 impl TxSlot {
@@ -368,6 +408,35 @@ impl TxSlot {
         })
         .await;
         self.is_granted = true;
+    }
+
+    /// Lets the commit that frees this slot begin the transaction of `claim`. A user's pool does not allow that, because
+    /// its hooks must run between two transactions.
+    pub(crate) fn offer(&self, claim: AnyClaim) {
+        if matches!(self.capacity.0.size, PoolSize::Dedicated(_)) {
+            let mut state = self.capacity.state();
+            let waiter = state.waiter_index(self.ticket).and_then(|index| state.waiters.get_mut(index));
+            waiter.into_iter().for_each(|waiter| waiter.claim = Some(Arc::clone(&claim)));
+        }
+    }
+
+    /// Promises this slot to the next waiter and returns its claim, if it belongs to the same consumer and has
+    /// [offered](Self::offer) one.
+    pub(crate) fn choose_successor(&mut self) -> Option<AnyClaim> {
+        let mut state = self.capacity.state();
+        (state.holders.len() <= self.capacity.limit_for(&self.share)).then_some(())?;
+        let waiters = state.waiters.iter().enumerate().filter(|(_, waiter)| !waiter.is_successor);
+        let (index, _) = waiters.min_by_key(|(_, waiter)| state.rank(waiter, Some(self)))?;
+        let next = state.waiters.get_mut(index).filter(|next| next.share.is(&self.share))?;
+        let (claim, partition) = (next.claim.take()?, next.partition);
+        (next.is_successor, self.successor) = (true, Some(next.ticket));
+        state.partition(partition).into_iter().for_each(|partition| partition.held += 1);
+        Some(claim)
+    }
+
+    /// Returns whether the chosen successor still waits.
+    pub(crate) fn has_successor(&self) -> bool {
+        self.successor.is_some_and(|ticket| self.capacity.state().waiter_index(ticket).is_some())
     }
 
     /// Waits on behalf of a request, whose client needs a response eventually.
@@ -408,19 +477,18 @@ impl TxSlot {
 impl Drop for TxSlot {
     fn drop(&mut self) {
         let mut state = self.capacity.state();
-        let index = state.waiter_index(self.ticket);
+        let waiter = state.waiter_index(self.ticket).and_then(|index| state.waiters.remove(index));
         if let Some(id) = self.partition {
-            state.end_request(id, index.is_none());
+            state.end_request(id, waiter.as_ref().is_none_or(|waiter| waiter.is_successor));
         }
-        if let Some(index) = index {
-            state.waiters.remove(index);
+        if waiter.is_some() {
             return;
         }
         self.share.0.held.fetch_sub(1, Ordering::Relaxed);
         state.holders.remove(&self.ticket);
         state.silent.remove(&self.ticket);
         state.runs.remove(&self.ticket);
-        let next = self.capacity.grant_next(&mut state);
+        let next = self.capacity.grant_next(&mut state, self.successor);
         drop(state);
         next.and_then(|next| next.waker).into_iter().for_each(Waker::wake);
     }

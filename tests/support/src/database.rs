@@ -274,6 +274,14 @@ impl Client {
         Self { capacity: Some(capacity), ..self }
     }
 
+    /// Gives it a pool that only handlers use, as the built-in client has.
+    #[must_use]
+    pub fn with_own_pool(self, size: usize) -> Self {
+        let capacity =
+            TxCapacity::new(PoolSize::Dedicated(size), Duration::from_secs(10), self.local.clone());
+        Self { capacity: Some(capacity), ..self }
+    }
+
     async fn call<T>(&self, call: String, apply: impl FnOnce(&mut Tables, Timestamp) -> T) -> Result<T> {
         self.network.request(&call).await?;
         let response = apply(&mut self.database.tables(), self.database.clock.wall());

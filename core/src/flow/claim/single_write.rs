@@ -241,8 +241,12 @@ impl SingleWrite {
                 Need::Nothing(outcome) => Some(outcome),
                 Need::AnyClaim if allows_provisional => {
                     let (fingerprint, series) = (request.fingerprint, Arc::clone(&series));
-                    *kind =
-                        ClaimKind::Provisional(Provisional { fingerprint, series, has_run: false.into() });
+                    *kind = ClaimKind::Provisional(Provisional {
+                        fingerprint,
+                        series,
+                        has_run: false.into(),
+                        begun: None.into(),
+                    });
                     Some(ClaimAnswer::Acquired(provisional_claim(request, &response)))
                 }
                 Need::AnyClaim | Need::OrdinaryClaim { .. } => {

@@ -12,6 +12,7 @@
 //! Invariant: Flow control applies after every wait, and waiting for a connection is no outage.
 //! Tested by `message_that_waits_for_a_connection_stays_ready_and_does_not_start_in_a_pause`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -95,6 +96,9 @@ impl<'a> Gate<'a> {
             None => capacity().map(|capacity| self.request_slot(capacity)),
         };
         if let Some(slot) = slot.as_mut().filter(|slot| !slot.is_granted()) {
+            if self.may_begin_ahead() {
+                slot.offer(Arc::clone(&self.lease.held) as _);
+            }
             self.wait_for_slot(slot, false).await?;
         }
         self.check()?;
@@ -102,6 +106,13 @@ impl<'a> Gate<'a> {
         let delayed = self.delay(self.reservation.delay).await;
         delayed.and_then(|()| self.check_expiry(contexts)).inspect_err(|_| self.cancel())?;
         Ok(slot)
+    }
+
+    /// Returns whether the commit that frees a slot may begin this run's transaction. Nothing must be left to wait for.
+    fn may_begin_ahead(&self) -> bool {
+        self.flow.single_write.as_ref().is_some_and(|state| state.begins_ahead)
+            && self.lease.held.series().is_some_and(|series| series.last_deferred().is_none())
+            && self.flow.control.as_ref().is_none_or(|control| control.rate_interval().is_none())
     }
 
     fn request_slot(&self, capacity: &TxCapacity) -> TxSlot {

@@ -1,7 +1,11 @@
 //! Commits the transaction of a message or a batch: the one place that chooses the store call and reads its response.
 //!
 //! A commit begins the next transaction only for a single message without middleware. A batch would wait for that
-//! transaction's lock, and middleware could wait for its connection.
+//! transaction's lock, and middleware could wait for its connection. That transaction belongs to the next message of the
+//! lane, or else to the one whose turn it is to get a connection.
+//!
+//! Invariant: A busy consumer sends each `BEGIN` with the previous commit, whatever its order.
+//! Tested by `commit_begins_the_transaction_of_the_message_that_waits_for_its_connection`.
 
 use std::borrow::Cow;
 
@@ -10,7 +14,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::disposition::Unsettled;
 use crate::flow::reports::ended_tx;
 use crate::flow::{Flow, Lease, RunPermit};
-use crate::handler::{Commit, TxGuards};
+use crate::handler::{Commit, HeldClaim, TxGuards};
 use crate::names;
 use crate::store::queue::QueueChanges;
 use crate::store::single_write::{Begin, Finish, Finished};
@@ -67,7 +71,7 @@ pub(in crate::flow) async fn commit(
 async fn send(
     flow: &Flow,
     mut tx: Box<dyn Commit>,
-    slot: Option<TxSlot>,
+    mut slot: Option<TxSlot>,
     contents: Contents<'_>,
 ) -> Result<CommitResult, Unsettled> {
     let Contents { first, mut completed, queue_changes, unused, next, is_deferred } = contents;
@@ -78,13 +82,19 @@ async fn send(
         .filter(|next| has_claim && may_start_ahead(flow, first, next, slot.as_ref()))
         .and_then(|next| Some((next, RunPermit::try_shared()?)));
     let (ahead, mut begun) = (next.as_ref().map(|(next, _)| &**next), None);
+    let may_pass_on = has_claim && ahead.is_none() && first.is_provisional();
+    let successor = slot
+        .as_mut()
+        .filter(|_| may_pass_on)
+        .and_then(|slot| slot.choose_successor()?.downcast::<HeldClaim>().ok());
+    let following = ahead.map(|next| &*next.held).or(successor.as_deref());
     let call = async {
         let is_committed = match (first.held.series(), &*completed) {
             _ if !has_claim => tx.commit_alone().await?,
-            (Some(series), completed) => {
-                let key = ahead.map(|next| next.held.new_key());
-                let (keys, time_limit, may_defer) =
-                    (key.as_slice(), flow.policy.time_limit(), series.may_defer);
+            (Some(_), completed) => {
+                let key = following.map(HeldClaim::new_key);
+                let may_defer = following.and_then(HeldClaim::series).is_some_and(|series| series.may_defer);
+                let (keys, time_limit) = (key.as_slice(), flow.policy.time_limit());
                 let next = key.is_some().then_some(Begin { keys, time_limit, may_defer, after: None });
                 match tx.commit_outcomes(Finish { completed, unused, is_deferred, next }).await? {
                     Finished::Committed(next_tx) => {
@@ -132,12 +142,14 @@ async fn send(
         Err(error) => return Err(Unsettled::OutcomeUnknown(Some(error))),
     }
     if let Some(series) = first.held.series() {
-        let mut handover = series.handover();
-        handover.last_deferred = is_deferred.then(|| first.claim().clone());
-        handover.begun = ahead.map(|next| next.claim().token).zip(begun);
+        *series.last_deferred() = is_deferred.then(|| first.claim().clone());
     }
+    drop(following.and_then(|held| held.replace_begun(begun)));
     if let Some((next, permit)) = next {
         (next.permit, next.tx_slot) = (Some(permit), slot.map(Box::new));
+    } else if !slot.as_ref().is_some_and(TxSlot::has_successor) {
+        // It has stopped waiting, and its lease may have ended already.
+        drop(successor.and_then(|held| held.take_begun()));
     }
     Ok(CommitResult::Committed)
 }

@@ -237,9 +237,9 @@ fn long_snooze_of_one_key_dead_letters_no_other() {
 
 #[test]
 fn throttled_search_dead_letters_no_healthy_message() {
-    let traffic = Traffic { messages: 200, healthy_from: 20, max_age: 60 * SECOND, ..BACKLOG };
+    let traffic = Traffic { messages: 200, healthy_from: 20, max_age: 240 * SECOND, ..BACKLOG };
     for traffic in traffic.in_each_mode() {
-        let (mut tenant, mut api) = (tenant(20, 60 * SECOND), throttle(Some(SECOND)));
+        let (mut tenant, mut api) = (tenant(20, 120 * SECOND), throttle(Some(SECOND)));
         run(traffic, move |now, keys| match tenant(now, keys) {
             (_, None) => api(now, keys),
             refused => refused,

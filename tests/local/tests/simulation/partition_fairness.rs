@@ -104,7 +104,7 @@ fn worker(seed: u64, app: &App, handlers: usize) -> (Worker, usize) {
         1 => (builder.build_batch(store, app.clone()).unwrap(), handlers),
         _ => {
             let client = Database::new(Arc::clone(&app.clock), store).connect(Arc::new(Direct));
-            (builder.build_in_tx(client.with_pool(POOL, false), app.clone()).unwrap(), handlers.min(POOL))
+            (builder.build_in_tx(client.with_own_pool(POOL), app.clone()).unwrap(), handlers.min(POOL))
         }
     }
 }

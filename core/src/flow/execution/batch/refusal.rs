@@ -71,8 +71,8 @@ impl Refusal {
         let is_again = self.is_half || self.repeats > 0 || were_refused;
         let snooze = Snooze { began: self.began, delay, is_again, has_one_key };
         let may_be_throttled = place.is_some() && flow.window.record_snooze(flow, snooze);
-        // Only a message that snoozes by itself is dead-lettered.
-        let is_too_old = age >= flow.policy.max_age();
+        // The other half is for the healthy messages, once they are rid of a key that always snoozes.
+        let is_too_old = age >= flow.policy.max_age() / 2;
         // With `recover`, a crash during a wait in place would look like one in the handler.
         let place = place.filter(|_| (may_be_throttled || is_too_old) && !flow.recovers());
         let may_repeat = place.is_some() && !self.is_half && self.repeats < MAX_REPEATS && delay <= MAX_PAUSE;

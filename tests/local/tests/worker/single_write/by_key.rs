@@ -94,12 +94,19 @@ struct Consumer {
 
 impl Consumer {
     fn start(configure: impl FnOnce(WorkerBuilder<App>) -> WorkerBuilder<App>) -> Self {
+        Self::on_pool(|client| client.with_pool(10, true), configure)
+    }
+
+    fn on_pool(
+        pool: fn(Client) -> Client,
+        configure: impl FnOnce(WorkerBuilder<App>) -> WorkerBuilder<App>,
+    ) -> Self {
         let app = App::default();
         let store = MemoryStore::new(MemoryConfig::default(), app.clock.shared());
         let client = Database::new(app.clock.shared(), store).connect(Arc::new(app.clone()));
         let builder = WorkerBuilder::new(app.clone(), WorkerConfig::default()).order_by_key();
-        let worker = configure(builder.inbox_mode(InboxMode::SingleWrite))
-            .build_in_tx(client.with_pool(10, true), app.clone());
+        let worker =
+            configure(builder.inbox_mode(InboxMode::SingleWrite)).build_in_tx(pool(client), app.clone());
         Self { app, running: run(worker.unwrap()), offset: 0 }
     }
 
@@ -145,6 +152,20 @@ async fn busy_consumer_by_key_shares_its_lookups_and_leaves_no_connection_idle()
                 assert_eq!(*later - *earlier, HANDLER + 2 * ROUND_TRIP, "a connection was idle");
             }
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn commit_begins_the_transaction_of_the_message_that_waits_for_its_connection() {
+    let own_pool = |client: Client| client.with_own_pool(CONNECTIONS);
+    for (mut consumer, begins) in [
+        (Consumer::on_pool(own_pool, |builder| builder), CONNECTIONS),
+        // The hooks of a user's pool must run, and a start may have to wait for a rate limit.
+        (Consumer::start(|builder| builder), MESSAGES),
+        (Consumer::on_pool(own_pool, |builder| builder.rate_limit(RateLimit::per_second(5000))), MESSAGES),
+    ] {
+        consumer.consume_backlog(6).await;
+        assert_eq!(consumer.app.times_of("insert").len(), begins);
     }
 }
 
