@@ -85,6 +85,8 @@ struct Partition {
     /// The number of slots that it holds or waits for.
     requests: usize,
     held: usize,
+    /// How many of its waiters are successors.
+    promised: usize,
     /// The event of its last grant, or else of its first request.
     since: u64,
 }
@@ -99,7 +101,7 @@ struct Waiter {
     waker: Option<Waker>,
     /// Its claim, if a commit may begin its transaction.
     claim: Option<AnyClaim>,
-    /// Whether a commit is doing that. It gets the slot of that commit, which its partition already counts as held.
+    /// Whether a commit is doing that. It then gets the slot of that commit, and no other.
     is_successor: bool,
 }
 
@@ -164,7 +166,7 @@ impl State {
         let (held, since) = match waiter.partition.and_then(|id| self.partitions.get(&id)) {
             Some(partition) => {
                 let ends = ending.is_some_and(|slot| slot.partition == waiter.partition);
-                (partition.held - usize::from(ends), partition.since)
+                (partition.held + partition.promised - usize::from(ends), partition.since)
             }
             None => (0, waiter.since),
         };
@@ -178,6 +180,14 @@ impl State {
 
     fn partition(&mut self, id: Option<u64>) -> Option<&mut Partition> {
         self.partitions.get_mut(&id?)
+    }
+
+    fn remove_waiter(&mut self, index: usize) -> Option<Waiter> {
+        let waiter = self.waiters.remove(index)?;
+        if let Some(partition) = self.partition(waiter.partition) {
+            partition.promised -= usize::from(waiter.is_successor);
+        }
+        Some(waiter)
     }
 
     fn end_request(&mut self, id: u64, was_granted: bool) {
@@ -304,7 +314,11 @@ impl TxCapacity {
         state.events += 1;
         let since = state.events;
         if let Some(id) = partition {
-            state.partitions.entry(id).or_insert(Partition { requests: 0, held: 0, since }).requests += 1;
+            state
+                .partitions
+                .entry(id)
+                .or_insert(Partition { requests: 0, held: 0, promised: 0, since })
+                .requests += 1;
         }
         let (ticket, is_granted) = (state.last_ticket, state.holders.len() < self.limit_for(share));
         match is_granted {
@@ -362,13 +376,7 @@ impl TxCapacity {
             });
             Some(eligible.min_by_key(|(_, waiter)| state.rank(waiter, None))?.0)
         })?;
-        let next = state.waiters.remove(index)?;
-        state
-            .partition(next.partition)
-            .into_iter()
-            .for_each(|own| own.held -= usize::from(next.is_successor));
-        state.grant(next.ticket, &next.share, next.partition);
-        Some(next)
+        state.remove_waiter(index).inspect(|next| state.grant(next.ticket, &next.share, next.partition))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -410,8 +418,8 @@ impl TxSlot {
         self.is_granted = true;
     }
 
-    /// Lets the commit that frees this slot begin the transaction of `claim`. A user's pool does not allow that, because
-    /// its hooks must run between two transactions.
+    /// Lets the commit whose slot this waiter gets begin the transaction of `claim`. A user's pool does not allow that,
+    /// because its hooks must run between two transactions.
     pub(crate) fn offer(&self, claim: AnyClaim) {
         if matches!(self.capacity.0.size, PoolSize::Dedicated(_)) {
             let mut state = self.capacity.state();
@@ -430,8 +438,20 @@ impl TxSlot {
         let next = state.waiters.get_mut(index).filter(|next| next.share.is(&self.share))?;
         let (claim, partition) = (next.claim.take()?, next.partition);
         (next.is_successor, self.successor) = (true, Some(next.ticket));
-        state.partition(partition).into_iter().for_each(|partition| partition.held += 1);
+        let events = state.events;
+        if let Some(partition) = state.partition(partition) {
+            (partition.promised, partition.since) = (partition.promised + 1, events);
+        }
         Some(claim)
+    }
+
+    /// Returns whether this waiter depends on one commit, and gets no other slot.
+    pub(crate) fn is_successor(&self) -> bool {
+        let state = self.capacity.state();
+        state
+            .waiter_index(self.ticket)
+            .and_then(|index| state.waiters.get(index))
+            .is_some_and(|waiter| waiter.is_successor)
     }
 
     /// Returns whether the chosen successor still waits.
@@ -477,9 +497,9 @@ impl TxSlot {
 impl Drop for TxSlot {
     fn drop(&mut self) {
         let mut state = self.capacity.state();
-        let waiter = state.waiter_index(self.ticket).and_then(|index| state.waiters.remove(index));
+        let waiter = state.waiter_index(self.ticket).and_then(|index| state.remove_waiter(index));
         if let Some(id) = self.partition {
-            state.end_request(id, waiter.as_ref().is_none_or(|waiter| waiter.is_successor));
+            state.end_request(id, waiter.is_none());
         }
         if waiter.is_some() {
             return;
@@ -497,6 +517,25 @@ impl Drop for TxSlot {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn overdue_partition_succeeds_only_one_of_several_commits() {
+        let capacity = TxCapacity::new(PoolSize::Dedicated(4), Duration::ZERO, LocalState::default());
+        let share = TxShare::default();
+        let request = |partition: u64| {
+            let slot = capacity.request(&share, Some(partition));
+            slot.offer(Arc::new(partition));
+            slot
+        };
+        let mut slots = [0, 0, 1, 1, 0, 0, 1, 1].map(request);
+        let mut state = capacity.state();
+        state.events += 2 * MAX_PASSING;
+        let events = state.events;
+        state.partition(Some(1)).unwrap().since = events;
+        drop(state);
+        let chosen = [2, 3].map(|index| *slots[index].choose_successor().unwrap().downcast::<u64>().unwrap());
+        assert_eq!(chosen, [0, 1]);
+    }
 
     #[test]
     fn workers_leave_a_slot_to_routes() {

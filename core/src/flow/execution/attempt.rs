@@ -172,7 +172,10 @@ pub(in crate::flow) async fn run(
         stopped = wait_for_stop(lease, stop) => return Err(stopped),
     };
     let (reservation, partition) = (gate.reservation, gate.partition);
-    let slot = slot.inspect_err(|_| lease.admission.refund(0))?;
+    let slot = slot.inspect_err(|_| {
+        drop(lease.held.take_begun());
+        lease.admission.refund(0);
+    })?;
     // The start may have waited.
     if let Some(stopped) = stop_reason(lease, stop) {
         return Err(stopped);

@@ -146,6 +146,7 @@ impl<'a> Gate<'a> {
             return Box::pin(slot.granted_in_time(&*flow.clock)).await.map_err(Hold::TimedOut);
         };
         let (began, _waiting) = (flow.clock.monotonic(), flow.client.activity.waiting(Wait::Connection));
+        let mut was_successor = false;
         loop {
             tokio::select! {
                 biased;
@@ -155,7 +156,9 @@ impl<'a> Gate<'a> {
             }
             // An isolated run blocks the whole process while it waits for this message's permit.
             let blocks_isolation = !lease.runs_in_isolation() && RunPermit::try_shared().is_none();
-            if blocks_isolation || (!has_started && self.holds_back()) {
+            // The commit that was to begin this transaction hangs, and other connections may be free.
+            let is_stuck = std::mem::replace(&mut was_successor, slot.is_successor()) && was_successor;
+            if blocks_isolation || is_stuck || (!has_started && self.holds_back()) {
                 return Err(Hold::Readmit);
             }
             if lease.runs_in_isolation() && flow.clock.monotonic() >= began + MAX_ISOLATED_WAIT {

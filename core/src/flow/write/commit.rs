@@ -4,7 +4,7 @@
 //! transaction's lock, and middleware could wait for its connection. That transaction belongs to the next message of the
 //! lane, or else to the one whose turn it is to get a connection.
 //!
-//! Invariant: A busy consumer sends each `BEGIN` with the previous commit, whatever its order.
+//! Invariant: On the store's own pool, ordering by key costs a busy single-write inbox no further round trip.
 //! Tested by `commit_begins_the_transaction_of_the_message_that_waits_for_its_connection`.
 
 use std::borrow::Cow;

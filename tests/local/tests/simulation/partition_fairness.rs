@@ -9,9 +9,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::worker::{Adapter, Chosen, Worker, WorkerBuilder, WorkerConfig};
-use einmal::{Answers, BatchHandler, Clock, Context, Failure, Handler, InvalidSetting, Policy, Reply};
+use einmal::{
+    Answers, BatchHandler, Clock, Context, Failure, Handler, InboxMode, InvalidSetting, Policy, Reply,
+    StoreError,
+};
 use einmal::{MemoryConfig, MemoryStore, Settings, TxHandler};
-use einmal_test_support::database::{Client, Database, Direct, Tx};
+use einmal_test_support::database::{Client, Database, Network, Tx};
 use einmal_test_support::worker::{SCOPE, delivery_from, run};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -103,9 +106,33 @@ fn worker(seed: u64, app: &App, handlers: usize) -> (Worker, usize) {
         0 => (builder.build(store, app.clone()).unwrap(), handlers),
         1 => (builder.build_batch(store, app.clone()).unwrap(), handlers),
         _ => {
-            let client = Database::new(Arc::clone(&app.clock), store).connect(Arc::new(Direct));
+            let client = Database::new(Arc::clone(&app.clock), store).connect(Arc::new(SlowCommits));
+            // With single writes, the next handler is chosen when a commit begins.
+            let mode = if seed % 8 < 4 { InboxMode::SingleWrite } else { InboxMode::ClaimFirst };
+            let builder = builder.inbox_mode(mode);
             (builder.build_in_tx(client.with_own_pool(POOL), app.clone()).unwrap(), handlers.min(POOL))
         }
+    }
+}
+
+#[derive(Debug)]
+struct SlowCommits;
+
+#[async_trait]
+impl Network for SlowCommits {
+    async fn request(&self, call: &str) -> Result<(), StoreError> {
+        if call.starts_with("commit") {
+            sleep(Duration::from_millis(1)).await;
+        }
+        Ok(())
+    }
+
+    async fn response(&self, _: &str) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn rollback_time(&self) -> Duration {
+        Duration::ZERO
     }
 }
 

@@ -22,7 +22,7 @@ const HANDLER: Duration = Duration::from_millis(9);
 const CONNECTIONS: usize = 7;
 const MESSAGES: usize = 700;
 
-/// The network and the handler. A message whose ID begins with `hangs` never ends.
+/// The network and the handler. A message whose ID begins with `hangs` never ends, and the commit of `stuck` is slow.
 #[derive(Clone, Debug, Default)]
 struct App {
     clock: SkippingClock,
@@ -42,7 +42,7 @@ impl App {
 impl Network for App {
     async fn request(&self, call: &str) -> Result<(), StoreError> {
         self.calls.lock().unwrap().push((Instant::now(), call.to_owned()));
-        sleep(ROUND_TRIP).await;
+        sleep(if call == "commit stuck" { 8 * SECOND } else { ROUND_TRIP }).await;
         Ok(())
     }
 
@@ -166,7 +166,18 @@ async fn commit_begins_the_transaction_of_the_message_that_waits_for_its_connect
     ] {
         consumer.consume_backlog(6).await;
         assert_eq!(consumer.app.times_of("insert").len(), begins);
+        println!("{} lookups", consumer.app.times_of("look_up").len());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_commit_does_not_hold_the_message_that_would_get_its_connection() {
+    let mut consumer = Consumer::on_pool(|client| client.with_own_pool(2), |builder| builder);
+    ["stuck", "a", "b", "c", "d"].into_iter().for_each(|id| consumer.send(0, id));
+    sleep(3 * SECOND).await;
+    assert_eq!(consumer.running.worker.summary().ran_ok, 4);
+    sleep(8 * SECOND).await;
+    assert_eq!(consumer.running.worker.summary().ran_ok, 5);
 }
 
 #[tokio::test(start_paused = true)]
