@@ -1,7 +1,7 @@
 //! The window of a batch handler: how many of its batches may run concurrently.
 //!
 //! It starts at the worker's concurrency, and shrinks when batches snooze or queue. Messages then wait before their
-//! batches are formed, and so fill them. Each success widens the window by one.
+//! batches are formed, and so fill them. Each call that succeeds at its first try widens the window by one.
 //!
 //! Invariants:
 //!
@@ -169,7 +169,8 @@ impl Window {
         } else if state.snoozed_again_at.is_some_and(|at| began < at + MAX_PAUSE) {
             state.keys_blamed_until = began + MEMORY;
         }
-        if began >= state.shrunk_at {
+        // Snoozed calls go first after a pause. If they widened the window, every new call would be refused once.
+        if began >= state.shrunk_at && !was_snoozed {
             state.limit = state.limit.map(|limit| limit + 1).filter(|limit| *limit < state.concurrency);
         }
         let has_recovered = state.limit.is_none() && began >= state.shrunk_at + MEMORY;
@@ -201,7 +202,7 @@ impl Window {
             let half = in_flight.min(state.limit.unwrap_or(usize::MAX)) / 2;
             state.shrink(flow, half, "a whole batch has snoozed", now);
         }
-        counts
+        counts || now < state.throttled_until
     }
 }
 

@@ -196,7 +196,9 @@ pub(crate) async fn run(
             .last()
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
         place.iter_mut().filter(|_| repeats == 0).for_each(|place| place.record_call());
-        if batch.len() < 2 || flow.has_stopped_sharing.load(Ordering::Relaxed) {
+        // A lone message must be able to wait in place too, or the batches that have waited would always pass it.
+        let min_len = if place.is_some() && !is_half && flow.window.is_shrunk() { 1 } else { 2 };
+        if batch.len() < min_len || flow.has_stopped_sharing.load(Ordering::Relaxed) {
             if let Some(first) = members.first_mut() {
                 first.set_role(if is_half { BatchRole::Isolated } else { BatchRole::Single });
             }
@@ -223,8 +225,9 @@ pub(crate) async fn run(
                 }
                 Next::Bisect => BatchEnd::Refused(ran, cause, snooze),
                 Next::Wait => {
+                    let is_shared = batch.len() > 1;
                     let leases = batch.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
-                    leases.for_each(|lease| lease.shares_refusal = true);
+                    leases.for_each(|lease| lease.shares_refusal = is_shared);
                     BatchEnd::Ran(ran)
                 }
             };

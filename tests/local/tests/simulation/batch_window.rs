@@ -194,7 +194,12 @@ fn tenant(keys: usize, snooze: Duration) -> impl FnMut(Duration, &[usize]) -> Re
 fn throttled_steady_traffic_has_short_delays() {
     let simulate = |seed| {
         let snooze = (seed % 2 == 1).then_some(SECOND);
-        let figures = run(Traffic { seed, ..STEADY }, throttle(snooze));
+        // With equal call times, the calls would move in lockstep, which hides how the window overshoots.
+        let (mut api, mut rng) = (throttle(snooze), StdRng::seed_from_u64(seed));
+        let figures = run(Traffic { seed, ..STEADY }, move |now, keys| {
+            let (time, snooze) = api(now, keys);
+            (time + MILLI * rng.random_range(0..5), snooze)
+        });
         let line = format!("snooze: {snooze:?}, delays of up to {:?}", figures.max_delay());
         let is_good = figures.max_delay() < 10 * SECOND;
         Report { violations: Vec::from_iter((!is_good).then(|| line.clone())), trace: vec![line] }

@@ -64,7 +64,7 @@ impl Refusal {
         let is_costly = self.snooze.is_some() && !flow.window.blames_keys(now);
         let may_search = || flow.searches.allows(self.search, now, call_time, were_refused, is_costly);
         let Some(delay) = self.snooze.map(|delay| delay.max(MIN_SNOOZE)) else {
-            return if may_search() { Next::Bisect } else { Next::Wait };
+            return if batch.len() > 1 && may_search() { Next::Bisect } else { Next::Wait };
         };
         let leases = batch.iter().filter_map(|member| member.claimed.as_ref().ok());
         let age = leases.map(|lease| deferral::age(&*flow.clock, lease)).max().unwrap_or_default();
@@ -72,10 +72,11 @@ impl Refusal {
         let snooze = Snooze { began: self.began, delay, is_again, has_one_key };
         let may_be_throttled = place.is_some() && flow.window.record_snooze(flow, snooze);
         // The other half is for the healthy messages, once they are rid of a key that always snoozes.
-        let is_too_old = age >= flow.policy.max_age() / 2;
+        let is_too_old = batch.len() > 1 && age >= flow.policy.max_age() / 2;
         // With `recover`, a crash during a wait in place would look like one in the handler.
         let place = place.filter(|_| (may_be_throttled || is_too_old) && !flow.recovers());
-        let may_repeat = place.is_some() && !self.is_half && self.repeats < MAX_REPEATS && delay <= MAX_PAUSE;
+        let max_repeats = if were_refused { 1 } else { MAX_REPEATS };
+        let may_repeat = place.is_some() && !self.is_half && self.repeats < max_repeats && delay <= MAX_PAUSE;
         // Half of the delay counts as having waited, because a handler may lengthen its snoozes.
         let has_waited = age >= call_time + delay / 2;
         let next = if may_repeat && !is_too_old {
