@@ -71,7 +71,7 @@ impl Refusal {
         let is_again = self.is_half || self.repeats > 0 || were_refused;
         let snooze = Snooze { began: self.began, delay, is_again, has_one_key };
         let may_be_throttled = place.is_some() && flow.window.record_snooze(flow, snooze);
-        // The other half is for the healthy messages, once they are rid of a key that always snoozes.
+        // Bisecting at half of `max_age` leaves the healthy messages time to succeed by themselves.
         let is_too_old = batch.len() > 1 && age >= flow.policy.max_age() / 2;
         // With `recover`, a crash during a wait in place would look like one in the handler.
         let place = place.filter(|_| (may_be_throttled || is_too_old) && !flow.recovers());
@@ -86,7 +86,7 @@ impl Refusal {
         } else {
             return Next::Wait;
         };
-        // Under throttling, halves that ran at once would be refused too.
+        // Under throttling, halves that ran immediately would be refused too.
         if let (Some(place), Starter::Worker(closing)) = (place, first.starter) {
             tokio::select! {
                 biased;
