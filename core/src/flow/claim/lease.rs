@@ -105,8 +105,6 @@ pub(crate) struct Lease {
     pub(in crate::flow) holds_key: bool,
     /// See [`Context::is_rebuilding`].
     pub(in crate::flow) is_rebuilding: bool,
-    /// Whether its whole batch was refused, perhaps because of another message.
-    pub(in crate::flow) shares_refusal: bool,
     /// Whether the handler has failed only after a long time, as in a timeout.
     pub(in crate::flow) has_failed_slowly: bool,
     /// Why the handler has rejected the message, even if that counts as an ordinary failure.
@@ -163,7 +161,6 @@ impl Lease {
             unstored_transition,
             holds_key: false,
             is_rebuilding: false,
-            shares_refusal: false,
             has_failed_slowly: false,
             rejection: OnceLock::new(),
         }

@@ -224,12 +224,7 @@ pub(crate) async fn run(
                     continue;
                 }
                 Next::Bisect => BatchEnd::Refused(ran, cause, snooze),
-                Next::Wait => {
-                    let is_shared = batch.len() > 1;
-                    let leases = batch.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
-                    leases.for_each(|lease| lease.shares_refusal = is_shared);
-                    BatchEnd::Ran(ran)
-                }
+                Next::Wait => BatchEnd::Ran(ran),
             };
         }
         let batch_result = match end {

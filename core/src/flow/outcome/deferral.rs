@@ -112,7 +112,7 @@ pub(in crate::flow) fn snooze(
     error: Option<ErrorChain>,
 ) -> AttemptError {
     let (claim, left) = (lease.claim(), flow.policy.max_age().saturating_sub(age(&*flow.clock, lease)));
-    if left.is_zero() && !lease.shares_refusal {
+    if left.is_zero() {
         return too_old(flow, claim, "snoozed for longer than `max_age`", error);
     }
     let delay = if flow.window.is_in_use() && flow.searches.were_all_refused([&claim.key]) {

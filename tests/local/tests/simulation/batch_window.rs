@@ -66,6 +66,8 @@ impl Traffic {
 
 /// For how long a call runs, and whether it then snoozes.
 type Response = (Duration, Option<Duration>);
+/// In place of a snooze, this fails the call.
+const FAILS: Duration = Duration::MAX;
 
 #[derive(Debug, Default)]
 struct Figures {
@@ -73,6 +75,8 @@ struct Figures {
     refused: usize,
     /// The calls with a message whose snooze had not ended.
     early: usize,
+    /// Those of them that no bisection explains.
+    unexplained: usize,
     /// The times from arrival to success, in ascending order.
     delays: Vec<Duration>,
 }
@@ -90,9 +94,27 @@ impl Figures {
 #[derive(Default)]
 struct State {
     figures: Figures,
-    snoozed_until: BTreeMap<u32, Duration>,
+    /// The end of each message's last snooze, and the index of the batch in `refused`.
+    snoozes: BTreeMap<u32, (Duration, usize)>,
+    /// Each refused batch, and whether one of its halves has run by itself.
+    refused: Vec<(Vec<u32>, bool)>,
     /// The messages that have succeeded, in order.
     done: Vec<u32>,
+}
+
+impl State {
+    fn record_call(&mut self, ids: &[u32], now: Duration) {
+        let snoozes = ids.iter().filter_map(|id| self.snoozes.get(id));
+        let cut_short = Vec::from_iter(snoozes.filter(|(until, _)| now < *until).map(|(_, batch)| *batch));
+        for batch in &cut_short {
+            let (whole, is_bisected) = &mut self.refused[*batch];
+            let (first, second) = whole.split_at(whole.len() / 2);
+            *is_bisected |= ids == first || (ids == second && !first.is_empty());
+        }
+        self.figures.calls += 1;
+        self.figures.early += usize::from(!cut_short.is_empty());
+        self.figures.unexplained += usize::from(cut_short.iter().any(|batch| !self.refused[*batch].1));
+    }
 }
 
 /// Runs until each healthy message has succeeded once. `respond` gets the time and the keys of each call.
@@ -110,13 +132,17 @@ fn run(traffic: Traffic, respond: impl FnMut(Duration, &[usize]) -> Response + S
                 let (ids, now): (Vec<u32>, _) = (batch.iter().map(id).collect(), began.elapsed());
                 let (time, snooze) =
                     respond.lock().unwrap()(now, &Vec::from_iter(ids.iter().map(|id| keys[*id as usize])));
+                state.lock().unwrap().record_call(&ids, now);
                 sleep(time).await;
-                let State { figures, snoozed_until, done } = &mut *state.lock().unwrap();
-                figures.calls += 1;
-                figures.early += usize::from(ids.iter().any(|id| snoozed_until.get(id) > Some(&now)));
-                if let Some(delay) = snooze {
+                let State { figures, snoozes, refused, done } = &mut *state.lock().unwrap();
+                if snooze == Some(FAILS) {
+                    return Err(Failure::reject("invalid"));
+                } else if let Some(delay) = snooze {
                     figures.refused += 1;
-                    snoozed_until.extend(ids.iter().map(|id| (*id, now + time + delay)));
+                    // A message gets its last try at `max_age`, however long it has snoozed.
+                    let until = |id| (now + time + delay).min(traffic.gap * id + traffic.max_age);
+                    snoozes.extend(ids.iter().map(|id| (*id, (until(*id), refused.len()))));
+                    refused.push((ids, false));
                     return Err(Failure::snooze(delay));
                 }
                 figures.delays.extend(ids.iter().map(|id| began.elapsed().saturating_sub(traffic.gap * *id)));
@@ -162,13 +188,14 @@ fn run(traffic: Traffic, respond: impl FnMut(Duration, &[usize]) -> Response + S
     done.sort_by_key(|id| keys[*id as usize]);
     assert!(done.is_sorted_by(|one, next| keys[*one as usize] != keys[*next as usize] || one < next));
     figures.delays.sort_unstable();
-    let Figures { calls, refused, early, .. } = figures;
+    let Figures { calls, refused, early, unexplained, .. } = figures;
     let Traffic { is_ordered, is_durable, .. } = traffic;
     let (median, max) = (figures.median_delay(), figures.max_delay());
     println!(
         "ordered: {is_ordered}, durable: {is_durable}: delays of {median:?} and up to {max:?}, {calls} calls, \
-         {refused} refused, {early} early"
+         {refused} refused, {early} early, {unexplained} unexplained"
     );
+    assert_eq!(unexplained, 0, "{traffic:?}");
     figures
 }
 
@@ -211,7 +238,8 @@ fn throttled_steady_traffic_has_short_delays() {
 fn outage_with_snoozes_costs_few_calls() {
     for traffic in (Traffic { messages: 600, ..BACKLOG }).in_each_mode() {
         let figures = run(traffic, |now, _| (CALL, (now < 37 * SECOND).then_some(5 * SECOND)));
-        assert!(figures.refused < 100 && figures.max_delay() < 45 * SECOND, "{traffic:?}");
+        // The keys return to full batches, too.
+        assert!(figures.calls < 100 && figures.max_delay() < 45 * SECOND, "{traffic:?}");
     }
 }
 
@@ -253,6 +281,19 @@ fn throttled_search_dead_letters_no_healthy_message() {
 }
 
 #[test]
+fn snoozing_tenant_behind_a_throttle_runs_early_only_in_halves() {
+    for snooze in [SECOND, 5 * SECOND] {
+        for traffic in (Traffic { messages: 600, healthy_from: 20, ..STEADY }).in_each_mode() {
+            let (mut tenant, mut api) = (tenant(20, snooze), throttle(Some(SECOND)));
+            run(traffic, move |now, keys| match api(now, keys) {
+                (_, None) => tenant(now, keys),
+                refused => refused,
+            });
+        }
+    }
+}
+
+#[test]
 fn keys_beside_a_snoozing_tenant_keep_their_rate() {
     for traffic in (Traffic { messages: 2_000, gap: 5 * MILLI, healthy_from: 20, ..STEADY }).in_each_mode() {
         let figures = run(traffic, tenant(20, SECOND));
@@ -282,6 +323,15 @@ fn handler_whose_times_vary_or_grow_keeps_its_rate() {
         let figures = run(BACKLOG, move |now, keys| (time(now, keys.len(), rng.random()), None));
         assert!(figures.max_delay() < limit * SECOND, "{:?}, not {limit} s", figures.max_delay());
     }
+}
+
+#[test]
+fn bisection_of_failed_batches_does_not_look_like_a_queue() {
+    let (logs, traffic) = (Logs::default(), Traffic { gap: MILLI / 4, ..STEADY });
+    // The first batches succeed, and set the usual time.
+    let api = |now, keys: &[usize]| (CALL, (now > 5 * CALL && keys.len() > 1).then_some(FAILS));
+    tracing::dispatcher::with_default(&logs.subscriber(tracing::Level::INFO), || run(traffic, api));
+    assert_eq!(logs.lines(&["concurren", "batches"]), [""; 0]);
 }
 
 #[test]

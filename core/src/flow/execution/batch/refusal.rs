@@ -75,8 +75,7 @@ impl Refusal {
         let is_too_old = batch.len() > 1 && age >= flow.policy.max_age() / 2;
         // With `recover`, a crash during a wait in place would look like one in the handler.
         let place = place.filter(|_| (may_be_throttled || is_too_old) && !flow.recovers());
-        let max_repeats = if were_refused { 1 } else { MAX_REPEATS };
-        let may_repeat = place.is_some() && !self.is_half && self.repeats < max_repeats && delay <= MAX_PAUSE;
+        let may_repeat = place.is_some() && !self.is_half && self.repeats < MAX_REPEATS && delay <= MAX_PAUSE;
         // Half of the delay counts as having waited, because a handler may lengthen its snoozes.
         let has_waited = age >= call_time + delay / 2;
         let next = if may_repeat && !is_too_old {
@@ -90,7 +89,8 @@ impl Refusal {
         if let (Some(place), Starter::Worker(closing)) = (place, first.starter) {
             tokio::select! {
                 biased;
-                () = closing.requested() => return Next::Wait,
+                // Waiting could dead-letter every message of a batch that is too old.
+                () = closing.requested() => return if is_too_old { next } else { Next::Wait },
                 () = place.wait(now + delay.min(MAX_PAUSE)) => {}
             }
         }

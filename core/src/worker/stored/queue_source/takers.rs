@@ -1,13 +1,10 @@
 //! The three ways to take entries: a consumer's stored messages, jobs from a pool, and either from shards.
 
-use std::time::Duration;
-
 use super::demand::{Demand, Need, SWEEP_INTERVAL};
 use super::next::{self, Capacity, Choice, Kind};
 use super::runs::{self, Group, Run};
 use super::share::{FreeSlots, Share};
 use super::{InFlightEntries, MAX_BATCH, MAX_BATCH_BYTES, QueueSource, Role, lock};
-use crate::clock::timeout;
 use crate::error::StoreError;
 use crate::health::QueueIssueKind;
 use crate::queue_format::DecodedEntry;
@@ -17,8 +14,6 @@ use crate::worker::quota::Amount;
 /// A batch handler gets the keys of one take in this many concurrent batches, even if they would fit into fewer. One
 /// batch at a time may be slower than the messages arrive.
 const MAX_PARTIAL_BATCHES: usize = 8;
-/// Entries that should go back to the store stay reserved during this wait.
-const MAX_WINDOW_WAIT: Duration = Duration::from_secs(5);
 
 /// The result of one take.
 #[derive(Default)]
@@ -157,10 +152,6 @@ impl QueueSource<'_> {
         // A run may have ended meanwhile.
         self.hand_back().await?;
         share.yield_to_others().await;
-        if !flow.pause.is_paused() && !flow.window.has_room(flow.clock.monotonic()) {
-            // More messages become due meanwhile, and fill the next batch.
-            timeout(&*flow.clock, MAX_WINDOW_WAIT, self.shared.enter_window()).await;
-        }
         let free = share.free_slots();
         let need = match share.room(Amount::default()) {
             _ if flow.pause.is_paused() => Need::Resumption,
