@@ -166,7 +166,6 @@ async fn commit_begins_the_transaction_of_the_message_that_waits_for_its_connect
     ] {
         consumer.consume_backlog(6).await;
         assert_eq!(consumer.app.times_of("insert").len(), begins);
-        println!("{} lookups", consumer.app.times_of("look_up").len());
     }
 }
 
