@@ -50,11 +50,9 @@ impl Queue {
     /// # Errors
     /// If the broker does not respond.
     pub async fn on(address: String, test: &str, kind: Queues) -> Result<Self> {
-        // This shows the logs when a test is run with `RUST_LOG`.
-        let _ = tracing_subscriber::fmt()
-            .with_test_writer()
-            .with_env_filter(EnvFilter::from_default_env())
-            .try_init();
+        // lapin logs each declaration that the broker refuses, which would push a failure's cause out of sight.
+        let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| "error,lapin=off".into());
+        let _ = tracing_subscriber::fmt().with_test_writer().with_env_filter(filter).try_init();
         // Keep the name short, because RabbitMQ truncates the error text that reports a queue's arguments at 255
         // bytes.
         let name = format!("{}-{:016x}", test.get(..20).unwrap_or(test), rand::random::<u64>());
