@@ -66,21 +66,21 @@ impl Refusal {
         let Some(delay) = self.snooze.map(|delay| delay.max(MIN_SNOOZE)) else {
             return if batch.len() > 1 && may_search() { Next::Bisect } else { Next::Wait };
         };
-        let leases = batch.iter().filter_map(|member| member.claimed.as_ref().ok());
-        let age = leases.map(|lease| deferral::age(&*flow.clock, lease)).max().unwrap_or_default();
+        let leases = || batch.iter().filter_map(|member| member.claimed.as_ref().ok());
+        let age = || leases().map(|lease| deferral::age(&*flow.clock, lease)).max().unwrap_or_default();
         let is_again = self.is_half || self.repeats > 0 || were_refused;
         let snooze = Snooze { began: self.began, delay, is_again, has_one_key };
         let may_be_throttled = place.is_some() && flow.window.record_snooze(flow, snooze);
         // Bisecting at half of `max_age` leaves the healthy messages time to succeed by themselves.
-        let is_too_old = batch.len() > 1 && age >= flow.policy.max_age() / 2;
+        let is_too_old = || batch.len() > 1 && age() >= flow.policy.max_age() / 2;
         // With `recover`, a crash during a wait in place would look like one in the handler.
-        let place = place.filter(|_| (may_be_throttled || is_too_old) && !flow.recovers());
+        let place = place.filter(|_| (may_be_throttled || is_too_old()) && !flow.recovers());
         let may_repeat = place.is_some() && !self.is_half && self.repeats < MAX_REPEATS && delay <= MAX_PAUSE;
         // Half of the delay counts as having waited, because a handler may lengthen its snoozes.
-        let has_waited = age >= call_time + delay / 2;
-        let next = if may_repeat && !is_too_old {
+        let has_waited = age() >= call_time + delay / 2;
+        let next = if may_repeat && !is_too_old() {
             Next::Repeat
-        } else if is_too_old || (has_waited && !has_one_key && may_search()) {
+        } else if is_too_old() || (has_waited && !has_one_key && may_search()) {
             Next::Bisect
         } else {
             return Next::Wait;
@@ -90,7 +90,7 @@ impl Refusal {
             tokio::select! {
                 biased;
                 // Waiting could dead-letter every message of a batch that is too old.
-                () = closing.requested() => return if is_too_old { next } else { Next::Wait },
+                () = closing.requested() => return if is_too_old() { Next::Bisect } else { Next::Wait },
                 () = place.wait(now + delay.min(MAX_PAUSE)) => {}
             }
         }
