@@ -48,8 +48,10 @@ use crate::error::to_failure;
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an extractor",
+    note = "use `einmal_app::Json<T>` for the payload and `einmal_app::State<T>` for shared state (a handler has one state type)",
     note = "axum's `Json` and `State` need the feature `http` of einmal-app and axum 0.8; otherwise, and for actix-web's `Json` and `Data`, use `einmal_app::Json` and `einmal_app::State`",
-    note = "use `einmal_app::Json<T>` for the payload and `einmal_app::State<T>` for shared state, or implement `FromContext`"
+    note = "the other extractors are `Bytes`, `MessageId`, `Headers`, `Attempt`, `Sender`, `Steps`, `Context`, and your implementations of `FromContext`",
+    note = "a handler takes a transaction as `&mut Tx`, and a batch as a `Vec` of extractors"
 )]
 pub trait FromContext<S>: Sized + Send + 'static {
     /// Extracts the value.

@@ -107,6 +107,7 @@ mod health;
 mod logs;
 mod metric;
 pub mod names;
+mod task;
 
 // Model
 pub mod claim;
@@ -117,7 +118,6 @@ mod mode;
 mod outcome;
 mod policy;
 mod scheduler;
-mod task;
 mod unwind;
 
 // Storage

@@ -116,7 +116,7 @@ impl Expectations {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QueueProperties {
     pub(crate) delivery_limit: Limit,
-    /// The time after which the broker requeues unacknowledged messages (`x-consumer-consumer_timeout`).
+    /// The time after which the broker requeues unacknowledged messages (`x-consumer-timeout`).
     pub(crate) consumer_timeout: Option<Duration>,
     /// Whether the queue drops its oldest messages when it is full.
     pub(crate) drops_oldest: bool,

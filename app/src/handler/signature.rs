@@ -21,10 +21,10 @@ pub trait Function<Args> {}
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be an argument of a handler",
     label = "this function takes `{Self}`",
-    note = "use `einmal_app::Json<T>` for the payload (`T` must implement `Deserialize`) and `einmal_app::State<T>` for state (`T` must implement `Clone`, and there is one state type)",
-    note = "axum's `Json` and `State` need the feature `http` of einmal-app and axum 0.8; otherwise, and for actix-web's `Json` and `Data`, use `einmal_app::Json` and `einmal_app::State`",
-    note = "the other extractors are `Bytes`, `MessageId`, `Headers`, `Attempt`, `Sender`, `Steps`, `Context`, and your implementations of `FromContext`",
-    note = "a transaction is taken as `&mut Tx`, and a batch as a `Vec` of extractors"
+    note = "the payload type in `Json<T>` must implement `Deserialize`",
+    note = "a batch is a `Vec` of extractors, such as `Vec<Json<T>>` or `Vec<(MessageId, Json<T>)>`",
+    note = "axum's `Json` needs the feature `http` of einmal-app and axum 0.8; otherwise, and for actix-web's `Json`, use `einmal_app::Json`",
+    note = "a transaction is taken as `&mut Tx`"
 )]
 pub trait Argument<Role, St> {}
 
@@ -96,7 +96,8 @@ impl<T: Send + 'static, Tx: Send + 'static> Kind for NeedsStep<T, Tx> {
     type Tx = Tx;
 }
 
-#[diagnostic::do_not_recommend]
+// Without `do_not_recommend`, the compiler names the cause, such as a missing `Deserialize`. It can't for a batch, because
+// two of these implementations could apply to a `Vec`.
 impl<St, T: FromContext<St>> Argument<Single, St> for T {}
 #[diagnostic::do_not_recommend]
 impl<St, Tx> Argument<WithTx<Tx>, St> for &'static mut Tx {}

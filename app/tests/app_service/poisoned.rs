@@ -12,7 +12,7 @@ use einmal_services::wait::until_async;
 use einmal_test_support::hooks::{Hooked, Hooks};
 use tokio::time::{sleep, timeout};
 
-use crate::common::{Collect, Running, TIMEOUT, forward, get, jobs_with, listener};
+use crate::common::{Collect, Running, TIMEOUT, forward, get, jobs_with, listener, response, send};
 use crate::http::receiver;
 
 /// A store whose maintenance finds that it has failed permanently.
@@ -84,8 +84,14 @@ async fn poisoned_store_is_still_reported_by_the_worker_if_there_is_one() {
 
 #[tokio::test(start_paused = true)]
 async fn poisoned_store_does_not_stop_routes_that_only_observe() {
-    let running = Running::start(serving(poisoned()).api(api().configure(|layer| layer.mode(Mode::Observe))));
+    let ((server, address), api) = (listener(), api().configure(|layer| layer.mode(Mode::Observe)));
+    let running = Running::start(Service::builder(poisoned()).api(api).serve(server, Router::new()));
     sleep(Duration::from_secs(60)).await;
+    // A paused clock would skip ahead while the request waits for its socket.
+    tokio::time::resume();
+    let request = send(address, "POST /pay", "idempotency-key: 1\r\n").await;
+    let (status, text) = response(request).await;
+    assert!(status == 200 && text.ends_with("paid"), "{text}");
     running.stop().await.unwrap();
 }
 

@@ -58,8 +58,11 @@ pub trait Adapter: Sized {
         false
     }
 
-    /// Returns whether messages come from a broker rather than from the store. A broker can redeliver a message to a
-    /// process that has a different store.
+    /// Returns whether the worker should warn at startup if its store is local to the process, because a broker could
+    /// redeliver a message to a process with another store. It has no other effect.
+    ///
+    /// Return `false` if messages come from the store, if only one process can receive them, or if the adapter detects
+    /// other replicas itself, as those for Kafka and RabbitMQ do.
     fn has_broker(&self) -> bool {
         true
     }
