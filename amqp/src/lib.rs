@@ -1,5 +1,12 @@
 //! Einmal for RabbitMQ: a message is acknowledged only after its outcome is stored.
 //!
+//! # The path of a message
+//! A task reads lapin's consumer, and passes each message to the [worker](einmal::worker) as a
+//! [`Delivery`](einmal::Delivery). The worker takes the same steps as [`Idempotent`](einmal::Idempotent), through the
+//! same code: it claims the message's ID in the [`DedupStore`](einmal::DedupStore), runs the handler unless the ID has
+//! an outcome, and stores the outcome. Only then does it settle the delivery's [`AmqpAck`], and that task sends the
+//! ack. With durable retries, a message that must wait is settled once the store has a copy.
+//!
 //! # Running a worker
 //! [`AmqpWorker`] consumes a queue and runs a handler once for each message ID:
 //!

@@ -1,5 +1,12 @@
 //! Einmal for Apache Kafka: a message's offset is committed only after its outcome is stored.
 //!
+//! # The path of a message
+//! A thread polls rdkafka, and passes each record to the [worker](einmal::worker) as a [`Delivery`](einmal::Delivery).
+//! The worker takes the same steps as [`Idempotent`](einmal::Idempotent), through the same code: it claims the
+//! message's ID in the [`DedupStore`](einmal::DedupStore), runs the handler unless the ID has an outcome, and stores
+//! the outcome. Only then does it settle the delivery's [`KafkaAck`], and the consumer commits the offset of the first
+//! message that is not settled. With durable retries, a message that must wait is settled once the store has a copy.
+//!
 //! # Running a worker
 //! [`KafkaWorker`] joins a consumer group and runs a handler once for each message ID:
 //!
