@@ -8,7 +8,9 @@ use einmal_tests::inbox_worker::connect;
 use einmal_tests::kafka::Topic;
 use tokio_postgres::Client;
 
-use super::{PARTITIONS, by_key, kafka_consumer, produce, until_committed, until_count, waiting};
+use super::{
+    Consumer, KafkaTopics, PARTITIONS, by_key, kafka_consumer, produce, until_committed, until_count, waiting,
+};
 use crate::common::Running;
 
 /// Starts the server. A message fails while its number is in the table `broken`.
@@ -25,14 +27,12 @@ pub(super) async fn start_ledger(server: &Cluster) -> Client {
     client
 }
 
-pub(super) async fn start_service(url: &str, topic: &Topic) -> Running {
+pub(super) async fn start_service(url: &str, consumer: Consumer<KafkaTopics>) -> Running {
     async fn book(Json(number): Json<i32>, tx: &mut PostgresTx) -> anyhow::Result<()> {
         tx.execute("SELECT public.book($1, 'current')", &[&number]).await?;
         Ok(())
     }
-    Running::start(
-        Service::builder(store::postgres(url).await.unwrap()).consume(kafka_consumer(topic), handler(book)),
-    )
+    Running::start(Service::builder(store::postgres(url).await.unwrap()).consume(consumer, handler(book)))
 }
 
 pub(super) async fn booked(client: &Client) -> Vec<i32> {
@@ -53,7 +53,7 @@ async fn waiting_messages_survive_a_failover_in_order() {
     let synchronous = "SELECT FROM pg_stat_replication WHERE sync_state = 'sync'";
     until_count("standbys", 1, async || client.query(synchronous, &[]).await.unwrap().len()).await;
     let url = format!("postgres://einmal@127.0.0.1:{},127.0.0.1:{}/postgres", primary.port(), standby.port());
-    let running = start_service(&url, &topic).await;
+    let running = start_service(&url, kafka_consumer(&topic)).await;
     produce(&topic, 0..100);
     until_committed(&topic, 100).await;
 

@@ -1,5 +1,6 @@
 //! A worker of a release joins or replaces a service whose messages wait. `tests/released/rollback.sh` runs these tests.
 
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
@@ -10,7 +11,7 @@ use einmal_services::wait::until_async;
 use einmal_tests::kafka::Topic;
 
 use super::inbox::{booked, start_ledger, start_service};
-use super::{PARTITIONS, by_key, produce, until_committed, until_count, waiting, wake};
+use super::{PARTITIONS, by_key, kafka_consumer, produce, until_committed, until_count, waiting, wake};
 use crate::common::TIMEOUT;
 
 async fn run(is_mixed: bool) {
@@ -18,7 +19,11 @@ async fn run(is_mixed: bool) {
     let folder = einmal_services::server_folder().unwrap();
     let server = Cluster::make(folder.path()).unwrap().unwrap();
     let (client, url) = (start_ledger(&server).await, server.address());
-    let (current, store) = (start_service(&url, &topic).await, store::postgres(&url).await.unwrap());
+    // A service has the same order and durable retries as ours, whereas an older release's plain worker has neither.
+    let program = PathBuf::from(std::env::var_os("EINMAL_RELEASED_WORKER").unwrap());
+    let is_service = program.ends_with("released-service");
+    let consumer = if is_service { kafka_consumer(&topic).order_by_key() } else { kafka_consumer(&topic) };
+    let (current, store) = (start_service(&url, consumer).await, store::postgres(&url).await.unwrap());
 
     // Three keys have failed as often as the release allows, and three others have only just failed.
     produce(&topic, 0..50);
@@ -36,7 +41,7 @@ async fn run(is_mixed: bool) {
     if let Some(current) = current.take_if(|_| !is_mixed) {
         current.stop().await.unwrap();
     }
-    let mut command = Command::new(std::env::var_os("EINMAL_RELEASED_WORKER").unwrap());
+    let mut command = Command::new(program);
     let mut released =
         command.args([&url, &topic.brokers, &topic.name]).stdin(Stdio::piped()).spawn().unwrap();
     let mut end = 100;
@@ -66,6 +71,7 @@ async fn run(is_mixed: bool) {
     let mut booked = booked(&client).await;
     let is_in_order = by_key(booked.clone()) == by_key(0..end);
     eprintln!("mixed: {is_mixed}, messages: {end}, redriven: {dead_letters}, in order: {is_in_order}");
+    assert!(!is_service || (is_in_order && dead_letters == 0));
     booked.sort_unstable();
     assert_eq!(booked, Vec::from_iter(0..end));
 }
