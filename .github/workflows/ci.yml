@@ -1,4 +1,4 @@
-# Runs `.ci/run`. This file passes actionlint, but has not yet run on GitHub.
+# Runs `.ci/run`, and two checks that need macOS or Docker. This file passes actionlint, but has not yet run on GitHub.
 name: CI
 
 on:
@@ -44,3 +44,28 @@ jobs:
             --volume "$GITHUB_WORKSPACE:/checkout:ro" \
             rust:1.95-bookworm \
             sh -c 'cp -R /checkout /einmal && exec /einmal/.ci/run'
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      # The README's two commands.
+      - run: cargo quickstart
+      - run: cargo test
+
+  containers:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    env:
+      CARGO_PROFILE_DEV_DEBUG: 0
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      # testcontainers pulls the published images of Kafka and RabbitMQ.
+      - run: cargo test --workspace --features einmal-tests/docker --test app containers::docker

@@ -1,7 +1,7 @@
 //! `cargo xtask check`: runs all static checks, such as formatting, lints, docs and dependency rules.
 
 mod deny;
-mod edge;
+pub(crate) mod edge;
 mod features;
 mod fuzz;
 mod graph;
@@ -15,6 +15,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, bail};
+use einmal_services::SkipAllowlist;
 
 use crate::command::{capture, cargo, run as run_command, timed, without_c_builds};
 use crate::test::{ALL_CLIENT_FEATURES, LONG_SUITE_FEATURES};
@@ -23,14 +24,14 @@ use crate::{api, bench};
 /// The feature that starts services in Docker. No test builds it, because the machine may have no Docker.
 pub(crate) const DOCKER_FEATURE: &str = "einmal-tests/docker";
 
-type Step = (&'static str, fn(&Path) -> Result<()>);
+pub(crate) type Step = (&'static str, fn(&Path) -> Result<()>);
 
 #[derive(clap::Args, Default)]
 pub(crate) struct Args {
     /// Run only the checks that compile nothing.
     #[arg(long)]
     quick: bool,
-    /// Leave out the rarer builds: other features, another target, the other workspaces and the HTML of the docs.
+    /// Leave out the rarer builds: other features, the other workspaces and the HTML of the docs.
     #[arg(long, conflicts_with = "quick")]
     short: bool,
 }
@@ -63,15 +64,18 @@ const RARER_BUILDS: &[Step] = &[
     ("the command with its default features", lints_of_default_command),
     ("lints of the benchmarks", bench::lints),
     ("lints of the fuzz targets", fuzz::lints),
-    ("the edge examples on aarch64", edge::compile),
 ];
 
-/// Continues after a failed step, so that one failure does not hide the next.
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let compiling = if args.quick { &[] } else { COMPILING_STEPS };
     let rarer = if args.quick || args.short { &[] } else { RARER_BUILDS };
+    run_steps(root, QUICK_STEPS.iter().chain(compiling).chain(rarer))
+}
+
+/// Continues after a failed step, so that one failure does not hide the next.
+pub(crate) fn run_steps<'a>(root: &Path, steps: impl IntoIterator<Item = &'a Step>) -> Result<()> {
     let mut failed = Vec::new();
-    for (name, step) in QUICK_STEPS.iter().chain(compiling).chain(rarer) {
+    for (name, step) in steps {
         if let Err(error) = timed(name, || step(root)) {
             eprintln!("error: {name}: {error:#}");
             failed.push(*name);
@@ -81,6 +85,15 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
         bail!("check failed: {}", failed.join("; "));
     }
     eprintln!("==> check passed");
+    Ok(())
+}
+
+/// Fails a check that can't run for the given `cause`, unless `allowlist` has its `name`.
+pub(crate) fn skip(name: &str, cause: &anyhow::Error, allowlist: &SkipAllowlist) -> Result<()> {
+    if !allowlist.names().iter().any(|allowed| allowed == name) {
+        bail!("it can't run: {cause:#}. To continue without it, add `{name}` to EINMAL_ALLOW_SKIP");
+    }
+    eprintln!("warning: NOT CHECKED, because EINMAL_ALLOW_SKIP names `{name}`: {cause:#}");
     Ok(())
 }
 
@@ -159,4 +172,17 @@ fn with_clippy_env(mut cargo: Command) -> Result<Command> {
     cargo.env("RUSTC_WORKSPACE_WRAPPER", Path::new(sysroot.trim()).join("bin/clippy-driver"));
     cargo.env("CLIPPY_ARGS", "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__");
     Ok(cargo)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn check_that_cannot_run_fails_unless_it_is_named() {
+        let skip_with = |list| skip("macos", &anyhow::anyhow!("no rustup"), &SkipAllowlist::parse(list));
+        let error = skip_with("aarch64").unwrap_err().to_string();
+        assert!(error.contains("no rustup") && error.contains("add `macos` to EINMAL_ALLOW_SKIP"), "{error}");
+        skip_with("aarch64,macos").unwrap();
+    }
 }

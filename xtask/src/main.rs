@@ -7,6 +7,7 @@ mod check;
 mod ci;
 mod command;
 mod consent;
+mod platforms;
 mod services;
 mod setup;
 mod simulate;
@@ -38,6 +39,8 @@ enum Task {
     /// Run the static checks: format, lints, docs, dependencies, layers, licences, file length, build profiles, the
     /// published packages and the public API.
     Check(check::Args),
+    /// Run the gateway for aarch64 under qemu, and type-check for macOS and on the oldest supported Rust.
+    Platforms,
     /// Run `check`, then `test`.
     Ci,
     /// Check that the public API still has everything that the releases had.
@@ -79,6 +82,7 @@ fn run(task: &Task) -> Result<()> {
         Task::Api(args) => api::run(root, args),
         Task::Simulate(args) => simulate::run(root, args),
         Task::Check(args) => check::run(root, args),
+        Task::Platforms => platforms::run(root),
         Task::Ci => ci::run(root),
         Task::Chaos(task) => chaos::run(root, task),
         Task::Bench(task) => bench::run(root, task),

@@ -185,6 +185,11 @@ pub(crate) fn fetch_redis_servers() -> Result<()> {
 }
 
 impl Args {
+    /// Returns the arguments of a plain `cargo xtask test` in this environment.
+    pub(crate) fn from_env() -> Self {
+        Self { long: einmal_services::is_long_suite(), ..Self::default() }
+    }
+
     /// Returns the arguments that select the packages. All steps use them, because they decide the features of the
     /// dependencies, and other features would cause another build.
     fn packages(&self) -> &'static [&'static str] {

@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
+mod aarch64;
 mod rig;
 
 use std::path::{Path, PathBuf};

@@ -99,6 +99,7 @@ pages! {
     reference_managed_services: "../../../docs/reference/managed-services.md",
     reference_performance: "../../../docs/reference/performance.md",
     reference_sizing: "../../../docs/reference/sizing.md",
+    reference_platforms: "../../../docs/reference/platforms.md",
     reference_fault_tests: "../../../docs/reference/fault-tests.md",
     reference_glossary: "../../../docs/reference/glossary.md",
     reference_upgrading: "../../../docs/reference/upgrading.md",

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Result, bail};
+use einmal_services::SkipAllowlist;
 
 use crate::command::{cargo, run as run_command};
 
@@ -17,6 +18,9 @@ pub(super) fn run(root: &Path) -> Result<()> {
     // step distinguishes an unreachable database from an advisory that applies.
     let fetched = run_command(cargo(root).env("GIT_TERMINAL_PROMPT", "0").args(["deny", "fetch", "db"]));
     if let Err(error) = fetched {
+        if einmal_services::is_long_suite() {
+            return super::skip("advisories", &error, &SkipAllowlist::from_env());
+        }
         eprintln!("warning: {error:#}");
         eprintln!("warning: ADVISORIES WERE NOT CHECKED: the advisory database could not be fetched");
         return Ok(());

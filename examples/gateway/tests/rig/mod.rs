@@ -108,7 +108,18 @@ impl Gateway {
         uplink: &str,
         configure: impl FnOnce(&mut Command),
     ) -> Self {
-        let (log, mut command) = (NamedTempFile::new().unwrap(), Command::new(PROGRAM));
+        Self::start_program(Command::new(PROGRAM), directory, sensors, uplink, configure)
+    }
+
+    /// Starts another build of the gateway.
+    pub(crate) fn start_program(
+        mut command: Command,
+        directory: &Path,
+        sensors: &Server,
+        uplink: &str,
+        configure: impl FnOnce(&mut Command),
+    ) -> Self {
+        let log = NamedTempFile::new().unwrap();
         configure(command.env_clear().env("MQTT_URL", sensors.address()).env("UPLINK_URL", uplink));
         Self { child: command.current_dir(directory).stderr(log.reopen().unwrap()).spawn().unwrap(), log }
     }
