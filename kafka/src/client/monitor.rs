@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use einmal::worker::IssueKind;
-use rdkafka::statistics::{Broker, Statistics, Topic};
+use rdkafka::statistics::{Statistics, Topic};
 
 use crate::client::health::partitions::{fetch_problem, format_list, partition_statistics};
 use crate::client::health::report;
@@ -136,9 +136,7 @@ impl ConsumerState {
             self.client_health.stop_awaiting_broker();
         }
         self.deployment.observe_other_consumers(&self.group, self.has_other_members(statistics));
-        // The other sources are librdkafka's placeholders, such as the one for the coordinator.
-        let has_address = |broker: &Broker| matches!(&*broker.source, "configured" | "learned");
-        self.stalls.observe_brokers(statistics.brokers.values().any(has_address), now);
+        self.stalls.observe_brokers(statistics.brokers.values(), has_coordinator, now);
         self.client_health.set_can_work(can_work);
         self.client_health.observe_statistics(self.membership.is_steady(), stalled, all_fetched, now);
         let topics = if self.probing { Vec::new() } else { self.subscription.due(&self.ledger, now) };

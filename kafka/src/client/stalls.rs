@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::Backoff;
+use rdkafka::statistics::Broker;
 
 use crate::source::TopicPartition;
 
@@ -51,7 +52,19 @@ impl Stalls {
     }
 
     /// Records whether the client has the address of any broker, reachable or not.
-    pub(crate) fn observe_brokers(&mut self, has_address: bool, now: Duration) {
+    ///
+    /// A broker that librdkafka has discarded stays listed for as long as anything refers to it, in the idle state `INIT`.
+    /// A client that looks for its coordinator would connect to any other.
+    pub(crate) fn observe_brokers<'a>(
+        &mut self,
+        brokers: impl IntoIterator<Item = &'a Broker>,
+        has_coordinator: bool,
+        now: Duration,
+    ) {
+        // The other sources are librdkafka's placeholders, such as the one for the coordinator.
+        let has_address = brokers.into_iter().any(|broker| {
+            matches!(&*broker.source, "configured" | "learned") && (has_coordinator || broker.state != "INIT")
+        });
         self.without_brokers_since = (!has_address).then(|| self.without_brokers_since.unwrap_or(now));
     }
 
@@ -132,6 +145,22 @@ mod tests {
             (0..700).find(|second| stalls.take_overdue(Duration::from_secs(*second)).is_some()),
             Some(600)
         );
+    }
+
+    #[test]
+    fn idle_broker_is_no_address_for_a_client_without_a_coordinator() {
+        let is_replaced = |source: &str, states: &[&str], has_coordinator| {
+            let mut stalls = Stalls::default();
+            (0..100).step_by(5).zip(states.iter().cycle()).any(|(second, state)| {
+                let broker = Broker { source: source.into(), state: (*state).into(), ..Broker::default() };
+                stalls.observe_brokers([&broker], has_coordinator, Duration::from_secs(second));
+                stalls.take_overdue(Duration::from_secs(second)).is_some()
+            })
+        };
+        assert!(is_replaced("learned", &["INIT"], false) && is_replaced("logical", &["UP"], true));
+        assert!(!is_replaced("learned", &["INIT"], true));
+        // In an outage, the client keeps trying to connect.
+        assert!(!is_replaced("configured", &["INIT", "INIT", "TRY_CONNECT"], false));
     }
 
     #[test]
