@@ -1,5 +1,6 @@
 //! The exit codes, their description in `--help`, and the mapping from errors to exit codes.
 
+use std::io::Write;
 use std::process::ExitCode;
 
 use einmal::operator::OperatorError;
@@ -51,6 +52,15 @@ impl Exit {
             _ if error.is::<NotFound>() => Self::NotDone,
             _ => Self::Failed,
         }
+    }
+
+    /// Ends the process without running the exit handlers of C libraries.
+    ///
+    /// The command does not wait for its other threads. OpenSSL's handler would free state that a thread of the Kafka
+    /// client still uses, or that an ending thread frees too, and either aborts the process.
+    pub(crate) fn terminate(self) -> ! {
+        drop(std::io::stdout().flush());
+        signal_hook::low_level::exit(self as i32)
     }
 }
 

@@ -74,7 +74,7 @@ fn main() -> ExitCode {
         runtime.shutdown_background();
         result
     });
-    result.inspect_err(print_error).unwrap_or_else(|error| Exit::for_error(&error)).into()
+    result.inspect_err(print_error).unwrap_or_else(|error| Exit::for_error(&error)).terminate()
 }
 
 async fn run(global: &GlobalArgs, command: Command) -> Result<Exit> {

@@ -85,6 +85,19 @@ fn skipped_checks_and_a_missing_broker_are_unchecked() {
     }
 }
 
+/// A collision of OpenSSL's exit handler with another thread is rare, so this asks glibc whether any handler ran.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[test]
+fn command_exits_without_running_the_exit_handlers_of_libraries() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_einmal"));
+    let output =
+        command.args(["doctor", "--store"]).arg(folder.path()).env("LD_DEBUG", "files").output().unwrap();
+    let [report, trace] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    assert!(output.status.success() && report.contains("no store yet"), "{report}");
+    assert!(trace.contains("calling init") && !trace.contains("calling fini"), "{trace}");
+}
+
 /// The test runs itself again in a private mount namespace, so that its mounts end with it.
 #[cfg(all(target_os = "linux", feature = "fjall"))]
 #[tokio::test]
