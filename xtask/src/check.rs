@@ -74,27 +74,49 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
 
 /// Continues after a failed step, so that one failure does not hide the next.
 pub(crate) fn run_steps<'a>(root: &Path, steps: impl IntoIterator<Item = &'a Step>) -> Result<()> {
-    let mut failed = Vec::new();
+    eprintln!("==> {}", summarize(root, steps)?);
+    Ok(())
+}
+
+/// Runs the steps, and returns the last line of a run in which none failed.
+fn summarize<'a>(root: &Path, steps: impl IntoIterator<Item = &'a Step>) -> Result<String> {
+    let (mut failed, mut skipped) = (Vec::new(), Vec::new());
     for (name, step) in steps {
-        if let Err(error) = timed(name, || step(root)) {
-            eprintln!("error: {name}: {error:#}");
-            failed.push(*name);
+        match timed(name, || step(root)).map_err(anyhow::Error::downcast) {
+            Ok(()) => {}
+            Err(Ok(Skipped(check))) => skipped.push(check),
+            Err(Err(error)) => {
+                eprintln!("error: {name}: {error:#}");
+                failed.push(*name);
+            }
         }
     }
     if !failed.is_empty() {
         bail!("check failed: {}", failed.join("; "));
     }
-    eprintln!("==> check passed");
-    Ok(())
+    Ok(match skipped.is_empty() {
+        true => "check passed".to_owned(),
+        false => format!("INCOMPLETE: no check failed, but these did not run: {}", skipped.join(", ")),
+    })
 }
 
-/// Fails a check that can't run for the given `cause`, unless `allowlist` has its `name`.
-pub(crate) fn skip(name: &str, cause: &anyhow::Error, allowlist: &SkipAllowlist) -> Result<()> {
+/// Ends a step whose check can't run and may be skipped.
+#[derive(Debug)]
+struct Skipped(&'static str);
+
+impl std::fmt::Display for Skipped {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} was skipped", self.0)
+    }
+}
+
+/// Ends the step of a check that can't run for the given `cause`. The run fails unless `allowlist` has its `name`.
+pub(crate) fn skip(name: &'static str, cause: &anyhow::Error, allowlist: &SkipAllowlist) -> Result<()> {
     if !allowlist.names().iter().any(|allowed| allowed == name) {
         bail!("it can't run: {cause:#}. To continue without it, add `{name}` to EINMAL_ALLOW_SKIP");
     }
     eprintln!("warning: NOT CHECKED, because EINMAL_ALLOW_SKIP names `{name}`: {cause:#}");
-    Ok(())
+    bail!(Skipped(name))
 }
 
 fn format(root: &Path) -> Result<()> {
@@ -180,9 +202,16 @@ mod tests {
 
     #[test]
     fn check_that_cannot_run_fails_unless_it_is_named() {
-        let skip_with = |list| skip("macos", &anyhow::anyhow!("no rustup"), &SkipAllowlist::parse(list));
+        fn skip_with(list: &str) -> Result<()> {
+            skip("macos", &anyhow::anyhow!("no rustup"), &SkipAllowlist::parse(list))
+        }
         let error = skip_with("aarch64").unwrap_err().to_string();
         assert!(error.contains("no rustup") && error.contains("add `macos` to EINMAL_ALLOW_SKIP"), "{error}");
-        skip_with("aarch64,macos").unwrap();
+
+        let run = |step: fn(&Path) -> Result<()>| summarize(Path::new(""), &[("macOS", step)]);
+        assert_eq!(run(|_| skip_with("aarch64")).unwrap_err().to_string(), "check failed: macOS");
+        let summary = run(|_| skip_with("aarch64,macos")).unwrap();
+        assert!(summary.starts_with("INCOMPLETE") && summary.ends_with("macos"), "{summary}");
+        assert_eq!(run(|_| Ok(())).unwrap(), "check passed");
     }
 }

@@ -38,7 +38,11 @@ pub(crate) fn run(root: &Path) -> Result<()> {
 }
 
 /// Runs `check` with the toolchain, if that could be installed.
-fn with(name: &str, toolchain: Result<Toolchain>, check: impl FnOnce(Toolchain) -> Result<()>) -> Result<()> {
+fn with(
+    name: &'static str,
+    toolchain: Result<Toolchain>,
+    check: impl FnOnce(Toolchain) -> Result<()>,
+) -> Result<()> {
     toolchain.map_or_else(|cause| check::skip(name, &cause, &SkipAllowlist::from_env()), check)
 }
 
