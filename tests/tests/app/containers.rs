@@ -3,7 +3,7 @@
 //! Copy this file into your `tests` folder, and remove its `#[cfg]` line. It needs `einmal`, `einmal-amqp`,
 //! `einmal-kafka`, `testcontainers` 0.28, `tokio` with `macros`, and `tokio-util`.
 //!
-//! Einmal's CI compiles the module `docker`, and runs the rest on local servers.
+//! Without Docker, Einmal's CI only compiles the module `docker`, and runs the rest on local servers.
 
 use std::error::Error;
 use std::time::Duration;

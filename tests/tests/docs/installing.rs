@@ -1,7 +1,7 @@
-//! Checks that the README's recipe adds Einmal from git to an application with an older lock file.
+//! Checks the recipes that add Einmal from git. The README's must work in an application with an older lock file.
 //!
 //! Cargo never changes a locked crate for a new git dependency, but it does for a new dependency from crates.io, even if
-//! a patch redirects that to git. This test needs the registry, and compiles nothing.
+//! a patch redirects that to git. The test of that needs the registry, and compiles nothing.
 
 use std::fs;
 use std::path::Path;
@@ -37,6 +37,24 @@ fn publish() -> (String, String) {
     git(&["add", "*Cargo.toml", "*/lib.rs", "*/main.rs", "*/examples/*.rs"]);
     git(&["commit", "--message=manifests"]);
     (format!("file://{}", repository.display()), git(&["rev-parse", "HEAD"]))
+}
+
+/// Without its line in the patch, a crate would come from whoever owns its name on crates.io.
+#[test]
+fn readmes_of_the_crates_patch_every_crate_that_they_add() {
+    let pages = fs::read_dir(root()).unwrap().map(|entry| entry.unwrap().path().join("README.md"));
+    let texts = Vec::from_iter(pages.filter(|page| page.is_file()).map(|page| read(&page)));
+    let blocks = texts.iter().flat_map(|text| text.split("```"));
+    let recipes = Vec::from_iter(blocks.filter(|block| block.contains("dependencies]\neinmal")));
+    assert!(recipes.len() >= 12, "{recipes:?}");
+    for recipe in recipes {
+        let (added, patch) = recipe.split_once("[patch.crates-io]").unwrap_or((recipe, ""));
+        for (name, _) in
+            added.lines().filter(|line| line.starts_with("einmal")).filter_map(|line| line.split_once(' '))
+        {
+            assert!(patch.contains(&format!("\n{name} = {{ git = ")), "{name} is not patched: {recipe}");
+        }
+    }
 }
 
 #[test]
