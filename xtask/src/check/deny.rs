@@ -23,7 +23,7 @@ pub(super) fn run(root: &Path) -> Result<()> {
         }
         eprintln!("warning: {error:#}");
         eprintln!("warning: ADVISORIES WERE NOT CHECKED: the advisory database could not be fetched");
-        return Ok(());
+        bail!(super::Skipped("advisories"));
     }
     run_command(cargo(root).args(["deny", "--locked", "check", "advisories"]))
 }
