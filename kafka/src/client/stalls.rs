@@ -18,6 +18,9 @@ use crate::source::TopicPartition;
 
 /// How long a stall may last. The first timeout lets the health issue appear, and it grows while new clients stall too.
 const TIMEOUT: Backoff = Backoff::doubling(Duration::from_secs(35), Duration::from_secs(600));
+/// How long a broker may be in the state `INIT` before it counts as idle. A client that is not connected tries one every
+/// second.
+const IDLE_MICROS: i64 = 5_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Stalls {
@@ -53,8 +56,9 @@ impl Stalls {
 
     /// Records whether the client has the address of any broker, reachable or not.
     ///
-    /// A broker that librdkafka has discarded stays listed for as long as anything refers to it, in the idle state `INIT`.
-    /// A client that looks for its coordinator would connect to any other.
+    /// A broker that librdkafka has discarded stays listed and idle for as long as anything refers to it. A client that
+    /// looks for its coordinator would connect to any other. The state does not show that by itself, because a client
+    /// whose connections are refused recreates its brokers, in the state `INIT`, many times a second.
     pub(crate) fn observe_brokers<'a>(
         &mut self,
         brokers: impl IntoIterator<Item = &'a Broker>,
@@ -63,7 +67,8 @@ impl Stalls {
     ) {
         // The other sources are librdkafka's placeholders, such as the one for the coordinator.
         let has_address = brokers.into_iter().any(|broker| {
-            matches!(&*broker.source, "configured" | "learned") && (has_coordinator || broker.state != "INIT")
+            let is_idle = broker.state == "INIT" && broker.stateage >= IDLE_MICROS;
+            matches!(&*broker.source, "configured" | "learned") && (has_coordinator || !is_idle)
         });
         self.without_brokers_since = (!has_address).then(|| self.without_brokers_since.unwrap_or(now));
     }
@@ -109,6 +114,12 @@ impl Stalls {
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpListener;
+    use std::sync::Mutex;
+
+    use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
+    use rdkafka::{ClientConfig, ClientContext, Statistics};
+
     use super::*;
 
     /// Returns the seconds at which the client is replaced, if one partition is stalled throughout.
@@ -147,20 +158,58 @@ mod tests {
         );
     }
 
+    /// Returns whether the client is replaced, if its statistics list these brokers at intervals of five seconds.
+    fn is_replaced(statistics: &[Vec<Broker>], has_coordinator: bool) -> bool {
+        let mut stalls = Stalls::default();
+        (0..).step_by(5).map(Duration::from_secs).zip(statistics).any(|(now, brokers)| {
+            stalls.observe_brokers(brokers, has_coordinator, now);
+            stalls.take_overdue(now).is_some()
+        })
+    }
+
     #[test]
     fn idle_broker_is_no_address_for_a_client_without_a_coordinator() {
-        let is_replaced = |source: &str, states: &[&str], has_coordinator| {
-            let mut stalls = Stalls::default();
-            (0..100).step_by(5).zip(states.iter().cycle()).any(|(second, state)| {
-                let broker = Broker { source: source.into(), state: (*state).into(), ..Broker::default() };
-                stalls.observe_brokers([&broker], has_coordinator, Duration::from_secs(second));
-                stalls.take_overdue(Duration::from_secs(second)).is_some()
-            })
+        let always = |source: &str, state: &str| {
+            let broker = Broker {
+                source: source.into(),
+                state: state.into(),
+                stateage: IDLE_MICROS,
+                ..Broker::default()
+            };
+            vec![vec![broker]; 20]
         };
-        assert!(is_replaced("learned", &["INIT"], false) && is_replaced("logical", &["UP"], true));
-        assert!(!is_replaced("learned", &["INIT"], true));
-        // In an outage, the client keeps trying to connect.
-        assert!(!is_replaced("configured", &["INIT", "INIT", "TRY_CONNECT"], false));
+        assert!(
+            is_replaced(&always("learned", "INIT"), false) && is_replaced(&always("logical", "UP"), true)
+        );
+        assert!(!is_replaced(&always("learned", "INIT"), true));
+        assert!(!is_replaced(&always("configured", "CONNECT"), false));
+    }
+
+    /// Records the brokers in each of a real client's statistics.
+    #[derive(Default)]
+    struct Recorder(Mutex<Vec<Vec<Broker>>>);
+
+    impl ClientContext for Recorder {
+        fn stats(&self, statistics: Statistics) {
+            self.0.lock().unwrap().push(statistics.brokers.into_values().collect());
+        }
+    }
+
+    impl ConsumerContext for Recorder {}
+
+    #[test]
+    fn client_whose_connections_are_refused_is_not_replaced() {
+        let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let mut client = ClientConfig::new();
+        client.set("bootstrap.servers", closed.to_string()).set("group.id", "refused");
+        client.set("statistics.interval.ms", "20");
+        let consumer: BaseConsumer<_> = client.create_with_context(Recorder::default()).unwrap();
+        consumer.subscribe(&["orders"]).unwrap();
+        let statistics = || consumer.context().0.lock().unwrap().clone();
+        while statistics().len() < 50 {
+            let _ = consumer.poll(Duration::from_millis(20));
+        }
+        assert!(!is_replaced(&statistics(), false));
     }
 
     #[test]
