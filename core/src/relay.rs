@@ -66,7 +66,6 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
-use crate::claim::Token;
 use crate::clock::{Clock, SystemClock, jittered, timeout};
 use crate::defaults::Defaults;
 use crate::error::{InvalidSetting, StoreError, timeout_error};
@@ -76,8 +75,10 @@ use crate::operator::Operator;
 use crate::operator::queues::deliveries::DeliveryStatus;
 use crate::policy::Policy;
 use crate::store::DedupStore;
+use crate::store::lease_holder::LeaseHolder;
 use crate::store::local::TrackedStore;
 use crate::store::queue::{QueueName, QueueStore, ShardAssignment};
+use crate::store::timed::TimedStore;
 use age_limit::AgeLimit;
 pub use destination::{DeliveryPolicy, Destination, ErrorClass, Outgoing, Undelivered};
 use summary::Counters;
@@ -375,14 +376,17 @@ impl Relay {
     }
 
     async fn work(&self, shutdown: CancellationToken) -> Result<Vec<Summary>, RelayError> {
-        let (holder, mut dispatchers, mut lease_senders) = (Token::random(), JoinSet::new(), Vec::new());
+        let RelayContext { store, clock, .. } = &*self.context;
+        let holder =
+            LeaseHolder::new(TimedStore::new(Arc::clone(store), Arc::clone(clock), STORE_CALL_TIMEOUT));
+        let (mut dispatchers, mut lease_senders) = (JoinSet::new(), Vec::new());
         let _maintenance = self.context.start_server_checks();
         for target in &self.targets {
             let (sender, receiver) = watch::channel(None);
             dispatchers.spawn(dispatcher::run(
                 Arc::clone(&self.context),
                 Arc::clone(target),
-                holder,
+                holder.token,
                 receiver,
                 shutdown.clone(),
             ));
@@ -397,7 +401,7 @@ impl Relay {
         let result = tokio::select! {
             biased;
             result = all_dispatchers => result,
-            error = self.renew_leases(holder, &lease_senders) => Err(RelayError::Store(error)),
+            error = self.renew_leases(&holder, &lease_senders) => Err(RelayError::Store(error)),
             never = Box::pin(indexing::run(self)) => match never {},
             never = Box::pin(self.report_deliveries()) => match never {},
         };
@@ -405,14 +409,14 @@ impl Relay {
             self.context.health.fatal(error.to_string());
             return Err(error);
         }
-        let release = async {
+        let release = holder.release_with(|| async {
             for target in &self.targets {
-                self.context.queue()?.release(holder, &target.queue, None).await?;
+                self.context.queue()?.release(holder.token, &target.queue, None).await?;
             }
             Ok(())
-        };
+        });
         if let Err(error) = self.context.call(SHUTDOWN_CALL_TIMEOUT, release).await {
-            tracing::warn!(%error, "the relay's shards could not be released; the next relay must wait for their leases to expire");
+            tracing::warn!(%error, "the relay's shards could not be released; the next relay may have to wait for their leases to expire");
         }
         Ok(self.summary())
     }
@@ -428,7 +432,11 @@ impl Relay {
     }
 
     /// Renews the shard leases and passes them to the dispatchers. Returns only if the store fails permanently.
-    async fn renew_leases(&self, holder: Token, dispatchers: &[watch::Sender<LeaseUpdate>]) -> StoreError {
+    async fn renew_leases(
+        &self,
+        holder: &LeaseHolder,
+        dispatchers: &[watch::Sender<LeaseUpdate>],
+    ) -> StoreError {
         let context = &*self.context;
         let queues: Vec<_> =
             self.targets.iter().map(|target| (target.queue.clone(), target.policy.lease())).collect();
@@ -444,9 +452,7 @@ impl Relay {
         });
         loop {
             let sent_at = context.clock.monotonic();
-            let result = context
-                .call(STORE_CALL_TIMEOUT, async { context.queue()?.hold(holder, queues.clone()).await })
-                .await;
+            let result = holder.hold(queues.clone()).await;
             let assignments = match issue.track_store_call(result) {
                 Ok(assignments) => assignments.unwrap_or_default(),
                 Err(fatal) => return fatal,

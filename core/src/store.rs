@@ -14,6 +14,7 @@ pub mod embedded;
 pub mod fjall;
 mod groups;
 mod key_counts;
+pub(crate) mod lease_holder;
 pub(crate) mod local;
 pub mod memory;
 pub(crate) mod originals;

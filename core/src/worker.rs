@@ -49,6 +49,7 @@ use crate::handler::Run;
 use crate::health::HealthGauges;
 use crate::idempotent::Idempotent;
 use crate::mode::Mode;
+use crate::outbox::{Bound, FillLevel};
 use crate::policy::Policy;
 use crate::store::DedupStore;
 use crate::store::local::TrackedStore;
@@ -443,7 +444,8 @@ impl Worker {
             source
         };
         let (sender, redriven) = redrives.unzip();
-        let agent = OperatorAgent::new(shared, sender);
+        let fill_level = FillLevel::new(Bound::default());
+        let agent = OperatorAgent::new(shared, &fill_level, sender);
         let spawner = tasks.spawner();
         let process = async {
             tokio::select! {

@@ -14,12 +14,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{Mutex, mpsc, watch};
 
 use self::status::Status;
-use crate::claim::Token;
 use crate::clock::timeout;
 use crate::error::StoreError;
 use crate::flow::SHORT_TIMEOUT;
@@ -28,7 +27,8 @@ use crate::health::IssueKind;
 use crate::operator::index::Upkeep;
 use crate::operator::originals::OriginalSweep;
 use crate::operator::{Operator, RetryCounts, pause};
-use crate::outbox::{Bound, FillLevel};
+use crate::outbox::FillLevel;
+use crate::store::lease_holder::LeaseHolder;
 use crate::store::local::poll::{Poller, Snapshot};
 use crate::store::queue::Counts;
 use crate::store::system_tables::{find, redrive_queue};
@@ -61,8 +61,8 @@ pub(in crate::worker) struct OperatorAgent<'a> {
     shared: &'a Shared,
     operator: Operator,
     poller: Poller,
-    /// Identifies this worker as the holder of shard leases.
-    holder: Token,
+    /// Holds the lease on the redrives of the worker's queue.
+    holder: LeaseHolder,
     pending: watch::Sender<PendingWork>,
     /// The statistics of all queues at the last poll.
     counts: watch::Sender<Arc<[Counts]>>,
@@ -71,7 +71,7 @@ pub(in crate::worker) struct OperatorAgent<'a> {
     /// The hashes of the sources in its queue that the worker does not consume.
     unread_sources: watch::Sender<Vec<u64>>,
     status: Mutex<Status>,
-    fill_level: FillLevel,
+    source: QueueSource<'a>,
     /// Whether it reads the worker's queue, and so must release it.
     is_feeding: AtomicBool,
     /// The channel for stored and redriven messages. `None` for a job worker, which reads its queue anyway.
@@ -79,24 +79,28 @@ pub(in crate::worker) struct OperatorAgent<'a> {
 }
 
 impl<'a> OperatorAgent<'a> {
-    pub(in crate::worker) fn new(shared: &'a Shared, redriven: Option<mpsc::Sender<ErasedIncoming>>) -> Self {
+    pub(in crate::worker) fn new(
+        shared: &'a Shared,
+        fill_level: &'a FillLevel,
+        redriven: Option<mpsc::Sender<ErasedIncoming>>,
+    ) -> Self {
         let operator = Operator::from_parts(shared.flow.client.store.inner(), Arc::clone(&shared.flow.clock));
         crate::operator::steps::assist_sweep(&*operator.store);
-        let (pending, fill_level) = (watch::Sender::default(), FillLevel::new(Bound::default()));
+        let (pending, source) = (watch::Sender::default(), QueueSource::for_consumer(shared, fill_level));
         let (counts, status) = (watch::Sender::default(), Mutex::new(Status::new(shared)));
         let local = shared.flow.client.store.local().clone();
         Self {
             shared,
             poller: Poller::new(operator.store.clone(), local, shared.flow.mode.clone()),
+            holder: LeaseHolder::new(operator.store.clone()),
             operator,
-            holder: Token::random(),
             is_feeding: AtomicBool::new(false),
             retries: watch::Sender::default(),
             unread_sources: watch::Sender::default(),
             pending,
             counts,
             status,
-            fill_level,
+            source,
             redriven,
         }
     }
@@ -169,15 +173,17 @@ impl<'a> OperatorAgent<'a> {
     /// Releases the agent's leases, so that the next worker need not wait for them to expire.
     pub(in crate::worker) async fn release_leases(&self) {
         let pending = *self.pending.borrow();
-        let release_leases = async {
+        let release_redrives = async {
             if pending.has_redrive {
-                let _ = self.operator.release_redrives(&self.shared.flow.queue, self.holder).await;
-            }
-            if self.is_feeding.load(Ordering::Relaxed) {
-                self.source().release().await;
+                let _ = self.operator.release_redrives(&self.shared.flow.queue, &self.holder).await;
             }
         };
-        timeout(&*self.shared.flow.clock, RELEASE_TIMEOUT, release_leases).await;
+        let release_entries = async {
+            if self.is_feeding.load(Ordering::Relaxed) {
+                self.source.release().await;
+            }
+        };
+        timeout(&*self.shared.flow.clock, RELEASE_TIMEOUT, join(release_redrives, release_entries)).await;
     }
 
     async fn read_pause(&self) -> Result<(), StoreError> {
@@ -280,7 +286,7 @@ impl<'a> OperatorAgent<'a> {
         while pending.changed().await.is_ok() {
             let has_redrive = pending.borrow_and_update().has_redrive;
             let result = match has_redrive {
-                true => self.operator.execute_redrives(flow, self.holder, self.shared.has_order).await,
+                true => self.operator.execute_redrives(flow, &self.holder, self.shared.has_order).await,
                 false => Ok(()),
             };
             let reason = result.err().map(|error| format!("a redrive is waiting for the store: {error}"));
@@ -291,7 +297,7 @@ impl<'a> OperatorAgent<'a> {
     /// Reads the worker's queue for as long as it has entries, or a redrive is running.
     async fn feed_entries(&self) {
         let Some(worker) = &self.redriven else { return };
-        let (flow, mut pending, source) = (&self.shared.flow, self.pending.subscribe(), self.source());
+        let (flow, mut pending, source) = (&self.shared.flow, self.pending.subscribe(), &self.source);
         loop {
             tokio::select! {
                 biased;
@@ -328,9 +334,5 @@ impl<'a> OperatorAgent<'a> {
             drop(self.pending.subscribe().wait_for(has_stored).await);
         }
         tokio::join!(waker::run(flow), probe::run(flow));
-    }
-
-    fn source(&self) -> QueueSource<'_> {
-        QueueSource::for_consumer(self.shared, &self.fill_level, self.holder)
     }
 }

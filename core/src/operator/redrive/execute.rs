@@ -16,13 +16,14 @@ use super::log::LogWriter;
 use super::progress::{MAX_IN_FLIGHT, Progress};
 use super::split::{Enqueued, Split};
 use super::{Plan, delta_decode, plan_key, short_id};
-use crate::claim::{Fence, Phase, Record, Token};
+use crate::claim::{Fence, Phase, Record};
 use crate::error::StoreError;
 use crate::flow::Flow;
 use crate::message::id::DedupKey;
 use crate::operator::Operator;
 use crate::operator::markers::Marker;
 use crate::queue_format::{accept_redriven, entry_id};
+use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::{
     self, AcceptAnswer, History, MAX_BYTES, NoteRequest, QueueName, Shard, Take, Taken,
 };
@@ -42,17 +43,23 @@ const IDLE_PAUSE: Duration = Duration::from_millis(200);
 /// The number of finished redrives that are retained for each queue.
 const HISTORY_LEN: u64 = 10;
 
+/// Acquires or renews the lease on the queue of `plans`, and returns the shards that `holder` has.
+async fn hold(plans: &QueueName, holder: &LeaseHolder) -> Result<Vec<Shard>, StoreError> {
+    let held = holder.hold(vec![(plans.clone(), LEASE)]).await?;
+    Ok(held.iter().flat_map(|holding| &holding.leases).map(|lease| lease.shard).collect())
+}
+
 impl Operator {
     /// Executes the redrives of the worker's queue, one after another. Returns when none is left for this `holder`.
     pub(crate) async fn execute_redrives(
         &self,
         flow: &Flow,
-        holder: Token,
+        holder: &LeaseHolder,
         in_order: bool,
     ) -> Result<(), StoreError> {
         let (queue, plans) = (&flow.queue, redrive_queue(&flow.queue));
         loop {
-            let shards = self.hold(&plans, holder).await?;
+            let shards = hold(&plans, holder).await?;
             let take = Take { queue: plans.clone(), shards, skip: Vec::new(), limit: 1, bytes: MAX_BYTES };
             let Some(taken) = self.call(self.queue()?.take(take)).await?.entries.pop() else {
                 return self.release_redrives(queue, holder).await;
@@ -77,14 +84,13 @@ impl Operator {
     }
 
     /// Releases the redrives of `queue` to the next worker.
-    pub(crate) async fn release_redrives(&self, queue: &QueueName, holder: Token) -> Result<(), StoreError> {
-        self.call(self.queue()?.release(holder, &redrive_queue(queue), None)).await
-    }
-
-    /// Acquires or renews the lease on the queue of `plans`, and returns the shards that `holder` has.
-    async fn hold(&self, plans: &QueueName, holder: Token) -> Result<Vec<Shard>, StoreError> {
-        let held = self.call(self.queue()?.hold(holder, vec![(plans.clone(), LEASE)])).await?;
-        Ok(held.iter().flat_map(|holding| &holding.leases).map(|lease| lease.shard).collect())
+    pub(crate) async fn release_redrives(
+        &self,
+        queue: &QueueName,
+        holder: &LeaseHolder,
+    ) -> Result<(), StoreError> {
+        let (store, plans) = (self.queue()?, redrive_queue(queue));
+        holder.release_with(|| self.call(store.release(holder.token, &plans, None))).await
     }
 
     /// Executes one redrive, and returns why it ended and its counts. Returns `None` if another worker has taken it
@@ -94,7 +100,7 @@ impl Operator {
         plans: &QueueName,
         taken: &Taken,
         flow: &Flow,
-        holder: Token,
+        holder: &LeaseHolder,
         in_order: bool,
     ) -> Result<Option<(&'static str, Option<String>)>, StoreError> {
         let note_state =
@@ -140,7 +146,7 @@ impl Operator {
             // progress.
             if renewed_at.is_none_or(|at| self.store.clock.monotonic() > at + LEASE / 4) {
                 renewed_at = Some(self.store.clock.monotonic());
-                if !self.hold(plans, holder).await?.contains(&taken.place.shard) {
+                if !hold(plans, holder).await?.contains(&taken.place.shard) {
                     return Ok(None);
                 }
             }

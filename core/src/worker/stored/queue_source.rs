@@ -30,7 +30,6 @@ use self::demand::{Demand, SWEEP_INTERVAL};
 use self::placeholders::DeadLetterIds;
 use self::share::Share;
 use self::verdicts::Verdicts;
-use crate::claim::Token;
 use crate::clock::timeout;
 use crate::error::StoreError;
 use crate::flow::outcome::retries::schedule::Schedule;
@@ -39,6 +38,7 @@ use crate::message::delivery::Delivery;
 use crate::message::id::Scope;
 use crate::outbox::FillLevel;
 use crate::policy::Backoff;
+use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::{QueueName, Shard};
 use crate::store::taken_entries::{Access, TakenEntries};
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
@@ -93,7 +93,7 @@ pub(crate) struct QueueSource<'a> {
     /// Restores the parts of a delivery that an entry can't hold.
     prepare: fn(Delivery) -> Delivery,
     /// Identifies this source as a member of the pool, and as the holder of shard leases.
-    holder: Token,
+    holder: LeaseHolder,
     shards: Mutex<Vec<Shard>>,
     in_flight: Arc<InFlightEntries>,
     /// Notified when this process adds entries. All its workers of the queue share it.
@@ -110,25 +110,21 @@ impl Worker {
         fill_level: &'a FillLevel,
         prepare: fn(Delivery) -> Delivery,
     ) -> QueueSource<'a> {
-        let source = QueueSource::new(&self.shared, store, fill_level, Token::random());
+        let source = QueueSource::new(&self.shared, store, fill_level);
         QueueSource { scope, prepare, role: Role::Jobs, ..source }
     }
 }
 
 impl<'a> QueueSource<'a> {
     /// Creates the source of a consumer's stored messages and redriven dead letters.
-    pub(in crate::worker) fn for_consumer(
-        shared: &'a Shared,
-        fill_level: &'a FillLevel,
-        holder: Token,
-    ) -> Self {
+    pub(in crate::worker) fn for_consumer(shared: &'a Shared, fill_level: &'a FillLevel) -> Self {
         let flow = &shared.flow;
         let store = TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), QUEUE_TIMEOUT);
-        Self::new(shared, store, fill_level, holder)
+        Self::new(shared, store, fill_level)
     }
 
-    fn new(shared: &'a Shared, store: TimedStore, fill_level: &'a FillLevel, holder: Token) -> Self {
-        let flow = &shared.flow;
+    fn new(shared: &'a Shared, store: TimedStore, fill_level: &'a FillLevel) -> Self {
+        let (flow, holder) = (&shared.flow, LeaseHolder::new(store.clone()));
         let (queue, schedule) = (flow.queue.clone(), Arc::clone(&flow.schedule));
         let arrivals = store.local_state().map(|local| local.arrivals(&queue)).unwrap_or_default();
         let (taken, verdicts, dead_letters, finish_error, shards) = Default::default();

@@ -32,6 +32,7 @@ mod lane_claims;
 mod lane_duplicates;
 mod lanes;
 mod late_messages;
+mod lease_release;
 mod limits;
 mod local_claims;
 mod maintenance;

@@ -19,33 +19,31 @@ impl QueueSource<'_> {
     /// Releases all shards and reservations, so that the next worker need not wait for their leases to expire.
     pub(crate) async fn release(&self) {
         let InFlightEntries { store, queue, .. } = &*self.in_flight;
-        let release = async {
-            store.queue_store()?.release(self.holder, queue, None).await?;
-            self.join_pool(Duration::ZERO).await?;
+        let release = self.holder.release_with(|| async {
+            store.queue_store()?.release(self.holder.token, queue, None).await?;
+            if self.may_join_pool() {
+                store.queue_store()?.join_pool(self.holder.token, queue, Duration::ZERO).await?;
+            }
             self.arrivals.notify_one();
-            Ok::<_, StoreError>(())
-        };
+            Ok(())
+        });
         if !matches!(timeout(&*store.clock, RELEASE_TIMEOUT, release).await, Some(Ok(()))) {
             tracing::warn!(
                 queue = queue.as_str(),
-                "the queue could not be released; the next worker waits for its lease to end"
+                "the queue could not be released; the next worker may have to wait for its lease to end"
             );
         }
     }
 
-    async fn join_pool(&self, lease: Duration) -> Result<Option<Counts>, StoreError> {
-        let InFlightEntries { store, queue, .. } = &*self.in_flight;
-        if self.role == Role::Consumer && !self.is_durable() {
-            return Ok(None);
-        }
-        store.call(store.queue_store()?.join_pool(self.holder, queue, lease)).await
+    fn may_join_pool(&self) -> bool {
+        self.role == Role::Jobs || self.is_durable()
     }
 
     /// Renews the membership in the pool, or else the shard leases. `held` is the number of shards that this worker
     /// has, or `None` if it is not registered as a holder.
     async fn renew(&self, lease: Duration, held: &mut Option<usize>) -> Result<(), StoreError> {
         let InFlightEntries { store, queue, taken, schedule, .. } = &*self.in_flight;
-        let pool = self.join_pool(lease).await?;
+        let pool = if self.may_join_pool() { self.holder.join_pool(queue, lease).await? } else { None };
         let access = match pool {
             Some(_) => Access::Pool,
             None if self.is_durable() => Access::PoolBesideOldWorker,
@@ -59,7 +57,7 @@ impl QueueSource<'_> {
             self.report_counts(&counts, (counts.waiting > 0 && !schedule.is_quiet()) || has_changed);
             if held.is_some() {
                 lock(&self.shards).clear();
-                store.call(store.queue_store()?.release(self.holder, queue, None)).await?;
+                store.call(store.queue_store()?.release(self.holder.token, queue, None)).await?;
                 *held = None;
             }
             return Ok(());
@@ -68,8 +66,9 @@ impl QueueSource<'_> {
             taken.poll_now.notify_one();
             return Ok(());
         }
-        let hold = store.queue_store()?.hold(self.holder, vec![(queue.clone(), lease)]);
-        let Some(assignment) = store.call(hold).await?.pop() else { return Ok(()) };
+        let Some(assignment) = self.holder.hold(vec![(queue.clone(), lease)]).await?.pop() else {
+            return Ok(());
+        };
         if held.replace(assignment.leases.len()) != Some(0) && assignment.leases.is_empty() {
             tracing::info!(
                 queue = queue.as_str(),
@@ -83,7 +82,7 @@ impl QueueSource<'_> {
         self.report_counts(&assignment.counts, assignment.due);
         if !surplus.is_empty() {
             let numbers = surplus.iter().map(|lease| lease.shard.number).collect();
-            store.call(store.queue_store()?.release(self.holder, queue, Some(numbers))).await?;
+            store.call(store.queue_store()?.release(self.holder.token, queue, Some(numbers))).await?;
         }
         Ok(())
     }

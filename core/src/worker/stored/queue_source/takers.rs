@@ -54,8 +54,10 @@ impl QueueSource<'_> {
         let store = &self.in_flight.store;
         let bytes = take.bytes;
         match store.in_order() {
-            Some(queue) => Ok(runs::limit(store.call(queue.take_in_order(self.holder, take)).await?, bytes)),
-            None => store.call(store.queue_store()?.take_pooled(self.holder, take)).await,
+            Some(queue) => {
+                Ok(runs::limit(store.call(queue.take_in_order(self.holder.token, take)).await?, bytes))
+            }
+            None => store.call(store.queue_store()?.take_pooled(self.holder.token, take)).await,
         }
     }
 
