@@ -21,6 +21,7 @@ use tokio_util::task::TaskTracker;
 use crate::acks::{AckKind, Acks, PendingAck};
 use crate::client::arguments::Expectations;
 use crate::client::channel_error::ChannelError;
+use crate::client::close::Consumers;
 use crate::client::connection::{Broker, BrokerError};
 use crate::client::consumer::StopTokens;
 use crate::client::deletion::DeletionWatch;
@@ -85,15 +86,13 @@ pub(crate) enum ChannelEnd {
 type AckFuture = BoxFuture<'static, Result<(), BrokerError>>;
 
 /// The state of one channel's deliveries.
-struct ChannelDeliveries {
+struct ChannelDeliveries<'a> {
     mailbox: Arc<AckMailbox>,
     assignment: Assignment,
     acks: Acks<Acker>,
     delivery_limit: DeliveryLimit,
     subscription: Arc<Subscription>,
-    /// `None` while the subscription is paused.
-    consumer: Option<Consumer>,
-    new_consumers: mpsc::UnboundedReceiver<Consumer>,
+    consumers: Consumers<'a>,
     /// The most recent rescue, if messages are processed in order. The next delivery waits for it.
     last_rescue: Option<JoinHandle<()>>,
     /// The backup IDs of the unsettled deliveries that are close to the delivery limit, by delivery tag.
@@ -178,8 +177,7 @@ impl ConsumerState {
             acks: Acks::default(),
             delivery_limit: self.delivery_limit(),
             subscription: Arc::clone(&subscription),
-            consumer: None,
-            new_consumers,
+            consumers: Consumers::new(self, &channel, new_consumers),
             last_rescue: None,
             backups: HashMap::new(),
             dropped: Vec::new(),
@@ -197,16 +195,19 @@ impl ConsumerState {
         self.intake.clear();
         match ended {
             // Prefer the error from the delivery stream, which is the most specific one.
-            Err(lost) => Err(OptionFuture::from(deliveries.consumer.as_mut().map(consumer_error))
+            Err(lost) => Err(OptionFuture::from(deliveries.consumers.current.as_mut().map(consumer_error))
                 .await
                 .flatten()
                 .unwrap_or(lost)),
-            Ok(()) => Ok(self.close(&channel, subscription.tag()).await?),
+            Ok(()) => Ok(deliveries.consumers.close(subscription.tag()).await?),
         }
     }
 
     /// Dispatches deliveries and sends acks until shutdown or an error.
-    async fn dispatch_and_acknowledge(&self, deliveries: &mut ChannelDeliveries) -> Result<(), ChannelError> {
+    async fn dispatch_and_acknowledge(
+        &self,
+        deliveries: &mut ChannelDeliveries<'_>,
+    ) -> Result<(), ChannelError> {
         let (intake, all) = (&self.stopping.intake, &self.stopping.all);
         let mut sending: Option<AckFuture> = None;
         let mut stragglers = interval(STRAGGLER_INTERVAL);
@@ -239,13 +240,13 @@ impl ConsumerState {
                     consuming = false;
                     self.intake.end();
                 }
-                Some(next) = OptionFuture::from(deliveries.consumer.as_mut().map(StreamExt::next)), if consuming => {
+                Some(next) = OptionFuture::from(deliveries.consumers.current.as_mut().map(StreamExt::next)), if consuming => {
                     self.receive(next, deliveries)?;
                 }
                 // Switch to a new consumer only after the previous one's last delivery, because tags must arrive in
                 // order.
-                Some(consumer) = deliveries.new_consumers.recv(), if consuming && deliveries.consumer.is_none() => {
-                    deliveries.consumer = Some(consumer);
+                Some(consumer) = deliveries.consumers.new.recv(), if consuming && deliveries.consumers.current.is_none() => {
+                    deliveries.consumers.current = Some(consumer);
                     deliveries.delivery_limit = self.delivery_limit();
                 }
                 () = sleep_until(deliveries.redeliver_at), if consuming && !deliveries.dropped.is_empty() => {
@@ -266,11 +267,12 @@ impl ConsumerState {
     fn receive(
         &self,
         mut next: Option<lapin::Result<LapinDelivery>>,
-        deliveries: &mut ChannelDeliveries,
+        deliveries: &mut ChannelDeliveries<'_>,
     ) -> Result<(), ChannelError> {
         while let Some(lapin_delivery) = next {
             self.dispatch(lapin_delivery?, deliveries)?;
-            let Some(more) = deliveries.consumer.as_mut().and_then(|consumer| consumer.next().now_or_never())
+            let Some(more) =
+                deliveries.consumers.current.as_mut().and_then(|consumer| consumer.next().now_or_never())
             else {
                 return Ok(());
             };
@@ -278,7 +280,7 @@ impl ConsumerState {
         }
         // The consumer's stream has ended. The subscription clears its tag before it cancels a consumer, so a tag
         // that is still set means that the broker has cancelled the consumer.
-        let ended = deliveries.consumer.take().map(|consumer| consumer.tag());
+        let ended = deliveries.consumers.current.take().map(|consumer| consumer.tag());
         if ended == deliveries.subscription.tag() { Err(ChannelError::Cancelled) } else { Ok(()) }
     }
 
@@ -287,7 +289,7 @@ impl ConsumerState {
     fn dispatch(
         &self,
         mut lapin_delivery: LapinDelivery,
-        deliveries: &mut ChannelDeliveries,
+        deliveries: &mut ChannelDeliveries<'_>,
     ) -> Result<(), ChannelError> {
         let tag = lapin_delivery.delivery_tag;
         if tag != deliveries.acks.next_tag() {
@@ -320,19 +322,24 @@ impl ConsumerState {
         Ok(())
     }
 
-    fn incoming(&self, tag: u64, delivery: Delivery, deliveries: &ChannelDeliveries) -> Incoming<AmqpAck> {
+    fn incoming(
+        &self,
+        tag: u64,
+        delivery: Delivery,
+        deliveries: &ChannelDeliveries<'_>,
+    ) -> Incoming<AmqpAck> {
         let ack =
             AmqpAck::new(tag, delivery.clone(), Arc::clone(&deliveries.mailbox), self.ack_context.clone());
         Incoming { delivery, assignment: deliveries.assignment.clone(), ack }
     }
 
     /// Queues a delivery for the worker.
-    fn offer(&self, tag: u64, delivery: Delivery, deliveries: &ChannelDeliveries) {
+    fn offer(&self, tag: u64, delivery: Delivery, deliveries: &ChannelDeliveries<'_>) {
         self.intake.push(self.incoming(tag, delivery, deliveries));
     }
 
     /// Records the deliveries that were settled, requeued or dropped since the last call, and returns their number.
-    fn apply_ack_events(&self, deliveries: &mut ChannelDeliveries) -> usize {
+    fn apply_ack_events(&self, deliveries: &mut ChannelDeliveries<'_>) -> usize {
         let events = deliveries.mailbox.take();
         self.ack_context
             .window

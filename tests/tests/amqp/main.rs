@@ -19,6 +19,7 @@ mod delivery_limits;
 mod end_to_end;
 mod existing_queues;
 mod expiry;
+mod failover;
 mod faults;
 mod flow_control;
 mod imitations;
