@@ -101,7 +101,8 @@ impl ConsumerState {
     /// consumer, or the prefetch can be increased.
     pub(crate) async fn monitor(&self, connection: &Connection, subscription: &Subscription) -> ChannelError {
         let (queue, window, began) = (&self.config.queue, &self.ack_context.window, Instant::now());
-        let mut starvation = Starvation::new(self.config.limits.connect, self.single_active());
+        let mut starvation =
+            Starvation::new(self.config.limits.connect, self.single_active(), self.is_quorum_queue());
         let (mut inspected_at, mut delayed, mut channel) = (began, DelayedMessages::new(&self.config), None);
         loop {
             sleep(POLL_INTERVAL).await;
