@@ -10,6 +10,7 @@
 //! | `commit`, `metadata`, `probe`, `topics` | are the helper threads |
 //! | `threads` | owns all threads, and joins them before the process exits |
 //! | `stalls` | decides when a client that has stopped fetching is replaced |
+//! | `throttles` | tells a broker's quota from a stalled client |
 //! | `monitor` | derives consumer lag and health issues from the client's statistics |
 //! | `health` | turns the client's errors into health issues |
 //! | `membership` | detects a consumer that can't join its group, or whose session has expired |
@@ -56,6 +57,7 @@ pub(crate) mod start_offset;
 pub(crate) mod state;
 pub(crate) mod subscription;
 pub(crate) mod threads;
+pub(crate) mod throttles;
 pub(crate) mod topic_checks;
 pub(crate) mod topic_ids;
 pub(crate) mod topics;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use einmal::worker::IssueKind;
 use rdkafka::statistics::{Statistics, Topic};
 
-use crate::client::health::partitions::{fetch_problem, format_list, partition_statistics};
+use crate::client::health::partitions::{THROTTLED, fetch_problem, format_list, partition_statistics};
 use crate::client::health::report;
 use crate::client::metadata::MetadataRequest;
 use crate::client::probe::{Request, Response};
@@ -76,6 +76,7 @@ impl ConsumerState {
         let now = now();
         let join_state = statistics.cgrp.as_ref().map_or("init", |group| &group.join_state);
         self.membership.observe(join_state, now);
+        self.throttles.observe(statistics.brokers.values(), now);
         let mut leaderless = Vec::new();
         let (mut stalled, mut with_leader, mut all_fetched) = (Vec::new(), Vec::new(), true);
         let (mut blocked, mut paused, mut total_lag) = (Vec::new(), Vec::new(), None);
@@ -106,6 +107,9 @@ impl ConsumerState {
             } else if partition.is_paused() {
                 all_fetched &= measured.advanced;
                 None
+            } else if partition_stats.is_some_and(|partition_stats| self.throttles.delays(partition_stats)) {
+                // An unknown lag may hide messages too.
+                (measured.starved || measured.lag.is_none()).then_some(THROTTLED)
             } else {
                 let starved = measured.starved.then_some("it has lag, but the client fetches no messages");
                 fetch_problem(statistics, &tp, self.fetch_timeout).or(starved)
@@ -124,13 +128,15 @@ impl ConsumerState {
         self.health
             .set_lag(total_lag.filter(|lag| *lag > 0 || stalled.is_empty() && blocked.is_empty()), false);
         self.report_open_transactions(&blocked);
+        // Neither a new client nor another replica would escape a quota.
+        let failing = || stalled.iter().filter(|(_, cause)| *cause != THROTTLED).map(|(tp, _)| tp);
         let can_work = match self.ledger.iter().count() {
             0 => self.membership.is_member(now),
-            assigned => stalled.len() < assigned,
+            assigned => failing().count() < assigned,
         };
         self.stalls.needs_operator = self.client_health.needs_operator();
         let has_coordinator = statistics.cgrp.as_ref().is_some_and(|group| group.state == "up");
-        self.stalls.observe(join_state, has_coordinator, stalled.iter().map(|(tp, _)| tp), now);
+        self.stalls.observe(join_state, has_coordinator, failing(), now);
         // Some Kafka-compatible services have no cluster ID.
         if has_coordinator {
             self.client_health.stop_awaiting_broker();

@@ -25,6 +25,7 @@ use crate::client::probe;
 use crate::client::resets::Reset;
 use crate::client::stalls::Stalls;
 use crate::client::subscription::SubscriptionCheck;
+use crate::client::throttles::Throttles;
 use crate::client::topic_ids::TopicIds;
 use crate::client::topics::TopicEvent;
 use crate::config::{KafkaConfig, Limits, protocol};
@@ -98,6 +99,7 @@ pub(crate) struct ConsumerState {
     pub(crate) fetch_timeout: Duration,
     pub(crate) membership: Membership,
     pub(crate) stalls: Stalls,
+    pub(crate) throttles: Throttles,
     pub(crate) subscription: SubscriptionCheck,
     pub(crate) topic_ids: TopicIds,
     pub(crate) lost_offsets: LostOffsets,
@@ -146,6 +148,7 @@ impl ConsumerState {
             fetch_timeout: metadata::response_timeout(&config.client),
             membership: Membership::new(health.clone(), &config.group, config.session_timeout, now()),
             stalls: Stalls::default(),
+            throttles: Throttles::default(),
             subscription: SubscriptionCheck::new(config),
             topic_ids: TopicIds::new(config.requires_committed_offset()),
             lost_offsets: LostOffsets::default(),

@@ -29,6 +29,7 @@ mod lanes;
 mod logging;
 mod observe;
 mod producer_limits;
+mod quota;
 mod rebuild;
 mod recreated;
 #[cfg(feature = "secure")]

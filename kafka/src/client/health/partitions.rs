@@ -16,6 +16,11 @@ use crate::source::TopicPartition;
 
 /// A partition that is stalled for this long is reported, even if the client has reported no error.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for a throttled partition, which normally has to wait for its turn.
+const THROTTLED_TIMEOUT: Duration = Duration::from_secs(60);
+/// The cause for a partition that has lag and makes no progress while its broker throttles the consumer.
+pub(crate) const THROTTLED: &str = "its broker throttles this client, so raise the client's quota, which is usually \
+     consumer_byte_rate";
 /// The maximum number of partitions that an issue lists.
 const MAX_LISTED: usize = 10;
 
@@ -66,9 +71,11 @@ impl PartitionHealth {
     }
 
     fn update_health(&self, now: Duration) {
-        let is_reportable =
-            |since: Duration| self.last_error.is_some() || now.saturating_sub(since) >= STALL_TIMEOUT;
-        let stalled = || self.stalled.iter().filter(|(_, (since, _))| is_reportable(*since));
+        let is_reportable = |since: Duration, cause: &str| {
+            let timeout = if cause == THROTTLED { THROTTLED_TIMEOUT } else { STALL_TIMEOUT };
+            self.last_error.is_some() || now.saturating_sub(since) >= timeout
+        };
+        let stalled = || self.stalled.iter().filter(|(_, (since, cause))| is_reportable(*since, cause));
         let names = format_list(&stalled().map(|(partition, _)| &**partition).collect::<Vec<_>>());
         let message = match (&self.last_error, stalled().next()) {
             (None, None) => return self.health.issue(IssueKind::KafkaReading).clear(),
@@ -78,6 +85,10 @@ impl PartitionHealth {
                 )
             }
             (Some(last_error), None) => last_error.clone(),
+            // A throttle that outlasts `socket.timeout.ms` causes errors, which must not hide the quota.
+            (Some(last_error), Some((first, (_, THROTTLED)))) => {
+                format!("{last_error}; no messages are read from {names} ({first}: {THROTTLED})")
+            }
             (Some(last_error), Some(_)) => format!("{last_error}; no messages are read from {names}"),
         };
         if !self.can_work
@@ -187,5 +198,19 @@ mod tests {
         // A new stall starts a new timeout.
         partition_health.observe_statistics(true, stalled_partitions(1), 33 * SECOND);
         assert!(health.read().reasons.is_empty());
+    }
+
+    #[test]
+    fn throttled_partition_is_reported_with_the_quota_after_a_minute() {
+        let (health, mut partition_health) = new();
+        let throttled = || stalled_partitions(1).into_iter().map(|(tp, _)| (tp, THROTTLED)).collect();
+        partition_health.observe_statistics(true, throttled(), SECOND);
+        partition_health.observe_statistics(true, throttled(), 60 * SECOND);
+        assert!(health.read().reasons.is_empty());
+        partition_health.observe_statistics(true, throttled(), 61 * SECOND);
+        assert!(only_reason(&health).contains("consumer_byte_rate"));
+        partition_health.record_error("timed out".to_owned(), 62 * SECOND);
+        let reason = only_reason(&health);
+        assert!(reason.contains("timed out") && reason.contains("consumer_byte_rate"));
     }
 }
