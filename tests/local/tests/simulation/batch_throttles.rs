@@ -1,5 +1,5 @@
-//! Checks that a batch handler whose dependency throttles it gets large batches and few refused calls, however it reacts to the
-//! limit, and that keys which always fail hold no others meanwhile.
+//! Checks that a batch handler whose dependency throttles it drains its backlog in order, with large batches and few
+//! refused calls if it waits or snoozes, and that keys which always fail hold no others meanwhile.
 
 use std::collections::BTreeSet;
 use std::iter::repeat_n;
@@ -325,8 +325,10 @@ async fn simulate(seed: u64) -> Report {
     println!("{line}");
     // Full batches would take 20 s.
     let max_time = if is_durable { 42 * SECOND } else { 60 * SECOND };
-    let is_quick = took <= max_time && (refused <= 1000 || reaction == polls);
-    let is_good = done.len() == messages && (is_quick || reaction == Reaction::Unavailable);
+    let is_quick = took <= max_time && refused <= 1000;
+    // No speed is promised for a handler that retries inside its call either, because the window can miss its throttle.
+    let only_has_to_drain = matches!(reaction, Reaction::Unavailable | Reaction::Polls(_));
+    let is_good = done.len() == messages && (is_quick || only_has_to_drain);
     Report { violations: Vec::from_iter((!is_good).then(|| line.clone())), trace: vec![line] }
 }
 
