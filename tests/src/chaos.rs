@@ -5,7 +5,7 @@
 //! outside the store, and these logs are compared with the store after each exit of the worker and at the end.
 //!
 //! The modules [`inbox`] and [`redis`] do the same for workers that share a PostgreSQL or Redis store, and [`chain`]
-//! does it for a pipeline of workers with outboxes. [`pull`] tests NATS and SQS, and [`retries`] durable retries.
+//! does it for a pipeline of workers with outboxes. [`pull`] tests NATS and SQS, and [`service`] the README's program.
 
 pub mod amqp;
 pub mod broker;
@@ -17,5 +17,5 @@ pub mod ledger;
 pub mod producer;
 pub mod pull;
 pub mod redis;
-pub mod retries;
 pub mod run;
+pub mod service;

@@ -75,8 +75,6 @@ pub struct Config {
     pub consumers: Vec<Consumer>,
     /// The ID of a message that aborts the process, and the file that logs each [`Crash`] as a line of JSON.
     pub poison: Option<(String, PathBuf)>,
-    /// Whether it is a worker of [`chaos::retries`](crate::chaos::retries), with durable retries and more failures.
-    pub has_durable_retries: bool,
 }
 
 impl Config {

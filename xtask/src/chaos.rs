@@ -43,14 +43,8 @@ pub(crate) enum Task {
         #[command(flatten)]
         run: RunArgs,
     },
-    /// Run two workers with durable retries and 5 % failing messages, and also check the order of each key.
-    Retries {
-        /// The broker that the workers consume from.
-        #[arg(long, value_enum, default_value_t)]
-        broker: Broker,
-        #[command(flatten)]
-        run: RunArgs,
-    },
+    /// Run the README's program under overlapping faults, and also check the order of each key.
+    Service(ServiceArgs),
     /// Run a chain of three workers that each send the next message, over Kafka, RabbitMQ, PostgreSQL and fjall.
     Chain {
         /// The number of input messages.
@@ -62,6 +56,25 @@ pub(crate) enum Task {
     },
     /// Simulate power losses of an embedded store. Needs root on Linux, with loop devices.
     Power(PowerArgs),
+}
+
+#[derive(clap::Args)]
+pub(crate) struct ServiceArgs {
+    /// The broker that the replicas consume from and send to.
+    #[arg(long, value_enum, default_value_t)]
+    broker: Broker,
+    /// The store: sled with one replica, or postgres with three replicas on a sqlx inbox.
+    #[arg(long, default_value = "sled", value_parser = ["sled", "postgres"])]
+    store: String,
+    /// What happens: random faults, a control in which a backlog drains without a warning, or a stall of all traffic to
+    /// the broker. Only random faults use --minutes and --rate.
+    #[arg(long, default_value = "random", value_parser = ["random", "control", "stall"])]
+    scenario: String,
+    /// Retain the replicas' logs after a successful run too.
+    #[arg(long)]
+    keep_logs: bool,
+    #[command(flatten)]
+    run: RunArgs,
 }
 
 #[derive(clap::Args)]
@@ -134,14 +147,7 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
             let mut session = Session::begin(root, &[service], Provider::Any)?;
             run_command(chaos(root, scenario, run)?.envs(session.report().addresses())).and(session.end())
         }
-        Task::Retries { broker, run } => {
-            let (service, scenario) = match broker {
-                Broker::Kafka => (Service::Kafka, "retries-kafka"),
-                Broker::Amqp => (Service::RabbitMq, "retries-amqp"),
-            };
-            install(root, &[service, Service::Postgres])?;
-            run_command(&mut chaos(root, scenario, run)?)
-        }
+        Task::Service(service) => run_service(root, service),
         Task::Chain { inputs, seed } => {
             install(root, &[Service::Kafka, Service::RabbitMq, Service::Postgres])?;
             run_command(program(root, "chain", *seed)?.args(["--inputs", &inputs.to_string()]))
@@ -167,6 +173,22 @@ fn run_power(root: &Path, power: &PowerArgs) -> Result<()> {
     run_command(&mut command)
 }
 
+fn run_service(root: &Path, args: &ServiceArgs) -> Result<()> {
+    let (server, broker) = match args.broker {
+        Broker::Kafka => (Service::Kafka, "kafka"),
+        Broker::Amqp => (Service::RabbitMq, "amqp"),
+    };
+    let mut command = chaos(root, "service", &args.run)?;
+    command.args(["--broker", broker, "--store", &args.store, "--scenario", &args.scenario]);
+    command.args(args.keep_logs.then_some("--keep-logs"));
+    if args.store == "postgres" {
+        install(root, &[Service::Postgres])?;
+    }
+    // The run starts its own broker, but the fixture of RabbitMQ 4.2 takes a shared broker as the sign that it may.
+    let mut session = Session::begin(root, &[server], Provider::Programs)?;
+    run_command(command.envs(session.report().addresses())).and(session.end())
+}
+
 fn run_broker(root: &Path, service: Service, scenario: &str, run: &RunArgs) -> Result<()> {
     install(root, &[service])?;
     run_command(&mut chaos(root, scenario, run)?)
@@ -187,10 +209,12 @@ fn chaos(root: &Path, scenario: &str, run: &RunArgs) -> Result<Command> {
 }
 
 fn program(root: &Path, scenario: &str, seed: Option<u64>) -> Result<Command> {
+    // Only this scenario needs `einmal-app` and sqlx, which take minutes to build.
+    let features = (scenario == "service").then_some("--features=service-worker");
     // Build all binaries, because the `chaos` program starts the worker programs.
-    run_command(optimising_cargo(root).args(["build", "-p", "einmal-tests", "--bins"]))?;
+    run_command(optimising_cargo(root).args(["build", "-p", "einmal-tests", "--bins"]).args(features))?;
     let mut command = optimising_cargo(root);
-    command.args(["run", "-q", "-p", "einmal-tests", "--bin", "chaos", "--", scenario]);
+    command.args(["run", "-q", "-p", "einmal-tests", "--bin", "chaos"]).args(features).args(["--", scenario]);
     if let Some(seed) = seed {
         command.args(["--seed", &seed.to_string()]);
     }

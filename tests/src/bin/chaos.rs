@@ -10,12 +10,12 @@ use einmal_amqp::Queues;
 use einmal_services::Service;
 use einmal_services::redis::Flavour;
 use einmal_tests::chaos::amqp::RabbitMq;
-use einmal_tests::chaos::broker::Broker;
 use einmal_tests::chaos::kafka::Kafka;
 use einmal_tests::chaos::pull::nats::Nats;
 use einmal_tests::chaos::pull::sqs::Sqs;
 use einmal_tests::chaos::run::{Settings, run};
-use einmal_tests::chaos::{chain, inbox, pull, redis, retries};
+use einmal_tests::chaos::service::{BrokerKind, Scenario, StoreKind};
+use einmal_tests::chaos::{chain, inbox, pull, redis, service};
 use tracing_subscriber::EnvFilter;
 
 const NO_BROKER: &str = "no broker is available: run `cargo xtask services up --from programs`";
@@ -43,10 +43,8 @@ enum Target {
     RedisKafka,
     /// The Redis store, consuming from the RabbitMQ at `EINMAL_AMQP_URL`.
     RedisAmqp,
-    /// Durable retries on Kafka, with the PostgreSQL inbox.
-    RetriesKafka,
-    /// Durable retries on a quorum queue with a single active consumer, with the PostgreSQL inbox.
-    RetriesAmqp,
+    /// The README's program. On RabbitMQ, `EINMAL_AMQP_URL` must be set, although the run starts its own broker.
+    Service,
     /// A pipeline of three workers that uses Kafka, RabbitMQ, PostgreSQL and fjall.
     Chain,
 }
@@ -65,6 +63,18 @@ struct Args {
     /// Messages per second.
     #[arg(long, default_value_t = 200)]
     rate: usize,
+    /// The broker of `service`.
+    #[arg(long, default_value = "kafka")]
+    broker: BrokerKind,
+    /// The store of `service`.
+    #[arg(long, default_value = "sled")]
+    store: StoreKind,
+    /// The scenario of `service`. Only `random` uses --minutes and --rate.
+    #[arg(long, default_value = "random")]
+    scenario: Scenario,
+    /// Retains the replicas' logs of `service` after a successful run too.
+    #[arg(long)]
+    keep_logs: bool,
     /// The number of input messages for `chain`, which ignores --minutes and --rate.
     #[arg(long, default_value_t = 100_000)]
     inputs: i64,
@@ -73,11 +83,10 @@ struct Args {
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> Result<ExitCode> {
     let args = Args::parse();
+    // lapin reports every connection that ends with a run's broker as an error.
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| "error,lapin=off".into());
     // Logs go to stderr, because stdout is for the report.
-    tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::from_default_env())
-        .with_writer(std::io::stderr)
-        .init();
+    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     let seed = args.seed.unwrap_or_else(rand::random);
     eprintln!("seed {seed}");
     let worker = std::env::current_exe()?.with_file_name("kill-worker");
@@ -106,11 +115,7 @@ async fn main() -> Result<ExitCode> {
             let endpoint = Service::Sqs.address().context(NO_BROKER)?;
             return run_pull(settings, &Sqs::standard_and_fifo(&endpoint).await?).await;
         }
-        Target::RetriesKafka => return run_retries(settings, Kafka::start().await?).await,
-        Target::RetriesAmqp => {
-            return run_retries(settings, RabbitMq::start(Queues::quorum().single_active_consumer()).await?)
-                .await;
-        }
+        Target::Service => return run_service(&args, settings).await,
         Target::Chain => {
             let report = chain::run(settings.worker.with_file_name("outbox-worker"), args.inputs, seed)
                 .await?
@@ -134,9 +139,18 @@ async fn run_pull(settings: Settings, queues: &[impl pull::Queue]) -> Result<Exi
     print_report(&reports, reports.values().all(|report| report.ok))
 }
 
-async fn run_retries(settings: Settings, broker: Option<impl Broker>) -> Result<ExitCode> {
-    let settings = Settings { worker: settings.worker.with_file_name("inbox-worker"), ..settings };
-    let report = retries::run(settings, broker.context(NO_BROKER)?).await?;
+async fn run_service(args: &Args, settings: Settings) -> Result<ExitCode> {
+    let settings = service::Settings {
+        broker: args.broker,
+        store: args.store,
+        scenario: args.scenario,
+        time: settings.time,
+        rate: settings.rate.try_into()?,
+        seed: settings.seed,
+        worker: settings.worker.with_file_name("service-worker"),
+        keeps_logs: args.keep_logs,
+    };
+    let report = service::run(&settings).await?.context("a server is missing: run `cargo xtask setup`")?;
     print_report(&report, report.ok)
 }
 

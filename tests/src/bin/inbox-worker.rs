@@ -9,16 +9,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
-use einmal::worker::{Adapter, DurableRetries, Lanes, WorkerBuilder};
+use einmal::worker::{Adapter, Lanes, WorkerBuilder};
 use einmal::{
     Answers, Backoff, BatchTxHandler, Context, Failure, InboxMode, Policy, Reply, Scope, TxHandler,
 };
-use einmal_amqp::{AmqpConfig, AmqpWorker, OrderKey};
+use einmal_amqp::{AmqpConfig, AmqpWorker};
 use einmal_kafka::{KafkaConfig, KafkaWorker};
 use einmal_nats::{NatsConfig, NatsWorker};
 use einmal_postgres::{Isolation, PostgresConfig, PostgresStore, PostgresTx};
 use einmal_sqs::{SqsConfig, SqsWorker};
-use einmal_tests::chaos::retries;
 use einmal_tests::inbox_worker::{
     Config, Consumer, Crash, GATED_PREFIX, MAX_CRASHES, Mode, Source, Transactions,
 };
@@ -43,15 +42,9 @@ struct LedgerHandler {
 }
 
 impl LedgerHandler {
-    fn result_for(&self, context: &Context) -> Result<Reply, Failure> {
-        let id = context.key().id().as_str();
-        let failures = if self.config.has_durable_retries {
-            retries::failures(id.parse().map_err(Failure::retry)?)
-        } else {
-            id.ends_with("07").into()
-        };
-        if context.attempt() <= failures {
-            return Err(Failure::retry("this message fails on its first attempts"));
+    fn result_for(context: &Context) -> Result<Reply, Failure> {
+        if context.key().id().as_str().ends_with("07") && context.attempt() == 1 {
+            return Err(Failure::retry("this message fails on its first attempt"));
         }
         Ok(Reply::none())
     }
@@ -92,23 +85,17 @@ impl LedgerHandler {
         let policy = Policy::builder()
             .lease(self.config.lease)
             .max_crashes(max_crashes)
+            .max_attempts(1000)
+            .backoff(Backoff { initial: Duration::from_millis(10), ..Backoff::default() })
             .batch(100, Duration::from_millis(50))
             // A larger transaction would often exceed its time limit, which suspends single writes.
             .shared_tx(if transactions == Transactions::Shared { 4 } else { 1 });
-        let (builder, policy) = if self.config.has_durable_retries {
-            let builder = builder.durable_retries(DurableRetries::default());
-            // Kafka has a lane for each partition by default. Asking for that would make messages wait in place.
-            let is_kafka = matches!(self.consumer.source, Source::Kafka { .. });
-            (if is_kafka { builder } else { builder.lanes(Lanes::Key) }, policy)
-        } else {
-            let lanes = match self.consumer.source {
-                _ if !is_ordered => Lanes::None,
-                Source::Kafka { .. } | Source::RabbitMq { .. } => Lanes::Partition,
-                Source::Nats { .. } | Source::Sqs { .. } => Lanes::Key,
-            };
-            let backoff = Backoff { initial: Duration::from_millis(10), ..Backoff::default() };
-            (builder.lanes(lanes), policy.max_attempts(1000).backoff(backoff))
+        let lanes = match self.consumer.source {
+            _ if !is_ordered => Lanes::None,
+            Source::Kafka { .. } | Source::RabbitMq { .. } => Lanes::Partition,
+            Source::Nats { .. } | Source::Sqs { .. } => Lanes::Key,
         };
+        let builder = builder.lanes(lanes);
         let builder =
             builder.scope(Scope::new(scope.as_str())?).policy(policy.build()?).inbox_mode(match mode {
                 Mode::ClaimFirst => InboxMode::ClaimFirst,
@@ -126,7 +113,7 @@ impl LedgerHandler {
 impl TxHandler<PostgresStore> for LedgerHandler {
     async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
         self.insert(std::slice::from_ref(&context), tx).await?;
-        self.result_for(&context)
+        Self::result_for(&context)
     }
 }
 
@@ -134,7 +121,7 @@ impl TxHandler<PostgresStore> for LedgerHandler {
 impl BatchTxHandler<PostgresStore> for LedgerHandler {
     async fn handle(&self, batch: Vec<Context>, tx: &mut PostgresTx) -> Result<Answers, Failure> {
         self.insert(&batch, tx).await?;
-        Ok(batch.iter().map(|context| self.result_for(context)).collect())
+        Ok(batch.iter().map(Self::result_for).collect())
     }
 }
 
@@ -156,20 +143,12 @@ async fn consume(config: &Arc<Config>, consumer: &Consumer, shutdown: Cancellati
         Source::Kafka { brokers, topic, group, instance } => {
             let mut client = ClientConfig::new();
             client.set("bootstrap.servers", brokers).set("group.id", group);
-            let kafka = if config.has_durable_retries {
-                // Each fault of a worker should move its partitions.
-                client.set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "500");
-                KafkaConfig::builder(client).drain(Duration::from_secs(3))
-            } else {
-                client.set("group.instance.id", instance.to_string());
-                KafkaConfig::builder(client)
-            };
-            let builder = KafkaWorker::builder(kafka.topics([topic]).build()?);
+            client.set("group.instance.id", instance.to_string());
+            let builder = KafkaWorker::builder(KafkaConfig::builder(client).topics([topic]).build()?);
             handler.build(builder, store)?.run(shutdown).await?;
         }
         Source::RabbitMq { address, queue } => {
-            let config = AmqpConfig::builder(address, queue).order_key(OrderKey::Header("key".into()));
-            let builder = AmqpWorker::builder(config.build()?);
+            let builder = AmqpWorker::builder(AmqpConfig::builder(address, queue).build()?);
             handler.build(builder, store)?.run(shutdown).await?;
         }
         Source::Nats { address, stream, consumer } => {

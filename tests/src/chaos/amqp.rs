@@ -1,23 +1,19 @@
 //! RabbitMQ as the broker of a chaos run.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use einmal_amqp::Queues;
-use futures_util::future::try_join_all;
 use lapin::types::AMQPValue;
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
 use super::broker::Broker;
 use super::ledger::Ledger;
-use super::producer::{Messages, Producer};
-use super::retries::{KEYS, id_and_key};
+use super::producer::Producer;
 use crate::amqp::Queue;
 use crate::amqp_broker::DedicatedBroker;
-use crate::inbox_worker::Source;
 use einmal_services::proxy::Proxy;
 
 /// A dedicated broker with one queue.
@@ -45,33 +41,14 @@ impl RabbitMq {
     }
 }
 
-async fn publish(queue: &Queue, numbers: Range<usize>, messages: Messages) -> Result<()> {
-    if matches!(messages, Messages::Numbered) {
-        return queue.publish(numbers).await;
-    }
-    // A key has one unconfirmed message at a time, so that resending can't change its order.
-    for chunk in Vec::from_iter(numbers).chunks(KEYS) {
-        try_join_all(chunk.iter().copied().map(id_and_key).map(|(id, key)| queue.send_keyed(id, key)))
-            .await?;
-    }
-    Ok(())
-}
-
 #[async_trait]
 impl Broker for RabbitMq {
     fn source(&self) -> String {
         format!("{}?heartbeat=2#{}", self.broker.address(), self.queue)
     }
 
-    fn inbox_source(&self) -> Source {
-        Source::RabbitMq {
-            address: format!("{}?heartbeat=2", self.broker.address()),
-            queue: self.queue.clone(),
-        }
-    }
-
     /// Resends each message until the broker confirms it, so some messages are published twice.
-    fn produce(&self, per_second: usize, messages: Messages) -> Result<Producer> {
+    fn produce(&self, per_second: usize) -> Result<Producer> {
         let (address, name, kind) = (self.broker.direct(), self.queue.clone(), self.kind.clone());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(Producer::start(move |pace| {
@@ -84,7 +61,7 @@ impl Broker for RabbitMq {
                                 Some(queue) => queue,
                                 None => Queue::watch(address.clone(), name.clone(), kind.clone()).await?,
                             };
-                            publish(&open, numbers.clone(), messages).await?;
+                            open.publish(numbers.clone()).await?;
                             anyhow::Ok(open)
                         };
                         // Reconnect after a short time if the broker hangs.

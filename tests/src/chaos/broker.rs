@@ -5,8 +5,7 @@ use async_trait::async_trait;
 use rustix::process::Signal;
 
 use super::ledger::Ledger;
-use super::producer::{Messages, Producer};
-use crate::inbox_worker::Source;
+use super::producer::Producer;
 use einmal_services::proxy::Proxy;
 
 /// A dedicated broker with one topic or queue, and another for its dead letters.
@@ -14,9 +13,6 @@ use einmal_services::proxy::Proxy;
 pub trait Broker: Send {
     /// Returns the `SOURCE` argument for the worker program.
     fn source(&self) -> String;
-
-    /// Returns the same source for the `inbox-worker` program.
-    fn inbox_source(&self) -> Source;
 
     /// Returns an environment variable for the worker program, if it needs one.
     fn worker_variable(&self) -> Option<(&'static str, &'static str)> {
@@ -32,7 +28,7 @@ pub trait Broker: Send {
     ///
     /// # Errors
     /// If the producer can't be created.
-    fn produce(&self, per_second: usize, messages: Messages) -> Result<Producer>;
+    fn produce(&self, per_second: usize) -> Result<Producer>;
 
     /// Returns the proxy through which the worker connects.
     fn proxy(&self) -> &Proxy;

@@ -180,7 +180,6 @@ pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> 
             consumers: scopes.iter().map(|scope| scope.consumer(index, random)).collect(),
             lease: LEASE,
             poison: None,
-            has_durable_retries: false,
         };
         config.spawn(&settings.worker).map(Worker)
     };

@@ -5,16 +5,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use rdkafka::Message;
-use rdkafka::message::{Header, Headers, OwnedHeaders};
-use rdkafka::producer::{BaseRecord, DefaultProducerContext, Producer as _, ThreadedProducer};
+use rdkafka::message::Headers;
+use rdkafka::producer::{DefaultProducerContext, Producer as _, ThreadedProducer};
 use rustix::process::Signal;
 
 use super::broker::Broker;
 use super::ledger::Ledger;
-use super::producer::{Messages, Producer};
-use super::retries::id_and_key;
-use crate::inbox_worker::Source;
-use crate::kafka::{GROUP_PROTOCOL_VARIABLE, Topic, WAIT_TIMEOUT, push, send};
+use super::producer::Producer;
+use crate::kafka::{GROUP_PROTOCOL_VARIABLE, Topic, WAIT_TIMEOUT, send};
 use crate::kafka_broker::DedicatedBroker;
 use einmal_services::proxy::Proxy;
 
@@ -50,7 +48,7 @@ impl Kafka {
     }
 }
 
-pub(super) fn produce(topic: &Topic, per_second: usize, messages: Messages) -> Result<Producer> {
+pub(super) fn produce(topic: &Topic, per_second: usize) -> Result<Producer> {
     let mut client = topic.client();
     // Write each message once and in order, however long the broker is unavailable, so that an offset identifies a
     // message's number.
@@ -61,17 +59,7 @@ pub(super) fn produce(topic: &Topic, per_second: usize, messages: Messages) -> R
     Ok(Producer::start(move |pace| {
         while let Some(numbers) = pace.next(per_second, Duration::from_millis(20)) {
             for number in numbers {
-                match messages {
-                    Messages::Numbered => {
-                        send(&producer, &name, i32::try_from(number % PARTITIONS)?, number, "")?
-                    }
-                    Messages::Keyed => {
-                        let (id, key) = id_and_key(number);
-                        let headers =
-                            OwnedHeaders::new().insert(Header { key: "message-id", value: Some(&id) });
-                        push(&producer, BaseRecord::to(&name).key(&key).payload(&id).headers(headers))?;
-                    }
-                }
+                send(&producer, &name, i32::try_from(number % PARTITIONS)?, number, "")?;
             }
         }
         producer.flush(WAIT_TIMEOUT).context("could not flush the producer")?;
@@ -86,11 +74,6 @@ impl Broker for Kafka {
         format!("{}/{}", self.topic.brokers, self.topic.name)
     }
 
-    fn inbox_source(&self) -> Source {
-        let Topic { brokers, name, .. } = &self.topic;
-        Source::Kafka { brokers: brokers.clone(), topic: name.clone(), group: name.clone(), instance: 0 }
-    }
-
     fn worker_variable(&self) -> Option<(&'static str, &'static str)> {
         self.topic.consumer_protocol.then_some((GROUP_PROTOCOL_VARIABLE, "consumer"))
     }
@@ -99,8 +82,8 @@ impl Broker for Kafka {
         self.topic.describe_group()
     }
 
-    fn produce(&self, per_second: usize, messages: Messages) -> Result<Producer> {
-        produce(&self.topic, per_second, messages)
+    fn produce(&self, per_second: usize) -> Result<Producer> {
+        produce(&self.topic, per_second)
     }
 
     fn proxy(&self) -> &Proxy {

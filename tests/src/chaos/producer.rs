@@ -8,15 +8,6 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 
-/// The messages that a producer sends.
-#[derive(Clone, Copy, Debug)]
-pub enum Messages {
-    /// Those of [`id_of`](crate::log_broker::id_of).
-    Numbered,
-    /// Those of [`id_and_key`](super::retries::id_and_key), which share a few ordering keys.
-    Keyed,
-}
-
 /// A producer that runs on its own thread.
 #[derive(Debug)]
 pub struct Producer {

@@ -28,7 +28,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::kafka::{PARTITIONS, produce};
-use super::producer::Messages;
 use super::producer::Producer;
 use super::run::Settings;
 use crate::amqp::Queue;
@@ -185,7 +184,7 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
     });
     let (producer_feed, runtime) = (Arc::clone(&feed), tokio::runtime::Handle::current());
     let producer = match &*feed {
-        Feed::Kafka(topic) => produce(topic, settings.rate, Messages::Numbered)?,
+        Feed::Kafka(topic) => produce(topic, settings.rate)?,
         Feed::Amqp(_) => Producer::start(move |pace| {
             while let (Feed::Amqp(queue), Some(numbers)) =
                 (&*producer_feed, pace.next(settings.rate, POLL_INTERVAL))

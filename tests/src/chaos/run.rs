@@ -17,7 +17,7 @@ use super::broker::Broker;
 use super::fault::Fault;
 use super::kafka::PARTITIONS;
 use super::ledger::{Exit, Ledger};
-use super::producer::{Messages, Producer};
+use super::producer::Producer;
 use crate::kafka_diagnostics::log_filter;
 use crate::running::WAIT_TIMEOUT;
 use crate::worker_files::WorkerDir;
@@ -119,7 +119,7 @@ pub async fn run<B: Broker>(settings: Settings, broker: B) -> Result<Report> {
     let dir = WorkerDir(directory.path().to_owned());
     fs::write(dir.pause(), "10")?;
     let mut random = StdRng::seed_from_u64(settings.seed);
-    let producer = broker.produce(settings.rate, Messages::Numbered)?;
+    let producer = broker.produce(settings.rate)?;
     let worker = spawn(&settings, &broker, &dir, &mut random)?;
     let mut chaos = Chaos {
         ledger: Ledger::new(dir.clone(), PARTITIONS),

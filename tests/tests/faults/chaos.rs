@@ -123,3 +123,48 @@ async fn faults_on_sqs_lose_and_duplicate_nothing_and_keep_fifo_groups_in_order(
     let Some(endpoint) = address_or_skip(Service::Sqs, test) else { return };
     run_each_fault_once(&pull::sqs::Sqs::standard_and_fifo(&endpoint).await.unwrap(), test).await;
 }
+
+/// The README's program, with three replicas on a sqlx inbox. Only the long suite runs these tests.
+#[cfg(feature = "service-worker")]
+mod service {
+    use einmal_tests::chaos::service::{BrokerKind, Scenario, Settings, StoreKind, run};
+
+    use super::*;
+
+    async fn run_for_two_minutes(broker: BrokerKind, server: Service, test: &str) {
+        if address_or_skip(server, test).is_none() {
+            return;
+        }
+        let settings = Settings {
+            broker,
+            store: StoreKind::Postgres,
+            scenario: Scenario::Random,
+            time: Duration::from_secs(120),
+            rate: 50,
+            seed: 7,
+            worker: env!("CARGO_BIN_EXE_service-worker").into(),
+            keeps_logs: false,
+        };
+        let Some(report) = run(&settings).await.unwrap() else {
+            return skip(
+                test,
+                server,
+                ": this test starts its own broker and PostgreSQL, so install their programs",
+            );
+        };
+        println!("{}", serde_json::to_string_pretty(&report).unwrap());
+        assert!(report.ok, "the report above shows a violation");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn random_faults_on_kafka_lose_double_and_reorder_nothing() {
+        let test = "random_faults_on_kafka_lose_double_and_reorder_nothing";
+        run_for_two_minutes(BrokerKind::Kafka, Service::Kafka, test).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn random_faults_on_rabbitmq_lose_double_and_reorder_nothing() {
+        let test = "random_faults_on_rabbitmq_lose_double_and_reorder_nothing";
+        run_for_two_minutes(BrokerKind::Amqp, Service::RabbitMq, test).await;
+    }
+}

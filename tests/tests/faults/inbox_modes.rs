@@ -56,7 +56,6 @@ impl Database {
             consumers: vec![consumer],
             lease: Duration::from_secs(4),
             poison: None,
-            has_durable_retries: false,
         }
     }
 

@@ -95,7 +95,6 @@ impl<'a> Injector<'a> {
             lease: DEADLINE,
             consumers: vec![consumer],
             poison: None,
-            has_durable_retries: false,
         };
         self.workers.insert(index, Worker(config.spawn(&self.settings.worker)?));
         Ok(())

@@ -1,0 +1,211 @@
+//! The servers and the replicas of a run. It applies faults to them, and collects the results at the end.
+
+use std::collections::HashSet;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use einmal::{Clock, SystemClock};
+use einmal_services::proxy::Proxy;
+use einmal_services::wait::Wait;
+use rustix::process::Signal;
+use tokio::time::sleep;
+
+use super::broker::{Broker, Receipt};
+use super::kafka::Kafka;
+use super::load::Load;
+use super::payment::Payment;
+use super::plan::{Event, Fault};
+use super::rabbitmq::RabbitMq;
+use super::replica::Replica;
+use super::report::Report;
+use super::store::Store;
+use super::{BrokerKind, Settings, TICK};
+use crate::running::{Progress, WAIT_TIMEOUT, until};
+
+/// The pause between two checks while the replicas catch up. Each check costs the servers some work.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time within which health issues must clear. Some describe the last few minutes.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(360);
+
+pub(super) struct Rig {
+    // The replicas are dropped before their servers.
+    replicas: Vec<Replica>,
+    broker: Box<dyn Broker>,
+    store: Store,
+    is_database_down: bool,
+    receipts: Vec<Receipt>,
+}
+
+async fn start_broker(kind: BrokerKind) -> Result<Option<Box<dyn Broker>>> {
+    Ok(match kind {
+        BrokerKind::Kafka => Kafka::start().await?.map(|broker| Box::new(broker) as Box<dyn Broker>),
+        BrokerKind::Amqp => RabbitMq::start().await?.map(|broker| Box::new(broker) as Box<dyn Broker>),
+    })
+}
+
+impl Rig {
+    /// Starts the servers and the replicas, and waits until those are healthy. Returns `None` if a server is not
+    /// installed.
+    pub(super) async fn start(settings: &Settings, logs: &Path) -> Result<Option<Self>> {
+        let Some(broker) = start_broker(settings.broker).await? else { return Ok(None) };
+        let Some(store) = Store::start(settings.store).await? else { return Ok(None) };
+        let mut rig =
+            Self { replicas: Vec::new(), broker, store, is_database_down: false, receipts: Vec::new() };
+        // The replicas start one after the other, so that the first is RabbitMQ's active consumer.
+        for index in 0..settings.store.replicas() {
+            let replica =
+                Replica::new(format!("replica-{index}"), settings, &*rig.broker, &rig.store, logs).await?;
+            rig.replicas.push(replica);
+            let issues = rig.wait_for_health(WAIT_TIMEOUT).await?;
+            ensure!(issues.is_empty(), "the replicas did not become healthy: {issues:?}");
+        }
+        Ok(Some(rig))
+    }
+
+    pub(super) async fn publish(&self, payments: &[Payment]) -> Result<()> {
+        self.broker.publish(payments).await
+    }
+
+    pub(super) fn supervise(&mut self) -> Result<()> {
+        self.replicas.iter_mut().try_for_each(|replica| replica.supervise(self.is_database_down))
+    }
+
+    /// Begins or ends a fault.
+    pub(super) fn apply(&mut self, event: &Event) -> Result<()> {
+        // A signal must not hide that a replica has just exited by itself.
+        self.supervise()?;
+        self.announce(event)?;
+        let replica = self.replicas.get_mut(event.replica).context("no such replica")?;
+        match (event.fault, event.begins) {
+            (Fault::Kill, true) => replica.kill(),
+            (Fault::Terminate, true) => replica.terminate()?,
+            (Fault::Kill | Fault::Terminate, false) => replica.allow_start(),
+            (Fault::Pause, true) => replica.signal(Signal::STOP)?,
+            (Fault::Pause, false) => replica.signal(Signal::CONT)?,
+            (Fault::ResetBrokerLink | Fault::HoldBrokerLink, _) => apply_to_link(&replica.broker_link, event),
+            (Fault::ResetDatabaseLink | Fault::HoldDatabaseLink, begins) => {
+                replica.has_database_link_fault = begins;
+                apply_to_link(replica.database_link.as_ref().context("sled has no link")?, event);
+            }
+            (Fault::CrashDatabase, true) => {
+                self.is_database_down = true;
+                self.store.server()?.kill()?;
+            }
+            (Fault::CrashDatabase, false) => {
+                self.store.server()?.start(&[])?;
+                self.is_database_down = false;
+            }
+        }
+        Ok(())
+    }
+
+    /// Prints the event, and writes it into every replica's log.
+    fn announce(&self, event: &Event) -> Result<()> {
+        let Event { at, begins, fault, replica, duration } = event;
+        let target =
+            if *fault == Fault::CrashDatabase { String::new() } else { format!(" on replica-{replica}") };
+        let change = if *begins { format!("begins, for {duration:.1?}") } else { "ends".to_owned() };
+        let line = format!("{at:.1?}: {fault:?}{target} {change}");
+        eprintln!("{line}");
+        self.replicas.iter().try_for_each(|replica| replica.note(&line))
+    }
+
+    /// Lets the replicas catch up, stops them, and compares the results with `load`. All faults must have ended.
+    pub(super) async fn finish(&mut self, load: &Load, report: &mut Report) -> Result<()> {
+        let start = SystemClock.monotonic();
+        report.violations.extend(self.catch_up(load).await?);
+        report.catch_up_seconds = (SystemClock.monotonic() - start).as_secs();
+        report.violations.extend(self.wait_for_health(HEALTH_TIMEOUT).await?);
+        self.stop().await?;
+
+        self.receipts.extend(self.broker.new_receipts().await?);
+        report.judge(load, &self.store.ledger().await?, &self.receipts);
+        report.dead_letters = self.store.queued().await?.dead_letters + self.broker.dead_letters().await?;
+        for replica in &mut self.replicas {
+            report.failed_starts += replica.failed_starts;
+            report.violations.append(&mut replica.violations);
+            report.violations.extend(replica.log_lines(&["panicked at"])?);
+            report.add_warnings(replica.log_lines(&[" WARN ", " ERROR "])?);
+        }
+        Ok(())
+    }
+
+    /// Waits until every receipt has arrived, and neither the store nor the broker has a message left. If that stalls,
+    /// it returns a description of the stall, so that the report can still name what is missing.
+    async fn catch_up(&mut self, load: &Load) -> Result<Option<String>> {
+        let mut progress = Progress::new("unfinished messages", 0);
+        let mut arrived = HashSet::new();
+        loop {
+            self.supervise()?;
+            let receipts = self.broker.new_receipts().await?;
+            arrived
+                .extend(receipts.iter().map(|receipt| (receipt.booking.account, receipt.booking.sequence)));
+            self.receipts.extend(receipts);
+            let missing = load.payments().saturating_sub(arrived.len());
+            // The broker is checked before the store, because messages move only in that direction.
+            let unsettled = if missing == 0 { self.broker.unsettled().await? } else { 0 };
+            let waiting = if missing == 0 { self.store.queued().await?.waiting } else { 0 };
+            match progress.has_reached_target(missing + unsettled + waiting) {
+                Ok(true) => return Ok(None),
+                Ok(false) => sleep(CHECK_INTERVAL).await,
+                Err(_) => return self.describe_stall(missing).await.map(Some),
+            }
+        }
+    }
+
+    async fn describe_stall(&self, missing: usize) -> Result<String> {
+        let unsettled = self.broker.unsettled().await?;
+        let waiting = self.store.queued().await?.waiting;
+        let health = self.health_issues().await;
+        Ok(format!(
+            "the service has stalled with {missing} receipts missing, {unsettled} messages unsettled on the broker, \
+             and {waiting} waiting in the store: {health:?}"
+        ))
+    }
+
+    async fn health_issues(&self) -> Vec<String> {
+        let mut issues = Vec::new();
+        for replica in &self.replicas {
+            issues.extend(replica.health_issues().await);
+        }
+        issues
+    }
+
+    /// Waits until all replicas are healthy at the same time. Returns the issues that remain after `timeout`.
+    async fn wait_for_health(&mut self, timeout: Duration) -> Result<Vec<String>> {
+        let mut wait = Wait::new("healthy replicas", timeout).every(5 * TICK);
+        loop {
+            self.supervise()?;
+            let issues = self.health_issues().await;
+            if issues.is_empty() || wait.sleep().await.is_err() {
+                return Ok(issues);
+            }
+        }
+    }
+
+    /// Shuts all replicas down gracefully, and keeps them down.
+    pub(super) async fn stop(&mut self) -> Result<()> {
+        self.supervise()?;
+        self.replicas.iter_mut().try_for_each(Replica::terminate)?;
+        until("the replicas to exit", || {
+            self.supervise()?;
+            Ok(!self.replicas.iter().any(Replica::has_process))
+        })
+        .await
+    }
+
+    /// Starts the replicas again after [`stop`](Self::stop).
+    pub(super) fn restart(&mut self) -> Result<()> {
+        self.replicas.iter_mut().for_each(Replica::allow_start);
+        self.supervise()
+    }
+}
+
+fn apply_to_link(link: &Proxy, event: &Event) {
+    match event.fault {
+        _ if !event.begins => link.resume(),
+        Fault::HoldBrokerLink | Fault::HoldDatabaseLink => link.stall(),
+        _ => link.down(),
+    }
+}
