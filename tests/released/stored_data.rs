@@ -35,6 +35,8 @@ enum Release {
     V0_1_5,
     /// Version 0.1.6 added the ID rules of each scope, and the identity of the database.
     V0_1_6,
+    /// Version 0.1.7 added the topics for which a Kafka group has had an offset.
+    V0_1_7,
 }
 
 impl Release {
@@ -51,6 +53,7 @@ impl Release {
             Self::V0_1_4 => "released/data/0.1.4",
             Self::V0_1_5 => "released/data/0.1.5",
             Self::V0_1_6 => "released/data/0.1.6",
+            Self::V0_1_7 => "released/data/0.1.7",
         })
     }
 
@@ -124,9 +127,15 @@ async fn ids_and_fingerprints_match_0_1_0() {
 #[tokio::test]
 async fn ids_and_fingerprints_match_the_later_releases() {
     let computed = ids::compute().await.unwrap();
-    for release in
-        [Release::V0_1_1, Release::V0_1_2, Release::V0_1_3, Release::V0_1_4, Release::V0_1_5, Release::V0_1_6]
-    {
+    for release in [
+        Release::V0_1_1,
+        Release::V0_1_2,
+        Release::V0_1_3,
+        Release::V0_1_4,
+        Release::V0_1_5,
+        Release::V0_1_6,
+        Release::V0_1_7,
+    ] {
         for released in std::fs::read_to_string(release.data().join("ids.txt")).unwrap().lines() {
             assert!(computed.lines().any(|computed| computed == released), "{released}");
         }
@@ -136,7 +145,7 @@ async fn ids_and_fingerprints_match_the_later_releases() {
 #[tokio::test]
 async fn ids_from_fields_content_deliveries_and_tenants_match_the_releases() {
     let computed = derived_ids::compute().await.unwrap();
-    for released in [Release::V0_1_4, Release::V0_1_5, Release::V0_1_6]
+    for released in [Release::V0_1_4, Release::V0_1_5, Release::V0_1_6, Release::V0_1_7]
         .map(|release| release.identities("derived-ids.jsonl"))
         .concat()
     {
@@ -158,6 +167,11 @@ async fn response_of_a_nested_route_of_0_1_5_is_replayed_and_detects_conflicts()
 #[tokio::test]
 async fn response_of_a_nested_route_of_0_1_6_is_replayed_and_detects_conflicts() {
     check_nested_route(Release::V0_1_6).await;
+}
+
+#[tokio::test]
+async fn response_of_a_nested_route_of_0_1_7_is_replayed_and_detects_conflicts() {
+    check_nested_route(Release::V0_1_7).await;
 }
 
 async fn check_nested_route(release: Release) {

@@ -97,6 +97,11 @@ async fn sled_store_of_0_1_6_opens_and_its_work_is_finished() {
 }
 
 #[tokio::test]
+async fn sled_store_of_0_1_7_opens_and_its_work_is_finished() {
+    open_and_check::<Sled>(Release::V0_1_7, "sled").await;
+}
+
+#[tokio::test]
 async fn fjall_store_of_0_1_4_opens_and_its_work_is_finished() {
     open_and_check::<Fjall>(Release::V0_1_4, "fjall").await;
 }
@@ -109,6 +114,11 @@ async fn fjall_store_of_0_1_5_opens_and_its_work_is_finished() {
 #[tokio::test]
 async fn fjall_store_of_0_1_6_opens_and_its_work_is_finished() {
     open_and_check::<Fjall>(Release::V0_1_6, "fjall").await;
+}
+
+#[tokio::test]
+async fn fjall_store_of_0_1_7_opens_and_its_work_is_finished() {
+    open_and_check::<Fjall>(Release::V0_1_7, "fjall").await;
 }
 
 #[tokio::test]
@@ -132,6 +142,14 @@ async fn export_of_0_1_6_is_imported_and_its_work_is_finished() {
     tokio::join!(
         Box::pin(import_and_check::<Sled>(Release::V0_1_6)),
         Box::pin(import_and_check::<Fjall>(Release::V0_1_6))
+    );
+}
+
+#[tokio::test]
+async fn export_of_0_1_7_is_imported_and_its_work_is_finished() {
+    tokio::join!(
+        Box::pin(import_and_check::<Sled>(Release::V0_1_7)),
+        Box::pin(import_and_check::<Fjall>(Release::V0_1_7))
     );
 }
 

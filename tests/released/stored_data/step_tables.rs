@@ -11,7 +11,7 @@ use super::Release;
 use super::postgres::{Server, connect};
 use crate::transactions::{COMMIT_LOST, COMPLETED, FAILED, Ledger, REPLY_LOST, book};
 
-const RELEASES: [Release; 3] = [Release::V0_1_4, Release::V0_1_5, Release::V0_1_6];
+const RELEASES: [Release; 4] = [Release::V0_1_4, Release::V0_1_5, Release::V0_1_6, Release::V0_1_7];
 const COUNT: &str = "SELECT count(*) FROM ledger";
 
 #[tokio::test]

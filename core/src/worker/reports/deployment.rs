@@ -220,3 +220,19 @@ async fn was_used(
         || precedes(oldest_feed(store, |_, _| true).await?, built_at)
         || precedes(oldest_history(store).await?, built_at))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offset_rows_have_the_format_of_0_1_7() {
+        for released in [
+            r#"{"scope":"ledger","group":"ledger","cluster":"c1","topic":"payments"}"#,
+            r#"{"scope":"ledger","group":"ledger","cluster":null,"topic":"payments"}"#,
+        ] {
+            let row: TopicWithOffsets = serde_json::from_str(released).unwrap();
+            assert_eq!(serde_json::to_string(&row).unwrap(), released);
+        }
+    }
+}
