@@ -63,7 +63,8 @@ impl PartitionHealth {
         let since =
             |partition: &Arc<TopicPartition>| self.stalled.get(partition).map_or(now, |(since, _)| *since);
         self.stalled = stalled.into_iter().map(|(tp, cause)| (tp.clone(), (since(&tp), cause))).collect();
-        let is_healthy = is_member && self.stalled.is_empty();
+        // Under a quota, some partition is always waiting for its turn, which must not keep an old error alive.
+        let is_healthy = is_member && self.stalled.values().all(|(_, cause)| *cause == THROTTLED);
         if std::mem::replace(&mut self.was_healthy, is_healthy) && is_healthy {
             self.last_error = None;
         }
@@ -71,9 +72,9 @@ impl PartitionHealth {
     }
 
     fn update_health(&self, now: Duration) {
+        let timeout = |cause: &str| if cause == THROTTLED { THROTTLED_TIMEOUT } else { STALL_TIMEOUT };
         let is_reportable = |since: Duration, cause: &str| {
-            let timeout = if cause == THROTTLED { THROTTLED_TIMEOUT } else { STALL_TIMEOUT };
-            self.last_error.is_some() || now.saturating_sub(since) >= timeout
+            self.last_error.is_some() || now.saturating_sub(since) >= timeout(cause)
         };
         let stalled = || self.stalled.iter().filter(|(_, (since, cause))| is_reportable(*since, cause));
         let names = format_list(&stalled().map(|(partition, _)| &**partition).collect::<Vec<_>>());
@@ -81,7 +82,8 @@ impl PartitionHealth {
             (None, None) => return self.health.issue(IssueKind::KafkaReading).clear(),
             (None, Some((first, (_, cause)))) => {
                 format!(
-                    "no messages could be read from {names} for {STALL_TIMEOUT:?} or longer ({first}: {cause})"
+                    "no messages could be read from {names} for {:?} or longer ({first}: {cause})",
+                    timeout(cause)
                 )
             }
             (Some(last_error), None) => last_error.clone(),
@@ -212,5 +214,9 @@ mod tests {
         partition_health.record_error("timed out".to_owned(), 62 * SECOND);
         let reason = only_reason(&health);
         assert!(reason.contains("timed out") && reason.contains("consumer_byte_rate"));
+        partition_health.observe_statistics(true, throttled(), 67 * SECOND);
+        partition_health.observe_statistics(true, throttled(), 72 * SECOND);
+        let reason = only_reason(&health);
+        assert!(!reason.contains("timed out") && reason.contains("for 60s"), "{reason}");
     }
 }
