@@ -66,9 +66,12 @@ async fn record_in_postgres(
 
 /// Sends the receipt. A payment fails only after that, so that its writes and its receipt must be rolled back.
 async fn finish(payment: &Payment, receipt: Booking, Attempt(attempt): Attempt, out: Sender) -> Result<()> {
+    let succeeds = attempt > payment.failures;
+    // The wrong count reveals a receipt that has survived its failed attempt.
+    let receipt = if succeeds { receipt } else { payment.booking(-1) };
     out.send(Message::to("receipts").in_order_of(payment.account.to_string()).json(&receipt)?)?;
     tokio::time::sleep(Duration::from_millis(payment.work_millis)).await;
-    ensure!(attempt > payment.failures, "this payment fails on its first attempts");
+    ensure!(succeeds, "this payment fails on its first attempts");
     Ok(())
 }
 

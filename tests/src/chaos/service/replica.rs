@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
@@ -172,6 +173,11 @@ impl Replica {
         let output = self.log_from(process.log_start)?;
         self.note(&format!("the process has ended with {status}"))?;
         if process.terminated_at.is_some() {
+            // SIGTERM ends a process that has no handler for it yet, and the run itself sends SIGKILL.
+            let is_from_run = |signal| [Signal::TERM, Signal::KILL].map(Signal::as_raw).contains(&signal);
+            if !status.signal().is_none_or(is_from_run) {
+                self.violations.push(format!("{} crashed during its shutdown with {status}", self.name));
+            }
             return Ok(());
         }
         self.start_at = Some(SystemClock.monotonic() + RESTART_DELAY);
