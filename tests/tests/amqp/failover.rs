@@ -7,7 +7,7 @@ use std::time::Duration;
 use einmal::worker::{Lanes, PauseSwitch};
 use einmal::{Context, Failure, MemoryStore, Policy};
 use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues};
-use einmal_services::proxy::{Action, Direction, Flow, Hook, Proxy};
+use einmal_services::proxy::{Action, Direction, Hook, Proxy};
 use einmal_services::{Service, Url};
 use einmal_tests::amqp::{Queue, properties};
 use einmal_tests::running::{Running, WAIT_TIMEOUT};
@@ -51,6 +51,7 @@ enum Ending {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
     DiscardRequests([u8; 4]),
+    SilenceConnections,
     ReportNoConsumer,
     SendUnexpectedTag,
     SendCancel,
@@ -77,14 +78,16 @@ fn encode_frame(kind: u8, channel: [u8; 2], parts: &[&[u8]]) -> Vec<u8> {
 }
 
 impl Connection {
-    /// Applies `fault` to the response to a poll of the queue, and returns whether it did.
+    /// Applies `fault` to the response to a poll of the queue, and returns whether the fault is over.
     fn change_poll(&self, fault: Fault, frame: &mut Vec<u8>) -> bool {
         let Some((channel, tag)) = self.consumer.get() else { return false };
         match fault {
-            Fault::DiscardRequests(_) => return false,
+            Fault::DiscardRequests(_) | Fault::SilenceConnections => return false,
             Fault::ReportNoConsumer => {
                 let end = frame.len() - 1;
                 frame[end - 4..end].fill(0);
+                // This may be the response for the dead-letter queue.
+                return false;
             }
             Fault::SendUnexpectedTag => {
                 frame.extend(encode_frame(
@@ -113,10 +116,13 @@ impl Hook for Connection {
     }
 
     async fn on_frame(&self, _: Direction, frame: &mut Vec<u8>) -> Action {
+        let mut fault = self.link.fault.lock().unwrap();
+        if *fault == Some(Fault::SilenceConnections) {
+            return Action::Silence;
+        }
         if frame[0] != 1 {
             return Action::Forward;
         }
-        let mut fault = self.link.fault.lock().unwrap();
         match frame[7..11].try_into().unwrap() {
             method if *fault == Some(Fault::DiscardRequests(method)) => return Action::Discard,
             BASIC_CANCEL => drop(self.link.cancels.fetch_add(1, Ordering::SeqCst)),
@@ -214,8 +220,11 @@ async fn receive_backlog(standby: &mut Consumer) -> Vec<usize> {
 /// Returns the ending, the number of cancels that the worker sent, and whether the standby received all in order.
 async fn fail_over(ending: Ending) -> Option<(Ending, usize, bool)> {
     let setup = Setup::new().await?;
-    let mut config = setup.config().connect_timeout(Duration::from_secs(5));
+    let mut config = setup.config();
     let mut policy = Policy::builder();
+    if matches!(ending, Ending::Stall | Ending::ShutdownThatHangs | Ending::BindingThatHangs) {
+        config = config.connect_timeout(Duration::from_secs(5));
+    }
     if ending == Ending::LongPause {
         config = config.consumer_timeout(Duration::from_secs(40));
         policy = policy.time_limit(Duration::from_secs(2));
@@ -310,10 +319,13 @@ async fn broker_that_never_responds_neither_stops_the_reconnects_nor_leaks_their
         setup.start(setup.config().connect_timeout(Duration::from_secs(2)), Policy::default()).await;
     let open = setup.proxy.open();
     let accepted = setup.proxy.accepted();
-    setup.proxy.set(Direction::ToBroker, Flow::Swallow);
+    setup.inject(Fault::SilenceConnections);
     running.until("three attempts to connect", || Ok(setup.proxy.accepted() >= accepted + 3)).await.unwrap();
-    // The latest attempt may still be waiting.
-    running.until("the earlier attempts to be closed", || Ok(setup.proxy.open() <= open + 1)).await.unwrap();
+    // The latest attempt may still be waiting, and lapin leaves an established connection to TCP.
+    running
+        .until("the earlier attempts to be closed", || Ok(setup.proxy.silent() <= open + 1))
+        .await
+        .unwrap();
     running.abandon().await;
     setup.queue.delete().await.unwrap();
 }
