@@ -86,8 +86,8 @@ pub enum KafkaWorkerError {
 ///
 /// # Deleted messages
 /// When retention deletes messages that the group has not read, even in a paused partition, the consumer reports a
-/// health issue for 15 minutes. A single deleted offset is only logged, because it can be a transaction marker. The
-/// consumer cannot notice unread messages that compaction has removed.
+/// health issue for 15 minutes. A single deleted offset causes only a warning, because it can be a transaction marker.
+/// The consumer cannot notice unread messages that compaction has removed.
 ///
 /// # Other versions of librdkafka
 /// If you link a librdkafka whose log lines Einmal does not recognize, the consumer reports a health issue.

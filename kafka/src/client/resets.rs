@@ -49,14 +49,14 @@ impl Reset {
         let Self { topic, partition, at } = self;
         match client.fetch_watermarks(topic, *partition, timeout) {
             Ok((first, end)) if may_be_marker(*at, first) && !(resets_to_end && first < end) => {
-                tracing::info!(
+                tracing::warn!(
                     topic,
                     partition,
                     at,
                     first,
                     end,
-                    "{topic} [{partition}]: the log starts one offset after the group's, as it does when a \
-                     transaction marker has expired: the group continues at {first}"
+                    "{topic} [{partition}]: one message or transaction marker, at offset {at}, was deleted before this \
+                     group read it: the group continues at {first}"
                 );
                 None
             }

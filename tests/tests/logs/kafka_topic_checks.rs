@@ -229,16 +229,12 @@ async fn offset_reset_warns_about_skipped_or_reread_messages() {
     run("earliest", "the log ends at 30, before offset 5000", 30).await;
     commit(6);
     run("LATEST", "up to 10 more, from offset 20 on, are skipped", 0).await;
-    // The last offset of a transactional producer is a marker, and the group rests before it.
+    // A single offset may be a transaction marker, but here it is a message.
     topic.admin().unwrap().delete_records(&offsets(30), &options()).await.unwrap();
     commit(29);
-    let worker = start_worker(topic.config(topic.member()).build().unwrap());
-    let reports = || logs.lines(&["einmal_kafka::client::resets", &topic.name, "at=29"]);
-    worker.until("the report", || Ok(!reports().is_empty())).await.unwrap();
-    worker.stop().await.unwrap();
-    assert!(!reports().concat().contains("were deleted"), "{:?}", reports());
+    run("earliest", "one message or transaction marker, at offset 29, was deleted", 0).await;
     let all = warned("");
-    assert_eq!(all.len(), 3, "{all:?}");
+    assert_eq!(all.len(), 4, "{all:?}");
     assert_eq!(logs.lines(&["WARN", "librdkafka", &topic.name, "offset reset"]), [""; 0]);
 }
 
