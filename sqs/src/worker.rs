@@ -15,8 +15,8 @@ use crate::message::encoding::DataTypes;
 ///
 /// While SQS is unreachable, or the queue or a permission is missing, the worker retries and is not ready.
 ///
-/// If `GetQueueAttributes` keeps failing when it subscribes, it warns, and consumes with a visibility timeout of 30
-/// seconds and without knowing the redrive policy.
+/// Without `sqs:GetQueueAttributes` it still consumes, with a visibility timeout of 30 seconds, but knows neither the
+/// redrive policy nor the queue's length.
 ///
 /// # Retries
 /// The messages of a crashed worker wait for the visibility timeout, and those that it had claimed also wait for the

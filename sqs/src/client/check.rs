@@ -48,8 +48,7 @@ pub async fn check(
     match with_timeout(config.queue.attributes()).await {
         Ok(attributes) => {
             let policy = policy.or_retention(DEFAULT_RETENTION);
-            [vec![connected], findings(config, attributes.as_ref(), None, &policy, dead_letters).await]
-                .concat()
+            [vec![connected], findings(config, attributes.as_ref(), &policy, dead_letters).await].concat()
         }
         Err(error) => match error.kind {
             ErrorKind::Unavailable => {
@@ -69,11 +68,9 @@ pub(super) fn visibility_timeout(config: &SqsConfig, attributes: Option<&Attribu
     config.visibility_timeout.or(from_queue).unwrap_or(DEFAULT_VISIBILITY)
 }
 
-/// Without a `failure`, missing `attributes` mean that reading them is not permitted.
 pub(super) async fn findings(
     config: &SqsConfig,
     attributes: Option<&Attributes>,
-    failure: Option<SqsError>,
     policy: &Policy,
     dead_letters: Option<&DeadLetterQueue>,
 ) -> Vec<Finding> {
@@ -83,10 +80,7 @@ pub(super) async fn findings(
         findings.push(delivery_limit(name, attributes, policy));
     } else {
         let found = format!("the settings and the length of the queue {name:?} can't be read");
-        findings.push(match failure {
-            Some(error) => Finding::unchecked("queue", format!("{found}: {error}"), ""),
-            None => Finding::unchecked("queue", found, ALLOW_ATTRIBUTES),
-        });
+        findings.push(Finding::unchecked("queue", found, ALLOW_ATTRIBUTES));
         findings.push(unknown("delivery_limit", name, "RedrivePolicy"));
     }
     let seconds = attributes.and_then(|all| all.number(&QueueAttributeName::MessageRetentionPeriod));

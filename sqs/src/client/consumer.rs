@@ -1,7 +1,6 @@
 //! The requests of a consumer. The [pull source](einmal::worker::pull) decides when to send them, and retries them.
 
 use std::sync::atomic::{AtomicI32, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -15,21 +14,17 @@ use einmal::check::Severity;
 use einmal::worker::Lanes;
 use einmal::worker::pull::{Backlog, EntryResults, PullClient, PullError, Pulled, Receipt, Subscription};
 use einmal::{Origin, Policy};
-use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::attempts::Attempts;
 use super::check::{findings, ordering, visibility_timeout};
-use super::error::{ErrorKind, SqsError, with_timeout};
+use super::error::{ErrorKind, SqsError};
 use super::queue::Attributes;
 use crate::config::{MAX_VISIBILITY, SqsConfig};
 use crate::dead_letter::{DeadLetterQueue, with_source_queue};
 use crate::message::to_delivery;
 
 const MAX_BATCH: usize = 10;
-/// How long a subscription repeats a request for the attributes that SQS could not serve, and at which interval.
-const REREAD_FOR: Duration = Duration::from_secs(4);
-const REREAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The codes for a receipt handle that has expired, or whose message is deleted or visible again.
 const EXPIRED_CODES: [&str; 3] = ["ReceiptHandleIsInvalid", "MessageNotInflight", "InvalidParameterValue"];
 
@@ -47,8 +42,6 @@ pub(crate) struct Consumer {
     /// Each receive names its timeout, so that a change to the queue cannot shorten it unnoticed.
     visibility_seconds: AtomicI32,
     attempts: Attempts,
-    /// The attributes that were read last.
-    attributes: Mutex<Option<Attributes>>,
 }
 
 impl Consumer {
@@ -58,20 +51,7 @@ impl Consumer {
             config,
             worker,
             attempts: Attempts::default(),
-            attributes: Mutex::default(),
         }
-    }
-
-    fn attributes(&self) -> MutexGuard<'_, Option<Attributes>> {
-        self.attributes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    async fn read_attributes(&self) -> Result<Option<Attributes>, SqsError> {
-        let read = self.config.queue.attributes().await?;
-        if read.is_some() {
-            self.attributes().clone_from(&read);
-        }
-        Ok(read)
     }
 
     fn pulled(&self, mut message: Message, origin: &Origin) -> Option<Pulled> {
@@ -103,29 +83,12 @@ impl PullClient for Consumer {
     }
 
     async fn subscribe(&self) -> Result<Subscription, PullError> {
-        if self.worker.is_some() {
-            self.config.queue.url().await?;
-        }
-        let until = Instant::now() + REREAD_FOR;
-        let failure = loop {
-            match with_timeout(self.read_attributes()).await {
-                Err(error) if self.worker.is_none() && error.kind != ErrorKind::Unavailable => {
-                    return Err(PullError::fatal(error.message));
-                }
-                Err(error)
-                    if self.worker.is_none()
-                        || matches!(error.kind, ErrorKind::NoQueue | ErrorKind::NotSqs) =>
-                {
-                    return Err(error.into());
-                }
-                Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < until => {
-                    sleep(REREAD_INTERVAL).await;
-                }
-                // A worker does not need the attributes. Its receives show whether SQS is unavailable.
-                read => break read.err(),
+        let attributes = match self.config.queue.attributes().await {
+            Err(error) if self.worker.is_none() && error.kind != ErrorKind::Unavailable => {
+                return Err(PullError::fatal(error.message));
             }
+            read => read?,
         };
-        let attributes = self.attributes().clone();
         let attributes = attributes.as_ref();
         let mut subscription = Subscription::new(visibility_timeout(&self.config, attributes));
         self.visibility_seconds.store(seconds(subscription.deadline), Ordering::Relaxed);
@@ -139,8 +102,7 @@ impl PullClient for Consumer {
         // Each request is billed, and the count is approximate anyway.
         subscription.lag_interval = Duration::from_secs(20);
         if let Some(Expectations { policy, lanes, dead_letters }) = &self.worker {
-            subscription.findings =
-                findings(&self.config, attributes, failure, policy, dead_letters.as_ref()).await;
+            subscription.findings = findings(&self.config, attributes, policy, dead_letters.as_ref()).await;
             // A worker would log each of these as a warning at every start, although it does not need them.
             subscription.findings.retain(|finding| {
                 finding.severity != Severity::Unchecked || ["queue", "dead_letters"].contains(&finding.check)
@@ -224,7 +186,7 @@ impl PullClient for Consumer {
     }
 
     async fn backlog(&self) -> Result<Option<Backlog>, PullError> {
-        Ok(self.read_attributes().await?.and_then(|all| {
+        Ok(self.config.queue.attributes().await?.and_then(|all| {
             let hidden = all.number(&QueueAttributeName::ApproximateNumberOfMessagesNotVisible).unwrap_or(0);
             Some(Backlog::new(all.number(&QueueAttributeName::ApproximateNumberOfMessages)?, hidden))
         }))

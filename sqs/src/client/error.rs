@@ -14,8 +14,6 @@ pub(crate) enum ErrorKind {
     Unavailable,
     /// The client's credentials, region or endpoint are wrong.
     Misconfigured,
-    /// The endpoint accepts a request for attributes without understanding it, so any queue would look empty.
-    NotSqs,
     Denied,
     NoQueue,
     /// The queue does not accept this particular message.

@@ -95,7 +95,7 @@ impl Queue {
         let request = self.client.get_queue_attributes().queue_url(self.url().await?);
         match self.call("GetQueueAttributes", request.attribute_names(QueueAttributeName::All).send()).await {
             Ok(output) => output.attributes.map(|all| Some(Attributes(all))).ok_or_else(|| SqsError {
-                kind: ErrorKind::NotSqs,
+                kind: ErrorKind::Misconfigured,
                 message: "GetQueueAttributes returned nothing; check that the endpoint is that of SQS"
                     .to_owned(),
             }),
@@ -158,7 +158,6 @@ pub(crate) fn is_queue_name(name: &str) -> bool {
 }
 
 /// The settings and counts of a queue.
-#[derive(Clone)]
 pub(crate) struct Attributes(HashMap<QueueAttributeName, String>);
 
 impl Attributes {

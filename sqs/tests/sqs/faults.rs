@@ -2,19 +2,17 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
+use einmal::Policy;
 use einmal::check::Severity;
-use einmal::{MemoryStore, Policy};
 use einmal_services::proxy::Proxy;
-use einmal_services::sqs::Queue;
-use einmal_sqs::{DeadLetterQueue, check};
-use einmal_tests::running::Runs;
-use tokio_util::sync::CancellationToken;
+use einmal_services::sqs::{Queue, client};
+use einmal_sqs::{DeadLetterQueue, SqsConfig, SqsWorker, check};
+use einmal_tests::running::{Running, Runs};
 
 use crate::gateway::{Fault, Gateway};
 use crate::support::{sleeping, slow_until};
-use crate::{SECOND, builder, config, new_queue, publish, set_redrive_policy, start, until_empty};
+use crate::{SECOND, builder, config, new_queue, publish, start, until_empty};
 
 #[tokio::test]
 async fn only_the_failed_or_omitted_entry_of_a_delete_is_sent_again() {
@@ -105,71 +103,55 @@ async fn worker_names_a_missing_queue_or_permission_and_recovers() {
 }
 
 #[tokio::test]
-async fn worker_consumes_however_reading_the_attributes_fails() {
-    let case = async |fault| {
-        let Some(queue) = new_queue(false).await else { return };
-        publish(&queue, 0..1).await;
-        let gateway = Gateway::start(&queue).await;
-        gateway.inject("GetQueueAttributes", fault);
-        // Without a dead-letter queue, the start waits for only one request that hangs.
-        let dead_letters = (!matches!(fault, Fault::Hang)).then_some(DeadLetterQueue::Automatic);
-        let worker =
-            builder(&gateway.endpoint, &queue).store_dead_letters().dead_letters(dead_letters.clone());
-        let running = start(worker, Runs::default().counter());
-        let findings =
-            check(&config(&gateway.endpoint, &queue), &Policy::default(), dead_letters.as_ref()).await;
-        let mut passed = findings.iter().filter(|finding| finding.severity == Severity::Passed);
-        assert!(passed.all(|finding| ["connection", "visibility_timeout"].contains(&finding.check)));
-        running.until("the run", || Ok(running.worker().summary().ran_ok == 1)).await.unwrap();
-        running.stop().await.unwrap();
-        assert_eq!(queue.count().await, 0);
-    };
-    tokio::join!(
-        case(Fault::Refuse(403, "AccessDenied")),
-        case(Fault::Refuse(400, "UnsupportedOperation")),
-        case(Fault::Refuse(400, "RequestThrottled")),
-        case(Fault::Refuse(500, "InternalError")),
-        case(Fault::Hang),
-    );
+async fn worker_consumes_without_the_permission_to_read_attributes() {
+    let Some(queue) = new_queue(false).await else { return };
+    publish(&queue, 0..1).await;
+    let gateway = Gateway::start(&queue).await;
+    gateway.inject("GetQueueAttributes", Fault::Refuse(403, "AccessDenied"));
+    let dead_letters = Some(DeadLetterQueue::Automatic);
+    let worker = builder(&gateway.endpoint, &queue).store_dead_letters().dead_letters(dead_letters.clone());
+    let running = start(worker, Runs::default().counter());
+    let findings = check(&config(&gateway.endpoint, &queue), &Policy::default(), dead_letters.as_ref()).await;
+    let mut passed = findings.iter().filter(|finding| finding.severity == Severity::Passed);
+    assert!(passed.all(|finding| ["connection", "visibility_timeout"].contains(&finding.check)));
+    running.until("the run", || Ok(running.worker().summary().ran_ok == 1)).await.unwrap();
+    running.stop().await.unwrap();
+    assert_eq!(queue.count().await, 0);
+}
+
+/// Starts a worker whose first request is for the queue's attributes, because it knows the queue's URL.
+fn start_by_url(gateway: &Gateway, queue: &Queue) -> Running<SqsWorker> {
+    let config = SqsConfig::builder(client(&gateway.endpoint), &queue.url).wait_time(SECOND).build().unwrap();
+    start(SqsWorker::builder(config).store_dead_letters().dead_letters(None), Runs::default().counter())
 }
 
 #[tokio::test]
-async fn unreadable_attributes_are_explained_and_known_ones_stay() {
+async fn worker_is_never_ready_while_its_endpoint_does_not_respond() {
     let Some(queue) = new_queue(false).await else { return };
-    set_redrive_policy(&queue, &queue.dead_letters().await, 20).await;
     let gateway = Gateway::start(&queue).await;
-    let refuse = || gateway.inject("GetQueueAttributes", Fault::Refuse(400, "UnsupportedOperation"));
-    let worker = builder(&gateway.endpoint, &queue).build(MemoryStore::default(), Runs::default().counter());
-    let (client, stop) = (worker.unwrap().into_client(), CancellationToken::new());
-    refuse();
-    let subscription = client.subscribe().await.unwrap();
-    assert_eq!(subscription.max_deliveries, None);
-    assert!(subscription.findings.iter().all(|finding| finding.severity <= Severity::Unchecked));
-    let found = subscription.findings.iter().find(|finding| finding.check == "queue").unwrap().to_string();
-    assert!(found.contains("UnsupportedOperation") && !found.contains("allow sqs:"), "{found}");
+    gateway.inject("GetQueueAttributes", Fault::Hang);
+    gateway.inject("ReceiveMessage", Fault::Hang);
+    let running = start_by_url(&gateway, &queue);
+    let has_tried_again = || {
+        let requests = gateway.requests("").len();
+        let health = running.worker().health().read();
+        assert!(requests == 0 || !health.ready, "ready after {requests} requests without a response");
+        Ok(requests >= 2)
+    };
+    running.until("a second request", has_tried_again).await.unwrap();
+    running.abandon().await;
+}
 
+#[tokio::test]
+async fn visibility_timeout_of_the_queue_applies_after_the_first_request_was_lost() {
+    let Some(queue) = new_queue(false).await else { return };
+    queue.set("VisibilityTimeout", "600").await;
+    let gateway = Gateway::start(&queue).await;
+    gateway.inject("GetQueueAttributes", Fault::Hang);
+    let running = start_by_url(&gateway, &queue);
+    running.until("the first request", || Ok(!gateway.requests("").is_empty())).await.unwrap();
     gateway.clear_faults();
-    client.backlog().await.unwrap();
-    client.fetch(1, Duration::ZERO, &stop).await.unwrap();
-    refuse();
-    assert_eq!(client.subscribe().await.unwrap().max_deliveries, Some(20));
-}
-
-#[tokio::test]
-async fn subscription_reads_the_attributes_again_after_a_transient_failure() {
-    let Some(queue) = new_queue(false).await else { return };
-    set_redrive_policy(&queue, &queue.dead_letters().await, 20).await;
-    let gateway = Gateway::start(&queue).await;
-    let worker = builder(&gateway.endpoint, &queue).build(MemoryStore::default(), Runs::default().counter());
-    let client = worker.unwrap().into_client();
-    // The SDK does not retry this status by itself.
-    gateway.inject("GetQueueAttributes", Fault::Refuse(507, "InternalError"));
-    let recover = async {
-        while gateway.requests("GetQueueAttributes").is_empty() {
-            tokio::time::sleep(SECOND / 100).await;
-        }
-        gateway.clear_faults();
-    };
-    let (subscription, ()) = tokio::join!(client.subscribe(), recover);
-    assert_eq!(subscription.unwrap().max_deliveries, Some(20));
+    running.until("a receive", || Ok(!gateway.requests("ReceiveMessage").is_empty())).await.unwrap();
+    assert_eq!(gateway.requests("ReceiveMessage")[0]["VisibilityTimeout"], 600);
+    running.stop().await.unwrap();
 }
