@@ -5,7 +5,7 @@
 
 // The main modules, from routing down to the wire:
 // - `topology` maps each hash slot to its primary, and `sentinel` follows the failovers of Sentinels.
-// - `link` holds the two connections to one primary, and `inspector` a third for the checks.
+// - `link` holds the two connections to one primary.
 // - `pipeline` is the task that sends the waiting calls of one connection.
 // - `script_run` merges calls of the same script.
 //
@@ -22,7 +22,6 @@ mod connection;
 pub(crate) mod doctor;
 pub(crate) mod error;
 mod greeting;
-mod inspector;
 mod link;
 mod memory;
 pub(crate) mod monitor;

@@ -26,7 +26,7 @@ use crate::{expire, list, record};
 
 /// A Redis or Valkey store that any number of processes can share.
 ///
-/// Clones share the same connections, of which there are three per primary and two per Sentinel.
+/// Clones share the same connections, of which there are two per primary and two per Sentinel.
 ///
 /// ```no_run
 /// use einmal_redis::{RedisConfig, RedisStore};
@@ -271,11 +271,7 @@ impl DedupStore for RedisStore {
     async fn stats(&self) -> StoreResult<Stats> {
         let mut stats = Stats::default();
         for link in self.client.links_to_primaries().await.map_err(CallError::into_error)? {
-            stats.keys += link
-                .inspector
-                .query::<u64>(&self.client, &cmd("DBSIZE"))
-                .await
-                .map_err(CallError::into_error)?;
+            stats.keys += link.command::<u64>(&cmd("DBSIZE"), false).await.map_err(CallError::into_error)?;
         }
         (stats.bytes_used, stats.bytes_left) = monitor::memory(&self.client);
         Ok(stats)

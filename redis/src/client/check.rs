@@ -15,7 +15,6 @@ use redis::cmd;
 
 use super::connection::{Connection, Hello};
 use super::error::{CallError, Cause};
-use super::inspector::Inspector;
 use super::pipeline::DurabilityWait;
 use super::settings::{Readable, Settings};
 use super::topology::Topology;
@@ -97,7 +96,6 @@ pub(super) fn version(endpoint: &Endpoint, hello: &Hello) -> Finding {
 pub(super) async fn server(
     client: &Client,
     connection: &Connection,
-    inspector: &Inspector,
     hello: &Hello,
     topology: &Topology,
 ) -> Result<(Guarantees, DurabilityWait, Readable), CallError> {
@@ -114,7 +112,7 @@ pub(super) async fn server(
         ));
     }
 
-    let (settings, wait, probes) = Settings::probe(client, connection, inspector).await?;
+    let (settings, wait, probes) = Settings::probe(config, connection).await?;
     require(client, &probes)?;
     let guarantees = settings.evaluate(client, endpoint, wait)?;
 

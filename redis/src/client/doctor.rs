@@ -12,7 +12,6 @@ use redis::cmd;
 use super::check::{read_markers, version};
 use super::connection::Connection;
 use super::error::{CallError, Cause};
-use super::inspector::Inspector;
 use super::memory::MemoryUse;
 use super::sentinel::session::{Session, unwatched};
 use super::settings::Settings;
@@ -106,8 +105,7 @@ async fn check_primary(
     findings.push(Finding::passed("connection", format!("connected to the primary at {endpoint}")));
     findings.push(version(endpoint, &hello));
     findings.extend(access::check_scripts(client, &connection, topology).await?);
-    let (settings, wait, probes) =
-        Settings::probe(client, &connection, &Inspector::new(&connection, None)).await?;
+    let (settings, wait, probes) = Settings::probe(config, &connection).await?;
     findings.extend(probes);
     findings.extend(settings.findings(config, endpoint, wait));
 
@@ -138,7 +136,7 @@ async fn check_primary(
         }
     }));
     if wait.disk && wait.replicas > 0 {
-        findings.extend(replicas::check(client, &settings).await);
+        findings.extend(replicas::check(config, &settings).await);
     }
     findings
         .extend(settings.number("evicted_keys").and_then(|total| monitor::past_evictions(endpoint, total)));

@@ -11,7 +11,6 @@ use tokio::sync::{mpsc, oneshot};
 use super::check::{self, Guarantees};
 use super::connection::Connection;
 use super::error::{CallError, Cause};
-use super::inspector::Inspector;
 use super::pipeline::{DurabilityWait, PipelineTask};
 use super::script_run::PendingCall;
 use super::settings::Readable;
@@ -26,7 +25,6 @@ pub(crate) struct Link {
     /// The fast connection, whose calls do not wait for durability, and the durable connection, whose calls do.
     connections: [Connection; 2],
     pipelines: [mpsc::UnboundedSender<PendingCall>; 2],
-    pub(crate) inspector: Inspector,
     pub(super) guarantees: Guarantees,
     pub(super) wait: DurabilityWait,
     pub(super) readable: Readable,
@@ -41,8 +39,7 @@ impl Link {
     ) -> Result<Self, CallError> {
         let open = || Connection::to_primary(&client.config, endpoint);
         let ((fast, hello), (durable, _)) = tokio::try_join!(open(), open())?;
-        let inspector = Inspector::new(&fast, None);
-        let (guarantees, wait, readable) = check::server(client, &fast, &inspector, &hello, topology).await?;
+        let (guarantees, wait, readable) = check::server(client, &fast, &hello, topology).await?;
         // If the store waits for nothing, every write is already as durable as it will get.
         let durable_before = Arc::new(AtomicU64::new(if wait.is_none() { u64::MAX } else { 0 }));
         let pipelines = [(&fast, None), (&durable, Some(wait))].map(|(connection, wait)| {
@@ -59,16 +56,8 @@ impl Link {
             sender
         });
         let (endpoint, is_closed) = (endpoint.clone(), AtomicBool::new(false));
-        let link = Self {
-            endpoint,
-            connections: [fast, durable],
-            pipelines,
-            inspector,
-            guarantees,
-            wait,
-            readable,
-            is_closed,
-        };
+        let link =
+            Self { endpoint, connections: [fast, durable], pipelines, guarantees, wait, readable, is_closed };
         if !client.is_read_only() {
             link.load_scripts().await?;
         }

@@ -231,7 +231,7 @@ async fn check_server(client: &Client, endpoint: &Endpoint, topology: &Topology)
     }
     let link = client.link(endpoint, &topology).await.inspect_err(|_| client.topology.forget(&topology))?;
     let checked = async {
-        let settings = Settings::read(client, &link.inspector, link.readable).await?;
+        let settings = Settings::read(link.fast(), link.readable).await?;
         if settings.info("role") == Some("slave") {
             return Err(replica_error(endpoint));
         }

@@ -13,7 +13,6 @@ use super::Client;
 use super::check::{Guarantees, log_warnings, unless_rejected};
 use super::connection::Connection;
 use super::error::{CallError, Cause};
-use super::inspector::Inspector;
 use super::monitor::Issue;
 use super::pipeline::DurabilityWait;
 use crate::address::Endpoint;
@@ -38,7 +37,7 @@ pub(super) struct Settings {
     config: Option<HashMap<String, String>>,
     /// `WAITAOF` has failed because the append-only file is off.
     has_no_aof: bool,
-    /// A command has failed without being refused, which an outage can explain too.
+    /// A command has had an unusual reply, which an outage can explain too.
     is_incomplete: bool,
     /// The commands that the next check should send.
     pub(super) readable: Readable,
@@ -46,50 +45,56 @@ pub(super) struct Settings {
 
 /// Sends `command` if it `is_permitted`, and clears that flag if the server denies it or does not support it.
 async fn ask<T: FromRedisValue>(
-    client: &Client,
-    inspector: &Inspector,
+    connection: &Connection,
     command: &Cmd,
     is_permitted: &mut bool,
 ) -> Result<Option<T>, CallError> {
     if !*is_permitted {
         return Ok(None);
     }
-    match unless_rejected(inspector.query(client, command).await) {
+    match unless_rejected(connection.query(command).await) {
         // This is either temporary, or a hosted service's own wording for a disabled command.
         Err(failure) if failure.is_rejection => Ok(None),
         response => response.inspect(|value| *is_permitted = value.is_some()),
     }
 }
 
+/// Turns every failure into `None`, unless the connection can't be used for the store's calls either.
+fn unless_outage<T>(response: Result<T, CallError>) -> Result<Option<T>, CallError> {
+    match response {
+        Err(failure @ CallError { cause: Cause::Disconnected | Cause::Timeout | Cause::Replica, .. }) => {
+            Err(failure)
+        }
+        response => Ok(response.ok()),
+    }
+}
+
 impl Settings {
-    /// Fails only if the server has become a replica. After any other failure, its settings are unknown.
-    pub(super) async fn read(
-        client: &Client,
-        inspector: &Inspector,
-        mut readable: Readable,
-    ) -> Result<Self, CallError> {
+    /// Fails only if the server does not reply, or has become a replica. After any other failure, its settings are
+    /// unknown.
+    pub(super) async fn read(connection: &Connection, mut readable: Readable) -> Result<Self, CallError> {
         // The default sections have every field that is needed, and some servers accept no list of sections.
-        let info = ask(client, inspector, &cmd("INFO"), &mut readable.info).await;
-        let config =
-            ask(client, inspector, cmd("CONFIG").arg("GET").arg("*append*"), &mut readable.config).await;
-        let is_incomplete = match info.as_ref().err().or(config.as_ref().err()) {
-            Some(failure) if failure.cause == Cause::Replica => return Err(failure.clone()),
-            failure => failure.is_some(),
-        };
-        let (info, config) = (info.unwrap_or_default(), config.unwrap_or_default());
-        Ok(Self { info, config, has_no_aof: false, is_incomplete, readable })
+        let info = unless_outage(ask(connection, &cmd("INFO"), &mut readable.info).await)?;
+        let config = ask(connection, cmd("CONFIG").arg("GET").arg("*append*"), &mut readable.config).await;
+        let config = unless_outage(config)?;
+        let is_incomplete = info.is_none() || config.is_none();
+        Ok(Self {
+            info: info.flatten(),
+            config: config.flatten(),
+            has_no_aof: false,
+            is_incomplete,
+            readable,
+        })
     }
 
     /// Reads the settings on a new connection, and tries the commands that wait for durability. Also returns how writes
     /// can wait, and a finding for each command that is refused.
     pub(super) async fn probe(
-        client: &Client,
+        config: &RedisConfig,
         connection: &Connection,
-        inspector: &Inspector,
     ) -> Result<(Self, DurabilityWait, Vec<Finding>), CallError> {
-        let config = &client.config;
         let mut settings =
-            Self::read(client, inspector, Readable { info: true, config: config.wait_for_disk }).await?;
+            Self::read(connection, Readable { info: true, config: config.wait_for_disk }).await?;
         let (endpoint, mut findings) = (&connection.endpoint, Vec::new());
         let mut wait = DurabilityWait {
             disk: config.wait_for_disk,

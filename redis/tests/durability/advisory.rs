@@ -1,14 +1,14 @@
-//! Tests a store and the check on a server that refuses the commands that only warn or measure, or never responds.
+//! Tests a store and the check on a server that refuses the commands that only warn or measure.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use einmal::DedupStore;
 use einmal::check::{Finding, Severity};
 use einmal_redis::RedisConfig;
 use einmal_services::proxy::{Action, Direction, Hook, Proxy};
+use einmal_services::wait::until;
 use futures_util::future::join_all;
 use redis::cmd;
 
@@ -16,15 +16,17 @@ use crate::common::Node;
 use crate::helpers::{claim_and_complete, connect, is_completed};
 use crate::proxy::parse_command;
 
-on_redis_and_valkey!(store_works_whichever_diagnostic_is_refused_or_hangs, evicting_server_stays_refused);
+on_redis_and_valkey!(
+    store_works_whichever_diagnostic_is_refused,
+    evicting_server_stays_refused,
+    checks_use_no_connection_of_their_own
+);
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     /// Replies with the value of this Lua expression.
     Replies(&'static str),
     Disconnects,
-    /// No later command of the connection gets a reply either.
-    Hangs,
 }
 
 struct Faulty(&'static str, Fault);
@@ -44,14 +46,13 @@ impl Hook for Faulty {
                     *frame = cmd("EVAL").arg(format!("return {lua}")).arg(0).get_packed_command()
                 }
                 Fault::Disconnects => return Action::Close,
-                Fault::Hangs => return Action::Silence,
             }
         }
         Action::Forward
     }
 }
 
-async fn store_works_whichever_diagnostic_is_refused_or_hangs(program: &Path) {
+async fn store_works_whichever_diagnostic_is_refused(program: &Path) {
     let node = Node::start(program, &[]);
     let case = async |command, fault, unchecked: Option<&str>| {
         let (upstream, id) = (format!("127.0.0.1:{}", node.server.port), format!("{command} {fault:?}"));
@@ -93,8 +94,6 @@ async fn store_works_whichever_diagnostic_is_refused_or_hangs(program: &Path) {
             Fault::Replies("redis.error_reply('NOPERM denied')"),
             Fault::Replies("redis.error_reply('UNSUPPORTED by this proxy')"),
             Fault::Replies("{{1, 2, 3}, 4, 5}"),
-            Fault::Disconnects,
-            Fault::Hangs,
         ] {
             cases.push(case(command, fault, unchecked));
         }
@@ -104,31 +103,35 @@ async fn store_works_whichever_diagnostic_is_refused_or_hangs(program: &Path) {
 
 async fn evicting_server_stays_refused(program: &Path) {
     let node = Node::start(program, &[]);
-    let through = async |hook: Box<dyn Fn() -> Faulty + Send + Sync>| {
-        let upstream = format!("127.0.0.1:{}", node.server.port);
-        let proxy = Proxy::start_with_hook(upstream, move |_| hook()).await.unwrap();
-        let store = connect(RedisConfig::builder(format!("redis://{}", proxy.address()))).await;
-        (proxy, store)
+    let info_fault = Arc::new(Mutex::new(None));
+    let shared = Arc::clone(&info_fault);
+    let hook = move |_| match *shared.lock().unwrap() {
+        Some(fault) => Faulty("INFO", fault),
+        None => Faulty("", Fault::Disconnects),
     };
-    let is_failing = Arc::new(AtomicBool::new(false));
-    let fails = Arc::clone(&is_failing);
-    let hook = move || Faulty(if fails.load(Ordering::SeqCst) { "INFO" } else { "" }, Fault::Disconnects);
-    let (_proxy, store) = through(Box::new(hook)).await;
-    let store = store.unwrap();
+    let proxy = Proxy::start_with_hook(format!("127.0.0.1:{}", node.server.port), hook).await.unwrap();
+    let config = RedisConfig::builder(format!("redis://{}", proxy.address()));
+    let store = connect(config.clone()).await.unwrap();
     node.query::<()>("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru").await;
-    for fails in [false, true] {
-        is_failing.store(fails, Ordering::SeqCst);
+    for fault in [None, Some(Fault::Replies("redis.error_reply('BUSY for a moment')"))] {
+        *info_fault.lock().unwrap() = fault;
         let error = store.purge_expired(1).await.unwrap_err();
-        assert!(error.to_string().contains("evicts keys"), "{error}");
+        assert!(error.to_string().contains("evicts keys"), "{fault:?}: {error}");
     }
 
-    // The server accepts only the connection that discovers it, and the two that do the work.
-    let opened = AtomicUsize::new(0);
-    let hook = move || {
-        Faulty(if opened.fetch_add(1, Ordering::SeqCst) < 3 { "" } else { "HELLO" }, Fault::Disconnects)
-    };
-    let (proxy, store) = through(Box::new(hook)).await;
-    let error = store.unwrap_err();
-    assert!(proxy.accepted() > 3);
-    assert!(error.to_string().contains("evicts keys"), "{error}");
+    // A server that does not reply is unavailable, also to a new store.
+    *info_fault.lock().unwrap() = Some(Fault::Disconnects);
+    store.purge_expired(1).await.unwrap_err();
+    connect(config).await.unwrap_err();
+}
+
+async fn checks_use_no_connection_of_their_own(program: &Path) {
+    let node = Node::start(program, &[]);
+    let proxy = Proxy::start(format!("127.0.0.1:{}", node.server.port)).await.unwrap();
+    let store = connect(RedisConfig::builder(format!("redis://{}", proxy.address()))).await.unwrap();
+    claim_and_complete(&store, "a").await;
+    store.purge_expired(1).await.unwrap();
+    store.stats().await.unwrap();
+    // The connection that has discovered the server is closed in the background.
+    until("two connections", Duration::from_secs(60), || proxy.open() == 2).await;
 }

@@ -6,20 +6,19 @@ use einmal::check::Finding;
 use futures_util::future::join_all;
 
 use crate::address::Endpoint;
-use crate::client::Client;
 use crate::client::connection::Connection;
-use crate::client::inspector::Inspector;
 use crate::client::settings::{Readable, Settings};
+use crate::config::RedisConfig;
 
 const FIX: &str = "make sure that it has `appendonly yes` and `appendfsync always`";
 
 /// Returns a finding for each replica that `primary` lists.
-pub(super) async fn check(client: &Client, primary: &Settings) -> Vec<Finding> {
+pub(super) async fn check(config: &RedisConfig, primary: &Settings) -> Vec<Finding> {
     let listed: Vec<_> = (0..u16::MAX).map_while(|index| primary.info(&format!("slave{index}"))).collect();
     let replicas: Vec<_> = listed.iter().copied().filter_map(parse_endpoint).collect();
-    let results = join_all(replicas.iter().map(|replica| syncs(client, primary, replica))).await;
+    let results = join_all(replicas.iter().map(|replica| syncs(config, primary, replica))).await;
     let usable = listed.len() - results.iter().filter(|result| matches!(result, Ok(false))).count();
-    let has_too_few = u32::try_from(usable).is_ok_and(|usable| usable < client.config.wait_for_replicas);
+    let has_too_few = u32::try_from(usable).is_ok_and(|usable| usable < config.wait_for_replicas);
     let findings = replicas.iter().zip(results).map(|(replica, result)| match result {
         Ok(true) => {
             Finding::passed("replication", format!("the replica at {replica} has an append-only file"))
@@ -47,11 +46,9 @@ fn parse_endpoint(line: &str) -> Option<Endpoint> {
 }
 
 /// Returns whether the replica syncs an append-only file, or why that is unknown.
-async fn syncs(client: &Client, primary: &Settings, replica: &Endpoint) -> Result<bool, String> {
-    let (connection, _) =
-        Connection::open(&client.config, replica).await.map_err(|failure| failure.message())?;
-    let inspector = Inspector::new(&connection, Some(connection.clone()));
-    let settings = Settings::read(client, &inspector, Readable { info: true, config: true }).await;
+async fn syncs(config: &RedisConfig, primary: &Settings, replica: &Endpoint) -> Result<bool, String> {
+    let (connection, _) = Connection::open(config, replica).await.map_err(|failure| failure.message())?;
+    let settings = Settings::read(&connection, Readable { info: true, config: true }).await;
     let settings = settings.map_err(|failure| failure.message())?;
     // Behind NAT the address can lead to another server, and a replica turns its file off during a full sync.
     if settings.info("master_replid") != primary.info("master_replid")
