@@ -7,7 +7,7 @@ use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use deadpool::managed::{self, Metrics, RecycleError, RecycleResult};
 use deadpool_postgres::ClientWrapper;
@@ -26,6 +26,10 @@ use crate::server::{CurrentServer, ServerInfo};
 
 /// A connection that is checked out of a pool.
 pub(crate) type PooledSession = managed::Object<Manager>;
+
+/// How long a connection may go straight from each transaction into the next. PostgreSQL publishes a session's row
+/// counts only when it is idle outside a transaction, and autovacuum and analysis start only after them.
+const MAX_CHAIN: Duration = Duration::from_secs(1);
 
 type Connecting = Pin<Box<dyn Future<Output = Result<Session, CallError>> + Send>>;
 
@@ -80,6 +84,8 @@ pub(crate) struct Session {
     close_reason: Arc<OnceLock<Error>>,
     pub(crate) server: ServerInfo,
     pub(crate) early_begin: Option<EarlyBegin>,
+    /// When the current chain of commits began.
+    chained_since: Mutex<Option<tokio::time::Instant>>,
     /// The timeouts of the last handler transaction on this connection.
     pub(crate) time_limits: Option<TimeLimits>,
     /// The [number](crate::handler_rollback) of the last transaction under an ordinary claim.
@@ -144,6 +150,7 @@ impl Manager {
                     close_reason,
                     server,
                     early_begin: None,
+                    chained_since: Mutex::default(),
                     time_limits: None,
                     tx_number: 0,
                     heartbeat: Heartbeat::default(),
@@ -189,6 +196,14 @@ impl managed::Manager for Manager {
 }
 
 impl Session {
+    /// Returns whether the next commit may also begin a transaction. It refuses once after each [`MAX_CHAIN`].
+    pub(crate) fn try_chain(&self) -> bool {
+        let mut since = self.chained_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let began = since.take().unwrap_or_else(tokio::time::Instant::now);
+        *since = (began.elapsed() < MAX_CHAIN).then_some(began);
+        since.is_some()
+    }
+
     /// Returns the error with which the server closed this connection, if it did.
     pub(crate) fn close_reason(&self) -> Option<&Error> {
         self.close_reason.get().filter(|error| error.as_db_error().is_some())

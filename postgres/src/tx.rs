@@ -436,7 +436,7 @@ impl TransactionalStore for PostgresStore {
         }
         tx.prepare_commit();
         tx.postponed.take_start(store.isolation, &mut requests);
-        let early_begin = EarlyBegin::after(store, &requests);
+        let early_begin = EarlyBegin::after(store, &requests).filter(|_| tx.client.try_chain());
         let chained = early_begin.as_ref().map(|_| commit_and_begin(&tx.client));
         let commit = chained.as_deref().unwrap_or("COMMIT");
         let (statement, number) = (Statement::new(store, &requests), tx.number());

@@ -46,7 +46,8 @@ impl<'a> Next<'a> {
             && begin.after.is_none()
             && tx.client.time_limits == Some(limits)
             && !store.suspects.has(&first.key)
-            && store.connections.may_keep(&tx.client);
+            && store.connections.may_keep(&tx.client)
+            && tx.client.try_chain();
         can_follow.then(|| Self {
             first,
             begin,

@@ -52,6 +52,7 @@ mod silence;
 mod single_write;
 mod slow_calls;
 mod state_machine;
+mod statistics;
 mod steady_state;
 mod steps;
 mod switchover;

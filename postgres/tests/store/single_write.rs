@@ -158,15 +158,18 @@ async fn new_message_costs_one_insert_and_begins_with_the_previous_commit() {
     let Some(book) = Book::create().await else { return };
     let (proxy, sent) = recording(book.ledger.schema.address()).await;
     let settings = book.ledger.with_manual_clock(single_write());
+    let began = tokio::time::Instant::now();
     let store = book.run(book.ledger.schema.config_at(&proxy.address), settings, "a b c d a").await;
+    let seconds = usize::try_from(began.elapsed().as_secs()).unwrap();
     book.run(book.config(), single_write(), "d c").await;
     assert_eq!([book.runs(), book.booked().await], ["a b c d"; 2]);
     assert_eq!(book.writes("operation").await, "INSERT INSERT INSERT INSERT");
     assert_eq!(store.stats().await.unwrap().keys, 4);
-    assert_eq!(
-        ["DEFERRABLE", "COMMIT AND CHAIN", "SET LOCAL idle"].map(|text| occurrences(&sent, text)),
-        [1, 3, 0]
-    );
+    let [begun, chained, resumed] =
+        ["DEFERRABLE", "COMMIT AND CHAIN", "SET LOCAL idle"].map(|text| occurrences(&sent, text));
+    assert_eq!((begun + chained, resumed), (4, 0));
+    // A connection commits plainly once a second.
+    assert!(begun <= 1 + seconds, "{begun} transactions began by themselves in {seconds} s");
 }
 
 #[tokio::test]
