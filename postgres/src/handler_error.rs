@@ -84,7 +84,7 @@ pub fn redacted_text(error: &DynError) -> Option<String> {
 /// switching back would cost every message a statement, and would give deferred triggers the privileges of the pool.
 pub(crate) fn with_role_remedy(error: StoreError) -> StoreError {
     const REMEDY: &str = "if the handler has switched roles, end it with `RESET ROLE`, because Einmal writes to its own \
-        tables in the same transaction";
+        tables in the same transaction; otherwise, `einmal doctor` names the privilege that the connection lacks";
     let text = error.to_string();
     // Only the text still has the SQLSTATE.
     match text.starts_with("PostgreSQL error 42501:") {

@@ -151,8 +151,19 @@ pub(crate) fn remedy(state: &str) -> Option<&'static str> {
     }
 }
 
+/// Like [`remedy`], for a statement in a handler's transaction. It never advises a grant, because the handler may have
+/// switched to a tenant's role, which could then read every tenant's payloads.
+pub(crate) fn remedy_after_handler(state: &str) -> Option<&'static str> {
+    remedy(state).filter(|_| state != "42501")
+}
+
 /// Appends the error's [`remedy`], if it has one.
 pub(crate) fn with_remedy(failure: CallError) -> CallError {
+    append_remedy(failure, remedy)
+}
+
+/// Appends the fix that `remedy` has for the error's SQLSTATE, if any.
+pub(crate) fn append_remedy(failure: CallError, remedy: fn(&str) -> Option<&'static str>) -> CallError {
     match failure.source.as_ref().and_then(|source| remedy(source.code()?.code())) {
         Some(remedy) => {
             CallError::new(StoreErrorKind::Misuse, failure.cause, format!("{}; {remedy}", failure.error))

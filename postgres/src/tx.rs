@@ -42,7 +42,7 @@ use crate::isolation::Isolation;
 use crate::isolation::lock::begin_with_locks;
 use crate::isolation::postponed::Postponed;
 use crate::queue::attach::AttachArguments;
-use crate::queue::with_remedy;
+use crate::queue::{append_remedy, remedy_after_handler};
 use crate::session::PooledSession;
 use crate::shared_tx::{NO_GUARD, REMOVE_GUARD, add_guard};
 use crate::silence::spawn_cleanup;
@@ -305,7 +305,7 @@ impl PostgresTx {
         }
         Box::pin(self.store.connections.send_then(&self.client, &sql, &params, then))
             .await
-            .map_err(with_remedy)?
+            .map_err(|failure| append_remedy(failure, remedy_after_handler))?
     }
 
     /// Finishes the transaction. Returns `false` if it was rolled back because of a conflict with another

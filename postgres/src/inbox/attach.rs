@@ -5,7 +5,6 @@ use einmal::claim::Claim;
 use einmal::store::queue::QueueChanges;
 
 use super::{Inbox, TxPool};
-use crate::handler_error::with_role_remedy;
 use crate::queue::attach::AttachArguments;
 
 impl<P: TxPool> Inbox<P> {
@@ -24,8 +23,7 @@ impl<P: TxPool> Inbox<P> {
         let store = &self.store.inner;
         let arguments = AttachArguments::new(all_changes.iter().map(|changes| (1, changes)));
         let params = arguments.text_params();
-        let attached = self.execute_queue_statement(tx, &self.sql.attach_if_open, &params).await;
-        if attached.map_err(with_role_remedy)? > 0 {
+        if self.execute_queue_statement(tx, &self.sql.attach_if_open, &params).await? > 0 {
             return Ok(());
         }
         if let Some(claim) = inserted
