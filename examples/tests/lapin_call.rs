@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use einmal_app::{Idempotent, store};
 use einmal_services::wait::until_async;
 use einmal_services::{Service::RabbitMq, address_or_skip};
 use einmal_test_support::example::{Worker, program};
 use lapin::options::{BasicGetOptions, QueueDeclareOptions};
+use lapin::types::AMQPValue;
 use lapin::{Connection, ConnectionProperties};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -35,6 +37,13 @@ async fn loop_survives_kills_skips_duplicates_and_dead_letters_a_failing_payment
     let charges = || std::fs::read_to_string(&log).unwrap_or_default();
     let (first, second) = (r#"{"id": "p1", "cents": 100}"#, r#"{"id": "p2", "cents": 200}"#);
 
+    // The example can't decode this result, so the payment's duplicate gets `AlreadyDone`.
+    let done = r#"{"id": "p0", "cents": 50}"#;
+    let store = store::sled(folder.path().join("charges-store")).await.unwrap();
+    let once = Idempotent::scoped(store.clone(), "charges").unwrap();
+    once.call("p0", done, || std::future::ready(anyhow::Ok(50_u32))).await.unwrap();
+    store.close().await.unwrap();
+
     // Opening a pipe that nobody reads blocks, so the kill hits the middle of the work.
     assert!(std::process::Command::new("mkfifo").arg(&log).status().unwrap().success());
     let mut worker = Worker::spawn(&mut command);
@@ -58,6 +67,7 @@ async fn loop_survives_kills_skips_duplicates_and_dead_letters_a_failing_payment
     };
     let worker = Worker::spawn(&mut command);
     send(first).await;
+    send(done).await;
     send(invalid).await;
     until_dead_letters(1).await;
     assert_eq!(charges(), "p1 100\n");
@@ -75,6 +85,59 @@ async fn loop_survives_kills_skips_duplicates_and_dead_letters_a_failing_payment
     assert_eq!(charges(), "p1 100\np2 200\n");
     worker.until("the log", |worker| worker.has_logged(r#"dead-lettering "p3": the work failed"#));
     assert_eq!(worker.log.lock().unwrap().matches("requeueing").count(), 1);
+
+    drop(worker);
+    channel.queue_delete(queue.into(), Default::default()).await.unwrap();
+    channel.queue_delete(dead.into(), Default::default()).await.unwrap();
+    channel.exchange_delete(dead.into(), Default::default()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn payment_beyond_the_delivery_limit_of_a_quorum_queue_reaches_the_dead_letter_queue() {
+    let Some(broker) = address_or_skip(RabbitMq, "lapin_call") else { return };
+    let queue = &*format!("charges-{:016x}", rand::random::<u64>());
+    let dead = &*format!("{queue}.dead");
+    let connection = Connection::connect(&broker, ConnectionProperties::default()).await.unwrap();
+    let channel = connection.create_channel().await.unwrap();
+    let send = async |body: &str| {
+        let (options, properties) = Default::default();
+        channel.basic_publish("".into(), queue.into(), options, body.as_bytes(), properties).await.unwrap();
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let mut command = program(env!("CARGO_BIN_EXE_lapin_call"));
+    command.current_dir(&folder).env("AMQP_URL", &broker).env("QUEUE", queue).env("DELIVERY_LIMIT", "1");
+    let failing = r#"{"id": "p1"}"#;
+
+    let mut worker = Worker::spawn(&mut command);
+    until_async("the consumer", TIMEOUT, async || {
+        // Asking for a missing queue closes the channel.
+        let channel = connection.create_channel().await.unwrap();
+        let passive = QueueDeclareOptions { passive: true, ..Default::default() };
+        let found = channel.queue_declare(queue.into(), passive, Default::default()).await;
+        let _ = channel.close(200, "done".into()).await;
+        found.is_ok_and(|found| found.consumer_count() == 1)
+    })
+    .await;
+    send(failing).await;
+    worker.until("the first failure", |worker| worker.has_logged("requeueing"));
+    // The kill uses up the only redelivery, so the next requeue exceeds the limit.
+    drop(worker);
+
+    let mut worker = Worker::spawn(&mut command);
+    let mut letter = None;
+    until_async("the dead letter", TIMEOUT, async || {
+        letter = channel.basic_get(dead.into(), BasicGetOptions { no_ack: true }).await.unwrap();
+        letter.is_some()
+    })
+    .await;
+    let letter = letter.unwrap();
+    assert_eq!(letter.data, failing.as_bytes());
+    let headers = letter.properties.headers().as_ref().unwrap().inner();
+    assert_eq!(headers.get("x-first-death-reason"), Some(&AMQPValue::LongString("delivery_limit".into())));
+
+    send(r#"{"id": "p2", "cents": 200}"#).await;
+    let log = folder.path().join("charges.log");
+    worker.until("the next payment", |_| std::fs::read_to_string(&log).is_ok_and(|log| log == "p2 200\n"));
 
     drop(worker);
     channel.queue_delete(queue.into(), Default::default()).await.unwrap();

@@ -1,5 +1,8 @@
 //! Wraps one call of a plain lapin loop in `Idempotent`. It reads `AMQP_URL`, `QUEUE` and, optionally, `MAX_ATTEMPTS`.
 //!
+//! With `DELIVERY_LIMIT`, it declares a quorum queue with that limit. Choose one far above `MAX_ATTEMPTS`, because the
+//! broker also counts crashes and outages of the store.
+//!
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
@@ -49,7 +52,8 @@ async fn main() -> Result<()> {
         // Only the work's own failures count, so that an outage of the store dead-letters nothing.
         let failed = failures.remove(id).unwrap_or(0) + u32::from(matches!(result, Err(CallError::Work(_))));
         match result.as_ref().map_err(|error| (error, error.retry_after())) {
-            Ok(()) => _ = message.ack(Default::default()).await?,
+            // `AlreadyDone` is an earlier success whose result is unavailable.
+            Ok(()) | Err((CallError::AlreadyDone, _)) => _ = message.ack(Default::default()).await?,
             Err((error, _)) if error.is_fatal() => bail!("{error}"),
             Err((error, Some(delay))) if failed < max_attempts => {
                 eprintln!("requeueing {id:?}: {error}");
@@ -67,7 +71,7 @@ async fn main() -> Result<()> {
     bail!("RabbitMQ cancelled the consumer")
 }
 
-// Without a dead-letter exchange, RabbitMQ would discard a rejected message.
+// Without a dead-letter exchange, RabbitMQ would discard a message that is rejected or exceeds the delivery limit.
 async fn subscribe(channel: &Channel, queue: &str) -> Result<lapin::Consumer> {
     let (dead, none) = (&*format!("{queue}.dead"), FieldTable::default);
     let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
@@ -77,6 +81,10 @@ async fn subscribe(channel: &Channel, queue: &str) -> Result<lapin::Consumer> {
     channel.queue_bind(dead.into(), dead.into(), "".into(), Default::default(), none()).await?;
     let mut arguments = none();
     arguments.insert("x-dead-letter-exchange".into(), AMQPValue::LongString(dead.into()));
+    if let Ok(limit) = var("DELIVERY_LIMIT") {
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+        arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(limit.parse()?));
+    }
     channel.queue_declare(queue.into(), durable, arguments).await?;
     channel.basic_qos(100, Default::default()).await?;
     Ok(channel.basic_consume(queue.into(), "".into(), Default::default(), none()).await?)
