@@ -26,7 +26,7 @@ pub use run::{Answer, RunError};
 /// Runs your code, or a handler, once for each message ID.
 ///
 /// To wrap one operation, with any queue library, create it with [`scoped`](Idempotent::scoped) and use
-/// [`call`](Idempotent::call). Acknowledge the message if the result is `Ok`.
+/// [`call`](Idempotent::call). Acknowledge the message if the result is `Ok` or [`CallError::AlreadyDone`].
 ///
 /// To run a [`Handler`], whose attempts are counted, pass each delivery to [`process`](Idempotent::process), and settle
 /// it with the broker only if the result is [`Disposition::Settle`]. A [`Worker`](crate::worker::Worker) does the same
@@ -38,7 +38,7 @@ pub use run::{Answer, RunError};
 /// # Examples
 ///
 /// ```
-/// use einmal::{Idempotent, MemoryStore};
+/// use einmal::{CallError, Idempotent, MemoryStore};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -48,9 +48,10 @@ pub use run::{Answer, RunError};
 /// let charge = || async { Ok::<u32, std::io::Error>(100) };
 /// match once.call("invoice-4711", "100 cents", charge).await {
 ///     Ok(cents) => println!("charged {cents}, now or earlier: acknowledge the message"),
+///     Err(CallError::AlreadyDone) => println!("charged earlier: acknowledge the message"),
 ///     Err(error) if error.is_fatal() => return Err(error.into()),
 ///     Err(error) => match error.retry_after() {
-///         Some(delay) => println!("requeue it after {delay:?}: {error}"),
+///         Some(delay) => println!("try the same message again after {delay:?}: {error}"),
 ///         None => println!("dead-letter it: {error}"),
 ///     },
 /// }

@@ -1,10 +1,13 @@
 //! Tests of `Idempotent::call`, whose `Ok` means that a message can be acknowledged.
 
+mod device;
+
 use std::collections::HashMap;
 use std::error::Error;
 use std::future::{Ready, pending, ready};
 use std::io;
 use std::panic::AssertUnwindSafe;
+use std::time::Duration;
 
 use crate::common::*;
 use einmal::{
@@ -230,5 +233,27 @@ async fn observe_mode_runs_duplicates_and_work_without_a_valid_id() {
     let (_, once) = wrapper_with(|settings| settings.mode(Mode::Observe));
     for (id, value) in [("a", 1), ("a", 2), ("", 3)] {
         assert_eq!(once.call(id, "", returns(value)).await.unwrap(), value);
+    }
+}
+
+#[tokio::test]
+async fn device_listing_remembers_an_id_after_a_weekend_off_and_a_boot_with_a_future_date() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().to_str().unwrap();
+    let clock = ManualClock::new();
+    let once = device::open(path, &clock).await.unwrap();
+    once.call("a", "", returns(1)).await.unwrap();
+    once.store().close().await.unwrap();
+
+    let monday = einmal_testkit::START.after(Duration::from_hours(60));
+    let future = monday.after(Duration::from_hours(10 * 365 * 24));
+    let corrected = monday.after(Duration::from_hours(4 * 24));
+    for date in [monday, future, corrected] {
+        clock.set_wall(date);
+        let once = device::open(path, &clock).await.unwrap();
+        // The device then runs for longer than the default retention.
+        clock.advance(Duration::from_hours(2 * 24));
+        assert_eq!(once.call("a", "", must_not_run::<i32>).await.unwrap(), 1);
+        once.store().close().await.unwrap();
     }
 }

@@ -33,9 +33,9 @@ const MIN_DELAY: Duration = Duration::from_secs(1);
 
 /// The error of [`Idempotent::call`].
 ///
-/// A consumer loop needs only [`is_fatal`](Self::is_fatal) and [`retry_after`](Self::retry_after). An HTTP handler
-/// can match the variants, which name their usual status. Einmal puts neither the content nor the result into an
-/// error.
+/// A consumer loop acknowledges [`AlreadyDone`](Self::AlreadyDone), and otherwise needs only
+/// [`is_fatal`](Self::is_fatal) and [`retry_after`](Self::retry_after). An HTTP handler can match the variants, which
+/// name their usual status. Einmal puts neither the content nor the result into an error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
@@ -64,7 +64,7 @@ pub enum CallError {
     #[error(transparent)]
     InvalidId(InvalidId),
     /// The work succeeded earlier, but its result was too large, could not be serialized, was erased, or has another
-    /// type. A caller that does not need the result can acknowledge the message.
+    /// type. This is a success, so acknowledge the message.
     #[error("the work is already done, but its result was not stored or can't be decoded as this type")]
     AlreadyDone,
     /// A consumer in the same scope, or an operator, has marked the ID as permanently failed. `call` never does that.
@@ -79,6 +79,7 @@ fn with_causes(error: &WorkError) -> String {
 
 impl CallError {
     /// Returns how long to wait before the message is tried again, or `None` if another delivery can't help.
+    /// Dead-letter the message in that case, unless the error is [`AlreadyDone`](Self::AlreadyDone), which is a success.
     ///
     /// The delay is at least one second. After a failure of the work or the store it is five seconds, and does not
     /// grow. Every failure of the store has a delay, even a [fatal](Self::is_fatal) one, so that no message is
@@ -115,6 +116,10 @@ impl<S: DedupStore> Idempotent<S> {
     /// Creates a wrapper for [`call`](Idempotent::call), which remembers IDs for 24 hours. `scope` names the
     /// operation, and separates its IDs from those of other operations in the same store.
     ///
+    /// **An embedded store also counts the time during which it is closed.** A device therefore forgets its IDs if it
+    /// is off for a weekend, or boots once with a date in the future. On a device, use the listing in the manual's
+    /// `docs/guides/core-api.md#changing-the-retention`, which sets `count_downtime(false)` and a longer retention.
+    ///
     /// For another [retention](crate::PolicyBuilder::retention), or any other setting, use
     /// [`without_handler`](Idempotent::without_handler).
     ///
@@ -144,15 +149,20 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     /// No attempts are counted and no time limit applies. If the work panics, the ID is released and the panic reaches
     /// the caller. In [`Observe` and `Off`](crate::Mode), the work always runs, and `Ok` only means that it succeeded.
     ///
+    /// **The work is cancelled if its lease is lost**, for example during a long outage of the store. The call then
+    /// returns [`CallError::Store`].
+    ///
     /// This shares its records with [`run`](Idempotent::run), given the wrapper's scope and [`Fingerprint::raw`].
     ///
     /// # Errors
-    /// Whenever there is no result. [`CallError::retry_after`] says whether to requeue the message or to dead-letter
-    /// it.
+    /// Whenever there is no result. Acknowledge the message after [`CallError::AlreadyDone`]. For the other errors,
+    /// [`CallError::retry_after`] says whether to try the message again or to dead-letter it. Kafka can't requeue a
+    /// message, so a Kafka loop must wait and call again with the same one.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work, and other calls get [`CallError::InProgress`] until the lease has expired.
-    /// The outcome of work that has already returned is still stored.
+    /// The outcome of work that has already returned is still stored. An HTTP server can drop a handler when its client
+    /// disconnects, so spawn the call there.
     pub async fn call<T, E, F, Fut>(
         &self,
         id: &str,
