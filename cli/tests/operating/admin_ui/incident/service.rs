@@ -1,28 +1,34 @@
-//! A payment service during an incident. Its dead letters have four causes, and only the gateway's outage is over.
+//! A payment service with the default retries during an incident.
+//!
+//! Its dead letters have four permanent causes, of which only the missing tax rates are fixed. Its gateway has just
+//! become unavailable, and the orders that fail because of that wait in the store for a retry.
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use einmal::jobs::{Job, Jobs};
-use einmal::worker::{Lanes, Worker, WorkerConfig};
+use einmal::worker::{Adapter, Chosen, DurableRetries, Lanes, Worker, WorkerBuilder, WorkerConfig};
 use einmal::{
-    Backoff, Clock, Context, Delivery, Failure, Idempotent, Policy, Position, Scope, Settings, SledConfig,
-    SledStore, SystemClock, Timestamp,
+    Clock, Context, Delivery, Failure, InvalidSetting, Position, Settings, SledConfig, SledStore,
+    SystemClock, Timestamp,
 };
 use einmal_testkit::manual_source;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-/// When the gateway was unavailable, in minutes before now.
-const OUTAGE: Range<u32> = 12..30;
+/// When most tax rates were missing, in minutes before now.
+const WITHOUT_TAX_RATES: Range<u32> = 12..30;
+/// The number of orders that the live worker receives together when it starts.
+const FIRST_ORDERS: usize = 150;
 
 /// The order numbers of the handler's runs.
 #[derive(Default)]
 pub(super) struct Runs {
-    /// The runs that failed because of the outage.
-    pub(super) in_outage: Vec<u32>,
+    /// The runs that failed because a tax rate was missing.
+    pub(super) without_tax_rate: Vec<u32>,
     /// All runs of the live worker.
     pub(super) live: Vec<u32>,
 }
@@ -31,13 +37,16 @@ pub(super) struct Service {
     pub(super) runs: Arc<Mutex<Runs>>,
     /// The number of the first order that the broker delivers to the live worker.
     pub(super) first_live_order: u32,
+    is_gateway_down: Arc<AtomicBool>,
 }
 
 impl Service {
     /// Processes the last hour's orders, about `per_minute` for each minute, and then starts the live workers.
     pub(super) async fn start(address: &str, per_minute: u32) -> Self {
         let store = SledStore::open(SledConfig::new(address).unwrap()).await.unwrap();
-        let (runs, mut next) = (Arc::default(), 10_000);
+        let runs = Arc::default();
+        let is_gateway_down = Arc::new(AtomicBool::new(false));
+        let mut next = 10_000;
         for minutes_ago in (1..60).rev() {
             let (mut broker, source) = manual_source();
             let orders = next..next + per_minute * (16 + minutes_ago * minutes_ago % 11) / 20;
@@ -45,9 +54,12 @@ impl Service {
             next = orders.end;
             orders.chain(duplicates).for_each(|order| drop(broker.push(delivery(order))));
             broker.end();
-            worker(&store, minutes_ago, &runs).run(source, CancellationToken::new()).await.unwrap();
+            let past_worker = worker(&store, minutes_ago, &runs, &is_gateway_down);
+            past_worker.run(source, CancellationToken::new()).await.unwrap();
         }
-        tokio::spawn(consume(worker(&store, 0, &runs), next, Duration::from_secs(60) / per_minute));
+        is_gateway_down.store(true, Ordering::SeqCst);
+        let live_worker = worker(&store, 0, &runs, &is_gateway_down);
+        tokio::spawn(consume(live_worker, next, Duration::from_secs(60) / per_minute));
 
         let jobs = Jobs::builder(store, "reminders").build().unwrap();
         let reminder =
@@ -55,7 +67,11 @@ impl Service {
         jobs.enqueue_all((1..=3).map(reminder)).await.unwrap();
         let worker = jobs.worker().handle(|_: Context| async { Ok::<_, Failure>(()) }).unwrap();
         tokio::spawn(async move { worker.run(CancellationToken::new()).await.unwrap() });
-        Self { runs, first_live_order: next }
+        Self { runs, first_live_order: next, is_gateway_down }
+    }
+
+    pub(super) fn end_outage(&self) {
+        self.is_gateway_down.store(false, Ordering::SeqCst);
     }
 }
 
@@ -63,10 +79,13 @@ impl Service {
 async fn consume(worker: Worker, first_order: u32, interval: Duration) {
     let (mut broker, source) = manual_source();
     let produce = async {
-        for (produced, order) in (first_order..).enumerate() {
-            worker.health().set_lag(Some((produced - broker.settled().len()) as u64), false);
+        worker.health().set_lag(Some(0), false);
+        for (produced, order) in (1_usize..).zip(first_order..) {
             drop(broker.push(delivery(order)));
-            tokio::time::sleep(interval).await;
+            if produced >= FIRST_ORDERS {
+                tokio::time::sleep(interval).await;
+                worker.health().set_lag(Some((produced - broker.settled().len()) as u64), false);
+            }
         }
     };
     tokio::select! {
@@ -78,6 +97,7 @@ async fn consume(worker: Worker, first_order: u32, interval: Duration) {
 fn delivery(order: u32) -> Delivery {
     let payload = json!({ "order": order, "customer": customer(order), "cents": 500 + order % 97 * 100 });
     Delivery::new(Position::in_log("orders", 0, order.into()), Some(payload.to_string().into()))
+        .with_key(Some(customer(order).into()))
         .with_headers(vec![("message-id".into(), Some(format!("order-{order}").into()))])
 }
 
@@ -85,34 +105,68 @@ fn customer(order: u32) -> String {
     format!("cus_Xk{:08x}Q", order.wrapping_mul(2_654_435_761))
 }
 
-fn worker(store: &SledStore, minutes_ago: u32, runs: &Arc<Mutex<Runs>>) -> Worker {
-    let runs = Arc::clone(runs);
-    let handler = move |context: Context| {
-        let order = context.json::<Value>().unwrap()["order"].as_u64().unwrap().try_into().unwrap();
-        std::future::ready(charge(order, minutes_ago, &mut runs.lock().unwrap()))
-    };
-    let backoff = Backoff { initial: Duration::from_millis(1), ..Backoff::default() };
-    let settings = Settings::new(Scope::new("payments").unwrap())
-        .policy(Policy::builder().max_attempts(2).backoff(backoff).build().unwrap())
-        .clock(Arc::new(PastClock { minutes_ago }))
-        .store_dead_letters();
-    let config = WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() };
-    Worker::new(&Idempotent::new(store.clone(), handler, settings).unwrap(), config).unwrap()
+/// Stands in for a broker's adapter, because only a `WorkerBuilder` can turn durable retries on.
+struct Payments;
+
+impl Adapter for Payments {
+    type Letters = ();
+    type Worker = Worker;
+    type Error = InvalidSetting;
+
+    fn scope(&self) -> &str {
+        "payments"
+    }
+
+    fn join(
+        self,
+        chosen: Chosen<()>,
+        worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
+    ) -> Result<Worker, InvalidSetting> {
+        worker(chosen.settings.store_dead_letters())
+    }
 }
 
-fn charge(order: u32, minutes_ago: u32, runs: &mut Runs) -> Result<(), Failure> {
+fn worker(
+    store: &SledStore,
+    minutes_ago: u32,
+    runs: &Arc<Mutex<Runs>>,
+    is_gateway_down: &Arc<AtomicBool>,
+) -> Worker {
+    let runs = Arc::clone(runs);
+    let is_gateway_down = Arc::clone(is_gateway_down);
+    let handler = move |context: Context| {
+        let order = context.json::<Value>().unwrap()["order"].as_u64().unwrap().try_into().unwrap();
+        let is_down = is_gateway_down.load(Ordering::SeqCst);
+        std::future::ready(charge(order, minutes_ago, is_down, &mut runs.lock().unwrap()))
+    };
+    // All failures of the past hour are permanent, so only the live worker has anything to retry.
+    let retries = (minutes_ago == 0).then(DurableRetries::default);
+    WorkerBuilder::new(Payments, WorkerConfig::default())
+        .lanes(Lanes::Key)
+        .durable_retries(retries)
+        .clock(Arc::new(PastClock { minutes_ago }))
+        .build(store.clone(), handler)
+        .unwrap()
+}
+
+fn charge(order: u32, minutes_ago: u32, is_gateway_down: bool, runs: &mut Runs) -> Result<(), Failure> {
     runs.live.extend((minutes_ago == 0).then_some(order));
-    let gateway = |status| Failure::retry(format!("charging {} failed: HTTP {status}", customer(order)));
+    let gateway_error = |status: u16| format!("charging {} failed: HTTP {status}", customer(order));
     if order.is_multiple_of(23) {
-        Err(gateway(402))
+        Err(Failure::reject(gateway_error(402)))
     } else if order.is_multiple_of(53) {
-        let region = if order.is_multiple_of(3) { 12 } else { 7 };
-        Err(Failure::reject(format!("no tax rate for region {region}")))
+        let product = if order.is_multiple_of(3) { 12 } else { 7 };
+        Err(Failure::reject(format!("unknown product {product}")))
     } else if order.is_multiple_of(101) {
         Err(Failure::reject("invalid order: missing field `currency`"))
-    } else if OUTAGE.contains(&minutes_ago) && !order.is_multiple_of(4) {
-        runs.in_outage.push(order);
-        Err(gateway(503))
+    } else if order.is_multiple_of(4) {
+        Ok(())
+    } else if WITHOUT_TAX_RATES.contains(&minutes_ago) {
+        runs.without_tax_rate.push(order);
+        let region = if order.is_multiple_of(3) { 12 } else { 7 };
+        Err(Failure::reject(format!("no tax rate for region {region}")))
+    } else if is_gateway_down {
+        Err(Failure::retry(gateway_error(503)))
     } else {
         Ok(())
     }
