@@ -137,6 +137,12 @@ pub struct Purged {
 /// - **Fencing tokens.** The fencing token of a key MUST keep increasing, even across a restart, `forget`, expiry and
 ///   `force` \[`fence_grows`, `fence_grows_after_a_restart`, `fence_grows_after_forget`, `fence_grows_after_expiry`,
 ///   `fence_grows_after_force`\].
+/// - **Restarts.** A durable store that is not shared MUST end all leases when it opens, because their owners are gone.
+///   It MUST therefore lock out a second process, which would end the leases of running handlers. A shared store MUST
+///   let leases expire instead \[`killed_claim_is_an_interruption`\]. No case checks the lock.
+/// - **Time.** A durable store's time MUST continue across a restart
+///   \[`outcomes_survive_a_restart_and_still_expire`\]. If the store uses [`StoreTime`], it MUST persist
+///   [`StoreTime::mark`] with its writes, and pass the last mark to [`StoreTime::resume`] when it opens again.
 /// - **Expiry.** A record MUST be treated as absent from the moment it expires, even if it has not been purged yet
 ///   \[`expired_is_absent_at_once`\]. A record with a live claim MUST NOT expire \[`live_claim_never_expires`\].
 /// - **Limits.** A store that has reached a limit MUST refuse new keys with a [`Full`](crate::StoreErrorKind::Full)
@@ -145,6 +151,12 @@ pub struct Purged {
 ///   \[`full_scope_refuses_only_its_own`\], and MUST purge its expired records before it refuses a key
 ///   \[`full_scope_purges_its_own_expired`\].
 /// - **Isolation.** A scope MUST NOT see the records of another scope \[`scopes_are_apart`\].
+///
+/// The suite can't prove durability unless the store's harness implements `Harness::crash`, because by default that
+/// method closes the store gracefully.
+///
+/// The `einmal` command opens only the built-in stores. Operate any other store through
+/// [`operator`](crate::operator) or the admin page.
 ///
 /// # Cancel safety
 ///
