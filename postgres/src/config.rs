@@ -216,7 +216,7 @@ impl PostgresConfigBuilder {
     }
 
     /// Sets the maximum number of records in the store, up to 10^12. The default is 2 billion. A record takes about
-    /// 430 bytes including indexes, or 330 in a single-write inbox, plus its result.
+    /// 620 bytes including indexes, plus its result. In a single-write inbox, a record without a result takes 400.
     ///
     /// To enforce the limit exactly, the last 10,000 keys are allocated by one transaction at a time. Set the limit
     /// well above the number of keys that you expect.
