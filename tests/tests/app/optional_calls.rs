@@ -1,4 +1,4 @@
-//! The README's program for an existing application, on Kafka and a PostgreSQL server that refuses every optional call.
+//! The guide's program for an existing application, on Kafka and a PostgreSQL server that refuses every optional call.
 
 use einmal::outbox::Message;
 use einmal::{Context, Failure, MemoryStore};

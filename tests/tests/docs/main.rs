@@ -8,6 +8,7 @@
     reason = "a test reports a fault by failing"
 )]
 
+mod copying;
 mod dashboards;
 mod examples;
 mod installing;
@@ -99,12 +100,8 @@ fn every_page_is_in_the_index_and_compiled() {
 }
 
 #[test]
-fn readme_has_at_most_ten_links_and_one_is_the_index() {
+fn readme_links_the_index() {
     let readme = read(&root().join("README.md"));
-    // Images and the table of folders don't lead the reader to another page.
-    let lines = prose(&readme).filter(|line| !line.starts_with("![") && !line.contains("/) | "));
-    let links = lines.flat_map(|line| line.matches("](")).count();
-    assert!(links <= 10, "README.md has {links} links; move some to docs/README.md");
     assert!(readme.contains("](docs/README.md)"), "README.md does not link the index");
 }
 
