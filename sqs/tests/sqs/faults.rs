@@ -119,6 +119,23 @@ async fn worker_consumes_without_the_permission_to_read_attributes() {
     assert_eq!(queue.count().await, 0);
 }
 
+#[tokio::test]
+async fn worker_consumes_although_its_dead_letter_queue_cannot_be_checked() {
+    let Some(queue) = new_queue(false).await else { return };
+    queue.dead_letters().await;
+    publish(&queue, 0..1).await;
+    let gateway = Gateway::start(&queue).await;
+    gateway.inject("GetQueueAttributes", Fault::RefuseForDeadLetters(400, "UnsupportedOperation"));
+    let dead_letters = Some(DeadLetterQueue::Automatic);
+    let findings = check(&config(&gateway.endpoint, &queue), &Policy::default(), dead_letters.as_ref()).await;
+    let finding = findings.iter().find(|finding| finding.check == "dead_letters").unwrap();
+    assert_eq!(finding.severity, Severity::Unchecked, "{finding}");
+    let running =
+        start(builder(&gateway.endpoint, &queue).dead_letters(dead_letters), Runs::default().counter());
+    running.until("the run", || Ok(running.worker().summary().ran_ok == 1)).await.unwrap();
+    running.stop().await.unwrap();
+}
+
 /// Starts a worker whose first request is for the queue's attributes, because it knows the queue's URL.
 fn start_by_url(gateway: &Gateway, queue: &Queue) -> Running<SqsWorker> {
     let config = SqsConfig::builder(client(&gateway.endpoint), &queue.url).wait_time(SECOND).build().unwrap();

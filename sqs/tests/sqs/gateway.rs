@@ -18,6 +18,8 @@ type Attributes = &'static [(&'static str, &'static str)];
 pub(crate) enum Fault {
     /// Responds with this status and error code.
     Refuse(u16, &'static str),
+    /// Like `Refuse`, but only for the dead-letter queue.
+    RefuseForDeadLetters(u16, &'static str),
     /// Never responds.
     Hang,
     /// Responds with the status 200 and this body.
@@ -103,9 +105,11 @@ async fn forward(
     let mut request: Value = serde_json::from_str(&body).unwrap();
     shared.requests.lock().unwrap().push((operation.clone(), request.clone()));
     let fault = shared.faults.lock().unwrap().get(&operation).copied();
+    let is_dead = request["QueueUrl"].as_str().is_some_and(|url| url.contains("-dead-letter"));
     let mut failed = None;
     match fault {
-        Some(Fault::Refuse(status, code)) => {
+        Some(Fault::RefuseForDeadLetters(..)) if !is_dead => {}
+        Some(Fault::Refuse(status, code) | Fault::RefuseForDeadLetters(status, code)) => {
             let error = json!({ "__type": code, "message": "refused\nx-amz-security-token:secret" });
             return (status.try_into().unwrap(), error.to_string());
         }
@@ -127,7 +131,6 @@ async fn forward(
     }
     *shared.delivered.lock().unwrap() += response["Messages"].as_array().map_or(0, Vec::len);
     if let Some(Fault::Attributes(consumed, dead)) = fault {
-        let is_dead = request["QueueUrl"].as_str().unwrap().contains("-dead-letter");
         for (name, value) in if is_dead { dead } else { consumed } {
             response["Attributes"][name] = json!(value);
         }
