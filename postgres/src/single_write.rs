@@ -1,7 +1,7 @@
 //! The inbox that writes each record once: the [`SingleWriteStore`] implementation on the store's own pool.
 //!
 //! A message of a busy consumer costs one round trip besides its handler's statements, because its commit carries the
-//! `BEGIN` and the insert of the next message.
+//! `BEGIN` and the insert of the next message. About once a second, a connection commits plainly instead.
 //!
 //! A deferred commit is confirmed by reading its row in a durable transaction. A bare wait for the disk would prove
 //! nothing after a reconnect.

@@ -4,7 +4,8 @@
 //! transaction's lock, and middleware could wait for its connection. That transaction belongs to the next message of the
 //! lane, or else to the one whose turn it is to get a connection.
 //!
-//! Invariant: On the store's own pool, ordering by key costs a busy single-write inbox no further round trip.
+//! Invariant: On the store's own pool, ordering by key costs a busy single-write inbox no further round trip, except
+//! where the store declines to begin the next transaction, as PostgreSQL's does once a second.
 //! Tested by `commit_begins_the_transaction_of_the_message_that_waits_for_its_connection`.
 
 use std::borrow::Cow;
