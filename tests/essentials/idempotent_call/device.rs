@@ -10,5 +10,5 @@ pub(crate) async fn open(path: &str, clock: &super::ManualClock) -> anyhow::Resu
     let store = SledStore::open(config).await?;
     // The retention must outlast the latest resend, such as that of a sender that was offline for a week.
     let policy = Policy::builder().retention(Duration::from_hours(8 * 24)).build()?;
-    Ok(Idempotent::without_handler(store, Settings::new(Scope::new("commands")?).policy(policy))?)
+    Ok(Idempotent::without_handler(store, Settings::new(Scope::new("charges")?).policy(policy))?)
 }
