@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use crate::clock::Timestamp;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
-use crate::outcome::{FailReason, Failed, Outcome};
 
+pub use crate::outcome::{FailReason, Failed, Outcome, StoredResult};
 pub(crate) use record::UNTIL_OUTCOME;
 pub use record::{Counters, Ended, EndedBy, Phase, Record};
 

@@ -1,6 +1,8 @@
 //! Idempotent message consumers for at-least-once queues. The handler's effect happens once, duplicates get the
 //! stored outcome, and nothing is acknowledged before its outcome is durable.
 //!
+//! [`Idempotent`] wraps your code, and a [`DedupStore`] records which messages it has handled.
+//!
 //! # Where to start
 //!
 //! - **To wrap one operation**, with any queue library, use [`Idempotent::call`]. If it returns `Ok`, acknowledge the
@@ -16,6 +18,7 @@
 //! | item | purpose |
 //! |---|---|
 //! | [`Idempotent`] | Claims each message ID, runs the handler and stores the outcome. |
+//! | [`DedupStore`] | The store of claims and outcomes, such as `SledStore` or [`MemoryStore`]. |
 //! | [`Handler`], [`TxHandler`] | Your code for one message, without or inside the store's transaction. |
 //! | [`Context`] | The handler's argument: payload, key, attempt and outbox. |
 //! | [`Steps`] | Stores the results of parts of a handler, so that a retry skips them. |
@@ -23,8 +26,9 @@
 //! | [`Settings`], [`Policy`] | Scope, dead-letter queue, retention, retries and time limits. |
 //! | [`DedupKey`], [`Scope`] | A message ID, and the consumer within which it is handled once. |
 //! | [`Identify`] | Where the message ID is found. |
-//! | [`DedupStore`] | The store of claims and outcomes, such as `SledStore` or [`MemoryStore`]. |
 //! | [`Disposition`] | Tells your consumer loop whether to acknowledge a delivery. |
+//!
+//! The types that fewer programs need are in the modules [`handling`], [`identity`], [`options`] and [`store`].
 //!
 //! # Examples
 //!
@@ -192,39 +196,100 @@ pub mod json {
 #[doc(hidden)]
 pub use flow::UnusableMessages;
 #[doc(hidden)]
-pub use handler::adapt;
+pub use handler::{Effect, adapt};
+#[doc(hidden)]
+pub use message::delivery::KeptOriginal;
 
-pub use clock::{Clock, SystemClock, Timestamp};
-pub use connect::{Password, Tls};
-pub use dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters, FailedAttempt};
-pub use error::{ErrorChain, InvalidSetting, MAX_REASON_LEN, StoreError, StoreErrorKind};
-pub use flow::Observed;
-pub use flow::claim::single_write::InboxMode;
-pub use flow::disposition::{Disposition, Later, Settled, Unsettled};
-pub use handler::{
-    Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx, Context, Effect, Failure, Handler, InTx,
-    Recovered, Reply, Run, Step, StepDatabase, StepError, StepRow, StepTx, Steps, TxHandler,
-};
+// The front page has only what most programs need. `cargo xtask api` limits the number of its names.
+pub use clock::Timestamp;
+pub use dead_letter::{DeadLetter, DeadLetters};
+pub use error::{InvalidSetting, StoreError};
+pub use flow::disposition::Disposition;
+pub use handler::{Context, Failure, Handler, Reply, Step, Steps, TxHandler};
 pub use idempotent::{Answer, CallError, Idempotent, RunError};
-pub use message::delivery::{Delivery, Header, KeptOriginal, Position};
-pub use message::fingerprint::{CustomFingerprint, Fingerprint, FingerprintPolicy};
+pub use message::delivery::{Delivery, Header, Position};
 pub use message::format;
-pub use message::id::{DedupKey, InvalidId, MAX_LEN, MAX_PREFIX_LEN, MessageId, Scope};
-pub use message::identify::{
-    CustomId, Decode, IdSource, Identify, LookupId, MissingIdPolicy, NoId, NotNow, Tombstones, Undecoded,
-};
-pub use message::origin::Origin;
-pub use mode::{Mode, ModeSwitch};
-pub use outcome::{FailReason, Failed, Outcome, StoredResult};
-pub use policy::{Backoff, OnExpired, OnLate, OnUnknown, Policy, PolicyBuilder};
+pub use message::id::{DedupKey, MessageId, Scope};
+pub use message::identify::{IdSource, Identify};
+pub use policy::Policy;
 pub use settings::Settings;
+#[cfg(feature = "fjall")]
+#[doc(inline)]
+pub use store::fjall::{FjallConfig, FjallStore, FjallTx};
+#[cfg(feature = "sled")]
+#[doc(inline)]
+pub use store::sled::{SledConfig, SledStore, SledTx};
+#[doc(inline)]
+pub use store::{DedupStore, memory::MemoryStore, transactional::TransactionalStore};
+
+/// Further kinds of handlers, and the details of how a message's handling has ended.
+///
+/// A [`BatchHandler`] handles several messages in one call, and a [`StepDatabase`] holds the transactions of steps.
+/// [`Settled`] and [`Unsettled`] explain a [`Disposition`], and [`DeadLetterReason`] explains a [`DeadLetter`].
+pub mod handling {
+    pub use crate::dead_letter::{DeadLetterError, DeadLetterReason, FailedAttempt};
+    pub use crate::error::{ErrorChain, MAX_REASON_LEN};
+    pub use crate::flow::Observed;
+    pub use crate::flow::disposition::{Later, Settled, Unsettled};
+    pub use crate::handler::{
+        Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx, InTx, Recovered, Run, StepDatabase,
+        StepError, StepRow, StepTx,
+    };
+}
+
+/// The details of how a duplicate is recognized: custom IDs, missing or invalid IDs, and fingerprints.
+///
+/// Start with [`Identify`], which says where the message ID is found.
+pub mod identity {
+    pub use crate::message::fingerprint::{CustomFingerprint, Fingerprint, FingerprintPolicy};
+    pub use crate::message::id::{InvalidId, MAX_LEN, MAX_PREFIX_LEN};
+    pub use crate::message::identify::{
+        CustomId, Decode, LookupId, MissingIdPolicy, NoId, NotNow, Tombstones,
+    };
+    pub use crate::message::origin::Origin;
+}
+
+/// The values that [`Settings`] and [`Policy`] take, such as the backoff, the mode and the clock.
+pub mod options {
+    pub use crate::clock::{Clock, SystemClock};
+    pub use crate::flow::claim::single_write::InboxMode;
+    pub use crate::mode::{Mode, ModeSwitch};
+    pub use crate::policy::{Backoff, OnExpired, OnLate, OnUnknown, PolicyBuilder};
+}
+
+// Short paths of items that are documented in a module. Released programs use them.
+#[doc(hidden)]
+pub use claim::{FailReason, Failed, Outcome, StoredResult};
+#[doc(hidden)]
+pub use connect::{Password, Tls};
+#[doc(hidden)]
+pub use handling::{
+    Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx, DeadLetterError, DeadLetterReason,
+    ErrorChain, FailedAttempt, InTx, Later, MAX_REASON_LEN, Observed, Recovered, Run, Settled, StepDatabase,
+    StepError, StepRow, StepTx, Unsettled,
+};
+#[doc(hidden)]
+pub use identity::{
+    CustomFingerprint, CustomId, Decode, Fingerprint, FingerprintPolicy, InvalidId, LookupId, MAX_LEN,
+    MAX_PREFIX_LEN, MissingIdPolicy, NoId, NotNow, Origin, Tombstones,
+};
+#[doc(hidden)]
+pub use message::format::Undecoded;
+#[doc(hidden)]
+pub use options::{
+    Backoff, Clock, InboxMode, Mode, ModeSwitch, OnExpired, OnLate, OnUnknown, PolicyBuilder, SystemClock,
+};
 #[cfg(any(feature = "sled", feature = "fjall"))]
+#[doc(hidden)]
 pub use store::embedded::{Durability, Exported, Imported, Incomplete, Reset, StoreFormat, Verified};
 #[cfg(feature = "fjall")]
-pub use store::fjall::{FjallConfig, FjallConfigBuilder, FjallStore, FjallTx, FjallView};
-pub use store::memory::{MemoryConfig, MemoryStore};
+#[doc(hidden)]
+pub use store::fjall::{FjallConfigBuilder, FjallView};
 #[cfg(feature = "sled")]
-pub use store::sled::{SledConfig, SledConfigBuilder, SledStore, SledTx, SledView};
-pub use store::step_value::StepState;
-pub use store::transactional::{TransactionalStore, TxAnswer};
-pub use store::{Capabilities, DedupStore, DedupStoreExt, Purged, Stats};
+#[doc(hidden)]
+pub use store::sled::{SledConfigBuilder, SledView};
+#[doc(hidden)]
+pub use store::{
+    Capabilities, DedupStoreExt, Purged, Stats, StoreErrorKind, memory::MemoryConfig, steps::StepState,
+    transactional::TxAnswer,
+};

@@ -51,9 +51,10 @@ use crate::claim::{
     SettleRequest, Transition,
 };
 use crate::clock::{Clock, SystemClock, Timestamp};
-use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
+use crate::error::{InvalidSetting, StoreError};
 use crate::message::id::DedupKey;
 
+pub use crate::error::StoreErrorKind;
 pub use capabilities::Capabilities;
 pub use early_expiry::{ExpireRequest, ExpiredPage};
 pub use groups::Groups;

@@ -6,7 +6,7 @@
 //! listed like all others, so hiding an item is compatible, and removing a hidden item is not. Only items whose
 //! name starts with `__private` are exempt: they serve Einmal's own crates, which require each other's exact version.
 //!
-//! The same JSON shows whether the front page of `einmal_app` has grown past its limit.
+//! The same JSON shows whether the front page of `einmal` or `einmal_app` has grown past its limit.
 
 mod front_page;
 mod listing;
@@ -30,8 +30,8 @@ use listing::Listing;
 const LISTINGS_DIR: &str = "tests/released/api";
 /// Lists the exceptions: released lines that may be missing today, because no program can notice the change.
 const COMPATIBLE_CHANGES_FILE: &str = "tests/released/api-compatible.txt";
-/// The maximum number of names on the front page of `einmal_app`.
-const MAX_FRONT_PAGE_NAMES: usize = 48;
+/// The maximum number of names on a crate's front page, including its modules.
+const FRONT_PAGE_LIMITS: [(&str, usize); 2] = [("einmal", 50), ("einmal_app", 48)];
 const RUSTDOC_FLAGS: [&str; 3] = ["-Zunstable-options", "--output-format=json", "--document-hidden-items"];
 
 #[derive(clap::Args)]
@@ -100,7 +100,10 @@ pub(crate) fn check(root: &Path, cargo: Command) -> Result<()> {
         "the public API differs from a release's, as listed above. Restore it, or add the old line to {COMPATIBLE_CHANGES_FILE} if no \
          program can notice the change"
     );
-    front_page::check(&json_dir.join("einmal_app.json"), MAX_FRONT_PAGE_NAMES)
+    for (name, limit) in FRONT_PAGE_LIMITS {
+        front_page::check(&json_dir.join(format!("{name}.json")), limit)?;
+    }
+    Ok(())
 }
 
 /// Returns the released lines that are not in the current listing.

@@ -32,7 +32,6 @@ pub(crate) use self::part::{OriginalId, Part, whole_message};
 pub use self::s3::S3Events;
 use crate::error::{ErrorChain, InvalidSetting};
 use crate::message::delivery::Delivery;
-#[doc(no_inline)]
 pub use crate::message::identify::Undecoded;
 
 /// The maximum size of the data that one message decodes to: 16 MiB.

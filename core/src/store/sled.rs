@@ -22,7 +22,10 @@ use super::embedded::{
 };
 use crate::error::StoreError;
 
-pub use super::embedded::{Durability, WritePoint};
+#[doc(no_inline)]
+pub use super::embedded::Durability;
+#[doc(hidden)]
+pub use super::embedded::WritePoint;
 
 /// An embedded store on sled.
 ///

@@ -11,6 +11,8 @@ use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
 
+pub use super::step_value::StepState;
+
 /// Stores the steps of unfinished operations. [`DedupStore::steps`](super::DedupStore::steps) returns it.
 ///
 /// # Contract
