@@ -1,5 +1,16 @@
 //! Einmal for Apache Kafka: a message's offset is committed only after its outcome is stored.
 //!
+//! **The usual way to consume from Kafka is a `Service` of `einmal-app`**, with its feature `kafka`.
+//! A service also handles signals, probes and the outbox. This crate's worker builder has other defaults:
+//!
+//! | Default | `Service::builder` | `KafkaWorker::builder` |
+//! |---|---|---|
+//! | Retention of outcomes | 8 days | 24 hours |
+//! | Durable retries | On if the store is durable enough, such as sled or a PostgreSQL inbox | Off |
+//! | Dead letters | In the store | Only in the topic `<topic>.dead-letter` |
+//!
+//! In the repository, `docs/reference/defaults.md` lists the other differences.
+//!
 //! # The path of a message
 //! A thread polls rdkafka, and passes each record to the [worker](einmal::worker) as a [`Delivery`](einmal::Delivery).
 //! The worker takes the same steps as [`Idempotent`](einmal::Idempotent), through the same code: it claims the
@@ -40,8 +51,6 @@
 //!     Ok(())
 //! }
 //! ```
-//!
-//! Most programs use this crate through `einmal-app`, whose `Service` also handles signals, probes and the outbox.
 //!
 //! By default, the message ID is read from the headers and fields that producers commonly use
 //! ([`einmal::Identify::default`]), and never from the record's key.

@@ -2,8 +2,8 @@
 //!
 //! The parent process runs librdkafka's mock cluster, and produces payment events with duplicates. It starts the
 //! worker as a child process, kills it with SIGKILL, and restarts it. At the end it checks the result against two
-//! independent records: the ledger rows, and a journal of every handler start. `worker.rs` has the code that a user
-//! of Einmal would write.
+//! independent records: the ledger rows, and a journal of every handler start. `worker.rs` has the handler and its
+//! worker.
 
 mod interrupt;
 mod journal;

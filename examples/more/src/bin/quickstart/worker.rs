@@ -1,4 +1,5 @@
-//! The worker process. This is the code that a user of Einmal writes.
+//! The worker process. It uses `KafkaWorker` directly, so that the quickstart builds quickly. An application usually
+//! runs a `Service` of `einmal-app` instead, as `examples/kafka` does.
 
 use std::io::Write;
 use std::path::Path;
