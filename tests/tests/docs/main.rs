@@ -66,7 +66,7 @@ fn resolves(page: &Path, link: &str) -> bool {
 #[test]
 fn every_relative_link_resolves() {
     let (mut links, mut broken) = (0, Vec::new());
-    let directories = ["", "bench", "dashboards", "examples", "services"];
+    let directories = ["", "bench", "dashboards", "examples", "services", "tests"];
     for page in directories.into_iter().flat_map(pages).chain(manual()) {
         let text = read(&page);
         let found = prose(&text).flat_map(|line| line.split("](").skip(1));
