@@ -123,6 +123,7 @@ impl<S: DedupStore + Clone> Service<S> {
     ///
     /// With these, [durable retries](Consumer::durable_retries) are off, and outcomes are retained for five days on SQS,
     /// and for one day on RabbitMQ and for jobs. `docs/reference/defaults.md` lists all differences.
+    #[doc(hidden)]
     pub fn new(store: S) -> Self {
         Self { store, plan: Plan::new(&Defaults::SERVICE) }
     }

@@ -34,8 +34,9 @@ impl<S: DedupStore + Clone> Service<S> {
 
     /// Use [`continue_traces`](Self::continue_traces) instead, which does the same under [`Service::builder`].
     ///
-    /// Under [`Service::new`], only this method also exports spans under the names of OpenTelemetry's semantic
+    /// Under `Service::new`, only this method also exports spans under the names of OpenTelemetry's semantic
     /// conventions: `process orders` instead of `einmal.attempt`, and `send invoices` instead of `einmal.deliver`.
+    #[doc(hidden)]
     pub fn conventional_span_names(mut self) -> Self {
         self.plan.traces =
             Some(TraceHooks { on_delivery: name_delivery, on_outgoing: name_outgoing, headers });

@@ -64,7 +64,7 @@ impl<S: DedupStore + Clone> Service<S> {
     /// That worker has the same [durable retries](crate::Consumer::durable_retries) and drain period as a consumer.
     ///
     /// Receivers with the same provider and endpoint name share one queue. If their handlers differ, the service
-    /// refuses to start. Under [`Service::new`], it reports that in its health instead.
+    /// refuses to start.
     pub fn accept_webhook(
         self,
         path: impl Into<String>,

@@ -157,6 +157,7 @@ pub struct NatsStream {
     config: NatsConfigBuilder,
 }
 
+/// # NATS JetStream
 impl Consumer<NatsStream> {
     /// Creates the durable consumer if it is missing, and also a stream for the
     /// [dead-letter subject](Self::dead_letter_subject) if there is one. Existing ones are never changed.
@@ -176,6 +177,7 @@ impl Consumer<NatsStream> {
 
     /// Handles the messages of each subject in order. That order holds neither across replicas nor after a crash,
     /// unless the consumer's `MaxAckPending` is 1. Prefer [`order_by_key`](Self::order_by_key), which every broker has.
+    #[doc(hidden)]
     pub fn order_by_subject(self) -> Self {
         self.lanes(Lanes::Key)
     }
