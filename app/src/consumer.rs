@@ -7,14 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::__private::build_worker;
-use einmal::format::Format;
 use einmal::worker::{
     CircuitBreaker, DurableRetries, Lanes, Limits, PauseSwitch, RateLimit, Rebuild, WorkerBuilder,
     WorkerConfig,
 };
 use einmal::{
-    DedupStore, FingerprintPolicy, IdSource, Identify, InboxMode, InvalidSetting, MissingIdPolicy, Mode,
-    ModeSwitch, Policy, Scope, Settings,
+    DedupStore, IdSource, InboxMode, InvalidSetting, MissingIdPolicy, Mode, ModeSwitch, Policy, Scope,
+    Settings,
 };
 
 use crate::service::environment::PartKind;
@@ -46,14 +45,13 @@ type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
 /// |---|---|---|---|---|---|
 /// | [order](Self::order_by_key) | by partition | none | none | FIFO: by group | none |
 /// | [scope](Self::scope), unless `subscribe` names it | the group | the queue | `<stream>.<consumer>` | the queue | the queue |
-/// | [message ID](Self::id_at) | [well-known headers](Identify::default) | the same, or `message_id` | the same, or `Nats-Msg-Id` | the same, in attributes | the job's ID |
+/// | [message ID](Self::id_at) | [well-known headers](einmal::Identify::default) | the same, or `message_id` | the same, or `Nats-Msg-Id` | the same, in attributes | the job's ID |
 ///
 /// MQTT messages run as jobs, ordered by topic. Their scope is the subscription's name, and their ID is in a well-known
 /// user property.
 ///
 /// Outcomes are [retained](Self::policy) for eight days. Up to 64 handlers run concurrently, each for at most five
 /// minutes. A failing message is retried for 18 hours, unless [durable retries](Self::durable_retries) are off.
-/// [`Service::new`](crate::Service::new) has older defaults.
 ///
 /// Dead letters are stored in the store, with their payloads, where the admin page and the `einmal` command can
 /// redrive them. To publish them to the broker as well, see `dead_letter_topic`, `dead_letter_queue` and
@@ -79,86 +77,8 @@ impl<K: Source> fmt::Debug for Consumer<K> {
     }
 }
 
+/// # Order
 impl<K: Source> Consumer<K> {
-    pub(crate) fn new(source: K) -> Self {
-        Self {
-            source,
-            dead_letters: None,
-            scope: None,
-            id_sources: Vec::new(),
-            id_header: None,
-            missing_id: None,
-            has_identify: false,
-            drain: None,
-            changes: Vec::new(),
-        }
-    }
-
-    /// Sets the [format](mod@crate::format) of the messages. Each message is decoded once, and its ID, fingerprint,
-    /// route and extractors use the result. An ID source that you have set stays in force.
-    ///
-    /// ```
-    /// use einmal_app::format::CloudEvents;
-    ///
-    /// # use einmal_app::{Consumer, Source};
-    /// # fn example<K: Source>(consumer: Consumer<K>) -> Consumer<K> {
-    /// consumer.format(CloudEvents)
-    /// # }
-    /// ```
-    #[doc(alias("avro", "codec", "debezium", "decode", "deserializer", "protobuf"))]
-    pub fn format(self, format: impl Format) -> Self {
-        self.configure(|builder| builder.format(format))
-    }
-
-    /// Reads the message ID from the JSON payload, at a JSON pointer such as `/id` or `/order/number`.
-    ///
-    /// This and [`id_header`](Self::id_header) replace the default sources. If you call them several times, the first
-    /// source that has an ID is used: to combine fields, call [`id_from_fields`](Self::id_from_fields). A message
-    /// without an ID is dead-lettered, unless you choose [`id_from_content`](Self::id_from_content) or
-    /// [`at_least_once`](Self::at_least_once).
-    pub fn id_at(mut self, pointer: &str) -> Self {
-        self.id_sources.push(IdSource::json_pointer(pointer));
-        self
-    }
-
-    /// Reads the message ID from the header `name`. See [`id_at`](Self::id_at).
-    pub fn id_header(mut self, name: &str) -> Self {
-        self.id_sources.push(IdSource::header(name));
-        self.id_header.get_or_insert_with(|| name.to_owned());
-        self
-    }
-
-    /// Sets any other way to find message IDs, overriding [`id_at`](Self::id_at) and the other ID settings.
-    ///
-    /// `identify` is used as it is, whereas the other ID settings of a consumer are [strict](Identify::strict_json).
-    /// A program that moves to `Service` therefore keeps its IDs if it passes its previous value here.
-    pub fn identify(mut self, identify: Identify) -> Self {
-        self.has_identify = true;
-        self.configure(|builder| builder.identify(identify))
-    }
-
-    /// Sets the scope within which a message ID is handled once.
-    ///
-    /// Consumers of one service must have different scopes, because dead letters are redriven to the consumer of
-    /// their scope. Changing the scope later makes all earlier messages new again. It has no effect on jobs.
-    pub fn scope(mut self, scope: impl Into<String>) -> Self {
-        self.scope = Some(scope.into());
-        self
-    }
-
-    /// Rebuilds the projection of the Kafka group or NATS consumer `previous`, without repeating its sends and jobs.
-    /// This consumer needs a new name. See [`WorkerBuilder::rebuilds`].
-    ///
-    #[cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
-    #[cfg_attr(any(not(doctest), feature = "kafka"), doc = "```")]
-    /// let payments = einmal_app::Kafka::new("localhost:9092").subscribe("payments", "ledger-2").rebuilds("ledger");
-    /// ```
-    #[doc(alias("replay", "rewind"))]
-    pub fn rebuilds(self, previous: impl Into<Rebuild>) -> Self {
-        let previous = previous.into();
-        self.configure(|builder| builder.rebuilds(previous))
-    }
-
     /// Handles the messages of each key in order, and different keys concurrently, so that a slow key delays no other.
     ///
     /// | source | key | messages without a key |
@@ -199,54 +119,16 @@ impl<K: Source> Consumer<K> {
     pub fn lanes(self, lanes: Lanes) -> Self {
         self.configure(move |builder| builder.lanes(lanes))
     }
+}
 
-    /// Sets the maximum number of concurrent handlers, from 1 to 100,000. The default is 64. Each
-    /// [lane](Self::lanes) runs one handler at a time.
-    ///
-    /// Lanes whose last handlers took 250 ms or longer together use at most seven eighths of the concurrency, so that
-    /// other messages can start immediately. A concurrency below 32 has no such reserve. Unordered messages start in
-    /// their order of arrival, and a handler that hangs keeps its slot until its time limit.
-    pub fn concurrency(self, handlers: usize) -> Self {
-        self.configure(move |builder| builder.concurrency(handlers))
-    }
-
-    /// Sets all limits on what is in flight. To limit only the handlers, call [`concurrency`](Self::concurrency).
-    /// An earlier concurrency remains if [`Limits::handlers`] has its default value.
-    pub fn limits(self, limits: Limits) -> Self {
-        self.configure(move |builder| builder.limits(limits))
-    }
-
+/// # Failures and retries
+impl<K: Source> Consumer<K> {
     /// Sets the handler's time limit, attempts, backoff and batch size, and the retention of its outcomes. Values
     /// that the policy does not set keep their [defaults](Self#defaults), or, under `Service::builder`, the values of
     /// an earlier policy.
     #[doc(alias("retries", "retention", "timeout"))]
     pub fn policy(self, policy: Policy) -> Self {
         self.configure(move |builder| builder.policy(policy))
-    }
-
-    /// Sets how a PostgreSQL inbox stores its claims and outcomes. The default is [`InboxMode::SingleWrite`].
-    ///
-    #[cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
-    #[cfg_attr(any(not(doctest), feature = "kafka"), doc = "```")]
-    /// use einmal_app::{Kafka, einmal::InboxMode};
-    ///
-    /// let payments = Kafka::new("localhost:9092")
-    ///     .subscribe("payments", "ledger")
-    ///     .inbox_mode(InboxMode::DeferredFsync);
-    /// ```
-    pub fn inbox_mode(self, mode: InboxMode) -> Self {
-        self.configure(move |builder| builder.inbox_mode(mode))
-    }
-
-    /// Sets which parts of a message must match for it to count as a duplicate.
-    pub fn fingerprint(self, fingerprint: FingerprintPolicy) -> Self {
-        self.configure(|builder| builder.fingerprint(fingerprint))
-    }
-
-    /// Sets whether deduplication is enforced, only observed, or off.
-    pub fn mode(self, mode: impl Into<ModeSwitch>) -> Self {
-        let mode = mode.into();
-        self.configure(|builder| builder.mode(mode))
     }
 
     /// Sets the [`DurableRetries`], with which a failing message delays only its own key, or turns them off with `None`.
@@ -271,15 +153,29 @@ impl<K: Source> Consumer<K> {
         let breaker = breaker.into();
         self.configure(move |builder| builder.circuit_breaker(breaker))
     }
+}
+
+/// # Limits
+impl<K: Source> Consumer<K> {
+    /// Sets the maximum number of concurrent handlers, from 1 to 100,000. The default is 64. Each
+    /// [lane](Self::lanes) runs one handler at a time.
+    ///
+    /// Lanes whose last handlers took 250 ms or longer together use at most seven eighths of the concurrency, so that
+    /// other messages can start immediately. A concurrency below 32 has no such reserve. Unordered messages start in
+    /// their order of arrival, and a handler that hangs keeps its slot until its time limit.
+    pub fn concurrency(self, handlers: usize) -> Self {
+        self.configure(move |builder| builder.concurrency(handlers))
+    }
 
     /// Limits how often this process starts the handler. Duplicates do not count against the limit.
     pub fn rate_limit(self, limit: RateLimit) -> Self {
         self.configure(move |builder| builder.rate_limit(limit))
     }
 
-    /// Lets your code pause and resume the consumer, through a clone of `switch`.
-    pub fn pause_switch(self, switch: PauseSwitch) -> Self {
-        self.configure(|builder| builder.pause_switch(switch))
+    /// Sets all limits on what is in flight. To limit only the handlers, call [`concurrency`](Self::concurrency).
+    /// An earlier concurrency remains if [`Limits::handlers`] has its default value.
+    pub fn limits(self, limits: Limits) -> Self {
+        self.configure(move |builder| builder.limits(limits))
     }
 
     /// Shortens the time for which running handlers may continue at shutdown. The default and the maximum is 60 % of
@@ -287,6 +183,47 @@ impl<K: Source> Consumer<K> {
     pub const fn drain(mut self, drain: Duration) -> Self {
         self.drain = Some(drain);
         self
+    }
+}
+
+/// # Operation and other settings
+impl<K: Source> Consumer<K> {
+    /// Lets your code pause and resume the consumer, through a clone of `switch`.
+    pub fn pause_switch(self, switch: PauseSwitch) -> Self {
+        self.configure(|builder| builder.pause_switch(switch))
+    }
+
+    /// Sets whether deduplication is enforced, only observed, or off.
+    pub fn mode(self, mode: impl Into<ModeSwitch>) -> Self {
+        let mode = mode.into();
+        self.configure(|builder| builder.mode(mode))
+    }
+
+    /// Rebuilds the projection of the Kafka group or NATS consumer `previous`, without repeating its sends and jobs.
+    /// This consumer needs a new name. See [`WorkerBuilder::rebuilds`].
+    ///
+    #[cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
+    #[cfg_attr(any(not(doctest), feature = "kafka"), doc = "```")]
+    /// let payments = einmal_app::Kafka::new("localhost:9092").subscribe("payments", "ledger-2").rebuilds("ledger");
+    /// ```
+    #[doc(alias("replay", "rewind"))]
+    pub fn rebuilds(self, previous: impl Into<Rebuild>) -> Self {
+        let previous = previous.into();
+        self.configure(|builder| builder.rebuilds(previous))
+    }
+
+    /// Sets how a PostgreSQL inbox stores its claims and outcomes. The default is [`InboxMode::SingleWrite`].
+    ///
+    #[cfg_attr(all(doctest, not(feature = "kafka")), doc = "```text")]
+    #[cfg_attr(any(not(doctest), feature = "kafka"), doc = "```")]
+    /// use einmal_app::{Kafka, einmal::InboxMode};
+    ///
+    /// let payments = Kafka::new("localhost:9092")
+    ///     .subscribe("payments", "ledger")
+    ///     .inbox_mode(InboxMode::DeferredFsync);
+    /// ```
+    pub fn inbox_mode(self, mode: InboxMode) -> Self {
+        self.configure(move |builder| builder.inbox_mode(mode))
     }
 
     /// Gives access to all settings of the worker's builder, after the service has applied its defaults.
@@ -303,6 +240,22 @@ impl<K: Source> Consumer<K> {
     ) -> Self {
         self.changes.push(Box::new(change));
         self
+    }
+}
+
+impl<K: Source> Consumer<K> {
+    pub(crate) fn new(source: K) -> Self {
+        Self {
+            source,
+            dead_letters: None,
+            scope: None,
+            id_sources: Vec::new(),
+            id_header: None,
+            missing_id: None,
+            has_identify: false,
+            drain: None,
+            changes: Vec::new(),
+        }
     }
 
     /// Adds the settings that apply to a single delivery to those of a test harness.

@@ -27,6 +27,7 @@ impl<L> fmt::Debug for CustomSource<L> {
     }
 }
 
+/// # Your own source
 impl Consumer<CustomSource> {
     /// Creates a consumer of any [source of deliveries](worker::Source), such as a channel or the test kit's
     /// `ManualSource`. Deliveries are [ordered](Self::lanes) by partition, and dead letters go to the store. If the
@@ -48,6 +49,7 @@ impl Consumer<CustomSource> {
     }
 }
 
+/// # Another broker
 impl<L: Default + Send + 'static> Consumer<CustomSource<L>> {
     /// Creates a consumer of a broker adapter from another crate. `run` runs the adapter's worker until the token is
     /// cancelled. Deliveries are [ordered](Self::lanes) by partition.

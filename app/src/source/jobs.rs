@@ -7,6 +7,7 @@ use einmal::worker::Lanes;
 use super::{Source, SpanFields, forward, system_field};
 use crate::consumer::Consumer;
 
+/// # Jobs
 impl Consumer<Jobs> {
     /// Creates a consumer of a job queue, which must be in the service's store.
     ///

@@ -172,6 +172,7 @@ impl fmt::Debug for KafkaTopics {
     }
 }
 
+/// # Kafka
 impl Consumer<KafkaTopics> {
     /// Sets the consumer group, which is also the default [scope](Self::scope). A new group starts at the earliest
     /// offset.

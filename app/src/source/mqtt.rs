@@ -126,6 +126,7 @@ pub struct MqttTopics {
     config: MqttConfigBuilder,
 }
 
+/// # MQTT
 impl Consumer<MqttTopics> {
     /// Also subscribes to `filter`.
     pub fn filter(self, filter: impl Into<String>) -> Self {

@@ -88,6 +88,7 @@ impl fmt::Debug for Processor {
     }
 }
 
+/// # Your own loop
 impl Consumer<CustomSource> {
     /// Creates a consumer of the messages that your own loop passes to the returned [`Processor`]. Add the consumer to
     /// a service, and [start](crate::Service::start) that before the loop.

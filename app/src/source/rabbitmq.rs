@@ -204,6 +204,7 @@ pub struct RabbitMqQueue {
     config: AmqpConfigBuilder,
 }
 
+/// # RabbitMQ
 impl Consumer<RabbitMqQueue> {
     /// Declares the queue as a quorum queue if it does not exist, together with its delay queues and the dead-letter
     /// queue `<queue>.dead-letter`. Dead letters then go to that queue as well as to the store.

@@ -111,6 +111,7 @@ pub struct SqsQueue {
     config: SqsConfigBuilder,
 }
 
+/// # Amazon SQS
 impl Consumer<SqsQueue> {
     /// Uses the group and the `MessageDeduplicationId` of a FIFO message as its ID, which the producer
     /// [must never reuse](einmal_sqs::sqs_deduplication_id). Like [`id_at`](Self::id_at), this replaces the default
