@@ -193,9 +193,10 @@
 //!
 //! # Where the rest is
 //!
-//! The lists below have what most applications need. Further handler arguments are in [`extract`], and the types in
-//! this crate's signatures are in [`types`]. Rarer settings, the fjall store and the operator's functions are
-//! documented in the core crate, [`einmal`]. Many of these also have a short path, such as `einmal_app::Lanes`.
+//! The lists below have what most applications need. Further handler arguments are in [`extract`], the stores' types
+//! are in [`store`], and the other types in this crate's signatures are in [`types`]. Many of these also have a short
+//! path, such as `einmal_app::Lanes`. Rarer settings and the fjall store are documented in the core crate, [`einmal`].
+//! So are the modules [`jobs`], [`outbox`], [`relay`] and [`operator`], which you can import from `einmal_app` too.
 //!
 //! Your `Cargo.toml` needs none of the underlying crates. With their features, you can import them from `einmal_app`:
 #![cfg_attr(feature = "kafka", doc = "[`kafka`],")]

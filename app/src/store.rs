@@ -12,8 +12,10 @@
 //! For other settings, or for another store, open the store yourself and pass it to
 //! [`Service::builder`](crate::Service::builder).
 
-use einmal::DedupStore;
+#[cfg(feature = "sled")]
+pub use einmal::SledConfig;
 use einmal::defaults::Defaults;
+pub use einmal::{DedupStore, StoreError};
 #[cfg(feature = "postgres")]
 pub use einmal_postgres::{inbox, inbox_with};
 

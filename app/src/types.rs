@@ -1,8 +1,17 @@
-//! Types that appear in signatures, and that a program rarely has to name.
+//! Types that appear in signatures, and that only some programs have to name.
 //!
 //! A function that returns a [`Consumer`](crate::Consumer) names its source, as in `Consumer<KafkaTopics>`. One that
 //! configures any consumer has the bound [`Source`]. The methods of a handler, such as `with_state`, are on
 //! [`HandlerFn`].
+//!
+//! Each of these types also has a short path, such as `einmal_app::Delivery`, which the manual uses.
+
+pub use bytes::Bytes;
+pub use einmal::worker::{Lanes, PauseSwitch};
+pub use einmal::{
+    Delivery, FingerprintPolicy, MessageId, Password, Position, Recovered, Reply, Scope, Settings, Tls,
+};
+pub use tokio_util::sync::CancellationToken;
 
 pub use crate::handler::{HandlerFn, IntoReply, Plain};
 #[cfg(feature = "http")]
