@@ -185,6 +185,7 @@
 //! | `webhook-keys`, `webhook-fetch` | providers that sign with a key pair, and a fetcher for their keys |
 //! | `webhook-destination` | a destination that sends webhooks |
 //! | `ops` | `Service::serve_ops`: `/live`, `/ready` and `/metrics` |
+//! | `metrics-0_25` | Einmal's metrics in your own exporter for `metrics` 0.25; one for 0.24 needs no feature |
 //! | `actix-web` | `actix_route`, which mounts a service's routes on your actix-web server |
 //! | `admin` | `Service::admin`, the admin page |
 //! | `opentelemetry` | `Service::continue_traces` |

@@ -3,7 +3,7 @@
 // - `plan` holds what the service has collected, and builds it.
 // - `runner` runs the parts and shuts them down in order, and `signals` and `store_watch` tell it when.
 // - `wiring` is what the service passes to each part when it is built.
-// - `http`, `ops`, `metrics` and `webhook` are the HTTP servers, and `traces` and `logs` the telemetry.
+// - `http`, `ops` and `webhook` are the HTTP servers, and `metrics`, `traces` and `logs` the telemetry.
 // - `environment` reads the `EINMAL_` variables.
 // - `handle`, `mounted` and `actix` are for an application that owns `main` and the server.
 #[cfg(feature = "actix-web")]
@@ -15,7 +15,7 @@ mod health;
 #[cfg(feature = "http")]
 pub(crate) mod http;
 mod logs;
-#[cfg(feature = "ops")]
+#[cfg(any(feature = "ops", feature = "metrics-0_25"))]
 mod metrics;
 #[cfg(any(feature = "api", feature = "webhook"))]
 mod mounted;

@@ -1,47 +1,12 @@
-//! Installs the Prometheus recorder, with the buckets and descriptions of Einmal's metrics.
+//! The descriptions of Einmal's metrics, and the recorders that a service can install.
 
-use std::sync::OnceLock;
-use std::time::Duration;
+#[cfg(feature = "metrics-0_25")]
+pub(super) mod forwarder;
+#[cfg(feature = "ops")]
+pub(super) mod prometheus;
 
 use einmal::names;
 use metrics::{describe_counter, describe_gauge, describe_histogram};
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-
-use super::wiring::Part;
-
-/// Histogram buckets in seconds, from a quick look-up to the default `time_limit` of a handler.
-const BUCKETS: [f64; 15] =
-    [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0, 300.0];
-/// How often the recorder's upkeep runs. Until then, the recorder retains every histogram sample in memory.
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Returns the recorder that all services of this process share, or `None` if the program has installed its own.
-pub(super) fn recorder() -> Option<&'static PrometheusHandle> {
-    static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
-    let install = || {
-        let builder =
-            PrometheusBuilder::new().set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &BUCKETS);
-        let recorder = builder.and_then(PrometheusBuilder::install_recorder).ok();
-        if recorder.is_none() {
-            tracing::info!(
-                "/metrics is not served, because the program has installed its own metrics recorder"
-            );
-        }
-        describe_all();
-        recorder
-    };
-    RECORDER.get_or_init(install).as_ref()
-}
-
-pub(super) fn upkeep(recorder: &'static PrometheusHandle) -> Part {
-    let run = async move {
-        loop {
-            tokio::time::sleep(UPKEEP_INTERVAL).await;
-            recorder.run_upkeep();
-        }
-    };
-    ("the metrics recorder".to_owned(), Box::pin(run))
-}
 
 pub(super) fn describe_all() {
     describe_histogram!(names::HANDLER_SECONDS, "Duration of a handler run");

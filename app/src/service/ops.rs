@@ -27,12 +27,13 @@ impl<S: DedupStore + Clone> Service<S> {
     /// |---|---|
     /// | `/live` | 503 if only a restart helps, and otherwise 200 |
     /// | `/ready` | 503 while a part can't work, for example without its store, and during the shutdown |
-    /// | `/metrics` | Einmal's metrics and your own from the `metrics` crate, in the Prometheus text format |
+    /// | `/metrics` | Einmal's metrics and your own from `metrics` 0.24, in the Prometheus text format |
     ///
     /// Both probes list every health issue in a JSON body. A paused consumer and an open circuit breaker are listed,
     /// but fail neither probe: they would take all replicas out of their load balancer at the same time.
     ///
-    /// This installs the global metrics recorder. If the program has installed its own, `/metrics` responds with 404.
+    /// This installs the global metrics recorder. If the program has installed its own for `metrics` 0.24, `/metrics`
+    /// responds with 404. A recorder for another version stays, and gets none of Einmal's metrics.
     #[doc(alias("health", "metrics", "prometheus", "probes"))]
     pub fn serve_ops(mut self, address: impl Into<Listen>) -> Self {
         self.plan.ops.listen = Some(address.into());
@@ -43,7 +44,8 @@ impl<S: DedupStore + Clone> Service<S> {
     /// [`ServiceHandle::ops_routes`].
     ///
     /// A program that has a recorder for the `metrics` crate does not need this. Its recorder stays, and gets Einmal's
-    /// metrics if it is installed before the service starts.
+    /// metrics if it is installed before the service starts. A recorder for `metrics` 0.25 needs the feature
+    /// `metrics-0_25`, and a service that calls neither this method nor [`serve_ops`](Self::serve_ops).
     pub const fn install_recorder(mut self) -> Self {
         self.plan.ops.installs_recorder = true;
         self
@@ -87,7 +89,7 @@ impl Ops {
     /// Installs the recorder if the user has asked for it. Otherwise it only describes the metrics to the program's own.
     pub(super) fn recorder(&self) -> Option<&'static PrometheusHandle> {
         if self.installs_recorder {
-            return metrics::recorder();
+            return metrics::prometheus::recorder();
         }
         metrics::describe_all();
         None

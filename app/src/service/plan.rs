@@ -132,6 +132,9 @@ impl Plan {
         // The recorder comes first, because a part registers some of its metrics when it is built.
         #[cfg(feature = "ops")]
         let (ops, recorder) = (self.ops.bind()?, self.ops.recorder());
+        // This has no effect if the service has just installed the recorder for its own `/metrics`.
+        #[cfg(feature = "metrics-0_25")]
+        super::metrics::forwarder::install();
         let outbox = self.build_outbox();
         let mut wiring = Wiring::new(store, self.defaults, variables, outbox, deadline.drain(), self.traces);
         wiring.clock = self.clock;
@@ -170,7 +173,7 @@ impl Plan {
         let ops = ops
             .map(|ops| ops.server(&handle))
             .into_iter()
-            .chain(recorder.map(super::metrics::upkeep))
+            .chain(recorder.map(super::metrics::prometheus::upkeep))
             .chain(store_watch)
             .collect();
         #[cfg(not(feature = "ops"))]

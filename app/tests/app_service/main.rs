@@ -14,6 +14,7 @@ mod custom_sources;
 mod defaults;
 mod environment;
 mod failing_endpoints;
+mod forwarded_metrics;
 mod http;
 mod id_rules;
 mod incidents;

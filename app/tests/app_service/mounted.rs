@@ -331,7 +331,8 @@ async fn application_process() {
     let (einmal, running) = service.start().await.unwrap();
     assert_eq!(call(&einmal.ops_routes(), "GET /metrics", "1").await.unwrap(), 404);
     tracing::subscriber::set_global_default(tracing_subscriber::registry()).unwrap();
-    metrics::set_global_recorder(metrics::NoopRecorder).unwrap();
+    // The tests enable `metrics-0_25`, which declares that the application's recorder has this version.
+    metrics_0_25::set_global_recorder(metrics_0_25::NoopRecorder).unwrap();
     kill_process(getpid(), Signal::TERM).unwrap();
     running.run_until(tokio::time::sleep(TIMEOUT)).await.unwrap();
 }

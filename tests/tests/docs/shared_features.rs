@@ -33,7 +33,7 @@ tracing-subscriber = { version = "0.3", default-features = false, features = ["f
 const ROWS: [(&str, &str); 4] = [
     (
         "sled fjall postgres redis kafka kafka-zstd amqp mqtt http api api-client webhook webhook-keys ops admin \
-         opentelemetry testkit",
+         metrics-0_25 opentelemetry testkit",
         "axum/http1 axum/json axum/original-uri axum/tokio hyper-util/client hyper-util/client-legacy \
          hyper-util/client-proxy hyper-util/default hyper-util/http1 hyper-util/server hyper-util/service \
          hyper-util/tokio hyper/client hyper/default hyper/http1 hyper/server lapin/tokio rdkafka/libz \
