@@ -30,10 +30,10 @@ fn passed_in_child(name: &str) -> bool {
 
 /// A recorder for `metrics` 0.25 that stores each call as a line.
 #[derive(Clone, Default)]
-struct Exporter(Arc<Mutex<Vec<String>>>);
+pub(crate) struct Exporter(Arc<Mutex<Vec<String>>>);
 
 impl Exporter {
-    fn install() -> Self {
+    pub(crate) fn install() -> Self {
         let exporter = Self::default();
         assert!(metrics_0_25::set_global_recorder(exporter.clone()).is_ok());
         exporter
@@ -43,7 +43,7 @@ impl Exporter {
         self.0.lock().unwrap().push(line);
     }
 
-    fn has(&self, start: &str) -> bool {
+    pub(crate) fn has(&self, start: &str) -> bool {
         self.0.lock().unwrap().iter().any(|line| line.starts_with(start))
     }
 

@@ -331,8 +331,11 @@ async fn application_process() {
     let (einmal, running) = service.start().await.unwrap();
     assert_eq!(call(&einmal.ops_routes(), "GET /metrics", "1").await.unwrap(), 404);
     tracing::subscriber::set_global_default(tracing_subscriber::registry()).unwrap();
-    // The tests enable `metrics-0_25`, which declares that the application's recorder has this version.
-    metrics_0_25::set_global_recorder(metrics_0_25::NoopRecorder).unwrap();
+    // Under `metrics-0_25`, which the tests enable, the recorder can only be the forwarder, and only that feature
+    // installs it. So this shows that nothing else has taken the place of the application's recorder.
+    let exporter = crate::forwarded_metrics::Exporter::install();
+    metrics::counter!("of_the_application_total").increment(1);
+    assert!(exporter.has("of_the_application_total[] count 1"));
     kill_process(getpid(), Signal::TERM).unwrap();
     running.run_until(tokio::time::sleep(TIMEOUT)).await.unwrap();
 }
