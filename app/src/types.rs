@@ -9,7 +9,8 @@
 pub use bytes::Bytes;
 pub use einmal::worker::{Lanes, PauseSwitch};
 pub use einmal::{
-    Delivery, FingerprintPolicy, MessageId, Password, Position, Recovered, Reply, Scope, Settings, Tls,
+    DedupKey, Delivery, FingerprintPolicy, MessageId, Password, Position, Recovered, Reply, Scope, Settings,
+    Tls,
 };
 pub use tokio_util::sync::CancellationToken;
 

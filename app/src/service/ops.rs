@@ -33,7 +33,8 @@ impl<S: DedupStore + Clone> Service<S> {
     /// but fail neither probe: they would take all replicas out of their load balancer at the same time.
     ///
     /// This installs the global metrics recorder. If the program has installed its own for `metrics` 0.24, `/metrics`
-    /// responds with 404. A recorder for another version stays, and gets none of Einmal's metrics.
+    /// responds with 404. A recorder for another version stays, and gets none of Einmal's metrics unless an earlier
+    /// service forwards them.
     #[doc(alias("health", "metrics", "prometheus", "probes"))]
     pub fn serve_ops(mut self, address: impl Into<Listen>) -> Self {
         self.plan.ops.listen = Some(address.into());

@@ -44,7 +44,7 @@ async fn main() -> anyhow::Result<()> {
         // With more than one caller, use `scope` instead of `unscoped`.
         .api(Api::new(Router::new().route("/orders", post(place_order))).unscoped())
         .accept_webhook("/stripe", stripe, handler(on_event))
-        // Leave this out if the application has a recorder for the `metrics` crate.
+        // Leave this out if the application has a recorder for `metrics`. Version 0.25 needs the feature `metrics-0_25`.
         .install_recorder()
         .start()
         .await?;
