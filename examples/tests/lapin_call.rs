@@ -59,8 +59,9 @@ async fn loop_survives_kills_skips_duplicates_and_dead_letters_a_failing_payment
     let mut dead_letters = Vec::new();
     let mut until_dead_letters = async |count: usize| {
         until_async("the dead letters", TIMEOUT, async || {
-            let letter = channel.basic_get(dead.into(), BasicGetOptions { no_ack: true }).await.unwrap();
-            dead_letters.extend(letter.map(|letter| String::from_utf8_lossy(&letter.data).into_owned()));
+            let delivery = channel.basic_get(dead.into(), BasicGetOptions { no_ack: true }).await.unwrap();
+            dead_letters
+                .extend(delivery.map(|delivery| String::from_utf8_lossy(&delivery.data).into_owned()));
             dead_letters.len() == count
         })
         .await;
@@ -124,15 +125,15 @@ async fn payment_beyond_the_delivery_limit_of_a_quorum_queue_reaches_the_dead_le
     drop(worker);
 
     let mut worker = Worker::spawn(&mut command);
-    let mut letter = None;
+    let mut dead_letter = None;
     until_async("the dead letter", TIMEOUT, async || {
-        letter = channel.basic_get(dead.into(), BasicGetOptions { no_ack: true }).await.unwrap();
-        letter.is_some()
+        dead_letter = channel.basic_get(dead.into(), BasicGetOptions { no_ack: true }).await.unwrap();
+        dead_letter.is_some()
     })
     .await;
-    let letter = letter.unwrap();
-    assert_eq!(letter.data, failing.as_bytes());
-    let headers = letter.properties.headers().as_ref().unwrap().inner();
+    let dead_letter = dead_letter.unwrap();
+    assert_eq!(dead_letter.data, failing.as_bytes());
+    let headers = dead_letter.properties.headers().as_ref().unwrap().inner();
     assert_eq!(headers.get("x-first-death-reason"), Some(&AMQPValue::LongString("delivery_limit".into())));
 
     send(r#"{"id": "p2", "cents": 200}"#).await;
