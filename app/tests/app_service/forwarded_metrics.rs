@@ -5,6 +5,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 use einmal_app::{Job, Jobs, MemoryStore, RunningService, Service, handler};
+use einmal_test_support::logs::Logs;
 use metrics_0_25::{
     Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder,
     SharedString, Unit,
@@ -205,6 +206,7 @@ async fn existing_recorder_for_0_24_keeps_the_metrics() {
         return;
     }
     let exporter = Exporter::install();
+    let logs = Logs::global(tracing::Level::INFO);
     let own = PrometheusBuilder::new().install_recorder().unwrap();
     let (jobs, _running) = start(|service| service).await;
     let (ops, address) = listener();
@@ -212,6 +214,7 @@ async fn existing_recorder_for_0_24_keeps_the_metrics() {
     run_job(&jobs, || own.render().contains("einmal_runs_total{")).await;
     assert_eq!(get(address, "/metrics").await.0, 404);
     assert!(!exporter.has("einmal_"));
+    assert_eq!(logs.count(&["not forwarded to `metrics` 0.25"]), 1, "{}", logs.text());
 }
 
 #[tokio::test]

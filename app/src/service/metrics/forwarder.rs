@@ -21,7 +21,16 @@ static SERVED: OnceLock<Box<dyn Recorder + Send + Sync>> = OnceLock::new();
 /// Installs the forwarder unless the process has a 0.24 recorder. Returns whether the forwarder is the global recorder.
 pub(crate) fn install() -> bool {
     static IS_INSTALLED: OnceLock<bool> = OnceLock::new();
-    *IS_INSTALLED.get_or_init(|| metrics::set_global_recorder(Forwarder).is_ok())
+    *IS_INSTALLED.get_or_init(|| {
+        let is_installed = metrics::set_global_recorder(Forwarder).is_ok();
+        if !is_installed {
+            tracing::info!(
+                "metrics are not forwarded to `metrics` 0.25, because this process serves `/metrics` or has its own \
+                 recorder for 0.24"
+            );
+        }
+        is_installed
+    })
 }
 
 /// Adds a recorder that could not become the global one. Returns false if the global one is the program's own.
