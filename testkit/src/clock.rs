@@ -58,7 +58,8 @@ struct ClockState {
 
 impl Default for ManualClock {
     fn default() -> Self {
-        let (wall, monotonic) = (START, Duration::from_secs(1));
+        let wall = START;
+        let monotonic = Duration::from_secs(1);
         let state = ClockState { wall, monotonic, sleepers: BTreeMap::new(), next_sleep_id: 0 };
         Self { state: Arc::new(Mutex::new(state)), sleepers: watch::Sender::new(0) }
     }

@@ -91,7 +91,9 @@ impl Duplicator {
         // A rate below 0 acts like 0, and a rate above 1 acts like 1.
         let mut happens = |rate: f64| random.random::<f64>() < rate;
         let mut offsets = StdRng::seed_from_u64(self.seed.wrapping_add(1));
-        let (mut stream, mut distinct, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
+        let mut stream = Vec::new();
+        let mut distinct = Vec::new();
+        let mut seen = HashSet::new();
         let mut waiting: Vec<(usize, T)> = Vec::new();
         for (index, message) in messages.into_iter().enumerate() {
             let id = id(&message);

@@ -33,7 +33,8 @@ pub async fn check_step_database<D: StepDatabase<M>, M>(
     write: impl AsyncFn(&mut <D::Tx as Deref>::Target),
     count: impl AsyncFn() -> u64,
 ) {
-    let (test, before) = (Test(database, PhantomData), count().await);
+    let test = Test(database, PhantomData);
+    let before = count().await;
     for is_dropped in [false, true] {
         let row = new_row();
         let (mut tx, value) = test.begin(&row).await;
@@ -124,7 +125,8 @@ impl<D: StepDatabase<M>, M> Test<'_, D, M> {
             (true, 2, 3, "`purge` must delete `limit` rows, by the `keep_until` of their commit"),
             (true, 9, 2, "`purge` must delete exactly the rows below `before`"),
         ] {
-            let (own, mut remaining) = (new_row(), 0);
+            let own = new_row();
+            let mut remaining = 0;
             let (mut tx, _) = self.begin(&own).await;
             self.0.purge(&mut tx, 4, limit).await.unwrap();
             if commits { self.0.commit(tx, &own) } else { self.0.rollback(tx) }.await.unwrap();

@@ -27,7 +27,8 @@ pub async fn batch_responses_are_in_request_order<H: Harness>(harness: &H) {
     let responses: Vec<ClaimAnswer> =
         test.store.claim_many(requests).await.into_iter().map(Result::unwrap).collect();
     let [new, done, live, dead_lettered, waiting, newer, content] = responses.try_into().unwrap();
-    let (new, newer) = (expect_acquired(new), expect_acquired(newer));
+    let new = expect_acquired(new);
+    let newer = expect_acquired(newer);
     assert_eq!((new.key.id().as_str(), newer.key.id().as_str()), ("new", "newer"));
     expect_completed(done);
     expect_in_progress(live);

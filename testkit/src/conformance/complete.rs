@@ -132,7 +132,8 @@ pub async fn completed_claim_refuses_further_writes<H: Harness>(harness: &H) {
 pub async fn oversized_result_is_not_stored<H: Harness>(harness: &H) {
     let mut test = Fixture::open(harness).await;
     let max = test.store.capabilities().max_value;
-    let (fits, too_long) = (Bytes::from(vec![7; max]), Bytes::from(vec![7; max + 1]));
+    let fits = Bytes::from(vec![7; max]);
+    let too_long = Bytes::from(vec![7; max + 1]);
     for (id, result) in [("fits", &fits), ("too long", &too_long)] {
         let claim = test.start(id).await;
         let transition = Transition::Complete { result: Some(result.clone()) };

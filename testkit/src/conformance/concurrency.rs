@@ -49,10 +49,12 @@ async fn assert_each_acquired_once<S: DedupStore>(
     let store = Arc::new(store);
     let barrier = Arc::new(Barrier::new(tasks.len()));
     let tasks = tasks.into_iter().map(|batches| {
-        let (store, barrier) = (Arc::clone(&store), Arc::clone(&barrier));
+        let store = Arc::clone(&store);
+        let barrier = Arc::clone(&barrier);
         tokio::spawn(async move {
             // Do not panic here, because the other tasks would wait at the barrier forever.
-            let (mut acquired, mut unexpected) = (Vec::new(), Vec::new());
+            let mut acquired = Vec::new();
+            let mut unexpected = Vec::new();
             for batch in batches {
                 barrier.wait().await;
                 for response in store.claim_many(batch).await {
@@ -104,7 +106,9 @@ pub async fn concurrent_identical_writes_are_applied_once<H: Harness>(harness: &
     let store = Arc::new(test.store);
     for (claim, transition) in claims.iter().zip(transitions) {
         let tasks = (0..TASKS).map(|_| {
-            let (store, claim, transition) = (Arc::clone(&store), claim.clone(), transition.clone());
+            let store = Arc::clone(&store);
+            let claim = claim.clone();
+            let transition = transition.clone();
             tokio::spawn(async move { store.settle(&claim, transition).await.unwrap() })
         });
         for response in join_all(tasks).await {

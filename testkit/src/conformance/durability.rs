@@ -129,7 +129,8 @@ pub async fn completion_is_not_seen_before_its_sync<H: Harness>(harness: &H) {
     let Fixture { store, rules, .. } = test;
     let store = Arc::new(store);
     let mut call = tokio::spawn({
-        let (store, claim) = (Arc::clone(&store), claim.clone());
+        let store = Arc::clone(&store);
+        let claim = claim.clone();
         async move { store.settle(&claim, completion("r")).await.unwrap() }
     });
     tokio::select! {

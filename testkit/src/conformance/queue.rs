@@ -133,8 +133,8 @@ fn name(name: &str) -> QueueName {
 
 /// Creates an entry for the queue `q` with the body `text`. The ordering key is scrambled to resemble a real hash.
 fn entry(key: u64, text: &str) -> Entry {
-    let (id, order) =
-        (EntryId::from_bytes(*Token::random().as_bytes()), (key + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let id = EntryId::from_bytes(*Token::random().as_bytes());
+    let order = (key + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     Entry {
         queue: name("q"),
         id,
@@ -198,7 +198,8 @@ impl<H: Harness> Fixture<'_, H> {
     }
 
     async fn list(&self, kind: ListKind, limit: usize) -> Vec<Listed> {
-        let (mut all, mut after) = (Vec::new(), None);
+        let mut all = Vec::new();
+        let mut after = None;
         loop {
             let page = self.queue().list(&name("q"), kind, after, limit).await.unwrap();
             assert!(page.entries.len() <= limit);

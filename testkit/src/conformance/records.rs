@@ -46,8 +46,8 @@ async fn listed_keys<H: Harness>(test: &Fixture<'_, H>, query: RecordQuery) -> V
 }
 
 fn query(scope: Option<&str>, id: Option<&str>, state: Option<State>) -> RecordQuery {
-    let (scope, id) =
-        (scope.map(|scope| Scope::new(scope).unwrap()), id.map(|id| MessageId::new(id).unwrap()));
+    let scope = scope.map(|scope| Scope::new(scope).unwrap());
+    let id = id.map(|id| MessageId::new(id).unwrap());
     RecordQuery { scope, id, state, after: None, limit: 2 }
 }
 
@@ -110,7 +110,8 @@ pub async fn pagination_returns_every_record<H: Harness>(harness: &H) {
     }
 
     // Delete a record after each page, as a cleanup tool would.
-    let (mut left, mut query) = (keys, RecordQuery { limit: 7, ..RecordQuery::default() });
+    let mut left = keys;
+    let mut query = RecordQuery { limit: 7, ..RecordQuery::default() };
     loop {
         let page = test.store.list_records(query.clone()).await.unwrap();
         page.records.iter().for_each(|(key, _)| _ = left.remove(key));

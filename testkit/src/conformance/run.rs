@@ -24,7 +24,8 @@ fn runtime() -> Runtime {
 
 /// Runs a case to completion on a multi-threaded runtime.
 pub fn block_on<F: Future>(case: F) -> F::Output {
-    let (case, mut output) = (Box::pin(case), None);
+    let case = Box::pin(case);
+    let mut output = None;
     block_on_boxed(Box::pin(async { output = Some(case.await) }));
     output.expect("the case has run to completion")
 }

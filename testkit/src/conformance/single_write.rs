@@ -103,7 +103,8 @@ impl<S: TransactionalStore> Cases<'_, S> {
     }
 
     async fn open_transaction_locks_only_its_keys_until_the_rollback(&self) {
-        let ([first], [second]) = (&self.provisional(["locked"]).await, &self.provisional(["locked"]).await);
+        let [first] = &self.provisional(["locked"]).await;
+        let [second] = &self.provisional(["locked"]).await;
         let tx = self.begin(&[first]).await.unwrap();
         assert!(self.begin(&[second]).await.is_none());
         assert!(!matches!(self.find(self.request("locked")).await, Found::Outcome(_)));
@@ -149,7 +150,8 @@ impl<S: TransactionalStore> Cases<'_, S> {
                 Some(tx) => tx,
                 None => self.begin(&[claim]).await.unwrap(),
             };
-            let (completed, keys) = ([settle_request(claim, NO_RESULT, None)], self.keys(&[next]));
+            let completed = [settle_request(claim, NO_RESULT, None)];
+            let keys = self.keys(&[next]);
             begun = self.commit(tx, Finish { next: Some(begin(&keys)), ..finish(&completed) }).await;
             expect_completed(self.claim(claim.key.id().as_str()).await);
         }
@@ -194,7 +196,9 @@ impl<S: TransactionalStore> Cases<'_, S> {
     }
 
     fn request(&self, id: &str) -> ClaimRequest {
-        let (key, token, fingerprint) = (key(SCOPE, id), Token::random(), Some(self.fingerprint));
+        let key = key(SCOPE, id);
+        let token = Token::random();
+        let fingerprint = Some(self.fingerprint);
         ClaimRequest { key, token, fingerprint, rules: RULES, started: false, group: None }
     }
 

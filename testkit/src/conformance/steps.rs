@@ -70,7 +70,8 @@ impl Steps<'_> {
 
     /// Lists all keys. Like a sweep, it removes the steps of the `finished` claims after the page that has them.
     async fn scan(&self, finished: &[Claim]) -> HashSet<DedupKey> {
-        let (mut keys, mut after) = (HashSet::new(), None);
+        let mut keys = HashSet::new();
+        let mut after = None;
         for _ in 0..10_000 {
             let page = self.0.keys_with_steps(after, 2).await.unwrap();
             let listed: Vec<_> = finished.iter().filter(|claim| page.keys.contains(&claim.key)).collect();
@@ -88,10 +89,12 @@ impl Steps<'_> {
 /// Concurrent writes with any name and value are all stored, and leave the record unchanged.
 pub async fn steps_are_read_as_written<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (steps, claim) = (steps_of(&test.store), test.start("m").await);
+    let steps = steps_of(&test.store);
+    let claim = test.start("m").await;
     let record = test.record("m").await;
     assert_eq!(steps.text(&claim).await, "");
-    let (longest, large) = ("€".repeat(85), (0..=255).cycle().take(70_000).collect::<Vec<u8>>());
+    let longest = "€".repeat(85);
+    let large = (0..=255).cycle().take(70_000).collect::<Vec<u8>>();
     let written: [(&str, u32, &[u8]); 5] = [
         ("A", 0, b""),
         ("a", 1, b"\0"),
@@ -111,7 +114,8 @@ pub async fn steps_are_read_as_written<H: Harness>(harness: &H) {
 /// Scopes, IDs and names are not confused when one is a prefix of another, or looks like a pattern.
 pub async fn steps_of_similar_keys_are_separate<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (steps, mut claims) = (steps_of(&test.store), Vec::new());
+    let steps = steps_of(&test.store);
+    let mut claims = Vec::new();
     let names = [
         ("a", "bc", "d"),
         ("ab", "c", "d"),
@@ -135,7 +139,8 @@ pub async fn steps_of_similar_keys_are_separate<H: Harness>(harness: &H) {
 /// A retried or delayed write succeeds without undoing a later one.
 pub async fn only_a_newer_write_replaces_a_step<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (steps, first) = (steps_of(&test.store), test.start("m").await);
+    let steps = steps_of(&test.store);
+    let first = test.start("m").await;
     // These revisions are in the wrong order if they are compared as text or in little-endian form.
     for (revision, value) in [(9, "started"), (256, "done"), (256, "done"), (9, "started")] {
         steps.write(&first, "a", revision, value).await;
@@ -150,7 +155,8 @@ pub async fn only_a_newer_write_replaces_a_step<H: Harness>(harness: &H) {
 /// A claim can write steps until it ends or is taken over, even after its lease has expired.
 pub async fn only_the_owner_writes_steps<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (steps, slow) = (steps_of(&test.store), test.start("m").await);
+    let steps = steps_of(&test.store);
+    let slow = test.start("m").await;
     test.expire_leases().await;
     steps.write(&slow, "a", 1, "late").await;
     let released = test.start("m").await;
@@ -169,7 +175,8 @@ pub async fn only_the_owner_writes_steps<H: Harness>(harness: &H) {
 /// A write that races with a takeover is either refused, or visible to the new owner's first read.
 pub async fn new_owner_reads_every_accepted_step<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (steps, mut claims) = (steps_of(&test.store), Vec::new());
+    let steps = steps_of(&test.store);
+    let mut claims = Vec::new();
     for id in 0..8 {
         claims.push(test.start(&id.to_string()).await);
     }
@@ -191,7 +198,8 @@ pub async fn new_owner_reads_every_accepted_step<H: Harness>(harness: &H) {
 /// A redrive finds the steps whatever has happened to the record, and its writes replace them.
 pub async fn steps_outlive_their_record<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (steps, claim) = (steps_of(&test.store), test.start("m").await);
+    let steps = steps_of(&test.store);
+    let claim = test.start("m").await;
     steps.write(&claim, "a", 5, "1").await;
     test.apply(&claim, completion("r")).await;
     test.store.force(&claim.key, test.rules.retention).await.unwrap();
@@ -209,7 +217,8 @@ pub async fn steps_outlive_their_record<H: Harness>(harness: &H) {
 /// A delayed or repeated removal does not affect what a later claim has written.
 pub async fn removal_spares_steps_of_later_claims<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (steps, first) = (steps_of(&test.store), test.start("m").await);
+    let steps = steps_of(&test.store);
+    let first = test.start("m").await;
     steps.write(&first, "a", 1, "1").await;
     test.apply(&first, immediate_release()).await;
     let second = test.start("m").await;
@@ -229,7 +238,8 @@ pub async fn removal_spares_steps_of_later_claims<H: Harness>(harness: &H) {
 /// A scan finds every key with steps, even if the steps at its cursor are removed.
 pub async fn keys_with_steps_are_listed_during_removal<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (steps, mut claims) = (steps_of(&test.store), Vec::new());
+    let steps = steps_of(&test.store);
+    let mut claims = Vec::new();
     test.start("without steps").await;
     for id in 0..7 {
         let claim = test.start(&id.to_string()).await;
@@ -267,7 +277,9 @@ pub async fn steps_and_their_removal_survive_a_crash<H: Harness>(harness: &H) {
 pub async fn two_processes_share_steps<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let Some(other) = harness.another(&test.store).await else { return not_applicable() };
-    let (steps, other, claims) = (steps_of(&test.store), steps_of(&other), [test.start("m").await]);
+    let steps = steps_of(&test.store);
+    let other = steps_of(&other);
+    let claims = [test.start("m").await];
     assert_eq!(other.scan(&[]).await, HashSet::new());
     steps.write(&claims[0], "a", 1, "1").await;
     assert_eq!(other.text(&claims[0]).await, "a=1");
@@ -279,7 +291,8 @@ pub async fn two_processes_share_steps<H: Harness>(harness: &H) {
 pub async fn full_store_accepts_steps<H: Harness>(harness: &H) {
     let bounds = Bounds { max_keys: 1, max_keys_per_scope: 1 };
     let Some(test) = Fixture::open_if_bounded(harness, bounds).await else { return not_applicable() };
-    let (steps, claim) = (steps_of(&test.store), test.start("m").await);
+    let steps = steps_of(&test.store);
+    let claim = test.start("m").await;
     assert!(test.store.claim(test.request("other")).await.is_err(), "the store must be full");
     steps.write(&claim, "a", 1, "1").await;
     assert_eq!(steps.text(&claim).await, "a=1");

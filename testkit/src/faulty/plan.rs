@@ -210,7 +210,8 @@ impl Plan {
     fn random_fault(&mut self) -> Option<Fault> {
         let RandomFaults { random, rate, faults } = self.random_faults.as_mut()?;
         // Always draw both values, so that later calls do not depend on whether this call fails.
-        let (hit, fault) = (random.random::<f64>() < *rate, faults.choose(random).copied());
+        let hit = random.random::<f64>() < *rate;
+        let fault = faults.choose(random).copied();
         fault.filter(|_| hit)
     }
 }

@@ -131,7 +131,8 @@ impl Breach {
 
     /// Returns the key under which the record of `key` is stored.
     pub(super) fn storage_key(self, key: &DedupKey) -> DedupKey {
-        let (mut scope, mut id) = (key.scope().clone(), key.id().clone());
+        let mut scope = key.scope().clone();
+        let mut id = key.id().clone();
         if self == Self::MixesScopes {
             scope = Scope::new("all").unwrap_or(scope);
         }

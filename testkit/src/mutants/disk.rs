@@ -66,7 +66,8 @@ impl Disk {
     /// Creates an empty store with the given bug.
     #[must_use]
     pub fn new(breach: Breach, bounds: Bounds, clock: Arc<dyn Clock>) -> Self {
-        let (time, disk) = (StoreTime::begin(clock), Arc::default());
+        let time = StoreTime::begin(clock);
+        let disk = Arc::default();
         Self { disk, time, bounds, breach, write_lock: Arc::default(), gate: SyncGate::default() }
     }
 
@@ -210,7 +211,8 @@ impl Disk {
     }
 
     async fn claim(&self, original: &ClaimRequest) -> Result<ClaimAnswer, StoreError> {
-        let (now, storage_key) = (self.now(), self.breach.storage_key(&original.key));
+        let now = self.now();
+        let storage_key = self.breach.storage_key(&original.key);
         let request = self.breach.alter_request(original.clone());
         let mut early_read = None;
         if self.breach == Breach::ClaimsInTwoSteps {
@@ -253,7 +255,8 @@ impl Disk {
         writes: &[Write],
         request: &SettleRequest,
     ) -> Result<(Option<Write>, SettleAnswer), StoreError> {
-        let (now, storage_key) = (self.now(), self.breach.storage_key(&request.claim.key));
+        let now = self.now();
+        let storage_key = self.breach.storage_key(&request.claim.key);
         let earlier = writes.iter().rev().find(|(written, _)| *written == storage_key);
         let old = match earlier {
             Some((_, record)) => Some(self.breach.alter_after_read(record.clone(), now)),
@@ -314,7 +317,8 @@ impl DedupStore for Disk {
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
         let _one_at_a_time = self.write_lock.lock().await;
         let mut groups = Groups::default();
-        let (mut responses, mut writes) = (Vec::new(), Vec::<Write>::new());
+        let mut responses = Vec::new();
+        let mut writes = Vec::<Write>::new();
         let pending = {
             let mut disk = self.lock();
             for request in &requests {
@@ -369,7 +373,8 @@ impl DedupStore for Disk {
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
-        let (now, storage_key) = (self.now(), self.breach.storage_key(key));
+        let now = self.now();
+        let storage_key = self.breach.storage_key(key);
         let mut disk = self.lock();
         if disk.pending.contains(&storage_key) {
             return Ok(ForgetAnswer::RefusedLive);
@@ -383,7 +388,8 @@ impl DedupStore for Disk {
     }
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
-        let (now, storage_key) = (self.now(), self.breach.storage_key(key));
+        let now = self.now();
+        let storage_key = self.breach.storage_key(key);
         let mut disk = self.lock();
         if disk.pending.contains(&storage_key) {
             return Ok(ForceAnswer::RefusedLive);

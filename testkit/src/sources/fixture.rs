@@ -79,14 +79,16 @@ impl<B: Broker> Fixture<B> {
         expected_unsettled: usize,
         while_running: impl AsyncFnOnce(&dyn Fn() -> Summary),
     ) -> Summary {
-        let (runs, unblock_stuck) = (Arc::clone(&self.runs), self.unblock_stuck.clone());
+        let runs = Arc::clone(&self.runs);
+        let unblock_stuck = self.unblock_stuck.clone();
         let handler = move |context: Context| {
             runs.lock().unwrap().push(context.key().id().as_str().to_owned());
             scripted_handler(context, unblock_stuck.clone())
         };
         let builder = self.broker.builder().scope(Scope::new(SCOPE).unwrap()).worker(self.config);
         let worker = builder.policy(self.policy.build().unwrap()).build(self.store.clone(), handler).unwrap();
-        let (shutdown, summary) = (CancellationToken::new(), || B::summary(&worker));
+        let shutdown = CancellationToken::new();
+        let summary = || B::summary(&worker);
         tokio::join!(B::run(&worker, shutdown.clone()), async {
             while_running(&summary).await;
             shutdown.cancel();

@@ -105,7 +105,8 @@ pub async fn keys_are_accepted_all_or_none<H: Harness>(harness: &H) {
 /// A key without an entry can be accepted after a failed attempt or an expired lease. It retains its counters.
 pub async fn abandoned_key_can_be_accepted<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (failed, lapsed) = (test.start("failed").await, test.start("lapsed").await);
+    let failed = test.start("failed").await;
+    let lapsed = test.start("lapsed").await;
     test.apply(&failed, retryable_failure(test.delay())).await;
     test.run_to_pending_dead_letter("pending").await;
     test.expire_leases().await;
@@ -122,7 +123,8 @@ pub async fn abandoned_key_can_be_accepted<H: Harness>(harness: &H) {
 /// A redrive is accepted once, and only if the key failed in the given generation. It starts a new generation.
 pub async fn redrive_reopens_only_the_failed_generation<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (failed, done) = (test.run_to_dead_letter("a").await, test.run_to_completion("b", "done").await);
+    let failed = test.run_to_dead_letter("a").await;
+    let done = test.run_to_completion("b", "done").await;
     let redrive = |id, generation| AcceptRequest { failed_in: Some(generation), ..request(id) };
     assert_eq!(expect_known_phase(accept(&test, request("a")).await), "failed");
     assert_eq!(
@@ -152,7 +154,8 @@ pub async fn concurrent_accepts_of_a_key_create_one_entry<H: Harness>(harness: &
 /// A progress note exists until its entry is finished. Writing a note does not clear a cancellation request.
 pub async fn notes_live_as_long_as_their_entry<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (requests, plain) = (["a", "b"].map(request), entry(1, "plain"));
+    let requests = ["a", "b"].map(request);
+    let plain = entry(1, "plain");
     let [a, b] = [0, 1].map(|index| requests[index].entry.id);
     test.queue().accept(requests.into()).await.unwrap();
     test.push([plain.clone()]).await;

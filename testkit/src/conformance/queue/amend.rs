@@ -33,7 +33,8 @@ impl<H: Harness> Fixture<'_, H> {
     }
 
     async fn amend(&self, entry: &Entry, amendment: Amendment) -> Option<bool> {
-        let (key, queue) = (key("scope", text(&entry.body)), entry.queue.clone());
+        let key = key("scope", text(&entry.body));
+        let queue = entry.queue.clone();
         self.queue()
             .amend(AmendRequest { key, queue, id: entry.id, order: entry.order, amendment })
             .await

@@ -72,7 +72,8 @@ pub async fn dead_letters_are_resent_or_discarded<H: Harness>(harness: &H) {
 
 /// A store that lists the numbers of dead letters returns exactly those that exist, and never reuses one.
 pub async fn dead_letters_are_listed_and_read_by_number<H: Harness>(harness: &H) {
-    let (test, queue) = (Fixture::open(harness).await, name("q"));
+    let test = Fixture::open(harness).await;
+    let queue = name("q");
     let Some(none) = test.queue().dead_letter_numbers(&queue, 0).await.unwrap() else {
         return not_applicable();
     };
@@ -86,7 +87,8 @@ pub async fn dead_letters_are_listed_and_read_by_number<H: Harness>(harness: &H)
     test.queue().bury(entry(2, &"b".repeat(20_000)), "attempts".to_owned(), history(2)).await.unwrap();
     holder.apply(&taken[..1], dead_letter_verdict("rejected")).await;
 
-    let (mut numbers, mut from) = (Vec::new(), 0);
+    let mut numbers = Vec::new();
+    let mut from = 0;
     while let Some(&number) = test.queue().dead_letter_numbers(&queue, from).await.unwrap().unwrap().first() {
         assert!(number >= from);
         numbers.push(number);
@@ -115,8 +117,8 @@ pub async fn queue_listing_is_paginated<H: Harness>(harness: &H) {
     holder.apply(&taken[..5], wait_verdict(MINUTE)).await;
     holder.apply(&taken[5..12], dead_letter_verdict("rejected")).await;
     for limit in [1, 3, 100] {
-        let (waiting, dead) =
-            (test.list(ListKind::Waiting, limit).await, test.list(ListKind::Dead, limit).await);
+        let waiting = test.list(ListKind::Waiting, limit).await;
+        let dead = test.list(ListKind::Dead, limit).await;
         assert_eq!((waiting.len(), dead.len()), (18, 7));
         assert!(
             dead.is_sorted_by_key(|dead| dead.number)

@@ -70,9 +70,10 @@ pub async fn only_a_delayed_entry_without_a_key_has_its_delay_ended<H: Harness>(
 /// A message that runs early overtakes no due message of its key, and only a certain cancellation counts as applied.
 pub async fn operator_cancels_and_hurries_outbox_messages<H: Harness>(harness: &H) {
     let Some(test) = open_if_supported(harness).await else { return not_applicable() };
-    let (store, actor): (Arc<dyn DedupStore>, _) = (Arc::new(test.store), Actor::new("ada", ""));
-    let (operator, producer) =
-        (Operator::new(Arc::clone(&store)), Producer::new(Arc::clone(&store), ["q"]).unwrap());
+    let store: Arc<dyn DedupStore> = Arc::new(test.store);
+    let actor = Actor::new("ada", "");
+    let operator = Operator::new(Arc::clone(&store));
+    let producer = Producer::new(Arc::clone(&store), ["q"]).unwrap();
     for (id, minutes) in
         [("urgent", 30), ("delayed", 30), ("overdue", 1), ("second", 1), ("ready", 0), ("first", 0)]
     {
@@ -105,11 +106,13 @@ pub async fn operator_cancels_and_hurries_outbox_messages<H: Harness>(harness: &
 /// Jobs that were sent through the outbox are cancelled and run early just like enqueued ones.
 pub async fn operator_cancels_and_hurries_jobs<H: Harness>(harness: &H) {
     let Some(test) = open_if_supported(harness).await else { return not_applicable() };
-    let (store, actor): (Arc<dyn DedupStore>, _) = (Arc::new(test.store), Actor::new("ada", ""));
+    let store: Arc<dyn DedupStore> = Arc::new(test.store);
+    let actor = Actor::new("ada", "");
     let operator = Operator::new(Arc::clone(&store));
     for kind in ["sent", "enqueued"] {
         let jobs = Jobs::builder(Arc::clone(&store), kind).build().unwrap();
-        let (queue, producer) = (jobs.name(), Producer::new(Arc::clone(&store), [jobs.name()]).unwrap());
+        let queue = jobs.name();
+        let producer = Producer::new(Arc::clone(&store), [jobs.name()]).unwrap();
         for (id, delay) in [("taken", Duration::ZERO), ("delayed", DELAY), ("urgent", DELAY)] {
             let job = Job::new(id, id).after(delay);
             if kind == "sent" {

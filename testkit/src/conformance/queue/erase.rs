@@ -67,7 +67,8 @@ pub async fn erasing_removes_only_the_content_of_an_outcome<H: Harness>(harness:
 /// Erasing changes neither a record without an outcome nor the outcome of a later generation, and creates no record.
 pub async fn erasing_spares_unfinished_and_later_records<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (running, released) = (test.start("running").await, test.start("released").await);
+    let running = test.start("running").await;
+    let released = test.start("released").await;
     test.apply(&released, immediate_release()).await;
     let pending = test.run_to_pending_dead_letter("pending").await;
     for (id, claim) in

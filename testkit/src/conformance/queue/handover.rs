@@ -78,7 +78,8 @@ pub async fn handed_over_message_is_accepted_once<H: Harness>(harness: &H) {
     test.apply(&failed, retryable_failure(test.delay())).await;
     let mut a = retry(1, "a");
     a.request.entry = Entry { delay: 1000 * MINUTE, body: vec![b'a'; 100_000].into(), ..a.request.entry };
-    let (both, id) = ([a.clone(), follower(1, "b")], a.request.entry.id);
+    let both = [a.clone(), follower(1, "b")];
+    let id = a.request.entry.id;
     assert_eq!(test.hand_over(both.clone()).await, [Stored; 2]);
     let test = test.crash_if_durable().await;
     assert_eq!(test.hand_over(both.clone()).await, [Known; 2]);
@@ -229,11 +230,14 @@ pub async fn follower_that_races_with_the_release_is_not_stranded<H: Harness>(ha
     let worker = test.member().await.unwrap();
     for round in 0..20 {
         test.hand_over([due_retry(1, &format!("a{round}"))]).await;
-        let (first, id) = (worker.runs(&[], 9).await, format!("b{round}"));
-        let (release, follow) = (worker.complete(&first), test.hand_over([follower(1, &id)]));
+        let first = worker.runs(&[], 9).await;
+        let id = format!("b{round}");
+        let release = worker.complete(&first);
+        let follow = test.hand_over([follower(1, &id)]);
         let response =
             if round % 2 == 0 { join(release, follow).await.1 } else { join(follow, release).await.0 };
-        let (blocked, rest) = (test.blocked_count().await, worker.runs(&[], 9).await);
+        let blocked = test.blocked_count().await;
+        let rest = worker.runs(&[], 9).await;
         let expected =
             if response == [NotBlocked] { (0, vec![], "absent") } else { (1, vec![id.as_str()], "released") };
         assert_eq!((blocked, body_texts(&rest), test.phase(&id).await), expected, "{response:?}");
@@ -253,7 +257,8 @@ pub async fn blocked_keys_are_listed_and_counted<H: Harness>(harness: &H) {
     let released = worker.runs(&[], 50).await;
     test.push([entry(200, "ready")]).await;
     assert_eq!(test.blocked_count().await, 200);
-    let (mut listed, mut after) = (BTreeSet::new(), None);
+    let mut listed = BTreeSet::new();
+    let mut after = None;
     for index in 0..1000 {
         let page = test.in_order().blocked_keys(&name("q"), after, 30).await.unwrap();
         assert!(page.orders.len() <= 30);

@@ -66,7 +66,8 @@ impl Holder<'_> {
 /// A retry starts without its successors, which follow once its outcome has removed it.
 pub async fn retry_is_taken_without_its_successors<H: Harness>(harness: &H) {
     let test = Fixture::open_in_order(harness).await;
-    let (one, other) = (test.member().await.unwrap(), test.member().await.unwrap());
+    let one = test.member().await.unwrap();
+    let other = test.member().await.unwrap();
     test.hand_over([due_retry(1, "a"), follower(1, "b"), follower(1, "c")]).await;
     let a = one.runs(&[], 9).await;
     assert_eq!(body_texts(&a), ["a"]);
@@ -81,7 +82,8 @@ pub async fn retry_is_taken_without_its_successors<H: Harness>(harness: &H) {
 /// The limit counts runs. A run ends at its maximum length, at the byte limit, and before an entry that is in use.
 pub async fn runs_respect_their_limits<H: Harness>(harness: &H) {
     let test = Fixture::open_in_order(harness).await;
-    let (one, other) = (test.member().await.unwrap(), test.member().await.unwrap());
+    let one = test.member().await.unwrap();
+    let other = test.member().await.unwrap();
     for key in 0..2 {
         let followers = (0..=MAX_RUN).map(|index| follower(key, &format!("{key}-{index:02}")));
         test.hand_over(
@@ -97,7 +99,8 @@ pub async fn runs_respect_their_limits<H: Harness>(harness: &H) {
         .await
         .unwrap();
     assert_eq!((small.entries.len(), small.more), (2, true));
-    let (run, other_run) = (one.runs(&[], 1).await, other.runs(&[], 9).await);
+    let run = one.runs(&[], 1).await;
+    let other_run = other.runs(&[], 9).await;
     assert_eq!((run.len(), other_run.len()), (MAX_RUN, MAX_RUN));
     let allowed = [body_texts(&run[..2]), Vec::new()];
     assert!(allowed.contains(&body_texts(&one.runs(&run[2..3], 9).await)), "skipped");
@@ -108,7 +111,8 @@ pub async fn runs_respect_their_limits<H: Harness>(harness: &H) {
 /// An entry that is added or becomes due while its predecessor runs starts on no worker, even beside a holder.
 pub async fn entry_added_during_a_run_waits_for_it<H: Harness>(harness: &H) {
     let test = Fixture::open_in_order(harness).await;
-    let (one, other) = (test.member().await.unwrap(), test.member().await.unwrap());
+    let one = test.member().await.unwrap();
+    let other = test.member().await.unwrap();
     test.holder().await;
     test.push([Entry { delay: MINUTE, ..entry(1, "c") }, entry(1, "a")]).await;
     let a = one.runs(&[], 9).await;
@@ -205,7 +209,8 @@ pub async fn order_survives_a_crash<H: Harness>(harness: &H) {
 /// Entries that an unordered take has handed back are still taken in order.
 pub async fn order_holds_after_an_unordered_take<H: Harness>(harness: &H) {
     let test = Fixture::open_in_order(harness).await;
-    let (old, worker) = (test.member().await.unwrap(), test.member().await.unwrap());
+    let old = test.member().await.unwrap();
+    let worker = test.member().await.unwrap();
     test.push([entry(1, "a"), entry(1, "b"), entry(1, "c")]).await;
     let taken = old.next(&[], 9).await;
     old.next(&taken[..1], 0).await;
@@ -218,7 +223,8 @@ pub async fn order_holds_after_an_unordered_take<H: Harness>(harness: &H) {
 /// workers, and every run begins with its key's first entry.
 pub async fn concurrent_workers_keep_the_order_of_each_key<H: Harness>(harness: &H) {
     let test = Fixture::open_in_order(harness).await;
-    let (mut random, mut model) = (StdRng::seed_from_u64(1), BTreeMap::<u64, VecDeque<_>>::new());
+    let mut random = StdRng::seed_from_u64(1);
+    let mut model = BTreeMap::<u64, VecDeque<_>>::new();
     let mut workers = Vec::new();
     for _ in 0..3 {
         workers.push((test.member().await.unwrap(), Vec::<Taken>::new()));

@@ -12,10 +12,13 @@ use super::{Fixture, Harness, MINUTE, dead_letter_verdict, entry, wait_verdict};
 /// The entries that a relay has taken for a key are always a prefix of that key's list, and every entry is eventually
 /// taken.
 pub async fn any_sequence_of_calls_keeps_order_and_counts<H: Harness>(harness: &H) {
-    let (mut test, mut random) = (Fixture::open(harness).await, StdRng::seed_from_u64(20));
-    let (mut lists, mut dead) = (BTreeMap::<u64, VecDeque<EntryId>>::new(), 0);
+    let mut test = Fixture::open(harness).await;
+    let mut random = StdRng::seed_from_u64(20);
+    let mut lists = BTreeMap::<u64, VecDeque<EntryId>>::new();
+    let mut dead = 0;
     for is_last in [false, false, true] {
-        let (holder, mut buffered) = (test.holder().await, Vec::<Taken>::new());
+        let holder = test.holder().await;
+        let mut buffered = Vec::<Taken>::new();
         for step in 0.. {
             let is_ending = step >= 60;
             if is_ending && (!is_last || lists.values().all(VecDeque::is_empty)) {
@@ -39,7 +42,9 @@ pub async fn any_sequence_of_calls_keeps_order_and_counts<H: Harness>(harness: &
                 assert!(list.iter().take(buffered_ids.len()).eq(&buffered_ids), "step {step}");
             }
 
-            let (mut verdicts, mut blocked, mut dropped) = (Vec::new(), HashSet::new(), HashSet::new());
+            let mut verdicts = Vec::new();
+            let mut blocked = HashSet::new();
+            let mut dropped = HashSet::new();
             buffered.retain(|taken| {
                 let order = taken.place.order;
                 if blocked.contains(&order) {
@@ -66,8 +71,8 @@ pub async fn any_sequence_of_calls_keeps_order_and_counts<H: Harness>(harness: &
             assert!(
                 test.queue().finish(&holder.name, verdicts).await.unwrap().iter().all(|applied| *applied)
             );
-            let (counts, waiting) =
-                (test.counts().await, lists.values().map(VecDeque::len).sum::<usize>() as u64);
+            let counts = test.counts().await;
+            let waiting = lists.values().map(VecDeque::len).sum::<usize>() as u64;
             assert_eq!((counts.waiting, counts.bytes, counts.dead_letters()), (waiting, waiting, dead));
             assert_eq!(counts.oldest.is_some(), waiting > 0);
             if step % 5 == 0 {

@@ -21,7 +21,8 @@ async fn complete_with<H: Harness>(
 /// Both the outcome and its entries survive a crash. The entries are unchanged and in order.
 pub async fn entries_are_stored_with_their_outcome<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (claim, sent) = (test.start("a").await, vec![entry(1, "first"), entry(1, "second"), entry(1, "")]);
+    let claim = test.start("a").await;
+    let sent = vec![entry(1, "first"), entry(1, "second"), entry(1, "")];
     assert_eq!(expect_applied(complete_with(&test, &claim, sent.clone()).await), Standing::Completed);
     let test = test.crash_if_durable().await;
     test.advance(MINUTE).await;
@@ -54,7 +55,9 @@ pub async fn refused_outcome_stores_no_entry<H: Harness>(harness: &H) {
 /// A retried outcome does not store its entries again, even if they have already been delivered.
 pub async fn retried_outcome_stores_its_entries_once<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (claim, sent, holder) = (test.start("a").await, vec![entry(1, "once")], test.holder().await);
+    let claim = test.start("a").await;
+    let sent = vec![entry(1, "once")];
+    let holder = test.holder().await;
     for _ in 0..2 {
         assert_eq!(expect_applied(complete_with(&test, &claim, sent.clone()).await), Standing::Completed);
     }

@@ -48,7 +48,8 @@ pub async fn members_take_the_oldest_entry_and_hand_it_back<H: Harness>(harness:
     let Some(one) = test.member().await else { return not_applicable() };
     let other = test.member().await.unwrap();
     test.push([entry(1, "a"), entry(2, "b"), entry(3, "c")]).await;
-    let (a, b) = (one.next(&[], 1).await, other.next(&[], 1).await);
+    let a = one.next(&[], 1).await;
+    let b = other.next(&[], 1).await;
     assert_eq!([body_texts(&a), body_texts(&b)], [["a"], ["b"]]);
     for _ in 0..2 {
         assert_eq!(body_texts(&one.next(&a, 9).await), ["c"], "a retry gets the same entry");

@@ -35,7 +35,8 @@ async fn process<H: Harness>(test: &Fixture<'_, H>, worker: &Holder<'_>, run: &[
     for taken in run {
         let id = str::from_utf8(&taken.body).unwrap();
         let (key, round) = id.split_once('-').unwrap();
-        let (done, round) = (&done[key.parse::<usize>().unwrap()], round.parse::<u64>().unwrap());
+        let done = &done[key.parse::<usize>().unwrap()];
+        let round = round.parse::<u64>().unwrap();
         assert_eq!(done.load(SeqCst), round, "{id} is out of order");
         if round % 5 == 2 && taken.history.failures == 0 {
             let history = History { failures: 1, ..History::default() };
@@ -51,9 +52,11 @@ async fn process<H: Harness>(test: &Fixture<'_, H>, worker: &Holder<'_>, run: &[
 /// No call fails, every message runs once and in order, and nothing is left behind.
 pub async fn racing_producers_and_workers_keep_the_order<H: Harness>(harness: &H) {
     let test = Fixture::open_in_order(harness).await;
-    let (rounds, began) = (15, Instant::now());
+    let rounds = 15;
+    let began = Instant::now();
     let done: Vec<_> = (0..KEYS).map(|_| AtomicU64::new(0)).collect();
-    let (test, done) = (&test, &done);
+    let test = &test;
+    let done = &done;
     let producers = (0..3).map(|first| produce(test, (first..KEYS).step_by(3).collect(), rounds));
     let workers = (1..=4).map(|limit| async move {
         let worker = test.member().await.unwrap();

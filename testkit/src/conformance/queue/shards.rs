@@ -79,7 +79,8 @@ pub async fn holders_share_the_shards<H: Harness>(harness: &H) {
             test.queue().release(holder.token, &holder.name, Some(surplus.collect())).await.unwrap();
         }
     }
-    let (mut shards, mut ids) = (HashSet::new(), HashSet::new());
+    let mut shards = HashSet::new();
+    let mut ids = HashSet::new();
     for holder in &holders {
         assert!(holder.shards.len() <= all.div_ceil(3));
         assert!(holder.shards.iter().all(|shard| shards.insert(shard.number)));

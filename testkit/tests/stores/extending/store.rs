@@ -39,7 +39,8 @@ impl MapStore {
         decide: impl FnOnce(Option<&Record>, Timestamp, Fence) -> (Change, T),
     ) -> Result<T, StoreError> {
         let mut table = self.table.lock().unwrap();
-        let (now, next_fence) = (self.time.now(), Fence::new(table.last_fence + 1));
+        let now = self.time.now();
+        let next_fence = Fence::new(table.last_fence + 1);
         let (change, response) = decide(table.records.get(key), now, next_fence);
         match change {
             Change::Keep => {}
@@ -82,7 +83,8 @@ impl DedupStore for MapStore {
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
-        let (mut groups, mut responses) = (Groups::default(), Vec::new());
+        let mut groups = Groups::default();
+        let mut responses = Vec::new();
         for request in requests {
             let response = if groups.is_behind(request.group) {
                 Ok(ClaimAnswer::Behind)
@@ -96,7 +98,8 @@ impl DedupStore for MapStore {
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
-        let (mut groups, mut responses) = (Groups::default(), Vec::new());
+        let mut groups = Groups::default();
+        let mut responses = Vec::new();
         for SettleRequest { claim, verb: transition, group } in requests {
             let response = if groups.is_behind(group) {
                 Ok(SettleAnswer::Refused(Refusal::Behind))
@@ -135,7 +138,8 @@ impl DedupStore for MapStore {
     }
 
     async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError> {
-        let (mut table, now) = (self.table.lock().unwrap(), self.time.now());
+        let mut table = self.table.lock().unwrap();
+        let now = self.time.now();
         let removed = table.records.extract_if(|_, record| record.is_expired(now)).take(limit).count();
         let more = table.records.values().any(|record| record.is_expired(now));
         Ok(Purged { removed: removed as u64, more })
