@@ -162,7 +162,8 @@ impl DeadLetter {
         reason: FailReason,
         at: Timestamp,
     ) -> Self {
-        let (id, reason) = (operation_id(&key, generation), DeadLetterReason::Failed(reason));
+        let id = operation_id(&key, generation);
+        let reason = DeadLetterReason::Failed(reason);
         Self {
             id,
             delivery,

@@ -206,7 +206,8 @@ impl HealthGauges {
 
     fn export(&mut self, current: BTreeSet<(String, Severity)>) {
         for issue @ (name, severity) in current.union(&self.exported) {
-            let (component, name) = (Arc::clone(&self.component), name.clone());
+            let component = Arc::clone(&self.component);
+            let name = name.clone();
             metrics::gauge!(names::HEALTH_ISSUE, "component" => component, "issue" => name, "severity" => severity.label())
                 .set(u8::from(current.contains(issue)));
         }
@@ -245,7 +246,8 @@ mod tests {
 
     #[test]
     fn issues_of_an_included_store_appear_once() {
-        let (worker, store) = (HealthCell::default(), HealthCell::default());
+        let worker = HealthCell::default();
+        let store = HealthCell::default();
         worker.include(&store);
         worker.include(&store);
         store.fail_readiness("eviction", "the server evicts keys");

@@ -67,7 +67,8 @@ pub struct Idempotent<S, H = ()> {
 
 impl<S, H> Clone for Idempotent<S, H> {
     fn clone(&self) -> Self {
-        let (flow, store) = (Arc::clone(&self.flow), Arc::clone(&self.store));
+        let flow = Arc::clone(&self.flow);
+        let store = Arc::clone(&self.store);
         Self { flow, store, handler: Arc::clone(&self.handler) }
     }
 }

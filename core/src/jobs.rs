@@ -13,7 +13,8 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let (store, stop) = (MemoryStore::default(), CancellationToken::new());
+//! let store = MemoryStore::default();
+//! let stop = CancellationToken::new();
 //! let jobs = Jobs::builder(store, "reminders").build()?;
 //! let worker = jobs.worker().handle(remind)?;
 //! tokio::spawn(async move { worker.run(stop).await });
@@ -236,7 +237,8 @@ impl Jobs {
         write: Write,
         on_conflict: OnConflict,
     ) -> Result<Vec<Option<Enqueued>>, JobError> {
-        let (mut bytes, mut payloads) = (0, Vec::new());
+        let mut bytes = 0;
+        let mut payloads = Vec::new();
         let request = |job: Job| {
             payloads.push(job.compared_payload());
             let request = self.request(job)?;
@@ -290,7 +292,8 @@ impl Jobs {
     /// # Errors
     /// When the job's ID is invalid.
     pub fn message(&self, job: Job) -> Result<Message, JobError> {
-        let (key, delay) = (self.key(&job.id)?, job.delay(&*self.shared.store.clock)?);
+        let key = self.key(&job.id)?;
+        let delay = job.delay(&*self.shared.store.clock)?;
         self.observe_origin(&job);
         Ok(Message::from_content(self.name().to_owned(), job.content(&self.shared.queue, &key), delay))
     }
@@ -341,8 +344,9 @@ impl Jobs {
     }
 
     fn request(&self, job: Job) -> Result<AcceptRequest, JobError> {
-        let (key, delay, fingerprint) =
-            (self.key(&job.id)?, job.delay(&*self.shared.store.clock)?, job.fingerprint());
+        let key = self.key(&job.id)?;
+        let delay = job.delay(&*self.shared.store.clock)?;
+        let fingerprint = job.fingerprint();
         self.observe_origin(&job);
         let queue = &self.shared.queue;
         let entry = job::entry(queue, &key, &job.compared_by(fingerprint).content(queue, &key), delay)?;

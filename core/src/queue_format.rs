@@ -55,7 +55,8 @@ impl DecodedEntry {
     pub(crate) fn into_dead_letter(self) -> Option<StoredDeadLetter> {
         let metadata = self.metadata.or_else(|| {
             let (key, _) = self.key_and_fingerprint?;
-            let (scope, message_id) = (key.scope().clone(), Some(key.id().clone()));
+            let scope = key.scope().clone();
+            let message_id = Some(key.id().clone());
             Some(Metadata { id: None, scope, message_id, is_operation: true, first_at: None, last_at: None })
         })?;
         Some(StoredDeadLetter { metadata, delivery: self.delivery, failed_attempts: self.failed_attempts })

@@ -21,7 +21,8 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let (store, stop) = (MemoryStore::default(), CancellationToken::new());
+//! # let store = MemoryStore::default();
+//! # let stop = CancellationToken::new();
 //! # stop.cancel();
 //! let relay = Relay::builder(store).destination("invoices", Print).build()?;
 //! relay.run(stop).await?;
@@ -182,7 +183,8 @@ impl RelayBuilder {
         }
         let mut targets: Vec<Arc<Target>> = Vec::new();
         for (name, destination) in destinations {
-            let (queue, policy) = (QueueName::new(&name)?, destination.policy());
+            let queue = QueueName::new(&name)?;
+            let policy = destination.policy();
             policy.check()?;
             let max_per_address = destination.max_per_address();
             InvalidSetting::unless_within("max_per_address", &max_per_address.unwrap_or(1), 1..=10_000)?;
@@ -256,7 +258,8 @@ impl fmt::Debug for RelayBuilder {
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let (store, shutdown) = (MemoryStore::default(), CancellationToken::new());
+/// let store = MemoryStore::default();
+/// let shutdown = CancellationToken::new();
 /// # shutdown.cancel();
 /// Relay::builder(store).destination("invoices", Print).build()?.run(shutdown).await?;
 /// # Ok(())
@@ -332,7 +335,8 @@ impl Relay {
     /// Creates a builder for a relay that reads the queues in `store`. An embedded store can be opened only once, so
     /// pass a clone of it.
     pub fn builder(store: impl DedupStore) -> RelayBuilder {
-        let (store, clock) = (Arc::new(store), Arc::new(SystemClock));
+        let store = Arc::new(store);
+        let clock = Arc::new(SystemClock);
         RelayBuilder {
             store,
             destinations: Vec::new(),
@@ -379,7 +383,8 @@ impl Relay {
         let RelayContext { store, clock, .. } = &*self.context;
         let holder =
             LeaseHolder::new(TimedStore::new(Arc::clone(store), Arc::clone(clock), STORE_CALL_TIMEOUT));
-        let (mut dispatchers, mut lease_senders) = (JoinSet::new(), Vec::new());
+        let mut dispatchers = JoinSet::new();
+        let mut lease_senders = Vec::new();
         let _maintenance = self.context.start_server_checks();
         for target in &self.targets {
             let (sender, receiver) = watch::channel(None);

@@ -366,7 +366,8 @@ impl Settings {
         self.fingerprint.check()?;
         let pause = PauseState::new(self.control.pause.clone());
         let control = self.control.build(&self.clock)?;
-        let (max, store_max) = (self.policy.max_result(), store.capabilities().max_value);
+        let max = self.policy.max_result();
+        let store_max = store.capabilities().max_value;
         if max > store_max {
             let problem = format!("is {max} bytes, but the store accepts at most {store_max}");
             return Err(InvalidSetting::new("max_result", problem));
@@ -397,7 +398,8 @@ impl Settings {
             }
         };
         let scope_label: Arc<str> = scope.to_string().into();
-        let (clock, lease) = (Arc::clone(&self.clock), self.policy.rules().lease);
+        let clock = Arc::clone(&self.clock);
+        let lease = self.policy.rules().lease;
         let new_monitor =
             |outbox| OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock)).map(Arc::new);
         let outbox =
@@ -408,7 +410,8 @@ impl Settings {
         let client =
             StoreClient { store, clock, activity, repeats, lease, scope_label: Arc::clone(&scope_label) };
         let Self { decoder, identify, fingerprint, tombstones, .. } = self;
-        let (retention, is_shared) = (self.policy.rules().retention, identify.is_shared_across_origins());
+        let retention = self.policy.rules().retention;
+        let is_shared = identify.is_shared_across_origins();
         let origins = Tracker::new(
             Arc::clone(&client.store),
             Arc::clone(&self.clock),
@@ -418,7 +421,8 @@ impl Settings {
         )
         .with_sources(self.sources, IdRule::new(&identify));
         let recovers = self.recover.is_some() || self.policy.on_unknown() == OnUnknown::Park;
-        let (clock, next_warning_at) = (Arc::clone(&self.clock), 0.into());
+        let clock = Arc::clone(&self.clock);
+        let next_warning_at = 0.into();
         Ok(Flow {
             schedule: crate::flow::outcome::retries::schedule::Schedule::new(Arc::clone(&clock)),
             unusable: Arc::new(UnusableMessages::new(Arc::clone(&scope_label), Arc::clone(&clock))),

@@ -308,7 +308,8 @@ impl Worker {
         let health = HealthCell::default();
         health.include(flow.client.store.health());
         let batch = handler.batch(&flow.policy);
-        let (slots, by_partition) = (Arc::new(Semaphore::new(limits.handlers)), order_rule.orders_by_key());
+        let slots = Arc::new(Semaphore::new(limits.handlers));
+        let by_partition = order_rule.orders_by_key();
         let turns = |permits| Turns::new(permits, Arc::clone(&flow.clock), by_partition);
         if by_partition {
             flow.tx_share.divide_by_partition();
@@ -434,7 +435,8 @@ impl Worker {
         redrives: Option<(Sender<ErasedIncoming>, Receiver<ErasedIncoming>)>,
         shutdown: CancellationToken,
     ) -> Result<Summary, WorkerError> {
-        let (shared, tasks) = (&self.shared, Tasks::new());
+        let shared = &self.shared;
+        let tasks = Tasks::new();
         let mut decoding;
         // Entries of the store's queue are single events already, and are decoded when they are identified.
         let source: &mut dyn AnySource = if redrives.is_some() && shared.flow.identifier.decoder.is_some() {

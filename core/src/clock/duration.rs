@@ -10,7 +10,8 @@ use humantime::DurationError;
 /// Fails if `text` is not a duration, or is too long for a [`Duration`].
 pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
     // A single term can't cause the panic, so the terms are first added up here.
-    let (mut sum, mut rest) = (Duration::ZERO, text);
+    let mut sum = Duration::ZERO;
+    let mut rest = text;
     while !rest.is_empty() {
         let start = text.len() - rest.len();
         let from_unit = rest.trim_start_matches(|c: char| !c.is_alphabetic());

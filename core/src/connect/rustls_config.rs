@@ -49,7 +49,8 @@ pub fn client_config_with_roots(tls: &Tls, roots: RootCertStore) -> Result<Clien
 /// # Errors
 /// When a certificate is invalid, or no root certificate is trusted.
 pub fn root_store(tls: &Tls, unusable: UnusableRoot) -> Result<RootCertStore, InvalidSetting> {
-    let (trusted, mut roots) = (tls.roots(false), RootCertStore::empty());
+    let trusted = tls.roots(false);
+    let mut roots = RootCertStore::empty();
     let own = trusted.own.map(parse_certificates).transpose()?.unwrap_or_default();
     let (_, skipped) = roots.add_parsable_certificates(own);
     if skipped > 0 && unusable == UnusableRoot::Refuse {

@@ -114,7 +114,8 @@ fn normalize_pem(text: &str) -> String {
 
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (authorities, identity) = (self.authorities.is_some(), self.identity.is_some());
+        let authorities = self.authorities.is_some();
+        let identity = self.identity.is_some();
         f.debug_struct("Tls").field("authorities", &authorities).field("identity", &identity).finish()
     }
 }

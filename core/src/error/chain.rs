@@ -61,14 +61,16 @@ impl ErrorChain {
         if context.is_empty() {
             return without_middle(root, MAX_REASON_LEN);
         }
-        let (context, available) = (context.join(SEPARATOR), MAX_REASON_LEN - SEPARATOR.len());
+        let context = context.join(SEPARATOR);
+        let available = MAX_REASON_LEN - SEPARATOR.len();
         let root = without_middle(root, available - context.len().min(available / 3));
         format!("{}{SEPARATOR}{root}", without_middle(&context, available - root.len()))
     }
 
     /// Appends `cause`, unless the text already contains it.
     pub(crate) fn then(mut self, cause: String) -> Self {
-        let (text, known) = (cause.trim(), self.parts.join(SEPARATOR));
+        let text = cause.trim();
+        let known = self.parts.join(SEPARATOR);
         // Einmal's errors escape the causes that they quote.
         if !text.is_empty() && !has_phrase(&known, text) && !has_phrase(&known, &escaped(text).to_string()) {
             self.parts.retain(|part| !part.is_empty());

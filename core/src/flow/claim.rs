@@ -169,11 +169,12 @@ async fn request_claims(
         (None, _) => Vec::new(),
     };
 
-    let (mut responses, mut kinds) = (responses.into_iter(), kinds.into_iter());
+    let mut responses = responses.into_iter();
+    let mut kinds = kinds.into_iter();
     let claimed = |(index, subject): (usize, &Subject<'_>)| {
         let response = subject.key().and_then(|_| responses.next()).ok_or(NoLease::StoreNotCalled);
-        let (claim, kind) =
-            (response.and_then(|response| granted(flow, response)), kinds.next().unwrap_or_default());
+        let claim = response.and_then(|response| granted(flow, response));
+        let kind = kinds.next().unwrap_or_default();
         if claim.as_ref().is_ok_and(|claim| claim.fence == claim.generation) {
             flow.client.store.throttle().count_new_id();
         }
@@ -254,7 +255,8 @@ fn new_lease(
     claim.interrupted |= subject.message().is_some_and(Message::was_interrupted);
     plan::set_failure_rules(flow, subject.queued().map(Arc::as_ref), &mut claim);
     let provisional = if let ClaimKind::Provisional(provisional) = kind { Some(provisional) } else { None };
-    let (position, queued) = (subject.position(), subject.queued().cloned());
+    let position = subject.position();
+    let queued = subject.queued().cloned();
     let lease = Lease::new(&flow.leases, claim, position, queued, provisional, mode, sent_at);
     lease.enable_steps(subject.identity().and_then(|identity| identity.fingerprint));
     lease

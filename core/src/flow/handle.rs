@@ -95,7 +95,8 @@ pub(crate) async fn handle(
     caller: &mut impl Caller,
 ) -> Handled {
     message.mark_tried();
-    let (mut conflicts, mut conflict_wait) = (0, None);
+    let mut conflicts = 0;
+    let mut conflict_wait = None;
     let unclaimed = loop {
         let lease = match claimed {
             Ok(lease) => lease,

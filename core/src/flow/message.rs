@@ -77,7 +77,8 @@ impl Message {
             self.delivery = Box::pin(decode::one_event(flow, &self.delivery)).await?;
         }
         if self.identified.is_none() {
-            let (identifier, delivery) = (&flow.identifier, &self.delivery);
+            let identifier = &flow.identifier;
+            let delivery = &self.delivery;
             let track_origin = |id_has_source| {
                 if self.tracks_origin {
                     flow.origins.observe_delivery(&identifier.scope, delivery, id_has_source);

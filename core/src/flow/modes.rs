@@ -52,7 +52,8 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
     if mode.is_enforced() || no_id.is_some_and(|no_id| flow.identifier.is_skipped_tombstone(no_id)) {
         return claimed;
     }
-    let (position, delivery) = (subject.position(), subject.message().map(|message| &message.delivery));
+    let position = subject.position();
+    let delivery = subject.message().map(|message| &message.delivery);
     // The handler could not read it either, so it is dead-lettered in every mode.
     if delivery.is_some_and(|delivery| delivery.decode_error().is_some()) && no_id.is_some() {
         return claimed;

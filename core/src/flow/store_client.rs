@@ -73,7 +73,8 @@ impl StoreClient {
         requests: Vec<SettleRequest>,
         limit: Duration,
     ) -> Responses<SettleAnswer> {
-        let (count, _waiting) = (requests.len(), self.track_wait(limit));
+        let count = requests.len();
+        let _waiting = self.track_wait(limit);
         self.pad_responses(timeout(&*self.clock, limit, self.store.settle_many(requests)).await, count, limit)
     }
 
@@ -88,7 +89,8 @@ impl StoreClient {
         if queue_changes.is_empty() {
             return self.write(requests, limit).await;
         }
-        let (count, _waiting) = (requests.len(), self.track_wait(limit));
+        let count = requests.len();
+        let _waiting = self.track_wait(limit);
         let Some(queue) = self.store.queue() else { return vec![Err(crate::store::no_queue_error()); count] };
         let responses = timeout(
             &*self.clock,
@@ -130,7 +132,8 @@ impl StoreClient {
         count: usize,
         limit: Duration,
     ) -> Responses<T> {
-        let (in_time, mut responses) = (responses.is_some(), responses.unwrap_or_default());
+        let in_time = responses.is_some();
+        let mut responses = responses.unwrap_or_default();
         responses.resize_with(count, || Err(if in_time { missing_response() } else { timeout_error(limit) }));
         if let Some(error) = responses.iter().find_map(|response| response.as_ref().err()) {
             self.count_error(error);

@@ -76,19 +76,18 @@ impl Context {
         is_rebuilding: bool,
         defaults: &'static Defaults,
     ) -> Self {
-        let (cancelled, completion_tasks, sender) = Default::default();
         Self(Arc::new(Inner {
             delivery,
             run: held.journal.begin_run(is_rebuilding),
             held,
-            cancelled,
-            completion_tasks,
+            cancelled: Default::default(),
+            completion_tasks: Default::default(),
             outbox,
             mode,
             is_rebuilding,
             is_expired: AtomicBool::new(false),
             defaults,
-            sender,
+            sender: Default::default(),
         }))
     }
 

@@ -95,7 +95,8 @@ pub(super) async fn begin<S: TransactionalStore>(
         return Ok(hand_out(*tx));
     }
     let keys: Vec<_> = contexts.iter().map(|context| context.held().new_key()).collect();
-    let (may_defer, after) = (series.may_defer && keys.len() == 1, series.last_deferred().clone());
+    let may_defer = series.may_defer && keys.len() == 1;
+    let after = series.last_deferred().clone();
     let begin = Begin { keys: &keys, time_limit, may_defer, after: after.as_ref() };
     let begun = require_single_write(store)?.begin_with_outcomes(begin).await?;
     begun.map(hand_out).ok_or_else(|| {

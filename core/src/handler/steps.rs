@@ -67,7 +67,8 @@ type Convert = fn(&mut dyn Any) -> Option<Failure>;
 /// # async fn send_receipt(_: &str) -> std::io::Result<()> { Ok(()) }
 ///
 /// async fn fulfil(context: Context) -> Result<(), Failure> {
-///     let (cents, steps) = (context.json()?, context.steps());
+///     let cents = context.json()?;
+///     let steps = context.steps();
 ///     let charge_id = steps.run("charge", async |step| charge(cents, step.key()).await).await?;
 ///     // If this fails, the retry does not charge again.
 ///     steps.run("email", async |_| send_receipt(&charge_id).await).await?;

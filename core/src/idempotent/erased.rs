@@ -142,7 +142,8 @@ async fn process_event(
     cancel: &CancellationToken,
     rejection: Option<&mut Option<String>>,
 ) -> Disposition {
-    let (mode, stop) = (flow.mode.get(), Stop(cancel, None));
+    let mode = flow.mode.get();
+    let stop = Stop(cancel, None);
     let mut message = Message::new(event);
     if let Err(unsettled) = flow::identify(flow, mode, &mut message, stop).await {
         return Disposition::Unsettled(unsettled);
@@ -191,7 +192,9 @@ const fn precedence(settled: &Settled) -> u8 {
 }
 
 fn warn_of_unused_batching(flow: &Flow, handler: &dyn Run) {
-    let (scope, policy, default) = (&flow.identifier.scope, &flow.policy, Policy::default());
+    let scope = &flow.identifier.scope;
+    let policy = &flow.policy;
+    let default = Policy::default();
     let takes_batches = handler.batch(&default).is_some();
     if policy.batch() != default.batch() && !takes_batches {
         tracing::warn!(

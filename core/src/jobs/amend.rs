@@ -25,7 +25,8 @@ impl Jobs {
         if is_suppressed() {
             return self.status(id).await;
         }
-        let (key, retention) = (self.key(id)?, self.shared.cancelled_retention.get().copied());
+        let key = self.key(id)?;
+        let retention = self.shared.cancelled_retention.get().copied();
         let retention = retention.unwrap_or_else(|| Policy::default().rules().retention);
         if self.amend(&key, Amendment::Cancel { retention }).await? == Some(true) {
             self.shared.has_freed_capacity.store(true, Ordering::Relaxed);
@@ -67,7 +68,9 @@ impl Jobs {
     }
 
     async fn amend(&self, key: &DedupKey, amendment: Amendment) -> Result<Option<bool>, StoreError> {
-        let (store, queue, id) = (&self.shared.store, self.shared.queue.clone(), entry_id(key));
+        let store = &self.shared.store;
+        let queue = self.shared.queue.clone();
+        let id = entry_id(key);
         let request = AmendRequest { key: key.clone(), queue, id, order: job::order(id), amendment };
         store.call(store.queue_store()?.amend(request)).await
     }

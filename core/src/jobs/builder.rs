@@ -159,7 +159,8 @@ impl JobsBuilder {
         let store = TrackedStore::new(store, &Policy::default(), Arc::clone(&clock), ModeSwitch::default());
         let origins = tracks_origins.then(|| {
             // The retention is a setting of the queue's worker, which may run in another process.
-            let (mode, retention) = (ModeSwitch::default(), Policy::default().rules().retention);
+            let mode = ModeSwitch::default();
+            let retention = Policy::default().rules().retention;
             let tracker = Tracker::new(
                 Arc::clone(&store),
                 Arc::clone(&clock),
@@ -169,7 +170,8 @@ impl JobsBuilder {
             );
             (tracker, Position::in_queue(queue.as_str()))
         });
-        let (local, fill_level) = (store, FillLevel::new(bound));
+        let local = store;
+        let fill_level = FillLevel::new(bound);
         let store = TimedStore::new(local.inner(), clock, QUEUE_TIMEOUT);
         let shared = Shared {
             store,

@@ -45,7 +45,8 @@ impl DeadLetters for Jobs {
             // A redrive runs it under the dead letter's own ID, in this queue's scope.
             (stored.metadata.scope, stored.metadata.message_id) = (self.scope.clone(), None);
         }
-        let (store, entry) = (&self.shared.store, stored.entry(&self.shared.queue));
+        let store = &self.shared.store;
+        let entry = stored.entry(&self.shared.queue);
         let mut entry = entry.ok_or_else(|| failed(JobError::Invalid("it can't be encoded")))?;
         let history = history(dead_letter.attempts, dead_letter.error_message().as_deref());
         let reason = dead_letter.reason.code().to_owned();
@@ -66,18 +67,22 @@ impl Jobs {
     /// # Errors
     /// When the store fails.
     pub async fn dead_letters(&self, limit: usize) -> Result<Vec<DeadJob>, JobError> {
-        let (store, queue, mut after) = (&self.shared.store, &self.shared.queue, None::<Bytes>);
+        let store = &self.shared.store;
+        let queue = &self.shared.queue;
+        let mut after = None::<Bytes>;
         let decode = |row: Listed| {
             let (delivery, key_and_fingerprint) = DecodedEntry::read(queue, &row.body)
                 .map(|job| (job.delivery, job.key_and_fingerprint))
                 .unzip();
-            let (reason, history) = (row.reason.clone().unwrap_or_default(), row.history.clone());
+            let reason = row.reason.clone().unwrap_or_default();
+            let history = row.history.clone();
             DeadJob { key: key_and_fingerprint.flatten().map(|(key, _)| key), delivery, reason, history, row }
         };
         loop {
             let page = store.call(store.queue_store()?.list(queue, ListKind::Dead, after, limit)).await?;
             if !page.entries.is_empty() || page.next.is_none() {
-                let (mut jobs, mut bytes) = (Vec::new(), 0);
+                let mut jobs = Vec::new();
+                let mut bytes = 0;
                 for row in page.entries {
                     let mut job = decode(row);
                     if let Some(delivery) = &mut job.delivery {
@@ -127,7 +132,8 @@ impl Jobs {
             }
         }
         (stored.delivery, stored.metadata.scope) = (delivery.clone(), key.scope().clone());
-        let (operator, actor) = (Operator::from_timed(shared.store.clone()), Actor::new("Jobs::redrive", ""));
+        let operator = Operator::from_timed(shared.store.clone());
+        let actor = Actor::new("Jobs::redrive", "");
         let flow = shared.flow.lock().unwrap_or_else(PoisonError::into_inner).upgrade();
         let accept = |requests| shared.accept(requests);
         Ok(operator
@@ -142,10 +148,12 @@ impl Jobs {
     pub async fn trim_dead_letters(&self, keep: u64) -> Result<u64, JobError> {
         /// A page is read with its payloads.
         const PAGE: usize = 64;
-        let (store, queue) = (&self.shared.store, &self.shared.queue);
+        let store = &self.shared.store;
+        let queue = &self.shared.queue;
         let counts = store.call(store.queue_store()?.look()).await?;
         let total = counts.iter().find(|counts| counts.queue == *queue).map_or(0, |own| own.dead_letters());
-        let (surplus, mut removed) = (total.saturating_sub(keep), 0_u64);
+        let surplus = total.saturating_sub(keep);
+        let mut removed = 0_u64;
         while removed < surplus {
             let limit = usize::try_from(surplus - removed).unwrap_or(PAGE).min(PAGE);
             let rows: Vec<_> = self.dead_letters(limit).await?.iter().map(|job| job.row.number).collect();
@@ -167,7 +175,8 @@ impl Jobs {
     }
 
     async fn discard_rows(&self, numbers: &[u64]) -> Result<(), JobError> {
-        let (operator, queue) = (Operator::from_timed(self.shared.store.clone()), &self.shared.queue);
+        let operator = Operator::from_timed(self.shared.store.clone());
+        let queue = &self.shared.queue;
         let steps = operator.steps_of_rows(queue, numbers).await?;
         self.shared.store.remove_rows(queue, numbers).await?;
         Ok(operator.remove_discarded_steps(steps).await?)

@@ -67,7 +67,8 @@ impl JobIntake {
         let name = Scope::with_prefix(prefix, scope.as_str()).map_err(|_| invalid())?;
         let queue = QueueName::new(name.as_str()).map_err(|_| invalid())?;
         let worker = super::worker::build(&queue, chosen, Settings::store_dead_letters, worker)?;
-        let (flow, store) = (worker.flow(), worker.store().inner());
+        let flow = worker.flow();
+        let store = worker.store().inner();
         flow.identify_jobs_with(flow.identifier.identify.clone());
         if !store.capabilities().durable {
             tracing::warn!(%scope, "the store is not durable, but holds the only copy of each acknowledged message");
@@ -131,11 +132,17 @@ impl JobIntake {
     }
 
     async fn accept_whole(&self, deliveries: &[Delivery]) -> Result<(), Unsettled> {
-        let (flow, never) = (self.flow(), CancellationToken::new());
-        let (mut identified, mut unusable, mut bytes, mut duplicates) = (Vec::new(), Vec::new(), 0, 0);
-        let (mut oversized, mut retained) = (Vec::new(), 0);
+        let flow = self.flow();
+        let never = CancellationToken::new();
+        let mut identified = Vec::new();
+        let mut unusable = Vec::new();
+        let mut bytes = 0;
+        let mut duplicates = 0;
+        let mut oversized = Vec::new();
+        let mut retained = 0;
         for delivery in deliveries {
-            let (scope, origin) = (&flow.identifier.scope, delivery.origin());
+            let scope = &flow.identifier.scope;
+            let origin = delivery.origin();
             flow.origins.observe(&Arrival { scope, position: &self.position, origin, id_has_source: false });
             for event in flow::admission::decode::events(flow, delivery).await.map_err(Unsettled::NoIdNow)? {
                 bytes += JobDecoder::write_size(&event);
@@ -193,7 +200,8 @@ impl JobIntake {
 
     /// A message with several events becomes one dead letter, as it does at the limits of a format.
     async fn reject_oversized(&self, events: Vec<Message>) -> Result<(), Unsettled> {
-        let (flow, mut previous) = (self.flow(), None);
+        let flow = self.flow();
+        let mut previous = None;
         for event in &events {
             let Some(whole) = whole_message(&event.delivery) else {
                 self.dead_letter(flow::reject(flow, event, TOO_LARGE_FOR_STORE)).await?;
@@ -211,7 +219,9 @@ impl JobIntake {
     }
 
     async fn dispose(&self, unusable: Vec<(Message, NoLease)>) -> Result<(), Unsettled> {
-        let (flow, mut writes, mut bytes) = (self.flow(), Vec::new(), 0);
+        let flow = self.flow();
+        let mut writes = Vec::new();
+        let mut bytes = 0;
         for (message, why) in unusable {
             bytes += message.delivery.size();
             writes.push(self.dead_letter(async move { flow::dispose(flow, &message, why).await }));
@@ -258,7 +268,8 @@ impl JobIntake {
 /// For an adapter with the setting `max_payload`: warns if that admits messages which are too large for the store.
 pub fn warn_if_store_is_too_small(intake: &JobIntake, max_payload: usize) {
     let (Some(max_bytes), max_payload) = (intake.max_bytes(), max_payload as u64) else { return };
-    let (fits, retained) = (max_bytes / PARTS_FOR_QUEUE, max_bytes / PARTS_FOR_DEAD_LETTER);
+    let fits = max_bytes / PARTS_FOR_QUEUE;
+    let retained = max_bytes / PARTS_FOR_DEAD_LETTER;
     if max_payload <= fits {
         return;
     }
@@ -279,7 +290,8 @@ pub fn warn_if_store_is_too_small(intake: &JobIntake, max_payload: usize) {
 
 /// Returns `None` if the message has no ID.
 fn job(message: &Message) -> Option<Job> {
-    let (identity, delivery) = (message.identity()?, &message.delivery);
+    let identity = message.identity()?;
+    let delivery = &message.delivery;
     let job = Job::from_delivery(identity.key.id().as_str(), delivery).compared_by(identity.fingerprint);
     // A job has only one key, and its format must see the original one again.
     Some(delivery.key().or(delivery.ordering_key()).into_iter().fold(job, Job::ordering_key))

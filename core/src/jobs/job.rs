@@ -63,7 +63,8 @@ impl Job {
     /// Creates a job. `id` identifies the work, and has 1 to 255 bytes without control characters. Jobs with the same
     /// ID are duplicates.
     pub fn new(id: impl Into<String>, payload: impl Into<Bytes>) -> Self {
-        let (id, payload) = (id.into(), Payload { bytes: Some(payload.into()), is_json: false });
+        let id = id.into();
+        let payload = Payload { bytes: Some(payload.into()), is_json: false };
         Self {
             id,
             payload,
@@ -228,7 +229,8 @@ pub(super) fn entry(
     delay: Duration,
 ) -> Result<Entry, JobError> {
     let body = content.encode().filter(|body| body.len() <= MAX_JOB);
-    let (id, body) = (entry_id(key), body.ok_or(JobError::Invalid("it is larger than 32 MiB"))?);
+    let id = entry_id(key);
+    let body = body.ok_or(JobError::Invalid("it is larger than 32 MiB"))?;
     let order = content.ordering_key.as_deref().map_or_else(|| order(id), xxh3_64);
     Ok(Entry { queue: queue.clone(), id, order, delay, body })
 }
@@ -243,8 +245,8 @@ mod tests {
     #[test]
     fn stored_job_format_is_stable() {
         let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("k").unwrap());
-        let (queue, job) =
-            (QueueName::new("q").unwrap(), Job::new("k", "hi").header("h", "v").compared_by(None));
+        let queue = QueueName::new("q").unwrap();
+        let job = Job::new("k", "hi").header("h", "v").compared_by(None);
         let entry = entry(&queue, &key, &job.content(&queue, &key), Duration::ZERO).unwrap();
         assert_eq!(entry.id.to_string(), "444bfbc0-3557-84f4-8202-559d142bee30");
         assert_eq!(

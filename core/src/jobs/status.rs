@@ -92,13 +92,15 @@ impl Jobs {
     /// # Errors
     /// See [`status`](Self::status).
     pub async fn wait(&self, id: &str, max: Duration) -> Result<Option<Status>, JobError> {
-        let (key, clock) = (self.key(id)?, &self.shared.store.clock);
-        let (until, mut pause) = (clock.monotonic().saturating_add(max), POLL_BACKOFF.initial);
+        let key = self.key(id)?;
+        let clock = &self.shared.store.clock;
+        let until = clock.monotonic().saturating_add(max);
+        let mut pause = POLL_BACKOFF.initial;
         loop {
             // Subscribe before reading, because the job may end in between.
             let key_released = self.shared.local.released(&key);
-            let (status, remaining) =
-                (self.read_status(&key).await?, until.saturating_sub(clock.monotonic()));
+            let status = self.read_status(&key).await?;
+            let remaining = until.saturating_sub(clock.monotonic());
             if !status.as_ref().is_some_and(Status::is_open) {
                 return Ok(status);
             }

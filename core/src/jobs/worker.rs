@@ -56,7 +56,8 @@ pub enum JobLetters {
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let (store, shutdown) = (MemoryStore::default(), CancellationToken::new());
+/// let store = MemoryStore::default();
+/// let shutdown = CancellationToken::new();
 /// # shutdown.cancel();
 /// let jobs = Jobs::builder(store, "emails").build()?;
 /// jobs.worker().handle(send_email)?.run(shutdown).await?;
@@ -233,9 +234,11 @@ impl JobWorker {
     }
 
     async fn work(&self, shutdown: CancellationToken) -> Result<Summary, WorkerError> {
-        let (Jobs { shared, scope }, (sender, receiver)) = (&self.jobs, queue_source::channel());
+        let Jobs { shared, scope } = &self.jobs;
+        let (sender, receiver) = queue_source::channel();
         let source = self.worker.queue_source(shared.store.clone(), scope, &shared.fill_level, self.prepare);
-        let (closing, monitor) = (shutdown.child_token(), &shared.monitor);
+        let closing = shutdown.child_token();
+        let monitor = &shared.monitor;
         monitor.set_worker_stopped(false);
         monitor.watch();
         let working = async {

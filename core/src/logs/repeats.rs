@@ -42,7 +42,8 @@ impl Repeats {
     /// Counts an occurrence. If it is to be logged, returns how many were suppressed since the previous line.
     #[track_caller]
     pub fn record(&self, cause: &dyn Display) -> Option<u64> {
-        let (now, mut text) = (self.clock.monotonic(), cause.to_string());
+        let now = self.clock.monotonic();
+        let mut text = cause.to_string();
         text.truncate(DETAILS.iter().filter_map(|start| text.find(start)).min().unwrap_or(usize::MAX));
         let mut statements = self.statements.lock().unwrap_or_else(PoisonError::into_inner);
         let causes = statements.entry(Location::caller()).or_default();

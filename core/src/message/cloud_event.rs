@@ -163,7 +163,8 @@ pub(crate) fn media_type(content_type: &[u8]) -> &[u8] {
 }
 
 fn read_binary_attributes(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
-    let (mut event, mut has_attribute) = (Binary::default(), false);
+    let mut event = Binary::default();
+    let mut has_attribute = false;
     for (name, value) in delivery.headers() {
         let Some((attribute, encoding)) = attribute(name) else { continue };
         let slot = match attribute.to_ascii_lowercase().as_str() {

@@ -136,7 +136,11 @@ impl Delivery {
     /// `None` means no payload, as in a Kafka tombstone, which differs from an empty payload.
     #[must_use]
     pub fn new(position: Position, payload: Option<Bytes>) -> Self {
-        let (key, headers, attempt_hint, sent_at, original) = (None, Vec::new(), None, None, None);
+        let key = None;
+        let headers = Vec::new();
+        let attempt_hint = None;
+        let sent_at = None;
+        let original = None;
         let size = payload.as_ref().map_or(0, Bytes::len);
         Self(Arc::new(Parts {
             id: DeliveryId::new(),

@@ -107,7 +107,8 @@ impl Fingerprint {
         if !canonicalizer.has_seen_wide() || compute(&Canonicalizer::new(ExactNumbers::Wide)) == rounded {
             return rounded;
         }
-        let (mut digest, exact) = (rounded.digest, compute(&Canonicalizer::new(ExactNumbers::All)));
+        let mut digest = rounded.digest;
+        let exact = compute(&Canonicalizer::new(ExactNumbers::All));
         digest.iter_mut().zip(exact.digest).skip(HALF_DIGEST_LEN).for_each(|(byte, exact)| *byte = exact);
         Self { version: rounded.version & !Self::FIRST_CUSTOM_VERSION | Self::EXACT, digest }
     }
@@ -296,7 +297,8 @@ fn remove(value: &mut Value, pointer: &str) {
 /// // The producer changes `sent_at` on each retry, which must not count as a conflict.
 /// let policy = FingerprintPolicy::CanonicalJson { leave_out: vec!["/sent_at".into()] };
 /// let order = |json: &'static str| Delivery::new(Position::in_queue("orders"), Some(json.into()));
-/// let (first, retry) = (order(r#"{"id": 7, "sent_at": 1}"#), order(r#"{"id": 7, "sent_at": 2}"#));
+/// let first = order(r#"{"id": 7, "sent_at": 1}"#);
+/// let retry = order(r#"{"id": 7, "sent_at": 2}"#);
 /// assert_eq!(policy.of(&first), policy.of(&retry));
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

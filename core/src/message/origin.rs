@@ -68,7 +68,8 @@ impl Origin {
     /// Two origins of one kind are the same system if they have a location in common, or if one of them has none.
     #[must_use]
     pub fn new(kind: impl Into<String>, locations: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        let (kind, locations) = (kind.into(), locations.into_iter().map(Into::into).collect::<Vec<String>>());
+        let kind = kind.into();
+        let locations = locations.into_iter().map(Into::into).collect::<Vec<String>>();
         let hash =
             locations.iter().chain([&kind]).fold(0, |seed, text| xxh3_64_with_seed(text.as_bytes(), seed));
         Self(Arc::new(Parts {

@@ -56,7 +56,9 @@ fn diagnosed<T>(payload: Option<&[u8]>, parse: fn(&[u8]) -> serde_json::Result<T
         Some(encoding) => format!("it {encoding}"),
         None if payload.trim_ascii().is_empty() => "it is empty".to_owned(),
         None => {
-            let (problem, line, column) = (describe_error(payload, &error), error.line(), error.column());
+            let problem = describe_error(payload, &error);
+            let line = error.line();
+            let column = error.column();
             let path =
                 error.is_data().then(|| path::find(payload, &error, &|json| parse(json).err())).flatten();
             let path = path.map(|path| format!(", in `{path}`")).unwrap_or_default();

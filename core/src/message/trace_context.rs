@@ -24,7 +24,10 @@ pub(crate) fn parent(delivery: &Delivery) -> Option<&str> {
     let mut parts = known_fields.split('-');
     let mut part =
         |len: usize| parts.next().filter(|part| part.len() == len && part.bytes().all(is_lower_hex));
-    let (version, trace, parent, _flags) = (part(2)?, part(32)?, part(16)?, part(2)?);
+    let version = part(2)?;
+    let trace = part(32)?;
+    let parent = part(16)?;
+    let _flags = part(2)?;
     let is_zero = |id: &str| id.bytes().all(|digit| digit == b'0');
     let has_valid_end = extra_fields.is_empty() || version != "00" && extra_fields.starts_with(b"-");
     Some(known_fields).filter(|_| has_valid_end && version != "ff" && !is_zero(trace) && !is_zero(parent))

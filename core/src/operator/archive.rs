@@ -72,7 +72,9 @@ impl Operator {
     /// When the store fails, or the selection is not from the archive.
     pub async fn delete(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
         self.begin_action("delete", selection, true, actor).await?;
-        let (mut removed, mut done, mut steps) = (0, 0, Vec::new());
+        let mut removed = 0;
+        let mut done = 0;
+        let mut steps = Vec::new();
         for (queue, part) in &selection.parts {
             self.store.remove_rows(queue, &part.duplicates).await?;
             for numbers in part.numbers().chunks(BATCH_SIZE) {
@@ -102,7 +104,8 @@ impl Operator {
             )
             .into());
         }
-        let (what, key) = (selection.description(), selection.key.as_ref());
+        let what = selection.description();
+        let key = selection.key.as_ref();
         if selection.is_empty() { Ok(()) } else { self.record(actor, action, what, key).await }
     }
 
@@ -113,12 +116,15 @@ impl Operator {
         selection: &Selection,
         destination: impl Fn(&QueueName, &Listed) -> Option<(QueueName, Bytes)> + Sync,
     ) -> Result<u64, StoreError> {
-        let (mut moved, mut done) = (0, 0);
+        let mut moved = 0;
+        let mut done = 0;
         for (from, part) in &selection.parts {
-            let (mut rows, mut remaining) =
-                (self.rows_by_number(from, part.numbers()), part.dead_letters.iter().peekable());
+            let mut rows = self.rows_by_number(from, part.numbers());
+            let mut remaining = part.dead_letters.iter().peekable();
             while remaining.peek().is_some() {
-                let (mut numbers, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
+                let mut numbers = Vec::new();
+                let mut writes = Vec::new();
+                let mut bytes = 0;
                 while let Some((number, _)) =
                     remaining.next_if(|_| numbers.len() < BATCH_SIZE && bytes < MAX_BYTES)
                 {

@@ -105,10 +105,13 @@ impl Operator {
         what: String,
         key: Option<&DedupKey>,
     ) -> Result<(), StoreError> {
-        let (Actor { who, why }, shown) = (actor, key.map(tracing::field::display));
+        let Actor { who, why } = actor;
+        let shown = key.map(tracing::field::display);
         tracing::info!(?who, ?why, action, ?what, key = shown, "operator action");
         if self.has_queue() {
-            let (actor, action, key) = (actor.clone(), action.to_owned(), key.cloned());
+            let actor = actor.clone();
+            let action = action.to_owned();
+            let key = key.cloned();
             let entry = AuditEntry { at: self.now(), actor, action, what, key };
             AUDIT_LOG.append(&self.store, &AuditRow { entry, replaces: None }).await?;
             self.store.trim(AUDIT_LOG.queue(), MAX_ENTRIES).await?;

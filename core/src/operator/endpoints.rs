@@ -41,7 +41,8 @@ fn register(flow: &Flow, scope: Scope, kind: &str, obeys_pause: bool) -> Arc<End
         failed_attempts: 0,
         issues: Vec::new(),
     };
-    let (store, health) = (Arc::clone(&flow.client.store), flow.unusable.health().clone());
+    let store = Arc::clone(&flow.client.store);
+    let health = flow.unusable.health().clone();
     Endpoint::register(identity, store, health, |error| Pattern::new(error).group)
 }
 

@@ -252,7 +252,8 @@ impl Operator {
                 self.erase_entries(&counts.queue, &mut redaction).await?;
             }
         }
-        let (mut tables, mut dead_letters) = (self.store.all_counts().await?, Vec::new());
+        let mut tables = self.store.all_counts().await?;
+        let mut dead_letters = Vec::new();
         tables.retain(|counts| !is_internal(&counts.queue) || counts.queue == archive_queue());
         tables.sort_by_key(|counts| is_internal(&counts.queue));
         for table in tables {
@@ -282,8 +283,10 @@ impl Operator {
 
     /// Returns the numbers of the matching dead letters in a queue or the archive.
     async fn find_erased(&self, table: &Counts, redaction: &mut Redaction<'_>) -> Result<Vec<u64>> {
-        let (mut rows, mut numbers) = (self.store.rows(table.queue.clone(), ListKind::Dead), Vec::new());
-        let (mut done, total) = (0, usize::try_from(table.dead_letters()).unwrap_or(usize::MAX));
+        let mut rows = self.store.rows(table.queue.clone(), ListKind::Dead);
+        let mut numbers = Vec::new();
+        let mut done = 0;
+        let total = usize::try_from(table.dead_letters()).unwrap_or(usize::MAX);
         while let Some(mut row) = rows.next().await? {
             done += 1;
             self.report_step(Task::Searching, done, total);
@@ -294,7 +297,8 @@ impl Operator {
             let matched = self.match_message((&queue, &row), &[], redaction).await?;
             if matched != Match::None {
                 let (found, _) = DeadLetterInfo::read(&queue, &row, self.now());
-                let (id, scope) = (redaction.quote(found.message_id()), redaction.quote(&found.scope));
+                let id = redaction.quote(found.message_id());
+                let scope = redaction.quote(&found.scope);
                 let name = format!("dead letter {id} of {scope}");
                 if matched == Match::Shared {
                     redaction.leave(name, Obstacle::SharedMessage);

@@ -37,7 +37,8 @@ impl Operator {
         let mut preview = self.preview(&sample, options).await?;
         let Preview { run, run_as_new, answered, id_reused, refused, gone, .. } = &mut preview;
         // Scaling the running sum leaves no rounding error in the total.
-        let (mut sum, mut scaled_sum) = (0, 0);
+        let mut sum = 0;
+        let mut scaled_sum = 0;
         for count in [run, run_as_new, answered, id_reused, refused, gone] {
             sum += *count;
             *count = sum * total / SAMPLE_SIZE - scaled_sum;
@@ -54,7 +55,8 @@ fn sample(selection: &Selection, total: u64) -> Selection {
         let (start, end) = (range * total / SAMPLE_SIZE, (range + 1) * total / SAMPLE_SIZE);
         start + xxh3_64(&range.to_le_bytes()) % (end - start)
     };
-    let (mut picks, mut indexes) = ((0..SAMPLE_SIZE).map(pick).peekable(), 0..);
+    let mut picks = (0..SAMPLE_SIZE).map(pick).peekable();
+    let mut indexes = 0..;
     let mut sample = selection.clone();
     for part in sample.parts.values_mut() {
         part.dead_letters.retain(|(_, kind)| {

@@ -90,7 +90,8 @@ impl Operator {
     }
 
     async fn run_expiry(&self, mut request: ExpireRequest) -> Result<ExpiryReport, StoreError> {
-        let (mut report, stored) = (ExpiryReport::default(), self.call(self.store.stats()).await?.keys);
+        let mut report = ExpiryReport::default();
+        let stored = self.call(self.store.stats()).await?.keys;
         loop {
             let page = self.expire_page(&request).await?;
             report.expired += page.expired;

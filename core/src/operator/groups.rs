@@ -106,7 +106,8 @@ impl Outline {
     /// Returns `None` if all of its examples have been removed.
     fn to_group(&self, examples: &BTreeMap<Location, DeadLetterInfo>) -> Option<Group> {
         let example = self.examples().find_map(|location| examples.get(&location))?.clone();
-        let (scope, reason) = (example.scope.clone(), example.reason.clone());
+        let scope = example.scope.clone();
+        let reason = example.reason.clone();
         let variant = |&Tally { count, first_at, last_at, first, last }: &Tally| {
             let pattern = examples.get(&first).or(examples.get(&last))?.pattern();
             let id = pattern.variant_id(&scope, &reason);
@@ -123,10 +124,13 @@ impl Outline {
 /// Returns the tally of each variant, sorted by the hashes of its group and itself.
 fn tally_variants(all: &[Matches]) -> Vec<((u64, u64), Tally)> {
     // A small table of recent variants and one sort are fast both for a few variants and for a million.
-    let (mut tallies, mut recent) = (Vec::<((u64, u64), Tally)>::new(), vec![0; 1 << 16]);
+    let mut tallies = Vec::<((u64, u64), Tally)>::new();
+    let mut recent = vec![0; 1 << 16];
     for (queue, matches) in all.iter().enumerate() {
         for (position, summary) in matches.summaries() {
-            let (key, at, location) = ((summary.group, summary.variant), summary.row.at(), (queue, position));
+            let key = (summary.group, summary.variant);
+            let at = summary.row.at();
+            let location = (queue, position);
             let one = Tally { count: 1, first_at: at, last_at: at, first: location, last: location };
             let Some(index) = recent.get_mut((summary.variant >> 48) as usize) else { continue };
             match tallies.get_mut::<usize>(*index) {
@@ -212,12 +216,14 @@ impl Operator {
         let step = u64::try_from(step.as_micros()).unwrap_or(u64::MAX);
         let Some(span) = step.saturating_mul(buckets as u64).checked_sub(1) else { return Ok(Vec::new()) };
         let end = Timestamp::from_micros(start.as_micros().saturating_add(span));
-        let (since, until) = (filter.since.max(Some(start)), Some(end.min(filter.until.unwrap_or(end))));
+        let since = filter.since.max(Some(start));
+        let until = Some(end.min(filter.until.unwrap_or(end)));
         let filter = Filter { since, until, ..filter.clone() };
         let (all, groups) = self.find_grouped(&Query::new(&filter)).await?;
 
         let mut counts = vec![vec![0; buckets]; groups.len()];
-        let (mut by_id, mut catch_alls) = (BTreeMap::new(), HashMap::new());
+        let mut by_id = BTreeMap::new();
+        let mut catch_alls = HashMap::new();
         for (group, counts) in groups.iter().zip(&mut counts) {
             match &group.id {
                 Some(id) => by_id.insert(hash(id), counts),

@@ -216,7 +216,8 @@ impl Operator {
     /// When the store fails.
     pub async fn activity(&self, period: Period) -> Result<Vec<Activity>> {
         // In this order, an increment that is stored in between is not missed.
-        let (live, rows) = (self.live_reports().await?, HISTORY.read(&self.store).await?);
+        let live = self.live_reports().await?;
+        let rows = HISTORY.read(&self.store).await?;
         let now = to_minute(self.now());
         let activity = |(scope, series): (Scope, Series)| {
             let points = period.points(&series, now);

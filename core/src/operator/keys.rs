@@ -232,8 +232,8 @@ impl Operator {
     /// # Errors
     /// When the store fails.
     pub async fn key(&self, key: &DedupKey) -> Result<Option<Key>> {
-        let (record, now) =
-            (self.call(self.store.get(key)).await?, self.call(self.store.store_time()).await?);
+        let record = self.call(self.store.get(key)).await?;
+        let now = self.call(self.store.store_time()).await?;
         Ok(record.map(|record| Key::from_record(key.clone(), &record, now)))
     }
 
@@ -242,8 +242,8 @@ impl Operator {
     /// # Errors
     /// When the store fails or does not support listing.
     pub async fn keys(&self, query: RecordQuery) -> Result<KeyPage> {
-        let (page, now) =
-            (self.call(self.store.list_records(query)).await?, self.call(self.store.store_time()).await?);
+        let page = self.call(self.store.list_records(query)).await?;
+        let now = self.call(self.store.store_time()).await?;
         Ok(KeyPage {
             keys: page.records.into_iter().map(|(key, record)| Key::from_record(key, &record, now)).collect(),
             next: page.next,
@@ -276,8 +276,8 @@ impl Operator {
     /// When the store fails.
     pub async fn history(&self, key: &DedupKey) -> Result<KeyHistory> {
         let letters = self.dead_letters_of(key).await?;
-        let (record, now) =
-            (self.call(self.store.get(key)).await?, self.call(self.store.store_time()).await?);
+        let record = self.call(self.store.get(key)).await?;
+        let now = self.call(self.store.store_time()).await?;
         let is_stored = record.as_ref().is_some_and(Record::is_accepted);
         let stored = if is_stored { Box::pin(self.stored_message(key)).await? } else { None };
         let mut state = record.as_ref().map(|record| Key::from_record(key.clone(), record, now));
@@ -313,7 +313,8 @@ impl Operator {
 
     /// Returns the dead letters that carry `key`, including archived ones.
     pub(super) async fn dead_letters_of(&self, key: &DedupKey) -> Result<Vec<DeadLetterInfo>> {
-        let (scope, ids) = (Some(key.scope().as_str().to_owned()), vec![key.id().as_str().to_owned()]);
+        let scope = Some(key.scope().as_str().to_owned());
+        let ids = vec![key.id().as_str().to_owned()];
         let filter = Filter { scope, ids, ..Filter::default() };
         let mut dead_letters = self.dead_letters(&filter, MAX_HISTORY).await?;
         dead_letters.extend(self.dead_letters(&Filter { archived: true, ..filter }, MAX_HISTORY).await?);
@@ -427,7 +428,8 @@ impl Operator {
         key: &DedupKey,
         record: &Record,
     ) -> Result<Result<Claim, Decided>, StoreError> {
-        let (default_rules, now) = (Policy::default().rules(), self.call(self.store.store_time()).await?);
+        let default_rules = Policy::default().rules();
+        let now = self.call(self.store.store_time()).await?;
         let retention = if record.is_accepted() {
             UNTIL_OUTCOME
         } else {

@@ -76,7 +76,8 @@ impl Operator {
     }
 
     async fn read_list(&self, all: Vec<Matches>) -> Result<Vec<DeadLetterInfo>> {
-        let (mut list, mut bytes) = (Vec::new(), 0);
+        let mut list = Vec::new();
+        let mut bytes = 0;
         for Matches { view, positions, .. } in all {
             let mut reader = Reader::new(self, &view, &positions);
             for position in positions {

@@ -72,10 +72,12 @@ impl Operator {
         all: &[Counts],
         sweep: &mut OriginalSweep,
     ) -> Result<(), StoreError> {
-        let (names, clock) = (tables(all), &*self.store.clock);
+        let names = tables(all);
+        let clock = &*self.store.clock;
         sweep.0.retain(|name, _| names.contains(name));
         for name in names {
-            let (queue, state) = (owner(all, &name), sweep.0.entry(name.clone()).or_default());
+            let queue = owner(all, &name);
+            let state = sweep.0.entry(name.clone()).or_default();
             let sizes: Vec<_> = [find(all, &name), queue, find(all, &archive_queue())]
                 .into_iter()
                 .flatten()
@@ -102,7 +104,8 @@ impl Operator {
         queue: Option<&Counts>,
         state: &mut TableState,
     ) -> Result<(), StoreError> {
-        let (began, mut orders) = (self.store.clock.monotonic(), table.orders().await?);
+        let began = self.store.clock.monotonic();
+        let mut orders = table.orders().await?;
         let References { counts, unread } = self.references(&table.name).await?;
         state.due_at = began + self.store.clock.monotonic().saturating_sub(began) * REST_FACTOR;
         orders.retain(|order| !counts.contains_key(order));
@@ -125,7 +128,8 @@ impl Operator {
 
     /// Finds the events that refer to `table`. It searches in the direction in which they usually move.
     pub(super) async fn references(&self, table: &QueueName) -> Result<References, StoreError> {
-        let (all, mut found) = (self.store.all_counts().await?, References::default());
+        let all = self.store.all_counts().await?;
+        let mut found = References::default();
         if let Some(Counts { queue, .. }) = owner(&all, table) {
             for kind in [ListKind::Waiting, ListKind::Dead] {
                 let mut rows = self.store.rows(queue.clone(), kind);

@@ -79,7 +79,8 @@ impl Operator {
     /// # Errors
     /// When the store fails.
     pub async fn overview(&self) -> Result<Overview> {
-        let (stats, counts) = (self.call(self.store.stats()).await?, self.store.all_counts().await?);
+        let stats = self.call(self.store.stats()).await?;
+        let counts = self.store.all_counts().await?;
         let queue = |counts: &Counts| Queue {
             name: counts.queue.to_string(),
             waiting: counts.waiting,

@@ -62,7 +62,8 @@ impl Operator {
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// let (operator, billing) = (Operator::new(MemoryStore::default()), Scope::new("billing")?);
+    /// let operator = Operator::new(MemoryStore::default());
+    /// let billing = Scope::new("billing")?;
     /// operator.pause(&billing, &Actor::new("ada", "the bank is down")).await?;
     /// assert_eq!(operator.pauses().await?[0].scope, billing);
     /// operator.resume(&billing, &Actor::new("ada", "the bank is back")).await?;

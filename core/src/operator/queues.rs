@@ -228,7 +228,9 @@ impl Operator {
         limit: usize,
     ) -> Result<EntryPage> {
         let mut cursor = after.map(|after| from_hex(after).ok_or_else(invalid_cursor)).transpose()?;
-        let (queue, limit, mut entries) = (user_queue(queue)?, limit.max(1), Vec::new());
+        let queue = user_queue(queue)?;
+        let limit = limit.max(1);
+        let mut entries = Vec::new();
         let store_time = self.call(self.store.store_time()).await?;
         let in_flight = self.deliveries_in_flight(&queue).await?;
         for _ in 0..MAX_PAGES {
@@ -283,7 +285,8 @@ impl Operator {
         let (id, hint) = handle.unzip();
         let has_handle =
             |stored: &StoredEntry| id.is_some_and(|id| id.as_bytes() == stored.listed.id.as_bytes());
-        let (mut found, mut cursor) = (None, None);
+        let mut found = None;
+        let mut cursor = None;
         // A consumer's queue has one scope, so the first entry with an ID is the only one.
         let is_certain =
             |stored: &StoredEntry| has_handle(stored) || stored.is_message && stored.id() == name;

@@ -280,8 +280,8 @@ impl Operator {
         self.begin_action("redrive", selection, false, actor).await?;
         let mut started = Started::default();
         for (queue, part) in &selection.parts {
-            let (mut to_redrive, to_resend) =
-                (part.numbers_of_kind(&kinds), part.numbers_of_kind(&[DeadLetterKind::Sent]));
+            let mut to_redrive = part.numbers_of_kind(&kinds);
+            let to_resend = part.numbers_of_kind(&[DeadLetterKind::Sent]);
             let without_id = match options.as_id {
                 Some(_) => Vec::new(),
                 None => part.numbers_of_kind(&[DeadLetterKind::NeedsId]),
@@ -296,7 +296,8 @@ impl Operator {
                 continue;
             }
             let reordered = self.take_misordered(queue, &mut to_redrive).await?;
-            let (actor, options) = (actor.clone(), options.clone());
+            let actor = actor.clone();
+            let options = options.clone();
             let plan = Plan {
                 queue: queue.to_string(),
                 at: self.now(),
@@ -405,8 +406,8 @@ impl Operator {
         let Some(plan) = row.and_then(|row| serde_json::from_slice::<Plan>(&row.body).ok()) else {
             return Ok(0);
         };
-        let (selected, examined) =
-            (part.numbers(), redrive.total.saturating_sub(redrive.counts.left as usize));
+        let selected = part.numbers();
+        let examined = redrive.total.saturating_sub(redrive.counts.left as usize);
         Ok(plan.all_numbers().skip(examined).filter(|number| selected.binary_search(number).is_ok()).count())
     }
 
@@ -439,7 +440,8 @@ fn read_redrive(
 ) -> Option<Redrive> {
     let Plan { queue, at, actor, what, numbers, without_id, reordered, .. } =
         serde_json::from_slice(&row.body).ok()?;
-    let (id, total) = (short_id(row.id), numbers.len() + without_id.len() + reordered.len());
+    let id = short_id(row.id);
+    let total = numbers.len() + without_id.len() + reordered.len();
     Some(Redrive { id, queue, actor, what, at, state, total, counts: counts(total)?, entry: row.id })
 }
 

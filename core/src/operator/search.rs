@@ -113,7 +113,8 @@ impl Reader {
 impl Operator {
     /// Returns the matches of each queue that has any, up to the filter's limit.
     pub(super) async fn find_matches(&self, query: &Query<'_>) -> Result<Vec<Matches>, StoreError> {
-        let (mut all, mut remaining) = (Vec::new(), query.filter.limit.unwrap_or(usize::MAX));
+        let mut all = Vec::new();
+        let mut remaining = query.filter.limit.unwrap_or(usize::MAX);
         for view in self.views(query.filter.archived).await? {
             let matches = self.find_in_view(view, query, remaining).await?;
             remaining -= matches.positions.len();
@@ -141,8 +142,9 @@ impl Operator {
         let mut repeated =
             Reader::new(self, &view, &Vec::from_iter(candidates.iter().copied().filter(is_repeated)));
         let total = candidates.len();
-        let (mut positions, mut duplicates, mut seen) =
-            (Vec::with_capacity(total.min(limit)), Vec::new(), HashSet::new());
+        let mut positions = Vec::with_capacity(total.min(limit));
+        let mut duplicates = Vec::new();
+        let mut seen = HashSet::new();
         for (done, position) in candidates.into_iter().enumerate() {
             if positions.len() == limit {
                 break;

@@ -82,7 +82,8 @@ impl Filter {
                             || contains(&grouping::Pattern::released(error).group))
             })
         };
-        let (id, error) = (dead_letter.message_id(), dead_letter.error.as_deref().unwrap_or_default());
+        let id = dead_letter.message_id();
+        let error = dead_letter.error.as_deref().unwrap_or_default();
         let is_in_group = |group: &String| {
             grouping::matches(
                 group,
@@ -259,8 +260,8 @@ impl Operator {
                 matches.summaries().map(|(_, summary)| (summary.row.number, summary.label.kind)).collect();
             (matches.view.queue.clone(), Part { dead_letters, duplicates: matches.duplicates })
         };
-        let (parts, filter) =
-            (all.into_iter().map(part).collect(), query.filter.description(&groups, self.content.is_some()));
+        let parts = all.into_iter().map(part).collect();
+        let filter = query.filter.description(&groups, self.content.is_some());
         let error = query.filter.error.as_deref().map(Needle::new);
         let mut needles = error.iter().chain(self.content.iter().flat_map(|content| content.needles()));
         let key = groups.first().filter(|_| len == 1).and_then(|group| group.example.key.clone());

@@ -203,7 +203,8 @@ fn from_base64(run: &[u8]) -> Vec<u8> {
 
 /// Removes one level of escapes. Returns `None` if there are none.
 fn unescape(text: &str) -> Option<Vec<u8>> {
-    let (mut unescaped, mut copied) = (Vec::new(), 0);
+    let mut unescaped = Vec::new();
+    let mut copied = 0;
     for (at, mark) in text.match_indices(['\\', '%', '&']) {
         // There is no such range for a mark that belongs to the previous escape.
         let Some((before, rest)) = text.get(copied..at).zip(text.get(at + 1..)) else { continue };

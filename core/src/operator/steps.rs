@@ -239,7 +239,8 @@ impl Operator {
     pub(super) async fn remove_completed_steps(&self, scope: &Scope) -> Result<(), StoreError> {
         let mut after = None;
         loop {
-            let (page, mut removals) = (self.store.step_page(after).await?, Vec::new());
+            let page = self.store.step_page(after).await?;
+            let mut removals = Vec::new();
             for key in page.keys {
                 if key.scope() == scope
                     && let Some(Record { phase: Phase::Completed(_), fence, .. }) =
@@ -263,7 +264,8 @@ impl Operator {
         if self.store.step_page(None).await.is_ok_and(|first| first.keys.is_empty() && first.next.is_none()) {
             return Ok(Vec::new());
         }
-        let (mut rows, mut calls) = (self.rows_by_number(table, numbers.to_vec()), Vec::new());
+        let mut rows = self.rows_by_number(table, numbers.to_vec());
+        let mut calls = Vec::new();
         for &number in numbers {
             let key = rows.seek(number).await?.and_then(|row| self.own_key(table, &row));
             calls.extend(key.map(|key| self.removal(key)));
@@ -319,7 +321,8 @@ fn without_dead_letters(
             if removals.is_empty() {
                 break;
             }
-            let (operator, mut found) = (operator.snapshot(), BTreeSet::new());
+            let operator = operator.snapshot();
+            let mut found = BTreeSet::new();
             let ids = removals.iter().map(|(key, _)| key.id().as_str().to_owned()).collect();
             let filter = Filter { ids, archived, ..Filter::default() };
             for Matches { view, positions, .. } in operator.find_matches(&Query::new(&filter)).await? {

@@ -296,7 +296,8 @@ impl Operator {
         if !may_have_reports(counts) {
             return Ok(());
         }
-        let (store, watchers) = (&self.store, WATCHERS.read(&self.store).await?);
+        let store = &self.store;
+        let watchers = WATCHERS.read(&self.store).await?;
         if watchers.iter().any(|row| row.age < REQUEST_LIFETIME) {
             return REPORTS.append(store, report).await;
         }

@@ -130,7 +130,8 @@ impl Message {
     /// A message with a name or an event type gets a different fingerprint version, so that a store does not compare
     /// it with the [`content_fingerprint`](Self::content_fingerprint) that earlier releases stored for it.
     pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
-        let (content, attributes) = (self.content_fingerprint()?, &self.content.attributes);
+        let content = self.content_fingerprint()?;
+        let attributes = &self.content.attributes;
         if self.name.is_none() && attributes.is_empty() {
             return Some(content);
         }

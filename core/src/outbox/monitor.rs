@@ -219,7 +219,8 @@ impl OutboxMonitor {
     pub(crate) fn watch(self: &Arc<Self>) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         self.watched.call_once(|| {
-            let (outbox, clock) = (Arc::downgrade(self), Arc::clone(&self.clock));
+            let outbox = Arc::downgrade(self);
+            let clock = Arc::clone(&self.clock);
             task::spawn_on(&runtime, async move {
                 loop {
                     clock.sleep(NO_RELAY_AFTER / 2).await;

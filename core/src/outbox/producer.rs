@@ -103,7 +103,8 @@ impl Producer {
             Scope::new(format!("{SCOPE}:{}", message.destination))?,
             MessageId::new(id.as_ref())?,
         );
-        let (flow, fingerprint) = (&self.0.flow, message.fingerprint());
+        let flow = &self.0.flow;
+        let fingerprint = message.fingerprint();
         // Validate before the claim, whose fingerprint would make the corrected message a conflict.
         let trial = Sender::new(flow.outbox.clone(), key.clone(), Fence::default());
         trial.send(message.clone()).map_err(ProduceError::InvalidMessage)?;

@@ -137,7 +137,8 @@ impl StoredDeadLetter {
         queue: &QueueName,
         holds_key: bool,
     ) -> Option<Entry> {
-        let (scope, message_id) = (key.scope().clone(), Some(key.id().clone()));
+        let scope = key.scope().clone();
+        let message_id = Some(key.id().clone());
         let metadata =
             Metadata { id: None, scope, message_id, is_operation: true, first_at: None, last_at: None };
         let ordering_key = ordering_key(&delivery).filter(|_| holds_key).map(Bytes::from);
@@ -149,7 +150,8 @@ impl StoredDeadLetter {
     }
 
     fn encode(&self, queue: &QueueName, ordering_key: Option<Bytes>) -> Option<Entry> {
-        let (delivery, position) = (&self.delivery, self.delivery.position());
+        let delivery = &self.delivery;
+        let position = self.delivery.position();
         let envelope = Envelope {
             metadata: self.metadata.clone(),
             source: position.source().as_ref().to_owned(),
@@ -184,8 +186,8 @@ impl StoredDeadLetter {
             ..Content::default()
         };
         let id = entry_id(&self.key()?);
-        let (order, body) =
-            (xxh3_64(content.ordering_key.as_deref().unwrap_or(id.as_bytes())), content.encode()?);
+        let order = xxh3_64(content.ordering_key.as_deref().unwrap_or(id.as_bytes()));
+        let body = content.encode()?;
         Some(Entry { queue: queue.clone(), id, order, delay: Duration::ZERO, body })
     }
 
@@ -264,7 +266,8 @@ mod tests {
                        \0\x01\reinmal:letter\0\x02\x01a\0\x01b\0\0\x01\x02hi";
         assert_eq!(body, &golden[..]);
         let read = StoredDeadLetter::read(Content::decode(&body).unwrap()).unwrap();
-        let (got, sent) = (&read.delivery, &dead_letter.delivery);
+        let got = &read.delivery;
+        let sent = &dead_letter.delivery;
         assert_eq!(read.key(), Some(key));
         assert_eq!((got.payload(), got.key(), got.headers()), (sent.payload(), sent.key(), sent.headers()));
         assert_eq!((got.position(), got.sent_at()), (sent.position(), sent.sent_at()));

@@ -40,7 +40,8 @@ async fn divide(
     if !store.local_state().is_some_and(|local| local.health().issue(IssueKind::Disk).is_reported()) {
         share(store, requests.iter_mut().map(|request| &mut request.entry).collect()).await?;
     }
-    let (mut responses, mut limit) = (Vec::new(), requests.len());
+    let mut responses = Vec::new();
+    let mut limit = requests.len();
     while let Some(rest @ [first, ..]) = requests.get(responses.len()..) {
         let write = rest.get(..limit).unwrap_or(rest);
         match store.call(store.queue_store()?.accept(write.to_vec())).await {

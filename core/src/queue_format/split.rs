@@ -25,7 +25,9 @@ pub(crate) async fn share(store: &TimedStore, mut entries: Vec<&mut Entry>) -> R
     let Some(first) = entries.first() else { return Ok(()) };
     let queue = first.queue.clone();
     let table = OriginalTable { store, name: originals_queue(&queue) };
-    let (mut indexes, mut originals, mut events) = (HashMap::new(), Vec::new(), Vec::new());
+    let mut indexes = HashMap::new();
+    let mut originals = Vec::new();
+    let mut events = Vec::new();
     for entry in entries {
         let Some(mut content) = Content::decode(&entry.body) else { continue };
         let Some(id) = content.part.as_ref().and_then(|part| part.original) else { continue };

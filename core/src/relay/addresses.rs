@@ -256,11 +256,14 @@ impl Addresses {
         now: Duration,
         verdicts: &mut Vec<(EntryLocation, Verdict)>,
     ) -> Vec<Head> {
-        let (is_over_budget, third) = (!self.backlog().fits_in(budget), budget.divided_by(3));
+        let is_over_budget = !self.backlog().fits_in(budget);
+        let third = budget.divided_by(3);
         let mut ids: Vec<_> = self.pending().map(|(id, address)| (address.ticket, id)).collect();
         ids.sort_unstable();
-        let (share, mut for_fast, mut for_slow, mut surplus) =
-            (third.divided_by(ids.len()), third, third, Vec::new());
+        let share = third.divided_by(ids.len());
+        let mut for_fast = third;
+        let mut for_slow = third;
+        let mut surplus = Vec::new();
         for (_, id) in ids {
             self.update(id, |address| {
                 let spare = if address.ramp.is_slow { &mut for_slow } else { &mut for_fast };

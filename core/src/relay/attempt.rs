@@ -91,7 +91,8 @@ pub(super) fn decide_verdict(
 ) -> Verdict {
     let clock = &*context.clock;
     let now = clock.monotonic();
-    let (Undelivered { error_class, message, retry_after }, policy) = (undelivered, &target.policy);
+    let Undelivered { error_class, message, retry_after } = undelivered;
+    let policy = &target.policy;
     let mut history = History { last_error: Some(message), ..entry.taken.history.clone() };
     let count = if matches!(error_class, ErrorClass::Failed | ErrorClass::Rejected) {
         &mut history.failures
@@ -121,7 +122,9 @@ pub(super) fn decide_verdict(
     let delay = target.age_limit.cap(delay, entry.age(now)).min(Duration::from_secs(u32::MAX.into()));
     // Round up to whole milliseconds.
     let delay = Duration::from_millis(u64::try_from(delay.as_micros().div_ceil(1000)).unwrap_or(u64::MAX));
-    let (destination, id, message) = (target.queue.as_str(), entry.taken.id, history.last_error.as_deref());
+    let destination = target.queue.as_str();
+    let id = entry.taken.id;
+    let message = history.last_error.as_deref();
     if target.counters.may_warn(now) {
         tracing::warn!(destination, %id, why = message, failures = history.failures, ?delay, "delivery failed; the message will be retried and blocks its ordering key until then");
     }
@@ -130,7 +133,8 @@ pub(super) fn decide_verdict(
 
 /// Logs and counts a dead letter, and returns the verdict that makes the store record it.
 pub(super) fn dead_letter(target: &Target, taken: &Taken, reason: &'static str, history: History) -> Verdict {
-    let (destination, last_error) = (target.queue.as_str(), history.last_error.as_deref());
+    let destination = target.queue.as_str();
+    let last_error = history.last_error.as_deref();
     tracing::error!(destination, id = %taken.id, reason, last_error, "the message becomes a dead letter in the store");
     target.counters.record_dead_letter(reason);
     Verdict::Bury { reason: reason.to_owned(), history }

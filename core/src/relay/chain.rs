@@ -179,9 +179,11 @@ mod tests {
 
     #[test]
     fn unloaded_entries_keep_their_order_and_missing_ones_do_not_stall_the_key() {
-        let (shard, now) = (Shard { number: 0, fence: Fence::default() }, Duration::ZERO);
+        let shard = Shard { number: 0, fence: Fence::default() };
+        let now = Duration::ZERO;
         let entry = |number| {
-            let (place, id) = (EntryLocation { shard, number, order: 0 }, EntryId::from_bytes([0; 16]));
+            let place = EntryLocation { shard, number, order: 0 };
+            let id = EntryId::from_bytes([0; 16]);
             let taken = Taken { place, id, body: "x".into(), age: now, history: History::default() };
             WindowEntry { taken, taken_at: now, down_at: None, address: None }
         };

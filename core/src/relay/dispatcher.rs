@@ -103,7 +103,8 @@ pub(super) async fn run(
     mut lease_updates: watch::Receiver<LeaseUpdate>,
     shutdown: CancellationToken,
 ) -> Result<(), StoreError> {
-    let (clock, issue) = (&*context.clock, context.health.queue_issue(QueueIssueKind::Queue, &target.queue));
+    let clock = &*context.clock;
+    let issue = context.health.queue_issue(QueueIssueKind::Queue, &target.queue);
     let _clear = scopeguard::guard((), |()| issue.clear());
     let arrivals = context.store.local_state().map(|local| local.arrivals(&target.queue)).unwrap_or_default();
     let mut dispatcher = Dispatcher {
@@ -159,7 +160,8 @@ pub(super) async fn run(
 impl<'a> Dispatcher<'a> {
     fn on_lease_update(&mut self, update: Option<&(Duration, ShardAssignment)>, now: Duration) {
         let Some((requested_at, assignment)) = update else { return };
-        let (destination, waiting) = (self.target.queue.as_str(), assignment.counts.waiting);
+        let destination = self.target.queue.as_str();
+        let waiting = assignment.counts.waiting;
         let is_standby = assignment.leases.is_empty();
         if is_standby && !self.is_standby {
             let lease = self.target.policy.lease();
@@ -221,7 +223,8 @@ impl<'a> Dispatcher<'a> {
     }
 
     fn start_deliveries(&mut self, now: Duration) {
-        let (context, target) = (self.context, self.target);
+        let context = self.context;
+        let target = self.target;
         if self.window.slots.addresses.advance(now) {
             self.poll_at = Some(now);
         }
@@ -254,7 +257,8 @@ impl<'a> Dispatcher<'a> {
     }
 
     fn expire_ready_heads(&mut self, now: Duration) {
-        let (limit, addresses) = (self.target.age_limit, self.window.slots.addresses.unavailable());
+        let limit = self.target.age_limit;
+        let addresses = self.window.slots.addresses.unavailable();
         let paused_since = self.pause.until().map(|_| self.last_confirmed.unwrap_or(self.running_since));
         let is_too_old = |entry: &WindowEntry| {
             let address = entry.address.filter(|id| addresses.contains(id));
@@ -282,7 +286,8 @@ impl<'a> Dispatcher<'a> {
     }
 
     fn on_delivery_result(&mut self, DeliveryResult { standing, entry, started_at, result }: DeliveryResult) {
-        let (now, place) = (self.context.clock.monotonic(), entry.taken.place);
+        let now = self.context.clock.monotonic();
+        let place = entry.taken.place;
         self.watchdog.record_progress(now);
         self.window.slots.release(&entry, standing);
         self.attempts.remove(&Attempt::new(place.number, &entry.taken.history));
@@ -315,7 +320,8 @@ impl<'a> Dispatcher<'a> {
         let verdict = attempt::decide_verdict(self.target, &entry, undelivered, self.context, available_for);
         match &verdict {
             Verdict::Wait { delay, history } => {
-                let (retry_at, mut failed_probes) = (now + *delay, 0);
+                let retry_at = now + *delay;
+                let mut failed_probes = 0;
                 if !is_attempt {
                     failed_probes = self.window.slots.addresses.record_postponed(&entry, history, retry_at);
                 } else if entry.address.is_none() {
@@ -365,7 +371,9 @@ impl<'a> Dispatcher<'a> {
             |lease: &mut ShardLease| lease.surplus && !self.window.has_entries_in(lease.shard);
         let surplus: Vec<_> =
             self.leases.1.extract_if(.., is_releasable).map(|lease| lease.shard.number).collect();
-        let (context, queue, holder) = (self.context, &self.target.queue, self.holder);
+        let context = self.context;
+        let queue = &self.target.queue;
+        let holder = self.holder;
         let take = (limit > 0 && bytes > 0 && !shards.is_empty()).then(|| Take {
             queue: queue.clone(),
             shards,

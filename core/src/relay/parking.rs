@@ -51,7 +51,8 @@ fn remember(
     total: usize,
 ) {
     if total < MAX_REMEMBERED {
-        let (place, bytes) = (entry.taken.place, entry.taken.body.len());
+        let place = entry.taken.place;
+        let bytes = entry.taken.body.len();
         list.insert(place.number, Parked { place, history: history.clone(), bytes, due_at });
     }
 }

@@ -32,8 +32,13 @@ pub(super) struct Slots {
 
 impl Slots {
     pub(super) fn new(limit: Amount) -> Self {
-        let (keys, slow_keys, addresses) = Default::default();
-        Self { scheduler: Scheduler::new(limit), backlogged: 0, keys, slow_keys, addresses }
+        Self {
+            scheduler: Scheduler::new(limit),
+            backlogged: 0,
+            keys: Default::default(),
+            slow_keys: Default::default(),
+            addresses: Default::default(),
+        }
     }
 
     /// Makes the head of `chain` ready, if it is loaded.

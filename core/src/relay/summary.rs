@@ -92,7 +92,8 @@ impl Counters {
     /// Publishes the queue statistics, and reports a health issue while the oldest message is older than
     /// `stalled_after`.
     pub(super) fn record_stats(&self, counts: &Counts, stalled_after: Option<Duration>, health: &HealthCell) {
-        let (queue, oldest) = (&self.queue, counts.oldest.unwrap_or_default());
+        let queue = &self.queue;
+        let oldest = counts.oldest.unwrap_or_default();
         counts.export_gauges();
         let issue = health.queue_issue(QueueIssueKind::Stalled, queue);
         if stalled_after.is_some_and(|limit| oldest > limit) {

@@ -92,7 +92,8 @@ impl<'a> Watchdog<'a> {
     /// Updates the health issues, and should be called about once a second. `has_lease` is whether a shard's lease is
     /// long enough for a delivery.
     pub(super) fn check(&mut self, now: Duration, has_lease: bool) {
-        let (queue, idle) = (self.queue.as_str(), now.saturating_sub(self.last_progress));
+        let queue = self.queue.as_str();
+        let idle = now.saturating_sub(self.last_progress);
         let stall = (idle >= STALL_AFTER).then(|| {
             let cause = match has_lease {
                 true => "the relay can't read them from the store",

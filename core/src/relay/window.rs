@@ -247,7 +247,8 @@ impl Window {
     /// Unloads the tails that exceed their share, and requests the entries that fit. Returns the number of those.
     fn share_among_keys(&mut self, now: Duration) -> usize {
         let Usage { heads, tails, .. } = self.usage();
-        let (budget, mut scheduler) = (self.budget(heads), Scheduler::new(self.limit));
+        let budget = self.budget(heads);
+        let mut scheduler = Scheduler::new(self.limit);
         let mut backlogs: Vec<_> =
             self.chains.values_mut().filter(|chain| chain.len() > 1 || chain.loaded.is_empty()).collect();
         backlogs.sort_by_key(|chain| chain.served_at);

@@ -40,7 +40,8 @@ impl ExpireRequest {
     /// Returns the query for this step, for a store that finds the records by listing them.
     #[must_use]
     pub fn query(&self) -> RecordQuery {
-        let (scope, after) = (Some(self.scope.clone()), self.after.clone());
+        let scope = Some(self.scope.clone());
+        let after = self.after.clone();
         RecordQuery { scope, id: None, state: Some(State::Completed), after, limit: PAGE_SIZE }
     }
 

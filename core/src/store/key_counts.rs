@@ -96,7 +96,8 @@ impl KeyCounts {
 
     /// See [`Stats::key_capacity`](super::Stats::key_capacity).
     pub(crate) fn capacity(&self) -> Option<u64> {
-        let (totals, max) = (self.lock(), self.max_keys() as u64);
+        let totals = self.lock();
+        let max = self.max_keys() as u64;
         let per_scope = Some(self.max_keys_per_scope() as u64).filter(|per_scope| *per_scope < max)?;
         let fullest = *totals.per_scope.values().max()? as u64;
         Some(per_scope.saturating_mul(totals.keys as u64).checked_div(fullest)?.min(max))

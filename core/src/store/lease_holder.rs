@@ -43,7 +43,8 @@ impl LeaseHolder {
         &self,
         queues: Vec<(QueueName, Duration)>,
     ) -> Result<Vec<ShardAssignment>, StoreError> {
-        let (store, token) = (self.store.clone(), self.token);
+        let store = self.store.clone();
+        let token = self.token;
         self.acquire(async move { store.call(store.queue_store()?.hold(token, queues)).await }.boxed()).await
     }
 
@@ -53,7 +54,9 @@ impl LeaseHolder {
         queue: &QueueName,
         lease: Duration,
     ) -> Result<Option<Counts>, StoreError> {
-        let (store, token, queue) = (self.store.clone(), self.token, queue.clone());
+        let store = self.store.clone();
+        let token = self.token;
+        let queue = queue.clone();
         let call = async move { store.call(store.queue_store()?.join_pool(token, &queue, lease)).await };
         self.acquire(call.boxed()).await
     }

@@ -186,7 +186,8 @@ impl MemoryStore {
         requests: &[SettleRequest],
         mut on_change: impl FnMut(usize) -> Result<(), StoreError>,
     ) -> Vec<Result<SettleAnswer, StoreError>> {
-        let (now, mut groups) = (self.time.now(), Groups::default());
+        let now = self.time.now();
+        let mut groups = Groups::default();
         let mut responses = Vec::with_capacity(requests.len());
         for (index, SettleRequest { claim, verb: transition, group }) in requests.iter().enumerate() {
             let response = if groups.is_behind(*group) {
@@ -207,7 +208,9 @@ impl MemoryStore {
 
     /// Returns one page of records. It lists shard by shard, and in key order within each shard.
     fn page(&self, query: &RecordQuery) -> Result<RecordPage, StoreError> {
-        let (now, limit, mut page) = (self.time.now(), pagination::limit(query), RecordPage::default());
+        let now = self.time.now();
+        let limit = pagination::limit(query);
+        let mut page = RecordPage::default();
         if let Some(key) = pagination::exact_key(query) {
             let record = self.keys.lock(&key).record(&key).cloned();
             let record = record.filter(|record| query.matches(&key, record, now));
@@ -335,7 +338,8 @@ impl Shard {
     }
 
     fn purge(&mut self, now: Timestamp, limit: usize, keys: &ShardedRecords) -> Purged {
-        let (mut removed, mut stale) = (0, 0);
+        let mut removed = 0;
+        let mut stale = 0;
         while self.is_due(now) && stale <= limit.max(MIN_STALE_CHECKS) {
             let Some(ExpiryCheck { at, key }) = self.expiry_checks.pop() else { break };
             match self.records.get_mut(&key).filter(|entry| entry.check_at == at) {

@@ -92,7 +92,8 @@ impl OriginalTable<'_> {
         if let Some(is_usable) = self.touch(id).await? {
             return Ok(is_usable);
         }
-        let (local, [stripe, ..]) = (self.store.local_state().cloned().unwrap_or_default(), id.hash);
+        let local = self.store.local_state().cloned().unwrap_or_default();
+        let [stripe, ..] = id.hash;
         let cache = local.originals();
         let Some(turn) = cache.insertions.get(usize::from(stripe) % cache.insertions.len()) else {
             return Ok(false);
@@ -112,7 +113,9 @@ impl OriginalTable<'_> {
     }
 
     fn request(&self, id: OriginalId, payload: &[u8]) -> Option<Handover> {
-        let (order, delay, body) = (id.order(), Duration::ZERO, [&id.hash, payload].concat().into());
+        let order = id.order();
+        let delay = Duration::ZERO;
+        let body = [&id.hash, payload].concat().into();
         let entry = Entry { queue: self.name.clone(), id: self.entry_id(order), order, delay, body };
         // A placeholder's key gets no record.
         let key =
@@ -160,8 +163,9 @@ impl OriginalTable<'_> {
 
     /// Returns the order hashes of all originals.
     pub(crate) async fn orders(&self) -> Result<Vec<u64>, StoreError> {
-        let (queue, mut all, mut after) =
-            (self.store.in_order().ok_or_else(super::no_queue_error)?, Vec::new(), None);
+        let queue = self.store.in_order().ok_or_else(super::no_queue_error)?;
+        let mut all = Vec::new();
+        let mut after = None;
         loop {
             let page = self.store.call(queue.blocked_keys(&self.name, after, PAGE_LEN)).await?;
             all.extend(page.orders);

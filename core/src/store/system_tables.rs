@@ -299,7 +299,8 @@ impl TimedStore {
         mut inspect: impl FnMut(&Listed),
     ) -> Result<(), StoreError> {
         let count = find(&self.all_counts().await?, &queue).map_or(0, Counts::dead_letters);
-        let (mut rows, mut oldest) = (self.rows(queue.clone(), ListKind::Dead), Vec::new());
+        let mut rows = self.rows(queue.clone(), ListKind::Dead);
+        let mut oldest = Vec::new();
         for _ in max..count {
             oldest.extend(rows.next().await?.inspect(&mut inspect).map(|row| row.number));
         }

@@ -211,16 +211,15 @@ impl TxCapacity {
     /// request for at most `max_request_wait`.
     #[must_use]
     pub fn new(size: PoolSize, max_request_wait: Duration, local: LocalState) -> Self {
-        let (routes, state) = Default::default();
         Self(Arc::new(Inner {
             size,
             max_request_wait,
             local,
-            routes,
+            routes: Default::default(),
             has_routes: AtomicBool::new(false),
             unknown_size_warning: Once::new(),
             first_wait: Once::new(),
-            state,
+            state: Default::default(),
         }))
     }
 
@@ -265,7 +264,8 @@ impl TxCapacity {
 
     /// Returns the state of the pool, unless this consumer neither holds a slot nor waits for one.
     pub(crate) fn usage(&self, share: &TxShare) -> Option<Usage> {
-        let (is_waiting, state) = (self.is_awaited_by(share), self.state());
+        let is_waiting = self.is_awaited_by(share);
+        let state = self.state();
         let exhausted_size = match self.0.size {
             PoolSize::Dedicated(size) | PoolSize::Shared(size) if is_waiting => Some(size),
             _ => None,
@@ -322,7 +322,8 @@ impl TxCapacity {
                 .or_insert(Partition { requests: 0, held: 0, promised: 0, since })
                 .requests += 1;
         }
-        let (ticket, is_granted) = (state.last_ticket, state.holders.len() < self.limit_for(share));
+        let ticket = state.last_ticket;
+        let is_granted = state.holders.len() < self.limit_for(share);
         match is_granted {
             true => state.grant(ticket, share, partition),
             false => state.waiters.push_back(Waiter {

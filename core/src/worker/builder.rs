@@ -438,7 +438,8 @@ pub fn build_worker<A: Adapter>(
     chosen.settings.scope = Some(scope.clone());
     chosen.resolve();
     chosen.fit_batches(&*handler, &*store, adapter.__private_has_partition_quotas());
-    let (config, explicit) = (chosen.worker, chosen.explicit);
+    let config = chosen.worker;
+    let explicit = chosen.explicit;
     let parts = WorkerParts { store, handler, scope, rebuild, default_lanes, config, explicit, has_broker };
     adapter.join(chosen, |settings| parts.build(settings))
 }

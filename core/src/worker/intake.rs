@@ -35,12 +35,11 @@ pub(super) async fn run_intake(
     tasks: Spawner,
 ) {
     let stored_dispatcher = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
-    let (queues, unordered) = (
-        Arc::new(TaskQueues::new()),
-        Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None),
-    );
+    let queues = Arc::new(TaskQueues::new());
+    let unordered = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
     let gate = shared.order_rule.orders_by_key().then(|| KeyGate::start(shared, &tasks, &unordered));
-    let (mut arrived, mut ordered) = (Vec::new(), Vec::new());
+    let mut arrived = Vec::new();
+    let mut ordered = Vec::new();
     let mut missing_keys = MissingKeys::new(&shared.health, lanes == Lanes::Key);
     let mut route = |arrived: &mut Vec<ErasedIncoming>, unordered: &Arc<Unordered>| {
         let mut gated = Vec::with_capacity(gate.as_ref().map_or(0, |_| arrived.len()));
@@ -86,7 +85,8 @@ pub(super) async fn run_intake(
             arrived.push(incoming);
             next = if capacity.is_used_up() || arrived.len() == MAX_BATCH { None } else { source.try_next() };
         }
-        let (is_full, has_ended) = (arrived.len() == MAX_BATCH, matches!(next, Some(None)));
+        let is_full = arrived.len() == MAX_BATCH;
+        let has_ended = matches!(next, Some(None));
         route(&mut arrived, &unordered);
         if has_ended {
             return;

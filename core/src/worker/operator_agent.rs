@@ -86,8 +86,10 @@ impl<'a> OperatorAgent<'a> {
     ) -> Self {
         let operator = Operator::from_parts(shared.flow.client.store.inner(), Arc::clone(&shared.flow.clock));
         crate::operator::steps::assist_sweep(&*operator.store);
-        let (pending, source) = (watch::Sender::default(), QueueSource::for_consumer(shared, fill_level));
-        let (counts, status) = (watch::Sender::default(), Mutex::new(Status::new(shared)));
+        let pending = watch::Sender::default();
+        let source = QueueSource::for_consumer(shared, fill_level);
+        let counts = watch::Sender::default();
+        let status = Mutex::new(Status::new(shared));
         let local = shared.flow.client.store.local().clone();
         Self {
             shared,
@@ -158,7 +160,8 @@ impl<'a> OperatorAgent<'a> {
 
     /// Stores the activity that is not in the history yet, and removes the live reports that contain it.
     pub(in crate::worker) async fn save_history(&self) {
-        let (flow, mut status) = (&self.shared.flow, self.status.lock().await);
+        let flow = &self.shared.flow;
+        let mut status = self.status.lock().await;
         if flow.mode.get().uses_store() && !flow.client.store.is_unavailable() {
             status.update(self.shared, &self.operator);
             let counts = Arc::clone(&self.counts.borrow());
@@ -213,11 +216,14 @@ impl<'a> OperatorAgent<'a> {
 
     /// Exports the queue's gauges, and passes the result of a poll to the agent's other loops and the queue source.
     fn publish(&self, snapshot: &Snapshot) {
-        let (flow, all_counts) = (&self.shared.flow, &snapshot.counts);
+        let flow = &self.shared.flow;
+        let all_counts = &snapshot.counts;
+        let redrives = redrive_queue(&flow.queue);
         let has_waiting = |queue| {
             flow.mode.get().is_enforced() && find(all_counts, queue).is_some_and(|counts| counts.waiting > 0)
         };
-        let (has_redrive, has_entries) = (has_waiting(&redrive_queue(&flow.queue)), has_waiting(&flow.queue));
+        let has_redrive = has_waiting(&redrives);
+        let has_entries = has_waiting(&flow.queue);
         // A job worker always polls for itself, and so does a consumer for which another process may be redriving.
         if self.redriven.is_some() && flow.mode.get().is_enforced() {
             flow.schedule.record_poll(if has_redrive {
@@ -237,8 +243,9 @@ impl<'a> OperatorAgent<'a> {
     }
 
     async fn report(&self) {
-        let (flow, mut polls, mut status) =
-            (&self.shared.flow, self.counts.subscribe(), self.status.lock().await);
+        let flow = &self.shared.flow;
+        let mut polls = self.counts.subscribe();
+        let mut status = self.status.lock().await;
         while polls.changed().await.is_ok() {
             let counts = Arc::clone(&polls.borrow_and_update());
             status.update(self.shared, &self.operator);
@@ -255,7 +262,9 @@ impl<'a> OperatorAgent<'a> {
     }
 
     async fn maintain_index(&self) {
-        let (flow, mut polls, mut upkeep) = (&self.shared.flow, self.counts.subscribe(), Upkeep::default());
+        let flow = &self.shared.flow;
+        let mut polls = self.counts.subscribe();
+        let mut upkeep = Upkeep::default();
         while polls.changed().await.is_ok() {
             let counts = Arc::clone(&polls.borrow_and_update());
             if flow.mode.get().uses_store()
@@ -267,7 +276,8 @@ impl<'a> OperatorAgent<'a> {
     }
 
     async fn sweep_originals(&self) {
-        let (mut polls, mut sweep) = (self.counts.subscribe(), OriginalSweep::default());
+        let mut polls = self.counts.subscribe();
+        let mut sweep = OriginalSweep::default();
         while polls.changed().await.is_ok() {
             let counts = Arc::clone(&polls.borrow_and_update());
             if let Err(error) =
@@ -279,7 +289,8 @@ impl<'a> OperatorAgent<'a> {
     }
 
     async fn execute_redrives(&self) {
-        let (mut pending, flow) = (self.pending.subscribe(), &self.shared.flow);
+        let mut pending = self.pending.subscribe();
+        let flow = &self.shared.flow;
         let health =
             scopeguard::guard(&self.shared.health, |health| health.issue(IssueKind::Redrive).clear());
         // Every poll notifies the receiver, so a failed redrive is retried once a second.
@@ -297,7 +308,9 @@ impl<'a> OperatorAgent<'a> {
     /// Reads the worker's queue for as long as it has entries, or a redrive is running.
     async fn feed_entries(&self) {
         let Some(worker) = &self.redriven else { return };
-        let (flow, mut pending, source) = (&self.shared.flow, self.pending.subscribe(), &self.source);
+        let flow = &self.shared.flow;
+        let mut pending = self.pending.subscribe();
+        let source = &self.source;
         loop {
             tokio::select! {
                 biased;

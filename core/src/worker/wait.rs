@@ -81,7 +81,8 @@ pub(super) async fn settle_or_wait(
         }
         other => other,
     };
-    let (flow, mut wait_state) = (&shared.flow, item.wait_state.take().unwrap_or_default());
+    let flow = &shared.flow;
+    let mut wait_state = item.wait_state.take().unwrap_or_default();
     let was_claimed = std::mem::take(&mut item.was_claimed);
     let is_duplicate = matches!(disposition, Disposition::Later { why: Later::InProgress, .. });
     let (cause, why, delay) = match disposition {
@@ -113,7 +114,8 @@ pub(super) async fn settle_or_wait(
         return None;
     }
     let scheduled_pause = wait_state.record_scheduled(shared, &item.message, cause, delay);
-    let (mut is_scheduled, pause) = (scheduled_pause.is_some(), scheduled_pause.unwrap_or(delay));
+    let mut is_scheduled = scheduled_pause.is_some();
+    let pause = scheduled_pause.unwrap_or(delay);
     if is_duplicate && let Some(reason) = wait_state.stuck_claim_reason(shared, &item.message) {
         flow.client.activity.record_setback(reason);
         is_scheduled = false;
@@ -129,11 +131,9 @@ pub(super) async fn settle_or_wait(
     }
     let offload_delay = if wait_state.loaded_wait >= OFFLOAD_AFTER { Duration::ZERO } else { OFFLOAD_AFTER };
     item.wait_state = Some(wait_state);
-    let (began, closing, _scheduled) = (
-        flow.clock.monotonic(),
-        item.assignment.closing.clone(),
-        is_scheduled.then(|| flow.client.activity.progressing()),
-    );
+    let began = flow.clock.monotonic();
+    let closing = item.assignment.closing.clone();
+    let _scheduled = is_scheduled.then(|| flow.client.activity.progressing());
     tokio::select! {
         biased;
         () = Stop(&closing, Some(&shared.closing)).requested() => return None,
@@ -245,7 +245,8 @@ impl WaitState {
     fn record_uncounted_run(&mut self, shared: &Shared, message: &Message, cause: impl Display) {
         self.uncounted_runs = self.uncounted_runs.saturating_add(1);
         if self.uncounted_runs >= UNCOUNTED_LIMIT {
-            let (message, runs) = (describe_message(message), self.uncounted_runs);
+            let message = describe_message(message);
+            let runs = self.uncounted_runs;
             let reason =
                 format!("{message} has been tried {runs} times without an attempt being counted: {cause}");
             self.retries = Some(shared.budget.hold(BlockCause::Retries).with_reason(reason));
@@ -282,7 +283,8 @@ impl WaitState {
         if self.duplicate_wait >= shared.flow.policy.max_wait()
             && !std::mem::replace(&mut self.timed_out, true)
         {
-            let (key, position) = (message.key().map(tracing::field::display), message.delivery.position());
+            let key = message.key().map(tracing::field::display);
+            let position = message.delivery.position();
             tracing::warn!(
                 key,
                 %position,
@@ -302,7 +304,8 @@ impl WaitState {
         unsettled: Unsettled,
         was_claimed: bool,
     ) -> Option<Duration> {
-        let (key, position) = (message.key().map(tracing::field::display), message.delivery.position());
+        let key = message.key().map(tracing::field::display);
+        let position = message.delivery.position();
         let hold = |cause| shared.budget.hold(cause);
         if self.has_run && !matches!(unsettled, Unsettled::DeadLetter(_) | Unsettled::Cancelled) {
             self.record_uncounted_run(shared, message, &unsettled);

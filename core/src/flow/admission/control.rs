@@ -145,7 +145,8 @@ impl Control {
 
     /// Admits one message, or returns how long to wait.
     fn try_admit(&self) -> Result<Grant, Duration> {
-        let (now, mut state) = (self.clock.monotonic(), self.state());
+        let now = self.clock.monotonic();
+        let mut state = self.state();
         state.take(1, false, now)?;
         Ok(match &state.breaker {
             Some(breaker) if breaker.is_open() => Grant::Probe,
@@ -182,9 +183,12 @@ impl Control {
     /// Shows an unsuccessful run to the breaker. If the breaker is open, the failure is replaced by a delay that does
     /// not count as an attempt.
     pub(in crate::flow) fn record_error(&self, lease: &Lease, attempt_error: &mut AttemptError) {
-        let (key, now, mut state) = (&lease.claim().key, self.clock.monotonic(), self.state());
+        let key = &lease.claim().key;
+        let now = self.clock.monotonic();
+        let mut state = self.state();
         let Some(breaker) = &mut state.breaker else { return };
-        let (is_open, age) = (breaker.is_open(), deferral::age(&*self.clock, lease));
+        let is_open = breaker.is_open();
+        let age = deferral::age(&*self.clock, lease);
         let mut counts = |error: &Option<String>| {
             breaker.record_failure(key, age, error.as_deref().unwrap_or("not given"), now)
         };

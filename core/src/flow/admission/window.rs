@@ -105,7 +105,8 @@ impl State {
     }
 
     fn record_time(&mut self, start: u64, time: Duration) {
-        let (usual, recent) = (self.usual.unwrap_or(time), self.recent.unwrap_or(time));
+        let usual = self.usual.unwrap_or(time);
+        let recent = self.recent.unwrap_or(time);
         if self.probe_after.take_if(|number| start > *number).is_some() {
             self.usual = Some(usual.max(time));
             // If it is slow although nothing was ahead of it, the handler has simply become slower.
@@ -183,7 +184,8 @@ impl Window {
 
     /// Records a call that has snoozed as a whole. Returns whether that may be due to throttling.
     pub(in crate::flow) fn record_snooze(&self, flow: &Flow, snooze: Snooze) -> bool {
-        let (Snooze { began, delay, is_again, has_one_key }, now) = (snooze, flow.clock.monotonic());
+        let Snooze { began, delay, is_again, has_one_key } = snooze;
+        let now = flow.clock.monotonic();
         let state = &mut *self.lock();
         state.snoozed_again_at = is_again.then_some(now).or(state.snoozed_again_at);
         let counts =
@@ -239,7 +241,8 @@ impl Place {
             window.changed.notify_waiters();
         });
         loop {
-            let (changed, now) = (window.changed.notified(), clock.monotonic());
+            let changed = window.changed.notified();
+            let now = clock.monotonic();
             let opens_at = {
                 let state = &mut *window.lock();
                 let opens_at = state.opens_at(self.arrival, now);

@@ -122,7 +122,8 @@ impl Lease {
         mode: Mode,
         sent_at: Duration,
     ) -> Self {
-        let (lost, journal) = (Signal::default(), Journal::default());
+        let lost = Signal::default();
+        let journal = Journal::default();
         let held = Arc::new(HeldClaim { claim, position, lost, queued, provisional, journal });
         let renewal = Some((Arc::clone(leases), leases.insert(Arc::clone(&held), mode, sent_at)));
         let progress = if mode.is_enforced() && held.provisional.is_none() {
@@ -136,7 +137,8 @@ impl Lease {
     /// Returns a placeholder for a run without a claim, with attempt 1 and fencing token 0.
     pub(crate) fn unclaimed(flow: &Flow, key: DedupKey, position: Option<Position>, mode: Mode) -> Self {
         let claim = placeholder_claim(flow, key, Fence::default());
-        let (lost, journal) = (Signal::default(), Journal::default());
+        let lost = Signal::default();
+        let journal = Journal::default();
         let held = Arc::new(HeldClaim { claim, position, lost, queued: None, provisional: None, journal });
         Self::from_parts(held, mode, None, Progress::Started)
     }
@@ -147,7 +149,9 @@ impl Lease {
         renewal: Option<(Arc<Leases>, usize)>,
         progress: Progress,
     ) -> Self {
-        let (permit, shared_outcome, unstored_transition) = (None, None, None);
+        let permit = None;
+        let shared_outcome = None;
+        let unstored_transition = None;
         Self {
             held,
             mode,
@@ -271,7 +275,8 @@ impl Lease {
     pub(in crate::flow) fn share_outcome(&self, result: Option<&Bytes>) {
         if let (Some(shared), Some((leases, _))) = (&self.shared_outcome, &self.renewal) {
             let result = StoredResult::within(result.cloned(), self.claim().rules.max_result);
-            let (at, attempt) = (leases.client.clock.wall(), self.claim().attempt());
+            let at = leases.client.clock.wall();
+            let attempt = self.claim().attempt();
             let _ = shared.set(Outcome { result, at, attempt });
         }
     }
@@ -296,7 +301,8 @@ impl Lease {
     }
 
     pub(in crate::flow) fn request(&self, write: impl Into<Write>, group: Option<u32>) -> SettleRequest {
-        let (write, mut claim) = (write.into(), self.claim().clone());
+        let write = write.into();
+        let mut claim = self.claim().clone();
         if self.holds_key && write.is_final {
             claim.rules.retention = crate::flow::outcome::retries::placeholder::RETENTION;
         } else if let Some(entry) = self.entry_removed_by(&write) {
@@ -360,7 +366,8 @@ impl Lease {
             request.claim.rules.retention = retention.unwrap_or(request.claim.rules.retention);
             request
         };
-        let (client, mut failed) = (&leases.client, Vec::new());
+        let client = &leases.client;
+        let mut failed = Vec::new();
         let responses = client.write(all.iter().map(release).collect(), RELEASE_TIMEOUT).await;
         for (lease, response) in all.iter().zip(responses) {
             let (key, position, attempt) = lease.log_fields();

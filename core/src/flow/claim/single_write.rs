@@ -208,7 +208,8 @@ impl SingleWrite {
         let series =
             Arc::new(Series::new(markers::covering(positions), self.defers && order == Order::Strict));
         let (sequence, markers) = self.open.register(&series);
-        let (scope, worker) = (&flow.identifier.scope, self.worker);
+        let scope = &flow.identifier.scope;
+        let worker = self.worker;
         let mut response = match self
             .store
             .find(Lookup { requests: &requests, scope, worker, sequence, markers: &markers })
@@ -235,12 +236,14 @@ impl SingleWrite {
         let shares_calls = order == Order::Strict && !self.runs_singly;
         let allows_provisional = !(is_suspended || shares_calls && would_alternate(&needs));
 
-        let (mut decided, mut ordinary) = (Vec::with_capacity(requests.len()), Vec::new());
+        let mut decided = Vec::with_capacity(requests.len());
+        let mut ordinary = Vec::new();
         for (request, (need, kind)) in requests.into_iter().zip(needs) {
             decided.push(match need {
                 Need::Nothing(outcome) => Some(outcome),
                 Need::AnyClaim if allows_provisional => {
-                    let (fingerprint, series) = (request.fingerprint, Arc::clone(&series));
+                    let fingerprint = request.fingerprint;
+                    let series = Arc::clone(&series);
                     *kind = ClaimKind::Provisional(Provisional {
                         fingerprint,
                         series,
@@ -298,7 +301,8 @@ fn merge(
     claimed: Responses<ClaimAnswer>,
     order: Order,
 ) -> Responses<ClaimAnswer> {
-    let (mut claimed, mut groups) = (claimed.into_iter(), Groups::default());
+    let mut claimed = claimed.into_iter();
+    let mut groups = Groups::default();
     let response = |decided| match decided {
         Some(_) if groups.is_behind(order.group()) => Ok(ClaimAnswer::Behind),
         Some(response) => Ok(response),

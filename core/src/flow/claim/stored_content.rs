@@ -93,7 +93,8 @@ fn job_fingerprints(delivery: &Delivery) -> Vec<Fingerprint> {
 pub(in crate::flow) async fn has_foreign_outcome(flow: &Flow, message: &Message) -> Result<bool, Unsettled> {
     let Some((identity, entry)) = message.identity().zip(message.queued()) else { return Ok(false) };
     let record = flow.client.get(&identity.key).await.map_err(Unsettled::Store)?;
-    let (delivery, id) = (&message.delivery, identity.key.id());
+    let delivery = &message.delivery;
+    let id = identity.key.id();
     let is_in_doubt = |stored: &Fingerprint| {
         Some(*stored) != identity.fingerprint && !stored.is_known_to_match(delivery, id.as_str())
     };

@@ -71,7 +71,8 @@ pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: NoLea
         NoLease::Wait(why, retry_after) => return Disposition::Later { why, retry_after },
         NoLease::Behind | NoLease::StoreNotCalled => return retry_now,
         NoLease::Conflict => {
-            let (hint, advice) = (hint(&message.delivery), conflict_suffix(flow));
+            let hint = hint(&message.delivery);
+            let advice = conflict_suffix(flow);
             tracing::warn!(%key, %position, hint, "the message ID was already used for a message with different content{advice}");
             let cause = format!("its ID was already used for a message with different content{advice}");
             record_unusable(flow, message, &cause);

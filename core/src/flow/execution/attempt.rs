@@ -164,14 +164,16 @@ pub(in crate::flow) async fn run(
     stop: Stop<'_>,
     starter: Starter<'_>,
 ) -> Attempt {
-    let (context, inherited) = (lease.context(flow, delivery), lease.tx_slot.take().map(|slot| *slot));
+    let context = lease.context(flow, delivery);
+    let inherited = lease.tx_slot.take().map(|slot| *slot);
     let mut gate = Gate::new(starter, flow, lease);
     let slot = tokio::select! {
         biased;
         slot = gate.start(handler, std::slice::from_ref(&context), inherited) => slot,
         stopped = wait_for_stop(lease, stop) => return Err(stopped),
     };
-    let (reservation, partition) = (gate.reservation, gate.partition);
+    let reservation = gate.reservation;
+    let partition = gate.partition;
     let slot = slot.inspect_err(|_| {
         drop(lease.held.take_begun());
         lease.admission.refund(0);
@@ -182,7 +184,8 @@ pub(in crate::flow) async fn run(
     }
     let spent = lease.admission.spend();
     lease.set_effect_possible(true);
-    let (claim, time_limit) = (lease.claim(), flow.policy.time_limit());
+    let claim = lease.claim();
+    let time_limit = flow.policy.time_limit();
     let mut gate = Gate::new(starter, flow, lease);
     (gate.reservation, gate.partition) = (reservation, partition);
     let abort_guard = AbortGuard(std::slice::from_ref(&context));
@@ -309,7 +312,8 @@ pub(in crate::flow) fn classify_failure(flow: &Flow, lease: &Lease, mut failure:
         return AttemptError::Stopped(Unsettled::Store(error.clone()));
     }
     let error = failure.chain();
-    let (key, cause) = (without_span(&claim.key), error.as_ref().map(ToString::to_string));
+    let key = without_span(&claim.key);
+    let cause = error.as_ref().map(ToString::to_string);
     drop_caught(failure.source);
     let reason = match failure.kind {
         FailureKind::Ignore => {

@@ -189,7 +189,9 @@ pub(crate) async fn run(
     // A long search could exceed the broker's deadline, unless `until` ends it or the messages are in the store.
     let has_deadline = until.is_none() && members.first().is_some_and(|first| !first.message.is_queued());
     let max_search_time = if has_deadline { flow.policy.time_limit() } else { Duration::MAX };
-    let (mut is_healthy, mut search, mut repeats) = (true, Search::MayBegin(max_search_time), 0);
+    let mut is_healthy = true;
+    let mut search = Search::MayBegin(max_search_time);
+    let mut repeats = 0;
     while members.first().is_some_and(|first| can_join_batch(first.claimed)) {
         let mut batch = form_batch(flow, &mut members, order);
         let is_half = batch
@@ -213,7 +215,8 @@ pub(crate) async fn run(
         }
         let mut began = flow.clock.monotonic();
         let mut end = run_handler(flow, handler, &mut batch, order, permit.take(), &mut began).await;
-        let (now, earlier_repeats) = (flow.clock.monotonic(), std::mem::take(&mut repeats));
+        let now = flow.clock.monotonic();
+        let earlier_repeats = std::mem::take(&mut repeats);
         if let BatchEnd::Refused(ran, cause, snooze) = end {
             let refusal = Refusal { snooze, began, is_half, repeats: earlier_repeats, order, search };
             let next = Box::pin(refusal.decide(flow, &batch, place.as_deref_mut())).await;
@@ -244,7 +247,8 @@ pub(crate) async fn run(
             }
             BatchEnd::Failed(cause) => Err(cause),
             BatchEnd::Refused(_, cause, snooze) => {
-                let (scope, messages) = (&flow.identifier.scope, batch.len());
+                let scope = &flow.identifier.scope;
+                let messages = batch.len();
                 const EVENT: &str = "a dependency is unavailable for a batch, which is retried in halves";
                 if snooze.is_some() {
                     tracing::debug!(%scope, messages, "a batch has snoozed again, and is retried in halves");
@@ -277,7 +281,8 @@ pub(crate) async fn run(
         };
         if let Err(cause) = batch_result {
             is_healthy = false;
-            let (scope, messages) = (&flow.identifier.scope, batch.len());
+            let scope = &flow.identifier.scope;
+            let messages = batch.len();
             let position =
                 batch.first().map(|first| tracing::field::display(first.message.delivery.position()));
             const EVENT: &str = "a batch failed as a whole, and is retried in halves";
@@ -413,10 +418,12 @@ async fn run_handler(
     let single_write =
         flow.single_write.as_ref().filter(|_| batch.first().is_some_and(|first| first.is_provisional()));
     let has_savepoints = single_write.is_none_or(SingleWrite::next_batch_needs_savepoints);
-    let (mut contexts, mut spans, mut stops) =
-        (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()), FuturesUnordered::new());
+    let mut contexts = Vec::with_capacity(batch.len());
+    let mut spans = Vec::with_capacity(batch.len());
+    let mut stops = FuturesUnordered::new();
     let span = crate::logs::span!(tracing::Level::ERROR, "einmal.batch", scope = %flow.identifier.scope, messages = batch.len());
-    let (mut last_stop, mut head) = (None, None);
+    let mut last_stop = None;
+    let mut head = None;
     for member in batch {
         let Ok(lease) = member.claimed else { continue };
         late_messages::check_before_run(flow, lease, &member.message.delivery);
@@ -437,7 +444,9 @@ async fn run_handler(
     let Some((lease, starter)) = head else {
         return BatchEnd::Interrupted(None);
     };
-    let (abort_guard, clock, time_limit) = (AbortGuard(&contexts), &*flow.clock, flow.policy.time_limit());
+    let abort_guard = AbortGuard(&contexts);
+    let clock = &*flow.clock;
+    let time_limit = flow.policy.time_limit();
     let mut gate = Gate::new(starter, flow, lease);
     let start = async {
         let permit = match permit {
@@ -457,7 +466,8 @@ async fn run_handler(
     let timer = AttemptTimer::new(clock, time_limit, *began)
         .reporting_to(&flow.client.activity)
         .with_slot(slot, &gate);
-    let (first, in_order) = (lease.claim(), order == Order::Strict);
+    let first = lease.claim();
+    let in_order = order == Order::Strict;
     let batch = Batch {
         first,
         contexts: &contexts,
@@ -501,7 +511,8 @@ async fn run_handler(
             BatchEnd::Ran(Ran { effects, contexts, spans })
         }
         Some(Ok(Err(failure))) if is_refusal(&failure) => {
-            let (kind, error) = (failure.kind.clone(), failure.chain().map(|chain| chain.to_string()));
+            let kind = failure.kind.clone();
+            let error = failure.chain().map(|chain| chain.to_string());
             let copy = |_| Err(Failure { kind: kind.clone(), source: error.clone().map(Into::into) });
             let effects = Effects::new(contexts.iter().map(copy).collect());
             drop(abort_guard);

@@ -49,17 +49,20 @@ impl ExpiredRuns {
 
     fn record(&self, flow: &Flow, context: &Context, overdue: Duration) {
         metrics::counter!(names::EXPIRED_RUNS, "scope" => flow.client.scope_label.clone()).increment(1);
-        let (now, mut reported) = (flow.clock.monotonic(), self.lock());
+        let now = flow.clock.monotonic();
+        let mut reported = self.lock();
         reported.until = now + NOTICE_PERIOD;
         if now >= reported.next_warning_at {
             reported.next_warning_at = now + WARNING_INTERVAL;
-            let (key, position) = (context.key(), context.delivery().position());
+            let key = context.key();
+            let position = context.delivery().position();
             tracing::warn!(%key, %position, ?overdue, "an expired message runs: {ADVICE} (logged at most once a minute)");
         }
     }
 
     pub(crate) fn update_health(&self, flow: &Flow, health: &HealthCell) {
-        let (issue, scope) = (health.issue(IssueKind::ExpiredMessages), &flow.identifier.scope);
+        let issue = health.issue(IssueKind::ExpiredMessages);
+        let scope = &flow.identifier.scope;
         if flow.clock.monotonic() < self.lock().until {
             issue.degrade_quietly(format!(
                 "a message of the scope \"{scope}\" ran after it had expired: {ADVICE}"

@@ -18,7 +18,8 @@ const EARLIEST_IN_MILLIS: u64 = EARLIEST.as_micros() * 1000;
 
 /// Returns the policy's `on_late` action if `delivery` is late.
 pub(in crate::flow) fn late_action(flow: &Flow, lease: &Lease, delivery: &Delivery) -> Option<OnLate> {
-    let (sent_at, first_at) = (sent_at(delivery)?, lease.claim().first_at);
+    let sent_at = sent_at(delivery)?;
+    let first_at = lease.claim().first_at;
     let age = lease.timeline().map_or(first_at, |timeline| timeline.date_of(first_at)).since(sent_at);
     // A stored message may have followed its key into the store without a claim, so it is still checked.
     let is_from_broker = lease.held.queued.as_ref().is_none_or(|entry| entry.kind == EntryKind::Stored);

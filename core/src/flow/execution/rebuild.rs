@@ -105,7 +105,8 @@ impl Rebuilding {
         message: Option<&Message>,
     ) -> Result<bool, StoreError> {
         let Some((message, predecessors)) = message.zip(self.predecessors.get()) else { return Ok(false) };
-        let (position, sent_at) = (log_position(flow, &message.delivery), message.delivery.sent_at());
+        let position = log_position(flow, &message.delivery);
+        let sent_at = message.delivery.sent_at();
         for Predecessor { cutover, has_waiting, has_outcomes } in predecessors {
             let is_covered =
                 position.as_ref().is_some_and(|at| cutover.covers(at, sent_at, flow.clock.wall()));

@@ -129,9 +129,10 @@ async fn call_recover(
     stop: Stop<'_>,
 ) -> Result<Recovered<(Reply, Context)>, AttemptError> {
     let Some(recover) = &flow.recover else { return Ok(Recovered::Unknown) };
-    let (claim, context) = (lease.claim(), lease.context(flow, delivery));
-    let (abort_guard, span) =
-        (AbortGuard(std::slice::from_ref(&context)), flow.spans.attempt(claim, delivery));
+    let claim = lease.claim();
+    let context = lease.context(flow, delivery);
+    let abort_guard = AbortGuard(std::slice::from_ref(&context));
+    let span = flow.spans.attempt(claim, delivery);
     let recovery = Caught::new(recover.call(context.clone())).instrument(span.clone());
     let recovery = suppress_if(lease.is_rebuilding, recovery);
     let mut response = tokio::select! {
@@ -194,7 +195,8 @@ pub(in crate::flow) async fn sync_starts(flow: &Flow, leases: &[&Lease]) -> Resu
     if !flow.recovers() {
         return Ok(());
     }
-    let (client, limit) = (&flow.client, flow.client.call_timeout());
+    let client = &flow.client;
+    let limit = flow.client.call_timeout();
     // A server may confirm a claim before it is on disk, but not a `Started` write.
     let started = leases.iter().map(|lease| lease.request(Transition::Started, None)).collect();
     for response in client.write(started, limit).await {

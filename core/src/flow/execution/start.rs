@@ -141,11 +141,13 @@ impl<'a> Gate<'a> {
     }
 
     async fn wait_for_slot(&self, slot: &mut TxSlot, has_started: bool) -> Result<(), Hold> {
-        let (flow, lease) = (self.flow, self.lease);
+        let flow = self.flow;
+        let lease = self.lease;
         let Starter::Worker(closing) = self.starter else {
             return Box::pin(slot.granted_in_time(&*flow.clock)).await.map_err(Hold::TimedOut);
         };
-        let (began, _waiting) = (flow.clock.monotonic(), flow.client.activity.waiting(Wait::Connection));
+        let began = flow.clock.monotonic();
+        let _waiting = flow.client.activity.waiting(Wait::Connection);
         let mut was_successor = false;
         loop {
             tokio::select! {

@@ -33,7 +33,8 @@ pub(crate) struct Completion {
 impl Completion {
     pub(crate) fn new(mut lease: Lease, effect: Effect, mut context: Option<Context>) -> Self {
         lease.set_effect_possible(true);
-        let (result, max) = (effect.reply.0, lease.claim().rules.max_result);
+        let result = effect.reply.0;
+        let max = lease.claim().rules.max_result;
         if let Some(len) = result.as_ref().map(Bytes::len).filter(|len| *len > max && lease.is_claimed()) {
             let (key, position, attempt) = lease.log_fields();
             tracing::error!(%key, position, attempt, len, max, "the result is too large, so duplicates will not receive it: raise `max_result`");
@@ -180,7 +181,8 @@ impl Completion {
 
     /// Call this once the outcome is durable. It unlocks the key and starts the `after_completion` tasks.
     pub(crate) fn finish(self, flow: &Flow) -> Settled {
-        let (mode, result) = (self.lease.mode, self.result);
+        let mode = self.lease.mode;
+        let result = self.result;
         self.outbox_entries.iter().for_each(|outbox_entries| notify_outbox(flow, outbox_entries));
         self.lease.share_outcome(result.as_ref());
         if self.lease.is_claimed() {

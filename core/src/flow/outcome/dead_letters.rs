@@ -218,8 +218,10 @@ pub(in crate::flow) async fn publish_unclaimed(
 async fn publish(flow: &Flow, route: &Route, dead_letter: DeadLetter) -> Result<(), Unsettled> {
     let span = flow.spans.dead_letter(&flow.identifier.scope, dead_letter.key.as_ref(), &dead_letter);
     let key = dead_letter.key.as_ref().map(ToString::to_string);
-    let (position, scope) = (dead_letter.delivery.position().clone(), flow.client.scope_label.clone());
-    let (reason, attempts) = (dead_letter.reason.code(), dead_letter.attempts);
+    let position = dead_letter.delivery.position().clone();
+    let scope = flow.client.scope_label.clone();
+    let reason = dead_letter.reason.code();
+    let attempts = dead_letter.attempts;
     let _waiting = flow.client.activity.waiting(Wait::DeadLetter);
     let send = async {
         match route {

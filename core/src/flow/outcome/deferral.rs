@@ -72,7 +72,8 @@ pub(in crate::flow) fn unavailable(
     error: Option<ErrorChain>,
     is_local: bool,
 ) -> AttemptError {
-    let (claim, age) = (lease.claim(), age(&*flow.clock, lease));
+    let claim = lease.claim();
+    let age = age(&*flow.clock, lease);
     // Nothing counts the tries of a declined job, so only its age can end them.
     match plan::has_period_ended(flow, lease).filter(|_| !is_local || declinable(lease).is_none()) {
         _ if !is_local && plan::outlasts_outages(flow, lease.held.queued.as_deref()) => {}
@@ -111,7 +112,8 @@ pub(in crate::flow) fn snooze(
     delay: Duration,
     error: Option<ErrorChain>,
 ) -> AttemptError {
-    let (claim, left) = (lease.claim(), flow.policy.max_age().saturating_sub(age(&*flow.clock, lease)));
+    let claim = lease.claim();
+    let left = flow.policy.max_age().saturating_sub(age(&*flow.clock, lease));
     if left.is_zero() {
         return too_old(flow, claim, "snoozed for longer than `max_age`", error);
     }

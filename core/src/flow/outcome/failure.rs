@@ -42,7 +42,8 @@ pub(in crate::flow) async fn store(
             if matches!(unsettled, Unsettled::Store(_) | Unsettled::Cancelled)
                 && lease.held.has_run_provisionally()
             {
-                let (flow, held) = (Arc::clone(flow), Arc::clone(&lease.held));
+                let flow = Arc::clone(flow);
+                let held = Arc::clone(&lease.held);
                 crate::task::spawn(async move { ended_tx::check_failed_run(&flow, &held).await });
             }
             return Disposition::Unsettled(unsettled);

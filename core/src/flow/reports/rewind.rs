@@ -102,7 +102,8 @@ impl RewindWatch {
             return;
         }
         let Some(position) = log_position(flow, delivery) else { return };
-        let (last_at, handled) = (flow.clock.monotonic(), (handled_at, handled_at));
+        let last_at = flow.clock.monotonic();
+        let handled = (handled_at, handled_at);
         // Without a timestamp, a producer's duplicate looks the same.
         if delivery.sent_at().is_none() {
             return;

@@ -51,8 +51,13 @@ impl Window {
 
 impl UnusableMessages {
     pub(crate) fn new(scope: Arc<str>, clock: Arc<dyn Clock>) -> Self {
-        let (health, is_clean, window) = Default::default();
-        Self { scope, clock, health, is_clean, window }
+        Self {
+            scope,
+            clock,
+            health: Default::default(),
+            is_clean: Default::default(),
+            window: Default::default(),
+        }
     }
 
     fn window(&self) -> MutexGuard<'_, Window> {
@@ -86,10 +91,12 @@ impl UnusableMessages {
 
     /// Records an unusable message. `cause` must contain none of its content.
     pub fn record(&self, cause: &str) {
-        let (now, mut window) = (self.clock.monotonic(), self.window());
+        let now = self.clock.monotonic();
+        let mut window = self.window();
         self.is_clean.store(false, Ordering::Relaxed);
         window.push(true);
-        let (unusable, streak) = (window.bits.count_ones(), window.bits.trailing_ones());
+        let unusable = window.bits.count_ones();
+        let streak = window.bits.trailing_ones();
         if streak == 1 {
             window.streak_began = now;
         }
@@ -117,7 +124,8 @@ impl UnusableMessages {
         let Some(error) = error else { return self.record_usable() };
         let cause = own_text(error).unwrap_or("the handler ignored it after an error");
         self.record(cause);
-        let (now, mut window) = (self.clock.monotonic(), self.window());
+        let now = self.clock.monotonic();
+        let mut window = self.window();
         if now >= window.next_warning_at {
             window.next_warning_at = now + WARNING_INTERVAL;
             tracing::warn!("a message was skipped because {} (logged at most once a minute)", escaped(cause));

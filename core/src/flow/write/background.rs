@@ -79,7 +79,8 @@ async fn write_all(flow: Arc<Flow>, order: Order, outcomes: Vec<BacklogEntry>) {
     let mut writer = Writer::new(&flow, order);
     outcomes.into_iter().for_each(|outcome| writer.push(outcome));
     while !writer.entries().is_empty() {
-        let (mut to_release, mut backlog_shares) = (Vec::new(), Vec::new());
+        let mut to_release = Vec::new();
+        let mut backlog_shares = Vec::new();
         writer
             .step(|outcome, result| {
                 log_result(outcome.lease(), result.as_ref().err());

@@ -82,7 +82,8 @@ async fn send(
     let next = next
         .filter(|next| has_claim && may_start_ahead(flow, first, next, slot.as_ref()))
         .and_then(|next| Some((next, RunPermit::try_shared()?)));
-    let (ahead, mut begun) = (next.as_ref().map(|(next, _)| &**next), None);
+    let ahead = next.as_ref().map(|(next, _)| &**next);
+    let mut begun = None;
     let may_pass_on = has_claim && ahead.is_none() && first.is_provisional();
     let successor = slot
         .as_mut()
@@ -95,7 +96,8 @@ async fn send(
             (Some(_), completed) => {
                 let key = following.map(HeldClaim::new_key);
                 let may_defer = following.and_then(HeldClaim::series).is_some_and(|series| series.may_defer);
-                let (keys, time_limit) = (key.as_slice(), flow.policy.time_limit());
+                let keys = key.as_slice();
+                let time_limit = flow.policy.time_limit();
                 let next = key.is_some().then_some(Begin { keys, time_limit, may_defer, after: None });
                 match tx.commit_outcomes(Finish { completed, unused, is_deferred, next }).await? {
                     Finished::Committed(next_tx) => {

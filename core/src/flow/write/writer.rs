@@ -156,7 +156,8 @@ impl<'a, E: WriterEntry> Writer<'a, E> {
         mut on_decided: impl FnMut(E, Result<Standing, Unsettled>),
     ) -> Option<StoreError> {
         let Self { flow, order, entries, call, max_batch, backoff, retry_guard } = self;
-        let (flow, is_strict) = (*flow, *order == Order::Strict);
+        let flow = *flow;
+        let is_strict = *order == Order::Strict;
         let passed = entries.front().map(|first| first.wait_limit().passed(flow, first.lease()))?;
         let in_flight =
             call.get_or_insert_with(|| send(flow, entries.iter().take(*max_batch), *order, *backoff));
@@ -166,14 +167,18 @@ impl<'a, E: WriterEntry> Writer<'a, E> {
             () = passed => (Vec::new(), false),
         };
         *call = None;
-        let (sent_count, entry_count) = (responses.len(), entries.len());
+        let sent_count = responses.len();
+        let entry_count = entries.len();
         *max_batch =
             if timed_out { sent_count.div_ceil(2) } else { max_batch.saturating_add(1 + *max_batch / 8) };
         // If the store stays unavailable, an operator can switch out of `Enforce` to end the wait.
         let stops_waiting = responses.iter().any(Result::is_err) && !flow.mode.get().is_enforced();
 
-        let (mut responses, mut blocked_by) = (responses.into_iter(), None);
-        let (mut earlier_waits, mut earlier_failed, mut earlier_undecided) = (false, false, false);
+        let mut responses = responses.into_iter();
+        let mut blocked_by = None;
+        let mut earlier_waits = false;
+        let mut earlier_failed = false;
+        let mut earlier_undecided = false;
         // Each entry is taken from the front, and goes to the back if it is still undecided.
         for _ in 0..entry_count {
             let Some(entry) = entries.pop_front() else { break };
@@ -252,7 +257,8 @@ fn send<'a, 'e, E: WriterEntry + 'e>(
         if !backoff.is_zero() {
             flow.clock.sleep(backoff).await;
         }
-        let (began, limit) = (flow.clock.monotonic(), flow.client.call_timeout());
+        let began = flow.clock.monotonic();
+        let limit = flow.client.call_timeout();
         if let (true, [_, .., last]) = (are_deferred, requests.as_slice())
             && let Some(response @ (Ok(SettleAnswer::Applied(_)) | Err(_))) =
                 flow.client.write(vec![last.clone()], limit).await.pop()
@@ -295,7 +301,8 @@ pub(in crate::flow) async fn write_one(
 }
 
 pub(in crate::flow) async fn write(flow: &Flow, single: SingleWrite<'_>) -> Result<Standing, Unsettled> {
-    let (mut writer, mut written) = (Writer::new(flow, Order::Any), None);
+    let mut writer = Writer::new(flow, Order::Any);
+    let mut written = None;
     writer.push(single);
     loop {
         writer.step(|_, result| written = Some(result)).await;

@@ -63,7 +63,8 @@ impl<'a> Call<'a> {
 
     fn reserve_name(&mut self) -> Result<(), StepError> {
         self.check_run()?;
-        let (name, is_provisional) = (self.name, self.steps.held.provisional.is_some());
+        let name = self.name;
+        let is_provisional = self.steps.held.provisional.is_some();
         if name.is_empty() || name.len() > MAX_NAME_LEN || name.contains(char::is_control) {
             return Err(self.fail(Fault::Park(format!(
                 "the name of a step must have 1 to {MAX_NAME_LEN} bytes and no control characters, but it has {} bytes \
@@ -103,12 +104,14 @@ impl<'a> Call<'a> {
             return Ok(());
         }
         let Some(leases) = self.leases()? else { return Ok(()) };
-        let (client, read) = (&leases.client, self.store(&leases)?.read_steps(&self.steps.held.claim.key));
+        let client = &leases.client;
+        let read = self.store(&leases)?.read_steps(&self.steps.held.claim.key);
         let stored = client.call(read, client.call_timeout()).await.map_err(|error| match error.kind() {
             StoreErrorKind::Undecodable => self.park(&format!("can't be read: {error}")),
             _ => self.fail(Fault::Store(error)),
         })?;
-        let (own, mut entries) = (journal.fingerprint(), BTreeMap::new());
+        let own = journal.fingerprint();
+        let mut entries = BTreeMap::new();
         for step in stored {
             let park = |problem| self.fail(Fault::Park(format!("the step {:?} {problem}", step.name)));
             let Some(StepValue { state, fingerprint, outer, result }) = StepValue::decode(&step.value) else {
@@ -292,7 +295,9 @@ impl<'a> Call<'a> {
 
     /// Retries the write during an outage, because giving up would repeat the step's effect.
     async fn send(&self, leases: &Leases, request: StepWrite) -> Result<(), StepError> {
-        let (client, held, store) = (&leases.client, &self.steps.held, self.store(leases)?);
+        let client = &leases.client;
+        let held = &self.steps.held;
+        let store = self.store(leases)?;
         let deadline = client.clock.monotonic().saturating_add(client.lease.saturating_mul(MAX_WRITE_LEASES));
         let mut pause = WRITE_BACKOFF.initial;
         loop {

@@ -231,7 +231,8 @@ impl HeldClaim {
 
     fn remove_steps(&self) -> BoxFuture<'static, ()> {
         let leases = self.journal.lock().lease.as_ref().and_then(|(leases, _)| leases.upgrade());
-        let (key, fence) = (self.claim.key.clone(), self.claim.fence);
+        let key = self.claim.key.clone();
+        let fence = self.claim.fence;
         Box::pin(async move {
             let Some(client) = leases.as_ref().map(|leases| &leases.client) else { return };
             let Some(store) = client.store.steps() else { return };

@@ -109,7 +109,8 @@ pub(super) fn run<'a>(
 /// Returns the store's time. The claim that creates a record carries that time, which saves a request. This process's
 /// clock extends it for at most one lease, as it does for the lease itself.
 async fn store_time(steps: &Steps, store: &TimedStore) -> Result<Timestamp, StoreError> {
-    let (claim, claimed_at) = (&steps.held.claim, steps.journal().lock().claimed_at);
+    let claim = &steps.held.claim;
+    let claimed_at = steps.journal().lock().claimed_at;
     let age = store.clock.monotonic().saturating_sub(claimed_at);
     if claim.fence == claim.generation && age < claim.rules.lease {
         return Ok(claim.first_at.after(age));
@@ -180,7 +181,8 @@ impl<'a> Transaction<'a> {
         call: Call<'a>,
         session: Box<dyn Session + 'a>,
     ) -> Result<Self, StepError> {
-        let (leases, key) = (call.leases()?, call.step()?.key);
+        let leases = call.leases()?;
+        let key = call.step()?.key;
         let policy = leases.as_ref().map_or_else(Policy::default, |leases| leases.policy);
         let store = leases.map(|leases| leases.client.timed());
         let (id, clock, at, retention) = match &store {
@@ -252,7 +254,8 @@ impl<'a> Transaction<'a> {
     }
 
     async fn commit(&mut self, result: &[u8]) -> Result<(), StepError> {
-        let (row, was_suspect) = (self.row(self.store.is_some().then(|| result.to_vec())), self.is_suspect);
+        let row = self.row(self.store.is_some().then(|| result.to_vec()));
+        let was_suspect = self.is_suspect;
         let error = match self.limits.response(self.session.commit(&row)).await {
             Some(Ok(())) => return Ok(()),
             Some(Err(failure)) => match &failure.kind {
@@ -281,7 +284,8 @@ impl<'a> Transaction<'a> {
 
     /// Does everything that precedes the commit.
     async fn prepare(&mut self) -> Result<Prepared, StepError> {
-        let (mut content, mut obsolete) = (self.begin::<Content>(self.row(None)).await?, None);
+        let mut content = self.begin::<Content>(self.row(None)).await?;
+        let mut obsolete = None;
         while content.start != self.start && Some(content.start) != obsolete {
             // The store may share its pool with the database, so it is not called during the transaction.
             drop(self.limits.apply(self.session.rollback()).await);
@@ -360,7 +364,9 @@ impl<'a> Transaction<'a> {
 
     /// Deletes some old rows, in the transaction that records the horizon.
     async fn purge(&mut self) -> Result<(), Failure> {
-        let (limits, session, now) = (&self.limits, &mut self.session, self.start.at);
+        let limits = &self.limits;
+        let session = &mut self.session;
+        let now = self.start.at;
         let purge = async move {
             let stored = session.begin(&limits.horizon_row(&Horizon::new(now))).await?;
             let horizon: Horizon =
@@ -412,7 +418,8 @@ impl<'a> Transaction<'a> {
         }
         let is_unexplained = is_broken && matches!(kind, Some(FailureKind::Retry(_)));
         let Some(advice) = advice.or(is_unexplained.then_some(NO_RESPONSE)) else { return error };
-        let (name, cause) = (self.call.name, ErrorChain::new(&error));
+        let name = self.call.name;
+        let cause = ErrorChain::new(&error);
         self.call.fail(match std::mem::replace(&mut self.is_suspect, true) {
             true => Fault::Recurring(format!("the step {name:?} keeps failing: {cause}; {advice}")),
             false => Fault::Database(format!(
@@ -422,7 +429,8 @@ impl<'a> Transaction<'a> {
     }
 
     fn unavailable(&self, cause: Option<ErrorChain>) -> StepError {
-        let (name, cause) = (self.call.name, cause.unwrap_or_default());
+        let name = self.call.name;
+        let cause = cause.unwrap_or_default();
         self.call.fail(Fault::Database(format!("the step {name:?} is waiting for its database: {cause}")))
     }
 }

@@ -83,7 +83,9 @@ pub(crate) fn is_json(content_type: Option<&[u8]>) -> bool {
 /// Decodes base64 in the standard alphabet, with or without padding.
 pub(crate) fn decode_base64(text: &str) -> Option<Vec<u8>> {
     let digits = text.trim_end_matches('=');
-    let (mut bytes, mut bits, mut bit_count) = (Vec::with_capacity(digits.len()), 0_u32, 0_u32);
+    let mut bytes = Vec::with_capacity(digits.len());
+    let mut bits = 0_u32;
+    let mut bit_count = 0_u32;
     for digit in digits.bytes() {
         let value = match digit {
             b'A'..=b'Z' => digit - b'A',

@@ -29,7 +29,8 @@ pub(super) fn decode(value: &str) -> Result<Cow<'_, str>, IdError> {
 }
 
 fn unquote(quoted: &str) -> Result<String, IdError> {
-    let (mut text, mut characters) = (String::with_capacity(quoted.len()), quoted.chars());
+    let mut text = String::with_capacity(quoted.len());
+    let mut characters = quoted.chars();
     loop {
         match characters.next().ok_or(BAD_QUOTING)? {
             '"' => break,

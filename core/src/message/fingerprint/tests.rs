@@ -27,7 +27,8 @@ fn canonical_json_ignores_formatting_and_key_order() {
 
 #[test]
 fn canonical_json_ignores_excluded_members() {
-    let (one, two) = (r#"{"id":7,"m":{"sent/at":1,"x":2}}"#, r#"{"id":7,"m":{"sent/at":9,"x":2}}"#);
+    let one = r#"{"id":7,"m":{"sent/at":1,"x":2}}"#;
+    let two = r#"{"id":7,"m":{"sent/at":9,"x":2}}"#;
     assert_ne!(json(one, &[]), json(two, &[]));
     assert_eq!(json(one, &["/m/sent~1at"]), json(two, &["/m/sent~1at"]));
     assert_eq!(json("[1,2]", &["/0"]), json("[9,2]", &["/0"]));

@@ -135,7 +135,8 @@ impl<'de> Visitor<'de> for FirstElements {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Self::Value, A::Error> {
-        let (mut first, mut more) = (Vec::new(), 0);
+        let mut first = Vec::new();
+        let mut more = 0;
         while let Some(element) = array.next_element()? {
             if first.len() < self.0 { first.push(element) } else { more += 1 }
         }

@@ -102,7 +102,8 @@ fn check_limits(events: &[Event]) -> Result<(), String> {
 
 fn split(original: &Delivery, events: Vec<Event>) -> Result<Vec<Delivery>, String> {
     check_limits(&events)?;
-    let (count, size) = (events.len(), original.size());
+    let count = events.len();
+    let size = original.size();
     let payload: &[u8] = original.payload().map(AsRef::as_ref).unwrap_or_default();
     let digest: [u8; 32] = Sha256::digest(payload).into();
     let id = OriginalId { hash: digest.first_chunk().copied().unwrap_or_default(), len: payload.len() };

@@ -62,8 +62,9 @@ fn event(data: Bytes, message_key: Option<&Bytes>) -> Result<Event, String> {
         "" => Err(format!("it has no string at `{pointer}`")),
         text => Ok(text),
     };
-    let (bucket, key, name) =
-        (required("/s3/bucket/name")?, required("/s3/object/key")?, required("/eventName")?);
+    let bucket = required("/s3/bucket/name")?;
+    let key = required("/s3/object/key")?;
+    let name = required("/eventName")?;
     let sequencer = optional("/s3/object/sequencer");
     let mut id = vec!["s3", bucket, name, optional("/s3/object/versionId"), sequencer];
     // AWS promises a new sequencer only for a write or deletion, so two restores of an object could share one.

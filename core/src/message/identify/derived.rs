@@ -24,7 +24,8 @@ pub(super) fn from_fields(
 ) -> Result<Option<MessageId>, IdError> {
     const INCOMPLETE: &str = "that field is missing or empty, and the ID needs all of its fields";
     let in_field = |pointer: &Arc<str>, error| IdError::InField(Arc::clone(pointer), Box::new(error));
-    let (mut values, mut absent) = (Vec::new(), None);
+    let mut values = Vec::new();
+    let mut absent = None;
     for pointer in pointers {
         match read(pointer) {
             Ok(Some(value)) => {

@@ -13,7 +13,8 @@ use crate::message::id::{InvalidId, MAX_LEN, MessageId, check};
 /// If that is too long, the ID is `ce-sha256:<hash of the pair>:` followed by as much of the source as fits, for
 /// readability. An unhashed ID never starts with `ce-sha256:`, so the two forms cannot collide.
 pub(crate) fn event_id(event: &Identity<'_>) -> Result<MessageId, InvalidId> {
-    let (source, id) = (event.source.as_ref(), event.id.as_ref());
+    let source = event.source.as_ref();
+    let id = event.id.as_ref();
     for part in [source, id] {
         // An attribute may be longer than a message ID, but must not be empty or contain control characters.
         check("message id", part, part.len().max(MAX_LEN))?;

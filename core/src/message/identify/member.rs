@@ -52,7 +52,8 @@ impl<'de> Visitor<'de> for Search<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self::Value, A::Error> {
         let (first, rest) = self.0.and_then(|path| path.split_once('/')).unzip();
-        let (wanted, mut found) = (first.or(self.0), None);
+        let wanted = first.or(self.0);
+        let mut found = None;
         // A name with an escape can't be borrowed, which ends the search. Of two equal names, the last counts.
         while let Some(name) = members.next_key::<&str>()? {
             if name.starts_with("$serde_json") {

@@ -111,7 +111,8 @@ mod tests {
 
     #[test]
     fn framework_retry_gets_a_new_id() {
-        let (task, count) = (("task", "shop.charge"), "MT-Redelivery-Count");
+        let task = ("task", "shop.charge");
+        let count = "MT-Redelivery-Count";
         let envelope = ("content-type", "application/vnd.masstransit+json");
         let table: [(Headers<'_>, &str, &str); 11] = [
             (&[task, ("id", "a"), ("retries", "0")], "", "a"),

@@ -70,7 +70,8 @@ mod tests {
 
     #[test]
     fn only_a_rule_that_can_give_another_id_is_a_change() {
-        let (header, field) = (|| IdSource::header("id"), || IdSource::json_pointer("/id"));
+        let header = || IdSource::header("id");
+        let field = || IdSource::json_pointer("/id");
         let stored = r#"{"locations": ["the header `id`"], "per_topic": false, "normalized": false}"#;
         let previous: IdRule = serde_json::from_str(stored).unwrap();
         for (identify, is_change) in [

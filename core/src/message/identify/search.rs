@@ -88,7 +88,8 @@ impl Identify {
     ) -> Result<Result<FoundId, NoId>, NotNow> {
         let normalized = self.normalized.then(|| normalize::normalize_headers(original));
         let delivery = normalized.as_ref().unwrap_or(original);
-        let (mut failed_source, mut from_data) = (None, None);
+        let mut failed_source = None;
+        let mut from_data = None;
         for source in &self.sources {
             if from_data.is_some() && matches!(source, IdSource::Position) {
                 break;
@@ -152,8 +153,8 @@ impl Identify {
     }
 
     fn derived_id(&self, delivery: &Delivery, missing: MissingIdPolicy) -> Option<FoundId> {
-        let (id, is_content) =
-            (derived::from_policy(missing, delivery)?, missing == MissingIdPolicy::Content);
+        let id = derived::from_policy(missing, delivery)?;
+        let is_content = missing == MissingIdPolicy::Content;
         let id = if self.per_topic && is_content { qualify::with_topic(&id, delivery).ok()? } else { id };
         Some(FoundId { is_derived: true, is_of_event: is_content, ..FoundId::new(id) })
     }

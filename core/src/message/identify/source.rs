@@ -234,8 +234,8 @@ pub(super) fn extract_id(
     match source {
         IdSource::CloudEvents => match cloud_event::identity(delivery)? {
             Some(event) if normalized => {
-                let (source, id) =
-                    (normalize::normalize_id(&event.source), normalize::normalize_id(&event.id));
+                let source = normalize::normalize_id(&event.source);
+                let id = normalize::normalize_id(&event.id);
                 Ok(Some(event_id::event_id(&cloud_event::Identity { source, id })?))
             }
             Some(event) => Ok(Some(event_id::event_id(&event)?)),

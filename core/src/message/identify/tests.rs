@@ -110,7 +110,8 @@ fn empty_id_skips_later_sources_and_follows_the_missing_id_policy() {
 fn cloud_event_with_empty_attribute_follows_the_missing_id_policy() {
     for (event_id, source) in [("", "s"), ("1", "")] {
         let headers = [("ce_id", Some(event_id.as_bytes())), ("ce_source", Some(source.as_bytes()))];
-        let (chain, event) = (Identify::default(), delivery("", &headers));
+        let chain = Identify::default();
+        let event = delivery("", &headers);
         let error = id(&chain, &event).unwrap_err().to_string();
         assert!(error.contains("is empty; it must have 1 to 255 bytes"), "{error}");
         assert_eq!(id(&chain.or(MissingIdPolicy::Position), &event).unwrap(), POSITION_ID);

@@ -43,7 +43,8 @@ fn offset(payload: &[u8], error: &serde_json::Error) -> usize {
 
 /// Returns the arrays and objects that are still open at the end of `json`, outermost first.
 fn open_steps(json: &[u8]) -> Vec<Step> {
-    let (mut steps, mut bytes) = (Vec::new(), json.iter().enumerate());
+    let mut steps = Vec::new();
+    let mut bytes = json.iter().enumerate();
     while let Some((start, byte)) = bytes.next() {
         match (byte, steps.last_mut()) {
             (b'{', _) => steps.push(Step::Key(None)),
@@ -78,7 +79,8 @@ fn is_field(payload: &[u8], key: Range<usize>, error_at: usize, parse: Parse<'_>
     let mut renamed = payload.to_vec();
     renamed.get_mut(key).unwrap_or_default().fill(b'#');
     let Some(error) = parse(&renamed) else { return true };
-    let (at, message) = (offset(&renamed, &error), error.to_string());
+    let at = offset(&renamed, &error);
+    let message = error.to_string();
     at > error_at
         || at < error_at && ["unknown field", "unknown variant"].iter().any(|it| message.starts_with(it))
 }

@@ -146,7 +146,8 @@ impl Operator {
     /// Finds the messages of the matching events. An event can match by something that the others lack, such as its ID,
     /// although they all have its data.
     pub(super) async fn find_split_messages(&self, redaction: &mut Redaction<'_>) -> Result<(), StoreError> {
-        let (erasure, found) = (redaction.erasure, &mut redaction.split_messages);
+        let erasure = redaction.erasure;
+        let found = &mut redaction.split_messages;
         // This pass must not count anything in the report.
         let mut search = Redaction::new(erasure, true);
         search.matched_in_steps.clone_from(&redaction.matched_in_steps);
@@ -181,7 +182,8 @@ impl Operator {
     pub(super) async fn erase_originals(&self, redaction: &mut Redaction<'_>) -> Result<(), StoreError> {
         let describe = || "the original of a message with several events".to_owned();
         for name in tables(&self.store.all_counts().await?) {
-            let (mut rows, mut matches) = (self.store.rows(name.clone(), ListKind::Waiting), Vec::new());
+            let mut rows = self.store.rows(name.clone(), ListKind::Waiting);
+            let mut matches = Vec::new();
             let table = OriginalTable { store: &self.store, name };
             while let Some(row) = rows.next().await? {
                 let Some((id, payload)) = OriginalTable::unpack(&row.body) else { continue };

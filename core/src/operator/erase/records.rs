@@ -42,7 +42,8 @@ impl Operator {
         record: &Record,
         redaction: &mut Redaction<'_>,
     ) -> Result<()> {
-        let (is_in_key, is_known) = (redaction.is_in_key(&key), redaction.keys.contains(&key));
+        let is_in_key = redaction.is_in_key(&key);
+        let is_known = redaction.keys.contains(&key);
         let matches = is_in_key
             || match &record.phase {
                 Phase::Completed(Outcome { result: StoredResult::Kept(bytes), .. }) => {

@@ -152,7 +152,8 @@ impl<'a> Redaction<'a> {
         if own_key.is_some_and(|key| self.matched_in_steps.contains(&key)) {
             return true;
         }
-        let (mut parts, mut keys) = (vec![note], Vec::<&[u8]>::new());
+        let mut parts = vec![note];
+        let mut keys = Vec::<&[u8]>::new();
         parts.extend(row.history.last_error.iter().map(String::as_bytes));
         if let Some(content) = &content {
             parts.extend(content.headers.iter().flat_map(|(name, value)| [name.as_bytes(), &**value]));

@@ -93,7 +93,8 @@ pub(super) fn mask(pattern: &str, carried: &[String]) -> String {
 
 /// Masks `name` wherever it is not part of a longer word or of a mask.
 fn mask_name(pattern: &str, name: &str) -> String {
-    let (mut masked, joins) = (pattern.to_owned(), |c: char| c.is_ascii_alphanumeric() || c == '<');
+    let mut masked = pattern.to_owned();
+    let joins = |c: char| c.is_ascii_alphanumeric() || c == '<';
     let lowercase = pattern.to_ascii_lowercase();
     for (start, _) in lowercase.rmatch_indices(name) {
         let end = start + name.len();
@@ -110,8 +111,10 @@ fn mask_by_context(pattern: &str) -> String {
     let lowercase = pattern.to_ascii_lowercase();
     let is_network = NETWORK.iter().any(|part| lowercase.contains(part));
     let has_certificate = lowercase.contains("certificate") || lowercase.contains("cert ");
-    let (mut masked, mut rest) = (String::with_capacity(pattern.len()), pattern);
-    let (mut earlier, mut label) = ("", "");
+    let mut masked = String::with_capacity(pattern.len());
+    let mut rest = pattern;
+    let mut earlier = "";
+    let mut label = "";
     while !rest.is_empty() {
         let (word, mut after) = split_word(rest);
         masked.push_str(word.gap);
@@ -157,7 +160,8 @@ fn split_word(text: &str) -> (Word<'_>, &str) {
     {
         after = rest;
     }
-    let (text, after_port) = (start.strip_suffix(after).unwrap_or(start), after.strip_prefix(":#"));
+    let text = start.strip_suffix(after).unwrap_or(start);
+    let after_port = after.strip_prefix(":#");
     (Word { gap, text, has_port: after_port.is_some() }, after_port.unwrap_or(after))
 }
 

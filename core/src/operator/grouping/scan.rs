@@ -8,7 +8,9 @@ use super::words::{self, ADDRESS, Class, Context, NUMBER, TIME, VALUE};
 pub(super) fn mask(error: &str) -> Pattern {
     let buffer = || String::with_capacity(error.len());
     let mut pattern = Pattern { group: buffer(), variant: buffer() };
-    let (mut context, mut at, mut gap_start) = (Context::default(), 0, 0);
+    let mut context = Context::default();
+    let mut at = 0;
+    let mut gap_start = 0;
     while let Some(rest) = error.get(at..)
         && let Some(first) = rest.chars().next()
     {

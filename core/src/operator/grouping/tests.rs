@@ -16,8 +16,11 @@ fn values(seed: usize) -> Vec<(&'static str, String)> {
     let random = |index: usize| usize::try_from(xxh3_64(format!("{seed} {index}").as_bytes()) >> 32).unwrap();
     let text =
         |base: usize| (0..14).map(|index| char::from(BASE62.as_bytes()[random(index) % base])).collect();
-    let (name, day, hex) = (["ada", "Grace Hopper", "Zoë", "r2d2"][seed % 4], seed % 28 + 1, random(0));
-    let (weekday, month) = (["Mon", "Sun"][seed % 2], ["Jan", "May", "Dec"][seed % 3]);
+    let name = ["ada", "Grace Hopper", "Zoë", "r2d2"][seed % 4];
+    let day = seed % 28 + 1;
+    let hex = random(0);
+    let weekday = ["Mon", "Sun"][seed % 2];
+    let month = ["Jan", "May", "Dec"][seed % 3];
     vec![
         ("{n}", [seed, 404, 503, 23_505, random(1) % 65_536][seed % 5].to_string()),
         ("{letters}", text(52)),
@@ -42,11 +45,9 @@ fn pattern(template: &str, values: &[(&str, String)]) -> Pattern {
 
 #[test]
 fn each_cause_forms_exactly_one_group() {
-    let (samples, mut seen, mut wrong) = (
-        (0..einmal_services::short_or_long(60, 200)).map(values).collect::<Vec<_>>(),
-        BTreeSet::new(),
-        Vec::new(),
-    );
+    let samples = (0..einmal_services::short_or_long(60, 200)).map(values).collect::<Vec<_>>();
+    let mut seen = BTreeSet::new();
+    let mut wrong = Vec::new();
     for template in templates() {
         let groups: BTreeSet<_> = samples.iter().map(|values| pattern(template, values).group).collect();
         if groups.len() != 1 || !seen.insert(groups.clone()) {

@@ -250,7 +250,8 @@ fn looks_random(word: &str) -> bool {
         return false;
     }
     let is_vowel = |byte: &u8| matches!(byte.to_ascii_lowercase(), b'a' | b'e' | b'i' | b'o' | b'u' | b'y');
-    let (capitals, vowels) = (count(word, u8::is_ascii_uppercase), count(word, is_vowel));
+    let capitals = count(word, u8::is_ascii_uppercase);
+    let vowels = count(word, is_vowel);
     if capitals <= 1 || capitals == word.len() {
         return word.as_bytes().split(is_vowel).any(|consonants| consonants.len() >= 7);
     }

@@ -84,7 +84,9 @@ impl<'a> Refresh<'a> {
 
     /// Loads the stored segments, and returns the numbers of the dead letters if the store can list them.
     async fn load(&mut self) -> Result<Option<Vec<u64>>> {
-        let (operator, table, stored) = (self.operator, index_queue(self.queue), &mut self.cached.stored);
+        let operator = self.operator;
+        let table = index_queue(self.queue);
+        let stored = &mut self.cached.stored;
         // Segments are listed first. One that is newer than the dead letters' numbers would seem unused.
         let mut wanted =
             if self.stored > 0 { operator.numbers(&table).await?.unwrap_or_default() } else { Vec::new() };
@@ -117,7 +119,8 @@ impl<'a> Refresh<'a> {
             .filter_map(|(number, slot)| slot.is_none().then_some(*number))
             .collect();
 
-        let (mut done, total) = (0, missing.len() as u64);
+        let mut done = 0;
+        let total = missing.len() as u64;
         let mut rows = self.operator.rows_by_number(self.queue, missing);
         self.slots.reserve(numbers.len());
         for (&number, slot) in numbers.iter().zip(slots) {
@@ -183,7 +186,8 @@ impl<'a> Refresh<'a> {
     }
 
     async fn store_segment(&mut self) -> Result<()> {
-        let (operator, segment) = (self.operator, self.finish_segment());
+        let operator = self.operator;
+        let segment = self.finish_segment();
         self.cached.built.push(Arc::clone(&segment));
         if self.may_write {
             let row = new_row(index_queue(self.queue), segment.encode().ok_or_else(encoding_error)?);

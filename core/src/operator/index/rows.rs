@@ -59,13 +59,15 @@ impl NumberedRows {
 impl Operator {
     /// Returns a cursor over the dead letters of `queue` that have these ascending `numbers`.
     pub(in crate::operator) fn rows_by_number(&self, queue: &QueueName, numbers: Vec<u64>) -> NumberedRows {
-        let (store, queue) = (self.store.clone(), queue.clone());
+        let store = self.store.clone();
+        let queue = queue.clone();
         NumberedRows { store, queue, numbers, buffer: VecDeque::new(), covered: None, after: None }
     }
 
     /// Returns the numbers of all dead letters of `queue`, or `None` if the store can't list them.
     pub(crate) async fn numbers(&self, queue: &QueueName) -> Result<Option<Vec<u64>>, StoreError> {
-        let (mut all, mut from) = (Vec::new(), Some(0));
+        let mut all = Vec::new();
+        let mut from = Some(0);
         while let Some(start) = from {
             let Some(page) = self.call(self.queue()?.dead_letter_numbers(queue, start)).await? else {
                 return Ok(None);

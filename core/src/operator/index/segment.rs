@@ -103,7 +103,9 @@ impl Segment {
     }
 
     pub(super) fn encode(&self) -> Option<Bytes> {
-        let (mut stored, mut number, mut micros) = (self.clone(), 0, 0);
+        let mut stored = self.clone();
+        let mut number = 0;
+        let mut micros = 0;
         for row in &mut stored.rows {
             row.number = row.number.wrapping_sub(replace(&mut number, row.number));
             row.micros = row.micros.wrapping_sub(replace(&mut micros, row.micros));
@@ -119,7 +121,8 @@ impl Segment {
             Ok((version, _)) if version > VERSION => return None,
             _ => Self::default(),
         };
-        let (mut number, mut micros) = (0u64, 0i64);
+        let mut number = 0u64;
+        let mut micros = 0i64;
         for row in &mut segment.rows {
             (number, micros) = (number.wrapping_add(row.number), micros.wrapping_add(row.micros));
             (row.number, row.micros) = (number, micros);

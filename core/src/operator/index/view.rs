@@ -29,7 +29,8 @@ impl Slot {
 /// Finds the summary of each of the ascending `numbers`, and counts how many each segment provides. If segments
 /// overlap, the first one wins, so that all operators agree on which are redundant.
 pub(super) fn locate(numbers: &[u64], segments: &[Arc<Segment>]) -> (Vec<Option<Slot>>, Vec<usize>) {
-    let (mut slots, mut used) = (vec![None; numbers.len()], vec![0; segments.len()]);
+    let mut slots = vec![None; numbers.len()];
+    let mut used = vec![0; segments.len()];
     for (index, (segment, used)) in segments.iter().zip(&mut used).enumerate() {
         let mut position = 0;
         for (row_index, row) in segment.rows.iter().enumerate() {

@@ -44,9 +44,11 @@ impl Duplicates {
         export: &mut Walk,
         count: usize,
     ) -> Result<(), StoreError> {
-        let (mut suspects, passes) = (HashSet::new(), (count / IDS_PER_PASS + 1) as u64);
+        let mut suspects = HashSet::new();
+        let passes = (count / IDS_PER_PASS + 1) as u64;
         for pass in 0..passes {
-            let (mut walk, mut filter) = (Walk::new(operator, &export.queue), BloomFilter::new());
+            let mut walk = Walk::new(operator, &export.queue);
+            let mut filter = BloomFilter::new();
             let mut add = |id: u64| suspects.extend((id % passes == pass && filter.insert(id)).then_some(id));
             while walk
                 .next_page(|summary| {

@@ -91,7 +91,8 @@ impl<'a> BlockedScan<'a> {
 
     /// Returns the next entries, or `None` at the end of the queue or at the scan's limit.
     pub(super) async fn next_up_to(&mut self, limit: usize) -> Result<Option<Vec<StoredEntry>>, StoreError> {
-        let (operator, queue) = (self.operator, self.queue);
+        let operator = self.operator;
+        let queue = self.queue;
         let is_at_limit = self.keys_read >= self.max_keys || self.bytes_left == 0 || self.calls_left == 0;
         let has_ended =
             self.is_complete() || is_at_limit && (self.stops_within_page || self.unread.is_empty());

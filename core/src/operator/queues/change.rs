@@ -127,7 +127,8 @@ impl Operator {
 
     async fn cancel_message(&self, queue: &QueueName, stored: &StoredEntry) -> Result<EntryChange> {
         if stored.delay.is_zero() {
-            let (was_held, number) = (self.is_queue_held(queue).await?, stored.listed.number);
+            let was_held = self.is_queue_held(queue).await?;
+            let number = stored.listed.number;
             let verdict =
                 Verdict::Bury { reason: CANCELLED.to_owned(), history: stored.listed.history.clone() };
             self.finish_entry(queue, stored, verdict).await?;
@@ -233,7 +234,8 @@ impl Operator {
         key: &DedupKey,
         amendment: Amendment,
     ) -> Result<Option<bool>> {
-        let (id, order) = (stored.listed.id, stored.order());
+        let id = stored.listed.id;
+        let order = stored.order();
         let request = AmendRequest { key: key.clone(), queue: queue.clone(), id, order, amendment };
         Ok(self.call(self.queue()?.amend(request)).await?)
     }
@@ -244,7 +246,8 @@ impl Operator {
         stored: &StoredEntry,
         end: DelayEnd,
     ) -> Result<Option<bool>> {
-        let (number, order) = (stored.listed.number, stored.order());
+        let number = stored.listed.number;
+        let order = stored.order();
         let request = EndDelayRequest { queue: queue.clone(), number, order, remaining: stored.delay, end };
         Ok(self.call(self.queue()?.end_delay(request)).await?)
     }

@@ -134,7 +134,8 @@ impl Operator {
         queue: &QueueName,
         mut updates: watch::Receiver<DeliveryStatus>,
     ) {
-        let (reporter, mut is_stored) = (rand::random(), false);
+        let reporter = rand::random();
+        let mut is_stored = false;
         while updates.changed().await.is_ok() {
             let status = updates.borrow_and_update().clone();
             if is_stored || !status.is_idle() {

@@ -33,7 +33,8 @@ impl Operator {
                     redaction.leave(name, Obstacle::SharedMessage);
                     continue;
                 }
-                let (key, body) = (stored.key.clone(), stored.listed.body.clone());
+                let key = stored.key.clone();
+                let body = stored.listed.body.clone();
                 if let Some(obstacle) = self.erase_entry(queue, stored, redaction).await? {
                     redaction.leave(name, obstacle);
                 } else {

@@ -26,7 +26,8 @@ const REQUEST_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// # Errors
 /// When the store fails, or the queue is not a consumer's.
 pub async fn count_held_keys(operator: &Operator, queue: &str) -> Result<usize> {
-    let (queue, mut count) = (releasable_queue(queue)?, 0);
+    let queue = releasable_queue(queue)?;
+    let mut count = 0;
     let mut scan = BlockedScan::unlimited(operator, &queue);
     while let Some(page) = scan.next().await? {
         count += page.iter().filter(|first| first.holds_followers()).count();
@@ -102,11 +103,13 @@ pub(crate) enum ReleasePass {
 impl Operator {
     /// Makes one pass for the requested releases of `queue`, and removes the requests when nothing is left to do.
     pub(crate) async fn advance_release(&self, queue: &QueueName) -> Result<ReleasePass, StoreError> {
-        let (table, clock) = (release_queue(queue), &*self.store.clock);
+        let table = release_queue(queue);
+        let clock = &*self.store.clock;
         let requests = self.store.rows(table.clone(), ListKind::Dead).all().await?;
         let Some(age) = requests.iter().map(|row| row.age).min() else { return Ok(ReleasePass::Finished) };
         let read_at = clock.monotonic();
-        let (mut scan, mut pass) = (BlockedScan::unlimited(self, queue), ReleasePass::Finished);
+        let mut scan = BlockedScan::unlimited(self, queue);
+        let mut pass = ReleasePass::Finished;
         loop {
             let min_age = age + clock.monotonic().saturating_sub(read_at);
             if min_age >= REQUEST_LIFETIME {
@@ -129,7 +132,9 @@ impl Operator {
         page: &[StoredEntry],
         min_age: Duration,
     ) -> Result<ReleasePass, StoreError> {
-        let (mut holders, mut backups, mut delayed) = (Vec::new(), Vec::new(), Vec::new());
+        let mut holders = Vec::new();
+        let mut backups = Vec::new();
+        let mut delayed = Vec::new();
         let mut pass = ReleasePass::Finished;
         for first in page {
             let is_covered = first.listed.age >= min_age && first.leads_backlog();

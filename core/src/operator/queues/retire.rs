@@ -32,7 +32,8 @@ pub async fn dead_letter_stranded(operator: &Operator, name: &str, actor: &Actor
     }
     operator.record(actor, "dead-letter", format!("all messages in the queue {name:?}"), None).await?;
     let reason = FailReason::by_operator(&actor.who, "its consumer had no worker");
-    let (mut result, mut cursor) = (ChangedRetries::default(), None);
+    let mut result = ChangedRetries::default();
+    let mut cursor = None;
     loop {
         let page = operator.read_entries(&queue, &mut cursor, MAX_PAGE_SIZE).await?;
         let calls = page.iter().map(|stored| operator.retire(&queue, stored, &reason)).collect();

@@ -188,7 +188,9 @@ impl Retries {
     /// Adds the first entry of a blocked key. `error` is that of its group, if it has one.
     fn add_head(&mut self, entry: &StoredEntry, error: Option<&Option<String>>, unsubscribed: &[u64]) {
         let Some(block) = entry.block else { return };
-        let (was_tried, followers, mut is_unsubscribed) = (error.is_some(), block.followers, false);
+        let was_tried = error.is_some();
+        let followers = block.followers;
+        let mut is_unsubscribed = false;
         if let Some(name) = &entry.source {
             let new = || StoredSource::new(name, &entry.listed, block.delay.is_zero(), unsubscribed);
             is_unsubscribed = self.sources.entry(Arc::clone(name)).or_insert_with(new).is_unsubscribed;
@@ -299,7 +301,8 @@ impl Operator {
     /// # Errors
     /// When the store fails, or the queue's name is invalid.
     pub async fn retries(&self, queue: &str) -> Result<Retries> {
-        let (queue, all) = (user_queue(queue)?, self.store.all_counts().await?);
+        let queue = user_queue(queue)?;
+        let all = self.store.all_counts().await?;
         let mut retries = self.summarize(&all, &queue, BlockedScan::for_query(self, &queue, None)).await?;
         if retries.counts.total() > 0 {
             // Only the workers know their modes, pause switches and circuit breakers.
@@ -328,7 +331,8 @@ impl Operator {
         queue: &QueueName,
         mut scan: BlockedScan<'_>,
     ) -> Result<Retries, StoreError> {
-        let (mut retries, mut groups) = (Retries::default(), BTreeMap::new());
+        let mut retries = Retries::default();
+        let mut groups = BTreeMap::new();
         retries.counts.queue = queue.to_string();
         let has_waiting = find(all, queue).is_some_and(|stored| stored.waiting > 0);
         let Some(in_order) = self.in_order().filter(|_| has_waiting) else { return Ok(retries) };
@@ -339,7 +343,8 @@ impl Operator {
                 let group = entry.group(queue);
                 retries.add_head(&entry, group.as_ref().map(|(_, error)| error), &unsubscribed);
                 let (Some((id, error)), Some(block)) = (group, entry.block) else { continue };
-                let (since, due_at) = (self.now_minus(entry.listed.age), self.now().after(block.delay));
+                let since = self.now_minus(entry.listed.age);
+                let due_at = self.now().after(block.delay);
                 // If only one host or tenant fails, the group names it.
                 let named = entry.listed.history.last_error.as_deref().map(Pattern::with_names);
                 let group = groups.entry(id.clone()).or_insert_with(|| RetryGroup {
@@ -371,7 +376,8 @@ impl Operator {
         retries.sample.waiting = stored.waiting;
         retries.groups = groups.into_values().collect();
         retries.add_up(stored, self.now());
-        let (reason, counts) = (waits_for(all, stored), &mut retries.counts);
+        let reason = waits_for(all, stored);
+        let counts = &mut retries.counts;
         if !retries.sample.is_consumer && reason == Reason::Worker && self.has_jobs(queue).await? {
             counts.ready = stored.waiting.saturating_sub(counts.total());
         }
@@ -415,9 +421,11 @@ impl Operator {
         limit: usize,
     ) -> Result<EntryPage> {
         let after = after.map(|after| after.parse().map_err(|_| invalid_cursor())).transpose()?;
-        let (queue, mut entries, in_flight) = (user_queue(queue)?, Vec::new(), HashSet::new());
-        let (mut scan, store_time) =
-            (BlockedScan::for_query(self, &queue, after), self.call(self.store.store_time()).await?);
+        let queue = user_queue(queue)?;
+        let mut entries = Vec::new();
+        let in_flight = HashSet::new();
+        let mut scan = BlockedScan::for_query(self, &queue, after);
+        let store_time = self.call(self.store.store_time()).await?;
         while let missing @ 1.. = limit.max(1).saturating_sub(entries.len())
             && let Some(page) = scan.next_up_to(missing).await?
         {

@@ -70,7 +70,8 @@ impl Operator {
         action: RetryAction,
         actor: &Actor,
     ) -> Result<ChangedRetries> {
-        let (queue, mut result) = (user_queue(queue)?, ChangedRetries::default());
+        let queue = user_queue(queue)?;
+        let mut result = ChangedRetries::default();
         let mut scan = BlockedScan::unlimited(self, &queue);
         while let Some(mut page) = scan.next().await? {
             page.retain(|stored| stored.is_in_group(&queue, group));

@@ -40,7 +40,9 @@ pub fn stranded_remedy(counts: &RetryCounts) -> Option<String> {
 /// # Errors
 /// When the store fails.
 pub async fn check_stored_messages(operator: &Operator, scopes: &[String]) -> Result<(Vec<Finding>, u64)> {
-    let (all, mut findings, mut stranded) = (operator.store.all_counts().await?, Vec::new(), 0);
+    let all = operator.store.all_counts().await?;
+    let mut findings = Vec::new();
+    let mut stranded = 0;
     for stored in all.iter().filter(|stored| !is_internal(&stored.queue)) {
         let retries = operator.sample_retries(&all, &stored.queue).await?;
         let Some(fix) = stranded_remedy(&retries.counts) else { continue };

@@ -132,7 +132,8 @@ impl<'a> Candidates<'a> {
         options: &RedriveOptions,
         flow: Option<&'a Flow>,
     ) -> Self {
-        let (rows, as_id) = (operator.rows_by_number(queue, numbers), options.as_id.clone());
+        let rows = operator.rows_by_number(queue, numbers);
+        let as_id = options.as_id.clone();
         Self { operator, queue: queue.clone(), rows, as_id, flow }
     }
 
@@ -187,7 +188,8 @@ impl Candidate {
             Found::Message(found) => whole.with_identity(found),
             Found::Events(events) => {
                 let event = |(stored, found)| {
-                    let (key, cause) = (whole.key.clone(), whole.cause.clone());
+                    let key = whole.key.clone();
+                    let cause = whole.cause.clone();
                     Self {
                         key,
                         key_source: KeySource::Missing,
@@ -371,14 +373,16 @@ impl Operator {
     /// # Errors
     /// When the store fails, or the options are invalid for this selection.
     pub async fn preview(&self, selection: &Selection, options: &RedriveOptions) -> Result<Preview> {
-        let (claimed_kinds, mut preview) = (options.check(self, selection).await?, Preview::default());
+        let claimed_kinds = options.check(self, selection).await?;
+        let mut preview = Preview::default();
         let mut checked = 0;
         for (queue, part) in &selection.parts {
             let numbers = part.numbers_of_kind(&claimed_kinds);
             let mut candidates = Candidates::new(self, queue, numbers, options, None);
             let mut remaining = part.dead_letters.iter().peekable();
             while remaining.peek().is_some() {
-                let (mut batch, mut bytes) = (Vec::new(), 0);
+                let mut batch = Vec::new();
+                let mut bytes = 0;
                 while let Some(&(number, kind)) =
                     remaining.next_if(|_| batch.len() < 512 && bytes < MAX_BYTES)
                 {

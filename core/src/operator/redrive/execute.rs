@@ -57,7 +57,8 @@ impl Operator {
         holder: &LeaseHolder,
         in_order: bool,
     ) -> Result<(), StoreError> {
-        let (queue, plans) = (&flow.queue, redrive_queue(&flow.queue));
+        let queue = &flow.queue;
+        let plans = redrive_queue(&flow.queue);
         loop {
             let shards = hold(&plans, holder).await?;
             let take = Take { queue: plans.clone(), shards, skip: Vec::new(), limit: 1, bytes: MAX_BYTES };
@@ -89,7 +90,8 @@ impl Operator {
         queue: &QueueName,
         holder: &LeaseHolder,
     ) -> Result<(), StoreError> {
-        let (store, plans) = (self.queue()?, redrive_queue(queue));
+        let store = self.queue()?;
+        let plans = redrive_queue(queue);
         holder.release_with(|| self.call(store.release(holder.token, &plans, None))).await
     }
 
@@ -134,9 +136,12 @@ impl Operator {
             next_at: Duration::ZERO,
         };
         run.resume().await?;
-        let (mut is_stopped, mut saved_note, mut renewed_at) = (note_state.cancel, None, None);
+        let mut is_stopped = note_state.cancel;
+        let mut saved_note = None;
+        let mut renewed_at = None;
         loop {
-            let (now, next) = (self.store.clock.monotonic(), run.progress.next);
+            let now = self.store.clock.monotonic();
+            let next = run.progress.next;
             run.count_outcomes().await?;
             // Nothing is enqueued during a pause, so that the redrive can still be stopped without any effect.
             if !is_stopped && !flow.pause.by_operator() {
@@ -268,7 +273,8 @@ impl Execution<'_> {
 
     /// Reads the records of the open dead letters, and counts those that have an outcome.
     async fn count_outcomes(&mut self) -> Result<(), StoreError> {
-        let (operator, mut open) = (self.operator, Vec::new());
+        let operator = self.operator;
+        let mut open = Vec::new();
         for (&index, runs) in &self.runs {
             let share = MAX_IN_FLIGHT.div_ceil(self.runs.len());
             open.extend(runs.keys.iter().take(share).map(|key| (index, key.clone())));
@@ -306,12 +312,15 @@ impl Execution<'_> {
 
     /// Examines as many dead letters as may run now.
     async fn examine_next(&mut self, now: Duration) -> Result<(), StoreError> {
-        let (first, mut bytes) = (self.progress.next, 0);
+        let first = self.progress.next;
+        let mut bytes = 0;
         self.next_at = self.next_at.max(now.saturating_sub(IDLE_PAUSE));
         loop {
             let (capacity, rate) = self.progress.allowed(&self.plan.options);
-            let (run_interval, mut batch) = (Duration::from_secs(1) / rate.max(1), Vec::new());
-            let (from, mut due) = (self.progress.next, self.next_at);
+            let run_interval = Duration::from_secs(1) / rate.max(1);
+            let mut batch = Vec::new();
+            let from = self.progress.next;
+            let mut due = self.next_at;
             while batch.len() < capacity
                 && due <= now
                 && bytes < MAX_BYTES

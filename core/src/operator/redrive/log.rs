@@ -122,7 +122,8 @@ impl Operator {
         &self,
         redaction: &mut Redaction<'_>,
     ) -> Result<(), StoreError> {
-        let (mut changed, mut affected) = (Vec::new(), Vec::new());
+        let mut changed = Vec::new();
+        let mut affected = Vec::new();
         for Row { number, value, .. } in LOG.read(&self.store).await? {
             let Some(mut batch) = value else { continue };
             let len = batch.messages.len();

@@ -19,7 +19,8 @@ impl Operator {
         queue: &QueueName,
         numbers: &mut Vec<u64>,
     ) -> Result<Vec<u64>, StoreError> {
-        let (mut rows, mut ranked) = (self.rows_by_number(queue, numbers.clone()), Vec::new());
+        let mut rows = self.rows_by_number(queue, numbers.clone());
+        let mut ranked = Vec::new();
         for (done, &number) in numbers.iter().enumerate() {
             self.report_step(Task::Checking, done + 1, numbers.len());
             let stored = rows

@@ -144,7 +144,11 @@ mod tests {
         let sparse: Vec<u32> =
             (1..=to_u32(MAX_IN_FLIGHT)).map(|at| at.min(60) * 16_384 + at.saturating_sub(60) * 128).collect();
         let ended = sparse.iter().copied().chain(max - to_u32(MAX_IN_FLIGHT)..max).collect();
-        let (done, answered, failed, refused, gone) = (max, max, max, max, max);
+        let done = max;
+        let answered = max;
+        let failed = max;
+        let refused = max;
+        let gone = max;
         let progress = Progress {
             next: max,
             accepted: max,

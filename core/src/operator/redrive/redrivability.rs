@@ -100,7 +100,8 @@ impl Redrivability {
 }
 
 fn is_known_to_match(dead_letter: &DeadLetterInfo, record: &Record) -> bool {
-    let (delivery, id) = (dead_letter.delivery.as_ref(), dead_letter.message_id());
+    let delivery = dead_letter.delivery.as_ref();
+    let id = dead_letter.message_id();
     record
         .fingerprint
         .is_none_or(|stored| delivery.is_some_and(|delivery| stored.is_known_to_match(delivery, id)))

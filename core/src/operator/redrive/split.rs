@@ -52,7 +52,8 @@ impl Split {
         let size = self.events.first().map_or(0, Candidate::size);
         for events in self.events.chunks(WRITE_BYTES.div_ceil(size.max(1))) {
             let records = operator.records(events.iter().map(|event| &event.key).collect()).await?;
-            let (mut runnable, mut requests) = (Vec::new(), Vec::new());
+            let mut runnable = Vec::new();
+            let mut requests = Vec::new();
             for (event, record) in events.iter().zip(records) {
                 match event.decide(record.as_ref()) {
                     RedriveDecision::Run(failed_in) => {

@@ -52,7 +52,8 @@ fn printed_time_selects_its_event_in_either_zone() {
     for at in (0..500).map(|step| NOW.after(Duration::from_micros(step * 86_399_123_457))) {
         for (printer, parser) in [(Zone::Utc, Zone::Local), (Zone::Local, Zone::Utc)] {
             let text = printer.format(at);
-            let (since, until) = (parser.parse(&text, NOW).unwrap(), parser.parse_end(&text, NOW).unwrap());
+            let since = parser.parse(&text, NOW).unwrap();
+            let until = parser.parse_end(&text, NOW).unwrap();
             assert!((since..=until).contains(&at) && until.since(since).as_secs() == 0, "{text}");
             assert_eq!(parser.parse_end(&rfc3339(at), NOW), Ok(at));
         }

@@ -58,9 +58,12 @@ impl StoreHandle {
         &self,
         requests: &[AcceptRequest],
     ) -> Result<(mpsc::Permit<'_, WriterJob>, Vec<AcceptAnswer>, Vec<AcceptedKey>), StoreError> {
-        let (mut batch_sizes, mut more_expired) = (purge_batch_sizes(), true);
+        let mut batch_sizes = purge_batch_sizes();
+        let mut more_expired = true;
         loop {
-            let (permit, now, mut accepted) = (self.permit().await?, self.shared.time.now(), Vec::new());
+            let permit = self.permit().await?;
+            let now = self.shared.time.now();
+            let mut accepted = Vec::new();
             let responses = requests.iter().map(|request| self.shared.accept(request, now, &mut accepted));
             let failure = match responses.collect() {
                 Ok(responses) => return Ok((permit, responses, accepted)),
@@ -112,7 +115,8 @@ impl SharedState {
 
     fn amend(&self, request: &AmendRequest) -> Result<Option<Write>, AcceptFailure> {
         self.check_usable()?;
-        let (now, mut shard) = (self.time.now(), self.table.lock(&request.key));
+        let now = self.time.now();
+        let mut shard = self.table.lock(&request.key);
         let old = self.record_unless_busy(&mut shard, &request.key)?;
         let Some(record) = amend(old.as_ref(), request.amendment, now) else { return Ok(None) };
         let mut write = self.begin_write(&mut shard, &request.key, Change::Put(record))?;
@@ -127,7 +131,8 @@ impl SharedState {
         accepted: &mut Vec<AcceptedKey>,
     ) -> Result<AcceptAnswer, AcceptFailure> {
         self.check_usable()?;
-        let (key, fence) = (&request.key, self.fences.next()?);
+        let key = &request.key;
+        let fence = self.fences.next()?;
         if let Some(earlier) = accepted.iter().find(|earlier| earlier.write.key == *key) {
             return Ok(accept(Some(&earlier.record), request, now, fence).1);
         }

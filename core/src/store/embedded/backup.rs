@@ -35,7 +35,8 @@ impl<E: Engine> EmbeddedStore<E> {
     /// or another backup is running. Entries that change before they are copied are held in memory, and the backup
     /// also fails if they exceed [`cache_bytes`](super::EmbeddedConfigBuilder::cache_bytes). The store is unaffected.
     pub async fn backup(&self, path: impl AsRef<Path>) -> Result<Exported, StoreError> {
-        let (backup, path) = (Backup::request(&self.handle)?, path.as_ref().to_owned());
+        let backup = Backup::request(&self.handle)?;
+        let path = path.as_ref().to_owned();
         let (sender, result) = oneshot::channel();
         spawn_thread("einmal-backup", move || drop(sender.send(backup.write_file(&path))))?;
         result.await.map_err(|_| closed_error())?
@@ -92,7 +93,8 @@ impl Backup {
             .filter(|_| shared.base.watch_free_space)
             .map(|free| (free, directory_bytes(&shared.base.path)));
         let mut exporter = Exporter::begin(to, &header, Some(horizon), ExportSummary::default())?;
-        let (mut copied, mut next_check) = (0, BYTES_PER_SPACE_CHECK);
+        let mut copied = 0;
+        let mut next_check = BYTES_PER_SPACE_CHECK;
         loop {
             shared.check_usable()?;
             // This is a statement of its own, so that the database is not held during a write to the destination.

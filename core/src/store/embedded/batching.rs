@@ -40,7 +40,8 @@ impl Batcher {
     pub(super) fn next_batch(&mut self) -> Vec<WriterJob> {
         while self.writes < MAX_WRITES && self.bytes < MAX_BYTES {
             let Some(job) = self.receive() else { break };
-            let ((writes, bytes), is_close) = (job.size(), matches!(job, WriterJob::Close { .. }));
+            let (writes, bytes) = job.size();
+            let is_close = matches!(job, WriterJob::Close { .. });
             if !self.time_left().is_zero() {
                 match &job {
                     // Polls, reads and lease renewals rarely write, so they overtake the held jobs.

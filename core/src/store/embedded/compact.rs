@@ -43,7 +43,8 @@ const TYPICAL_LEN: usize = 80;
 
 /// Appends the compact form of `key` to `bytes`.
 pub(super) fn append_key(bytes: &mut Vec<u8>, key: &DedupKey) {
-    let (scope, id) = (key.scope().as_str().as_bytes(), key.id().as_str().as_bytes());
+    let scope = key.scope().as_str().as_bytes();
+    let id = key.id().as_str().as_bytes();
     let form = form_of(id);
     // A scope has at most 287 bytes.
     let saturated = |len: usize| u8::try_from(len).unwrap_or(u8::MAX);

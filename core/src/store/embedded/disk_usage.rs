@@ -124,7 +124,8 @@ pub(super) fn prepare(base: &BaseConfig, creating: bool) -> Result<u64, StoreErr
         let available = free.saturating_add(directory_bytes(&base.path));
         // An existing store always opens, because it may have messages to forward.
         if creating && available < MIN_FREE_BYTES {
-            let (free, min) = (free / MIB, MIN_FREE_BYTES / MIB);
+            let free = free / MIB;
+            let min = MIN_FREE_BYTES / MIB;
             let detail = format!(
                 "its disk has {free} MiB free, but a new store needs {min} MiB; free some space, or use a larger disk"
             );
@@ -200,7 +201,8 @@ impl DiskUsage {
         let mut last = self.last();
         self.unmeasured_bytes.store(0, Relaxed);
         let Some(files) = disk.size() else { return *last };
-        let (before, space) = (*last, disk.space());
+        let before = *last;
+        let space = disk.space();
         last.file_bytes = Some(files);
         match space {
             Space::Reused { net_bytes, surplus } => {
@@ -247,7 +249,8 @@ impl DiskUsage {
         let for_deletions = |used: u64| (used.saturating_sub(8 * MIB) / 4).min(self.max_scratch_bytes);
         let scratch =
             |used: u64| if is_reused { for_deletions(used) } else { used.min(self.max_scratch_bytes) };
-        let (reserve, held) = (self.headroom.min(MAX_RESERVE_BYTES), self.reserve.measure());
+        let reserve = self.headroom.min(MAX_RESERVE_BYTES);
+        let held = self.reserve.measure();
         let spare =
             if is_reused { free } else { free.saturating_sub(scratch(used).saturating_sub(files - used)) };
         if spare < self.headroom / 2 {
@@ -308,7 +311,8 @@ impl DiskUsage {
     pub(super) fn with_max_write(&self, refusal: StoreError) -> StoreError {
         let left @ 1.. = self.bytes_left() else { return refusal };
         // A dead letter is never refused, so it must not overflow the disk. Its copies may fill the store.
-        let (bytes, free) = (self.incoming_bytes.load(Relaxed), self.last().free_bytes);
+        let bytes = self.incoming_bytes.load(Relaxed);
+        let free = self.last().free_bytes;
         let fits = bytes < left && free.is_none_or(|free| free > COPIES * bytes + self.headroom);
         refusal.with_max_write(self.left_for_messages().saturating_add(self.headroom / 4) / COPIES, fits)
     }
@@ -402,7 +406,9 @@ impl DiskUsage {
                 format!("MiB, and keeps the last {} MiB", free_bytes.unwrap_or_default() / MIB)
             }
         };
-        let (problem, used, fix) = (limit.problem(), used_bytes / MIB, limit.fix());
+        let problem = limit.problem();
+        let used = used_bytes / MIB;
+        let fix = limit.fix();
         format!("{problem}, so the store refuses {refused}: it uses {used} {rest} to finish its work; {fix}")
     }
 }

@@ -57,7 +57,8 @@ impl ReclaimState {
         if self.next_step_at.as_ref().is_some_and(|at| at.get().is_none_or(|at| *at > Instant::now())) {
             return false;
         }
-        let (files, reusable) = (measured.file_bytes.unwrap_or_default(), measured.saved.reusable_bytes);
+        let files = measured.file_bytes.unwrap_or_default();
+        let reusable = measured.saved.reusable_bytes;
         self.reusable_bytes = self.reusable_bytes.min(reusable);
         if files < self.file_bytes || reusable - self.reusable_bytes > files / 16 {
             (self.steps_left, self.file_bytes, self.reusable_bytes) =
@@ -80,7 +81,8 @@ impl StoreHandle {
     /// Measures the disk and acts on the result. This runs after each refusal, and with `stats`, which workers and
     /// relays call every second.
     pub(super) fn watch_disk(&self) -> Result<Measurement, StoreError> {
-        let (disk, usage) = (self.shared.disk()?, &self.shared.disk_usage);
+        let disk = self.shared.disk()?;
+        let usage = &self.shared.disk_usage;
         let measured = usage.measure(&*disk, &self.shared.journal);
         let problem = measured.saved.reached.map(|_| usage.describe(None, "new work"));
         self.local.health().issue(IssueKind::Disk).set_degraded(problem);
@@ -121,7 +123,8 @@ impl StoreHandle {
         let next_step_at = Arc::new(OnceLock::new());
         let ended = Arc::clone(&next_step_at);
         let step = move || {
-            let (began, result) = (Instant::now(), shrink());
+            let began = Instant::now();
+            let result = shrink();
             ended.get_or_init(|| Instant::now() + REST_FACTOR * began.elapsed());
             result
         };

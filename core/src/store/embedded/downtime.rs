@@ -42,7 +42,8 @@ impl Downtime {
         counts_downtime: Option<bool>,
         first: &mut Batch,
     ) -> Result<Self, StoreError> {
-        let (stored, now) = (disk.get(GAPS_KEY)?, time.now());
+        let stored = disk.get(GAPS_KEY)?;
+        let now = time.now();
         let mut gaps: Vec<Gap> = stored.as_deref().and_then(encoding::decode).unwrap_or_default();
         if let Some(start) = closed_at.filter(|at| now.since(*at) > MIN_GAP) {
             let mut active_until = now.after(longest_life(disk, start)?);

@@ -18,7 +18,9 @@ impl StoreHandle {
         while !records.as_slice().is_empty() {
             // Nothing may await or return between here and the send, because the keys would stay reserved.
             let permit = self.permit().await?;
-            let (mut writes, mut bytes, mut result) = (Vec::new(), 0, Ok(()));
+            let mut writes = Vec::new();
+            let mut bytes = 0;
+            let mut result = Ok(());
             for (key, listed) in records.by_ref() {
                 match self.shared.change(key, |record| request.decide(record)) {
                     Ok(Step::Write(_, write)) => writes.push(write),

@@ -420,7 +420,9 @@ mod tests {
     fn keys_that_expire_together_share_a_list() {
         let key = |id: u32| DedupKey::new(Scope::new("s").unwrap(), MessageId::new(id.to_string()).unwrap());
         let at = Timestamp::from_micros;
-        let (one, two, three) = (key(1), key(2), key(3));
+        let one = key(1);
+        let two = key(2);
+        let three = key(3);
         let lists = expiry_lists(
             StoreFormat::Compact,
             vec![(at(2_000_000), &three), (at(10), &one), (at(99_000), &two)],

@@ -40,7 +40,8 @@ pub fn check_file_system(path: &Path) -> Finding {
 fn file_system_type<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
     let containing = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);
-        let (mount_point, kind) = (fields.next()?.replace("\\040", " "), fields.next()?);
+        let mount_point = fields.next()?.replace("\\040", " ");
+        let kind = fields.next()?;
         path.starts_with(&mount_point).then_some((mount_point.len(), kind))
     });
     containing.max_by_key(|(length, _)| *length).map(|(_, kind)| kind)
@@ -60,7 +61,8 @@ pub(crate) fn free_bytes(_: &Path) -> Option<u64> {
 
 /// Returns the size of all files below `path`.
 pub(crate) fn directory_bytes(path: &Path) -> u64 {
-    let (mut size, mut directories) = (0, vec![path.to_owned()]);
+    let mut size = 0;
+    let mut directories = vec![path.to_owned()];
     while let Some(directory) = directories.pop() {
         // Ignore errors, because files are created and deleted during the scan.
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {

@@ -113,7 +113,8 @@ impl StoreHandle {
     }
 
     pub(super) async fn claim(&self, request: &ClaimRequest) -> Result<ClaimAnswer, StoreError> {
-        let (mut batch_sizes, mut more) = (None, true);
+        let mut batch_sizes = None;
+        let mut more = true;
         loop {
             match self.shared.claim(request, self.shared.time.now()) {
                 // A claim is never written to the database, so `Step::Write` does not occur.
@@ -142,7 +143,9 @@ impl StoreHandle {
     ) -> Vec<Result<SettleAnswer, StoreError>> {
         let mut groups = Groups::default();
         let mut responses = Vec::with_capacity(requests.len());
-        let (mut unsent, mut sent, mut queue_changes) = (None, Vec::new(), queue_changes.into_iter());
+        let mut unsent = None;
+        let mut sent = Vec::new();
+        let mut queue_changes = queue_changes.into_iter();
         for (item, request) in requests.iter().enumerate() {
             let queue_changes = queue_changes.next().filter(|queue_changes| !queue_changes.is_empty());
             let response = if groups.is_behind(request.group) {
@@ -182,8 +185,10 @@ impl StoreHandle {
         loop {
             sent.extend(unsent.take_if(|unsent| unsent.is_full()).map(UnsentWrites::send));
             if needs_writer && unsent.is_none() {
-                let (permit, capacity) = (self.permit().await?, remaining.min(MAX_WRITES));
-                let (writes, items) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
+                let permit = self.permit().await?;
+                let capacity = remaining.min(MAX_WRITES);
+                let writes = Vec::with_capacity(capacity);
+                let items = Vec::with_capacity(capacity);
                 *unsent = Some(UnsentWrites { permit, writes, items, bytes: 0 });
             }
             match self.shared.settle(&request.claim, &request.verb, self.shared.time.now())? {

@@ -44,7 +44,8 @@ impl ReservedHandovers {
             responses = access.decide_handovers(&self.requests, self.decisions)?;
             access.store_handovers(&self.requests, &responses)
         });
-        let (mut reserved, mut writes) = (self.reserved.into_iter().peekable(), Vec::new());
+        let mut reserved = self.reserved.into_iter().peekable();
+        let mut writes = Vec::new();
         for (handover, response) in self.requests.iter().zip(&responses) {
             match reserved.next_if(|key| handover.accepts_key() && key.write.key == handover.request.key) {
                 Some(mut key) if *response == HandoverResponse::Stored => {
@@ -72,7 +73,8 @@ impl<E: Engine> InOrderQueue for EmbeddedStore<E> {
         let bytes = to_accept.iter().map(|request| request.entry.body.len()).sum();
         let _incoming = self.handle.shared.disk_usage.incoming(bytes);
         let (permit, decisions, reserved) = self.handle.reserve(&to_accept).await?;
-        let ((done, write_status), (responses, receiver)) = (oneshot::channel(), oneshot::channel());
+        let (done, write_status) = oneshot::channel();
+        let (responses, receiver) = oneshot::channel();
         let handovers = ReservedHandovers { requests, decisions, reserved, responses };
         permit.send(WriterJob::HandOver { handovers, done });
         self.handle.write_status(write_status).await?;

@@ -288,8 +288,8 @@ fn read(bytes: &[u8]) -> Option<(JournalContents, FreeSlots)> {
     let epoch =
         rest.get(8..).and_then(<[u8]>::first_chunk::<8>).map_or(0, |epoch| u64::from_be_bytes(*epoch));
     let format = rest.get(16..17).and_then(StoreFormat::from_version);
-    let (mut contents, mut free) =
-        (JournalContents { batch, epoch, format, started: Vec::new() }, FreeSlots::default());
+    let mut contents = JournalContents { batch, epoch, format, started: Vec::new() };
+    let mut free = FreeSlots::default();
     for slot in bytes.get(HEADER_LEN..).unwrap_or_default().chunks(SLOT_LEN) {
         match read_slot(slot) {
             Some((key, record)) => contents.started.push((Slot(free.next), key, record)),

@@ -37,7 +37,8 @@ pub(super) async fn list(shared: &Arc<SharedState>, query: RecordQuery) -> Resul
 impl SharedState {
     fn page(&self, query: &RecordQuery) -> Result<RecordPage, StoreError> {
         self.check_usable()?;
-        let (now, mut page) = (self.time.now(), RecordPage::default());
+        let now = self.time.now();
+        let mut page = RecordPage::default();
         if let Some(page) = self.look_up_id(query, now)? {
             return Ok(page);
         }
@@ -97,7 +98,8 @@ impl SharedState {
         mut after: Vec<u8>,
         now: Timestamp,
     ) -> Result<(), StoreError> {
-        let (limit, mut remaining) = (pagination::limit(query), MAX_SCANNED);
+        let limit = pagination::limit(query);
+        let mut remaining = MAX_SCANNED;
         while remaining > 0 && page.records.len() < limit {
             let entries = self.read_disk(|disk| disk.scan(&[RECORD], &after, remaining))?;
             // Only an empty page marks the end. A short page does not.

@@ -284,8 +284,8 @@ fn is_being_swapped(path: &Path) -> bool {
 
 /// Returns the name of the engine whose files are in `path`. It works even if that engine's feature is off.
 fn detect_engine(path: &Path) -> Option<&'static str> {
-    let (is_sled, is_fjall) =
-        (path.join("db").is_file() && path.join("conf").is_file(), path.join("db/version").is_file());
+    let is_sled = path.join("db").is_file() && path.join("conf").is_file();
+    let is_fjall = path.join("db/version").is_file();
     is_sled.then_some("sled").or(is_fjall.then_some("fjall"))
 }
 
@@ -346,7 +346,8 @@ pub(super) fn read_metadata(disk: &dyn Disk) -> Result<MetadataLookup, StoreErro
 /// Reads the number of records in each scope. Returns `None` if the counts cannot be decoded.
 fn read_counts(disk: &dyn Disk) -> Result<Option<HashMap<Scope, u64>>, StoreError> {
     const PAGE_SIZE: usize = 1000;
-    let (mut counts, mut after) = (HashMap::new(), Vec::new());
+    let mut counts = HashMap::new();
+    let mut after = Vec::new();
     loop {
         let page = disk.scan(&[encoding::COUNT], &after, PAGE_SIZE)?;
         let Some((last, _)) = page.last() else { return Ok(Some(counts)) };

@@ -108,7 +108,8 @@ enum KeyCheck {
 
 impl PurgePlan {
     pub(super) fn make(shared: &SharedState, limit: usize, now: Timestamp) -> Self {
-        let (mut plan, until) = (Self::default(), shared.downtime.timeline.purge_until(now));
+        let mut plan = Self::default();
+        let until = shared.downtime.timeline.purge_until(now);
         let expired_claims = shared.table.expired(limit.saturating_add(1), now);
         plan.more = expired_claims.len() > limit;
         for key in expired_claims.iter().take(limit) {

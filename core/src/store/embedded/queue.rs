@@ -137,7 +137,8 @@ impl<E: Engine> EmbeddedStore<E> {
         bytes: usize,
         call: impl FnOnce(&mut QueueAccess<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let ((done, write_status), (response, receiver)) = (oneshot::channel(), oneshot::channel());
+        let (done, write_status) = oneshot::channel();
+        let (response, receiver) = oneshot::channel();
         let call =
             QueueCall(Box::new(move |access| call(access).map(|value| drop(response.send(value)))), bytes);
         self.handle.permit().await?.send(WriterJob::Queue { call, done });

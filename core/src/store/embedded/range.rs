@@ -122,7 +122,8 @@ impl EmbeddedRange {
                 return Ok(removed);
             }
             removed += keys.len() as u64;
-            let (effects, (done, write_status)) = (Effects::removing(keys), oneshot::channel());
+            let effects = Effects::removing(keys);
+            let (done, write_status) = oneshot::channel();
             handle.permit().await?.send(WriterJob::Commit { writes: Vec::new(), effects, done });
             handle.write_status(write_status).await?;
         }

@@ -232,7 +232,8 @@ impl SharedState {
         let fence = self.fences.next()?;
         let is_new = old.is_none();
         if old.is_none_or(|old| old.is_expired(now)) {
-            let (usage, is_queued) = (&self.disk_usage, request.rules.retention == UNTIL_OUTCOME);
+            let usage = &self.disk_usage;
+            let is_queued = request.rules.retention == UNTIL_OUTCOME;
             let capacity = if is_queued { usage.check_queued() } else { usage.check_capacity(&self.counts) };
             capacity.map_err(|error| error.with_scope(key.scope()))?;
         }
@@ -420,7 +421,8 @@ impl SharedState {
             }
             state::Change::Keep | state::Change::Remove => (NextState::Removed, None),
         };
-        let (mut was_on_disk, waiters) = (None, Some(Waiters::default()));
+        let mut was_on_disk = None;
+        let waiters = Some(Waiters::default());
         if let Some(entry) = shard.get_mut(key) {
             entry.write = waiters;
             was_on_disk = entry.on_disk;

@@ -64,7 +64,8 @@ pub(super) fn can_defer(batch: &Batch) -> bool {
 
 impl SharedState {
     fn check_step_claim(&self, claim: &Claim) -> Result<Result<(), Refusal>> {
-        let (now, shard) = (self.time.now(), self.table.lock(&claim.key));
+        let now = self.time.now();
+        let shard = self.table.lock(&claim.key);
         if let Some(entry) = shard.get(&claim.key) {
             return Ok(check_claim(Some(&entry.record), claim, now));
         }
@@ -81,7 +82,8 @@ impl StoreHandle {
         bytes: usize,
         call: impl FnOnce(&mut QueueAccess<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let ((done, write_status), (response, receiver)) = (oneshot::channel(), oneshot::channel());
+        let (done, write_status) = oneshot::channel();
+        let (response, receiver) = oneshot::channel();
         let call =
             QueueCall(Box::new(move |access| call(access).map(|value| drop(response.send(value)))), bytes);
         self.permit().await?.send(WriterJob::Steps { call, done });
@@ -105,7 +107,8 @@ impl StepStore for StoreHandle {
     }
 
     async fn write_step(&self, claim: &Claim, step: StepWrite) -> Result<Result<(), Refusal>> {
-        let (shared, claim) = (Arc::clone(&self.shared), claim.clone());
+        let shared = Arc::clone(&self.shared);
+        let claim = claim.clone();
         let bytes = claim.key.encoded_len() + step.name.len() + step.value.len();
         let write = move |access: &mut QueueAccess<'_>| {
             shared.steps.writing().insert(claim.key.clone());

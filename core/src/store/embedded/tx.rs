@@ -105,7 +105,8 @@ impl EmbeddedTx {
     /// # Errors
     /// Returns an error if a limit is exceeded. The transaction is then unchanged.
     pub fn put(&mut self, tree: &str, key: &[u8], value: impl Into<Vec<u8>>) -> Result<(), StoreError> {
-        let (disk_key, value) = (full_key(tree, key)?, value.into());
+        let disk_key = full_key(tree, key)?;
+        let value = value.into();
         check_value(&value)?;
         self.effects.count_operation(disk_key.len() + value.len())?;
         self.effects.writes.insert(disk_key, Some(value));
@@ -142,7 +143,8 @@ impl EmbeddedTx {
 impl Effects {
     /// Returns the effects of removing these keys of the database.
     pub(super) fn removing(keys: Vec<Vec<u8>>) -> Self {
-        let (operations, bytes) = (keys.len(), keys.len() * REMOVAL_BYTES);
+        let operations = keys.len();
+        let bytes = keys.len() * REMOVAL_BYTES;
         Self {
             writes: keys.into_iter().map(|key| (key, None)).collect(),
             operations,
@@ -163,7 +165,8 @@ impl Effects {
     }
 
     fn count_operation(&mut self, bytes: usize) -> Result<(), StoreError> {
-        let (operations, bytes) = (self.operations + 1, self.bytes + bytes);
+        let operations = self.operations + 1;
+        let bytes = self.bytes + bytes;
         if operations > MAX_OPERATIONS {
             return misuse(format!("a transaction can read and write at most {MAX_OPERATIONS} keys"));
         }
@@ -372,7 +375,8 @@ impl StoreHandle {
             }
             let permit = self.permit().await?;
             shared.check_usable()?;
-            let (now, mut writes) = (shared.time.now(), Vec::with_capacity(requests.len()));
+            let now = shared.time.now();
+            let mut writes = Vec::with_capacity(requests.len());
             for request in &requests {
                 match shared.settle(&request.claim, &request.verb, now) {
                     Ok(Step::Write(_, write)) => writes.push(write),

@@ -75,7 +75,8 @@ impl EmbeddedView {
     /// # Errors
     /// Returns an error if the store cannot be read.
     pub fn len(&self) -> Result<usize, StoreError> {
-        let (mut len, mut after) = (0, None::<Bytes>);
+        let mut len = 0;
+        let mut after = None::<Bytes>;
         loop {
             let page = self.scan(after.as_deref(), 1000)?;
             let Some((last, _)) = page.last() else { return Ok(len) };

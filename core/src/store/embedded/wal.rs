@@ -89,12 +89,19 @@ impl WriteAheadLog {
     /// Creates an empty log in front of `disk`. Any previous log must have been [recovered](recover) first.
     pub(super) fn start(base: &BaseConfig, disk: Arc<dyn Database>) -> io::Result<Self> {
         let log = Mutex::new(LogFiles::create(&base.path)?);
-        let (memtables, flush_state, changed) = Default::default();
         let probe = base.probe.clone();
-        let flusher = Arc::new(Flusher { disk, memtables, flush_state, changed, probe: probe.clone() });
+        let flusher = Arc::new(Flusher {
+            disk,
+            memtables: Default::default(),
+            flush_state: Default::default(),
+            changed: Default::default(),
+            probe: probe.clone(),
+        });
         let run = Arc::clone(&flusher);
         let thread = thread::Builder::new().name("einmal-mover".to_owned()).spawn(move || run.run())?;
-        let (thread, rotate_at, disk_bytes) = (Some(thread), base.log_bytes, AtomicU64::new(0));
+        let thread = Some(thread);
+        let rotate_at = base.log_bytes;
+        let disk_bytes = AtomicU64::new(0);
         Ok(Self { log, flusher, thread, rotate_at, disk_bytes, probe })
     }
 

@@ -172,8 +172,11 @@ impl Writer {
     /// Makes the jobs durable, and only then publishes their changes in the key table. Returns the journal slots that
     /// still need to be cleared, and the callers to notify.
     fn write(&mut self, jobs: Vec<WriterJob>) -> (Result<Vec<Slot>, StoreError>, Vec<Waiting>) {
-        let (mut pending, mut waiting) = (PendingBatch::default(), Vec::with_capacity(jobs.len()));
-        let (mut period_purge, mut flushes_early, mut writes_time) = (None, false, false);
+        let mut pending = PendingBatch::default();
+        let mut waiting = Vec::with_capacity(jobs.len());
+        let mut period_purge = None;
+        let mut flushes_early = false;
+        let mut writes_time = false;
         pending.batch = std::mem::take(&mut self.deferred);
         let syncs_steps =
             jobs.iter().any(|job| matches!(job, WriterJob::Steps { .. } | WriterJob::Purge { .. }));
@@ -398,7 +401,8 @@ impl Writer {
         // Closing a database flushes it and can take a second, so that must happen on this thread.
         drop(held);
         if catch_unwind(AssertUnwindSafe(|| drop(disk))).is_err() {
-            let (path, engine) = (shared.base.path.display(), shared.engine);
+            let path = shared.base.path.display();
+            let engine = shared.engine;
             tracing::error!(%path, "{engine} panicked while closing the database");
         }
         shared.disk_usage.after_close();

@@ -150,9 +150,11 @@ impl Drop for Compactor {
 
 impl Shared {
     fn run(&self) -> fjall::Result<()> {
-        let (mut next_check, mut underestimate) = (Instant::now() + MIN_PAUSE, 0);
+        let mut next_check = Instant::now() + MIN_PAUSE;
+        let mut underestimate = 0;
         loop {
-            let (mut state, now) = (self.state(), Instant::now());
+            let mut state = self.state();
+            let now = Instant::now();
             if state.is_closing {
                 return Ok(());
             } else if state.needs_compaction {

@@ -64,9 +64,11 @@ impl ExpiryFilter {
                 (key.len() - shared + value.len() + ENTRY_OVERHEAD) as u64
             }
         };
-        let (mut total, width) = (0, (END_OF_HASHES - FIRST_HASH) / SLICES);
+        let mut total = 0;
+        let width = (END_OF_HASHES - FIRST_HASH) / SLICES;
         for start in (0..SLICES).map(|slice| FIRST_HASH + slice * width) {
-            let (mut bytes, mut sampled) = (0, width);
+            let mut bytes = 0;
+            let mut sampled = width;
             for (index, entry) in
                 keyspace.range(start.to_be_bytes()..(start + width).to_be_bytes()).enumerate()
             {

@@ -45,8 +45,8 @@ fn contents(mut file: impl Read + Seek) -> io::Result<Vec<u8>> {
         return Err(damaged_error());
     }
     let checksum = u128::from_le_bytes(read_array(&mut end)?);
-    let (offset, len) =
-        (u64::from_le_bytes(read_array(&mut end)?), u64::from_le_bytes(read_array(&mut end)?));
+    let offset = u64::from_le_bytes(read_array(&mut end)?);
+    let len = u64::from_le_bytes(read_array(&mut end)?);
     file.seek(SeekFrom::Start(offset))?;
     let mut found = Vec::new();
     // Read at most to the end of the file, in case the length is damaged.
@@ -61,7 +61,8 @@ fn tables(version: &[u8]) -> io::Result<Vec<u64>> {
     // Skip the magic bytes and the number of sections.
     let _: [u8; 8] = read_array(&mut sections)?;
     let offset = loop {
-        let (offset, _) = (u64::from_le_bytes(read_array(&mut sections)?), read_array::<8>(&mut sections)?);
+        let offset = u64::from_le_bytes(read_array(&mut sections)?);
+        let _len = read_array::<8>(&mut sections)?;
         let len = u16::from_le_bytes(read_array(&mut sections)?);
         let (name, rest) = sections.split_at_checked(len.into()).ok_or_else(damaged_error)?;
         if name == b"tables" {

@@ -19,7 +19,8 @@ async fn open_small(path: &Path) -> FjallStore {
 
 /// Returns the contents of all files under `path`, by relative path.
 fn files(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let (mut found, mut directories) = (BTreeMap::new(), vec![path.to_owned()]);
+    let mut found = BTreeMap::new();
+    let mut directories = vec![path.to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
             match entry.path() {
@@ -93,7 +94,8 @@ fn damaged_variants(content: &[u8]) -> Vec<Option<Vec<u8>>> {
 async fn damaged_files_are_an_error_or_lose_nothing() {
     const KEYS: usize = 250;
     let dir = tempfile::tempdir().unwrap();
-    let (original, path) = (dir.path().join("whole"), dir.path().join("damaged"));
+    let original = dir.path().join("whole");
+    let path = dir.path().join("damaged");
     create_store_with_tables(&original, KEYS).await;
     let all = files(&original);
     let mut errors = 0;
@@ -234,7 +236,8 @@ async fn database_opened_directly_with_fjall_is_reported_as_locked() {
 async fn legacy_store_without_hash_prefixes_still_works() {
     use ::fjall::{Database, KeyspaceCreateOptions};
     let dir = tempfile::tempdir().unwrap();
-    let (new, old) = (dir.path().join("new"), dir.path().join("old"));
+    let new = dir.path().join("new");
+    let old = dir.path().join("old");
     let store = open_small(&new).await;
     complete(&store, "before").await;
     store.close().await.unwrap();

@@ -86,9 +86,17 @@ impl Endpoint {
         group: fn(&str) -> String,
     ) -> Arc<Self> {
         let gauges = Mutex::new(HealthGauges::new(&health, identity.scope.to_string()));
-        let (done, has_failures, failures, running) = Default::default();
-        let endpoint =
-            Arc::new(Self { identity, store, health, gauges, group, done, has_failures, failures, running });
+        let endpoint = Arc::new(Self {
+            identity,
+            store,
+            health,
+            gauges,
+            group,
+            done: Default::default(),
+            has_failures: Default::default(),
+            failures: Default::default(),
+            running: Default::default(),
+        });
         let mut registered = lock(&endpoint.store.local.0.endpoints.0);
         registered.retain(|other| other.strong_count() > 0);
         registered.push(Arc::downgrade(&endpoint));
@@ -144,11 +152,13 @@ impl Endpoint {
     /// Records a failed run.
     pub fn record_failure(&self, key: &DedupKey, error: &str) {
         let error = without_middle(error, MAX_REASON_LEN);
-        let (key, group) = (key.clone(), (self.group)(&error));
+        let key = key.clone();
+        let group = (self.group)(&error);
         // In the mode `Off`, no claim starts the task that later clears the issue.
         self.store.local.0.maintenance.start(&self.store.local);
         let mut failures = lock(&self.failures);
-        let (at, successes) = (self.store.clock.monotonic(), self.done.load(Ordering::Relaxed));
+        let at = self.store.clock.monotonic();
+        let successes = self.done.load(Ordering::Relaxed);
         failures.add(Failure { key, error, group, at, successes });
         self.update_health(&mut failures);
     }

@@ -66,7 +66,8 @@ pub(super) struct Recorder {
 
 impl Recorder {
     pub(super) async fn update(&mut self, store: &TimedStore, new_ids: &NewIds, usage: Usage) {
-        let (now, wall) = (store.clock.monotonic(), store.clock.wall());
+        let now = store.clock.monotonic();
+        let wall = store.clock.wall();
         let step = step_at(wall, Duration::ZERO);
         self.collect(new_ids, step, usage);
         let started_at = *self.started_at.get_or_insert(now);

@@ -179,7 +179,8 @@ impl MaintenanceTask {
 
 /// Purges and reports concurrently, so that a call that only measures or reports never delays the purge.
 async fn run(task: MaintenanceTask) {
-    let ((finished, rounds), is_reachable) = (watch::channel(()), AtomicBool::new(true));
+    let (finished, rounds) = watch::channel(());
+    let is_reachable = AtomicBool::new(true);
     tokio::select! {
         biased;
         () = purge_rounds(&task, &finished, &is_reachable) => {}
@@ -189,9 +190,11 @@ async fn run(task: MaintenanceTask) {
 
 /// Measures and reports after each round of purging. It skips the rounds that end meanwhile.
 async fn report_rounds(task: &MaintenanceTask, mut rounds: watch::Receiver<()>, is_reachable: &AtomicBool) {
-    let (mut gauges, mut forecast) = (HealthGauges::new(task.0.health(), "store"), Forecast::default());
-    let (mut growth, step_sweep, mut reporter) =
-        (Recorder::default(), StepSweep::default(), Reporter::default());
+    let mut gauges = HealthGauges::new(task.0.health(), "store");
+    let mut forecast = Forecast::default();
+    let mut growth = Recorder::default();
+    let step_sweep = StepSweep::default();
+    let mut reporter = Reporter::default();
     while rounds.changed().await.is_ok()
         && let Some(clock) = task.handle().map(|handle| Arc::clone(&handle.clock))
     {
@@ -211,7 +214,10 @@ async fn report_rounds(task: &MaintenanceTask, mut rounds: watch::Receiver<()>, 
 
 /// Purges until the last handle is dropped, and reports a purge that fails or is behind.
 async fn purge_rounds(task: &MaintenanceTask, finished: &watch::Sender<()>, is_reachable: &AtomicBool) {
-    let (health, mut pacer, mut failing_since, mut delayed_at) = (task.0.health(), Pacer::new(), None, None);
+    let health = task.0.health();
+    let mut pacer = Pacer::new();
+    let mut failing_since = None;
+    let mut delayed_at = None;
     while let Some(clock) = task.handle().map(|handle| Arc::clone(&handle.clock)) {
         if pacer.behind_for(clock.monotonic()).is_none() {
             clock.sleep(ROUND_INTERVAL).await;

@@ -131,8 +131,8 @@ impl Tracker {
     /// Marks `health` as degraded while a scope has mixed origins, which lasts until the keys from the other origins
     /// have expired.
     pub(crate) fn update_health(&self, health: &HealthCell) {
-        let (now, state) =
-            (self.clock.monotonic(), self.state.read().unwrap_or_else(PoisonError::into_inner));
+        let now = self.clock.monotonic();
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         let live = state.feeds.iter().filter(|(_, expires)| !self.is_shared && now < **expires);
         match self.store.local().origins().describe_mix(live.map(|(feed, _)| &**feed), now) {
             // The registry has already logged the warning.

@@ -64,7 +64,8 @@ impl Pacer {
         now: Duration,
         throttle: &Throttle,
     ) -> Option<Duration> {
-        let (took, half) = (now.saturating_sub(began), (self.batch / 2).max(MIN_BATCH));
+        let took = now.saturating_sub(began);
+        let half = (self.batch / 2).max(MIN_BATCH);
         if !purged.more {
             *self = Self { batch: half, backlog: None };
             throttle.lift();

@@ -109,7 +109,8 @@ impl Poller {
 
     /// Waits for the next successful poll. In the mode `Off`, the result is empty and the store is not called.
     pub(crate) async fn next(&self) -> Arc<Snapshot> {
-        let (poll, mut wait) = (&self.local.0.poll, WAIT.initial);
+        let poll = &self.local.0.poll;
+        let mut wait = WAIT.initial;
         loop {
             let started = poll.started_reads.load(SeqCst);
             let received = timeout(&*self.store.clock, wait, self.receive()).await;
@@ -151,7 +152,8 @@ impl Poller {
     }
 
     async fn read_for_all(&self, number: u64) -> Result<(), StoreError> {
-        let (result, clock) = (self.read().await.map(Arc::new), Arc::clone(&self.store.clock));
+        let result = self.read().await.map(Arc::new);
+        let clock = Arc::clone(&self.store.clock);
         if result.is_err() {
             self.seen.fetch_max(number, SeqCst);
         }

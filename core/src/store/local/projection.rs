@@ -176,7 +176,8 @@ impl Projection {
         let ids_within = |max: u64| -> f64 {
             rates.iter().map(|(rate, retention)| rate * max.min(*retention) as f64).sum()
         };
-        let (ids, keys) = (ids_within(u64::MAX), usage.keys as f64);
+        let ids = ids_within(u64::MAX);
+        let keys = usage.keys as f64;
         let by_bytes =
             usage.bytes_left.zip(bytes_per_id).map(|(left, each)| (keys + left as f64 / each) as u64);
         let capacity = usage.key_capacity.into_iter().chain(by_bytes).min();

@@ -37,7 +37,8 @@ mod tests {
 
     #[test]
     fn durable_database_does_not_hide_the_problem_of_another() {
-        let (state, health) = (StepDurability::default(), HealthCell::default());
+        let state = StepDurability::default();
+        let health = HealthCell::default();
         for (database, problem, minute, is_reported) in [
             (1, Some("x"), 0, true),
             (2, None, 9, true),

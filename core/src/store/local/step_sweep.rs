@@ -92,7 +92,8 @@ async fn sweep_page(
     // After an error the pass starts again, because a failover can invalidate the cursor.
     let page = store.step_page(after.take()).await?;
     *after = page.next;
-    let (mut completed, mut abandoned) = (Vec::new(), Vec::new());
+    let mut completed = Vec::new();
+    let mut abandoned = Vec::new();
     for key in page.keys {
         match classify(store, &key).await {
             Ok(Some(Leftover::Completed(fence))) => completed.push((key, fence)),
@@ -127,7 +128,8 @@ async fn classify(store: &TimedStore, key: &DedupKey) -> Result<Option<Leftover>
             _ => None,
         });
     }
-    let (steps, now) = (store.steps_of(key).await?, store.call(store.store_time()).await?);
+    let steps = store.steps_of(key).await?;
+    let now = store.call(store.store_time()).await?;
     let retention = if is_brokerless { BROKERLESS_RETENTION } else { RETENTION };
     let is_old = steps.iter().all(|step| now.since(step.at) >= retention);
     Ok(last_fence(&steps).filter(|_| is_old).map(Leftover::Abandoned))

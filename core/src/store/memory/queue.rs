@@ -51,7 +51,8 @@ impl MemoryStore {
         shards: &[MutexGuard<'_, Shard>],
         keys: impl Iterator<Item = &'a DedupKey>,
     ) -> Result<()> {
-        let (counts, mut new) = (&self.keys.counts, Vec::new());
+        let counts = &self.keys.counts;
+        let mut new = Vec::new();
         for key in keys {
             if shards.get(shard_index(key)).is_some_and(|shard| shard.record(key).is_none())
                 && !new.contains(&key)

@@ -8,7 +8,8 @@ use crate::store::DedupStoreExt;
 
 async fn claim(store: &MemoryStore, id: usize) -> Claim {
     let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new(id.to_string()).unwrap());
-    let (token, rules) = (Token::random(), Policy::default().rules());
+    let token = Token::random();
+    let rules = Policy::default().rules();
     let request = ClaimRequest { key, token, fingerprint: None, rules, started: true, group: None };
     match store.claim(request).await.unwrap() {
         ClaimAnswer::Acquired(claim) => claim,

@@ -133,7 +133,8 @@ impl QueueAccess<'_> {
     }
 
     pub(crate) fn accept(&mut self, entry: Entry) -> Result<()> {
-        let (now, (lists, rows)) = (self.now, self.lists(&entry.queue));
+        let now = self.now;
+        let (lists, rows) = self.lists(&entry.queue);
         let has_note = true;
         lists.push(rows, &entry, has_note, now)
     }
@@ -145,12 +146,14 @@ impl QueueAccess<'_> {
     }
 
     pub(crate) fn amend(&mut self, request: &AmendRequest) -> Result<()> {
-        let (now, (lists, rows)) = (self.now, self.lists(&request.queue));
+        let now = self.now;
+        let (lists, rows) = self.lists(&request.queue);
         lists.amend(rows, request, now)
     }
 
     pub(crate) fn end_delay(&mut self, request: EndDelayRequest) -> Result<bool> {
-        let (now, (lists, rows)) = (self.now, self.lists(&request.queue));
+        let now = self.now;
+        let (lists, rows) = self.lists(&request.queue);
         lists.end_delay(rows, request, now)
     }
 
@@ -196,7 +199,8 @@ impl QueueAccess<'_> {
         let Some(&shard) = take.shards.iter().find(|shard| self.is_held(&take.queue, **shard)) else {
             return Ok(TakenBatch::default());
         };
-        let (now, (lists, rows)) = (self.now, self.lists(&take.queue));
+        let now = self.now;
+        let (lists, rows) = self.lists(&take.queue);
         lists.take(rows, take, shard, now)
     }
 
@@ -209,7 +213,8 @@ impl QueueAccess<'_> {
             if !self.is_held(queue, location.shard) {
                 return Ok(false);
             }
-            let (now, (lists, rows)) = (self.now, self.lists(queue));
+            let now = self.now;
+            let (lists, rows) = self.lists(queue);
             lists.finish(rows, location, verdict, now).map(|()| true)
         };
         verdicts.into_iter().map(apply).collect()
@@ -227,7 +232,8 @@ impl QueueAccess<'_> {
     }
 
     pub(crate) fn push_dead_letter(&mut self, entry: Entry, reason: String, history: History) -> Result<()> {
-        let (now, (lists, rows)) = (self.now, self.lists(&entry.queue));
+        let now = self.now;
+        let (lists, rows) = self.lists(&entry.queue);
         lists.push_dead(rows, &entry, reason, history, now)
     }
 
@@ -283,7 +289,8 @@ impl QueueAccess<'_> {
         numbers: Vec<u64>,
         requeue: bool,
     ) -> Result<u64> {
-        let (now, (lists, rows)) = (self.now, self.lists(queue));
+        let now = self.now;
+        let (lists, rows) = self.lists(queue);
         numbers
             .into_iter()
             .map(|number| lists.remove_dead_letter(rows, number, requeue.then_some(now)).map(u64::from))

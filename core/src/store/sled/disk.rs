@@ -112,7 +112,8 @@ impl SledDisk {
 
     /// Cleans as much as `changes` writes require, which have added `growth` bytes of data.
     fn collect_garbage(&self, changes: usize, growth: i64) -> Result<(), DiskError> {
-        let (mut size, file_bytes) = (self.data_size()?, self.file_bytes()?);
+        let mut size = self.data_size()?;
+        let file_bytes = self.file_bytes()?;
         size.add(growth, file_bytes);
         self.db.open_tree(SIZE_TREE)?.insert([0], size.encode())?;
         self.small_store.set_data_bytes(size.current);
@@ -189,7 +190,8 @@ impl Database for SledDisk {
     fn write_durably(&self, mut writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError> {
         // Sort, because adjacent keys share a page.
         writes.sort_unstable_by_key(|(key, _)| *key);
-        let (mut deleted_bytes, mut uncleaned_bytes) = (0, 0);
+        let mut deleted_bytes = 0;
+        let mut uncleaned_bytes = 0;
         let bytes_before = self.net_bytes.load(Ordering::Relaxed);
         let file_bytes_before = self.file_bytes()?;
         // Write and sync all other keys first, and then the key `last`.

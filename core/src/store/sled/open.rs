@@ -32,7 +32,8 @@ pub(super) fn open(base: &BaseConfig) -> Result<SledDisk, StoreError> {
     }
     // sled writes its settings in two steps, and can never open the database if it was interrupted between them. It
     // writes them again if the file is missing. An empty file would also work, but makes sled log a warning.
-    let (is_creating, settings) = (base.path.join(CREATING_MARKER).exists(), base.path.join("conf"));
+    let is_creating = base.path.join(CREATING_MARKER).exists();
+    let settings = base.path.join("conf");
     let settings_error = |error: io::Error| {
         let detail = format!("sled's file `conf` cannot be written ({error})");
         base.error(StoreErrorKind::Unavailable, &detail).with_source(error)

@@ -32,7 +32,9 @@ pub(super) fn replay_start(directory: &Path) -> io::Result<u64> {
 
 /// Returns the file offset and the original value of each damaged byte, starting at the log offset `from`.
 pub(super) fn find(mut file: &File, from: u64) -> io::Result<Vec<(u64, u8)>> {
-    let (mut found, mut segment, len) = (Vec::new(), Vec::new(), SEGMENT as u64);
+    let mut found = Vec::new();
+    let mut segment = Vec::new();
+    let len = SEGMENT as u64;
     for start in (0..file.metadata()?.len()).step_by(SEGMENT) {
         segment.clear();
         file.seek(SeekFrom::Start(start))?;
@@ -67,7 +69,8 @@ fn log_offset(segment: &[u8]) -> Option<u64> {
 /// Repairs the messages of the segment with this `number` in memory, and returns the offsets of the repaired bytes.
 fn repair_messages(segment: &mut [u8], number: u64) -> Vec<usize> {
     let intact = |bytes: &[u8]| Message::at(bytes, number).filter(|message| message.checksum_diff == 0);
-    let (mut at, mut flipped) = (SEGMENT_HEADER_LEN, Vec::new());
+    let mut at = SEGMENT_HEADER_LEN;
+    let mut flipped = Vec::new();
     while let Some(rest) = segment.get_mut(at..) {
         if let Some(message) = intact(rest) {
             at += message.len;
@@ -130,7 +133,8 @@ impl Message {
         let (len, rest) = varint(rest)?;
         let (_, rest) = varint(rest).filter(|(of, _)| *of == segment)?;
         let (_, rest) = varint(rest)?;
-        let (header, body) = (bytes.len() - rest.len(), rest.get(..usize::try_from(len).ok()?)?);
+        let header = bytes.len() - rest.len();
+        let body = rest.get(..usize::try_from(len).ok()?)?;
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(body);
         hasher.update(bytes.get(checksum.len()..header)?);
@@ -188,7 +192,8 @@ mod tests {
 
     #[test]
     fn flipped_byte_is_found_in_any_segment_but_a_torn_write_is_not() {
-        let (directory, mut random) = (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(21));
+        let directory = tempfile::tempdir().unwrap();
+        let mut random = StdRng::seed_from_u64(21);
         let db = sled::Config::new()
             .path(directory.path())
             .segment_size(SEGMENT)
@@ -199,7 +204,8 @@ mod tests {
             db.insert(key.to_be_bytes(), vec![7; random.random_range(0..5000)]).unwrap();
         }
         db.flush().unwrap();
-        let (bytes, file) = (fs::read(directory.path().join("db")).unwrap(), tempfile::tempfile().unwrap());
+        let bytes = fs::read(directory.path().join("db")).unwrap();
+        let file = tempfile::tempfile().unwrap();
         assert!(bytes.len() > SEGMENT + 200_000, "{}", bytes.len());
         write_at(&file, &bytes, 0).unwrap();
         assert_eq!(find(&file, 0).unwrap(), []);

@@ -15,7 +15,8 @@ pub(super) fn scan_back(
     // The starts of the parts that are left, lowest first. The nearest keys share the longest prefix with `end`.
     let prefixes = (0..end.len()).filter_map(|len| end.get(..len)).filter(|prefix| *prefix > start);
     let mut starts: Vec<_> = std::iter::once(start).chain(prefixes).map(<[u8]>::to_vec).collect();
-    let (mut end, mut found) = (end.to_vec(), Vec::new());
+    let mut end = end.to_vec();
+    let mut found = Vec::new();
     while found.len() < limit
         && let Some(start) = starts.pop()
     {
@@ -39,7 +40,8 @@ pub(super) fn scan_back(
 
 /// Returns a key about halfway between two keys, unless they are too close. It is one byte longer than `low`.
 fn midpoint(low: &[u8], high: &[u8]) -> Option<Vec<u8>> {
-    let (mut middle, mut carry) = (vec![0; low.len() + 1], 0);
+    let mut middle = vec![0; low.len() + 1];
+    let mut carry = 0;
     for (at, byte) in middle.iter_mut().enumerate().rev() {
         let digit = |key: &[u8]| key.get(at).copied().map_or(0, u16::from);
         [carry, *byte] = (digit(low) + digit(high) + u16::from(carry)).to_be_bytes();

@@ -118,7 +118,8 @@ mod tests {
 
     #[test]
     fn watchdog_wakes_a_hung_flush_which_then_fails() {
-        let (watchdog, db) = (FlushWatchdog::start().unwrap(), LostWakeup::default());
+        let watchdog = FlushWatchdog::start().unwrap();
+        let db = LostWakeup::default();
         assert!(watchdog.flush(&db).is_err());
         assert_eq!(db.0.0.load(Ordering::SeqCst), 2);
         let weak = Arc::downgrade(&db.0);

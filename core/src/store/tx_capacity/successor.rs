@@ -24,7 +24,8 @@ impl TxSlot {
         let waiters = state.waiters.iter().enumerate().filter(|(_, waiter)| !waiter.is_successor);
         let (index, _) = waiters.min_by_key(|(_, waiter)| state.rank(waiter, Some(self)))?;
         let next = state.waiters.get_mut(index).filter(|next| next.share.is(&self.share))?;
-        let (claim, partition) = (next.claim.take()?, next.partition);
+        let claim = next.claim.take()?;
+        let partition = next.partition;
         (next.is_successor, self.successor) = (true, Some(next.ticket));
         let events = state.events;
         if let Some(partition) = state.partition(partition) {

@@ -42,7 +42,9 @@ impl<L> Chosen<L> {
         // An embedded store limits the size of a transaction, so a larger batch would fail and be bisected.
         let is_embedded_tx = handler.uses_transactions() && !store.capabilities().shared;
         let derives = self.settings.defaults.derives_batch_limits && !is_embedded_tx;
-        let (size, limits, default) = (self.policy.batch().0, &mut self.worker.limits, Limits::default());
+        let size = self.policy.batch().0;
+        let limits = &mut self.worker.limits;
+        let default = Limits::default();
         let derives_deliveries = derives && limits.deliveries == default.deliveries;
         let is_per_partition = self.worker.lanes == Lanes::Partition || self.explicit.orders_by_key;
         let follows_partitions = derives_deliveries && has_partitions && is_per_partition;

@@ -18,7 +18,8 @@ pub fn log_settings(settings: &Settings, worker: Option<&WorkerConfig>) {
     if !settings.defaults.logs_settings {
         return;
     }
-    let (policy, rules) = (&settings.policy, settings.policy.rules());
+    let policy = &settings.policy;
+    let rules = settings.policy.rules();
     let rate_limit = settings.control.rate.map_or_else(|| "off".to_owned(), RateLimit::describe);
     // Durable retries have their own defaults for these.
     let applies = |field| settings.retries.is_none() || policy.is_set(field);
@@ -43,7 +44,8 @@ pub fn log_settings(settings: &Settings, worker: Option<&WorkerConfig>) {
 }
 
 pub(super) fn warn_of_unused(settings: &Settings, worker: &WorkerConfig) {
-    let (policy, Limits { handlers, deliveries, .. }) = (&settings.policy, worker.limits);
+    let policy = &settings.policy;
+    let Limits { handlers, deliveries, .. } = worker.limits;
     let is_unordered = lanes(settings, worker) == Lanes::None;
     let warnings = [
         (is_unordered && policy.is_set(Field::Pipeline), "`pipeline` has no effect on unordered messages"),
@@ -76,7 +78,8 @@ pub(super) fn warn_of_unused(settings: &Settings, worker: &WorkerConfig) {
 
 /// Returns for how long durable retries repeat a message that fails immediately.
 fn retry_period(settings: &Settings) -> Option<Duration> {
-    let (policy, period) = (&settings.policy, settings.retries?.period);
+    let policy = &settings.policy;
+    let period = settings.retries?.period;
     if !policy.is_set(Field::MaxAttempts) {
         return Some(period);
     }

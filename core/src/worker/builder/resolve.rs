@@ -111,7 +111,8 @@ impl<L> Chosen<L> {
     }
 
     pub(super) fn set_worker(&mut self, new: WorkerConfig) {
-        let (default, explicit) = (WorkerConfig::default(), &mut self.explicit);
+        let default = WorkerConfig::default();
+        let explicit = &mut self.explicit;
         explicit.orders_by_key &= self.settings.defaults.merges_settings && new.lanes == default.lanes;
         let earlier = if self.settings.defaults.merges_settings {
             explicit.lanes = merge(Some(new.lanes), Some(default.lanes), explicit.lanes);

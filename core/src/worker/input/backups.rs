@@ -151,8 +151,8 @@ impl Backups {
         detail: &str,
         max: usize,
     ) -> Result<HashSet<BackupId>, StoreError> {
-        let (mut rows, mut found) =
-            (self.store.rows(self.flow.queue.clone(), ListKind::Dead), HashSet::new());
+        let mut rows = self.store.rows(self.flow.queue.clone(), ListKind::Dead);
+        let mut found = HashSet::new();
         while found.len() < max
             && let Some(row) = rows.next().await?
         {
@@ -165,7 +165,8 @@ impl Backups {
 
     async fn remove(&self, batch: &HashMap<BackupId, Remove>) -> Result<(), StoreError> {
         let mut rows = self.store.rows(self.flow.queue.clone(), ListKind::Dead);
-        let (mut newest, mut unneeded) = (HashMap::new(), Vec::new());
+        let mut newest = HashMap::new();
+        let mut unneeded = Vec::new();
         while let Some(row) = rows.next().await? {
             match batch.get(&BackupId(row.id)) {
                 Some(Remove::OlderCopies) => unneeded.extend(newest.insert(row.id, row.number)),

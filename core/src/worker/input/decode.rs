@@ -221,7 +221,9 @@ async fn split(shared: Arc<Shared>, incoming: ErasedIncoming) -> Events {
 }
 
 async fn decode_with_retries(shared: &Shared, delivery: &Delivery) -> Vec<Delivery> {
-    let (position, mut issue, mut failures) = (delivery.position(), None, 0_u32);
+    let position = delivery.position();
+    let mut issue = None;
+    let mut failures = 0_u32;
     loop {
         let not_now = match decode::events(&shared.flow, delivery).await {
             Ok(events) => return events,

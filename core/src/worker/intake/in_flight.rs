@@ -82,7 +82,8 @@ impl InFlight {
 
     /// Determines the key and fingerprint, unless they are already known.
     pub(in crate::worker) async fn identify(&mut self) -> Result<(), Unsettled> {
-        let (flow, closing) = (&self.shared.flow, Stop(&self.assignment.closing, Some(&self.shared.closing)));
+        let flow = &self.shared.flow;
+        let closing = Stop(&self.assignment.closing, Some(&self.shared.closing));
         let decodes = self.message.awaits_decoding(flow);
         flow::identify(flow, flow.mode.get(), &mut self.message, closing).await?;
         if decodes {
@@ -121,7 +122,8 @@ impl InFlight {
     /// Lingers for more messages while the batch is not full. This delivery is the first of its `batch_len` messages.
     /// Returns whether it waited.
     pub(in crate::worker) async fn wait_for_batch(&mut self, batch_len: usize, arrived: &Notify) -> bool {
-        let (flow, closing) = (&self.shared.flow, self.closing());
+        let flow = &self.shared.flow;
+        let closing = self.closing();
         let Some((max, wait)) = self.shared.batch(flow.mode.get()) else { return false };
         if batch_len >= max {
             return false;

@@ -69,7 +69,8 @@ pub(in crate::worker) async fn prepare(shared: &Shared) {
 async fn warn_if_replaced(Shared { flow, health, .. }: &Shared) {
     let Some(log) = flow.log.as_ref().filter(|_| flow.mode.get().is_enforced()) else { return };
     let store = TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), START_TIMEOUT);
-    let (scope, rows) = (&flow.identifier.scope, read_cutovers(&store).await.unwrap_or_default());
+    let scope = &flow.identifier.scope;
+    let rows = read_cutovers(&store).await.unwrap_or_default();
     let Some(latest) = latest_successor(&rows, scope, |topic| log.reads(topic)) else { return };
     let reason = format!(
         "a rebuild has replaced the scope \"{scope}\" with \"{}\", whose sends this consumer repeats. Stop it. To go \
@@ -108,7 +109,8 @@ async fn take_over(Shared { flow, health, .. }: &Shared) {
     flow.client.store.local().origins().add_rebuilding(flow.identifier.scope.as_str());
     let store =
         TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), flow.client.call_timeout());
-    let (issue, mut logged) = (health.issue(IssueKind::Rebuild), None);
+    let issue = health.issue(IssueKind::Rebuild);
+    let mut logged = None;
     while let Err(obstacle) = load(flow, rebuilding, &store).await {
         let reason =
             format!("the rebuild can't take over from {:?}: {obstacle}", rebuilding.settings.consumer);
@@ -131,7 +133,8 @@ async fn take_over(Shared { flow, health, .. }: &Shared) {
 }
 
 async fn load(flow: &Flow, rebuilding: &Rebuilding, store: &TimedStore) -> Result<(), Obstacle> {
-    let (scope, previous) = (&flow.identifier.scope, &rebuilding.previous);
+    let scope = &flow.identifier.scope;
+    let previous = &rebuilding.previous;
     let mut rows = read_cutovers(store).await?;
     let own = record(flow, rebuilding, store, &rows).await?;
     let counts = store.all_counts().await?;
@@ -140,7 +143,8 @@ async fn load(flow: &Flow, rebuilding: &Rebuilding, store: &TimedStore) -> Resul
         tracing::warn!(%scope, %previous, dead_letters, "the rebuild sends nothing for the previous scope's dead letters");
     }
     // The previous consumer may have been a rebuild itself, which stopped before it had caught up.
-    let (mut predecessors, mut next) = (Vec::new(), Some(own));
+    let mut predecessors = Vec::new();
+    let mut next = Some(own);
     while let Some(cutover) = next {
         rows.retain(|row| row.scope != cutover.scope);
         next = rows.iter().rfind(|row| row.scope == cutover.previous).cloned();
@@ -161,7 +165,8 @@ async fn record(
     store: &TimedStore,
     rows: &[Cutover],
 ) -> Result<Cutover, Obstacle> {
-    let (scope, previous) = (flow.identifier.scope.clone(), rebuilding.previous.clone());
+    let scope = flow.identifier.scope.clone();
+    let previous = rebuilding.previous.clone();
     let recorded = rows.iter().rfind(|row| row.scope == scope && row.previous == previous);
     // A wrong name or position must fail readiness before a rolling update stops the previous consumer.
     let offsets = final_offsets(flow, rebuilding, recorded).await?;

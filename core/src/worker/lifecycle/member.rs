@@ -82,7 +82,8 @@ impl Worker {
         M: Member,
         E: From<WorkerError> + From<M::Error>,
     {
-        let (worker, stop) = (Arc::clone(self), shutdown.clone());
+        let worker = Arc::clone(self);
+        let stop = shutdown.clone();
         // Spawn a task. Otherwise every message would wake the caller's thread, which is often the main thread
         // outside the runtime's pool.
         let mut work = AbortOnDropHandle::new(tokio::spawn(async move { worker.run(source, stop).await }));

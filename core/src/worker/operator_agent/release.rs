@@ -48,7 +48,8 @@ impl OperatorAgent<'_> {
 
     /// Runs until it is dropped. It makes no store call unless a poll has found a request.
     pub(super) async fn execute_releases(&self) {
-        let (queue, mut polls) = (&self.shared.flow.queue, self.counts.subscribe());
+        let queue = &self.shared.flow.queue;
+        let mut polls = self.counts.subscribe();
         let table = release_queue(queue);
         while polls.changed().await.is_ok() {
             let is_requested = find(&polls.borrow_and_update(), &table).is_some();
@@ -60,7 +61,8 @@ impl OperatorAgent<'_> {
     }
 
     async fn execute_release(&self) -> Result<(), StoreError> {
-        let (flow, mut pause) = (&self.shared.flow, PAUSE.initial);
+        let flow = &self.shared.flow;
+        let mut pause = PAUSE.initial;
         while flow.mode.get().is_enforced() {
             let began = flow.clock.monotonic();
             pause = match self.operator.advance_release(&flow.queue).await? {

@@ -66,8 +66,10 @@ impl OperatorAgent<'_> {
         let _clear = scopeguard::guard((), |()| self.publish_retries(&Retries::default(), 0, None));
         let mut gauges = StoredGauges::new(self.shared);
         let mut unattended = UnattendedQueues::new(self);
-        let (mut share, mut subscriptions) = (HeldShare::default(), SubscriptionWatch::default());
-        let (mut search, mut due_since) = (HeldKeySearch::default(), DueSince::default());
+        let mut share = HeldShare::default();
+        let mut subscriptions = SubscriptionWatch::default();
+        let mut search = HeldKeySearch::default();
+        let mut due_since = DueSince::default();
         let _first_poll = self.counts.subscribe().changed().await;
         loop {
             let all = Arc::clone(&self.counts.borrow());

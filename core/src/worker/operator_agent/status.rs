@@ -22,8 +22,10 @@ impl Status {
 
     #[allow(clippy::cast_precision_loss, reason = "it is a rate")]
     pub(super) fn update(&mut self, shared: &Shared, operator: &Operator) {
-        let (Shared { flow, counters, budget, health, .. }, report) = (shared, &mut self.recorder.report);
-        let (now, summary) = (flow.clock.monotonic(), counters.summary(Default::default()));
+        let Shared { flow, counters, budget, health, .. } = shared;
+        let report = &mut self.recorder.report;
+        let now = flow.clock.monotonic();
+        let summary = counters.summary(Default::default());
         let finished = summary.received - summary.in_flight;
         let (previous_at, previously_finished) = std::mem::replace(&mut self.previous, (now, finished));
         report.per_second = finished.saturating_sub(previously_finished) as f64

@@ -41,7 +41,8 @@ impl<'a> StoredGauges<'a> {
 
     fn export_stored(&self, retries: &Retries) {
         let flow = &self.shared.flow;
-        let (scope, queue) = (|| flow.client.scope_label.clone(), || flow.queue.label());
+        let scope = || flow.client.scope_label.clone();
+        let queue = || flow.queue.label();
         let gauge = |name| metrics::gauge!(name, "scope" => scope(), "destination" => queue());
         let RetryCounts { retrying, postponed, held, oldest_seconds, .. } = retries.counts;
         gauge(names::RETRYING).set(retrying as f64);

@@ -43,7 +43,8 @@ impl<'a> UnattendedQueues<'a> {
 
     pub(super) async fn check(&mut self, all: &[Counts]) -> Result<()> {
         let flow = &self.agent.shared.flow;
-        let (now, mut found) = (flow.clock.monotonic(), BTreeMap::new());
+        let now = flow.clock.monotonic();
+        let mut found = BTreeMap::new();
         let unread = all.iter().filter(|counts| !counts.is_held && counts.waiting > 0);
         let unread =
             unread.map(|counts| &counts.queue).filter(|&queue| !is_internal(queue) && !self.is_local(queue));
@@ -104,7 +105,8 @@ impl SubscriptionWatch {
         all: &[Counts],
         retries: &Retries,
     ) -> Result<()> {
-        let (flow, operator) = (&agent.shared.flow, &agent.operator);
+        let flow = &agent.shared.flow;
+        let operator = &agent.operator;
         let mut unread: Vec<_> = retries.sources.values().cloned().collect();
         unread.retain(|source| !flow.origins.may_read_source(&source.name));
         agent.unread_sources.send_replace(unread.iter().map(StoredSource::hash).collect());

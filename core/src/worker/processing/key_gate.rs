@@ -134,8 +134,10 @@ trait ReadyKeys: Send {
 
 async fn run(mut keys: Keys, mut ready: impl ReadyKeys, mut events: UnboundedReceiver<Event>) {
     let flow = Arc::clone(&keys.shared.flow);
-    let (mut received, mut freed) = (Vec::new(), Vec::new());
-    let (mut has_intake, mut sweep_at) = (true, Duration::ZERO);
+    let mut received = Vec::new();
+    let mut freed = Vec::new();
+    let mut has_intake = true;
+    let mut sweep_at = Duration::ZERO;
     loop {
         for event in received.drain(..) {
             match event {

@@ -67,10 +67,12 @@ pub(in crate::worker) async fn process(
         shared.broker_lanes.fetch_add(1, Relaxed);
         scopeguard::guard(&shared.broker_lanes, |lanes| _ = lanes.fetch_sub(1, Relaxed))
     });
-    let (mut lane, mut last_turn_len) = (Lane::new(&shared, &queues, &id), 0);
+    let mut lane = Lane::new(&shared, &queues, &id);
+    let mut last_turn_len = 0;
     loop {
         queues.take(&id, lane.depth.saturating_sub(lane.window.len()), |item| lane.window.push_back(item));
-        let (batch_len, mut wait_reason) = (lane.window.len(), first_wait.take().map(|reason| *reason));
+        let batch_len = lane.window.len();
+        let mut wait_reason = first_wait.take().map(|reason| *reason);
         if let Some(head) = lane.window.front_mut() {
             last_turn_len = batch_len;
             lane.backlog.can_offload = head.can_offload();
@@ -183,13 +185,16 @@ impl<'a> Lane<'a> {
     /// Handles the claimed messages in order, until the batch's time is used up. `any_ran` says whether outcomes were
     /// in flight during the claim. Returns why the head must wait, if it must.
     async fn run(&mut self, mut any_ran: bool, mut place: Option<Place>) -> Option<Disposition> {
-        let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
-        let (began, mut handled_count) = (flow.clock.monotonic(), 0);
+        let flow = &self.shared.flow;
+        let in_batches = self.shared.batch(self.mode).is_some();
+        let began = flow.clock.monotonic();
+        let mut handled_count = 0;
         let mut split_at = self.split_after.map(|limit| began + limit);
         // A batch handler may always be slow, whereas the handlers in a shared transaction should be quick.
         let mut may_split = split_at.is_some() && !self.shared.has_window();
         while !(may_split && self.check_split(split_at)) {
-            let (claimed, head) = (self.claims.as_slice().first()?, self.window.front());
+            let claimed = self.claims.as_slice().first()?;
+            let head = self.window.front();
             let facts = Facts {
                 claim: HeadClaim::new(claimed, in_batches),
                 must_release: head.is_some_and(|head| head.is_offloaded() || must_follow(head, claimed)),
@@ -292,11 +297,13 @@ impl<'a> Lane<'a> {
     /// Handles the head with its claim, and then either settles it or passes its outcome to the pipeline.
     async fn run_head(&mut self) -> Option<Blocked> {
         let Self { shared, window, backlog, claims, pipeline, streak, mode, .. } = self;
-        let (mut claimed, (head, behind)) = (claims.next()?, window.make_contiguous().split_first_mut()?);
+        let mut claimed = claims.next()?;
+        let (head, behind) = window.make_contiguous().split_first_mut()?;
         // A batch handler may have run the messages behind the head already.
         let behind = if shared.batch(*mode).is_some() { &mut [] } else { behind };
         head.record_claim(&claimed);
-        let (message, signals) = (&head.message, (head.starter(), head.stop()));
+        let message = &head.message;
+        let signals = (head.starter(), head.stop());
         let delays_others = &AtomicBool::new(false);
         let mut caller = LaneCaller {
             delays_others,

@@ -163,7 +163,9 @@ impl<'a> Pipeline<'a> {
     /// are released. If the store has the outcome after all, it refuses the release, and the next claim finds the
     /// outcome.
     pub(in crate::worker) async fn take_failed(&mut self) -> Vec<(InFlight, Unsettled)> {
-        let (mut undecided, mut leases, mut items) = (Vec::new(), Vec::new(), Vec::new());
+        let mut undecided = Vec::new();
+        let mut leases = Vec::new();
+        let mut items = Vec::new();
         for (PendingOutcome { completion, item, duplicates }, reason) in self.failed.drain(..) {
             if reason.is_undecided() {
                 undecided.push(Finished::Completion(completion));

@@ -24,7 +24,8 @@ impl<K: Clone + Eq + Hash, T> TaskQueues<K, T> {
 
     /// Appends each item to its queue. Returns the keys of new queues, for which the caller must spawn a task.
     pub(in crate::worker) fn push(&self, items: impl IntoIterator<Item = (K, T)>) -> Vec<K> {
-        let (mut queues, mut new) = (self.lock(), Vec::new());
+        let mut queues = self.lock();
+        let mut new = Vec::new();
         for (key, item) in items {
             let queue = queues.entry(key).or_insert_with_key(|key| {
                 new.push(key.clone());

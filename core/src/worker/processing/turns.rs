@@ -117,7 +117,8 @@ impl Turns {
         let Some(queue) = queue else {
             return Some((Turn(None), Arc::clone(&self.permits).acquire_owned().await.ok()?));
         };
-        let (first, mut passing_end) = (queue.first.lock().await, None);
+        let first = queue.first.lock().await;
+        let mut passing_end = None;
         let permit = loop {
             // After passing, this succeeds if nobody else was in the semaphore's queue.
             if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {

@@ -90,7 +90,8 @@ impl Unordered {
 
     /// Spawns a task in which `item` waits if it has to, is identified, and is then queued for a slot.
     fn prepare(self: &Arc<Self>, mut item: InFlight, mut wait_reason: Option<Disposition>) {
-        let (this, mut key_released) = (Arc::clone(self), key_release_token(&self.shared, &item.message));
+        let this = Arc::clone(self);
+        let mut key_released = key_release_token(&self.shared, &item.message);
         self.tasks.spawn(async move {
             loop {
                 if let Some(wait_reason) = wait_reason {
@@ -130,8 +131,8 @@ impl Unordered {
 
     /// The dispatcher task of one queue: forms batches of ready deliveries as slots become free.
     async fn dispatch(self: Arc<Self>, queue: usize) {
-        let (mut ready, mut sweep_at) =
-            (VecDeque::new(), self.shared.flow.clock.monotonic() + SWEEP_INTERVAL);
+        let mut ready = VecDeque::new();
+        let mut sweep_at = self.shared.flow.clock.monotonic() + SWEEP_INTERVAL;
         loop {
             self.wait_for_full_batch(queue, &mut ready).await;
             let Some(((turn, mut slots), place, mut admission, permit)) =
@@ -298,7 +299,9 @@ impl Unordered {
                 && (item.message.is_queued() || item.may_move_into_store())
         };
         self.finish_together(remaining.extract_if(.., is_deferred).collect()).await;
-        let (mut held_back, mut leases, mut closing) = (Vec::new(), Vec::new(), Vec::new());
+        let mut held_back = Vec::new();
+        let mut leases = Vec::new();
+        let mut closing = Vec::new();
         for (mut item, claimed) in remaining {
             if flow::execution::batch::is_held_back(&claimed) {
                 held_back.push(item);
@@ -351,7 +354,8 @@ impl Unordered {
     async fn run(self: Arc<Self>, batch: Arc<Batch>) {
         (0..batch.register_task()).for_each(|_| self.spawn_helper(Arc::clone(&batch)));
         let clock = &self.shared.flow.clock;
-        let (mut slice_start, mut woke_another) = (clock.monotonic(), false);
+        let mut slice_start = clock.monotonic();
+        let mut woke_another = false;
         while let Some((mut item, claimed, slot)) = batch.next() {
             woke_another |= slot.freed_others;
             if claimed.is_ok() && std::mem::take(&mut woke_another) {

@@ -54,11 +54,14 @@ pub(super) async fn run(consumer: Arc<Consumer>) {
 }
 
 async fn send_due_calls(consumer: &Consumer) {
-    let (mut acks, mut extensions, mut requeues) =
-        (FuturesUnordered::new(), FuturesUnordered::new(), FuturesUnordered::new());
-    let (mut swept_at, mut ack_failed_at) = (consumer.now(), None);
+    let mut acks = FuturesUnordered::new();
+    let mut extensions = FuturesUnordered::new();
+    let mut requeues = FuturesUnordered::new();
+    let mut swept_at = consumer.now();
+    let mut ack_failed_at = None;
     loop {
-        let (now, is_drained) = (consumer.now(), consumer.drained.is_raised());
+        let now = consumer.now();
+        let is_drained = consumer.drained.is_raised();
         let interval = (consumer.held().subscription.deadline / 10).min(MAX_SWEEP_INTERVAL);
         let is_sweep_due = now >= swept_at + interval;
         if is_sweep_due {
@@ -71,7 +74,8 @@ async fn send_due_calls(consumer: &Consumer) {
         }
         {
             let mut held = consumer.held();
-            let (max_batch, deadline) = (held.subscription.max_batch, held.subscription.deadline);
+            let max_batch = held.subscription.max_batch;
+            let deadline = held.subscription.deadline;
             // A batch fills while the previous call is in flight, so batching needs no linger time.
             while acks.len() < MAX_CALLS
                 && let count @ 1.. = held.acks.len().min(max_batch)
@@ -117,7 +121,8 @@ async fn send_due_calls(consumer: &Consumer) {
 }
 
 fn report(consumer: &Consumer, Sweep { expired, newly_expired, on_last_delivery, extension_error }: Sweep) {
-    let (health, queue) = (&consumer.shared.health, &consumer.queue);
+    let health = &consumer.shared.health;
+    let queue = &consumer.queue;
     metrics::counter!(names::PULL_EXPIRED, "broker" => consumer.client.broker(), "queue" => queue.clone())
         .increment(newly_expired);
     let deadlines = match extension_error {

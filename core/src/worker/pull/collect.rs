@@ -141,7 +141,10 @@ impl PullCollector {
         operator.overview().await?;
 
         let subscription = subscribe(&*self.client).await?;
-        let (mut acked, mut known, mut empty_fetches, stop) = (0, 0, 0, CancellationToken::new());
+        let mut acked = 0;
+        let mut known = 0;
+        let mut empty_fetches = 0;
+        let stop = CancellationToken::new();
         let max_batch = subscription.max_batch.min(STORE_CONCURRENCY);
         while acked < self.count && empty_fetches < MAX_EMPTY_FETCHES {
             let max = usize::try_from(self.count - acked).unwrap_or(usize::MAX).min(max_batch);
@@ -160,7 +163,8 @@ impl PullCollector {
                 results = join_all(writes) => results,
                 never = self.keep_extending(&receipts, subscription.deadline) => match never {},
             };
-            let (mut acks, mut requeues) = (Vec::new(), Vec::new());
+            let mut acks = Vec::new();
+            let mut requeues = Vec::new();
             for (receipt, result) in receipts.into_iter().zip(results) {
                 known += u64::from(result == Collected::Known);
                 if result == Collected::NoScope {

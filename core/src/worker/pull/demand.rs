@@ -83,16 +83,19 @@ pub(super) struct Demand {
 impl Demand {
     /// Returns the size of the next fetch, or 0. Open fetches may still return `requested` messages.
     pub(super) fn next_fetch(&mut self, consumer: &Consumer, requested: usize) -> usize {
-        let (Shared { flow, budget, handlers, .. }, limits) = (&*consumer.shared, consumer.config.limits);
+        let Shared { flow, budget, handlers, .. } = &*consumer.shared;
+        let limits = consumer.config.limits;
         if flow.pause.is_paused() || !budget.is_open() {
             return 0;
         }
-        let (now, (in_flight, _, waiting)) = (consumer.now(), budget.usage());
+        let now = consumer.now();
+        let (in_flight, _, waiting) = budget.usage();
         let mut held = consumer.held();
         if held.unsent_acks() >= limits.deliveries {
             return 0;
         }
-        let (max_batch, load) = (held.subscription.max_batch, &mut held.load);
+        let max_batch = held.subscription.max_batch;
+        let load = &mut held.load;
         let capacity = load.capacity(limits);
         let per_slot = consumer.shared.batch(flow.mode.get()).map_or(1, |(size, _)| size);
         let prefetch = load.prefetch(now);

@@ -103,7 +103,8 @@ impl<'a> Reporter<'a> {
     }
 
     fn report(&mut self, &Discards { count, suspected, .. }: &Discards) {
-        let (consumer, queue) = (self.consumer, &self.consumer.queue);
+        let consumer = self.consumer;
+        let queue = &self.consumer.queue;
         metrics::counter!(names::PULL_DISCARDED, "broker" => consumer.client.broker(), "queue" => queue.clone()).increment(count);
         if count == 0 && suspected == 0 {
             return;

@@ -36,7 +36,8 @@ pub(super) async fn run(
     consumer: Arc<Consumer>,
     sender: Sender,
 ) -> Result<(), PullError> {
-    let (health, closing) = (&consumer.shared.health, &consumer.shared.closing);
+    let health = &consumer.shared.health;
+    let closing = &consumer.shared.closing;
     let wait_ends_at = &watch::Sender::new(Duration::ZERO);
     let mut fetcher = Fetcher {
         worker: &worker,
@@ -83,7 +84,8 @@ struct Fetcher<'a> {
 impl Fetcher<'_> {
     async fn run(&mut self) -> Result<(), PullError> {
         let consumer = self.consumer;
-        let (queue, closing) = (&consumer.queue, consumer.shared.closing.token());
+        let queue = &consumer.queue;
+        let closing = consumer.shared.closing.token();
         consumer.set_consuming(false);
         let mut discards = Reporter::new(consumer);
         while let Some(subscribed) = closing.run_until_cancelled(self.subscribe(&mut discards)).await {
@@ -156,7 +158,8 @@ impl Fetcher<'_> {
     /// Fetches until the worker shuts down or a fetch fails, and then waits for the open fetches.
     async fn consume(&mut self, subscription: &Subscription) -> Result<(), PullError> {
         let consumer = self.consumer;
-        let (closing, pause) = (&consumer.shared.closing, &consumer.shared.flow.pause);
+        let closing = &consumer.shared.closing;
+        let pause = &consumer.shared.flow.pause;
         if subscription.max_deliveries.is_some()
             && closing.token().run_until_cancelled(self.wait_for_store()).await.is_none()
         {
@@ -169,8 +172,11 @@ impl Fetcher<'_> {
         let idle_wait = Duration::from_secs(consumer.config.drain.as_secs()).max(SHORT_WAIT);
         let max_fetches =
             if consumer.config.lanes == Lanes::Partition { 1 } else { subscription.max_fetches };
-        let (mut fetches, mut stop) = (FuturesUnordered::new(), closing.token().child_token());
-        let (mut requested, mut concurrency, mut result) = (0, 1, Ok(()));
+        let mut fetches = FuturesUnordered::new();
+        let mut stop = closing.token().child_token();
+        let mut requested = 0;
+        let mut concurrency = 1;
+        let mut result = Ok(());
         while result.is_ok() && !closing.is_raised() {
             if pause.is_paused() {
                 std::mem::replace(&mut stop, closing.token().child_token()).cancel();
@@ -229,7 +235,8 @@ async fn fetch(
     mut wait: Duration,
     stop: CancellationToken,
 ) -> Result<usize, PullError> {
-    let (mut arrived, mut count) = (Vec::new(), 0);
+    let mut arrived = Vec::new();
+    let mut count = 0;
     let is_unsorted =
         |pulled: &Pulled| pulled.sequence.is_some() && pulled.delivery.redelivered() == Some(true);
     let result = loop {
@@ -243,7 +250,8 @@ async fn fetch(
         if !may_have_more || arrived.is_empty() || consumer.shared.closing.is_raised() {
             break Ok(count);
         }
-        let (held, limits) = (consumer.held(), consumer.config.limits);
+        let held = consumer.held();
+        let limits = consumer.config.limits;
         (max, wait) =
             (held.load.capacity(limits).min(held.subscription.max_batch).min(count), Duration::ZERO);
         if max == 0 || count >= limits.deliveries {
@@ -261,10 +269,12 @@ async fn request(
     wait: Duration,
     stop: &CancellationToken,
 ) -> Result<(Vec<Pulled>, Duration), PullError> {
-    let (began, call) = (consumer.now(), consumer.client.fetch(max, wait, stop));
+    let began = consumer.now();
+    let call = consumer.client.fetch(max, wait, stop);
     let result = with_timeout(consumer.clock(), wait.saturating_add(CALL_TIMEOUT), call).await;
     consumer.count_call("fetch", result.as_ref().err());
-    let (messages, now) = (result?, consumer.now());
+    let messages = result?;
+    let now = consumer.now();
     if messages.is_empty() {
         consumer.empty_since().get_or_insert(began);
         // A broker that does not wait must not cause a busy loop.

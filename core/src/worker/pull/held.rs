@@ -166,7 +166,8 @@ impl Held {
             }
             return (*number, false);
         }
-        let (broker_id, size) = (Arc::clone(&pulled.broker_id), pulled.delivery.size());
+        let broker_id = Arc::clone(&pulled.broker_id);
+        let size = pulled.delivery.size();
         self.last_number += 1;
         self.load.add(lane.as_ref(), size);
         self.numbers.insert(Arc::clone(&broker_id), self.last_number);
@@ -291,7 +292,8 @@ impl Held {
 
     /// Removes and returns the next batch to requeue, in the order of receipt. Unusable receipts are only removed.
     pub(super) fn take_requeues(&mut self, now: Duration) -> Option<Batch<(Receipt, Duration)>> {
-        let (mut batch, mut from) = (Batch::new(), 0);
+        let mut batch = Batch::new();
+        let mut from = 0;
         while batch.entries.len() < self.subscription.max_batch
             && let Some((&number, &at)) = self.requeues.range(from..).next()
         {

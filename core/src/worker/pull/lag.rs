@@ -12,13 +12,15 @@ const STARVED_AFTER: Duration = Duration::from_secs(40);
 
 /// Runs while the worker is subscribed. Dropping it withdraws its reports.
 pub(super) async fn monitor(consumer: &Consumer, interval: Duration) -> Infallible {
-    let (health, queue) = (&consumer.shared.health, &consumer.queue);
+    let health = &consumer.shared.health;
+    let queue = &consumer.queue;
     scopeguard::defer! {
         consumer.set_consuming(false);
         report(consumer, None);
         [IssueKind::Lag, IssueKind::NoDeliveries].into_iter().for_each(|kind| health.issue(kind).clear());
     }
-    let (mut last_ready, mut last_progress) = (0, consumer.now());
+    let mut last_ready = 0;
+    let mut last_progress = consumer.now();
     loop {
         consumer.set_consuming(true);
         let result = with_timeout(consumer.clock(), CALL_TIMEOUT, consumer.client.backlog()).await;
@@ -29,7 +31,8 @@ pub(super) async fn monitor(consumer: &Consumer, interval: Duration) -> Infallib
             .set_degraded(error.map(|error| format!("the lag of {queue:?} can't be read: {error}")));
         let backlog = result.ok().flatten();
         report(consumer, backlog);
-        let (ready, now) = (backlog.map_or(0, |backlog| backlog.ready), consumer.now());
+        let ready = backlog.map_or(0, |backlog| backlog.ready);
+        let now = consumer.now();
         // It is normal to receive nothing while other workers take the messages.
         if last_ready == 0 || ready < last_ready {
             last_progress = now;
@@ -54,7 +57,8 @@ fn report(consumer: &Consumer, backlog: Option<Backlog>) {
     let health = &consumer.shared.health;
     let lag = backlog.map(|backlog| backlog.ready.saturating_add(backlog.unacknowledged));
     if lag.or(health.lag().0).is_some() {
-        let (broker, queue) = (consumer.client.broker(), &consumer.queue);
+        let broker = consumer.client.broker();
+        let queue = &consumer.queue;
         let gauge = |name| metrics::gauge!(name, "broker" => broker, "queue" => queue.clone());
         gauge(names::PULL_LAG).set(lag.map_or(f64::NAN, |lag| lag as f64));
         gauge(names::PULL_READY).set(backlog.map_or(f64::NAN, |backlog| backlog.ready as f64));

@@ -62,7 +62,8 @@ pub(super) struct Rescue {
 
 impl Rescue {
     pub(super) fn new(worker: &Worker, queue: Arc<str>) -> Self {
-        let (shared, backups) = (Arc::clone(&worker.shared), Backups::new(worker));
+        let shared = Arc::clone(&worker.shared);
+        let backups = Backups::new(worker);
         Self { shared, queue, backups, messages: Mutex::default(), saving: tokio::sync::Mutex::default() }
     }
 
@@ -116,7 +117,9 @@ impl Rescue {
     }
 
     async fn save_due(&self) -> Result<(), String> {
-        let (_saving, mut from, mut result) = (self.saving.lock().await, 0, Ok(()));
+        let _saving = self.saving.lock().await;
+        let mut from = 0;
+        let mut result = Ok(());
         loop {
             let batch = self.due_from(from);
             let Some((last, _)) = batch.last() else { return result };
@@ -232,9 +235,12 @@ async fn maintain(consumer: &Consumer) -> Infallible {
 }
 
 async fn report_dropped(consumer: &Consumer) -> Infallible {
-    let (rescue, mut previous, mut may_have_backups) = (&consumer.rescue, Default::default(), true);
+    let rescue = &consumer.rescue;
+    let mut previous = Default::default();
+    let mut may_have_backups = true;
     loop {
-        let (began, mut pause) = (consumer.now(), MIN_SCAN_INTERVAL);
+        let began = consumer.now();
+        let mut pause = MIN_SCAN_INTERVAL;
         // Backups outlive a limit that was removed.
         may_have_backups |= consumer.held().subscription.max_deliveries.is_some();
         if may_have_backups && rescue.backups.is_supported() && rescue.scan(&mut previous).await.is_ok() {

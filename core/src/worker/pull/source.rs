@@ -77,7 +77,8 @@ impl Consumer {
             Some(PullErrorKind::Expired) => "expired",
             Some(_) => "error",
         };
-        let (broker, queue) = (self.client.broker(), self.queue.clone());
+        let broker = self.client.broker();
+        let queue = self.queue.clone();
         metrics::counter!(names::PULL_CALLS, "broker" => broker, "queue" => queue, "call" => call, "result" => result).increment(1);
     }
 }
@@ -103,7 +104,9 @@ pub(super) type Arrived = Vec<(Option<u64>, Incoming<PullAck>)>;
 impl Sender {
     /// Registers messages whose deadlines began at the time `at`, backs up those that need it, and returns the new ones.
     pub(super) async fn register(&self, messages: Vec<Pulled>, at: Duration) -> Arrived {
-        let (consumer, mut arrived, mut needs_backup) = (&self.consumer, Vec::new(), false);
+        let consumer = &self.consumer;
+        let mut arrived = Vec::new();
+        let mut needs_backup = false;
         {
             let mut held = consumer.held();
             for pulled in messages {

@@ -14,8 +14,8 @@ pub(in crate::worker) fn update(shared: &Shared) -> bool {
     });
     let has_outage = outage.is_some();
     health.issue(IssueKind::Dependency).set_degraded(outage);
-    let (is_paused, open) =
-        (flow.pause.is_paused(), flow.control.as_ref().and_then(|control| control.open_breaker()));
+    let is_paused = flow.pause.is_paused();
+    let open = flow.control.as_ref().and_then(|control| control.open_breaker());
     let open_since = open.as_ref().map(|open| {
         Duration::from_micros(flow.clock.wall().as_micros()).saturating_sub(open.open_for).as_secs_f64()
     });

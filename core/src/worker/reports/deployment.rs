@@ -64,7 +64,8 @@ impl GroupOffsets<'_> {
             return Ok(());
         }
         for topic in new {
-            let (scope, group) = (self.scope.clone(), self.group.to_owned());
+            let scope = self.scope.clone();
+            let group = self.group.to_owned();
             let row = TopicWithOffsets { scope, group, cluster: self.cluster.map(str::to_owned), topic };
             OFFSETS.append(&self.store, &row).await?;
         }
@@ -116,7 +117,8 @@ impl Deployment {
     /// Returns `None` if no later run could read the rows.
     fn offsets_of<'a>(&self, group: &'a str, cluster: Option<&'a str>) -> Option<GroupOffsets<'a>> {
         let shared = self.worker()?;
-        let (store, scope) = (store_of(&shared), shared.flow.identifier.scope.as_str().to_owned());
+        let store = store_of(&shared);
+        let scope = shared.flow.identifier.scope.as_str().to_owned();
         let is_lasting = store.capabilities().durable || store.capabilities().shared;
         (is_lasting && store.queue().is_some()).then_some(GroupOffsets { store, scope, group, cluster })
     }
@@ -155,8 +157,8 @@ impl Deployment {
     /// that position are delivered.
     pub fn observe_own_position(&self, consumer: &str) {
         let Some((shared, runtime)) = self.worker().zip(self.runtime.as_ref()) else { return };
-        let (store, has_received) =
-            (store_of(&shared), shared.counters.summary(shared.flow.observer.observed()).received > 0);
+        let store = store_of(&shared);
+        let has_received = shared.counters.summary(shared.flow.observer.observed()).received > 0;
         if has_received
             || !shared.flow.mode.get().is_enforced()
             || !store.capabilities().durable
@@ -170,7 +172,8 @@ impl Deployment {
         );
         let fix = "if this consumer had a durable store before, point it at that store, and keep an embedded store \
             on a persistent volume";
-        let (built_at, observed_at) = (shared.one_time_checks.built_at, store.clock.monotonic());
+        let built_at = shared.one_time_checks.built_at;
+        let observed_at = store.clock.monotonic();
         let scope = shared.flow.identifier.scope.clone();
         let check = async move {
             if let Ok(false) = was_used(&store, scope.as_str(), built_at, observed_at).await {
@@ -184,7 +187,8 @@ impl Deployment {
     /// longer than a rollout.
     pub fn observe_other_consumers(&self, source: &str, has_others: bool) -> bool {
         let Some(shared) = self.worker.upgrade() else { return false };
-        let (flow, now) = (&shared.flow, shared.flow.clock.monotonic());
+        let flow = &shared.flow;
+        let now = shared.flow.clock.monotonic();
         let mut since = self.has_others_since.lock().unwrap_or_else(PoisonError::into_inner);
         *since = has_others.then(|| since.unwrap_or(now));
         let is_lasting = since.is_some_and(|since| now.saturating_sub(since) >= ROLLOUT);

@@ -46,7 +46,8 @@ impl<'a> FloodWatch<'a> {
         self.window.retain(|totals| now.at <= totals.at + WINDOW);
         self.window.push_back(now);
         let first = self.window.front().unwrap_or(&now);
-        let (exhausted, succeeded) = (now.exhausted - first.exhausted, now.succeeded - first.succeeded);
+        let exhausted = now.exhausted - first.exhausted;
+        let succeeded = now.succeeded - first.succeeded;
         let is_flood = exhausted >= MIN_DEAD_LETTERS
             && exhausted * 100 > (exhausted + succeeded) * MIN_PERCENT
             && self

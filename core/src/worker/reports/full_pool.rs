@@ -40,7 +40,8 @@ struct Incident {
 impl FullPool {
     /// Call this about once a second.
     pub(super) fn update_health(&mut self, shared: &Shared, now: Duration) {
-        let (issue, was_silent) = (shared.health.issue(IssueKind::ConnectionPool), self.silent_at.is_some());
+        let issue = shared.health.issue(IssueKind::ConnectionPool);
+        let was_silent = self.silent_at.is_some();
         self.incident.take_if(|incident| now >= incident.last_at + CLEAR_AFTER);
         self.silent_at.take_if(|at| now >= *at + CLEAR_AFTER);
         self.sample(&shared.flow, now);
@@ -81,7 +82,8 @@ impl FullPool {
             self.silence_began_at = now;
             pool.mark_silent(slow.clone().map(|(ticket, _)| *ticket));
         }
-        let (held, slow) = (self.first_seen.len(), slow.count());
+        let held = self.first_seen.len();
+        let slow = slow.count();
         if usage.silent * 2 > slow {
             // The store's own report comes first, and handlers that are only slow end meanwhile.
             (self.silent_at, self.incident) =

@@ -127,7 +127,8 @@ impl<'a> Watchdog<'a> {
             _ => "the cause is unknown; check whether code in this process blocks the runtime's threads",
         };
         let (_, position) = budget.oldest()?;
-        let (seconds, count) = (idle.as_secs(), summary.in_flight);
+        let seconds = idle.as_secs();
+        let count = summary.in_flight;
         Some(format!("no progress for {seconds} s with {count} in flight, starting at {position}: {cause}"))
     }
 

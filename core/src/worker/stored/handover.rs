@@ -130,7 +130,8 @@ impl Handovers {
     }
 
     fn request_within(&self, item: &InFlight, capacity: Option<&Capacity>) -> Result<Handover, Obstacle> {
-        let (flow, delivery) = (&item.shared.flow, &item.message.delivery);
+        let flow = &item.shared.flow;
+        let delivery = &item.message.delivery;
         if self.waits_in_place {
             return Err(Obstacle::Unstorable("its partition or group has a strict order"));
         }
@@ -144,7 +145,8 @@ impl Handovers {
         let entry = (delivery.size() <= MAX_BYTES).then(encode).flatten();
         let entry = entry.filter(|entry| entry.body.len() <= MAX_BYTES);
         let entry = entry.ok_or(Obstacle::Unstorable("it is larger than the 16 MiB that the store takes"))?;
-        let (key, fingerprint) = (identity.key.clone(), identity.fingerprint);
+        let key = identity.key.clone();
+        let fingerprint = identity.fingerprint;
         Ok(Handover {
             request: AcceptRequest { key, fingerprint, failed_in: None, entry },
             kind: HandoverKind::Follower,
@@ -204,7 +206,8 @@ pub(in crate::worker) async fn hand_over(
     }
     let request = handovers.retry_request(item, retry_after);
     let request = request.map_err(|obstacle| item.wait_in_place(obstacle, why, retry_after))?;
-    let (key, history) = (request.request.entry.order, request.history.clone());
+    let key = request.request.entry.order;
+    let history = request.history.clone();
     let result = store(shared, handovers, item, request, (why, retry_after)).await?;
     shared.flow.schedule.record_wait(key, &item.message, &history, retry_after);
     Ok(result)
@@ -218,7 +221,8 @@ async fn store(
     request: Handover,
     (why, retry_after): (Later, Duration),
 ) -> Result<FinalResult, Disposition> {
-    let (holds_key, stop) = (handovers.order(&item.message.delivery).is_some(), item.cancellation());
+    let holds_key = handovers.order(&item.message.delivery).is_some();
+    let stop = item.cancellation();
     match handovers.send(&shared.flow, vec![request], holds_key, stop).await.as_deref() {
         Ok([HandoverResponse::Stored]) => Ok(FinalResult::NotYet),
         Ok([HandoverResponse::Known]) => Ok(FinalResult::Duplicate),

@@ -124,14 +124,33 @@ impl<'a> QueueSource<'a> {
     }
 
     fn new(shared: &'a Shared, store: TimedStore, fill_level: &'a FillLevel) -> Self {
-        let (flow, holder) = (&shared.flow, LeaseHolder::new(store.clone()));
-        let (queue, schedule) = (flow.queue.clone(), Arc::clone(&flow.schedule));
+        let flow = &shared.flow;
+        let holder = LeaseHolder::new(store.clone());
+        let queue = flow.queue.clone();
+        let schedule = Arc::clone(&flow.schedule);
         let arrivals = store.local_state().map(|local| local.arrivals(&queue)).unwrap_or_default();
-        let (taken, verdicts, dead_letters, finish_error, shards) = Default::default();
-        let in_flight =
-            Arc::new(InFlightEntries { store, queue, taken, schedule, verdicts, dead_letters, finish_error });
-        let (scope, prepare) = (&flow.identifier.scope, flow.dead_letters.originals.restore);
-        Self { shared, scope, fill_level, prepare, holder, shards, in_flight, arrivals, role: Role::Consumer }
+        let in_flight = Arc::new(InFlightEntries {
+            store,
+            queue,
+            taken: Default::default(),
+            schedule,
+            verdicts: Default::default(),
+            dead_letters: Default::default(),
+            finish_error: Default::default(),
+        });
+        let scope = &flow.identifier.scope;
+        let prepare = flow.dead_letters.originals.restore;
+        Self {
+            shared,
+            scope,
+            fill_level,
+            prepare,
+            holder,
+            shards: Default::default(),
+            in_flight,
+            arrivals,
+            role: Role::Consumer,
+        }
     }
 
     /// Returns whether entries wait in the store, and are never taken from shards, which would not keep their order.
@@ -160,8 +179,10 @@ impl<'a> QueueSource<'a> {
     /// Takes entries and sends them to `worker`, in a loop.
     async fn take(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
         let InFlightEntries { store, taken, schedule, .. } = &*self.in_flight;
-        let (is_shared, mut poll_after) = (store.capabilities().shared, POLL_BACKOFF.initial);
-        let (mut demand, mut share) = (Demand::new(self.shared, taken), Share::new(self.shared, taken));
+        let is_shared = store.capabilities().shared;
+        let mut poll_after = POLL_BACKOFF.initial;
+        let mut demand = Demand::new(self.shared, taken);
+        let mut share = Share::new(self.shared, taken);
         while !worker.is_closed() {
             let is_pooled = taken.is_pooled();
             // Reserving the whole channel waits until the worker has received the previous batch.

@@ -37,8 +37,16 @@ struct Waker<'a> {
 pub(in crate::worker) async fn run(flow: &Flow) {
     let store = &TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), QUEUE_TIMEOUT);
     let Some(queue) = store.in_order() else { return };
-    let (count_at, woken, blocked, pause, paused_until) = Default::default();
-    let mut waker = Waker { flow, store, queue, count_at, woken, blocked, pause, paused_until };
+    let mut waker = Waker {
+        flow,
+        store,
+        queue,
+        count_at: Default::default(),
+        woken: Default::default(),
+        blocked: Default::default(),
+        pause: Default::default(),
+        paused_until: Default::default(),
+    };
     while waker.wake_all().await.is_err_and(|error| error.is_retryable()) {
         flow.clock.sleep(PAUSE.initial).await;
     }
@@ -85,7 +93,8 @@ impl Waker<'_> {
 
     /// Returns how long to wait before the next step.
     async fn step(&mut self) -> Result<Duration, StoreError> {
-        let (flow, now) = (self.flow, self.flow.clock.monotonic());
+        let flow = self.flow;
+        let now = self.flow.clock.monotonic();
         if now >= self.count_at {
             self.count().await?;
         }

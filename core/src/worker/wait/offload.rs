@@ -115,7 +115,8 @@ impl InFlight {
     /// closing or its broker no longer has it. This is cancel safe.
     pub(in crate::worker) async fn load(&mut self) -> bool {
         let Some(offloaded) = &mut self.offloaded else { return true };
-        let (flow, closing) = (&self.shared.flow, Stop(&self.assignment.closing, Some(&self.shared.closing)));
+        let flow = &self.shared.flow;
+        let closing = Stop(&self.assignment.closing, Some(&self.shared.closing));
         offloaded.is_requested = true;
         loop {
             tokio::select! {

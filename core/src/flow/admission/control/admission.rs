@@ -102,7 +102,8 @@ impl Admission {
     /// Extends the admission from one message to at most `max`, without waiting. Returns the new number.
     pub(crate) fn extend_to(&mut self, max: usize, is_batch: bool) -> usize {
         let Some(control) = self.control.as_ref().filter(|_| max > 1) else { return max };
-        let (now, mut state) = (control.clock.monotonic(), control.state());
+        let now = control.clock.monotonic();
+        let mut state = control.state();
         if !state.is_open() {
             self.unspent += state.take(max - 1, is_batch, now).unwrap_or(0);
             self.unstarted_batch = (is_batch && state.limiter.is_some()).then(Arc::default);

@@ -94,7 +94,8 @@ impl CircuitBreaker {
     }
 
     pub(super) fn check(&self) -> Result<(), InvalidSetting> {
-        let (min, hour) = (MIN_PROBE_INTERVAL, Duration::from_secs(3600));
+        let min = MIN_PROBE_INTERVAL;
+        let hour = Duration::from_secs(3600);
         within("circuit_breaker.failures", &self.failures, 2..=10_000)?;
         within("circuit_breaker.max_probe_interval", &self.max_probe_interval, min..=hour)?;
         within("circuit_breaker.max_open", &self.max_open, min..=24 * hour)
@@ -166,7 +167,8 @@ impl Breaker {
 
     pub(super) fn describe_open(&self, now: Duration) -> Option<OpenBreaker> {
         let State::Open { since, counts_from, last_error, .. } = &self.state else { return None };
-        let (open_for, counts_in) = (now.saturating_sub(*since), counts_from.saturating_sub(now));
+        let open_for = now.saturating_sub(*since);
+        let counts_in = counts_from.saturating_sub(now);
         Some(OpenBreaker { open_for, counts_in, last_error: last_error.clone() })
     }
 
@@ -244,7 +246,8 @@ impl Breaker {
         let closed_for = now.saturating_sub(closed_at);
         streak.has_old_message |= closed_for < age.min(self.settings.max_open);
         if streak.has_other_messages && streak.failures >= self.settings.failures {
-            let (interval, last_error) = (MIN_PROBE_INTERVAL, error.to_owned());
+            let interval = MIN_PROBE_INTERVAL;
+            let last_error = error.to_owned();
             let counts_from = now + if streak.has_old_message { left } else { self.settings.max_open };
             self.state =
                 State::Open { since: now, counts_from, next_probe: now + interval, interval, last_error };

@@ -39,7 +39,8 @@ pub(in crate::flow) async fn many(flow: &Flow, mut leases: Vec<Lease>, purpose: 
     };
     let request = |lease: &mut Lease| {
         lease.end_without_unlocking();
-        let (claim, fingerprint) = (lease.claim(), lease.held.new_key().fingerprint.copied());
+        let claim = lease.claim();
+        let fingerprint = lease.held.new_key().fingerprint.copied();
         ClaimRequest {
             key: claim.key.clone(),
             token: claim.token,
@@ -51,7 +52,8 @@ pub(in crate::flow) async fn many(flow: &Flow, mut leases: Vec<Lease>, purpose: 
     };
     let requests: Vec<_> = leases.iter_mut().map(request).collect();
     let reserved = flow.client.store.reserve_locked(&requests);
-    let (sent_at, limit) = (flow.clock.monotonic(), flow.client.call_timeout());
+    let sent_at = flow.clock.monotonic();
+    let limit = flow.client.call_timeout();
     let call = async {
         let backoff = Backoff::doubling(Duration::from_millis(2), limit);
         let mut pause = backoff.initial;
@@ -73,7 +75,8 @@ pub(in crate::flow) async fn many(flow: &Flow, mut leases: Vec<Lease>, purpose: 
         }
     }
     let promoted = |(mut old, response): (Lease, _)| {
-        let (claim, position) = (granted(flow, response)?, old.held.position.clone());
+        let claim = granted(flow, response)?;
+        let position = old.held.position.clone();
         let mut lease = Lease::new(&flow.leases, claim, position, None, None, Mode::Enforce, sent_at);
         lease.enable_steps(old.held.journal.fingerprint());
         lease.is_rebuilding = old.is_rebuilding;

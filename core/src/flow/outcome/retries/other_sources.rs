@@ -21,7 +21,8 @@ pub(in crate::flow) fn check(flow: &Flow, lease: &Lease) -> Option<AttemptError>
         let reason = "no consumer of its topic or queue has finished it within the retry period";
         return Some(recover::permanent_failure(FailReason::Parked(reason.to_owned())));
     }
-    let (now, (key, position, _)) = (flow.clock.monotonic(), lease.log_fields());
+    let now = flow.clock.monotonic();
+    let (key, position, _) = lease.log_fields();
     if flow.outage.may_warn(now) {
         tracing::warn!(
             %key,

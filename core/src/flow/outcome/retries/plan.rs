@@ -40,7 +40,8 @@ pub(in crate::flow) fn retries_of(flow: &Flow, entry: Option<&QueuedEntry>) -> O
 
 /// Returns the rules of a claim request.
 pub(in crate::flow) fn request_rules(flow: &Flow, entry: Option<&QueuedEntry>) -> Rules {
-    let (mut rules, is_durable) = (flow.policy.rules(), retries_of(flow, entry).is_some());
+    let mut rules = flow.policy.rules();
+    let is_durable = retries_of(flow, entry).is_some();
     if is_durable && !flow.policy.is_set(Field::MaxAttempts) {
         rules.max_failures = UNLIMITED;
     }
@@ -126,7 +127,8 @@ pub(in crate::flow) fn next_try(
     lease: &Lease,
     attempt_error: &mut AttemptError,
 ) -> Option<NextTry> {
-    let (entry, policy) = (lease.held.queued.as_deref(), &flow.policy);
+    let entry = lease.held.queued.as_deref();
+    let policy = &flow.policy;
     let retries = retries_of(flow, entry).filter(|_| !entry.is_some_and(|entry| entry.has_other_source))?;
     let earlier = entry.map(|entry| entry.history().clone()).unwrap_or_default();
     let tries = failed_tries(entry, lease.claim()).saturating_add(1);
@@ -176,7 +178,8 @@ pub(in crate::flow) fn next_try(
 fn backoff(flow: &Flow, tries: u32, age: Duration, limit: Duration) -> Duration {
     // Early tries, as at each start of a rollout, must not give a recent failure the delays of an old one.
     let ceiling = BACKOFF.ceiling(tries).min(age.saturating_mul(2).saturating_add(BACKOFF.initial));
-    let (mut delay, left) = (jittered(&*flow.clock, ceiling, 0.5..1.0), limit.saturating_sub(age));
+    let mut delay = jittered(&*flow.clock, ceiling, 0.5..1.0);
+    let left = limit.saturating_sub(age);
     if tries >= FIRST_STRETCHED_RETRY {
         // Full jitter lets some keys retry soon, and they discover the end of an outage for the others.
         let spread = (2 * RETRY_INTERVAL).saturating_mul(flow.schedule.blocked_keys()).min(MAX_STRETCH);

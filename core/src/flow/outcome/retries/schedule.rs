@@ -61,8 +61,15 @@ struct State {
 
 impl Schedule {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
-        let (state, recent, stored, timer_changed, tried, connections) = Default::default();
-        Arc::new(Self { clock, state, recent, stored, timer_changed, tried, connections })
+        Arc::new(Self {
+            clock,
+            state: Default::default(),
+            recent: Default::default(),
+            stored: Default::default(),
+            timer_changed: Default::default(),
+            tried: Default::default(),
+            connections: Default::default(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -84,7 +91,8 @@ impl Schedule {
         if delay > MAX_TIMER_DELAY {
             return;
         }
-        let (at, mut state) = (self.clock.monotonic() + delay, self.lock());
+        let at = self.clock.monotonic() + delay;
+        let mut state = self.lock();
         state.due.insert(at);
         if state.due.len() > MAX_TIMERS {
             state.due.pop_last();
@@ -118,7 +126,8 @@ impl Schedule {
     /// Waits until an expected entry is due. This is cancel safe, and for one caller at a time.
     pub(crate) async fn next_due(&self) {
         loop {
-            let (now, first) = (self.clock.monotonic(), self.lock().due.first().copied());
+            let now = self.clock.monotonic();
+            let first = self.lock().due.first().copied();
             match first {
                 Some(at) if at <= now => {
                     let due = &mut self.lock().due;
@@ -142,7 +151,8 @@ impl Schedule {
 
     /// Records a failure, and returns how long its message must pause. Retries never make new messages pause.
     pub(in crate::flow) fn record_failure(&self, is_first: bool) -> Duration {
-        let (now, mut state) = (self.clock.monotonic(), self.lock());
+        let now = self.clock.monotonic();
+        let mut state = self.lock();
         self.tried.notify_one();
         let burst_end = now + FAILURE_BURST;
         state.all_paced_until =
@@ -168,7 +178,8 @@ impl Schedule {
 
     /// Limits the log lines about failures, because no circuit breaker limits the failures.
     pub(in crate::flow) fn may_log(&self) -> bool {
-        let (now, mut state) = (self.clock.monotonic(), self.lock());
+        let now = self.clock.monotonic();
+        let mut state = self.lock();
         if now >= state.log_window_end {
             (state.log_window_end, state.logged) = (now + LOG_WINDOW, 0);
         }

@@ -150,7 +150,8 @@ fn quoted(base64: &str, scale: i16) -> Result<String, String> {
         return Err(format!("a decimal exceeds the limit of {MAX_DECIMAL_BYTES} bytes: send it as a string"));
     }
     let is_negative = *bytes.first().ok_or(MISMATCH)? >= 0x80;
-    let (sign, digits) = (if is_negative { "-" } else { "" }, magnitude(&bytes, is_negative));
+    let sign = if is_negative { "-" } else { "" };
+    let digits = magnitude(&bytes, is_negative);
     let places = usize::from(scale.unsigned_abs());
     if scale > 0 {
         let padded = "0".repeat((places + 1).saturating_sub(digits.len())) + &digits;

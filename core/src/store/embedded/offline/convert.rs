@@ -51,7 +51,8 @@ impl<E: Engine> EmbeddedStore<E> {
             StoreError::new(StoreErrorKind::Unavailable, format!("the copy cannot be written ({error})"))
                 .with_source(error)
         };
-        let (path, mut copy) = (&config.base.path, config.clone());
+        let path = &config.base.path;
+        let mut copy = config.clone();
         (copy.base.path, copy.base.new_format) = (path.join(swap::NEW), Some(format));
         swap::clean_up(path).and_then(|()| fs::create_dir_all(copy.path())).map_err(io)?;
         let epoch = journal::read_only(path)?.epoch;

@@ -195,7 +195,9 @@ impl<R: Read> ExportReader<R> {
     }
 
     fn frame(&mut self) -> Result<Frame, StoreError> {
-        let (mut tag, mut key, mut value) = ([0], [0; 4], [0; 4]);
+        let mut tag = [0];
+        let mut key = [0; 4];
+        let mut value = [0; 4];
         self.read(&mut tag)?;
         self.read(&mut key)?;
         self.read(&mut value)?;

@@ -98,7 +98,8 @@ impl<E: Engine> EmbeddedStore<E> {
             );
             return Err(config.base.error(StoreErrorKind::Misuse, &detail));
         }
-        let (start_markers, mut missing) = (importer.end()?, summary.missing);
+        let start_markers = importer.end()?;
+        let mut missing = summary.missing;
         if !missing.is_empty() {
             // Rebuild the queue counters. Otherwise a queue would expect rows that are missing.
             let mut batch = Batch::new();

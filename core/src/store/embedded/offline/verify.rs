@@ -76,7 +76,8 @@ impl<E: Engine> EmbeddedStore<E> {
             Ok(journaled) => {
                 verifier.report.notes = journaled.started.len() as u64;
                 if let Some(metadata) = metadata.filter(|metadata| metadata.batch < journaled.batch) {
-                    let (known, last) = (metadata.batch, journaled.batch);
+                    let known = metadata.batch;
+                    let last = journaled.batch;
                     verifier.add_finding(format!(
                         "batch {last} was durable, but the database ends at batch {known}"
                     ));
@@ -224,8 +225,8 @@ impl Verifier {
             self.add_finding(format!("{broken} results have missing or extra chunks"));
         }
         self.report.scopes = self.actual_counts.len() as u64;
-        let (actual_counts, stored_counts) =
-            (std::mem::take(&mut self.actual_counts), std::mem::take(&mut self.stored_counts));
+        let actual_counts = std::mem::take(&mut self.actual_counts);
+        let stored_counts = std::mem::take(&mut self.stored_counts);
         for (scope, count) in &actual_counts {
             let stored = stored_counts.get(scope).copied().unwrap_or_default();
             if stored != *count {

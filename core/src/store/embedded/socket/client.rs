@@ -212,7 +212,8 @@ impl ConnectionPool {
 
     /// Takes an idle connection. Connections that are close to the worker's idle timeout are discarded.
     fn take_idle(&self) -> Option<UnixStream> {
-        let (now, mut idle) = (SystemClock.monotonic(), self.idle());
+        let now = SystemClock.monotonic();
+        let mut idle = self.idle();
         idle.retain(|(_, used)| now.saturating_sub(*used) < CLIENT_TIMEOUT / 2);
         idle.pop().map(|(stream, _)| stream)
     }

@@ -74,7 +74,8 @@ impl SocketServer {
     }
 
     fn new<E: Engine>(store: &EmbeddedStore<E>) -> io::Result<Self> {
-        let (base, weak) = (&store.handle.shared.base, Arc::downgrade(&store.handle));
+        let base = &store.handle.shared.base;
+        let weak = Arc::downgrade(&store.handle);
         let (listener, socket_file) = file::bind(&base.path)?;
         let listener_clone = listener.try_clone().inspect_err(|_| socket_file.remove())?;
         let server = Arc::new(Server {

@@ -76,7 +76,8 @@ async fn store_opens_when_its_socket_is_disabled_or_cannot_be_created() {
 #[tokio::test]
 async fn dropping_a_moved_store_keeps_the_socket_of_its_replacement() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, moved) = (dir.path().join("store"), dir.path().join("moved"));
+    let path = dir.path().join("store");
+    let moved = dir.path().join("moved");
     let old = open(&path).await;
     fs::rename(&path, &moved).unwrap();
     let _new = open(&path).await;
@@ -89,7 +90,8 @@ async fn dropping_a_moved_store_keeps_the_socket_of_its_replacement() {
 async fn garbage_closes_its_connection_and_slow_clients_block_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
-    let (hello, stats) = (frame(&GREETING).unwrap(), frame(&Request::Stats).unwrap());
+    let hello = frame(&GREETING).unwrap();
+    let stats = frame(&Request::Stats).unwrap();
     let other_version = frame(&Greeting { version: 0, ..GREETING }).unwrap();
     // In order: not this protocol, a wrong version, a frame that is too long, an unknown request, and trailing bytes.
     let all: [[&[u8]; 2]; 5] = [
@@ -108,7 +110,8 @@ async fn garbage_closes_its_connection_and_slow_clients_block_nothing() {
     }
     // One client disconnects before its response, one stalls in the middle of a request, and one never reads.
     connect_raw(dir.path()).write_all(&[&*hello, &stats].concat()).unwrap();
-    let (mut stopped, mut not_reading) = (connect_raw(dir.path()), connect_raw(dir.path()));
+    let mut stopped = connect_raw(dir.path());
+    let mut not_reading = connect_raw(dir.path());
     stopped.write_all(&[&*hello, &[0, 0, 1]].concat()).unwrap();
     not_reading.write_all(&[hello, frame(&Request::StoreTime).unwrap().repeat(1000)].concat()).unwrap();
 

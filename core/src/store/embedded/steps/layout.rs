@@ -76,7 +76,8 @@ pub(super) fn put(rows: &mut dyn Rows, key: &DedupKey, step: &StoredStep) -> Res
     for (row, _) in old {
         rows.set(row.to_vec(), None);
     }
-    let (fence, revision) = (step.fence.get().to_be_bytes(), step.revision.to_be_bytes());
+    let fence = step.fence.get().to_be_bytes();
+    let revision = step.revision.to_be_bytes();
     for (index, chunk) in (0_u32..).zip(encoding::encode(step)?.chunks(CHUNK_LEN)) {
         rows.set([prefix.as_slice(), &fence, &revision, &index.to_be_bytes()].concat(), Some(chunk.to_vec()));
     }

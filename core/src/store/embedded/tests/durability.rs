@@ -14,11 +14,13 @@ async fn completion_returns_after_the_sync_and_the_key_is_in_progress_until_then
     let clock = ManualClock::new();
     let (store, faults) =
         open_with_faults(dir.path(), |config| config.clock(Arc::<ManualClock>::clone(&clock)));
-    let (key, before) = (key("a"), faults.syncs());
+    let key = key("a");
+    let before = faults.syncs();
     let claim = acquire(&store, &key).await;
     faults.hold();
     let completing = {
-        let (store, claim) = (store.clone(), claim.clone());
+        let store = store.clone();
+        let claim = claim.clone();
         tokio::spawn(async move { store.complete(&claim, None).await })
     };
     until("the writer to apply the batch", TIMEOUT, || faults.applies() == 1).await;
@@ -42,7 +44,8 @@ async fn completion_returns_after_the_sync_and_the_key_is_in_progress_until_then
 }
 
 fn spawn_complete(store: &Store, claim: &Claim) -> tokio::task::JoinHandle<Result<SettleAnswer, StoreError>> {
-    let (store, claim) = (store.clone(), claim.clone());
+    let store = store.clone();
+    let claim = claim.clone();
     tokio::spawn(async move { store.complete(&claim, None).await })
 }
 
@@ -64,7 +67,8 @@ async fn reader_does_not_see_an_unsynced_outcome() {
         group: None,
     });
     let settling = {
-        let (store, settles) = (store.clone(), settles.collect());
+        let store = store.clone();
+        let settles = settles.collect();
         tokio::spawn(async move { store.settle_many(settles).await })
     };
     until("the writer to apply the batch", TIMEOUT, || {
@@ -88,7 +92,8 @@ async fn failed_read_in_any_call_poisons_the_store() {
     for call in COMMITS.into_iter().chain(OTHERS) {
         let dir = tempfile::tempdir().unwrap();
         let (store, faults) = open_with_faults(dir.path(), |config| config);
-        let (before, view) = (acquire(&store, &key("before")).await, store.view("log").unwrap());
+        let before = acquire(&store, &key("before")).await;
+        let view = store.view("log").unwrap();
         let mut tx = store.begin(&before).await.unwrap();
         tx.append("log", "first").unwrap();
         store.commit(tx, &before, None).await.unwrap();
@@ -126,7 +131,8 @@ async fn failed_write_poisons_the_store() {
         let dir = tempfile::tempdir().unwrap();
         let (store, faults) = open_with_faults(dir.path(), |config| config);
         complete(&store, "before").await;
-        let (one, two) = (acquire(&store, &key("1")).await, acquire(&store, &key("2")).await);
+        let one = acquire(&store, &key("1")).await;
+        let two = acquire(&store, &key("2")).await;
         let fault = [&faults.fail_apply, &faults.fail_sync, &faults.panic_in_sync][fault_index];
         faults.hold();
         let first = spawn_complete(&store, &one);
@@ -168,7 +174,8 @@ async fn failed_write_poisons_the_store() {
 async fn starts_and_renewals_do_not_wait_for_the_disk() {
     let dir = tempfile::tempdir().unwrap();
     let (store, faults) = open_with_faults(dir.path(), |config| config);
-    let (busy, other) = (acquire(&store, &key("1")).await, acquire(&store, &key("2")).await);
+    let busy = acquire(&store, &key("1")).await;
+    let other = acquire(&store, &key("2")).await;
     faults.hold();
     let completing = spawn_complete(&store, &busy);
     until("the writer to apply the batch", TIMEOUT, || faults.applies() == 1).await;
@@ -241,7 +248,8 @@ async fn cancellation_check_does_not_wait_for_other_syncs() {
 #[tokio::test]
 async fn read_only_queue_call_does_not_write_to_the_journal() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, journal_path) = (open(dir.path()).await, dir.path().join(journal::FILE_NAME));
+    let store = open(dir.path()).await;
+    let journal_path = dir.path().join(journal::FILE_NAME);
     std::fs::write(&journal_path, "").unwrap();
     store.look().await.unwrap();
     store.close().await.unwrap();

@@ -18,7 +18,8 @@ async fn effect_is_stored_once_and_only_with_the_outcome() {
     assert_eq!(tx.get("stock", b"apples").unwrap().unwrap(), "7", "a transaction must see its own writes");
     tx.append("log", "sold").unwrap();
     tx.append("log", "sold again").unwrap();
-    let (stock, log) = (store.view("stock").unwrap(), store.view("log").unwrap());
+    let stock = store.view("stock").unwrap();
+    let log = store.view("log").unwrap();
     assert!(stock.is_empty().unwrap() && log.is_empty().unwrap());
     assert!(took_effect(&store.commit(tx, &claim, None).await.unwrap()));
     assert!(is_completed(&store, &key("1")).await);
@@ -50,8 +51,10 @@ async fn effect_is_stored_once_and_only_with_the_outcome() {
 async fn commit_conflicts_when_a_value_it_read_has_changed() {
     let dir = tempfile::tempdir().unwrap();
     let (store, faults) = open_with_faults(dir.path(), |config| config);
-    let (one, two) = (acquire(&store, &key("1")).await, acquire(&store, &key("2")).await);
-    let (mut first, mut second) = (store.begin(&one).await.unwrap(), store.begin(&two).await.unwrap());
+    let one = acquire(&store, &key("1")).await;
+    let two = acquire(&store, &key("2")).await;
+    let mut first = store.begin(&one).await.unwrap();
+    let mut second = store.begin(&two).await.unwrap();
     for tx in [&mut first, &mut second] {
         assert_eq!(tx.get("stock", b"n").unwrap(), None);
         tx.put("stock", b"n", "1").unwrap();
@@ -69,7 +72,8 @@ async fn commit_conflicts_when_a_value_it_read_has_changed() {
         tokio::time::sleep(Duration::from_millis(50)).await;
         faults.release();
     };
-    let (first, second) = (store.commit(first, &one, None), store.commit(second, &two, None));
+    let first = store.commit(first, &one, None);
+    let second = store.commit(second, &two, None);
     let (first, second, ()) = tokio::join!(first, second, releasing);
     assert!(is_applied(&completing.await.unwrap().unwrap()));
     assert_eq!(faults.applies(), 2, "both commits must be in one batch");
@@ -151,7 +155,8 @@ async fn commit_without_outcome_is_durable_and_can_conflict() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
     let claim = acquire(&store, &key("1")).await;
-    let (mut first, mut second) = (store.begin(&claim).await.unwrap(), store.begin(&claim).await.unwrap());
+    let mut first = store.begin(&claim).await.unwrap();
+    let mut second = store.begin(&claim).await.unwrap();
     for tx in [&mut first, &mut second] {
         assert_eq!(tx.get("stock", b"n").unwrap(), None);
         tx.put("stock", b"n", "1").unwrap();

@@ -278,7 +278,8 @@ async fn random_operations_match_the_memory_store() {
                 assert_eq!(actual, reference.expired_claims(9).await.unwrap().len(), "{step}");
             }
         }
-        let (actual, expected) = (store.stats().await.unwrap(), reference.stats().await.unwrap());
+        let actual = store.stats().await.unwrap();
+        let expected = reference.stats().await.unwrap();
         assert_eq!((actual.keys, actual.claims), (expected.keys, expected.claims), "{step}");
     }
 }

@@ -5,8 +5,9 @@ use crate::store::{RecordQuery, State};
 
 /// Returns the sorted IDs of all matching records, and the number of calls that were needed.
 async fn list(store: &Store, state: Option<State>) -> (Vec<usize>, usize) {
-    let (mut query, mut ids, mut calls) =
-        (RecordQuery { state, limit: 3000, ..Default::default() }, vec![], 0);
+    let mut query = RecordQuery { state, limit: 3000, ..Default::default() };
+    let mut ids = vec![];
+    let mut calls = 0;
     while calls == 0 || query.after.is_some() {
         let page = store.list_records(query.clone()).await.unwrap();
         ids.extend(page.records.iter().map(|(key, _)| key.id().as_str().parse::<usize>().unwrap()));
@@ -52,11 +53,13 @@ async fn no_outcome_is_listed_before_its_sync() {
     let (store, faults) = open_with_faults(dir.path(), |config| config);
     // Key 0 has an older record on disk, and key 1 has none.
     store.release(&acquire(&store, &key(0)).await, Duration::ZERO).await.unwrap();
-    let (before, writer) = (faults.applies(), store.clone());
+    let before = faults.applies();
+    let writer = store.clone();
     faults.hold();
     let completing = tokio::spawn(async move { complete_all(&writer, 0..2).await });
     until("the writer to apply the batch", TIMEOUT, || faults.applies() > before).await;
-    let (completed, all) = (list(&store, Some(State::Completed)).await.0, list(&store, None).await.0);
+    let completed = list(&store, Some(State::Completed)).await.0;
+    let all = list(&store, None).await.0;
     faults.release();
     completing.await.unwrap();
     assert_eq!((completed, all), (vec![], vec![0, 1]));

@@ -228,7 +228,8 @@ async fn reset_empties_the_store_keeps_old_files_and_fences_still_grow() {
 
 fn overwrite_with_garbage(path: &Path, including_journal: bool) {
     for entry in std::fs::read_dir(path).unwrap().map(Result::unwrap) {
-        let (is_file, is_journal) = (entry.path().is_file(), entry.file_name() == "einmal.started");
+        let is_file = entry.path().is_file();
+        let is_journal = entry.file_name() == "einmal.started";
         if is_file && (including_journal || !is_journal) {
             std::fs::write(entry.path(), "garbage").unwrap();
         } else if entry.file_name() == "db" {

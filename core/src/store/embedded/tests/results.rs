@@ -31,7 +31,8 @@ async fn result(store: &Store, id: usize) -> StoredResult {
 #[tokio::test]
 async fn results_of_any_length_round_trip_and_leave_no_chunks_behind() {
     let lens = [0, 1, CHUNK_LEN - 1, CHUNK_LEN, CHUNK_LEN + 1, 3 * CHUNK_LEN, 100_000, LONGEST];
-    let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new());
+    let dir = tempfile::tempdir().unwrap();
+    let clock = ManualClock::new();
     for opened in 0..2 {
         let store = Store::open(config(dir.path(), &clock)).await.unwrap();
         for (id, len) in lens.into_iter().enumerate() {
@@ -62,7 +63,8 @@ async fn results_of_any_length_round_trip_and_leave_no_chunks_behind() {
 /// The key is reused after its record has expired but before it is purged.
 #[tokio::test]
 async fn shorter_result_removes_the_chunks_of_the_previous_result() {
-    let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new());
+    let dir = tempfile::tempdir().unwrap();
+    let clock = ManualClock::new();
     let store = Store::open(config(dir.path(), &clock)).await.unwrap();
     for (len, chunks) in [(5 * CHUNK_LEN, 5), (2 * CHUNK_LEN, 2), (1, 0), (3 * CHUNK_LEN, 3)] {
         complete_with(&store, 1, bytes(len)).await;
@@ -74,7 +76,9 @@ async fn shorter_result_removes_the_chunks_of_the_previous_result() {
 
 #[tokio::test]
 async fn chunked_results_are_exported_imported_and_verified() {
-    let (from, to, clock) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), ManualClock::new());
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
+    let clock = ManualClock::new();
     let store = Store::open(config(from.path(), &clock)).await.unwrap();
     complete_with(&store, 1, bytes(100_000)).await;
     complete_with(&store, 2, bytes(50_000)).await;

@@ -20,7 +20,8 @@ async fn connect(path: &Path) -> SocketStore {
 }
 
 fn entry(name: &str) -> queue::Entry {
-    let (queue, id) = (QueueName::new("mail").unwrap(), EntryId::named(&key(name), Fence::new(1), name));
+    let queue = QueueName::new("mail").unwrap();
+    let id = EntryId::named(&key(name), Fence::new(1), name);
     queue::Entry { queue, id, order: 7, delay: Duration::ZERO, body: vec![b'x'; 1 << 20].into() }
 }
 
@@ -62,7 +63,8 @@ async fn keys_are_read_and_changed_through_the_socket() {
 async fn the_queue_is_read_and_changed_through_the_socket() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_with_clock(dir.path(), &ManualClock::new()).await;
-    let (client, name) = (connect(dir.path()).await, entry("job").queue);
+    let client = connect(dir.path()).await;
+    let name = entry("job").queue;
     let job = AcceptRequest { key: key(1), fingerprint: None, failed_in: None, entry: entry("job") };
     let responses = client.accept(vec![job.clone(), job]).await.unwrap();
     assert!(matches!(responses[..], [AcceptAnswer::Accepted(_), AcceptAnswer::Known(_)]), "{responses:?}");
@@ -159,7 +161,8 @@ async fn client_does_not_keep_the_store_open_and_reconnects_to_the_next_worker()
 
 #[tokio::test]
 async fn stale_socket_files_are_ignored() {
-    let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let copy = tempfile::tempdir().unwrap();
     let config = Config::new(dir.path()).unwrap();
     create_stale_sockets(dir.path());
     assert_eq!(Store::verify(&config).unwrap_err().kind(), StoreErrorKind::Misuse);

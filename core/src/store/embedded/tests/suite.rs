@@ -194,7 +194,8 @@ fn open_with_faults(
     configure: impl FnOnce(ConfigBuilder) -> ConfigBuilder,
 ) -> (Store, Arc<DiskFaults>) {
     let faults = Arc::<DiskFaults>::default();
-    let (config, ours) = (configure(Config::builder(path)).build().unwrap(), Arc::clone(&faults));
+    let config = configure(Config::builder(path)).build().unwrap();
+    let ours = Arc::clone(&faults);
     let writer = opening::open(config, move |disk| Arc::new(FaultyDisk { disk, faults: ours })).unwrap();
     (Store::start(writer).unwrap(), faults)
 }

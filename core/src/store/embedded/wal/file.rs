@@ -45,7 +45,8 @@ impl LogFiles {
     pub(super) fn create(directory: &Path) -> io::Result<Self> {
         let [file, other] =
             paths(directory).map(|path| File::options().write(true).create(true).truncate(true).open(path));
-        let (file, other) = (file?, other?);
+        let file = file?;
+        let other = other?;
         let nonce: Nonce = rand::random();
         for file in [&file, &other] {
             write_at(file, &nonce, 0)?;

@@ -23,7 +23,8 @@ pub(in super::super) fn recover(directory: &Path, disk: &dyn Database) -> Result
     let last_stored = last_batch(disk)?;
 
     let mut next = last_stored + 1;
-    let (mut entries, mut has_gap) = (Batch::new(), false);
+    let mut entries = Batch::new();
+    let mut has_gap = false;
     let mut frames: Vec<&Frame<'_>> = files.iter().flat_map(|(frames, _)| frames).collect();
     frames.sort_by_key(|frame| frame.number);
     for frame in frames.into_iter().filter(|frame| frame.number > last_stored) {

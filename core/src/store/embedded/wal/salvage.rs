@@ -30,7 +30,8 @@ impl SalvagedDisk {
         let nonces = files.each_ref().map(|bytes| bytes.first_chunk().copied());
         let mut frames: Vec<_> = files.iter().flat_map(|bytes| Frame::anywhere(bytes, nonces)).collect();
         frames.sort_by_key(|frame| frame.number);
-        let (memtables, mut missing) = (Memtables::default(), Vec::new());
+        let memtables = Memtables::default();
+        let mut missing = Vec::new();
         // If the database's last batch number is unreadable, use only the newest run of consecutive batches. Older
         // batches could hide newer values in the database.
         let newest = frames.chunk_by(|one, next| one.number + 1 == next.number).next_back();

@@ -160,8 +160,10 @@ impl LogFixture {
         let key = format!("r{:02}", self.random.random_range(0..60)).into_bytes();
         assert_eq!(self.wal().get(&key).unwrap().as_deref(), self.model.get(&key).map(Vec::as_slice));
         for prefix in ["e", "r"] {
-            let (limit, mut after) = (self.random.random_range(1..40), Vec::new());
-            let (mut read, expected) = (Model::new(), self.model.clone());
+            let limit = self.random.random_range(1..40);
+            let mut after = Vec::new();
+            let mut read = Model::new();
+            let expected = self.model.clone();
             loop {
                 let page = self.wal().scan(prefix.as_bytes(), &after, limit).unwrap();
                 assert!(page.len() <= limit);
@@ -283,7 +285,8 @@ fn torn_last_batch_is_dropped_and_other_damage_is_reported() {
 /// A sender can put a valid-looking frame into a value, but cannot know the log's nonce.
 #[test]
 fn forged_frame_inside_a_value_is_ignored_by_recovery() {
-    let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let elsewhere = tempfile::tempdir().unwrap();
     let mut log = LogFiles::create(elsewhere.path()).unwrap();
     log.add(1_000, &Batch::from([(b"r".to_vec(), Some(b"forged".to_vec()))]));
     log.write().unwrap();
@@ -303,8 +306,10 @@ fn writer_blocks_when_the_database_cannot_keep_up() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = LogFixture::begin(dir.path(), 2_000, 3);
     fixture.map.hold(true);
-    let (map, writes_finished) = (fixture.map.clone(), Arc::new(AtomicBool::new(false)));
-    let (ended, map_to_release) = (Arc::clone(&writes_finished), map.clone());
+    let map = fixture.map.clone();
+    let writes_finished = Arc::new(AtomicBool::new(false));
+    let ended = Arc::clone(&writes_finished);
+    let map_to_release = map.clone();
     let releasing = thread::spawn(move || {
         thread::sleep(Duration::from_millis(200));
         assert!(!ended.load(Ordering::SeqCst), "the writer did not block");

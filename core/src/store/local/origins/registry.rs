@@ -78,7 +78,8 @@ impl Registry {
         now: Duration,
         interval: Duration,
     ) -> bool {
-        let (mut guard, key_space) = (self.lock(), feed.key_space());
+        let mut guard = self.lock();
+        let key_space = feed.key_space();
         let state = &mut *guard;
         if state.key_spaces.len() >= MAX_KEY_SPACES && !state.key_spaces.contains_key(&key_space) {
             state.key_spaces.retain(|_, known_feeds| known_feeds.iter().any(|known| now < known.expires));

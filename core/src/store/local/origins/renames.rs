@@ -105,7 +105,8 @@ impl StoredFeeds {
     }
 
     pub(crate) fn check_shared_origins(&self) -> Vec<Finding> {
-        let (mut rest, mut findings) = (Vec::from_iter(&self.0), Vec::new());
+        let mut rest = Vec::from_iter(&self.0);
+        let mut findings = Vec::new();
         while let Some(&first) = rest.first() {
             let feeds: Vec<_> =
                 rest.extract_if(.., |other| first == *other || first.has_messages_of(other)).collect();

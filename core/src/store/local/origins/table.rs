@@ -23,7 +23,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Starts the task that performs the pending exchanges. If no other process or later run could read the feeds, or the
 /// store has no queue to hold them, the pending work is discarded instead.
 pub(super) fn exchange_in_background(store: &Arc<TrackedStore>, clock: &Arc<dyn Clock>) {
-    let (capabilities, local) = (store.capabilities(), store.local().clone());
+    let capabilities = store.capabilities();
+    let local = store.local().clone();
     let is_private = !capabilities.durable && !capabilities.shared && store.local_state().is_some();
     if is_private || store.queue().is_none() {
         while local.origins().next_exchange().is_some() {}
@@ -31,7 +32,8 @@ pub(super) fn exchange_in_background(store: &Arc<TrackedStore>, clock: &Arc<dyn 
     }
     // The task is dropped unfinished when its runtime ends.
     let abandon_guard = scopeguard::guard(local, |local| local.origins().abandon_exchange());
-    let (store, clock) = (Arc::downgrade(store), Arc::clone(clock));
+    let store = Arc::downgrade(store);
+    let clock = Arc::clone(clock);
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         task::spawn_on(&runtime, async move {
             if exchange_all(&abandon_guard, &store, &clock).await.is_some() {
@@ -95,7 +97,8 @@ async fn exchange(
     if !next.read {
         return Ok(None);
     }
-    let (mut newest, mut obsolete) = (HashMap::new(), Vec::new());
+    let mut newest = HashMap::new();
+    let mut obsolete = Vec::new();
     // Rows are ordered by number, so if a feed has several rows, every process retains the same row: the newest.
     for row in ORIGINS.read(store).await? {
         let Some(feed) = row.value else { continue };

@@ -25,8 +25,9 @@ impl QueueAccess<'_> {
         decisions: Vec<AcceptAnswer>,
     ) -> Result<Vec<HandoverResponse>> {
         use HandoverResponse::{Behind, Busy, Finished, Known, NotBlocked, Stored};
-        let (mut refused, mut stored, mut decisions) =
-            (HashSet::new(), HashSet::new(), decisions.into_iter());
+        let mut refused = HashSet::new();
+        let mut stored = HashSet::new();
+        let mut decisions = decisions.into_iter();
         let decide = |handover: &Handover| {
             let entry = &handover.request.entry;
             let decision = if handover.accepts_key() { decisions.next() } else { None };
@@ -66,7 +67,8 @@ impl QueueAccess<'_> {
     ) -> Result<()> {
         for (handover, response) in requests.iter().zip(responses) {
             if *response == HandoverResponse::Stored {
-                let (now, (lists, rows)) = (self.now, self.lists(&handover.request.entry.queue));
+                let now = self.now;
+                let (lists, rows) = self.lists(&handover.request.entry.queue);
                 lists.push_blocked(rows, handover, now)?;
             }
         }

@@ -171,7 +171,8 @@ impl KeyBuilder {
         at: Timestamp,
     ) -> Row<&'a [u8]> {
         let &Entry { id, order, ref body, .. } = entry;
-        let (len, chunked_under) = (body.len() as u64, (body.len() > CHUNK_LEN).then_some(number));
+        let len = body.len() as u64;
+        let chunked_under = (body.len() > CHUNK_LEN).then_some(number);
         for (count, chunk) in (0..).zip(body.chunks(CHUNK_LEN)).filter(|_| chunked_under.is_some()) {
             rows.set(self.key(CHUNK, &[number, count]), Some(chunk.to_vec()));
         }
@@ -251,7 +252,8 @@ pub(super) fn note_key(id: EntryId) -> Vec<u8> {
 
 /// Returns all rows under `prefix`, with the prefix removed from their keys.
 pub(super) fn all(rows: &dyn Rows, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>> {
-    let (mut all, mut after) = (Vec::new(), Bytes::new());
+    let mut all = Vec::new();
+    let mut after = Bytes::new();
     loop {
         let page = rows.scan(prefix, &after, 1000)?;
         let Some((last, _)) = page.last() else { return Ok(all) };

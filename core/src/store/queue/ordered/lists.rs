@@ -58,15 +58,14 @@ pub(super) struct QueueLists {
 
 impl QueueLists {
     pub(super) fn new(queue: &QueueName) -> Self {
-        let (counters, handed_out, blocked) = Default::default();
         Self {
             keys: KeyBuilder::new(queue),
-            counters,
+            counters: Default::default(),
             is_saved: true,
-            handed_out,
+            handed_out: Default::default(),
             last_seen_number: 0,
             next_due: None,
-            blocked,
+            blocked: Default::default(),
             is_turn_of_ready: false,
             is_turn_of_retry: false,
         }
@@ -353,7 +352,8 @@ impl QueueLists {
         let key = self.keys.key(DEAD, &[number]);
         let Some(mut row) = Row::get(rows, &key)? else { return Ok(false) };
         rows.set(key, None);
-        let (reason, counters) = (row.reason.take(), self.counters_mut());
+        let reason = row.reason.take();
+        let counters = self.counters_mut();
         counters.dead_bytes = counters.dead_bytes.saturating_sub(row.len);
         counters.dead.retain(|counted_reason, count| {
             if Some(counted_reason) == reason.as_ref() {
@@ -414,7 +414,9 @@ impl QueueLists {
         now: Timestamp,
     ) -> Result<(Page, Vec<Duration>)> {
         let kinds: &[u8] = if list_kind == ListKind::Dead { &[DEAD] } else { &[BLOCKED, DELAYED, READY] };
-        let (mut page, mut delays, mut bytes) = (Page { entries: Vec::new(), next: after }, Vec::new(), 0);
+        let mut page = Page { entries: Vec::new(), next: after };
+        let mut delays = Vec::new();
+        let mut bytes = 0;
         for &kind in kinds {
             let prefix = self.keys.key(kind, &[]);
             let start = self.keys.key(kind, &[if kind == READY { self.counters.ready_floor } else { 0 }]);
@@ -434,7 +436,8 @@ impl QueueLists {
                     }
                     let row = Row::read(&value)?;
                     delays.push(row.at.since(now));
-                    let (number, body) = (layout::number(&key), self.keys.body(rows, &row)?);
+                    let number = layout::number(&key);
+                    let body = self.keys.body(rows, &row)?;
                     bytes += body.len();
                     let Row { id, at, history, reason, .. } = row;
                     page.entries.push(Listed { number, id, body, age: now.since(at), history, reason });

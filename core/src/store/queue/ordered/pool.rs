@@ -34,7 +34,8 @@ impl QueueAccess<'_> {
         queue: &QueueName,
         lease: Duration,
     ) -> Result<Option<Counts>> {
-        let (now, until) = (self.now, self.now.after(lease));
+        let now = self.now;
+        let until = self.now.after(lease);
         let holder =
             self.queues.leases.get(queue).filter(|lease| now < lease.until).map(|lease| lease.holder);
         let members = self.members(queue);
@@ -45,7 +46,8 @@ impl QueueAccess<'_> {
         if holder.is_some_and(|holder| members.iter().all(|member| member.worker != holder)) {
             return Ok(None);
         }
-        let (is_held, (lists, rows)) = (self.queues.has_member(queue, now), self.lists(queue));
+        let is_held = self.queues.has_member(queue, now);
+        let (lists, rows) = self.lists(queue);
         lists.counts(rows, queue.clone(), is_held, now).map(Some)
     }
 
@@ -74,7 +76,8 @@ impl QueueAccess<'_> {
             members.iter().filter(|member| member.worker != worker).flat_map(|other| &other.reserved),
         );
         take.skip.sort_unstable();
-        let (now, (lists, rows)) = (self.now, self.lists(&take.queue));
+        let now = self.now;
+        let (lists, rows) = self.lists(&take.queue);
         let batch = read(lists, rows, &take, Shard { number: 0, fence: Fence::default() }, now)?;
         if let Some(member) = self.members(&take.queue).iter_mut().find(|member| member.worker == worker) {
             member.reserved.extend(batch.entries.iter().map(|taken| taken.place.number));
@@ -91,7 +94,8 @@ impl QueueAccess<'_> {
             for member in self.members(queue) {
                 member.reserved.retain(|number| *number != location.number);
             }
-            let (now, (lists, rows)) = (self.now, self.lists(queue));
+            let now = self.now;
+            let (lists, rows) = self.lists(queue);
             lists.finish(rows, location, verdict, now)?;
         }
         Ok(())

@@ -14,9 +14,10 @@ use crate::store::system_tables::INDEX_PREFIX;
 /// Rebuilds the counters and the blocked keys from the rows. Removes entries that cannot be read completely, and
 /// returns how many were removed. All blocked keys become due immediately.
 pub(crate) fn recount(rows: &mut dyn Rows) -> Result<u64> {
-    let (mut all_counters, mut blocked_keys) =
-        (BTreeMap::<QueueName, QueueCounters>::new(), BTreeMap::<Vec<u8>, BlockedKey>::new());
-    let (mut after, mut removed) = (Bytes::new(), 0);
+    let mut all_counters = BTreeMap::<QueueName, QueueCounters>::new();
+    let mut blocked_keys = BTreeMap::<Vec<u8>, BlockedKey>::new();
+    let mut after = Bytes::new();
+    let mut removed = 0;
     while let page = rows.scan(&[layout::PREFIX], &after, 1000)?
         && let Some((last, _)) = page.last()
     {
@@ -32,7 +33,8 @@ pub(crate) fn recount(rows: &mut dyn Rows) -> Result<u64> {
                 rows.set(key.to_vec(), None);
             }
             let Some((queue, kind @ (BLOCKED | DELAYED | READY | DEAD))) = parsed else { continue };
-            let (keys, number) = (KeyBuilder::new(&queue), layout::number(&key));
+            let keys = KeyBuilder::new(&queue);
+            let number = layout::number(&key);
             let Ok(row) = Row::read(&value).and_then(|row| keys.body(rows, &row).map(|_| row)) else {
                 rows.set(key.to_vec(), None);
                 removed += 1;
@@ -87,8 +89,10 @@ mod tests {
 
     #[test]
     fn impossible_lengths_do_not_overflow_the_counters() {
-        let (queue, mut rows) = (QueueName::new("q").unwrap(), BTreeMap::new());
-        let (keys, id) = (KeyBuilder::new(&queue), EntryId::from_bytes([0; 16]));
+        let queue = QueueName::new("q").unwrap();
+        let mut rows = BTreeMap::new();
+        let keys = KeyBuilder::new(&queue);
+        let id = EntryId::from_bytes([0; 16]);
         let entry = Entry { queue, id, order: 1, delay: Duration::ZERO, body: Bytes::new() };
         for (kind, number) in [(READY, 1), (READY, 2), (DEAD, 3), (DEAD, 4)] {
             let mut row = keys.row(&mut rows, &entry, number, Timestamp::MIN);
@@ -100,8 +104,9 @@ mod tests {
 
     #[test]
     fn after_losing_any_row_the_remaining_entries_are_delivered() {
-        let (queue, mut intact, now) =
-            (QueueName::new("q").unwrap(), BTreeMap::new(), Timestamp::from_micros(1));
+        let queue = QueueName::new("q").unwrap();
+        let mut intact = BTreeMap::new();
+        let now = Timestamp::from_micros(1);
         let mut access = QueueAccess { queues: &mut Queues::default(), rows: &mut intact, now };
         let entry = |(order, len, delay): (u64, usize, u64)| Entry {
             queue: queue.clone(),
@@ -112,7 +117,8 @@ mod tests {
         };
         let entries = [(1, 1, 0), (2, 1, 0), (1, 20_000, 0), (3, 20_000, 0), (3, 1, 0), (4, 1, 5)].map(entry);
         access.attach(Vec::from(entries).into()).unwrap();
-        let (taken, history) = (take(&mut access, &queue), History::default());
+        let taken = take(&mut access, &queue);
+        let history = History::default();
         let wait = Verdict::Wait { delay: Duration::from_secs(5), history: history.clone() };
         let dead_letter = Verdict::Bury { reason: "attempts".to_owned(), history };
         access.finish(&queue, vec![(taken[0].place, wait), (taken[1].place, dead_letter)]).unwrap();
@@ -125,7 +131,8 @@ mod tests {
             recount(&mut rows).unwrap();
             let queues = &mut Queues::open(&rows, Fence::default()).unwrap();
             let mut access = QueueAccess { queues, rows: &mut rows, now: now.after(Duration::from_secs(5)) };
-            let (counts, taken) = (access.stats().unwrap().remove(0), take(&mut access, &queue));
+            let counts = access.stats().unwrap().remove(0);
+            let taken = take(&mut access, &queue);
             let is_entry_row =
                 KeyBuilder::parse(missing).is_some_and(|(_, kind)| kind != layout::BLOCKED_KEY);
             assert_eq!(counts.waiting + counts.dead_letters(), 6 - u64::from(is_entry_row), "{missing:?}");

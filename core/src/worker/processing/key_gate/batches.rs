@@ -106,8 +106,9 @@ impl Partition {
         }
         (self.oldest, self.last_start) = (None, now);
         self.running_batches += 1;
-        let (shared, queues, events) =
-            (Arc::clone(&keys.shared), Arc::clone(&keys.queues), keys.events.clone());
+        let shared = Arc::clone(&keys.shared);
+        let queues = Arc::clone(&keys.queues);
+        let events = keys.events.clone();
         keys.tasks.spawn(async move {
             mixed::process(&shared, &queues, &id.lane, items).await;
             let _ = events.send(Event::BatchEnded(id));
@@ -162,7 +163,8 @@ impl ReadyKeys for Batches {
                 partition.start(id.clone(), keys, self.max, now);
             } else if partition.place == Place::None {
                 partition.place = Place::Taken;
-                let (shared, id) = (Arc::clone(&keys.shared), id.clone());
+                let shared = Arc::clone(&keys.shared);
+                let id = id.clone();
                 self.places.push(Box::pin(async move {
                     drop(shared.turns.acquire(shared.turns.queue(&id.lane)).await);
                     drop(shared.enter_window().await);

@@ -79,7 +79,8 @@ impl Keys {
         let key = match self.indexes.entry(id) {
             Entry::Occupied(index) => self.keys.get_mut(*index.get())?,
             Entry::Vacant(new) => {
-                let (id, waiting) = (new.key().clone(), VecDeque::from([item]));
+                let id = new.key().clone();
+                let waiting = VecDeque::from([item]);
                 let key = Key { id, waiting, state: State::Free, needs_lane: false, wait_reason: None };
                 self.shared.broker_lanes.fetch_add(1, Relaxed);
                 return Some(*new.insert(self.keys.insert(key)));
@@ -182,8 +183,8 @@ impl Keys {
     /// Offloads the messages behind slow ones, and gives closing messages to lanes, which drop them. The revocation of
     /// a partition waits until its messages are gone.
     pub(super) fn sweep(&mut self, ready: &mut impl ReadyKeys, now: Duration) {
-        let (delay, batch_size) =
-            (offload_delay(&self.shared), self.shared.batch.map_or(0, |(size, _)| size));
+        let delay = offload_delay(&self.shared);
+        let batch_size = self.shared.batch.map_or(0, |(size, _)| size);
         for (_, key) in &mut self.keys {
             // A key with a whole batch waiting would take the capacity of the others.
             let slow_after = if key.waiting.len() >= batch_size { OFFLOAD_AFTER } else { delay };

@@ -90,7 +90,8 @@ impl Singles {
 
     /// Returns when to check again, if the granted keys should wait for more keys to share their claim.
     fn linger(&mut self, keys: &Keys, now: Duration) -> Option<Duration> {
-        let (count, max) = (self.granted.len(), keys.shared.handlers / 2);
+        let count = self.granted.len();
+        let max = keys.shared.handlers / 2;
         if !(1..max).contains(&count) || !keys.shared.handler.commits_on_server() {
             return None;
         }
@@ -170,7 +171,8 @@ impl ReadyKeys for Singles {
         partition.ready.push_back(key);
         if partition.places < partition.ready.len() {
             partition.places += 1;
-            let (shared, queue) = (Arc::clone(&keys.shared), partition.queue.clone());
+            let shared = Arc::clone(&keys.shared);
+            let queue = partition.queue.clone();
             self.places.push(Box::pin(async move { (index, shared.turns.acquire(queue).await) }));
         }
         true

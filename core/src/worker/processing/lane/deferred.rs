@@ -38,7 +38,8 @@ impl Lane<'_> {
         {
             return 0;
         }
-        let (claims, mut count) = (self.claims.as_mut_slice(), 0);
+        let claims = self.claims.as_mut_slice();
+        let mut count = 0;
         for index in 0..self.window.len() {
             match claims.get(index) {
                 Some(claimed) if batch::is_deferred(claimed) => {
@@ -61,7 +62,8 @@ impl Lane<'_> {
             return Some(Blocked::TurnEnds);
         }
         let head = self.window.front()?;
-        let (is_queued, hands_over) = (head.message.is_queued(), head.may_move_into_store());
+        let is_queued = head.message.is_queued();
+        let hands_over = head.may_move_into_store();
         let mut waiting = self.end_claims(count, hands_over).await;
         if is_queued {
             self.deferred = waiting;
@@ -102,9 +104,12 @@ impl Lane<'_> {
     /// Stores the delay of the first message of each key. The others are only released, unless each is to be handed
     /// over with its own delay.
     async fn end_claims(&mut self, count: usize, hands_over: bool) -> Vec<Waiting> {
-        let (flow, handler) = (&self.shared.flow, &*self.shared.handler);
+        let flow = &self.shared.flow;
+        let handler = &*self.shared.handler;
         let items: Vec<_> = self.window.drain(..count.min(self.window.len())).collect();
-        let (mut previous, mut unused, mut calls) = (None, Vec::new(), Vec::new());
+        let mut previous = None;
+        let mut unused = Vec::new();
+        let mut calls = Vec::new();
         for (item, claimed) in items.iter().zip(self.claims.by_ref()) {
             let follows =
                 previous.replace(&item.message).is_some_and(|other| item.message.shares_ordering_key(other));
@@ -114,7 +119,8 @@ impl Lane<'_> {
             } else {
                 Some(claimed)
             };
-            let (message, signals) = (&item.message, (item.starter(), item.stop()));
+            let message = &item.message;
+            let signals = (item.starter(), item.stop());
             calls.push(async move {
                 match flow::handle(flow, handler, message, claimed?, signals, &mut ()).await {
                     Handled::Decided(reason) => Some(reason),
@@ -150,7 +156,8 @@ impl Lane<'_> {
     /// Returns the deferred entries to the store, which hands back the rest of their runs. It can take long if the
     /// store fails, so the lane must have freed its slot. Returns why the head must wait, if it must.
     pub(super) async fn return_to_store(&mut self) -> Option<Disposition> {
-        let (shared, waiting) = (self.shared, std::mem::take(&mut self.deferred));
+        let shared = self.shared;
+        let waiting = std::mem::take(&mut self.deferred);
         let calls = waiting.into_iter().map(|(item, reason)| async move {
             match reason {
                 Some(reason @ Disposition::Later { why: Later::NotYet, .. }) => {

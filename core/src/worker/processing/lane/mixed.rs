@@ -54,7 +54,8 @@ impl Lane<'_> {
     /// Lets every message that is in memory pass the offloaded messages of other keys. The broker returns them in its
     /// own order and as capacity allows, so the batch would otherwise end after the first few messages of one key.
     pub(super) fn move_loaded_to_front(&mut self) {
-        let (mut behind, mut blocked_key) = (Vec::new(), None);
+        let mut behind = Vec::new();
+        let mut blocked_key = None;
         for item in std::mem::take(&mut self.window) {
             // The messages of a key are adjacent.
             if item.is_offloaded() || blocked_key == Some(item.key_hash()) {

@@ -70,7 +70,8 @@ impl Lane<'_> {
 
     /// Requests the offloaded deliveries of the next batch, and waits for the head.
     async fn load(&mut self) -> Stage {
-        let (clock, is_throttled) = (&*self.shared.flow.clock, self.shared.flow.window.is_shrunk());
+        let clock = &*self.shared.flow.clock;
+        let is_throttled = self.shared.flow.window.is_shrunk();
         // A head that is retried will probably block the lane again.
         let is_retry = self.window.front().ok_or(HeadChanged)?.is_retry();
         let count = if is_retry && !is_throttled { 1 } else { self.batch_size.current() };
@@ -102,7 +103,8 @@ impl Lane<'_> {
 
     /// Identifies the next messages. Lookups run concurrently, and finished outcomes are stored meanwhile.
     async fn identify(&mut self) -> Stage {
-        let (flow, count) = (&self.shared.flow, self.loaded_count(self.batch_size.current()));
+        let flow = &self.shared.flow;
+        let count = self.loaded_count(self.batch_size.current());
         if self.window.iter_mut().take(count).all(|item| item.message.try_identify(flow)) {
             return Ok(());
         }
@@ -132,7 +134,8 @@ impl Lane<'_> {
 
     /// Waits until the head may start in the current mode.
     async fn acquire_slot(&mut self) -> Stage<(Slot, RunPermit)> {
-        let (Shared { flow, turns, slow_lanes, .. }, id) = (self.shared, self.backlog.id);
+        let Shared { flow, turns, slow_lanes, .. } = self.shared;
+        let id = self.backlog.id;
         let slow_lane = match slow_lanes.permits.as_ref().filter(|_| self.is_slow) {
             Some(permits) => Box::pin(self.offload_during(permits.acquire(permits.queue(id)))).await?,
             None => None,
@@ -141,7 +144,9 @@ impl Lane<'_> {
             return Err(WriteFailed);
         }
         let head = self.window.front().ok_or(HeadChanged)?;
-        let (closing, is_retry, received_at) = (head.closing(), head.is_retry(), head.received_at);
+        let closing = head.closing();
+        let is_retry = head.is_retry();
+        let received_at = head.received_at;
         let (handler, place, (admission, permit)) = tokio::select! {
             biased;
             acquired = async {
@@ -170,7 +175,8 @@ impl Lane<'_> {
 
     /// Claims as many messages from the head as are ready and admitted.
     async fn claim(&mut self, admission: &mut Admission, permit: RunPermit) -> Stage {
-        let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
+        let flow = &self.shared.flow;
+        let in_batches = self.shared.batch(self.mode).is_some();
         let count = if self.mode.is_enforced() { self.batch_size.current() } else { 1 };
         let claimable = self.window.iter().take(self.loaded_count(count)).take_while(|item| {
             !item.message.awaits_decoding(flow) && !item.awaits_handover() && !item.awaits_lookup()
@@ -196,7 +202,8 @@ impl Lane<'_> {
     async fn run_claims(&mut self, has_pending_outcomes: bool, place: Option<Place>) -> Stage {
         let flow = &self.shared.flow;
         let unclaimed_count = self.window.len().saturating_sub(self.claims.len());
-        let (began, runnable_count) = (flow.clock.monotonic(), self.runnable_count());
+        let began = flow.clock.monotonic();
+        let runnable_count = self.runnable_count();
         let wait_reason = self.run(has_pending_outcomes, place).await;
         self.record_speed(began, runnable_count.saturating_sub(self.runnable_count()));
         let mut claims = std::mem::take(&mut self.claims);

@@ -16,7 +16,9 @@ pub(in crate::worker) async fn hand_over_batch(
         return Vec::new();
     };
     let (max_len, max_bytes) = handovers.capacity.remaining();
-    let (mut requests, mut bytes, mut holds_keys) = (Vec::new(), 0, None);
+    let mut requests = Vec::new();
+    let mut bytes = 0;
+    let mut holds_keys = None;
     for (item, reason) in waiting.iter_mut().take(max_len) {
         let Some(Disposition::Later { why: Later::NotYet, retry_after }) = *reason else { break };
         let holds_key = handovers.holds_key(&item.message.delivery);

@@ -56,7 +56,9 @@ impl Calls {
     /// Takes the groups for one call, in which no message may appear twice.
     fn take_groups(&self) -> Vec<Group> {
         let mut waiting = self.lock();
-        let (mut groups, mut ids, mut bytes) = (Vec::new(), HashSet::new(), 0);
+        let mut groups = Vec::new();
+        let mut ids = HashSet::new();
+        let mut bytes = 0;
         for group in std::mem::take(&mut *waiting).into_iter().filter(|group| !group.reply.is_closed()) {
             let entries = || group.requests.iter().map(|handover| &handover.request.entry);
             if ids.len() >= MAX_CALL_LEN

@@ -48,15 +48,16 @@ pub(in crate::worker) async fn hand_over_followers(
     shared: &Shared,
     window: &mut VecDeque<InFlight>,
 ) -> Option<Disposition> {
-    let (flow, head) = (&*shared.flow, window.front_mut()?);
+    let flow = &*shared.flow;
+    let head = window.front_mut()?;
     let handovers = shared.handovers_for(head)?;
     if head.awaits_lookup() {
         if let Err(error) = look_up(flow, handovers, window).await {
             return Some(Disposition::Unsettled(Unsettled::Store(error)));
         }
     } else if !handovers.looks_up_keys && head.awaits_held_keys() {
-        let (closing, load) =
-            (head.closing(), handovers.held.load(flow, &head.assignment, head.message.delivery.position()));
+        let closing = head.closing();
+        let load = handovers.held.load(flow, &head.assignment, head.message.delivery.position());
         let loaded = tokio::select! {
             biased;
             () = closing.requested() => return None,
@@ -100,7 +101,10 @@ fn collect(
     handovers: &Handovers,
     window: &mut VecDeque<InFlight>,
 ) -> Result<(Vec<usize>, Vec<Handover>), Obstacle> {
-    let (mut indexes, mut requests, mut ids, mut bytes) = (Vec::new(), Vec::new(), HashSet::new(), 0);
+    let mut indexes = Vec::new();
+    let mut requests = Vec::new();
+    let mut ids = HashSet::new();
+    let mut bytes = 0;
     let (max_len, max_bytes) = handovers.capacity.remaining();
     // A reload can add a key meanwhile. If one of its messages stays in the lane, the later ones must stay too.
     let mut staying = HashSet::new();

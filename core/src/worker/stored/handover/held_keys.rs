@@ -125,7 +125,9 @@ impl HeldKeys {
     }
 
     async fn read(&self, flow: &Flow, number: u64) -> Result<(), StoreError> {
-        let (queue, client, mut after) = (ordered_queue(flow)?, &flow.client, None);
+        let queue = ordered_queue(flow)?;
+        let client = &flow.client;
+        let mut after = None;
         loop {
             let page =
                 client.call(queue.blocked_keys(&flow.queue, after, PAGE_LEN), client.call_timeout()).await?;

@@ -29,7 +29,8 @@ pub(in crate::worker) async fn release_stored(
     if shared.handover.is_some() {
         release(shared, items, claims).await;
     }
-    let (flow, mut records) = (&shared.flow, Vec::new());
+    let flow = &shared.flow;
+    let mut records = Vec::new();
     for (item, claimed) in items.iter_mut().zip(claims) {
         if flow.rewind.is_unfinished(flow, &item.message, claimed) {
             records.push(record_unless_stored(shared, item));
@@ -79,7 +80,9 @@ async fn release(shared: &Shared, items: &mut [InFlight], claims: &mut [Claimed]
 
 async fn check(flow: &Flow, candidates: Vec<(EntryId, &mut InFlight, &mut Claimed)>) {
     let lookups: Vec<_> = candidates.iter().map(|(id, ..)| is_stored(flow, *id)).collect();
-    let (results, mut stored, mut unknown) = (join_all(lookups).await, Vec::new(), Vec::new());
+    let results = join_all(lookups).await;
+    let mut stored = Vec::new();
+    let mut unknown = Vec::new();
     for ((_, item, claimed), result) in candidates.into_iter().zip(results) {
         item.handover.is_stored = result.as_ref().ok().copied();
         match result {

@@ -93,7 +93,9 @@ impl Ack for QueueAck {
             // After a resend, the entry may be the only copy of its dead letter, so it is dead-lettered again instead
             // of being removed.
             Settled::FailedBefore(failed) if failed.reason != FailReason::cancelled() => {
-                let (queue, id, reason) = (self.entry.queue.as_str(), self.entry.id, failed.reason.code());
+                let queue = self.entry.queue.as_str();
+                let id = self.entry.id;
+                let reason = failed.reason.code();
                 tracing::error!(queue, %id, reason, "the message's ID has failed before, so it becomes a dead letter");
                 self.dead_letter(reason);
             }
@@ -116,7 +118,8 @@ impl Ack for QueueAck {
 
 impl Drop for QueueAck {
     fn drop(&mut self) {
-        let (InFlightEntries { store, taken, schedule, .. }, run) = (&*self.in_flight, &self.entry.run);
+        let InFlightEntries { store, taken, schedule, .. } = &*self.in_flight;
+        let run = &self.entry.run;
         let is_uncontended = self.permit.as_ref().is_some_and(|permit| permit.delays_no_other());
         let limit = if is_uncontended { MAX_UNCONTENDED_RUN_TIME } else { MAX_RUN_TIME };
         let is_overdue = || run.started_at.get().is_some_and(|at| store.clock.monotonic() >= *at + limit);

@@ -50,7 +50,8 @@ impl<'a> Demand<'a> {
     /// Withdraws the entries that did not start promptly. Decoding does not count, because every worker would repeat
     /// it, and entries that are slow to decode would never start.
     pub(super) fn sweep(&mut self) {
-        let (now, (_, linger)) = (self.shared.flow.clock.monotonic(), self.shared.batch.unwrap_or_default());
+        let now = self.shared.flow.clock.monotonic();
+        let (_, linger) = self.shared.batch.unwrap_or_default();
         if let Some(cutoff) = now.checked_sub(MAX_SLOT_WAIT + linger).filter(|_| now >= self.sweep_at)
             && !self.taken.has_decoded_since(cutoff)
         {
@@ -61,12 +62,14 @@ impl<'a> Demand<'a> {
 
     pub(super) fn need(&self) -> Need {
         let Shared { flow, slots, handlers, batch, .. } = self.shared;
-        let (now, control) = (flow.clock.monotonic(), flow.control.as_ref());
+        let now = flow.clock.monotonic();
+        let control = flow.control.as_ref();
         if flow.pause.is_paused() {
             return Need::Resumption;
         }
         let (unstarted, recent_starts) = self.taken.pace(now);
-        let (free, per_slot) = (slots.available_permits(), batch.map_or(1, |(size, _)| size));
+        let free = slots.available_permits();
+        let per_slot = batch.map_or(1, |(size, _)| size);
         let allowance = control.map_or(Ok(usize::MAX), |control| control.allowance(now + LEAD_TIME));
         let startable = free.min(allowance.unwrap_or(0)).saturating_mul(per_slot);
         if control.is_some_and(|control| control.is_breaker_open()) {

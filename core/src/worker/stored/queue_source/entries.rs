@@ -24,9 +24,11 @@ use crate::worker::input::erased::ErasedIncoming;
 
 impl QueueSource<'_> {
     pub(super) fn decode_group(&self, group: Group, is_pooled: bool) -> Vec<ErasedIncoming> {
-        let (lane, mut arrived) = (group.lane, Vec::new());
+        let lane = group.lane;
+        let mut arrived = Vec::new();
         for entries in group.runs {
-            let (run, count) = (Arc::new(EntryRun { lane, ..EntryRun::default() }), entries.len());
+            let run = Arc::new(EntryRun { lane, ..EntryRun::default() });
+            let count = entries.len();
             for (index, entry) in entries.into_iter().enumerate() {
                 let ends = (index == 0, index + 1 == count);
                 arrived.extend(self.decode(entry, &run, ends, group.permit.clone(), is_pooled));
@@ -45,7 +47,8 @@ impl QueueSource<'_> {
         is_pooled: bool,
     ) -> Option<ErasedIncoming> {
         let InFlightEntries { store, queue, taken, .. } = &*self.in_flight;
-        let (now, decoded) = (store.clock.monotonic(), DecodedEntry::read(queue, &body));
+        let now = store.clock.monotonic();
+        let decoded = DecodedEntry::read(queue, &body);
         let kind = match &decoded {
             Some(decoded) if self.role == Role::Consumer && decoded.is_stored_message() => EntryKind::Stored,
             Some(decoded) if decoded.metadata.is_some() => EntryKind::Redriven,

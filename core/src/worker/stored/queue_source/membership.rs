@@ -97,7 +97,9 @@ impl QueueSource<'_> {
 
     pub(super) async fn renew_leases(&self) -> Result<(), StoreError> {
         let InFlightEntries { store, taken, schedule, .. } = &*self.in_flight;
-        let (lease, mut held, mut renew_at) = (self.shared.flow.policy.rules().lease, None, Duration::ZERO);
+        let lease = self.shared.flow.policy.rules().lease;
+        let mut held = None;
+        let mut renew_at = Duration::ZERO;
         loop {
             let now = store.clock.monotonic();
             // An idle member has no reservation to lose. It stays a member so that its queue counts as held.
@@ -115,7 +117,8 @@ impl QueueSource<'_> {
 
     fn report_finish_error(&self) {
         let InFlightEntries { store, queue, finish_error, .. } = &*self.in_flight;
-        let (now, mut last) = (store.clock.monotonic(), lock(finish_error));
+        let now = store.clock.monotonic();
+        let mut last = lock(finish_error);
         last.take_if(|(at, _)| now >= *at + 5 * RETRY_AFTER);
         let reason = last.as_ref().map(|(_, error)| {
             format!("entries can't be removed from the queue {:?}, and are retried: {error}", queue.as_str())

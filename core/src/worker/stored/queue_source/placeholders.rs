@@ -97,7 +97,8 @@ impl InFlightEntries {
 
     /// Returns `false` only after a read that began during this call. Concurrent calls share it.
     async fn has_dead_letter(&self, id: EntryId) -> Result<bool, StoreError> {
-        let (store, DeadLetterIds { started_reads, held_keys, cached }) = (&self.store, &self.dead_letters);
+        let store = &self.store;
+        let DeadLetterIds { started_reads, held_keys, cached } = &self.dead_letters;
         let started_before = started_reads.load(Ordering::SeqCst);
         let mut cached = cached.lock().await;
         let (number, read_at) = cached.read;

@@ -189,8 +189,10 @@ impl<'a> Share<'a> {
     }
 
     pub(super) fn free_slots(&mut self) -> FreeSlots {
-        let (flow, total) = (&self.shared.flow, self.handlers());
-        let (now, half) = (flow.clock.monotonic(), total.div_ceil(2));
+        let flow = &self.shared.flow;
+        let total = self.handlers();
+        let now = flow.clock.monotonic();
+        let half = total.div_ceil(2);
         if self.is_saturated() {
             self.contended_until = now + CONTENTION_MEMORY;
         }
@@ -217,7 +219,8 @@ impl<'a> Share<'a> {
     /// Returns how much one take may return if `kept` stays free, or else how long the rate limit makes it wait. Stored
     /// messages get half of the worker's limits, and what new messages leave of the rest, except for the reserve.
     pub(super) fn room(&self, kept: Amount) -> Result<Amount, Duration> {
-        let (limits, (count, bytes, _)) = (self.shared.budget.limits(), self.shared.budget.usage());
+        let limits = self.shared.budget.limits();
+        let (count, bytes, _) = self.shared.budget.usage();
         let left = |limit: usize, stored: usize, all: usize, kept: usize| {
             let spare = (limit - limit.div_ceil(8)).saturating_sub(all.max(stored));
             limit.div_ceil(2).saturating_sub(stored).max(spare).saturating_sub(kept.min(limit / 4))
@@ -232,7 +235,8 @@ impl<'a> Share<'a> {
 
     /// Returns how many more retries fit into their half of the worker's limits.
     pub(super) fn room_for_retries(&self) -> usize {
-        let (limits, used) = (self.shared.budget.limits(), self.usage.retries.amount());
+        let limits = self.shared.budget.limits();
+        let used = self.usage.retries.amount();
         if used.bytes < limits.bytes.div_ceil(2) {
             limits.deliveries.div_ceil(2).saturating_sub(used.messages)
         } else {
@@ -243,7 +247,8 @@ impl<'a> Share<'a> {
     /// Allows half of the rate limit, and what new messages leave of the rest. Without that, a held key that uses most of
     /// the limit would never catch up.
     fn allowance(&self) -> Result<usize, Duration> {
-        let (flow, now) = (&self.shared.flow, self.shared.flow.clock.monotonic());
+        let flow = &self.shared.flow;
+        let now = self.shared.flow.clock.monotonic();
         let Some((control, interval)) = flow.control.as_ref().zip(self.rate_interval()) else {
             return Ok(usize::MAX);
         };

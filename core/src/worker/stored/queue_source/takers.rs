@@ -31,7 +31,8 @@ impl From<TakenBatch> for Batch {
 
 impl QueueSource<'_> {
     fn request(&self, skip: Vec<u64>, limit: usize) -> Take {
-        let (queue, shards) = (self.in_flight.queue.clone(), lock(&self.shards).clone());
+        let queue = self.in_flight.queue.clone();
+        let shards = lock(&self.shards).clone();
         Take { queue, shards, skip, limit, bytes: MAX_BATCH_BYTES }
     }
 
@@ -40,7 +41,8 @@ impl QueueSource<'_> {
         let mut take = self.request(taken.to_skip(store.clock.monotonic()), MAX_BATCH);
         if self.role == Role::Consumer {
             // The intake applies no backpressure to these entries.
-            let (limits, (count, bytes, _)) = (self.shared.budget.limits(), self.shared.budget.usage());
+            let limits = self.shared.budget.limits();
+            let (count, bytes, _) = self.shared.budget.usage();
             let is_full = !take.skip.is_empty() && (count >= limits.deliveries || bytes >= limits.bytes);
             take.limit = if is_full { 0 } else { MAX_BATCH.min(limits.deliveries) };
         }
@@ -114,7 +116,8 @@ impl QueueSource<'_> {
 
     /// Assigns the chosen runs to slots, of which each takes `ordinary_per_slot` ordinary runs.
     fn assign(&self, choice: Choice, ordinary_per_slot: usize, share: &mut Share<'_>) -> Vec<Group> {
-        let (flow, mut groups) = (&self.shared.flow, Vec::new());
+        let flow = &self.shared.flow;
+        let mut groups = Vec::new();
         for retry in choice.retries.iter().flatten() {
             flow.schedule.recent().record_start(retry.place.order, flow.clock.monotonic());
         }
@@ -145,7 +148,8 @@ impl QueueSource<'_> {
         demand: &Demand<'_>,
         share: &mut Share<'_>,
     ) -> Result<Option<Batch>, StoreError> {
-        let (flow, taken) = (&self.shared.flow, &self.in_flight.taken);
+        let flow = &self.shared.flow;
+        let taken = &self.in_flight.taken;
         if flow.pause.is_paused() {
             taken.withdraw_unstarted(flow.clock.monotonic());
         }

@@ -22,7 +22,8 @@ impl InFlightEntries {
         verdict: (EntryLocation, Verdict),
         is_pooled: bool,
     ) -> oneshot::Receiver<()> {
-        let (this, (sender, receiver)) = (Arc::clone(self), oneshot::channel());
+        let this = Arc::clone(self);
+        let (sender, receiver) = oneshot::channel();
         if !is_pooled {
             task::spawn(async move { this.write(vec![verdict], vec![sender], false).await });
             return receiver;

@@ -22,7 +22,8 @@ impl QueueLists {
         }
         // An earlier version has stored or moved the entry.
         for (list, parts) in [(BLOCKED, &[request.order][..]), (DELAYED, &[]), (READY, &[]), (BLOCKED, &[])] {
-            let (prefix, mut after) = (self.keys.key(list, parts), Some(Bytes::new()));
+            let prefix = self.keys.key(list, parts);
+            let mut after = Some(Bytes::new());
             while let Some(start) = after.take() {
                 for (key, value) in rows.scan(&prefix, &start, MAX_ROWS_PER_STEP)? {
                     let row = Row::read(&value)?;
@@ -88,8 +89,10 @@ mod tests {
 
     #[test]
     fn entries_of_an_earlier_version_are_found_without_a_hint() {
-        let (queue, now) = (QueueName::new("q").unwrap(), Timestamp::MIN);
-        let (mut lists, mut rows) = (QueueLists::new(&queue), BTreeMap::new());
+        let queue = QueueName::new("q").unwrap();
+        let now = Timestamp::MIN;
+        let mut lists = QueueLists::new(&queue);
+        let mut rows = BTreeMap::new();
         let ids = [0, 1, 2, 3].map(|byte| EntryId::from_bytes([byte; 16]));
         for (id, delay) in ids.into_iter().zip([0, 0, 5, 9].map(Duration::from_secs)) {
             let entry = Entry { queue: queue.clone(), id, order: 1, delay, body: vec![0; 20_000].into() };

@@ -13,7 +13,8 @@ impl QueueLists {
         orders: Vec<u64>,
         now: Timestamp,
     ) -> Result<Vec<Option<FirstEntry>>> {
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         for order in orders {
             let Some(key) = self.blocked.get(order) else {
                 found.push(None);

@@ -28,7 +28,8 @@ impl QueueLists {
         let key = self.keys.key(DEAD_BITMAP, &[number / BLOCK_BITS]);
         let mut block = rows.get(&key)?.map_or_else(|| vec![0; BLOCK_BYTES], |block| block.to_vec());
         let byte = usize::try_from(number % BLOCK_BITS / 8).ok().and_then(|index| block.get_mut(index));
-        let (byte, bit) = (byte.ok_or_else(layout::undecodable_error)?, 1 << (number % 8));
+        let byte = byte.ok_or_else(layout::undecodable_error)?;
+        let bit = 1 << (number % 8);
         *byte = if exists { *byte | bit } else { *byte & !bit };
         rows.set(key, block.iter().any(|byte| *byte != 0).then_some(block));
         if self.counters.dead.is_empty() {
@@ -63,7 +64,8 @@ impl QueueLists {
     }
 
     fn read_bitmap(&self, rows: &dyn Rows, from: u64) -> Result<Vec<u64>> {
-        let (mut numbers, mut next) = (Vec::new(), from / BLOCK_BITS);
+        let mut numbers = Vec::new();
+        let mut next = from / BLOCK_BITS;
         while numbers.is_empty()
             && let blocks = self.scan_from(rows, DEAD_BITMAP, next, MAX_BLOCKS)?
             && !blocks.is_empty()
@@ -89,7 +91,8 @@ impl QueueLists {
         numbers: Vec<u64>,
         now: Timestamp,
     ) -> Result<Vec<Option<Listed>>> {
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         for number in numbers {
             let Some(row) = Row::get(rows, &self.keys.key(DEAD, &[number]))? else {
                 found.push(None);
@@ -141,7 +144,8 @@ mod tests {
     }
 
     fn pages(rows: &mut Map) -> Vec<Vec<u64>> {
-        let (mut pages, mut from) = (Vec::new(), 0);
+        let mut pages = Vec::new();
+        let mut from = 0;
         while let page = reopened(rows, |access| access.dead_letter_numbers(&queue(), from))
             && let Some(last) = page.last()
         {

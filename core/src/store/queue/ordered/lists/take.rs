@@ -41,8 +41,8 @@ impl TakeInProgress<'_> {
 
     /// Adds an entry without counting it towards the limit.
     fn append(&mut self, rows: &dyn Rows, keys: &KeyBuilder, number: u64, row: Row) -> Result<()> {
-        let (location, body) =
-            (EntryLocation { shard: self.shard, number, order: row.order }, keys.body(rows, &row)?);
+        let location = EntryLocation { shard: self.shard, number, order: row.order };
+        let body = keys.body(rows, &row)?;
         self.bytes += body.len();
         self.response.entries.push(Taken {
             place: location,
@@ -79,7 +79,8 @@ impl QueueLists {
     ) -> Result<TakeInProgress<'a>> {
         for _ in 0..MAX_ROWS_PER_STEP {
             let Some(at) = self.due_delayed(now) else { break };
-            let (key, number) = (self.keys.key(DELAYED, &at), self.next_number());
+            let key = self.keys.key(DELAYED, &at);
+            let number = self.next_number();
             let row = Row::get(rows, &key)?.ok_or_else(layout::undecodable_error)?;
             self.next_due = self.delayed_after(rows, &key)?;
             rows.set(key, None);
@@ -96,7 +97,8 @@ impl QueueLists {
         let limit =
             if self.counters.ready > 0 { in_progress.take.limit.div_ceil(2) } else { in_progress.take.limit };
         for (order, BlockedKey { first, entries, .. }) in self.blocked.due(in_progress.now) {
-            let (mut after, mut left) = (first - 1, usize::try_from(entries).unwrap_or(MAX_RUN).min(MAX_RUN));
+            let mut after = first - 1;
+            let mut left = usize::try_from(entries).unwrap_or(MAX_RUN).min(MAX_RUN);
             // The second condition avoids a scan if the key's only entry is one that the caller skips.
             while left > 0 && !(left == 1 && after < first && in_progress.skips(first)) {
                 let page = self.scan(rows, BLOCKED, &[order], after, left)?;

@@ -12,7 +12,8 @@ const MAX_LEFT_OUT: usize = 10_000;
 
 impl QueueLists {
     pub(crate) fn wake(&mut self, rows: &mut dyn Rows, keys: &Wake, now: Timestamp) -> Result<u64> {
-        let (mut woken, mut left_out) = (0, 0);
+        let mut woken = 0;
+        let mut left_out = 0;
         let wakes_postponed = matches!(keys, Wake::Keys(_));
         match keys {
             Wake::Soonest(limit) => {

@@ -91,7 +91,8 @@ impl QueueLists {
         in_progress: &mut TakeInProgress<'_>,
         limit: usize,
     ) -> Result<()> {
-        let (mut served, take) = (Vec::new(), in_progress.take);
+        let mut served = Vec::new();
+        let take = in_progress.take;
         {
             let [mut backlogs, mut retries] = (self.blocked.due_by_kind(in_progress.now))
                 .map(|keys| keys.filter(|(_, key)| take.skip.binary_search(&key.first).is_err()));
@@ -133,7 +134,8 @@ impl QueueLists {
         key: BlockedKey,
     ) -> Result<()> {
         let len = usize::try_from(key.entries).unwrap_or(MAX_RUN).min(MAX_RUN);
-        let (mut after, mut left) = (key.first, len.saturating_sub(1));
+        let mut after = key.first;
+        let mut left = len.saturating_sub(1);
         while left > 0 {
             let page = self.scan(rows, BLOCKED, &[order], after, left)?;
             (after, left) = (page.last().ok_or_else(layout::undecodable_error)?.0, left - page.len());
@@ -153,7 +155,9 @@ impl QueueLists {
         in_progress: &mut TakeInProgress<'_>,
         ready_keys: &mut ReadyKeys,
     ) -> Result<()> {
-        let (limit, now, mut moved) = (in_progress.take.limit, in_progress.now, 0);
+        let limit = in_progress.take.limit;
+        let now = in_progress.now;
+        let mut moved = 0;
         // Once too many entries have been moved, a limit of 0 ends the call and sets the `more` flag.
         while self.unseen() > 0 && !in_progress.is_full(if moved < MAX_ROWS_PER_STEP { limit } else { 0 }) {
             // The pages grow while a backlog is being moved.
