@@ -261,7 +261,8 @@ impl<K: Source> Consumer<K> {
     /// Adds the settings that apply to a single delivery to those of a test harness.
     pub(crate) fn apply_to(self, mut settings: Settings) -> Settings {
         let Self { source, id_sources, missing_id, changes, .. } = self;
-        let (is_jobs, identify) = (source.job_queue().is_some(), settings.id_sources().clone());
+        let is_jobs = source.job_queue().is_some();
+        let identify = settings.id_sources().clone();
         if let Some(chosen) = ids::chosen(id_sources, missing_id) {
             settings = settings.identify(chosen.strict_json());
         }
@@ -284,7 +285,9 @@ impl<K: Source> Consumer<K> {
             source, dead_letters, scope, id_sources, missing_id, has_identify, drain, changes, ..
         } = self;
         source.check()?;
-        let (name, is_jobs, hook) = (source.describe(), source.job_queue().is_some(), source.span_fields());
+        let name = source.describe();
+        let is_jobs = source.job_queue().is_some();
+        let hook = source.span_fields();
         let identify = ids::chosen(id_sources, missing_id);
         warn_of_unused(&name, is_jobs, scope.as_deref(), has_identify, identify.is_some());
         let scope = scope.filter(|_| !is_jobs);
@@ -326,7 +329,8 @@ impl<K: Source> Consumer<K> {
             PartKind::Consumer,
         );
         let user = ScopeUser::consumer(&name, declared_scope, set_scope, handler.type_id);
-        let (builder, run) = (builder.with_overrides(overrides), (handler.into_run)());
+        let builder = builder.with_overrides(overrides);
+        let run = (handler.into_run)();
         let worker = build_worker(builder, Arc::clone(&wiring.store), run).map_err(K::explain)?;
 
         if !is_jobs && !wiring.store.capabilities().shared {

@@ -168,7 +168,8 @@ impl<F, Args, Kind, St, Given> HandlerFn<F, Args, Kind, St, Given> {
 
 impl<F: Clone, Args, Kind, St, Given: Clone> Clone for HandlerFn<F, Args, Kind, St, Given> {
     fn clone(&self) -> Self {
-        let (function, state) = (self.function.clone(), self.state.clone());
+        let function = self.function.clone();
+        let state = self.state.clone();
         Self { function, state, classifiers: self.classifiers.clone(), signature: PhantomData }
     }
 }

@@ -389,7 +389,8 @@ impl<S: DedupStore, Routes: IntoRoutes<S>, Fallback: IntoHandler<S>> IntoHandler
     type Run = RouterRun;
 
     fn into_run(self, store: &S) -> RouterRun {
-        let (routes, fallback) = (self.routes.into_runs(store), Box::new(self.fallback.into_run(store)));
+        let routes = self.routes.into_runs(store);
+        let fallback = Box::new(self.fallback.into_run(store));
         let has_own_fallback = TypeId::of::<Fallback::Run>() != TypeId::of::<OnUnknown>();
         RouterRun(
             Router { selector: self.selector, types: self.types, missing: self.missing, routes, fallback },

@@ -148,7 +148,8 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
     /// Attempts are limited as with [durable retries](Consumer::durable_retries), so by default a failing message keeps
     /// returning [`Outcome::Retry`]. It is not stored, and holds no key.
     pub fn consumer<K: Source>(mut self, consumer: impl Into<Consumer<K>>) -> Self {
-        let (consumer, defaults) = (consumer.into(), &Defaults::RECOMMENDED);
+        let consumer = consumer.into();
+        let defaults = &Defaults::RECOMMENDED;
         match consumer.source.job_queue() {
             Some(queue) => self.destinations.extend([queue.to_owned()]),
             None => self.id_header = consumer.id_header.clone().unwrap_or(self.id_header),
@@ -275,7 +276,9 @@ async fn to_outcome(disposition: Disposition, uses_store: bool) -> Outcome {
 
 async fn stored_messages(store: &dyn DedupStore, destination: &str) -> anyhow::Result<Vec<Outgoing>> {
     let queue = store.queue().ok_or_else(|| anyhow::anyhow!("the store has no outbox"))?;
-    let (name, mut entries, mut after) = (QueueName::new(destination)?, Vec::new(), None);
+    let name = QueueName::new(destination)?;
+    let mut entries = Vec::new();
+    let mut after = None;
     loop {
         let page = queue.list(&name, ListKind::Waiting, after, 100).await?;
         entries.extend(page.entries);

@@ -139,7 +139,8 @@ fn add_operations(
         let problem = format!("{:?} is used twice: give each `Accept` its own name", worker.jobs().name());
         return Err(InvalidSetting::new("name", problem));
     }
-    let (health, stop) = (worker.health().clone(), wiring.stop_serving.clone());
+    let health = worker.health().clone();
+    let stop = wiring.stop_serving.clone();
     let run = Box::pin(async move { worker.run(stop).await.map_err(without_repeats) });
     wiring.add_worker(name, health, false, run);
     let mut routes = routes.nest_service(path, operations);

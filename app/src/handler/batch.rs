@@ -26,7 +26,8 @@ impl<F, Args, K: Kind, St, Given: Provides<St>> HandlerFn<F, Args, K, St, Given>
         let extracted = batch.iter().try_for_each(|context| {
             T::from_context(context, self.state.get()).map(|element| elements.push(element))
         });
-        let (messages, mut results) = (elements.len(), Vec::new());
+        let messages = elements.len();
+        let mut results = Vec::new();
         if let Some(first) = batch.first().filter(|_| messages > 0) {
             let call = self.function.call(elements, first, self.state.get(), tx);
             results = call.await.map_err(|failure| self.classified(failure))?.into_results(messages);

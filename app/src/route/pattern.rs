@@ -2,7 +2,8 @@
 
 /// Returns whether `key` matches `pattern`, in which `*` stands for one word and `#` for any number of words.
 pub(super) fn matches(pattern: &str, key: &str) -> bool {
-    let (mut pattern, mut key) = (words(pattern), words(key));
+    let mut pattern = words(pattern);
+    let mut key = words(key);
     // Only the last `#` ever needs to take more words, so no key causes exponential work.
     let mut after_hash = None;
     loop {

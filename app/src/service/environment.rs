@@ -115,7 +115,8 @@ impl Variables {
         let full = names::normalize(scope);
         let short = names::normalize(scope.rsplit([':', '/']).next().unwrap_or(scope));
         let mut overrides = Overrides::default();
-        let (mut targets, mut too_short) = (vec!["", &short, &full], None);
+        let mut targets = vec!["", &short, &full];
+        let mut too_short = None;
         targets.dedup();
         for target in targets {
             for variable in self

@@ -18,7 +18,8 @@ impl Probes {
     pub(super) fn read(&self) -> Health {
         let is_stopping = self.stopping.is_cancelled();
         let reasons = is_stopping.then(|| "the service is shutting down".to_owned()).into_iter().collect();
-        let (mut all, mut seen) = (Health { live: true, ready: !is_stopping, reasons }, Vec::new());
+        let mut all = Health { live: true, ready: !is_stopping, reasons };
+        let mut seen = Vec::new();
         for (name, cell) in &self.parts {
             let health = cell.read();
             (all.live, all.ready) = (all.live && health.live, all.ready && health.ready);

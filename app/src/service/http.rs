@@ -135,7 +135,8 @@ pub(super) fn add_servers(servers: Vec<(Listen, Router)>, wiring: &mut Wiring) -
         let (router, drains) = take_mounts(router, wiring);
         let (listener, address) = listen.bind("serve")?;
         let router = router.layer(map_response_with_state(wiring.stop.clone(), close_if_stopping));
-        let (stop, drain) = (wiring.stop_serving.clone(), wiring.drain);
+        let stop = wiring.stop_serving.clone();
+        let drain = wiring.drain;
         wiring.add_part(format!("the HTTP server on {address}"), async move {
             tracing::info!("serving http://{address}");
             let server = axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>());

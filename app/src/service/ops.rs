@@ -124,7 +124,8 @@ pub(super) struct BoundOps {
 
 impl BoundOps {
     pub(super) fn server(self, handle: &ServiceHandle) -> Part {
-        let (Self { listener, address, admin }, recorder) = (self, handle.recorder);
+        let Self { listener, address, admin } = self;
+        let recorder = handle.recorder;
         let router = probe_routes(&handle.probes).route("/metrics", get(async move || render(recorder)));
         let router = admin.into_iter().fold(router, |router, admin| router.nest_service("/admin", admin));
         let run = async move {

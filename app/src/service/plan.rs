@@ -131,7 +131,9 @@ impl Plan {
         let deadline = Deadline::new(self.shutdown_timeout, self.shutdown_delay)?;
         // The recorder comes first, because a part registers some of its metrics when it is built.
         #[cfg(feature = "ops")]
-        let (ops, recorder) = (self.ops.bind()?, self.ops.recorder());
+        let ops = self.ops.bind()?;
+        #[cfg(feature = "ops")]
+        let recorder = self.ops.recorder();
         // This has no effect if the service has just installed the recorder for its own `/metrics`.
         #[cfg(feature = "metrics-0_25")]
         super::metrics::forwarder::install();
@@ -211,8 +213,8 @@ fn build_relay(
     if destinations.is_empty() {
         return Ok(None);
     }
-    let (mut relay, mut names) =
-        (Relay::builder(Arc::clone(&wiring.store)).defaults(wiring.defaults), Vec::new());
+    let mut relay = Relay::builder(Arc::clone(&wiring.store)).defaults(wiring.defaults);
+    let mut names = Vec::new();
     for (name, destination) in destinations {
         relay = relay.destination(&name, destination);
         names.push(name);

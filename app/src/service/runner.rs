@@ -104,7 +104,8 @@ impl Parts {
     pub(super) fn start(self, store: Box<dyn DedupStore>) -> Running {
         let Self { intake, stop_intake, stop_serving, mounted, relay, ops, deadline } = self;
         let stop_relay = CancellationToken::new();
-        let (stop_intake, stop_serving) = (stop_intake.drop_guard(), stop_serving.drop_guard());
+        let stop_intake = stop_intake.drop_guard();
+        let stop_serving = stop_serving.drop_guard();
         let (relay, destinations) = relay.unzip();
         let relay = relay.map(|relay| -> Part {
             let stop = stop_relay.clone();
@@ -113,7 +114,9 @@ impl Parts {
                 Box::pin(async move { relay.run(stop).await.map(drop).map_err(without_repeats) }),
             )
         });
-        let (intake, relay, ops) = (Group::start(intake), Group::start(relay), Group::start(ops));
+        let intake = Group::start(intake);
+        let relay = Group::start(relay);
+        let ops = Group::start(ops);
         tracing::info!("the service has started");
         Running {
             ops,

@@ -15,7 +15,8 @@ const DEBOUNCE: Duration = Duration::from_millis(500);
 /// The task outlives the service, because Tokio never restores the default action of a signal. Exiting immediately
 /// is as safe as `kill -9`: every unsettled message is redelivered.
 pub(super) fn watch() -> io::Result<CancellationToken> {
-    let (mut signals, signalled) = (Signals::listen()?, CancellationToken::new());
+    let mut signals = Signals::listen()?;
+    let signalled = CancellationToken::new();
     let token = signalled.clone();
     tokio::spawn(async move {
         signals.next().await;

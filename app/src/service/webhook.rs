@@ -71,7 +71,8 @@ impl<S: DedupStore + Clone> Service<S> {
         receiver: WebhookReceiverBuilder,
         handler: impl IntoHandler<S>,
     ) -> Self {
-        let (store, handler_type) = (self.store.clone(), Any::type_id(&handler));
+        let store = self.store.clone();
+        let handler_type = Any::type_id(&handler);
         let build = move |receiver: WebhookReceiverBuilder, wiring: &Wiring| {
             let run = handler.into_run(&store);
             receiver.build_accepting_run(store, run, |worker| wiring.with_defaults(worker))
@@ -105,7 +106,8 @@ fn accepting(
             |scope: &str, code| wiring.variables.overrides(scope, code, PartKind::AcceptedWebhook);
         let receiver = receiver.with_defaults(wiring.defaults, overrides);
         let (receiver, worker) = build(receiver, wiring)?;
-        let (health, stop) = (worker.health().clone(), wiring.stop_serving.clone());
+        let health = worker.health().clone();
+        let stop = wiring.stop_serving.clone();
         let user = ScopeUser::webhook(path, worker.jobs().name(), handler_type);
         wiring.scopes.add(user, &health, wiring.defaults)?;
         let run = Box::pin(async move { worker.run(stop).await.map_err(without_repeats) });

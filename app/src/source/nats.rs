@@ -98,7 +98,8 @@ impl Nats {
     /// Reads the durable pull consumer `name` of `stream`. Unless you call `declare` on the result, it waits until that
     /// consumer exists. [`subscribe`](Self::subscribe) declares it, and has the scope `name` instead of `<stream>.<name>`.
     pub fn consumer(&self, stream: impl Into<String>, name: impl Into<String>) -> Consumer<NatsStream> {
-        let (stream, name) = (stream.into(), name.into());
+        let stream = stream.into();
+        let name = name.into();
         let config = NatsConfig::builder(self.connection(), &stream, &name);
         Consumer::new(NatsStream { scope: format!("{stream}.{name}"), name, config })
     }

@@ -119,7 +119,8 @@ impl Consumer<CustomSource> {
 
 /// This is not generic, so that it is compiled in this crate.
 fn connect(scope: String) -> (Consumer<CustomSource>, Processor) {
-    let (calls, (report, failure)) = (Arc::<Calls>::default(), watch::channel(None));
+    let calls = Arc::<Calls>::default();
+    let (report, failure) = watch::channel(None);
     let processor = Processor {
         scope: scope.as_str().into(),
         calls: Arc::clone(&calls),
@@ -186,7 +187,8 @@ impl Processor {
             refusal = self.calls.refused() => refusal,
             _ = failure.changed() => STOPPED,
         };
-        let (scope, failure) = (&self.scope, failure.borrow());
+        let scope = &self.scope;
+        let failure = failure.borrow();
         let cause = failure.as_deref().unwrap_or(cause);
         anyhow::bail!("the consumer {scope} did not finish {position}, so don't acknowledge it: {cause}")
     }

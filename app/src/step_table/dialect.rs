@@ -144,7 +144,8 @@ impl Dialect {
             row.keep_until
         );
         let from = format!("FROM einmal_step_results WHERE id = '{id}'");
-        let (lock, idle) = (seconds(row.lock_timeout), seconds(row.idle_timeout));
+        let lock = seconds(row.lock_timeout);
+        let idle = seconds(row.idle_timeout);
         match self {
             Self::Sqlite => {
                 format!(
@@ -251,7 +252,8 @@ pub(super) fn update_mysql_without_result(schema: &str, inserted: &[u8], row: &S
     // A row's value ends with its optional result, which is JSON with a length in front.
     let has_no_result = row.value.strip_suffix(b"\x01\x04null")? == inserted.strip_suffix(b"\0")?;
     has_no_result.then(|| {
-        let ((id, hex), keep_until) = (literals(row), row.keep_until);
+        let (id, hex) = literals(row);
+let keep_until = row.keep_until;
         format!("UPDATE {schema}.einmal_step_results SET value = x'{hex}', keep_until = {keep_until} WHERE id = '{id}'")
     })
 }

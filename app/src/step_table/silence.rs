@@ -49,7 +49,8 @@ macro_rules! implement {
                 let mut connection = scopeguard::guard(connection, |connection| drop(connection.detach()));
                 if let Ok(runtime) = tokio::runtime::Handle::try_current() {
                     runtime.spawn(async move {
-                        let (ping, ask) = (Box::pin(connection.ping()), || self.has_hanging_commit());
+                        let ping = Box::pin(connection.ping());
+                        let ask = || self.has_hanging_commit();
                         einmal_postgres::__private::responds(ping, self.limit, ask).await;
                     });
                 }

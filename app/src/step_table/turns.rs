@@ -133,7 +133,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn busy_steps_leave_gaps_that_a_polling_writer_cannot_miss() {
         for step in [Duration::from_millis(1), Duration::from_millis(50), Duration::from_secs(2)] {
-            let (turns, mut gap_began) = (Turns::default(), Instant::now());
+            let turns = Turns::default();
+            let mut gap_began = Instant::now();
             let mut last_long_gap = gap_began;
             for _ in 0..500 {
                 let turn = turns.take(MIN_LOCK_TIMEOUT).await.unwrap();

@@ -200,7 +200,8 @@ impl<'a, T: PartialEq + fmt::Debug> CrashTest<'a, T> {
     ) -> Result<bool, CrashError> {
         // This names the point even if the user's function panics.
         eprintln!("testing {point:?}");
-        let (injector, accepts_parked) = (Arc::new(Injector::failing_at(point)), &self.accepts_parked);
+        let injector = Arc::new(Injector::failing_at(point));
+        let accepts_parked = &self.accepts_parked;
         let allows_parking = accepts_parked.is_some();
         let plan = Plan { input: input.clone(), injector: Arc::clone(&injector), allows_parking };
         let problem = match (self.run_once)(plan).await {

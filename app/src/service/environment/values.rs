@@ -77,7 +77,8 @@ pub(super) fn log_format(text: &str) -> Result<Value, &'static str> {
 fn rate(text: &str) -> Option<RateLimit> {
     let text = text.replace("per", "/").replace("rps", "/s").replace("rpm", "/min");
     let (count, period) = text.split_once('/').unwrap_or((&text, "s"));
-    let (count, period) = (count.trim(), period.trim());
+    let count = count.trim();
+    let period = period.trim();
     let count = RATE_NOUNS
         .iter()
         .find_map(|noun| count.strip_suffix('s').unwrap_or(count).strip_suffix(noun))

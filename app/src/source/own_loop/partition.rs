@@ -123,7 +123,8 @@ impl Partition {
         if let Some(call) = queued.filter(|call| !self.follows_cancelled(**call)) {
             return Some(*call);
         }
-        let (cancelled, later) = (self.stopped.first()?, queued.or(self.waiting.keys().next_back())?);
+        let cancelled = self.stopped.first()?;
+        let later = queued.or(self.waiting.keys().next_back())?;
         // An attempt that is still running may settle it.
         let is_released = self.unsettled.get(cancelled)?.closing.is_none();
         (is_released && cancelled.offset < later.offset).then_some(*cancelled)
@@ -136,9 +137,11 @@ impl Partition {
         if was_cancelled {
             self.continued.insert(call);
         }
-        let (unsettled, assignment) = (self.unsettled.get_mut(&call)?, Assignment::default());
+        let unsettled = self.unsettled.get_mut(&call)?;
+        let assignment = Assignment::default();
         unsettled.closing = Some(assignment.closing.clone());
-        let (delivery, called_at) = (unsettled.delivery.clone(), unsettled.called_at);
+        let delivery = unsettled.delivery.clone();
+        let called_at = unsettled.called_at;
         Some(Submission { call, delivery, assignment, called_at, was_cancelled })
     }
 

@@ -135,7 +135,8 @@ impl Injector {
     /// suspensions. A crash comes at the end of a suspension, so that the awaited request can't race the redelivery.
     async fn drive(&self, mut run: Running<'_>) -> Result<Effect, Failure> {
         let flag = Arc::new(WakeFlag::default());
-        let (waker, mut has_started) = (Waker::from(Arc::clone(&flag)), false);
+        let waker = Waker::from(Arc::clone(&flag));
+        let mut has_started = false;
         poll_fn(|context| {
             flag.task.register(context.waker());
             if std::mem::replace(&mut has_started, true) {

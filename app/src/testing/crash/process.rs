@@ -58,7 +58,8 @@ impl Process {
             Input::Json { id, payload } => self.0.delivery(id, payload.clone()),
             Input::Delivery(delivery) => delivery.clone(),
         };
-        let (mut abandoned, mut last_error) = (None, String::new());
+        let mut abandoned = None;
+        let mut last_error = String::new();
         for number in 0..MAX_DELIVERIES {
             // This is repeated, because a server may still be rolling back a transaction that locks the record.
             if let Some(claim) = &abandoned {
