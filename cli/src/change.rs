@@ -57,7 +57,8 @@ impl KeyOrDirectoryArgs {
         }
         let scope = scope.to_str().context("invalid scope: it is not UTF-8")?.to_owned();
         let id = id.to_str().context("invalid message ID: it is not UTF-8")?.to_owned();
-        let (directory, key) = (directory.into(), KeyArgs { scope, id });
+        let directory = directory.into();
+        let key = KeyArgs { scope, id };
         Ok(Some(match retention {
             Some(retention) => OfflineCommand::Force { directory, key, retention },
             None => OfflineCommand::Forget { directory, key },
@@ -68,7 +69,9 @@ impl KeyOrDirectoryArgs {
 /// Runs `forget`, `force`, `fail` or `release`.
 pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decision: Decision) -> Result<Exit> {
     let mut key = DedupKey::new(filter::scope(&args.scope)?, filter::id(&args.id)?);
-    let (action, mut hint, mut is_requested) = (decision.name(), None, false);
+    let action = decision.name();
+    let mut hint = None;
+    let mut is_requested = false;
     let is_rerun = matches!(decision, Decision::Forget | Decision::Force(_));
     let work = async |store: &mut Store| {
         key = scope::resolve_key(&store.operator, key.clone()).await?;
@@ -186,8 +189,8 @@ pub(crate) async fn move_dead_letters(
              Their errors can remain in records and logs: to remove a customer's data, use `einmal erase`.",
         ),
     };
-    let (filter, actor) =
-        (args.filter.filter(archive_action != ArchiveAction::Archive)?, args.confirmation.audit.actor());
+    let filter = args.filter.filter(archive_action != ArchiveAction::Archive)?;
+    let actor = args.confirmation.audit.actor();
     // Returns how many dead letters were selected, and how many of those were changed.
     let work = async |store: &mut Store| {
         dead_letters::check_queue(store)?;

@@ -61,7 +61,8 @@ impl Credentials<'_> {
         failure: &str,
         more: &[(&str, &str)],
     ) -> anyhow::Error {
-        let (Self { flags, variables, .. }, error) = (self, error.into());
+        let Self { flags, variables, .. } = self;
+        let error = error.into();
         let message = format!("{error:#}").to_lowercase();
         let shared = [
             (

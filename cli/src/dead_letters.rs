@@ -55,7 +55,8 @@ pub(crate) fn check_queue(store: &Store) -> Result<()> {
 
 /// Explains why `filter` matched nothing, and where else the dead letters may be.
 pub(crate) async fn explain_no_match(store: &Store, filter: &Filter) -> Result<()> {
-    let (overview, name) = (store.operator.overview().await?, &store.name);
+    let overview = store.operator.overview().await?;
+    let name = &store.name;
     let total: u64 = overview.queues.iter().flat_map(|queue| queue.dead_letters.values()).sum();
     let may_have_broker = scope::may_have_broker(&store.operator).await?;
     match (filter.archived, overview.archived, total) {

@@ -125,7 +125,8 @@ pub(crate) async fn run(global: &GlobalArgs, args: &DoctorArgs) -> Result<Exit> 
 /// Sets `stranded` to the number of stored messages without a running consumer, if the store can be read.
 async fn check_store(global: &GlobalArgs, args: &DoctorArgs, stranded: &mut Option<u64>) -> Result<Checked> {
     let (name, mut findings) = store::check(global).await?;
-    let (mut retries, mut projection) = (None, None);
+    let mut retries = None;
+    let mut projection = None;
     let mut stored = Err(anyhow::anyhow!("the store was not read"));
     let scopes = if findings.iter().any(Finding::is_failure) {
         Err(anyhow::anyhow!("an earlier check failed"))

@@ -46,7 +46,8 @@ impl EraseArgs {
 }
 
 pub(crate) async fn run(global: &GlobalArgs, args: &EraseArgs) -> Result<Exit> {
-    let (erasure, actor) = (args.erasure(), args.confirmation.audit.actor());
+    let erasure = args.erasure();
+    let actor = args.confirmation.audit.actor();
     let work = async |store: &mut Store| {
         errln!("Store: {}\nSearching the whole store.", store.name);
         if !args.dry_run && !store.holds_files() {

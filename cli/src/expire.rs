@@ -50,7 +50,8 @@ pub(crate) async fn run(global: &GlobalArgs, args: &ExpireArgs) -> Result<Exit> 
     let scope = crate::filter::scope(&args.scope)?;
     let work = async |store: &mut Store| {
         let scope = crate::scope::resolve(&store.operator, scope).await?;
-        let (name, time) = (sanitize(scope.as_str()), local_time(args.older_than));
+        let name = sanitize(scope.as_str());
+        let time = local_time(args.older_than);
         errln!("Store: {}\nSearching for IDs of \"{name}\" that were completed before {time}.", store.name);
         if !args.dry_run {
             store.require_write("this command")?;

@@ -169,7 +169,8 @@ async fn find(
     id: &MessageId,
     scans_everything: bool,
 ) -> Result<(BTreeSet<DedupKey>, bool)> {
-    let (mut found, mut is_complete) = (BTreeSet::new(), true);
+    let mut found = BTreeSet::new();
+    let mut is_complete = true;
     for archived in [false, true] {
         let filter = Filter { ids: vec![id.as_str().to_owned()], archived, ..Filter::default() };
         let dead_letters = operator.dead_letters(&filter, 1_000).await?;

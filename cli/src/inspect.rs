@@ -70,7 +70,8 @@ pub(crate) const fn state_label(state: State) -> &'static str {
 /// Returns the first `limit` keys that match `query`.
 async fn keys(operator: &Operator, mut query: RecordQuery, limit: usize) -> Result<Vec<Key>> {
     // A scan can return a key twice.
-    let (mut keys, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut keys = Vec::new();
+    let mut seen = BTreeSet::new();
     loop {
         query.limit = (limit - keys.len()).min(1_000);
         let page = operator.keys(query.clone()).await?;
@@ -110,7 +111,8 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
         StateArg::Failed => State::Failed,
         StateArg::Completed => State::Completed,
     };
-    let (scope, limit) = (args.scope.as_deref().map(filter::scope).transpose()?, args.limit.get());
+    let scope = args.scope.as_deref().map(filter::scope).transpose()?;
+    let limit = args.limit.get();
     let work = async |store: &mut Store| {
         let scope = match scope {
             Some(given) => Some(crate::scope::resolve(&store.operator, given).await?),
@@ -125,7 +127,8 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
         Ok((keys, workers.reports.unwrap_or_default(), store.name.clone()))
     };
     let (mut keys, workers, name) = store::with_store(global, work).await?;
-    let (has_more, is_empty) = (keys.len() > limit, keys.is_empty());
+    let has_more = keys.len() > limit;
+    let is_empty = keys.is_empty();
     keys.truncate(limit);
     keys.sort_by_key(|key| key.first_at);
     let rows = keys.into_iter().map(|key| {

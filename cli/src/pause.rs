@@ -52,7 +52,8 @@ pub(crate) fn resume_command(scope: &Scope) -> String {
 
 pub(crate) async fn pause(global: &GlobalArgs, options: &PauseOptions) -> Result<Exit> {
     let args = &options.target;
-    let (mut scope, mut parts) = (filter::scope(&args.scope)?, RunningParts::default());
+    let mut scope = filter::scope(&args.scope)?;
+    let mut parts = RunningParts::default();
     let work = async |store: &mut Store| {
         dead_letters::check_queue(store)?;
         scope = crate::scope::resolve(&store.operator, scope.clone()).await?;
@@ -142,7 +143,8 @@ impl RunningParts {
     }
 
     fn summary(&self, scope: &Scope) -> String {
-        let (name, still_running) = (sanitize(scope.as_str()), self.still_running(scope));
+        let name = sanitize(scope.as_str());
+        let still_running = self.still_running(scope);
         if !still_running.is_empty() {
             let parts = sanitize(still_running.join(", "));
             format!("\"{name}\" is only partly paused. Its handlers keep running in {parts}.")

@@ -192,7 +192,9 @@ async fn list_entries(global: &GlobalArgs, store: &Store, queue: &str, args: &Li
         StateArg::Running => EntryState::Running,
     });
     store.operator.watch_deliveries(queue).await?;
-    let (limit, mut entries, mut after) = (args.limit.get(), Vec::new(), None::<String>);
+    let limit = args.limit.get();
+    let mut entries = Vec::new();
+    let mut after = None::<String>;
     loop {
         let page_size = (limit - entries.len()).min(500);
         let page = match &args.group {

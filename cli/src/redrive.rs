@@ -164,11 +164,9 @@ async fn redrive(
     let overlaps =
         |redrive: &&Redrive| !redrive.state.has_ended() && selection.includes_queue(&redrive.queue);
     for unfinished in store.operator.redrives().await?.iter().filter(overlaps) {
-        let (id, scope, who) = (
-            &unfinished.id,
-            text::sanitize(text::queue_scope(&unfinished.queue)),
-            text::sanitize(&unfinished.actor.who),
-        );
+        let id = &unfinished.id;
+        let scope = text::sanitize(text::queue_scope(&unfinished.queue));
+        let who = text::sanitize(&unfinished.actor.who);
         errln!(
             "Redrive {id} of \"{scope}\", started by {who}, has not ended. A dead letter that both redrives \
              select runs only once."

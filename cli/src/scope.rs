@@ -11,7 +11,8 @@ use crate::text::queue_scope;
 
 /// Returns the scopes that have a queue or dead letters, or that processed messages during the last day.
 async fn active(operator: &Operator) -> Result<BTreeSet<Scope>> {
-    let (queues, activity) = (operator.overview().await?.queues, operator.activity(Period::Day).await?);
+    let queues = operator.overview().await?.queues;
+    let activity = operator.activity(Period::Day).await?;
     let with_queue = queues.iter().filter_map(|queue| Scope::stored(queue_scope(&queue.name)));
     Ok(with_queue.chain(activity.into_iter().map(|activity| activity.scope)).collect())
 }

@@ -54,7 +54,8 @@ pub(crate) async fn run(global: &GlobalArgs, serve: ServeArgs) -> Result<Exit> {
 
     let listener = TcpListener::bind(serve.listen).await;
     let listener = listener.with_context(|| format!("can't listen on {}; see --listen", serve.listen))?;
-    let (url, generated) = (format!("http://{}/", listener.local_addr()?), given.is_none().then_some(token));
+    let url = format!("http://{}/", listener.local_addr()?);
+    let generated = given.is_none().then_some(token);
     if global.json {
         outln!("{}", serde_json::json!({ "url": url, "token": generated }));
     } else {

@@ -81,11 +81,13 @@ pub(crate) fn host_and_pid(report: &Report) -> String {
 
 impl Stats {
     async fn read(store: &Store) -> Result<Self> {
-        let (workers, overview) = (workers(store).await, store.operator.overview().await?);
+        let workers = workers(store).await;
+        let overview = store.operator.overview().await?;
         let mut redrives = store.operator.redrives().await?;
         redrives.retain(|redrive| !redrive.state.has_ended());
-        let (address, at, pauses) =
-            (store.name.clone(), store.operator.now(), store.operator.pauses().await?);
+        let address = store.name.clone();
+        let at = store.operator.now();
+        let pauses = store.operator.pauses().await?;
         let projection = store.operator.projection().await?;
         let destination_outages = store.operator.destination_outages().await?;
         Ok(Self { address, at, overview, workers, projection, pauses, destination_outages, redrives })
@@ -252,7 +254,8 @@ pub(crate) async fn watch(global: &GlobalArgs) -> Result<Exit> {
             Ok(stats) => stats.lines(),
             Err(error) if Exit::for_error(&error) != Exit::Unavailable => return Err(error),
             Err(error) if global.json => {
-                let (at, error) = (store.operator.now(), text::error_chain(&error));
+                let at = store.operator.now();
+                let error = text::error_chain(&error);
                 vec![to_json(&serde_json::json!({ "address": store.name, "at": at, "error": error }))?]
             }
             Err(error) => vec![format!("{} is unavailable: {}", store.name, text::error_chain(&error))],

@@ -20,7 +20,8 @@ impl KafkaConnectionArgs {
     pub(crate) fn resolve(&self, hosts: Option<&str>) -> Result<Connection> {
         let own = self.own_settings(hosts)?;
         let mut connection = service_settings(own.get(BOOTSTRAP_SERVERS))?;
-        let (password, tokens) = (self.login.credentials(VARIABLES).password()?, self.tokens()?);
+        let password = self.login.credentials(VARIABLES).password()?;
+        let tokens = self.tokens()?;
         let is_without_sasl =
             own.get("security.protocol").is_some_and(|name| !name.to_lowercase().contains("sasl"));
         if tokens.is_some() {

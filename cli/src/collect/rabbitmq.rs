@@ -13,7 +13,8 @@ use crate::store;
 
 pub(super) async fn run(global: &GlobalArgs, args: &RabbitmqArgs) -> Result<Exit> {
     check_name(&args.queue, "queue")?;
-    let (config, scope) = (config(args)?, scope(args.scope.as_deref())?);
+    let config = config(args)?;
+    let scope = scope(args.scope.as_deref())?;
     store::with_store(global, async |store| {
         store.require_write("this command")?;
         let collector = AmqpCollector::open(config).await.map_err(|error| broker_error(args, error))?;

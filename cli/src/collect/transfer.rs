@@ -34,7 +34,8 @@ pub(super) struct Transfer<'a> {
 
 impl Transfer<'_> {
     pub(super) fn refuse_live_messages(&self, has_consumers: bool) -> Result<()> {
-        let (Self { kind, name, .. }, words) = (self, ["dead", "dlq", "dlx", "error", "fail", "park"]);
+        let Self { kind, name, .. } = self;
+        let words = ["dead", "dlq", "dlx", "error", "fail", "park"];
         if self.is_forced || !has_consumers && words.iter().any(|word| name.to_lowercase().contains(word)) {
             return Ok(());
         }
@@ -122,8 +123,8 @@ impl Transfer<'_> {
 
 /// Prints `error` unless it is the same as the previous error, so that retries don't flood the terminal.
 fn report_if_changed(last_message: &Mutex<String>, error: &OperatorError) {
-    let (mut last_message, message) =
-        (last_message.lock().unwrap_or_else(PoisonError::into_inner), sanitize(error.to_string()));
+    let mut last_message = last_message.lock().unwrap_or_else(PoisonError::into_inner);
+    let message = sanitize(error.to_string());
     if *last_message != message {
         errln!("Retrying after a store error; the dead letters stay unacknowledged: {message}");
         *last_message = message;

@@ -26,11 +26,13 @@ pub(super) fn print(groups: &[Group], max_groups: usize, is_archive: bool) -> Re
     let (named, catch_alls): (Vec<_>, Vec<_>) = groups.iter().partition(|group| group.id.is_some());
     for group in named.iter().chain(&catch_alls) {
         let (error, variants) = error_and_variants(group);
-        let (id, count) = (group.id.as_deref().unwrap_or("(others)"), group.count.to_string());
+        let id = group.id.as_deref().unwrap_or("(others)");
+        let count = group.count.to_string();
         let (first, last) = (local_time(group.first_at), local_time(group.last_at));
         rows.push([id, &count, &group.scope, &group.reason, &first, &last, &error].map(str::to_owned));
         for variant in variants {
-            let (id, count) = (format!("  {}", variant.id), format!("  {}", variant.count));
+            let id = format!("  {}", variant.id);
+            let count = format!("  {}", variant.count);
             let (first, last) = (local_time(variant.first_at), local_time(variant.last_at));
             rows.push([&*id, &count, "", "", &first, &last, &variant.error].map(str::to_owned));
         }
@@ -62,7 +64,8 @@ pub(super) fn print(groups: &[Group], max_groups: usize, is_archive: bool) -> Re
 
 /// Lists the errors of the selected dead letters with their counts, so that nobody confirms a bare number.
 pub(crate) fn describe_errors(selection: &Selection) -> String {
-    let (mut lines, mut remaining) = (Vec::new(), selection.len() as u64);
+    let mut lines = Vec::new();
+    let mut remaining = selection.len() as u64;
     for group in selection.groups().iter().take(MAX_GROUPS_IN_PROMPT) {
         let (error, variants) = error_and_variants(group);
         let error = if error.is_empty() { "(no error message)" } else { &error };

@@ -61,7 +61,9 @@ pub(super) async fn print(
         }
     });
     let mut export = operator.export(&filter).await?;
-    let (mut array, mut rows, mut count) = (global.json.then(JsonArray::new), Vec::new(), 0);
+    let mut array = global.json.then(JsonArray::new);
+    let mut rows = Vec::new();
+    let mut count = 0;
     while !is_stdout_closed()
         && let Some(dead_letter) = export.next().await?
     {
@@ -88,7 +90,8 @@ async fn record_access(args: &DeadLettersArgs, filter: &Filter, store: &Store) -
     store.require_write("showing payloads, which is audited,")?;
     // Counting with the index would load all of it into memory.
     let mut export = store.operator.export(filter).await?;
-    let (mut count, mut only_key) = (0, None);
+    let mut count = 0;
+    let mut only_key = None;
     while let Some(dead_letter) = export.next().await? {
         count += 1;
         only_key = dead_letter.key.filter(|_| count == 1);

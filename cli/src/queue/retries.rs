@@ -21,7 +21,8 @@ pub(super) async fn list(global: &GlobalArgs, store: &Store, queue: Option<&str>
         Some(queue) => vec![resolve(store, queue).await?],
         None => store.operator.overview().await?.queues.into_iter().map(|queue| queue.name).collect(),
     };
-    let (mut all, mut has_asked) = (Vec::new(), false);
+    let mut all = Vec::new();
+    let mut has_asked = false;
     for queue in &queues {
         let mut retries = store.operator.retries(queue).await?;
         let is_due = |group: &RetryGroup| group.due_at <= store.operator.now();
@@ -86,10 +87,12 @@ pub(super) async fn change(
     args: &RetryArgs,
     action: RetryAction,
 ) -> Result<Exit> {
-    let (queue, id) = (resolve(store, &args.queue).await?, args.group.as_deref());
+    let queue = resolve(store, &args.queue).await?;
+    let id = args.group.as_deref();
     let Retries { counts, mut groups, .. } = store.operator.retries(&queue).await?;
     groups.retain(|group| id.map_or(group.error.is_some(), |id| group.id.eq_ignore_ascii_case(id)));
-    let (mut changed, mut skipped) = (0, 0);
+    let mut changed = 0;
+    let mut skipped = 0;
     if !groups.is_empty() || counts.is_estimate {
         let verb = if action == RetryAction::RetryNow { "retry" } else { "dead-letter" };
         let estimated = if counts.is_estimate { " (estimated from a sample)" } else { "" };
@@ -142,7 +145,8 @@ pub(super) async fn dead_letter_without_worker(
         return Ok(Exit::NotDone);
     }
     let result = dead_letter_stranded(&store.operator, &queue, &args.confirmation.audit.actor()).await?;
-    let (changed, skipped) = (result.changed, result.skipped);
+    let changed = result.changed;
+    let skipped = result.skipped;
     if global.json {
         json(
             &json!({ "action": "dead-letter", "queue": queue, "group": null, "changed": changed, "skipped": skipped }),

@@ -49,7 +49,8 @@ async fn until_ended(
     ids: &[String],
     latest: &mut Vec<Redrive>,
 ) -> Result<()> {
-    let (mut last_response, mut last_running) = (SystemClock.monotonic(), SystemClock.monotonic());
+    let mut last_response = SystemClock.monotonic();
+    let mut last_running = SystemClock.monotonic();
     let mut note = Note::default();
     loop {
         let now = SystemClock.monotonic();

@@ -32,7 +32,8 @@ pub(crate) fn describe(redrive: &Redrive) -> String {
 
 pub(crate) fn table(redrives: &[Redrive], now: Timestamp) -> Table<14> {
     let cells = |redrive: &Redrive| {
-        let (counts, actor) = (redrive.counts, &redrive.actor);
+        let counts = redrive.counts;
+        let actor = &redrive.actor;
         [
             redrive.id.clone(),
             queue_scope(&redrive.queue).to_owned(),

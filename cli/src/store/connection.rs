@@ -122,7 +122,8 @@ impl ConnectionArgs {
 /// Refuses a flag that `backend` would ignore, because the user has probably named the wrong store.
 pub(super) fn check_flags(global: &GlobalArgs, backend: Backend) -> Result<()> {
     let args = &global.connection;
-    let (is_postgres, is_redis) = (backend == Backend::Postgres, backend == Backend::Redis);
+    let is_postgres = backend == Backend::Postgres;
+    let is_redis = backend == Backend::Redis;
     let is_server = is_postgres || is_redis;
     let flags = [
         ("--schema", global.schema.is_some(), is_postgres),

@@ -42,7 +42,8 @@ pub(super) async fn check(address: &str, global: &GlobalArgs) -> Result<(String,
 
 fn with_flags(config: Builder, global: &GlobalArgs) -> Result<PostgresConfig> {
     check_flags(global, Backend::Postgres)?;
-    let (args, credentials) = (&global.connection, global.connection.credentials());
+    let args = &global.connection;
+    let credentials = global.connection.credentials();
     let config = config.pooler(args.pooler).tls(credentials.tls()?);
     let config = global.schema.iter().fold(config, Builder::schema);
     let config = global.prefix.iter().fold(config, Builder::prefix);

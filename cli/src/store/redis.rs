@@ -11,8 +11,8 @@ use crate::args::GlobalArgs;
 
 pub(super) async fn open(address: &str, global: &GlobalArgs) -> Result<Store> {
     check_flags(global, Backend::Redis)?;
-    let (args, config) =
-        (&global.connection, config(address, global)?.must_exist(true).allow_read_only(true));
+    let args = &global.connection;
+    let config = config(address, global)?.must_exist(true).allow_read_only(true);
     let connect = async |placement| connect(config.clone().placement(placement), args).await;
     // A user's key pattern can cover only the store's real placement.
     let may_be_by_id = |error: &anyhow::Error| {
@@ -70,7 +70,8 @@ async fn connect(config: Builder, args: &ConnectionArgs) -> Result<Store> {
 }
 
 fn config(address: &str, global: &GlobalArgs) -> Result<Builder> {
-    let (args, credentials) = (&global.connection, global.connection.credentials());
+    let args = &global.connection;
+    let credentials = global.connection.credentials();
     let config = RedisConfig::builder(address)
         .tls(credentials.tls()?)
         .aof_on_replicas(args.aof_on_replicas)
