@@ -52,8 +52,14 @@ impl Admin {
     /// Creates a builder. `name` distinguishes this store from your other stores. It appears on every page, including
     /// the login page and all confirmations.
     pub fn new(operator: Operator, name: impl Into<String>) -> Self {
-        let (tokens, payloads, hosts) = Default::default();
-        Self { operator, name: name.into(), tokens, payloads, is_behind_middleware: false, hosts }
+        Self {
+            operator,
+            name: name.into(),
+            tokens: Default::default(),
+            payloads: Default::default(),
+            is_behind_middleware: false,
+            hosts: Default::default(),
+        }
     }
 
     /// Adds a token that allows every action. Users enter it in the login form, or send it as `Authorization:

@@ -52,7 +52,8 @@ pub(crate) fn operator(context: &RequestContext) -> Result<Operator, Problem> {
 }
 
 pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
-    let (query, now) = (&context.query, context.operator().now());
+    let query = &context.query;
+    let now = context.operator().now();
     let text = |name| query.get(name).map(str::to_owned);
     let time = |name, parse: fn(Zone, &str, _) -> Result<_, _>| {
         let parsed = query.get(name).map(|text| parse(ZONE, text, now)).transpose();
@@ -65,7 +66,8 @@ pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
             .get("header")
             .ok_or_else(|| Problem::invalid("To filter by a value, also enter the header name."))?;
     }
-    let (since, until) = (time("since", Zone::parse)?, time("until", Zone::parse_end)?);
+    let since = time("since", Zone::parse)?;
+    let until = time("until", Zone::parse_end)?;
     if until.is_some() && since > until {
         return Err(Problem::invalid("The time for \"since\" is later than the time for \"until\"."));
     }
@@ -94,7 +96,8 @@ pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
 /// Returns the filter with absolute times, ending no later than now, so that an action does not affect dead letters
 /// that arrive after its confirmation page.
 pub(crate) fn read_pinned(context: &RequestContext) -> Result<(Filter, Params), Problem> {
-    let (filter, now) = (read(context)?, context.operator().now());
+    let filter = read(context)?;
+    let now = context.operator().now();
     // A confirmed action uses the end time from its confirmation page unchanged, even if that time seems to be in the
     // future. A process with a different clock may have rendered the page.
     let is_confirmed = context.form.get("digest").is_some();
@@ -136,7 +139,8 @@ pub(crate) fn chips(filter: &Filter, params: &Params, groups: &[Group]) -> Marku
 }
 
 pub(crate) fn form(context: &RequestContext) -> Markup {
-    let (query, zone) = (&context.query, ZONE.name(context.operator().now()));
+    let query = &context.query;
+    let zone = ZONE.name(context.operator().now());
     html! {
         details.card {
             summary { "Filter" }

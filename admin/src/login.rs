@@ -26,7 +26,8 @@ pub(crate) fn access(site: &Site, tokens: &Tokens, request: &Parts) -> Option<Ac
         let (_, token) = value.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))?;
         tokens.bearer_access(token.trim())
     });
-    let (cookie_prefix, now) = (format!("{}=", cookie_name(site, request)), site.operator.now());
+    let cookie_prefix = format!("{}=", cookie_name(site, request));
+    let now = site.operator.now();
     let cookie_access =
         |cookie: &str| tokens.session_access(&site.name, cookie.trim().strip_prefix(&cookie_prefix)?, now);
     bearer.or_else(|| values(COOKIE).find_map(|cookies| cookies.split(';').find_map(cookie_access)))
@@ -92,7 +93,8 @@ fn is_own_page(link: &str) -> bool {
 /// path.
 fn with_cookie(site: &Site, request: &Parts, value: &str, seconds: u64, next: &str) -> Response {
     let is_https = request.headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
-    let (name, secure) = (cookie_name(site, request), if is_https { "; Secure" } else { "" });
+    let name = cookie_name(site, request);
+    let secure = if is_https { "; Secure" } else { "" };
     let cookie = format!("{name}={value}; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}");
     ([(SET_COOKIE, cookie)], Redirect::to(next)).into_response()
 }

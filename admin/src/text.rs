@@ -65,7 +65,8 @@ fn render(bytes: &[u8], max_chars: usize, keeps_line_breaks: bool) -> Markup {
         .utf8_chunks()
         .flat_map(|chunk| chunk.valid().chars().map(Ok).chain(chunk.invalid().iter().map(Err)));
     // Group the text into runs of plain and escaped characters.
-    let (mut runs, mut left) = (Vec::<(bool, String)>::new(), bytes.len());
+    let mut runs = Vec::<(bool, String)>::new();
+    let mut left = bytes.len();
     for unit in units.take(max_chars) {
         left -= unit.map_or(1, char::len_utf8);
         let (is_escaped, text) = match unit {

@@ -54,7 +54,8 @@ impl DeadLetterAction {
 
 /// Selects the dead letters whose boxes are checked, or all that match the filter if the request has no check boxes.
 async fn select(context: &RequestContext, filter: &Filter) -> Result<Selection, Problem> {
-    let (operator, picks) = (filter::operator(context)?, context.query.all("pick"));
+    let operator = filter::operator(context)?;
+    let picks = context.query.all("pick");
     if picks.is_empty() {
         return match context.query.get("picked") {
             Some(_) => Err(Problem::invalid("Nothing is selected. Go back and check at least one box.")),
@@ -129,7 +130,8 @@ impl ActionRequest {
                 }
             }
         };
-        let ((_, label), as_id) = (action.name_and_label(), context.query.get("as_id").unwrap_or_default());
+        let (_, label) = action.name_and_label();
+        let as_id = context.query.get("as_id").unwrap_or_default();
         // The list of errors already shows the scope, the reason and the group.
         let conditions = Filter { scope: None, reason: None, group: None, ..filter };
         let single = selection.groups().first().filter(|_| selection.len() == 1).map(|group| &group.example);
@@ -169,7 +171,8 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
 }
 
 async fn perform(context: RequestContext) -> PageResult {
-    let (actor, request) = (context.actor()?, ActionRequest::read(&context).await?);
+    let actor = context.actor()?;
+    let request = ActionRequest::read(&context).await?;
     if context.form.get("digest") != Some(&request.selection.digest()) {
         return request.confirmation(&context).await;
     }
@@ -199,7 +202,8 @@ async fn perform(context: RequestContext) -> PageResult {
 
 /// Renders warnings about a selection that has several causes, or whose workers are paused.
 async fn redrive_warnings(context: &RequestContext, selection: &Selection) -> Result<Markup, Problem> {
-    let (groups, mut pauses) = (selection.groups(), context.operator().pauses().await?);
+    let groups = selection.groups();
+    let mut pauses = context.operator().pauses().await?;
     pauses.retain(|pause| groups.iter().any(|group| pause.holds_queue(&group.example.queue)));
     Ok(html! {
         @if groups.len() > 1 {

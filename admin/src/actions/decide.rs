@@ -81,7 +81,8 @@ async fn confirmation(
     decision: Decision,
     label: &str,
 ) -> PageResult {
-    let (key, state) = (context.key()?, record.map(|record| record.state));
+    let key = context.key()?;
+    let state = record.map(|record| record.state);
     let steps = context.operator().steps(&key).await?;
     let confirmation = Confirmation {
         title: format!("{label} this message"),
@@ -123,7 +124,8 @@ pub(crate) async fn confirm(context: RequestContext) -> PageResult {
 }
 
 pub(crate) async fn execute(context: RequestContext) -> PageResult {
-    let (actor, (record, mut decision, label)) = (context.actor()?, read(&context).await?);
+    let actor = context.actor()?;
+    let (record, mut decision, label) = read(&context).await?;
     if context.form.get("digest") != Some(&digest(record.as_ref())) {
         return confirmation(&context, record.as_ref(), decision, label).await;
     }
@@ -132,11 +134,13 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
         let given = given.filter(|within| !within.is_zero());
         *within = given.ok_or_else(|| Problem::invalid("Enter a duration such as 30m or 2days."))?;
     }
-    let (key, (sender, receiver)) = (context.key()?, mpsc::channel());
+    let key = context.key()?;
+    let (sender, receiver) = mpsc::channel();
     let operator =
         with_warnings(context.operator().clone(), move |warning| drop(sender.send(warning.to_owned())));
     let (decided, is_requested) = decide_with_rerun(&operator, &key, decision, &actor).await?;
-    let (warnings, params): (Vec<_>, _) = (receiver.try_iter().collect(), Params::for_key(&key));
+    let warnings: Vec<_> = receiver.try_iter().collect();
+    let params = Params::for_key(&key);
     match decided {
         Decided::Absent if !is_rerun(decision) => Err(no_record()),
         Decided::Absent if !is_requested => Err(Problem::missing(&format!(

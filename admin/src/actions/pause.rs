@@ -34,7 +34,8 @@ pub(crate) async fn confirm_pause(context: RequestContext) -> PageResult {
 
 pub(crate) async fn confirm_resume(context: RequestContext) -> PageResult {
     context.actor()?;
-    let (operator, scope) = (context.operator(), scope(&context)?);
+    let operator = context.operator();
+    let scope = scope(&context)?;
     let (pauses, redrives) = tokio::try_join!(operator.pauses(), operator.redrives())?;
     let pause = pauses.iter().find(|pause| pause.scope == scope);
     let pause = pause.ok_or_else(|| Problem::missing("This scope is not paused."))?;

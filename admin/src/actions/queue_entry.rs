@@ -50,12 +50,14 @@ pub(crate) async fn confirm_dead_letter(context: RequestContext) -> PageResult {
 }
 
 pub(crate) async fn dead_letter(context: RequestContext) -> PageResult {
-    let (actor, (queue, entry)) = (context.actor()?, target(&context)?);
+    let actor = context.actor()?;
+    let (queue, entry) = target(&context)?;
     respond(&context, context.operator().dead_letter_entry(queue, entry, &actor).await?, "dead-letter")
 }
 
 pub(crate) async fn cancel(context: RequestContext) -> PageResult {
-    let (actor, (queue, entry)) = (context.actor()?, target(&context)?);
+    let actor = context.actor()?;
+    let (queue, entry) = target(&context)?;
     let is_job = find(&context).await?.key.is_some();
     let change = context.operator().cancel_entry(queue, entry, &actor).await?;
     let notice = match change {
@@ -67,7 +69,8 @@ pub(crate) async fn cancel(context: RequestContext) -> PageResult {
 }
 
 pub(crate) async fn run_now(context: RequestContext) -> PageResult {
-    let (actor, (queue, entry)) = (context.actor()?, target(&context)?);
+    let actor = context.actor()?;
+    let (queue, entry) = target(&context)?;
     respond(&context, context.operator().run_entry_now(queue, entry, &actor).await?, "run-now")
 }
 

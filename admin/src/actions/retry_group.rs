@@ -39,7 +39,8 @@ pub(crate) async fn confirm(context: RequestContext, action: RetryAction) -> Pag
         ),
         ("Held behind them", Some(cell(number(group.held)))),
     ]);
-    let (list, is_destructive) = (Params::new("queue", queue), action == RetryAction::DeadLetter);
+    let list = Params::new("queue", queue);
+    let is_destructive = action == RetryAction::DeadLetter;
     let confirmation = Confirmation {
         title: format!("{} these messages now", if is_destructive { "Dead-letter" } else { "Retry" }),
         effect: html! { (facts) p { (action.effect()) } },
@@ -54,7 +55,8 @@ pub(crate) async fn confirm(context: RequestContext, action: RetryAction) -> Pag
 }
 
 pub(crate) async fn execute(context: RequestContext, action: RetryAction) -> PageResult {
-    let (actor, (queue, group)) = (context.actor()?, target(&context)?);
+    let actor = context.actor()?;
+    let (queue, group) = target(&context)?;
     let result = context.operator().change_retries(queue, Some(group), action, &actor).await?;
     let params = Params::new("queue", queue)
         .with("n", result.changed.to_string())

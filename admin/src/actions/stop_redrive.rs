@@ -38,7 +38,8 @@ pub(crate) async fn confirm(context: RequestContext) -> PageResult {
 }
 
 pub(crate) async fn execute(context: RequestContext) -> PageResult {
-    let (actor, redrive) = (context.actor()?, find(&context).await?);
+    let actor = context.actor()?;
+    let redrive = find(&context).await?;
     let was_open = context.operator().stop_redrive(&redrive, &actor).await?;
     Ok(redirect_with_notice("overview", Params::default(), if was_open { "stop" } else { "ended" }))
 }

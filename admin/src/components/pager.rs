@@ -38,7 +38,8 @@ impl Pager {
 
     /// Renders the links to the other pages, if there are any. They scroll to the element with the ID `anchor`.
     pub(crate) fn links(self, total: usize, params: &Params, path: &str, anchor: &str) -> Markup {
-        let (last, offset) = (self.last_page(total), self.offset(total));
+        let last = self.last_page(total);
+        let offset = self.offset(total);
         let page = self.page.min(last);
         let links = [
             ("first", "First", 1),

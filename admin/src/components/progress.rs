@@ -62,7 +62,8 @@ impl Task {
     where
         F: Future<Output = PageResult> + Send + 'static,
     {
-        let ((sender, progress), access) = (watch::channel(None), context.access.clone());
+        let (sender, progress) = watch::channel(None);
+        let access = context.access.clone();
         context.query = context.query.with("task", "");
         context.operator = context.operator.with_progress(move |step| {
             if step.total >= MIN_TOTAL {

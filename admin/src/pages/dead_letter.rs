@@ -56,8 +56,8 @@ async fn audit(
     action: &str,
     part: &str,
 ) -> Result<(), Problem> {
-    let (actor, what) =
-        (Actor::new(&context.access.who, ""), format!("{part} of dead letter {}", dead_letter.id));
+    let actor = Actor::new(&context.access.who, "");
+    let what = format!("{part} of dead letter {}", dead_letter.id);
     Ok(context.operator().record(&actor, action, what, dead_letter.key.as_ref()).await?)
 }
 
@@ -75,8 +75,8 @@ pub(super) async fn heading(
     title: &Markup,
     dead_letter: &DeadLetterInfo,
 ) -> Result<Markup, Problem> {
-    let (state, params) =
-        (context.operator().redrivability(dead_letter).await?, filter::for_dead_letter(dead_letter));
+    let state = context.operator().redrivability(dead_letter).await?;
+    let params = filter::for_dead_letter(dead_letter);
     let [next_step, discard] = DeadLetterAction::available_for(&params);
     let can_run = matches!(state, Redrivability::Ready | Redrivability::NeedsId | Redrivability::Archived);
     Ok(html! {
@@ -94,7 +94,8 @@ pub(super) async fn heading(
 }
 
 async fn page(context: &RequestContext, dead_letter: &DeadLetterInfo, is_revealed: bool) -> PageResult {
-    let (params, now) = (filter::for_dead_letter(dead_letter), context.operator().now());
+    let params = filter::for_dead_letter(dead_letter);
+    let now = context.operator().now();
     let title = if dead_letter.is_archived { "Archived dead letter" } else { "Dead letter" };
     let needs_id = matches!(dead_letter.kind, DeadLetterKind::NeedsId | DeadLetterKind::Foreign)
         && !dead_letter.is_archived

@@ -26,7 +26,8 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
 }
 
 async fn render(context: RequestContext) -> PageResult {
-    let (filter, params) = (filter::read(&context)?, filter::params(&context.query));
+    let filter = filter::read(&context)?;
+    let params = filter::params(&context.query);
     let pager = Pager::read(&context.query, "page", PAGE_SIZE)?;
     let group_pager = Pager::read(&context.query, "group_page", GROUPS_PER_PAGE)?;
     let operator = filter::operator(&context)?;
@@ -39,7 +40,8 @@ async fn render(context: RequestContext) -> PageResult {
         page.groups = operator.groups_up_to(&filter, MAX_SPLIT_GROUPS).await?;
     }
     let paging = params.clone().with("split", split.unwrap_or_default());
-    let (groups, total) = (page.groups, page.total as u64);
+    let groups = page.groups;
+    let total = page.total as u64;
 
     let is_narrowed = params.pairs().iter().any(|(name, _)| name != "archived");
     let suffix = if total == 1 { String::new() } else { format!(" all {}", number(total)) };

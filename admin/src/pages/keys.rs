@@ -67,7 +67,8 @@ pub(crate) async fn search_keys(
 ) -> Result<(Vec<Key>, Option<String>), Problem> {
     let after = context.query.get("after").map(|after| BASE64.decode(after)).transpose();
     let mut after = after.map_err(|_| Problem::invalid("This link is invalid."))?.map(Into::into);
-    let (mut keys, end) = (Vec::new(), began.after(SEARCH_TIME));
+    let mut keys = Vec::new();
+    let end = began.after(SEARCH_TIME);
     loop {
         let found = context
             .operator()
@@ -129,7 +130,8 @@ pub(crate) fn list(keys: &[Key], if_empty: &str) -> Markup {
             @if let Some(detail) = &key.detail { ": " (short_text(&*error_heading(detail))) }
             @if let (State::Completed, Some(at)) = (key.state, key.ended_at) { "done " (relative_time(at, key.now)) }
         };
-        let (scope, attempts) = (short_text(key.key.scope().as_str()), cell(number(key.counters.attempts())));
+        let scope = short_text(key.key.scope().as_str());
+let attempts = cell(number(key.counters.attempts()));
         [message_link(&key.key), scope, state(key.state), details, attempts, relative_time(key.first_at, key.now)]
     });
     table(["ID", "Scope", "State", "Details", "#Failed attempts", "Started"], rows, if_empty)

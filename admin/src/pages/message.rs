@@ -20,8 +20,11 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
 }
 
 async fn render(context: RequestContext) -> PageResult {
-    let (key, operator) = (context.key()?, context.operator());
-    let (history, now, params) = (operator.history(&key).await?, operator.now(), Params::for_key(&key));
+    let key = context.key()?;
+    let operator = context.operator();
+    let history = operator.history(&key).await?;
+    let now = operator.now();
+    let params = Params::for_key(&key);
     // The buttons act on the dead letter that a redrive would run, or else on the newest one.
     let current = history.letters.iter().max_by_key(|dead_letter| {
         (history.redrivable.as_ref() == Some(&dead_letter.id), !dead_letter.is_archived, dead_letter.at)

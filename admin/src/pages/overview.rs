@@ -27,7 +27,8 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
 type Loaded<T> = Option<Result<T, OperatorError>>;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
-    let (operator, query) = (context.operator(), &context.query);
+    let operator = context.operator();
+    let query = &context.query;
     let period = if query.get("period") == Some("day") { Period::Day } else { Period::Hour };
     let axis = TimeAxis::new(period, operator.now());
     let limit = if query.get("wait").is_some() { REFRESH_TIMEOUT } else { LOAD_TIMEOUT };
@@ -41,7 +42,10 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         timeout(limit, operator.activity(period)),
         timeout(limit, operator.projection()),
     );
-    let (overview, pauses, status, groups) = (overview?, pauses?, status.ok(), groups.ok());
+    let overview = overview?;
+    let pauses = pauses?;
+    let status = status.ok();
+    let groups = groups.ok();
     let projection = projection.ok().and_then(Result::ok).flatten();
     let known_status = status.as_ref().and_then(|status| status.as_ref().ok());
     let reports = known_status.map(|status| &*status.reports);

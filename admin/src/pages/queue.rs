@@ -25,14 +25,16 @@ const STATES: [(Option<EntryState>, &str); 4] = [
 ];
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
-    let (query, now) = (&context.query, context.operator().now());
+    let query = &context.query;
+    let now = context.operator().now();
     let queue = query.get("queue").ok_or_else(|| Problem::invalid("The name of a queue is required."))?;
     let (chosen, _) = STATES
         .into_iter()
         .find(|(state, _)| state.map(EntryState::as_str) == query.get("state"))
         .ok_or_else(|| Problem::invalid("The state must be waiting, scheduled or running."))?;
     context.operator().watch_deliveries(queue).await?;
-    let (group, retries) = (query.get("group"), context.operator().retries(queue).await?);
+    let group = query.get("group");
+    let retries = context.operator().retries(queue).await?;
     let page = match group {
         Some(group) => context.operator().group_entries(queue, group, query.get("after"), PAGE_SIZE).await?,
         None => context.operator().entries(queue, chosen, query.get("after"), PAGE_SIZE).await?,

@@ -56,7 +56,8 @@ pub(crate) fn summary(
         ),
         _ => ("", "stopped", "The remaining messages are still dead letters."),
     };
-    let (counts, total) = (redrive.counts, redrive.total as u64);
+    let counts = redrive.counts;
+    let total = redrive.total as u64;
     let ended = total.saturating_sub(u64::from(counts.left) + u64::from(counts.under_way));
     // The results that need an explanation are rare, and are shown only if they occurred.
     let all = [

@@ -54,8 +54,11 @@ fn is_binary(payload: &[u8]) -> bool {
 /// Only whitespace changes. Parsing and printing would round numbers, sort keys and drop duplicate keys, and any of
 /// those may be the cause of the failure.
 fn indent_json(json: &str) -> (String, bool) {
-    let (mut indented, mut depth, mut previous) = (String::new(), 0_usize, ' ');
-    let (mut is_in_string, mut is_escaped) = (false, false);
+    let mut indented = String::new();
+    let mut depth = 0_usize;
+    let mut previous = ' ';
+    let mut is_in_string = false;
+    let mut is_escaped = false;
     for c in json.chars() {
         // One character adds at most a line break, an indent and itself.
         if indented.len() + 2 * MAX_INDENT + 2 > MAX_PAYLOAD_CHARS {
@@ -67,7 +70,8 @@ fn indent_json(json: &str) -> (String, bool) {
         } else if c.is_ascii_whitespace() {
             continue;
         } else {
-            let (has_opened, closes) = (matches!(previous, '{' | '['), matches!(c, '}' | ']'));
+            let has_opened = matches!(previous, '{' | '[');
+            let closes = matches!(c, '}' | ']');
             depth = (depth + usize::from(has_opened)).saturating_sub(usize::from(closes));
             if has_opened != closes || previous == ',' {
                 indented.push('\n');

@@ -48,7 +48,8 @@ fn limit_to(params: Params, count: u64) -> Params {
 
 /// Renders a group with its buttons. `is_only` says that no other group matches the filter.
 pub(super) fn row(context: &RequestContext, group: &Group, is_only: bool) -> Markup {
-    let (current, now) = (filter::params(&context.query), context.operator().now());
+    let current = filter::params(&context.query);
+    let now = context.operator().now();
     // The filter may name a variant, and the group's ID would widen it.
     let params = if is_only && current.get("group").is_some() { current } else { narrow(current, group) };
     let is_split = context.query.get("split").is_some();

@@ -19,7 +19,8 @@ pub(super) async fn read(
     operator: &Operator,
     axis: TimeAxis,
 ) -> Result<Vec<(Group, Vec<u64>)>, OperatorError> {
-    let (operator, filter) = (operator.snapshot(), Filter::default());
+    let operator = operator.snapshot();
+    let filter = Filter::default();
     let groups = operator.groups(&filter).await?;
     let series = operator.dead_letter_series(&filter, axis.start, axis.period.step(), axis.steps).await?;
     let key = |group: &Group| (group.scope.clone(), group.reason.clone(), group.id.clone());
