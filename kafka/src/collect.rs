@@ -73,8 +73,9 @@ pub async fn collect_dead_letters(
     let config = config.with_fetched_credentials().await.map_err(setup)?;
     let mut copied = Copied::default();
     for topic in config.topics() {
-        let (config, topic, (sender, mut batches)) =
-            (config.clone(), topic.as_str().into(), mpsc::channel(1));
+        let config = config.clone();
+        let topic = topic.as_str().into();
+        let (sender, mut batches) = mpsc::channel(1);
         let reading = tokio::task::spawn_blocking(move || scan::run(config, topic, &sender));
         while let Some(batch) = batches.recv().await {
             for result in operator.collect_unless_completed(&batch, scope, Reading::Copies).await? {

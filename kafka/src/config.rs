@@ -233,7 +233,8 @@ impl KafkaConfig {
     /// # Errors
     /// Fails if `time_limit` plus the drain timeout reaches `max.poll.interval.ms`.
     pub fn check_time_limit(&self, time_limit: Duration) -> Result<(), InvalidSetting> {
-        let (drain, limit) = (self.limits.drain, self.max_poll_interval);
+        let drain = self.limits.drain;
+        let limit = self.max_poll_interval;
         if time_limit.saturating_add(drain) < limit {
             return Ok(());
         }

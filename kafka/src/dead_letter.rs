@@ -340,7 +340,8 @@ fn problem(error: &ClientError, topic: &str, dead_letter: &DeadLetter) -> String
         return format!("{error} (topic {topic}). {hint}. Set cleanup.policy=delete on that topic");
     }
     let Some(setting) = size_setting(code(error)) else { return format!("{error} (topic {topic})") };
-    let (size, position) = (size(dead_letter), dead_letter.delivery.position());
+    let size = size(dead_letter);
+    let position = dead_letter.delivery.position();
     format!(
         "the dead letter of {position} is too large for the topic {topic}: raise that topic's {setting}, to {size} \
          at most"

@@ -186,7 +186,8 @@ impl KafkaDestination {
     /// are discovered after `topic.metadata.refresh.interval.ms`, which defaults to 30 s. A producer that fails
     /// permanently, or reports only timeouts for 35 s, is replaced.
     pub fn builder(client: ClientConfig, topic: impl Into<String>) -> KafkaDestinationBuilder {
-        let (tls, policy) = (Tls::default(), DeliveryPolicy::default());
+        let tls = Tls::default();
+        let policy = DeliveryPolicy::default();
         KafkaDestinationBuilder {
             client,
             topic: topic.into(),

@@ -145,7 +145,8 @@ impl KafkaWorker {
         let worker_settings =
             (self.expectations.clone(), self.worker_config, Arc::new(Deployment::new(&self.worker)));
         if let Some(password) = self.config.password.clone() {
-            let (config, worker) = (self.config.clone(), Arc::clone(&self.worker));
+            let config = self.config.clone();
+            let worker = Arc::clone(&self.worker);
             let (source, member) = PasswordRotation { config, password, worker, worker_settings }.start();
             return self.worker.run_member(source, member, shutdown).await;
         }

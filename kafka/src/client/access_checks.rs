@@ -140,7 +140,8 @@ fn check_acls(
     topics: &[String],
     findings: &mut Vec<Finding>,
 ) -> Result<(), String> {
-    let (mut client, group) = (config.probe_settings(), config.group());
+    let mut client = config.probe_settings();
+    let group = config.group();
     client.set("group.id", group).set("enable.auto.commit", "false");
     client.set("enable.partition.eof", "true").set("fetch.wait.max.ms", "10");
     // An offset is valid up to the high watermark, even beyond the start of an open transaction.

@@ -49,7 +49,8 @@ pub(crate) fn run(
     let mut knows_cluster = false;
     while let Ok(first) = jobs.recv() {
         // Batch all queued jobs. Of two commits for one partition, only the later one is sent.
-        let (mut latest_commits, mut lookups) = (BTreeMap::new(), Vec::new());
+        let mut latest_commits = BTreeMap::new();
+        let mut lookups = Vec::new();
         for job in std::iter::once(first).chain(jobs.try_iter()) {
             match job {
                 CommitJob::Commit(due) => {

@@ -40,7 +40,8 @@ pub(crate) struct GroupContext {
 
 impl GroupContext {
     pub(crate) fn new(state: Arc<Mutex<ConsumerState>>, config: &KafkaConfig) -> Self {
-        let (client, tokens) = (&config.client, config.tokens.clone());
+        let client = &config.client;
+        let tokens = config.tokens.clone();
         let limit = if client.get("debug").is_some() { Level::Debug } else { Level::Info };
         let max_level = (client.log_level as u8).min(limit as u8);
         Self {

@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn each_missing_line_degrades_health_until_it_appears() {
-        let (health, mut check) = (HealthCell::default(), LogCheck::new(true));
+        let health = HealthCell::default();
+        let mut check = LogCheck::new(true);
         check.report(&health, [], false);
         assert!(!health.issue(IssueKind::KafkaClientLog).is_reported());
         for expected in ["heartbeats", "topic IDs", "offset resets"] {

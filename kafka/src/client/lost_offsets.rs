@@ -100,7 +100,8 @@ impl LostOffsets {
 
     fn send(&mut self, action: Action, topic: &str, cluster: Option<&str>) {
         let Some(events) = &self.events else { return };
-        let (topic, cluster) = (topic.to_owned(), cluster.map(str::to_owned));
+        let topic = topic.to_owned();
+        let cluster = cluster.map(str::to_owned);
         let event = Event { action, topic, cluster, at: now(), ended: CancellationToken::new() };
         if let Some(previous) = self.latest.insert(event.topic.clone(), event.clone()) {
             previous.ended.cancel();
@@ -118,11 +119,13 @@ struct Checker {
 
 impl Checker {
     async fn run(&self, mut received: UnboundedReceiver<Event>) {
-        let (group, mut events) = (self.config.group(), Vec::new());
+        let group = self.config.group();
+        let mut events = Vec::new();
         while received.recv_many(&mut events, MAX_BATCH).await > 0 {
             for batch in events.chunk_by(is_same_batch) {
                 let Some(first) = batch.first() else { continue };
-                let (cluster, topics) = (first.cluster.as_deref(), topics_of(batch));
+                let cluster = first.cluster.as_deref();
+                let topics = topics_of(batch);
                 match first.action {
                     Action::Check => self.check(batch, cluster).await,
                     Action::Record => self.deployment.set_has_offsets(group, cluster, &topics, true).await,
@@ -142,8 +145,9 @@ impl Checker {
         if suspects.is_empty() {
             return;
         }
-        let (config, stopped, (reply, lost)) =
-            (self.config.clone(), self.stopped.clone(), oneshot::channel());
+        let config = self.config.clone();
+        let stopped = self.stopped.clone();
+        let (reply, lost) = oneshot::channel();
         // Without the thread, the reply is dropped, and nothing is reported.
         let _ = self.threads.spawn("einmal-kafka-offsets", move || {
             let mut client = config.probe_settings();

@@ -78,8 +78,12 @@ impl ConsumerState {
         self.membership.observe(join_state, now);
         self.throttles.observe(statistics.brokers.values(), now);
         let mut leaderless = Vec::new();
-        let (mut stalled, mut with_leader, mut all_fetched) = (Vec::new(), Vec::new(), true);
-        let (mut blocked, mut paused, mut total_lag) = (Vec::new(), Vec::new(), None);
+        let mut stalled = Vec::new();
+        let mut with_leader = Vec::new();
+        let mut all_fetched = true;
+        let mut blocked = Vec::new();
+        let mut paused = Vec::new();
+        let mut total_lag = None;
         for partition in self.ledger.iter_mut() {
             let tp = partition.tp.clone();
             let partition_stats = partition_statistics(statistics, &tp);
@@ -87,7 +91,9 @@ impl ConsumerState {
                 .map(|partition_stats| partition.measure_lag(partition_stats))
                 .unwrap_or_default();
             if let Some(lag) = measured.lag {
-                let (group, topic, number) = (self.group.clone(), tp.topic.clone(), tp.partition.to_string());
+                let group = self.group.clone();
+                let topic = tp.topic.clone();
+                let number = tp.partition.to_string();
                 let gauge =
                     metrics::gauge!(names::LAG, "group" => group, "topic" => topic, "partition" => number);
                 partition.lag.export(gauge, lag);
@@ -226,8 +232,8 @@ impl ConsumerState {
         let Some(metadata_thread) = self.metadata_thread.as_ref().filter(|_| !self.metadata_pending) else {
             return;
         };
-        let (check_connection, missing) =
-            (self.client_health.needs_connection_check(), self.client_health.topics_to_check(now));
+        let check_connection = self.client_health.needs_connection_check();
+        let missing = self.client_health.topics_to_check(now);
         if check_connection || !missing.is_empty() {
             let existing_topic = self.ledger.iter().next().map(|partition| partition.tp.topic.clone());
             self.metadata_pending =

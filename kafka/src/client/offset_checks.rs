@@ -38,14 +38,17 @@ pub(crate) fn committed(
         list.set_all_offsets(offset)?;
         consumer.offsets_for_times(list.clone(), REQUEST_TIMEOUT)
     };
-    let (starts, ends) = (bounds(Offset::Beginning)?, bounds(Offset::End)?);
+    let starts = bounds(Offset::Beginning)?;
+    let ends = bounds(Offset::End)?;
     [&committed, &starts, &ends]
         .into_iter()
         .flat_map(TopicPartitionList::elements)
         .try_for_each(|found| found.error())?;
-    let (mut invalid, mut markers) = (Vec::new(), 0);
+    let mut invalid = Vec::new();
+    let mut markers = 0;
     for element in committed.elements() {
-        let (topic, partition) = (element.topic(), element.partition());
+        let topic = element.topic();
+        let partition = element.partition();
         let problem = match [&committed, &starts, &ends].map(|list| offset_in(list, topic, partition)) {
             [None, ..] if config.requires_committed_offset() => "it has none".to_owned(),
             [Some(at), Some(start), _] if may_be_marker(at, start) => {

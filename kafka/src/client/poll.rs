@@ -228,7 +228,8 @@ impl<'a> Poller<'a> {
             || self.consumer.client().fetch_cluster_id(Duration::ZERO).map(|id| format!("cluster {id}"));
         let origin = self.origin.get_or_init(|| Origin::new("Kafka topic", cluster())).clone();
         let mut state = self.consumer.context().state();
-        let (name, number) = (message.topic(), message.partition());
+        let name = message.topic();
+        let number = message.partition();
         // The client can return a message of a partition that was just revoked. The message must not be processed.
         let Some(topic) = state.ledger.topic(name, number) else {
             metrics::counter!(names::UNOWNED).increment(1);
@@ -279,7 +280,8 @@ impl<'a> Poller<'a> {
     /// drains quickly, and pauses one with a long backlog until much of its capacity is free again.
     fn pause_and_resume(&self) {
         let mut state = self.consumer.context().state();
-        let (now, limits) = (now(), state.limits);
+        let now = now();
+        let limits = state.limits;
         let any_new = state.ledger.iter().any(Partition::is_new);
         let should_be_paused = |partition: &Partition| {
             let is_at_capacity = match partition.is_paused() {
@@ -292,7 +294,8 @@ impl<'a> Poller<'a> {
             state.stopping || is_at_capacity || partition.is_full(limits.max_span)
         };
         let all: Vec<bool> = state.ledger.iter().map(should_be_paused).collect();
-        let (mut pause, mut resume) = (TopicPartitionList::new(), TopicPartitionList::new());
+        let mut pause = TopicPartitionList::new();
+        let mut resume = TopicPartitionList::new();
         for (partition, should_be_paused) in state.ledger.iter().zip(&all) {
             if *should_be_paused != partition.is_paused() {
                 let list = if *should_be_paused { &mut pause } else { &mut resume };

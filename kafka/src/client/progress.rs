@@ -49,7 +49,8 @@ impl KafkaLog {
         group: &str,
         read: fn(&Self, &AuxiliaryConsumer, &str) -> KafkaResult<T>,
     ) -> Result<T, String> {
-        let (log, group) = (Self(self.0.with_fetched_credentials().await?), group.to_owned());
+        let log = Self(self.0.with_fetched_credentials().await?);
+        let group = group.to_owned();
         let reading = tokio::task::spawn_blocking(move || {
             let mut client = log.0.probe_settings();
             client.set("group.id", &group).set("enable.auto.commit", "false");
@@ -63,8 +64,8 @@ impl KafkaLog {
     }
 
     fn partitions(&self, consumer: &AuxiliaryConsumer) -> KafkaResult<TopicPartitionList> {
-        let (metadata, mut list) =
-            (consumer.fetch_metadata(None, REQUEST_TIMEOUT)?, TopicPartitionList::new());
+        let metadata = consumer.fetch_metadata(None, REQUEST_TIMEOUT)?;
+        let mut list = TopicPartitionList::new();
         for topic in metadata.topics().iter().filter(|topic| self.reads(topic.name())) {
             // A topic without offsets would count as unread.
             if let Some(error) = topic.error() {
@@ -78,7 +79,8 @@ impl KafkaLog {
     }
 
     fn read_bounds(&self, consumer: &AuxiliaryConsumer) -> KafkaResult<LogBounds> {
-        let (mut list, mut bounds) = (self.partitions(consumer)?, LogBounds::new());
+        let mut list = self.partitions(consumer)?;
+        let mut bounds = LogBounds::new();
         for side in [Offset::Beginning, Offset::End] {
             list.set_all_offsets(side)?;
             for element in consumer.offsets_for_times(list.clone(), REQUEST_TIMEOUT)?.elements() {

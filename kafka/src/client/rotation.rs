@@ -61,8 +61,8 @@ impl PasswordRotation {
             return Ok(());
         };
         loop {
-            let (config, worker_settings) =
-                (self.config.with_password(&current_password), Some(self.worker_settings.clone()));
+            let config = self.config.with_password(&current_password);
+            let worker_settings = Some(self.worker_settings.clone());
             let (source, consumer) =
                 KafkaConsumer::start_for_worker(&config, health.clone(), worker_settings)
                     .inspect_err(|error| health.fatal(error.to_string()))?;

@@ -49,7 +49,8 @@ pub(crate) fn run(
 impl Scan {
     /// Assigns the non-empty partitions, and returns their end offsets.
     fn assign(&self) -> Result<BTreeMap<i32, i64>, CollectError> {
-        let (topic, read_error) = (&*self.topic, |error: ClientError| self.read_error(&error.to_string()));
+        let topic = &*self.topic;
+        let read_error = |error: ClientError| self.read_error(&error.to_string());
         let metadata = self.consumer.fetch_metadata(Some(topic), METADATA_TIMEOUT).map_err(read_error)?;
         let missing = || CollectError::NoTopic(topic.to_owned());
         let topic_metadata = metadata
@@ -62,7 +63,8 @@ impl Scan {
             Some(code) => return Err(self.read_error(&code.to_string())),
             None => {}
         }
-        let (mut ends, mut list) = (BTreeMap::new(), TopicPartitionList::new());
+        let mut ends = BTreeMap::new();
+        let mut list = TopicPartitionList::new();
         for partition in topic_metadata.partitions().iter().map(|partition| partition.id()) {
             let (start, end) =
                 self.consumer.fetch_watermarks(topic, partition, METADATA_TIMEOUT).map_err(read_error)?;
@@ -80,7 +82,9 @@ impl Scan {
         mut ends: BTreeMap<i32, i64>,
         batches: &Sender<Vec<Delivery>>,
     ) -> Result<(), CollectError> {
-        let (mut batch, mut bytes, mut last_progress) = (Vec::new(), 0, now());
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut last_progress = now();
         while !ends.is_empty() && !batches.is_closed() {
             let ended = match self.consumer.poll(POLL_TIMEOUT) {
                 Some(Ok(message)) => {

@@ -57,22 +57,26 @@ impl Session {
         );
 
         let consumer = Arc::new(consumer);
-        let ((committer, jobs), (metadata_thread, metadata_requests), (prober, requests)) =
-            (channel(), channel(), channel());
+        let (committer, jobs) = channel();
+        let (metadata_thread, metadata_requests) = channel();
+        let (prober, requests) = channel();
         {
             let mut state = consumer.context().state();
             (state.committer, state.metadata_thread, state.prober) =
                 (Some(committer), Some(metadata_thread), Some(prober));
         }
-        let (committing, results) = (consumer.clone(), commands.clone());
+        let committing = consumer.clone();
+        let results = commands.clone();
         let committer =
             threads.spawn("einmal-kafka-commit", move || commit::run(&committing, &jobs, &results))?;
-        let (metadata_client, responses, timeout) =
-            (consumer.clone(), commands.clone(), metadata::response_timeout(&config.client));
+        let metadata_client = consumer.clone();
+        let responses = commands.clone();
+        let timeout = metadata::response_timeout(&config.client);
         let metadata_thread = threads.spawn("einmal-kafka-ask", move || {
             metadata::run(&metadata_client, &metadata_requests, timeout, &responses)
         })?;
-        let (config, results) = (config.clone(), commands.clone());
+        let config = config.clone();
+        let results = commands.clone();
         let stopped = consumer.context().state().stopped.clone();
         threads.spawn("einmal-kafka-probe", move || probe::run(&config, &requests, &results, &stopped))?;
         Ok(Self { consumer, helpers: [committer, metadata_thread] })

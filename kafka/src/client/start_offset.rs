@@ -36,7 +36,8 @@ impl ConsumerState {
     /// Advances the [`StartCheck`] of each partition, and returns the partitions that the client must now seek to
     /// their start.
     pub(crate) fn check_start_offsets(&mut self, now: Duration) -> Vec<Arc<TopicPartition>> {
-        let (mut lookups, mut rewinds) = (Vec::new(), Vec::new());
+        let mut lookups = Vec::new();
+        let mut rewinds = Vec::new();
         for partition in self.ledger.iter_mut() {
             let topic = &*partition.tp.topic;
             // The client logs the topic's ID before the first message arrives, unless the broker has no topic IDs.

@@ -356,7 +356,9 @@ impl ConsumerState {
             self.lost_offsets.observe_offset(&tp.topic, self.topic_ids.cluster.as_deref());
             return self.client_health.observe_success();
         };
-        let (topic, partition, next) = (&*tp.topic, tp.partition, next.get());
+        let topic = &*tp.topic;
+        let partition = tp.partition;
+        let next = next.get();
         if lost {
             tracing::debug!(topic, partition, next, %code, "a commit was rejected because the group has rebalanced");
         } else {

@@ -37,7 +37,8 @@ pub(crate) struct TopicIds {
 
 impl TopicIds {
     pub(crate) fn new(requires_committed_offset: bool) -> Self {
-        let (current, recreated) = (BTreeMap::new(), BTreeSet::new());
+        let current = BTreeMap::new();
+        let recreated = BTreeSet::new();
         Self { current, recreated, cluster: None, accepts_metadata: true, requires_committed_offset }
     }
 

@@ -67,7 +67,8 @@ fn run(
     stopped: &CancellationToken,
 ) {
     let checks = expectations.map(|expectations| TopicChecks::new(config, expectations));
-    let (mut checked_topics, mut logged) = (BTreeSet::new(), BTreeSet::new());
+    let mut checked_topics = BTreeSet::new();
+    let mut logged = BTreeSet::new();
     // The consumer before a password rotation may have left the issue behind.
     let mut clear_at = now() + DELETION_SHOWN_FOR;
     loop {
@@ -80,7 +81,8 @@ fn run(
             }
             Err(RecvTimeoutError::Disconnected) => return,
         };
-        let (mut new, mut resets) = (Vec::new(), Vec::new());
+        let mut new = Vec::new();
+        let mut resets = Vec::new();
         for event in std::iter::once(first).chain(events.try_iter()) {
             match event {
                 TopicEvent::Topic(topic) if checked_topics.insert(topic.clone()) => new.push(topic),
@@ -129,7 +131,8 @@ fn log_resets(config: &KafkaConfig, resets: &[Reset], stopped: &CancellationToke
     let consumer = auxiliary::consumer(config.probe_settings(), config.tokens.clone()).inspect_err(|error| {
         tracing::warn!(%error, ?resets, "offsets were reset, because the logs did not contain the group's offsets");
     });
-    let (consumer, mut deletion) = (consumer.ok()?, None);
+    let consumer = consumer.ok()?;
+    let mut deletion = None;
     for reset in resets {
         // A shutdown waits for at most one request.
         let timeout = if stopped.is_cancelled() { Duration::ZERO } else { ADVISORY_TIMEOUT };

@@ -68,7 +68,9 @@ impl KafkaConfig {
         if self.check_time_limit(policy.time_limit()).is_ok() {
             return Ok(policy);
         }
-        let (limits, max_poll, time_limit) = (&mut self.limits, self.max_poll_interval, policy.time_limit());
+        let limits = &mut self.limits;
+        let max_poll = self.max_poll_interval;
+        let time_limit = policy.time_limit();
         if !limits.is_max_poll_set {
             self.max_poll_interval = time_limit.saturating_add(limits.drain).saturating_add(MARGIN);
             set_millis(&mut self.client, MAX_POLL, self.max_poll_interval);

@@ -47,7 +47,8 @@ impl ClientContext for ProducerErrors {
 
     fn error(&self, error: ClientError, reason: &str) {
         tracing::debug!(%error, reason, "the producer of a destination reports an error");
-        let (code, mut state) = (code(&error), self.state());
+        let code = code(&error);
+        let mut state = self.state();
         // `AllBrokersDown` follows a more specific error, which must not be overwritten.
         if code == Code::AllBrokersDown && state.last.is_some() {
             return;
@@ -97,7 +98,8 @@ impl ProducerErrors {
 
     /// Describes an error that was not caused by the record itself.
     pub(super) fn describe(&self, code: Code, topic: &str) -> String {
-        let (state, brokers) = (self.state(), &self.brokers);
+        let state = self.state();
+        let brokers = &self.brokers;
         match code {
             Code::UnknownTopic | Code::UnknownTopicOrPartition | Code::UnknownPartition => {
                 format!("there is no topic {topic}: create it, or correct its name")

@@ -25,7 +25,8 @@ impl PartitionBatches {
 
     /// Returns the limits that this many partitions share, and the number of deliveries that each has to itself.
     pub(crate) fn divide(&self, partitions: usize) -> (Limits, Option<usize>) {
-        let (size, default) = (self.needs.size, Limits::default());
+        let size = self.needs.size;
+        let default = Limits::default();
         if !self.needs.follows_partitions || size.saturating_mul(partitions) > self.limits.deliveries {
             (self.limits, None)
         } else if self.needed(partitions) <= default.deliveries {
@@ -49,7 +50,8 @@ impl PartitionBatches {
 
     /// Records that `partition`, one of `partitions`, has more messages but may not take them.
     pub(crate) fn record_refusal(&mut self, partition: &Partition, partitions: usize) {
-        let (Amount { messages, bytes }, size) = (partition.in_flight(), self.needs.size);
+        let Amount { messages, bytes } = partition.in_flight();
+        let size = self.needs.size;
         if self.has_warned || messages == 0 || messages >= size {
             return;
         }

@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn compacted_end_of_the_log_is_no_lag_once_the_fetch_queue_was_empty() {
-        let (mut lag, mut tracker) = (Lag::default(), OffsetTracker::default());
+        let mut lag = Lag::default();
+        let mut tracker = OffsetTracker::default();
         tracker.received(4);
         assert_eq!(lag.measure(&fetched(20, 0), &tracker, false).lag, Some(16));
         tracker.settle(4);
@@ -120,7 +121,8 @@ mod tests {
 
     #[test]
     fn partition_with_lag_is_starved_only_if_the_worker_has_none_of_its_messages() {
-        let (mut lag, mut tracker) = (Lag::default(), OffsetTracker::default());
+        let mut lag = Lag::default();
+        let mut tracker = OffsetTracker::default();
         assert!((0..2).all(|_| !lag.measure(&fetched(20, 0), &tracker, false).starved));
         lag.probed_end = Some(30);
         assert!(lag.measure(&fetched(20, 0), &tracker, false).starved);

@@ -139,7 +139,8 @@ impl Ledger {
     /// Offloaded content goes to the worker directly, and so needs none of `capacity`.
     pub(crate) fn dispatch(&mut self, mut capacity: Amount) -> Vec<Incoming<KafkaAck>> {
         let count = self.partition_count();
-        let (mut sharing, mut dispatched) = (self.sharing(), Vec::new());
+        let mut sharing = self.sharing();
+        let mut dispatched = Vec::new();
         let Self { partitions, waiting, turn, now, batches, .. } = self;
         let all = partitions.values_mut().flat_map(BTreeMap::values_mut);
         let mut all: VecDeque<_> = all.filter(|partition| partition.waiting().messages > 0).collect();
@@ -364,7 +365,8 @@ mod tests {
 
     #[test]
     fn partitions_take_turns_when_the_worker_has_one_slot() {
-        let (mut worker, many) = (WorkerConfig::default(), Amount { messages: 100, bytes: 1 });
+        let mut worker = WorkerConfig::default();
+        let many = Amount { messages: 100, bytes: 1 };
         worker.limits.deliveries = 1;
         let mut ledger = Ledger::new(AckSender::new(std::sync::mpsc::channel().0), Some(worker), many);
         (0..2).for_each(|partition| ledger.assign("t", partition, StartCheck::Checked));

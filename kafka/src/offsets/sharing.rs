@@ -39,7 +39,8 @@ impl Sharing {
             messages: limits.deliveries,
             bytes: limits.bytes,
         });
-        let (all, empty) = (Quota::new(limit), Scheduler::new(limit));
+        let all = Quota::new(limit);
+        let empty = Scheduler::new(limit);
         let mut sharing =
             Self { worker, per_partition, all, extended: empty, slow: empty, offloaded: 0, partitions: 0 };
         for partition in partitions {
@@ -92,7 +93,8 @@ impl Sharing {
     /// for offloaded content could be refused, because the request would otherwise wait forever.
     pub(crate) fn is_crowded(&self) -> bool {
         let Some(WorkerConfig { lanes, limits, .. }) = self.worker else { return false };
-        let (used, is_one_lane) = (self.all.used(), lanes == Lanes::Partition && self.partitions == 1);
+        let used = self.all.used();
+        let is_one_lane = lanes == Lanes::Partition && self.partitions == 1;
         (!is_one_lane || self.offloaded > 0)
             && (used.messages >= (limits.deliveries / CROWDED_DIVISOR).min(limits.waiting)
                 || used.bytes >= limits.bytes / CROWDED_DIVISOR)

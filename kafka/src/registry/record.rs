@@ -40,7 +40,8 @@ pub(super) enum Unset {
 impl Record {
     /// A header may belong to another record, so its schema must fit the whole body.
     pub(super) fn read(schema: Schema, encoded: &Encoded<'_>, limit_size: bool) -> Result<Self, Invalid> {
-        let (mut body, mut header) = (&*encoded.body, encoded.header);
+        let mut body = &*encoded.body;
+        let mut header = encoded.header;
         match schema {
             Schema::Json if header.is_some() && body.starts_with(&[0]) => Err(Invalid::Malformed),
             Schema::Json => Ok(Self::Json(encoded.body.clone())),

@@ -225,7 +225,8 @@ fn record(name: Name, fields: Vec<RecordField>) -> Schema {
 }
 
 fn field(name: &str, schema: Schema, default: Option<Value>) -> RecordField {
-    let (aliases, custom_attributes) = (Vec::new(), BTreeMap::new());
+    let aliases = Vec::new();
+    let custom_attributes = BTreeMap::new();
     RecordField { name: name.to_owned(), doc: None, aliases, default, schema, custom_attributes }
 }
 
