@@ -134,7 +134,8 @@ impl AmqpCollector {
         operator.overview().await?;
 
         // Every counted dead letter is "missed" until it has been stored.
-        let (config, mut moved) = (&self.config, Moved { stored: 0, known: 0, missed: self.count.into() });
+        let config = &self.config;
+        let mut moved = Moved { stored: 0, known: 0, missed: self.count.into() };
         let mut reader = DeadLetterReader::open(&Broker::new(config)).await.map_err(read_error)?;
         while moved.missed > 0 {
             let count = u16::try_from(moved.missed).unwrap_or(u16::MAX).min(config.limits.prefetch);

@@ -307,7 +307,8 @@ impl Destination for AmqpDestination {
         if let Some(blocked) = self.blocked() {
             return Err(blocked);
         }
-        let (properties, confirm_timeout) = (properties(message)?, confirm_timeout(&self.policy));
+        let properties = properties(message)?;
+        let confirm_timeout = confirm_timeout(&self.policy);
         let is_delayed = !self.exchange.is_empty() && has_plugin_delay(&properties);
         let mandatory = !(is_delayed && self.delayed_exchange);
         let route = Route { exchange: &self.exchange, key, mandatory, confirm_timeout };

@@ -41,7 +41,9 @@ pub(crate) struct AckEvents {
 
 impl AckMailbox {
     pub(crate) fn new(queue: Arc<str>) -> Self {
-        let (events, changed, ended) = (Mutex::default(), Notify::new(), CancellationToken::new());
+        let events = Mutex::default();
+        let changed = Notify::new();
+        let ended = CancellationToken::new();
         Self { queue, events, changed, ended }
     }
 
@@ -107,7 +109,9 @@ impl AmqpAck {
         mailbox: Arc<AckMailbox>,
         ack_context: Arc<AckContext>,
     ) -> Self {
-        let (tag, delivered_at, waiting) = (Some(tag), Instant::now(), None);
+        let tag = Some(tag);
+        let delivered_at = Instant::now();
+        let waiting = None;
         Self { tag, delivery, mailbox, ack_context, delivered_at, waiting }
     }
 

@@ -155,8 +155,10 @@ impl AmqpWorker {
     }
 
     async fn work(&self, shutdown: CancellationToken) -> Result<Summary, AmqpWorkerError> {
-        let (health, publisher) = (self.worker.health().clone(), Arc::clone(&self.publisher));
-        let (dead_letters, expectations) = (self.dead_letters.clone(), self.expectations);
+        let health = self.worker.health().clone();
+        let publisher = Arc::clone(&self.publisher);
+        let dead_letters = self.dead_letters.clone();
+        let expectations = self.expectations;
         let worker = Some(Arc::clone(&self.worker));
         let (source, consumer) = AmqpConsumer::start_with(
             &self.config,

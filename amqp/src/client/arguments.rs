@@ -139,7 +139,8 @@ pub(crate) async fn properties(
 ) -> QueueProperties {
     let Some(arguments) = arguments else {
         tracing::debug!(queue, "the queue's arguments could not be read from the broker");
-        let (single_active, subscription_rule) = (None, SubscriptionRule::MustNotCancel);
+        let single_active = None;
+        let subscription_rule = SubscriptionRule::MustNotCancel;
         return match previous {
             Some(previous) => QueueProperties {
                 single_active,

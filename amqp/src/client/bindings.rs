@@ -110,7 +110,8 @@ impl Bindings {
             return Ok(None);
         }
         let open = || broker.with_timeout(connection.create_channel());
-        let (mut channel, mut problems) = (open().await?, Vec::new());
+        let mut channel = open().await?;
+        let mut problems = Vec::new();
         for exchange @ Exchange { name, .. } in &self.exchanges {
             let request = exchange.declare(&channel);
             let Some((code, text)) = rejection(broker.with_timeout(request).await)? else { continue };

@@ -208,11 +208,13 @@ impl ConsumerState {
         &self,
         deliveries: &mut ChannelDeliveries<'_>,
     ) -> Result<(), ChannelError> {
-        let (intake, all) = (&self.stopping.intake, &self.stopping.all);
+        let intake = &self.stopping.intake;
+        let all = &self.stopping.all;
         let mut sending: Option<AckFuture> = None;
         let mut stragglers = interval(STRAGGLER_INTERVAL);
         stragglers.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut consuming, mut closing) = (true, false);
+        let mut consuming = true;
+        let mut closing = false;
         loop {
             if sending.is_none() {
                 let next = deliveries.acks.take_next();
@@ -306,8 +308,8 @@ impl ConsumerState {
         };
         deliveries.acks.delivered(lapin_delivery.acker);
         deliveries.subscription.count_delivery();
-        let (risk, previous_rescue) =
-            (deliveries.delivery_limit.risk(&delivery), deliveries.last_rescue.take());
+        let risk = deliveries.delivery_limit.risk(&delivery);
+        let previous_rescue = deliveries.last_rescue.take();
         let previous_rescue = previous_rescue.filter(|previous_rescue| !previous_rescue.is_finished());
         if risk > Risk::None {
             self.ack_context.window.mark_at_risk(tag);
@@ -364,7 +366,8 @@ impl ConsumerState {
 
     /// Returns a future that writes these acks. AMQP does not confirm that an ack has arrived.
     fn send_acks(&self, ready: Vec<PendingAck<Acker>>) -> AckFuture {
-        let (queue, broker) = (Arc::clone(&self.config.queue), self.broker.clone());
+        let queue = Arc::clone(&self.config.queue);
+        let broker = self.broker.clone();
         async move {
             let written = ready.iter().map(|PendingAck { ack, kind }| async move {
                 match kind {

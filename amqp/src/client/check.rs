@@ -137,7 +137,8 @@ impl<'a> Checker<'a> {
         dead_letters: Option<&DeadLetterQueue>,
         expectations: Expectations,
     ) -> Result<(), BrokerError> {
-        let (config, version) = (self.config, Wire::version(self.broker).await?);
+        let config = self.config;
+        let version = Wire::version(self.broker).await?;
         let product = Wire::server_property(self.broker, "product").await?.unwrap_or_default();
         let found = format!("the broker is {product} {version}");
         // Another implementation might carry out the requests that RabbitMQ rejects.
@@ -190,7 +191,8 @@ impl<'a> Checker<'a> {
 
     /// Returns false if the response shows that the queue does not exist.
     async fn check_read_permission(&mut self) -> Result<bool, BrokerError> {
-        let (queue, mut arguments) = (self.config.queue(), FieldTable::default());
+        let queue = self.config.queue();
+        let mut arguments = FieldTable::default();
         arguments.insert(PRIORITY_ARGUMENT.into(), AMQPValue::LongString(INVALID.into()));
         let channel = self.broker.with_timeout(self.connection.create_channel()).await?;
         let consume =
@@ -241,7 +243,8 @@ impl<'a> Checker<'a> {
         name: &str,
         table: FieldTable,
     ) -> Result<Finding, BrokerError> {
-        let (options, table) = (QueueDeclareOptions::durable(), arguments::with_guard(table));
+        let options = QueueDeclareOptions::durable();
+        let table = arguments::with_guard(table);
         Ok(match rejection(arguments::declare(self.broker, self.connection, name, options, table).await)? {
             None => Finding::passed("queue", format!("{name:?} exists as the worker declares it")),
             Some((ACCESS_REFUSED, text)) => Finding::failed(

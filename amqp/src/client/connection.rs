@@ -105,7 +105,8 @@ fn plain(node: &AMQPUri) -> AMQPUri {
 impl Broker {
     pub(crate) fn new(config: &AmqpConfig) -> Self {
         let AmqpConfig { address, login, tls, name, limits, .. } = config.clone();
-        let (password, last_node) = (login.password, Mutex::default());
+        let password = login.password;
+        let last_node = Mutex::default();
         Self(Arc::new(BrokerInner { address, last_node, password, tls, name, timeout: limits.connect }))
     }
 
@@ -157,7 +158,8 @@ impl Broker {
         };
         let mut nodes: Vec<_> = address.nodes().cloned().enumerate().collect();
         nodes.rotate_left(self.last_node().unwrap_or_default());
-        let (mut failures, mut is_refused) = (Vec::new(), false);
+        let mut failures = Vec::new();
+        let mut is_refused = false;
         for (index, mut node) in nodes {
             let shown = address.shown([&node]);
             node.authority.userinfo.password = password.clone().unwrap_or(node.authority.userinfo.password);

@@ -94,7 +94,10 @@ impl AmqpConsumer {
     pub fn start(config: &AmqpConfig, health: HealthCell) -> (AmqpSource, Self) {
         let publisher = Arc::new(Publisher::new(Broker::new(config)));
         // A custom consumer loop may rely on the queue's order, so preserve it.
-        let (dead_letters, expectations, in_order, worker) = (None, None, true, None);
+        let dead_letters = None;
+        let expectations = None;
+        let in_order = true;
+        let worker = None;
         Self::start_with(config, health, publisher, dead_letters, expectations, in_order, worker)
     }
 
@@ -139,7 +142,8 @@ impl AmqpConsumer {
     ) -> (AmqpSource, Self) {
         await_broker(&health, config.queue());
         publisher.report_to(health.clone());
-        let (intake, stopping) = (Arc::new(DeliveryQueue::default()), StopTokens::default());
+        let intake = Arc::new(DeliveryQueue::default());
+        let stopping = StopTokens::default();
         let background_tasks = TaskTracker::new();
         let ack_context = AckContext {
             replies: Replies {
@@ -263,8 +267,9 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
                 tracing::warn!(queue = state.config.queue(), "{problem}");
                 state.health.issue(IssueKind::AmqpUnreadable).fail_readiness(problem);
             };
-            let (broker, dead_letters, stop) =
-                (&state.broker, state.dead_letters.as_ref(), &state.stopping.intake);
+            let broker = &state.broker;
+            let dead_letters = state.dead_letters.as_ref();
+            let stop = &state.stopping.intake;
             match unreadable::dead_letter_unreadable(broker, &state.config, dead_letters, report, stop).await
             {
                 _ if stop.is_cancelled() => return Ok(()),

@@ -37,7 +37,8 @@ impl DeadLetterReader {
         let wire = &mut self.0;
         wire.call(qos(count)).await?;
         wire.call(consume(queue, CONSUMER_TAG)).await?;
-        let (mut taken, mut is_cancelled) = (Vec::new(), false);
+        let mut taken = Vec::new();
+        let mut is_cancelled = false;
         loop {
             // `None` means that the batch is complete, and the consumer must be cancelled.
             let frame = match is_cancelled {

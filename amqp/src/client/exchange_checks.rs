@@ -11,7 +11,8 @@ use crate::client::connection::BrokerError;
 
 impl ConsumerState {
     pub(crate) async fn check_exchanges(&self, connection: &Connection) -> Result<(), BrokerError> {
-        let (queue, bindings) = (self.config.queue(), &self.config.bindings);
+        let queue = self.config.queue();
+        let bindings = &self.config.bindings;
         for exchange in &bindings.exchanges {
             let reply = self.reply_to_declaration(connection, exchange).await?;
             if has_other_options(&reply) {
@@ -28,7 +29,8 @@ impl ConsumerState {
     }
 
     pub(crate) fn check_keys(&self) {
-        let (queue, bindings) = (self.config.queue(), &self.config.bindings);
+        let queue = self.config.queue();
+        let bindings = &self.config.bindings;
         let plain = bindings.keys.iter().filter(|binding| binding.arguments.is_none());
         let plain: BTreeSet<&String> = plain.map(|binding| &binding.exchange).collect();
         for exchange in plain {

@@ -101,7 +101,8 @@ impl ConsumerState {
 
     /// Inspects the queues, applies the result to the consumer, and warns of arguments that can lose messages.
     pub(crate) async fn inspect(&self, consuming: &Connection) -> Result<(), ChannelError> {
-        let (previous, mut warnings) = (self.inspection().properties, Vec::new());
+        let previous = self.inspection().properties;
+        let mut warnings = Vec::new();
         let properties = match self.config.queues.as_ref().filter(|queues| queues.declares_main_queue()) {
             Some(declared) => QueueProperties {
                 delivery_limit: Limit::Assumed(None),
@@ -128,7 +129,8 @@ impl ConsumerState {
                     }
                     Err(error) => return Err(error.into()),
                 };
-                let (broker, config) = (&self.broker, &self.config);
+                let broker = &self.broker;
+                let config = &self.config;
                 let checks = LossChecks { broker, connection: &connection, config };
                 if let Some(dead_letters) =
                     self.dead_letters.as_ref().map(|dead_letters| dead_letters.for_source(config.queue()))

@@ -85,7 +85,8 @@ impl LossChecks<'_> {
         else {
             return false;
         };
-        let (options, table) = (QueueDeclareOptions::durable(), arguments::with_guard(table));
+        let options = QueueDeclareOptions::durable();
+        let table = arguments::with_guard(table);
         arguments::declare(self.broker, self.connection, queue, options, table).await.is_ok()
     }
 

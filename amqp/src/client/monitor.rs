@@ -52,7 +52,8 @@ impl ConsumerState {
         {
             return Ok(None);
         }
-        let (queue, issue) = (self.config.queue(), self.health.issue(IssueKind::Lag));
+        let queue = self.config.queue();
+        let issue = self.health.issue(IssueKind::Lag);
         let mut count = Box::pin(lag::count(&self.broker, connection, channel, queue));
         // If the response is slow, another channel shows whether only this request hangs, or the connection.
         let probe = async {
@@ -100,10 +101,14 @@ impl ConsumerState {
     /// Polls the queue until the channel must be replaced: the broker does not respond, it has silently lost the
     /// consumer, or the prefetch can be increased.
     pub(crate) async fn monitor(&self, connection: &Connection, subscription: &Subscription) -> ChannelError {
-        let (queue, window, began) = (&self.config.queue, &self.ack_context.window, Instant::now());
+        let queue = &self.config.queue;
+        let window = &self.ack_context.window;
+        let began = Instant::now();
         let mut starvation =
             Starvation::new(self.config.limits.connect, self.single_active(), self.is_quorum_queue());
-        let (mut inspected_at, mut delayed, mut channel) = (began, DelayedMessages::new(&self.config), None);
+        let mut inspected_at = began;
+        let mut delayed = DelayedMessages::new(&self.config);
+        let mut channel = None;
         loop {
             sleep(POLL_INTERVAL).await;
             let tag = subscription.tag();

@@ -53,7 +53,9 @@ impl WindowState {
 
 impl PrefetchWindow {
     pub(crate) fn new(max: u16, timeout: Duration) -> Self {
-        let (current, settled, since) = (max, 0, Instant::now());
+        let current = max;
+        let settled = 0;
+        let since = Instant::now();
         Self(Mutex::new(WindowState {
             max,
             current,

@@ -198,7 +198,8 @@ impl Publisher {
             let connection = connection
                 .inspect_err(|reason| state.failure = Some((Instant::now(), reason.to_string())))?;
             self.frame_max.store(connection.configuration().frame_max(), Ordering::Relaxed);
-            let (health, blocked_reason) = (self.health.get().cloned().unwrap_or_default(), Arc::default());
+            let health = self.health.get().cloned().unwrap_or_default();
+            let blocked_reason = Arc::default();
             let events = AbortOnDropHandle::new(tokio::spawn(report_blocking(
                 &connection,
                 health,

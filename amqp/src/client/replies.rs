@@ -136,7 +136,9 @@ impl Replies {
     pub(crate) fn run(&self, outgoing: PendingPublish, mailbox: Arc<AckMailbox>, tag: u64) {
         let replies = self.clone();
         self.in_flight.spawn(async move {
-            let (mut failures, mut nacks, mut failing) = (0, 0, None);
+            let mut failures = 0;
+let mut nacks = 0;
+let mut failing = None;
             while !mailbox.has_ended() {
                 let Err(error) = replies.publish(&outgoing).await else { return mailbox.settle(tag) };
                 nacks += u32::from(matches!(error, PublishError::Refused));

@@ -71,7 +71,8 @@ impl Rescue {
         risk: Risk,
         previous_rescue: Option<JoinHandle<()>>,
     ) {
-        let (queue, delivery) = (&*self.queue, &incoming.delivery);
+        let queue = &*self.queue;
+        let delivery = &incoming.delivery;
         let returned = return_count(delivery);
         // Backups need no order, so they don't wait for each other.
         let backs_up_first = risk == Risk::Possible || (self.in_order && risk > Risk::None);

@@ -91,7 +91,8 @@ impl ConsumerState {
         subscription: &Subscription,
         consumers: mpsc::UnboundedSender<Consumer>,
     ) -> ChannelError {
-        let (queue, mut was_unavailable) = (self.config.queue(), false);
+        let queue = self.config.queue();
+        let mut was_unavailable = false;
         // The queue was inspected when the channel was opened, but may be replaced while it has no consumer.
         let mut is_inspected = true;
         let mut paused_since = None;
@@ -163,7 +164,8 @@ impl ConsumerState {
         channel: &Channel,
         subscription: &Subscription,
     ) -> Result<Consumer, ChannelError> {
-        let (queue, mut arguments) = (&self.config.queue, FieldTable::default());
+        let queue = &self.config.queue;
+        let mut arguments = FieldTable::default();
         // 0 is the default priority. Only a stream rejects this argument.
         arguments.insert(PRIORITY_ARGUMENT.into(), AMQPValue::LongInt(0));
         let consumer =

@@ -85,7 +85,8 @@ pub(crate) async fn dead_letter_unreadable(
     source.call(AMQPClass::Basic(BasicMethod::Qos(Qos { prefetch_count: window, global: false }))).await?;
     source.call(consume(&config.queue, "einmal-unreadable")).await?;
 
-    let (mut found, mut publisher) = (0, None);
+    let mut found = 0;
+    let mut publisher = None;
     for _ in 0..window {
         let first =
             timeout(if found == 0 { FIRST_MESSAGE_TIMEOUT } else { NEXT_MESSAGE_TIMEOUT }, source.next());
@@ -117,7 +118,8 @@ pub(crate) async fn dead_letter_unreadable(
             .send_method(AMQPClass::Basic(BasicMethod::Ack(Ack { delivery_tag: tag, multiple: false })))
             .await?;
         found += 1;
-        let (queue, bytes) = (&*config.queue, message.body.len());
+        let queue = &*config.queue;
+        let bytes = message.body.len();
         metrics::counter!(names::UNREADABLE, "queue" => Arc::clone(&config.queue)).increment(1);
         tracing::error!(queue, bytes, to, "a message that the client can't read was dead-lettered");
     }
@@ -153,7 +155,8 @@ pub(crate) async fn receive(
     let header = source.next().await?;
     let mut reader = Reader(header.payload());
     // Skip the class ID and the weight.
-    let (_, size) = (reader.take(4).ok_or_else(malformed)?, reader.number::<8>().ok_or_else(malformed)?);
+    let _class_and_weight = reader.take(4).ok_or_else(malformed)?;
+    let size = reader.number::<8>().ok_or_else(malformed)?;
     if !header.has_type(constants::FRAME_HEADER) || size > MAX_MESSAGE_BYTES {
         return Err(malformed());
     }
@@ -161,7 +164,8 @@ pub(crate) async fn receive(
         || ![first, &header]
             .into_iter()
             .all(|frame| frame.len() <= source.frame_max() && frame.read().is_some());
-    let (mut left, mut body) = (size, Vec::new());
+    let mut left = size;
+    let mut body = Vec::new();
     while left > 0 {
         let frame = source.next().await?;
         let chunk = frame.payload();

@@ -190,7 +190,8 @@ impl Wire {
                 }
                 return Ok(frame);
             }
-            let (socket, mut buffer) = (&mut self.socket, vec![0; 64 << 10]);
+            let socket = &mut self.socket;
+            let mut buffer = vec![0; 64 << 10];
             let read = self.broker.with_timeout(async { Ok(socket.read(&mut buffer).await?) }).await?;
             if read == 0 {
                 return Err(BrokerError::Other("the broker closed the connection".to_owned()));

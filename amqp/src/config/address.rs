@@ -25,7 +25,9 @@ fn invalid(problem: impl Into<String>) -> InvalidSetting {
 impl Address {
     /// Parses `text`. If given, `user` and `vhost` override the values in it.
     pub(crate) fn read(text: &str, user: Option<&str>, vhost: Option<&str>) -> Result<Self, InvalidSetting> {
-        let (mut nodes, mut is_ambiguous, mut queries) = (Vec::new(), false, Vec::new());
+        let mut nodes = Vec::new();
+        let mut is_ambiguous = false;
+        let mut queries = Vec::new();
         check_start(unquoted(text), "amqp")?;
         for url in urls(unquoted(text)) {
             let (scheme, rest) = url
@@ -85,7 +87,8 @@ impl Address {
     /// Returns `tls` with the certificate files from RabbitMQ's URI parameters added, unless `tls` already has such
     /// certificates. Warns of parameters that have no effect.
     pub(crate) fn read_parameters(&self, mut tls: Tls) -> Result<Tls, InvalidSetting> {
-        let (mut certificate, mut key) = (None, None);
+        let mut certificate = None;
+        let mut key = None;
         let lacks_identity = self.is_encrypted() && tls.certificate_and_key().is_none();
         for (name, value) in form_urlencoded::parse(self.query.as_bytes()) {
             match &*name {
@@ -132,7 +135,8 @@ const EXPECTED_FORMAT: &str = "must be like amqp://user:password@host/vhost, or 
 /// Splits a list of complete addresses. Spring separates them with commas, and Celery with semicolons.
 fn urls(text: &str) -> Vec<&str> {
     let is_separator = |c: char| c == ',' || c == ';' || c.is_whitespace();
-    let (mut urls, mut rest) = (Vec::new(), text);
+    let mut urls = Vec::new();
+    let mut rest = text;
     loop {
         let mut halves = rest.match_indices("amqp").map(|(index, _)| rest.split_at(index));
         let starts_address = |next: &str| next.starts_with("amqp://") || next.starts_with("amqps://");

@@ -17,7 +17,8 @@ use crate::message::{AmqpMessage, EXCHANGE, ORDER_HEADER, ROUTING_KEY, delivery}
 pub(crate) fn read(raw: RawMessage, current_queue: &str, order_key: &OrderKey) -> (Delivery, Option<Scope>) {
     let split = Properties::split(&raw.properties).map(|properties| properties.without_delivery_counters());
     let properties = split.clone().map(Properties::readable).unwrap_or_default();
-    let (header, death) = (|name| text(field(properties.headers().as_ref(), name)), last_death(&properties));
+    let header = |name| text(field(properties.headers().as_ref(), name));
+    let death = last_death(&properties);
     // Prefer the latest `x-death` entry to the first, which may only record the expiry in a delay queue.
     let from_headers = [header("einmal-queue"), text(field(death, "queue")), header("x-first-death-queue")];
     let from_queue_name =

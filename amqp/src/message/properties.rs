@@ -99,7 +99,8 @@ impl Properties {
 
     /// Encodes the properties in the wire format.
     pub(crate) fn join(&self) -> Vec<u8> {
-        let (mut flags, mut rest) = (0_u16, Vec::new());
+        let mut flags = 0_u16;
+        let mut rest = Vec::new();
         for (index, (value, kind)) in self.0.iter().zip(WIRE_TYPES).enumerate() {
             let Some(value) = value else { continue };
             flags |= 1 << (15 - index);
@@ -190,7 +191,8 @@ pub(crate) fn encoded_length(bytes: &[u8]) -> [u8; 4] {
 
 /// Splits a table into its headers, and returns the name and the complete encoding of each.
 fn headers(table: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
-    let (mut reader, mut all) = (Reader(table), Vec::new());
+    let mut reader = Reader(table);
+    let mut all = Vec::new();
     while !reader.0.is_empty() {
         let before = reader.0;
         let name = reader.length_prefixed::<1>()?;
@@ -242,7 +244,8 @@ mod tests {
 
     #[test]
     fn delivery_count_header_is_removed_at_any_position() {
-        let (own, count) = (header(b"a\xff", b'V', b""), header(b"x-delivery-count", b'l', &[0; 8]));
+        let own = header(b"a\xff", b'V', b"");
+        let count = header(b"x-delivery-count", b'l', &[0; 8]);
         let expected = with_headers(&own).without_delivery_counters();
         for table in [[&*own, &count].concat(), [&*count, &own].concat()] {
             assert_eq!(with_headers(&table).without_delivery_counters(), expected);

@@ -56,7 +56,8 @@ fn read(bytes: &[u8]) -> Option<AmqpMessage> {
     let mut reader = Reader(bytes);
     let &[VERSION, redelivered] = reader.take(2)? else { return None };
     let mut text = || String::from_utf8(reader.length_prefixed::<4>()?.to_vec()).ok();
-    let (exchange, routing_key) = (text()?, text()?);
+    let exchange = text()?;
+    let routing_key = text()?;
     let properties = Properties::split(reader.0).map(Properties::readable).unwrap_or_default();
     Some(AmqpMessage { exchange, routing_key, redelivered: redelivered != 0, properties })
 }
