@@ -53,7 +53,9 @@ pub(crate) async fn store(
     mut received: UnboundedReceiver<Entry>,
 ) -> Result<(), Unsettled> {
     let issue = intake.worker().health().issue(IssueKind::MqttBacklog);
-    let (mut waiting, mut limit, mut failures) = (Vec::new(), MAX_WRITE_MESSAGES, 0_u32);
+    let mut waiting = Vec::new();
+    let mut limit = MAX_WRITE_MESSAGES;
+    let mut failures = 0_u32;
     let mut healthy_at = None::<Instant>;
     loop {
         while waiting.is_empty() {
@@ -93,7 +95,9 @@ pub(crate) async fn store(
 
 /// Stores the first of `entries` in one write, and returns their number.
 async fn write(intake: &JobIntake, entries: &[Entry]) -> Result<usize, Unsettled> {
-    let (mut deliveries, mut bytes, mut count) = (Vec::new(), 0, 0);
+    let mut deliveries = Vec::new();
+    let mut bytes = 0;
+    let mut count = 0;
     for (Received { delivery, action, .. }, _) in entries {
         bytes += delivery.size();
         match action {

@@ -138,7 +138,8 @@ impl MqttConfigBuilder {
     /// Names the first invalid setting.
     pub fn build(self) -> Result<MqttConfig, InvalidSetting> {
         let Self(config) = self;
-        let (session, seconds) = (&config.session, Duration::from_secs);
+        let session = &config.session;
+        let seconds = Duration::from_secs;
         config
             .filters
             .iter()

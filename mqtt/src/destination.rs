@@ -122,7 +122,8 @@ impl Destination for MqttDestination {
     }
 
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
-        let (topic, retain) = (message.address().unwrap_or(&self.settings.topic), self.settings.retain);
+        let topic = message.address().unwrap_or(&self.settings.topic);
+        let retain = self.settings.retain;
         topic::check("the message's address", topic).map_err(Undelivered::rejected)?;
         let invalid = "an MQTT header needs at most 65,535 bytes of UTF-8 without control characters, and \
             `response-topic` needs a valid topic";

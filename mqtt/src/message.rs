@@ -64,7 +64,8 @@ pub(crate) fn delivery(Publish { topic, payload, properties, .. }: Publish) -> D
 /// Returns `None` if MQTT can't carry one of the headers.
 pub(crate) fn properties(message: &Outgoing) -> Option<PublishProperties> {
     let mut user_properties = vec![(Outgoing::ID_HEADER.to_owned(), message.id().to_string())];
-    let (mut response_topic, mut correlation_data) = (None, None);
+    let mut response_topic = None;
+    let mut correlation_data = None;
     for (name, value) in message.headers() {
         let text = || String::from_utf8(value.to_vec()).ok();
         match name {

@@ -69,9 +69,12 @@ impl<'a> Subscriber<'a> {
 
     pub(crate) async fn run(mut self, stop: &CancellationToken) {
         let MqttConfig { connection, session, .. } = self.config;
-        let (mut failures, mut closes, mut last_problem) = (0_u32, 0_u32, String::new());
+        let mut failures = 0_u32;
+        let mut closes = 0_u32;
+        let mut last_problem = String::new();
         while let Some(opened) = stop.run_until_cancelled(Link::open(connection, session)).await {
-            let (began, was_open) = (Instant::now(), opened.is_ok());
+            let began = Instant::now();
+            let was_open = opened.is_ok();
             let ended = match opened {
                 Ok((link, response)) => {
                     self.check_session(&response);
@@ -150,7 +153,8 @@ impl<'a> Subscriber<'a> {
         // Nothing more is read while this message waits for memory.
         let mut held = None::<Received>;
         loop {
-            let (cost, expiry) = (held.as_ref().map(Received::cost), self.notices.values().min().copied());
+            let cost = held.as_ref().map(Received::cost);
+            let expiry = self.notices.values().min().copied();
             let memory = Arc::clone(&self.memory);
             tokio::select! {
                 biased;
@@ -226,7 +230,8 @@ impl<'a> Subscriber<'a> {
         problem: Option<String>,
         acks: &UnboundedSender<Receipt>,
     ) -> Received {
-        let (qos, packet_id) = (publish.qos, publish.pkid);
+        let qos = publish.qos;
+        let packet_id = publish.pkid;
         let action = match problem {
             Some(problem) => Action::Reject(problem),
             None if message::clears_retained(&publish) => Action::Skip,

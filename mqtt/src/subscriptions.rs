@@ -102,7 +102,8 @@ impl<'a> Subscriptions<'a> {
 
     /// Records the response to the request in flight, and returns the granted filters.
     pub(crate) fn record(&mut self, response: SubAck) -> Vec<(&'a str, QoS)> {
-        let (mut granted, mut follows_refusal) = (Vec::new(), false);
+        let mut granted = Vec::new();
+        let mut follows_refusal = false;
         for (filter, code) in self.in_flight.drain(..).zip(response.return_codes) {
             match code {
                 SubscribeReasonCode::Success(qos) => {

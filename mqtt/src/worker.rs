@@ -105,7 +105,8 @@ impl MqttWorker {
     }
 
     async fn work(&self, shutdown: CancellationToken) -> Result<Summary, WorkerError> {
-        let (stop, (sender, receiver)) = (shutdown.child_token(), unbounded_channel());
+        let stop = shutdown.child_token();
+        let (sender, receiver) = unbounded_channel();
         let subscribing = async {
             let history = stop.run_until_cancelled(self.intake.has_history()).await;
             Subscriber::new(&self.config, self.health(), sender, matches!(history, Some(Ok(true))))
