@@ -59,7 +59,8 @@ pub async fn check(
     policy: &Policy,
     dead_letters: Option<&DeadLetterSubject>,
 ) -> Vec<Finding> {
-    let (mut findings, dead_letters) = (Vec::new(), dead_letters.map(|to| to.subject(config)));
+    let mut findings = Vec::new();
+    let dead_letters = dead_letters.map(|to| to.subject(config));
     let checks = async {
         let session = Connector::new(config.connection.clone()).session().await?;
         let version = session.client.server_info().version;
@@ -170,7 +171,8 @@ pub(crate) async fn subscription(
     subscription: &mut Subscription,
 ) -> Result<()> {
     let mut checks = Checks { session, config, policy, findings: &mut subscription.findings };
-    let (mut more, filters) = (Vec::new(), consumer.config.filters());
+    let mut more = Vec::new();
+    let filters = consumer.config.filters();
     let dead_letters = async {
         let Some(to) = dead_letters else { return Ok(()) };
         Checks { session, config, policy, findings: &mut more }.dead_letters(&filters, to).await

@@ -95,8 +95,10 @@ pub(crate) struct Session {
 impl Session {
     async fn connect(settings: &NatsConnection) -> Result<Self> {
         let describe = |error: String| format!("can't connect to {}: {error}", settings.address());
-        let (ended, denials) = (watch::Sender::new(None), broadcast::Sender::new(1024));
-        let (end, deny) = (ended.clone(), denials.clone());
+        let ended = watch::Sender::new(None);
+        let denials = broadcast::Sender::new(1024);
+        let end = ended.clone();
+        let deny = denials.clone();
         let options = settings.current_options().await.map_err(|error| {
             let is_malformed = error.is::<std::io::Error>();
             (if is_malformed { Error::Refused } else { Error::Unavailable })(describe(error.to_string()))
@@ -136,7 +138,8 @@ impl Session {
         timeout: Duration,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let (mut ended, mut denials) = (self.ended.subscribe(), self.denials.subscribe());
+        let mut ended = self.ended.subscribe();
+        let mut denials = self.denials.subscribe();
         let denied = async {
             loop {
                 match denials.recv().await {

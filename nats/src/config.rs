@@ -34,7 +34,8 @@ impl NatsConfig {
         stream: impl Into<String>,
         consumer: impl Into<String>,
     ) -> NatsConfigBuilder {
-        let (stream, consumer) = (stream.into(), consumer.into());
+        let stream = stream.into();
+        let consumer = consumer.into();
         NatsConfigBuilder(Self {
             connection: connection.into(),
             queue: format!("{stream}.{consumer}"),

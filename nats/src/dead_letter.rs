@@ -65,7 +65,8 @@ pub(crate) struct Publisher {
 #[async_trait]
 impl DeadLetters for Publisher {
     async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
-        let (delivery, mut headers) = (&dead_letter.delivery, HeaderMap::new());
+        let delivery = &dead_letter.delivery;
+        let mut headers = HeaderMap::new();
         let own = delivery.headers().iter().filter(|(name, _)| !name.starts_with(DeadLetter::HEADER_PREFIX));
         own.for_each(|(name, value)| append(&mut headers, name, value.as_deref().unwrap_or_default()));
         append(&mut headers, SUBJECT_HEADER, delivery.key().map(AsRef::as_ref).unwrap_or_default());

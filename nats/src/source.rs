@@ -112,7 +112,8 @@ impl Source {
     async fn pull(&self, session: &Session, max: usize, wait: Duration, batch: &mut Batch) -> Result<()> {
         // If a request runs out of time or bytes, NATS 2.9 counts the next redelivery without sending it. That message
         // is then overtaken until its deadline, so such a batch gets more time, and fits even the largest messages.
-        let (mut max, mut batch_wait) = (max, BATCH_WAIT);
+        let mut max = max;
+        let mut batch_wait = BATCH_WAIT;
         if self.state().expects_redeliveries {
             max = max.min(self.max_bytes(session) / (session.client.max_payload() + MAX_SUBJECTS_LEN)).max(1);
             batch_wait = (self.state().consumer.config.deadline() / 10).clamp(BATCH_WAIT, MAX_WAIT);
@@ -138,7 +139,9 @@ impl Source {
         let subject = format!("{}.CONSUMER.MSG.NEXT.{}", session.api_prefix, self.config.queue);
         let no_response = || Error::NoResponse(subject.clone());
         let receive = async {
-            let (client, inbox, mut expected) = (&session.client, session.client.new_inbox(), max);
+            let client = &session.client;
+            let inbox = session.client.new_inbox();
+            let mut expected = max;
             let mut replies = client.subscribe(inbox.clone()).await.map_err(|_| Error::lost())?;
             let sent = client.publish_with_reply(subject.clone(), inbox, request.to_string().into()).await;
             sent.map_err(|_| Error::lost())?;
@@ -171,7 +174,9 @@ impl Source {
     }
 
     async fn find_unreadable(&self, session: &Session, max: usize) -> Batch {
-        let (mut found, last_received, queue) = (BTreeMap::new(), self.state().last_received, self.queue());
+        let mut found = BTreeMap::new();
+        let last_received = self.state().last_received;
+        let queue = self.queue();
         let search = unreadable::find(session, &self.config, last_received, &mut found);
         if let Err(error) = session.guard(&session.api_prefix, TIMEOUT, search).await {
             tracing::warn!(queue, %error, "can't check whether an unreadable message broke the connection");
@@ -187,7 +192,8 @@ impl Source {
         } else {
             dead_letter::restore(&mut message);
         }
-        let (stored_at, ttl) = (Timestamp::from_micros(message.time / 1000), message.ttl());
+        let stored_at = Timestamp::from_micros(message.time / 1000);
+        let ttl = message.ttl();
         let delivery = Delivery::new(Position::in_queue(self.queue()), Some(message.payload))
             .with_key(Some(message.subject))
             .with_headers(message.headers)
@@ -206,12 +212,14 @@ impl Source {
 
     /// Sends one reply for each receipt. The server handles them in order, so only the last needs a confirmation.
     async fn reply(&self, entries: Vec<(&Receipt, Bytes)>) -> EntryResults {
-        let (session, now) = (self.connector.session().await?, SystemClock.monotonic());
+        let session = self.connector.session().await?;
+        let now = SystemClock.monotonic();
         if self.state().checked_on.as_ptr() != Arc::as_ptr(&session) || now >= self.state().checked_until {
             let mut state = self.update(self.read_consumer(&session).await?);
             (state.checked_on, state.checked_until) = (Arc::downgrade(&session), now + CHECK_LIFETIME);
         }
-        let (current, mut replies) = (format!("{} ", self.state().generation), Vec::new());
+        let current = format!("{} ", self.state().generation);
+        let mut replies = Vec::new();
         let results = entries.into_iter().map(|(receipt, body)| {
             let added = receipt.strip_prefix(&current).map(|to| replies.push((to.to_owned(), body)));
             added.ok_or_else(|| PullError::expired("the consumer was replaced"))
@@ -245,7 +253,8 @@ impl PullClient for Source {
 
     async fn subscribe(&self) -> Result<Subscription, PullError> {
         self.state().checked_on = Weak::new();
-        let (config, dead_letters) = (&self.config, self.dead_letters.as_deref());
+        let config = &self.config;
+        let dead_letters = self.dead_letters.as_deref();
         let has_subscribed = self.state().generation > 0;
         let refusal_is_fatal = config.fails_on_refusal && !has_subscribed;
         let session = self.connector.session().await.map_err(|error| match error {
@@ -280,7 +289,8 @@ impl PullClient for Source {
         if self.state().has_new_settings {
             return Err(PullError::unavailable("the consumer's settings have changed"));
         }
-        let (session, mut batch) = (self.connector.session().await?, Vec::new());
+        let session = self.connector.session().await?;
+        let mut batch = Vec::new();
         let generation = self.state().generation;
         if std::mem::take(&mut self.state().was_disconnected) {
             batch = self.find_unreadable(&session, max).await;

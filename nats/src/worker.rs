@@ -85,7 +85,8 @@ impl Adapter for NatsConfig {
         chosen: Chosen<DeadLetterSubject>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<NatsWorker, InvalidSetting> {
-        let (mut settings, dead_letters) = (chosen.settings, chosen.letters.map(|to| to.subject(&self)));
+        let mut settings = chosen.settings;
+        let dead_letters = chosen.letters.map(|to| to.subject(&self));
         let prefix = format!("{}.", self.stream);
         settings = settings.consuming(move |source| source.starts_with(&prefix));
         einmal::__private::ignore_ordering_key(&mut settings, &self.stream);

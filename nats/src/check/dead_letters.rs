@@ -56,7 +56,8 @@ async fn retains(session: &Session, stream: &Stream, to: &str) -> Result<bool> {
 fn limits(stream: &Stream) -> Finding {
     let warn = |text: &str, fix| Finding::warning(DEAD_LETTERS, stream::describe(stream, text), fix);
     let blocks = |cause, fix| warn(&format!("{cause}, so failed messages stay unacknowledged"), fix);
-    let (config, limits) = (&stream.config, stream::discarding_limits(stream, Duration::MAX));
+    let config = &stream.config;
+    let limits = stream::discarding_limits(stream, Duration::MAX);
     match () {
         () if config.sealed => blocks("is sealed", "use another stream"),
         () if config.allow_msg_counter => blocks("accepts only counters", "use another stream"),

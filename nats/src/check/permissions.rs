@@ -16,7 +16,8 @@ const DENIAL_WAIT: Duration = Duration::from_millis(250);
 
 /// Checks the permissions of every worker. `exists` is whether the consumer does, and so should respond.
 pub(super) async fn consuming(session: &Session, config: &NatsConfig, exists: bool) -> Result<[Finding; 3]> {
-    let (api, NatsConfig { stream, queue, .. }) = (&session.api_prefix, config);
+    let api = &session.api_prefix;
+    let NatsConfig { stream, queue, .. } = config;
     let subject = format!("{api}.CONSUMER.MSG.NEXT.{queue}");
     let fetch = tokio::select! {
         probed = probe(session, &subject, MALFORMED) => finding("fetch messages", probed, exists)?,

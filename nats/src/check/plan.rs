@@ -33,7 +33,8 @@ struct Limits {
 
 /// Returns the stream that a worker would create.
 pub(super) fn new_stream(session: &Session, name: &str, subjects: &[String], replicas: u64) -> Stream {
-    let (mut stream, server) = (Stream::default(), session.client.server_info());
+    let mut stream = Stream::default();
+    let server = session.client.server_info();
     stream.config.name = name.into();
     stream.config.subjects = if subjects.is_empty() { vec![name.into()] } else { subjects.into() };
     (stream.config.retention, stream.config.num_replicas) = ("limits".into(), replicas);
@@ -44,7 +45,8 @@ pub(super) fn new_stream(session: &Session, name: &str, subjects: &[String], rep
 
 /// `earlier` is the number of streams that the worker creates before this one.
 pub(super) async fn create_stream(session: &Session, stream: &Stream, earlier: u64) -> Result<[Finding; 2]> {
-    let (name, subjects) = (&stream.config.name, &stream.config.subjects);
+    let name = &stream.config.name;
+    let subjects = &stream.config.subjects;
     let obstacle = async {
         let because =
             |text: &str| Some(stream::describe(stream, &format!("can't be declared, because {text}")));
@@ -76,7 +78,8 @@ pub(super) async fn create_consumer(
     config: &NatsConfig,
     stream: &Stream,
 ) -> Result<Vec<Finding>> {
-    let (queue, count) = (&config.queue, stream.state.consumer_count);
+    let queue = &config.queue;
+    let count = stream.state.consumer_count;
     let obstacle = async {
         let because = |text: &str| Some(format!("the consumer {queue:?} can't be declared, because {text}"));
         if stream.config.retention == "workqueue"

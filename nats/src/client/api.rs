@@ -82,7 +82,8 @@ impl ConsumerConfig {
 impl Session {
     /// Calls JetStream's API. Returns `None` if the stream, consumer or message does not exist.
     pub(crate) async fn call<T: DeserializeOwned>(&self, path: &str, body: Value) -> Result<Option<T>> {
-        let (subject, body) = (format!("{}.{path}", self.api_prefix), body.to_string().into());
+        let subject = format!("{}.{path}", self.api_prefix);
+        let body = body.to_string().into();
         match parse(&subject, &self.request(&subject, (HeaderMap::new(), body), TIMEOUT).await?) {
             Err(Error::Api(code, _)) if NOT_FOUND.contains(&code) => Ok(None),
             Err(Error::Api(code, text)) => Err(Error::Api(code, format!("{path} failed: {text}"))),
@@ -142,7 +143,8 @@ impl Session {
             consumers: Vec<Consumer>,
             missing: Vec<String>,
         }
-        let (path, mut offset) = (format!("CONSUMER.LIST.{stream}"), 0);
+        let path = format!("CONSUMER.LIST.{stream}");
+        let mut offset = 0;
         loop {
             let page: Page = self.call(&path, json!({ "offset": offset })).await?.unwrap_or_default();
             let mut filters = page.consumers.iter().flat_map(|consumer| consumer.config.filters());

@@ -27,9 +27,11 @@ pub(crate) async fn find(
     let Some(info) = session.consumer(config).await?.filter(|info| info.num_ack_pending > 0) else {
         return Ok(());
     };
-    let (path, floor) = (format!("STREAM.MSG.GET.{}", config.stream), info.ack_floor.stream_seq);
+    let path = format!("STREAM.MSG.GET.{}", config.stream);
+    let floor = info.ack_floor.stream_seq;
     let starts = Some(last_received).filter(|last| *last > floor).into_iter().chain([floor]);
-    let (queue, filters) = (&config.queue, info.config.filters());
+    let queue = &config.queue;
+    let filters = info.config.filters();
     let searches: Vec<_> =
         starts.flat_map(|start| filters.iter().map(move |filter| (start, *filter))).collect();
     for (mut sequence, filter) in searches {
@@ -44,13 +46,16 @@ pub(crate) async fn find(
             let text = |name| field(name).and_then(Value::as_str).unwrap_or_default();
             let malformed = || Error::NoResponse(path.clone());
             let decode = |name| BASE64_STANDARD.decode(text(name)).map_err(|_| malformed());
-            let (subject, block) = (text("subject"), decode("hdrs")?);
+            let subject = text("subject");
+            let block = decode("hdrs")?;
             if !is_readable(subject, &block) && !found.contains_key(&sequence) {
                 tracing::warn!(queue, sequence, "a malformed header or subject broke the connection");
                 // The server identifies an acknowledged message only by its sequence number.
                 let reply = format!("$JS.ACK.{queue}.2.{sequence}.{}.0.0", info.delivered.consumer_seq);
-                let (subject, time) = (subject.to_owned().into(), nanos(text("time")).ok_or_else(malformed)?);
-                let (headers, payload) = (headers(&block), decode("data")?.into());
+                let subject = subject.to_owned().into();
+                let time = nanos(text("time")).ok_or_else(malformed)?;
+                let headers = headers(&block);
+                let payload = decode("data")?.into();
                 let message = Received { subject, headers, payload, reply, sequence, time, count: 2 };
                 found.insert(sequence, message);
             }
