@@ -24,7 +24,8 @@ impl Attempts {
 
     /// Returns the ID of a receive that failed or was dropped within `lifetime` of its start, or else a new ID.
     pub(super) fn begin(&self, lifetime: Duration) -> Arc<str> {
-        let (mut ids, now) = (self.ids(), SystemClock.monotonic());
+        let mut ids = self.ids();
+        let now = SystemClock.monotonic();
         ids.retain(|(_, at)| now < *at + lifetime.min(MAX_LIFETIME));
         if let Some((id, _)) = ids.iter().find(|(id, _)| Arc::strong_count(id) == 1) {
             return Arc::clone(id);

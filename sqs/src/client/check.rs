@@ -74,7 +74,8 @@ pub(super) async fn findings(
     policy: &Policy,
     dead_letters: Option<&DeadLetterQueue>,
 ) -> Vec<Finding> {
-    let (name, mut findings) = (config.queue(), Vec::new());
+    let name = config.queue();
+    let mut findings = Vec::new();
     if let Some(attributes) = attributes {
         findings.push(Finding::passed("queue", format!("the queue {name:?} exists")));
         findings.push(delivery_limit(name, attributes, policy));

@@ -55,7 +55,8 @@ impl Consumer {
     }
 
     fn pulled(&self, mut message: Message, origin: &Origin) -> Option<Pulled> {
-        let (id, receipt) = (message.message_id.clone()?, message.receipt_handle.take()?);
+        let id = message.message_id.clone()?;
+        let receipt = message.receipt_handle.take()?;
         let mut delivery = to_delivery(message, self.config.queue.name.clone(), self.config.unwrap_envelopes);
         if self.worker.is_none() {
             delivery = with_source_queue(delivery);

@@ -93,8 +93,11 @@ pub(crate) fn encode(
 
 /// Reverses [`encode`]. A malformed `einmal-encoding` or `einmal-headers` stays an ordinary header.
 pub(super) fn decode(body: String, attributes: Attributes) -> (Option<Bytes>, Vec<Header>, DataTypes) {
-    let (body, mut decoded) = (Bytes::from(body), None);
-    let (mut headers, mut unpacked, mut types) = (Vec::new(), Vec::new(), HashMap::new());
+    let body = Bytes::from(body);
+    let mut decoded = None;
+    let mut headers = Vec::new();
+    let mut unpacked = Vec::new();
+    let mut types = HashMap::new();
     for (name, MessageAttributeValue { string_value, binary_value, data_type, .. }) in attributes {
         let value =
             string_value.map(String::into_bytes).or(binary_value.map(Blob::into_inner)).unwrap_or_default();

@@ -44,7 +44,8 @@ fn sns(body: &str) -> Option<Unwrapped> {
     }
     let mut members = with_members(body, &["TopicArn", "Type"])?;
     string(members.remove("Type")?).filter(|kind| kind == "Notification")?;
-    let (id, content) = (string(members.get("MessageId")?)?, string(members.remove("Message")?)?);
+    let id = string(members.get("MessageId")?)?;
+    let content = string(members.remove("Message")?)?;
     let attributes: Option<BTreeMap<String, Attribute>> =
         serde_json::from_str(members.remove("MessageAttributes").map_or("null", RawValue::get)).ok()?;
     let attributes = attributes.into_iter().flatten().map(|(name, Attribute { data_type, value })| {
@@ -58,7 +59,8 @@ fn sns(body: &str) -> Option<Unwrapped> {
 
 fn event_bridge(body: &str) -> Option<Unwrapped> {
     let mut members = with_members(body, &["detail-type", "source", "account", "region", "time"])?;
-    let (id, content) = (string(members.get("id")?)?, members.remove("detail")?.get().to_owned());
+    let id = string(members.get("id")?)?;
+    let content = members.remove("detail")?.get().to_owned();
     Some(Unwrapped { id, content, headers: prefixed("eventbridge", members).collect() })
 }
 
