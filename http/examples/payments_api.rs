@@ -165,7 +165,9 @@ fn print_commands(server: SocketAddr) {
         format!("http://{server}/{path} {caller} -H 'idempotency-key: {key}' -d '{order}'")
     };
     let curl = |key, order| format!("curl -i {}", post("payments", key, order));
-    let (first, concurrent, interrupted) = (curl("a", "100 EUR"), curl("b", "100 EUR"), curl("c", "5 EUR"));
+    let first = curl("a", "100 EUR");
+    let concurrent = curl("b", "100 EUR");
+    let interrupted = curl("c", "5 EUR");
     println!("# The first request takes 3 s. Run it again to get the stored response:\n{first}");
     println!("# A different payment with the same key gets 422:\n{}", curl("a", "900 EUR"));
     println!("# Of two concurrent requests, one gets 409:\n{concurrent} & {concurrent}");

@@ -88,8 +88,10 @@ async fn receive() -> Result<()> {
 }
 
 fn print_commands() -> Result<()> {
-    let (now, curl) = (now()?, format!("curl -i -d slow http://{ADDRESS}/hooks"));
-    let (id, signature) = (format!("msg_{now}"), STANDARD.encode(sign(&format!("msg_{now}.{now}.slow"))?));
+    let now = now()?;
+    let curl = format!("curl -i -d slow http://{ADDRESS}/hooks");
+    let id = format!("msg_{now}");
+    let signature = STANDARD.encode(sign(&format!("msg_{now}.{now}.slow"))?);
     println!("# Ten events, three times each:\ncargo run -p einmal-http --example webhook send");
     println!(
         "# wait: responds after the 3 s handler, and immediately to a duplicate. The signature is valid for 5 minutes."
@@ -119,7 +121,8 @@ async fn send() -> Result<()> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
     for event in 0..10 {
-        let (id, body) = (format!("msg_{now}_{event}"), format!(r#"{{"order":{event}}}"#));
+        let id = format!("msg_{now}_{event}");
+        let body = format!(r#"{{"order":{event}}}"#);
         for attempt in 1..=3 {
             let mac = sign(&format!("{id}.{now}.{body}"))?;
             let request = Request::post("/hooks/standard")

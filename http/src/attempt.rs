@@ -194,8 +194,12 @@ where
     if has_no_free_permit && matches!(route.idempotent.has_answer(key).await, Ok(false)) {
         return AttemptResult::Refused(busy());
     }
-    let (mut call, mut recorded, mut permit) = (Some(call), None, None);
-    let (call_slot, response_slot, permit) = (&mut call, &mut recorded, &mut permit);
+    let mut call = Some(call);
+    let mut recorded = None;
+    let mut permit = None;
+    let call_slot = &mut call;
+    let response_slot = &mut recorded;
+    let permit = &mut permit;
     let work = move |claim: Claim, steps: Steps| async move {
         drop(claim_permit);
         // The permit is held until the response is stored, which can last as long as a store outage.
@@ -372,7 +376,8 @@ impl Drop for ReleaseOnDrop<'_> {
         let Some((route, claim)) = self.0.take() else { return };
         // Without a runtime the store cannot be called. The claim then ends when its lease expires.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let (store, claim) = (Arc::clone(&route.config.store), claim.clone());
+        let store = Arc::clone(&route.config.store);
+        let claim = claim.clone();
         runtime.spawn(async move {
             if let Err(error) = einmal::DedupStoreExt::release(&*store, &claim, Duration::ZERO).await {
                 log_repeated!(warn, error;

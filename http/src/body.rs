@@ -143,7 +143,8 @@ pub(crate) async fn read<B: http_body::Body<Data = Bytes>>(
         return ReadResult::TooLong(Body::unread(body));
     }
     let mut body = Box::pin(body);
-    let (mut chunks, mut trailers) = (Chunks::default(), None);
+    let mut chunks = Chunks::default();
+    let mut trailers = None;
     // The timer is created lazily, because most bodies are ready immediately.
     let mut timer = None;
     loop {
@@ -248,7 +249,8 @@ mod tests {
     #[test]
     fn single_chunk_body_is_not_copied() {
         let chunk = Bytes::from(vec![7; 100]);
-        let (pointer, frames) = (chunk.as_ptr(), [Bytes::new(), chunk, Bytes::new()]);
+        let pointer = chunk.as_ptr();
+        let frames = [Bytes::new(), chunk, Bytes::new()];
         let frames = stream::iter(frames.map(|data| Ok::<_, Infallible>(Frame::data(data))));
         let read = read(StreamBody::new(frames), 100, &einmal::SystemClock, Timeout::Never).now_or_never();
         let Some(ReadResult::Whole { bytes, .. }) = read else { panic!("expected a complete body") };

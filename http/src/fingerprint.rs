@@ -251,7 +251,8 @@ mod tests {
                 format!("--{boundary}\r\ncontent-type: text/plain\r\n\r\n{file}\r\n--{boundary}--\r\n");
             rule.for_request(&request.body(()).unwrap().into_parts().0, body.as_bytes())
         };
-        let (strict, rule) = (Fingerprints::default(), Fingerprints::default().without_boundary());
+        let strict = Fingerprints::default();
+        let rule = Fingerprints::default().without_boundary();
         assert_ne!(upload(strict, "----One", "a"), upload(strict, "two", "a"));
         assert_eq!(upload(rule, "----One", "a"), upload(rule, "\"t=o\"", "a"));
         assert_ne!(upload(rule, "one", "a"), upload(rule, "one", "b"));
@@ -264,7 +265,8 @@ mod tests {
 
     #[test]
     fn canonical_json_ignores_formatting() {
-        let (one, two) = (r#"{"a":1,"b":2}"#, r#"{ "b": 2.0, "a": 1 }"#);
+        let one = r#"{"a":1,"b":2}"#;
+        let two = r#"{ "b": 2.0, "a": 1 }"#;
         let rule = Fingerprints::default();
         assert_ne!(fingerprint(rule, "POST", "/", one), fingerprint(rule, "POST", "/", two));
         assert_eq!(

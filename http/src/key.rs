@@ -145,7 +145,8 @@ mod tests {
         }
         // Try every byte that a header value can contain.
         for byte in (0..=255_u8).filter(|byte| HeaderValue::from_bytes(&[*byte]).is_ok()) {
-            let (unquoted, quoted) = ([b'a', byte, b'b'], [b'"', b'a', byte, b'b', b'"']);
+            let unquoted = [b'a', byte, b'b'];
+            let quoted = [b'"', b'a', byte, b'b', b'"'];
             let good = byte.is_ascii_graphic();
             assert_eq!(parse(&[&unquoted], false).is_ok(), good && !b",\"".contains(&byte), "{byte:#x}");
             assert_eq!(parse(&[&quoted], false).is_ok(), good && !b"\\\"".contains(&byte), "{byte:#x}");
@@ -176,7 +177,8 @@ mod tests {
         let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("../tests/data/structured-fields/string.json");
         let cases: Vec<Value> = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
-        let (mut read, mut refused) = (0, 0);
+        let mut read = 0;
+        let mut refused = 0;
         for case in &cases {
             // A header with several lines is rejected before it is parsed.
             let [raw] = &case["raw"].as_array().unwrap()[..] else { continue };

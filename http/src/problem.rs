@@ -68,7 +68,10 @@ impl Problem {
             detail: &'a str,
         }
         let kind = base.map(|base| format!("{base}{}", self.code));
-        let (title, status, code, detail) = (self.title, self.status.as_u16(), self.code, &*self.detail);
+        let title = self.title;
+        let status = self.status.as_u16();
+        let code = self.code;
+        let detail = &*self.detail;
         Fields { kind, title, status, code, detail }
     }
 

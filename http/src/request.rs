@@ -97,7 +97,8 @@ where
     }
     let mut call = Box::new(Call { inner, parts, body: Body::whole(bytes).with_trailers(trailers) });
     // 3b. Claim the key, run the handler and store its response, or get the result of an earlier request.
-    let (mut waiter, mut conflicts) = (DuplicateWaiter::new(&route), 0);
+    let mut waiter = DuplicateWaiter::new(&route);
+    let mut conflicts = 0;
     loop {
         match run_attempt(&route, &key, fingerprint, call).await {
             AttemptResult::Responded(result) => return result,

@@ -38,7 +38,8 @@ pub(crate) async fn accept<R>(
         "replayed"
     });
 
-    let (prefer, is_first) = (Prefer::from_headers(&request.headers), existing_status.is_none());
+    let prefer = Prefer::from_headers(&request.headers);
+    let is_first = existing_status.is_none();
     let max_wait = prefer.max_wait().or(match acceptor.settings.respond.unwrap_or_default() {
         Respond::WhenDone => None,
         Respond::AtOnce => Some(Duration::ZERO),
@@ -108,7 +109,8 @@ impl Acceptor {
     ///
     /// Returns `None` if `until` passes first, too many requests are already waiting, or the server is shutting down.
     pub(super) async fn wait(&self, route: &Route, key: &DedupKey, until: Duration) -> Option<Status> {
-        let (jobs, id) = (self.jobs.in_scope(key.scope().clone()), key.id().as_str());
+        let jobs = self.jobs.in_scope(key.scope().clone());
+        let id = key.id().as_str();
         let left =
             Some(until.saturating_sub(route.config.clock.monotonic())).filter(|left| !left.is_zero())?;
         let _permit = route.waiter_permits.try_acquire().ok()?;

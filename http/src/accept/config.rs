@@ -352,7 +352,8 @@ impl IdempotencyLayerBuilder {
         }
         accept.headers.push(config.header.clone());
 
-        let (store, clock) = (Arc::clone(&config.store), Arc::clone(&config.clock));
+        let store = Arc::clone(&config.store);
+        let clock = Arc::clone(&config.clock);
         let jobs = Jobs::builder(Arc::clone(&store), &accept.name).prefix(&config.prefix);
         let jobs = jobs.bound(accept.bound).clock(clock).without_origin_tracking().build()?;
         let attempts =
@@ -366,15 +367,16 @@ impl IdempotencyLayerBuilder {
             .worker(WorkerConfig { stalled_after: Duration::MAX, ..accept.worker });
         let mut worker = config.outbox.clone().into_iter().fold(configure(worker), JobWorkerBuilder::outbox);
 
-        let (addresses, recovers) =
-            (Addresses::new(&accept.base, config, jobs.name())?, accept.recover.is_some());
+        let addresses = Addresses::new(&accept.base, config, jobs.name())?;
+        let recovers = accept.recover.is_some();
         route.endpoint = einmal::__private::monitor_routes(&route.idempotent, Some(jobs.name()));
         let acceptor =
             Arc::new(Acceptor { settings: accept, jobs, addresses, worker_ended: OnceLock::new() });
         route.acceptor = Some(Arc::clone(&acceptor));
         let route = Arc::new(route);
         if recovers {
-            let (route, acceptor) = (Arc::clone(&route), Arc::clone(&acceptor));
+            let route = Arc::clone(&route);
+            let acceptor = Arc::clone(&acceptor);
             worker =
                 worker.recover(move |context| recover(Arc::clone(&route), Arc::clone(&acceptor), context));
         }

@@ -50,20 +50,21 @@ impl Operations {
     }
 
     async fn respond(&self, request: request::Parts) -> Result<OperationResponse, Problem> {
-        let (route, acceptor, arrived) = (&*self.0, &*self.1, self.0.config.clock.monotonic());
+        let route = &*self.0;
+        let acceptor = &*self.1;
+        let arrived = self.0.config.clock.monotonic();
         let path = request.uri.path().trim_end_matches('/');
         let (path, is_result) = path.strip_suffix(RESULT_SUFFIX).map_or((path, false), |path| (path, true));
         let cancels = request.method == Method::DELETE && !is_result;
         if !cancels && ![Method::GET, Method::HEAD].contains(&request.method) {
             return Ok(not_allowed(route, if is_result { "GET, HEAD" } else { "GET, HEAD, DELETE" }));
         }
-        let (scope, segment) = (scope(route, &request).await?, path.rsplit('/').next().unwrap_or_default());
+        let scope = scope(route, &request).await?;
+        let segment = path.rsplit('/').next().unwrap_or_default();
         let key = acceptor.addresses.decode_key(scope, segment).await?.ok_or_else(not_found)?;
-        let (jobs, id, prefer) = (
-            acceptor.jobs.in_scope(key.scope().clone()),
-            key.id().as_str(),
-            Prefer::from_headers(&request.headers),
-        );
+        let jobs = acceptor.jobs.in_scope(key.scope().clone());
+        let id = key.id().as_str();
+        let prefer = Prefer::from_headers(&request.headers);
         if let Some(max_wait) = prefer.max_wait().filter(|_| !cancels) {
             acceptor.wait(route, &key, arrived.saturating_add(max_wait)).await;
         }
@@ -119,7 +120,8 @@ impl<B> Service<Request<B>> for Operations {
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let (this, (request, _)) = (self.clone(), request.into_parts());
+        let this = self.clone();
+        let (request, _) = request.into_parts();
         Box::pin(async move {
             let result = this.respond(request).await;
             Ok(result.unwrap_or_else(|problem| problem.response(this.0.config.type_base.as_deref())))

@@ -54,7 +54,8 @@ impl Prefer {
 
 /// Splits `text` at each `separator` that is not inside a quoted string.
 fn split(text: &str, separator: char) -> impl Iterator<Item = &str> {
-    let (mut in_quotes, mut is_escaped) = (false, false);
+    let mut in_quotes = false;
+    let mut is_escaped = false;
     text.split(move |next| {
         let was_escaped = std::mem::replace(&mut is_escaped, false);
         match next {

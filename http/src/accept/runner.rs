@@ -69,9 +69,11 @@ where
 {
     async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
         let steps = context.steps();
-        let (route, mut request) = (&*self.route, request(&self.acceptor, context)?.map(Full::new));
+        let route = &*self.route;
+        let mut request = request(&self.acceptor, context)?.map(Full::new);
         let writes = route.attach_writes(claim, &steps, &mut request);
-        let (uri, marker) = (request.uri().clone(), StoredRequestMarker::default());
+        let uri = request.uri().clone();
+        let marker = StoredRequestMarker::default();
         request.extensions_mut().insert(marker.clone());
         request.extensions_mut().insert(steps.clone());
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -129,7 +131,8 @@ where
         if !is_stored_by_policy && !is_last_attempt {
             return Err(Failure::retry(format!("the handler responded with {}", parts.status)));
         }
-        let (status, responded) = (parts.status, Responded::new(&parts));
+        let status = parts.status;
+        let responded = Responded::new(&parts);
         let record = record(route, parts, body).await;
         let effect = match writes.filter(|_| is_stored_by_policy) {
             Some(writes) => match route.finish_writes(writes, responded, record.clone()).await {

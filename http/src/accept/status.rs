@@ -137,7 +137,8 @@ fn running_status(status: &Status) -> Value {
 
 /// Returns the status fields of an operation whose handler has responded.
 fn finished_status(response: &Response<Body<()>>, is_complete: bool) -> Value {
-    let (code, mut headers) = (response.status(), Map::new());
+    let code = response.status();
+    let mut headers = Map::new();
     for name in response.headers().keys() {
         let values =
             response.headers().get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));

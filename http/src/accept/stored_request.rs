@@ -98,8 +98,8 @@ pub(super) fn job(
 
 /// Rebuilds the request from the delivery of a job.
 pub(super) fn request(settings: &Accept, delivery: &Delivery) -> Result<Request<Bytes>, Failure> {
-    let (pseudo_header, body) =
-        (|name| delivery.header(name).flatten().next(), delivery.payload().cloned().unwrap_or_default());
+    let pseudo_header = |name| delivery.header(name).flatten().next();
+    let body = delivery.payload().cloned().unwrap_or_default();
     let not_a_request = || Failure::reject("the job is not a stored HTTP request");
     let (method, path) = pseudo_header(METHOD).zip(pseudo_header(PATH)).ok_or_else(not_a_request)?;
     let mut request =

@@ -47,7 +47,8 @@ impl Follower<'_> {
         let Some(addresses) = Addresses::from_response(&response, &self.poll.original_url) else {
             return response;
         };
-        let (url, wait) = (response.url().clone(), self.retry_after(&response));
+        let url = response.url().clone();
+        let wait = self.retry_after(&response);
         let (mut last_accepted, body) = Accepted::split(response);
         let polls = async {
             self.buffer_body(&mut last_accepted, body).await;
@@ -69,7 +70,8 @@ impl Follower<'_> {
         url: &Url,
         extensions: &mut Extensions,
     ) -> Option<Response> {
-        let (began, mut failures) = (self.clock.monotonic(), 0_u32);
+        let began = self.clock.monotonic();
+        let mut failures = 0_u32;
         loop {
             wait = wait.max(MIN_WAIT);
             if wait >= self.limit.saturating_sub(self.clock.monotonic().saturating_sub(began)) {

@@ -260,8 +260,8 @@ impl WebhookDestination {
         message: &Outgoing,
         deadline: Duration,
     ) -> Result<(), DeliveryFailure> {
-        let (url, failure) =
-            (&endpoint.url, |kind, reason| DeliveryFailure { kind, reason, retry_after: None });
+        let url = &endpoint.url;
+        let failure = |kind, reason| DeliveryFailure { kind, reason, retry_after: None };
         let request = request::signed_request(endpoint, message, self.clock.wall())
             .map_err(|reason| failure(FailureKind::InvalidMessage, reason))?;
         let response = match self.with_deadline(deadline, self.transport.send(url, request)).await {

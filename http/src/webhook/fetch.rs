@@ -119,7 +119,8 @@ impl<T: Send + Sync> KeyCache<T> {
             .and_then(|bytes| (self.read)(&bytes).ok_or_else(|| "the document contains no key".into()))
         {
             Ok(document) => {
-                let (document, mut cached) = (Arc::new(document), self.cached());
+                let document = Arc::new(document);
+                let mut cached = self.cached();
                 cached.retain(|cached| cached.url != url);
                 let since = clock.monotonic();
                 push(&mut cached, CacheEntry { url: url.to_owned(), since, document: Arc::clone(&document) });

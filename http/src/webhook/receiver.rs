@@ -310,7 +310,9 @@ async fn handle(
     provider: &Provider,
     events: impl Iterator<Item = Delivery>,
 ) -> Result<Answer, Problem> {
-    let (mut result, mut first_problem, mut first_rejection) = (None, None, None);
+    let mut result = None;
+    let mut first_problem = None;
+    let mut first_rejection = None;
     for event in events {
         match process(event).await.map(result_for_sender) {
             Ok(Ok(bytes)) => result = bytes,
@@ -331,7 +333,8 @@ async fn handle_other_method<B>(
     endpoint: &ReceiverState,
     parts: &Parts,
 ) -> Result<Response<Body<B>>, Problem> {
-    let (body, at) = (&Bytes::new(), endpoint.clock.wall());
+    let body = &Bytes::new();
+    let at = endpoint.clock.wall();
     let webhook = Webhook { uri: &parts.uri, headers: &parts.headers, body, at };
     let provider = Sender::find(endpoint, &webhook).await?.provider;
     if let Some((_, handshake)) = provider.handshakes.iter().find(|(method, _)| *method == parts.method) {
@@ -399,7 +402,8 @@ async fn publish(
     dead_letters: &dyn DeadLetters,
     dead_letter: DeadLetter,
 ) -> Result<(), Problem> {
-    let (scope, reason) = (Arc::clone(endpoint.position.source()), dead_letter.reason.clone());
+    let scope = Arc::clone(endpoint.position.source());
+    let reason = dead_letter.reason.clone();
     dead_letters
         .publish(dead_letter)
         .await

@@ -33,7 +33,8 @@ impl Case {
         for (name, value) in &self.headers {
             headers.append(HeaderName::from_static(name), value.parse().unwrap());
         }
-        let (uri, body) = (self.uri.parse::<Uri>().unwrap(), Bytes::from_static(self.body.as_bytes()));
+        let uri = self.uri.parse::<Uri>().unwrap();
+        let body = Bytes::from_static(self.body.as_bytes());
         let at = Timestamp::from_micros(self.at * 1_000_000);
         let webhook = Webhook { uri: &uri, headers: &headers, body: &body, at };
         self.provider.verify(&webhook, &SystemClock).now_or_never().unwrap()
@@ -233,7 +234,8 @@ fn tampered_body_or_signature_is_refused() {
 #[test]
 fn timestamp_tolerance_applies_to_past_and_future() {
     for mut case in cases().into_iter().filter(|case| case.at != 0) {
-        let (signed, tolerance) = (case.at, if case.name == "paddle" { 5 } else { 300 });
+        let signed = case.at;
+        let tolerance = if case.name == "paddle" { 5 } else { 300 };
         for (at, good) in [
             (signed - tolerance, true),
             (signed + tolerance, true),
@@ -322,7 +324,8 @@ fn to_hex(bytes: &[u8]) -> String {
 
 #[test]
 fn presets_have_the_expected_retry_behaviour_and_limits() {
-    let (url, key) = ("https://a.example/hook", "58".to_owned() + &"66".repeat(31));
+    let url = "https://a.example/hook";
+    let key = "58".to_owned() + &"66".repeat(31);
     for (provider, comes_back, result_content_type, hours, mib) in [
         (Provider::stripe(["a"]), true, false, 72, 1),
         (Provider::standard_webhooks(["a"]), true, false, 76, 1),

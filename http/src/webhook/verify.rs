@@ -35,7 +35,8 @@ pub struct Webhook<'a> {
 /// Shows only sizes, because the URI, headers and body can contain secrets.
 impl fmt::Debug for Webhook<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (headers, body) = (self.headers.len(), self.body.len());
+        let headers = self.headers.len();
+        let body = self.body.len();
         f.debug_struct("Webhook").field("headers", &headers).field("body", &body).finish_non_exhaustive()
     }
 }

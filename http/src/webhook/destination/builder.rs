@@ -68,7 +68,8 @@ pub struct WebhookDestinationBuilder {
 
 impl WebhookDestinationBuilder {
     fn new(target: TargetConfig) -> Self {
-        let (policy, clock) = (WebhookDestination::POLICY, Arc::new(SystemClock));
+        let policy = WebhookDestination::POLICY;
+        let clock = Arc::new(SystemClock);
         Self { target, policy, guard: None, per_endpoint: None, proxy: None, tls: Tls::default(), clock }
     }
 
@@ -135,8 +136,8 @@ impl WebhookDestinationBuilder {
                 return Err(InvalidSetting::new("per_endpoint", problem));
             }
             TargetConfig::One(endpoint) => {
-                let (guard, is_plain_http) =
-                    (guard.unwrap_or_else(AddressGuard::allow_all), !endpoint.url.is_https);
+                let guard = guard.unwrap_or_else(AddressGuard::allow_all);
+                let is_plain_http = !endpoint.url.is_https;
                 guard.check_without_dns(&endpoint.url)?;
                 (Target::One { endpoint: *endpoint, gone_at: Mutex::default() }, guard, is_plain_http)
             }

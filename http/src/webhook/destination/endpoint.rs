@@ -48,7 +48,8 @@ impl Endpoint {
         url: impl AsRef<str>,
         secrets: impl IntoIterator<Item = T>,
     ) -> Result<Self, InvalidSetting> {
-        let (url, mut keys) = (Url::parse(url.as_ref())?, Vec::new());
+        let url = Url::parse(url.as_ref())?;
+        let mut keys = Vec::new();
         for secret in secrets {
             let read = signing_keys(clean_pasted(secret.as_ref()));
             keys.extend(read.map_err(|problem| InvalidSetting::new("secrets", problem))?);

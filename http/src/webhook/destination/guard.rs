@@ -118,7 +118,8 @@ impl AddressGuard {
     /// # Errors
     /// Returns the reason why the URL is refused.
     pub async fn check(&self, url: &str) -> Result<(), RefusedUrl> {
-        let (url, deadline) = (Url::parse(url)?, SystemClock.monotonic() + CHECK_TIMEOUT);
+        let url = Url::parse(url)?;
+        let deadline = SystemClock.monotonic() + CHECK_TIMEOUT;
         with_deadline(&SystemClock, deadline, self.addresses(&url))
             .await
             .unwrap_or(Err(RefusedUrl::Unresolved))

@@ -102,7 +102,8 @@ impl Limiters {
             Ok(permit) => Some(permit),
             Err(_) => self.wait(&limiter).await,
         };
-        let (now, mut state) = (self.clock.monotonic(), lock(&limiter.state));
+        let now = self.clock.monotonic();
+        let mut state = lock(&limiter.state);
         let reason = match permit {
             _ if now < state.paused_until => "the endpoint requested a pause with `Retry-After`",
             Some(_) if state.is_unavailable && limiter.permits.available_permits() + 1 < self.permits => {
@@ -121,7 +122,8 @@ impl Limiters {
     /// Waits briefly for a permit, unless the endpoint is slow, unavailable or paused.
     async fn wait(&self, limiter: &EndpointLimiter) -> Option<OwnedSemaphorePermit> {
         let deadline = {
-            let (now, mut state) = (self.clock.monotonic(), lock(&limiter.state));
+            let now = self.clock.monotonic();
+            let mut state = lock(&limiter.state);
             let is_slow = now >= state.last_acquired_at + self.max_wait
                 || state.latency.is_some_and(|it| it > self.max_wait);
             if is_slow || state.is_unavailable || now < state.no_waiting_before.max(state.paused_until) {

@@ -40,7 +40,8 @@ pub(super) fn signed_request(
     message: &Outgoing,
     now: Timestamp,
 ) -> Result<Request<Full<Bytes>>, String> {
-    let (url, payload) = (&endpoint.url, message.payload().cloned().unwrap_or_default());
+    let url = &endpoint.url;
+    let payload = message.payload().cloned().unwrap_or_default();
     let mut request = Request::new(Full::new(payload.clone()));
     (*request.method_mut(), *request.uri_mut()) = (Method::POST, url.path.clone());
     let headers = request.headers_mut();
@@ -56,7 +57,8 @@ pub(super) fn signed_request(
         headers.try_append(name, value).map_err(too_many)?;
     }
 
-    let (id, time) = (message.id().to_string(), (now.as_micros() / 1_000_000).to_string());
+    let id = message.id().to_string();
+    let time = (now.as_micros() / 1_000_000).to_string();
     let parts: [&[u8]; 5] = [id.as_bytes(), b".", time.as_bytes(), b".", &payload];
     let signatures: Vec<_> = endpoint.keys.iter().filter_map(|key| signature(key, &parts)).collect();
     let mut generated = vec![

@@ -144,7 +144,8 @@ impl Transport {
     }
 
     fn take_idle(&self, url: &Url) -> Option<Connection> {
-        let (mut idle, now) = (self.idle(), self.clock.monotonic());
+        let mut idle = self.idle();
+        let now = self.clock.monotonic();
         idle.retain(|idle| now < idle.since + IDLE_TIMEOUT);
         let index = idle.iter().rposition(|idle| idle.origin == url.origin)?;
         idle.remove(index).map(|idle| idle.connection)
@@ -220,7 +221,8 @@ impl Transport {
 
     /// Tries the addresses in order, with overlapping attempts, and returns the first connection that succeeds.
     async fn connect_to_any(&self, addresses: Vec<IpAddr>, port: u16) -> std::io::Result<TcpStream> {
-        let (mut remaining, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
+        let mut remaining = addresses.into_iter();
+        let mut attempts = FuturesUnordered::new();
         let mut last_error = std::io::ErrorKind::AddrNotAvailable.into();
         loop {
             attempts

@@ -61,7 +61,8 @@ impl Provider {
 fn events(webhook: &Webhook<'_>) -> Option<Vec<Event>> {
     let Value::Object(mut body) = webhook.json()? else { return None };
     let Value::Array(entries) = body.remove("entry")? else { return None };
-    let (mut events, mut bytes_left) = (Vec::new(), webhook.body.len().saturating_add(MAX_COPIED_BYTES));
+    let mut events = Vec::new();
+    let mut bytes_left = webhook.body.len().saturating_add(MAX_COPIED_BYTES);
     for entry in entries {
         let Value::Object(entry) = entry else { return None };
         split_entry(entry, |(id, entry)| {

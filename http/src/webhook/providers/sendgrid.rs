@@ -28,8 +28,8 @@ impl Provider {
             let time = webhook.header(TIMESTAMP_HEADER)?;
             webhook.signed_at(time, TIMESTAMP_HEADER, provider.tolerance)?;
             let signature = decode_base64(webhook.header("x-twilio-email-event-webhook-signature")?);
-            let (signed, signature) =
-                ([time.as_bytes(), webhook.body].concat(), signature.unwrap_or_default());
+            let signed = [time.as_bytes(), webhook.body].concat();
+            let signature = signature.unwrap_or_default();
             if !keys.iter().any(|key| key.verify(&signed, &signature).is_ok()) {
                 return Err(Refused::Signature);
             }

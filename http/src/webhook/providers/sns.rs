@@ -82,7 +82,8 @@ impl AsyncCheck for Sns {
         }
         let body = webhook.json().ok_or(Refused::Signature)?;
         let text = |name: &str| body.get(name).and_then(Value::as_str).ok_or(Refused::Signature);
-        let (kind, topic) = (text("Type")?, text("TopicArn")?);
+        let kind = text("Type")?;
+        let topic = text("TopicArn")?;
         let origin = self.origins.get(topic).ok_or(Refused::Unexpected("topic"))?;
         check_timestamp(webhook, text("Timestamp")?, provider.tolerance)?;
         let algorithm = match text("SignatureVersion")? {

@@ -42,7 +42,8 @@ impl Provider {
     ) -> Result<Self, InvalidSetting> {
         let check = move |provider: &Self, webhook: &Webhook<'_>| {
             let [id_header, time_header, signature_header] = headers(webhook);
-            let (id, time) = (webhook.header(id_header)?, webhook.header(time_header)?);
+            let id = webhook.header(id_header)?;
+            let time = webhook.header(time_header)?;
             // The signed parts are separated only by dots, so an ID with a dot would be ambiguous.
             if id.is_empty() || id.contains('.') {
                 return Err(Refused::Header(id_header));

@@ -72,7 +72,9 @@ impl Provider {
 fn variants(url: &str) -> Option<Vec<String>> {
     let given = unquoted(url).split(['?', '#']).next()?;
     let uri: Uri = given.parse().ok()?;
-    let (scheme, host, path) = (uri.scheme_str()?, uri.host()?, uri.path());
+    let scheme = uri.scheme_str()?;
+    let host = uri.host()?;
+    let path = uri.path();
     let port = uri.port_u16().unwrap_or(if scheme == "https" { 443 } else { 80 });
     let mut all =
         vec![format!("{scheme}://{host}{path}"), given.to_owned(), format!("{scheme}://{host}:{port}{path}")];

@@ -38,7 +38,9 @@ impl Admission {
         events: impl Iterator<Item = Delivery>,
     ) -> Result<(), Problem> {
         let events: Vec<_> = events.collect();
-        let (mut decoder, mut batch, mut bytes) = (self.decoder.as_ref(), Vec::new(), 0);
+        let mut decoder = self.decoder.as_ref();
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         let mut total = 0;
         for whole in events {
             for event in decode(sender, &mut decoder, whole).await? {
@@ -62,7 +64,8 @@ impl Admission {
         sender: &Sender,
         events: Vec<Delivery>,
     ) -> Result<(), Problem> {
-        let (mut identified, mut dead_letters) = (Vec::new(), Vec::new());
+        let mut identified = Vec::new();
+        let mut dead_letters = Vec::new();
         let dead_letter = |event, reason| DeadLetter::from_message(event, reason, endpoint.clock.wall());
         for event in events {
             let key = self.ordering_key.as_ref().and_then(|key| key.extract(&event));

@@ -397,10 +397,8 @@ impl WebhookReceiverBuilder {
             return Err(InvalidSetting::new("durable_retries", problem));
         }
         let max_result = store.capabilities().max_value;
-        let (scope, policy) = (
-            self.scope()?,
-            self.policy_or(defaults::waiting_webhook(self.dead_letters.is_some(), max_result)),
-        );
+        let scope = self.scope()?;
+        let policy = self.policy_or(defaults::waiting_webhook(self.dead_letters.is_some(), max_result));
         let settings = Settings::new(scope.clone())
             .with_defaults(self.defaults)
             .inbox_mode(InboxMode::ClaimFirst)
@@ -432,7 +430,8 @@ impl WebhookReceiverBuilder {
         let unusable = idempotent.unusable_messages();
         let on_reject = self.on_reject.take();
         let process: Box<ProcessEvent> = Box::new(move |delivery| {
-            let (idempotent, on_reject) = (idempotent.clone(), on_reject.clone());
+            let idempotent = idempotent.clone();
+            let on_reject = on_reject.clone();
             Box::pin(async move {
                 let cancel = CancellationToken::new();
                 let Some(on_reject) = on_reject else {
@@ -543,8 +542,10 @@ impl WebhookReceiverBuilder {
         unusable: Arc<UnusableMessages>,
     ) -> WebhookReceiver {
         let Self { provider, tenants, clock, max_body, dead_letters, mode, max_running, .. } = self;
-        let (position, running) = (Position::in_queue(scope.as_str()), Arc::new(Semaphore::new(max_running)));
-        let (tasks, mode) = (Tasks::default(), mode.unwrap_or_default());
+        let position = Position::in_queue(scope.as_str());
+        let running = Arc::new(Semaphore::new(max_running));
+        let tasks = Tasks::default();
+        let mode = mode.unwrap_or_default();
         WebhookReceiver(Arc::new(ReceiverState {
             provider: Arc::new(provider),
             tenants,

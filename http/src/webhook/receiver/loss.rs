@@ -29,7 +29,9 @@ pub(super) async fn find_sender(endpoint: &ReceiverState, webhook: &Webhook<'_>)
     else {
         return Sender::find(endpoint, webhook).await;
     };
-    let (watch, mut delay, mut guards) = (DisconnectWatch::new(endpoint), FIRST_DELAY, None);
+    let watch = DisconnectWatch::new(endpoint);
+    let mut delay = FIRST_DELAY;
+    let mut guards = None;
     let found = loop {
         let found = Sender::try_find(endpoint, webhook).await;
         let is_temporary = found.as_ref().is_err_and(|error| !error.is_permanent);
