@@ -190,7 +190,8 @@ fn split_key_values(mut text: &str) -> Result<Parameters, InvalidSetting> {
     while !text.is_empty() {
         let (name, rest) = text.split_once('=').ok_or_else(not_an_address)?;
         let quoted = rest.trim_start().strip_prefix('\'');
-        let (mut rest, mut value) = (quoted.unwrap_or(rest.trim_start()).chars(), String::new());
+        let mut rest = quoted.unwrap_or(rest.trim_start()).chars();
+        let mut value = String::new();
         loop {
             match (rest.next(), quoted) {
                 (None, Some(_)) => return Err(invalid_address("has an unterminated quote")),
@@ -245,7 +246,9 @@ struct ExtraOptions {
 impl ExtraOptions {
     /// Extracts these options, and returns them with the parameters that remain for tokio-postgres.
     fn extract(parameters: Parameters) -> Result<(Self, Parameters), InvalidSetting> {
-        let (mut extra, mut remaining, mut previous) = (Self::default(), Vec::new(), String::new());
+        let mut extra = Self::default();
+        let mut remaining = Vec::new();
+        let mut previous = String::new();
         for (name, value) in parameters {
             let is_in = |list: &str| list.split(' ').any(|known| known == name);
             match (name.as_str(), value.to_ascii_lowercase().as_str()) {

@@ -158,7 +158,8 @@ fn calls<T: BatchItem>(items: &[T]) -> VecDeque<Vec<usize>> {
 
 /// Splits `indexes` into parts that fit into one call each, preserving their order.
 fn split_by_size<T: BatchItem>(items: &[T], indexes: Vec<usize>) -> Vec<Vec<usize>> {
-    let (mut parts, mut bytes) = (Vec::<Vec<usize>>::new(), 0);
+    let mut parts = Vec::<Vec<usize>>::new();
+    let mut bytes = 0;
     for index in indexes {
         let item_bytes = items.get(index).and_then(BatchItem::entry_bytes).unwrap_or(0);
         bytes += item_bytes;

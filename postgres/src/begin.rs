@@ -183,7 +183,8 @@ pub(crate) async fn begin(
     limits: TimeLimits,
     new_connection: bool,
 ) -> Result<PooledSession, CallError> {
-    let (connections, requested_at) = (&store.connections, Instant::now());
+    let connections = &store.connections;
+    let requested_at = Instant::now();
     let mut client = acquire(connections, new_connection).await?;
     let limits = limits.within(&client.server);
     if client.time_limits == Some(limits)
@@ -232,12 +233,14 @@ impl Opening {
     fn new(store: &StoreInner, mut client: PooledSession, limits: TimeLimits, mode: &str) -> Self {
         let has_limits = client.time_limits.replace(limits) == Some(limits);
         let rollback = if client.early_begin.take().is_some() { "ROLLBACK; " } else { "" };
-        let (set, level) = (|scope| limits.set_paused(scope, &client.server), store.isolation.sql());
+        let set = |scope| limits.set_paused(scope, &client.server);
+        let level = store.isolation.sql();
         // `READ WRITE` would override the `default_transaction_read_only` that stops writes to an old primary.
         let sql = match (store.has_session_state(), has_limits) {
             (true, true) => format!("{rollback}BEGIN ISOLATION LEVEL {level}{mode}"),
             (true, false) => {
-                let (set, number) = (set("SESSION"), set_number(0));
+                let set = set("SESSION");
+                let number = set_number(0);
                 format!("{rollback}BEGIN; {set}; {number}; COMMIT; BEGIN ISOLATION LEVEL {level}{mode}")
             }
             (false, _) => format!("BEGIN ISOLATION LEVEL {level}{mode}; {}", set("LOCAL")),

@@ -81,8 +81,8 @@ impl BulkClaims {
         if items.len() == 1 {
             return Ok(vec![Lookup::Other]);
         }
-        let (mut lookups, (keys, fingerprints)) =
-            (vec![Lookup::Absent; items.len()], keys_and_fingerprints(items));
+        let mut lookups = vec![Lookup::Absent; items.len()];
+        let (keys, fingerprints) = keys_and_fingerprints(items);
         for row in store
             .connections
             .query(&self.read, &[(&keys, Type::BYTEA_ARRAY), (&fingerprints, Type::BYTEA_ARRAY)])

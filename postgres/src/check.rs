@@ -126,7 +126,8 @@ async fn connection_limit(connections: &Connections, config: &PostgresConfig) ->
         return Ok(Finding::unchecked("connection_limit", "the pooler does not show its limits", fix));
     }
     let limit: i32 = connections.value(CONNECTION_LIMIT).await?;
-    let (store, handlers) = (config.store_connections, config.tx_connections);
+    let store = config.store_connections;
+    let handlers = config.tx_connections;
     let found = format!(
         "this role may have {limit} connections, and each process opens up to {store}, plus {handlers} for an inbox"
     );

@@ -114,7 +114,8 @@ async fn claim(
     let max_crashes: Vec<i32> = items.iter().map(|item| count_to_sql(item.rules.max_crashes)).collect();
     let max_delays: Vec<i64> = items.iter().map(|item| micros(item.rules.max_delay)).collect();
     let max = |keys: u64| i64::try_from(keys).unwrap_or(i64::MAX);
-    let (max_keys, max_in_scope) = (max(store.limits.keys), max(store.limits.keys_per_scope));
+    let max_keys = max(store.limits.keys);
+    let max_in_scope = max(store.limits.keys_per_scope);
     let params: [Param<'_>; 14] = [
         (&keys, Type::BYTEA_ARRAY),
         (&tokens, Type::BYTEA_ARRAY),

@@ -106,7 +106,8 @@ pub(crate) struct ClaimProof {
 
 impl ClaimProof {
     fn new(claim: &Claim) -> Self {
-        let (generation, fence) = (fence_to_sql(claim.generation), fence_to_sql(claim.fence));
+        let generation = fence_to_sql(claim.generation);
+        let fence = fence_to_sql(claim.fence);
         Self { generation, fence, key: claim.key.encode(), token: claim.token.as_bytes().to_vec() }
     }
 
@@ -144,8 +145,10 @@ impl Statement {
             return None;
         }
         let (data, too_long) = encode_result(result, store.limits.result_bytes.min(claim.rules.max_result));
-        let (retention, lease) = (micros(claim.rules.retention), micros(claim.rules.lease));
-        let (attempts, flags) = (count_to_sql(claim.attempt()), if too_long { TOO_LONG } else { 0 });
+        let retention = micros(claim.rules.retention);
+        let lease = micros(claim.rules.lease);
+        let attempts = count_to_sql(claim.attempt());
+        let flags = if too_long { TOO_LONG } else { 0 };
         Some(Self::Single {
             completed: ClaimProof::new(claim),
             retention,

@@ -213,7 +213,8 @@ impl<T: BatchItem> CallQueue<T> {
         if self.release_if_empty() {
             return None;
         }
-        let (mut items, mut callers): (Vec<T>, Vec<_>) = (Vec::new(), Vec::new());
+        let mut items: Vec<T> = Vec::new();
+        let mut callers: Vec<_> = Vec::new();
         let mut keys: HashSet<DedupKey> = HashSet::new();
         let mut groups = 0;
         for mut caller in mem::take(&mut self.waiting) {

@@ -68,7 +68,8 @@ pub(crate) fn find(
     let (depth, cause, found) =
         causes(error).enumerate().find_map(|(depth, cause)| Some((depth, cause, recognize(cause)?)))?;
     // A context may quote the client's message, which can contain values.
-    let (raw, redacted) = (cause.to_string(), found.to_string());
+    let raw = cause.to_string();
+    let redacted = found.to_string();
     let redact = |text: String| if raw.is_empty() { text } else { text.replace(&raw, &redacted) };
     let contexts = causes(error).take(depth).map(|context| redact(context.to_string()));
     Some((found, join_messages(contexts.chain([redacted.clone()]))))

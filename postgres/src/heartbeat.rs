@@ -34,7 +34,8 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
 impl Heartbeat {
     /// Keeps the transaction on `connection` open for up to `time_limit`.
     pub(crate) fn start(connection: &Arc<HandlerConnection>, lease: Duration, time_limit: Duration) {
-        let (shared, period) = (&connection.heartbeat.0, lease / BEATS_PER_LEASE);
+        let shared = &connection.heartbeat.0;
+        let period = lease / BEATS_PER_LEASE;
         let mut state = lock(shared);
         state.connection = Arc::downgrade(connection);
         state.remaining = time_limit;

@@ -35,7 +35,8 @@ impl IdentityReader {
 
     /// Reports the values once for each server that the store reaches.
     pub(crate) async fn check(&self, connections: &Connections, names: &Names) -> Result<(), CallError> {
-        let (mut last, server) = (self.server.lock().await, Some(connections.current_server.get()));
+        let mut last = self.server.lock().await;
+        let server = Some(connections.current_server.get());
         if *last == server {
             return Ok(());
         }
@@ -60,7 +61,8 @@ async fn read(
     connections: &Connections,
     names: &Names,
 ) -> Result<(BTreeMap<String, String>, Vec<&'static str>), CallError> {
-    let (mut identity, mut refused) = (BTreeMap::new(), Vec::new());
+    let mut identity = BTreeMap::new();
+    let mut refused = Vec::new();
     for (name, sql) in VALUES {
         match connections.value::<Option<String>>(&names.render(sql)).await {
             Ok(value) => identity.extend(value.map(|value| (name.to_owned(), value))),

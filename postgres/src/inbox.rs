@@ -280,7 +280,8 @@ impl<P: TxPool> Inbox<P> {
         }
         let write = inbox.store.inner.names.render("UPDATE @@records SET state = state WHERE false");
         if let Err(error) = P::execute(&mut tx, &write, &[]).await {
-            let (error, schema) = (explain::<P>(&error), &inbox.store.inner.names.schema);
+            let error = explain::<P>(&error);
+            let schema = &inbox.store.inner.names.schema;
             return misuse(&format!(
                 "the pool's role needs USAGE on the schema {schema:?}, and SELECT and UPDATE on its records table: {error}"
             ));
@@ -341,7 +342,8 @@ impl<P: TxPool> Inbox<P> {
         sql: &str,
         params: &[String],
     ) -> Result<bool, StoreError> {
-        let (mut tx, key) = (self.hold(tx), requests.first().map(|first| &first.claim.key));
+        let mut tx = self.hold(tx);
+        let key = requests.first().map(|first| &first.claim.key);
         let committed = match P::execute(&mut tx, sql, params).await {
             Ok(rows) if rows == requests.len().max(1) as u64 => {
                 self.commit_and_remove(ScopeGuard::into_inner(tx)).await.map(|()| true)
@@ -381,8 +383,8 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         others: &[&Claim],
         time_limit: Duration,
     ) -> Result<P::Tx, StoreError> {
-        let (limits, is_retry) =
-            (TimeLimits::new(&self.store.inner, first, time_limit), first.counters.failures > 0);
+        let limits = TimeLimits::new(&self.store.inner, first, time_limit);
+        let is_retry = first.counters.failures > 0;
         let only = others.is_empty().then_some(first);
         // If a claim is lost, no lock is needed, because the commit refuses it.
         if self.locks_claims()

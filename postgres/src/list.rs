@@ -104,7 +104,8 @@ const fn state_filter(state: Option<State>) -> (&'static [i16], Option<bool>) {
 
 fn matching_records(query: &RecordQuery, rows: &[Row]) -> Vec<(DedupKey, Record)> {
     let listed = |row: &Row| {
-        let (key, record) = (DedupKey::decode(row.try_get(KEY).ok()?)?, record(row)?);
+        let key = DedupKey::decode(row.try_get(KEY).ok()?)?;
+        let record = record(row)?;
         query.matches(&key, &record, time(row.try_get(NOW).ok()?)).then_some((key, record))
     };
     rows.iter().filter_map(listed).collect()
@@ -143,9 +144,11 @@ impl PostgresStore {
 
     /// Looks up an ID directly in each scope, so the cost does not depend on the number of records.
     async fn page_by_id(&self, query: &RecordQuery, id: &MessageId) -> Result<RecordPage, StoreError> {
-        let (mut starts, mut next) = (vec![key_prefix(query.scope.as_ref())], None);
+        let mut starts = vec![key_prefix(query.scope.as_ref())];
+        let mut next = None;
         if query.scope.is_none() {
-            let (after, max) = (query.after.as_deref().unwrap_or_default(), query.limit.clamp(1, MAX_SCOPES));
+            let after = query.after.as_deref().unwrap_or_default();
+            let max = query.limit.clamp(1, MAX_SCOPES);
             let limit = i64::try_from(max).unwrap_or(1);
             let rows = self
                 .rows(&self.inner.list_sql.scopes, &[(&after, Type::BYTEA), (&limit, Type::INT8)])

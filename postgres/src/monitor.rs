@@ -154,7 +154,8 @@ impl Monitor {
         if self.state().skip_until.is_some_and(|until| now < until) {
             return;
         }
-        let (Self { calls, names, health, .. }, deadline) = (self, now + TIME_LIMIT);
+        let Self { calls, names, health, .. } = self;
+        let deadline = now + TIME_LIMIT;
         calls.run("durability", deadline, self.check_server(connections)).await;
         calls.run("data loss", deadline, self.losses.check(connections)).await;
         calls.run("restore", deadline, self.identity.check(connections, names)).await;
@@ -164,7 +165,8 @@ impl Monitor {
 
     /// Records that a purge has finished. `has_more` is whether the next purge follows immediately.
     pub(crate) fn record_purge(&self, has_more: bool) {
-        let (mut state, now) = (self.state(), Instant::now());
+        let mut state = self.state();
+        let now = Instant::now();
         let current = state.skip_until.filter(|until| now < *until);
         state.skip_until = has_more.then(|| current.unwrap_or(now + INTERVAL_DURING_PURGE));
     }
@@ -189,7 +191,8 @@ impl Monitor {
 
     /// The server has just responded, so a call without a response was the fault of its connection or of a standby.
     fn report_silence(&self, connections: &Connections, server: &ServerState) {
-        let (mut state, now) = (self.state(), Instant::now());
+        let mut state = self.state();
+        let now = Instant::now();
         if connections.has_met_silence.swap(false, Ordering::Relaxed) {
             // It takes one timeout to find the next silent connection.
             state.silent_until = Some(now + connections.timeout * 2);

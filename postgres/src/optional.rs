@@ -44,7 +44,8 @@ impl OptionalCalls {
             return None;
         }
         let result = advisory(check, deadline - began, Box::pin(call).map_err(|failure| failure.error)).await;
-        let (mut failing, now) = (self.failing(), Instant::now());
+        let mut failing = self.failing();
+        let now = Instant::now();
         let since = failing.remove(check).map_or(began, |failing| failing.since);
         if result.is_err() {
             failing.insert(check, Failing { since, retry_at: now + MAX_PAUSE.min(now - since) });

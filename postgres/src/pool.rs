@@ -66,7 +66,8 @@ pub(crate) struct Connections {
 
 impl std::fmt::Debug for Connections {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (store, handlers) = (self.store.status(), self.handlers.status());
+        let store = self.store.status();
+        let handlers = self.handlers.status();
         f.debug_struct("Connections").field("store", &store).field("handlers", &handlers).finish()
     }
 }

@@ -91,7 +91,8 @@ impl Purger {
 
     async fn purge_from_cursor(&self, connections: &Connections, limit: i32) -> Result<Purged, CallError> {
         // Concurrent calls work on copies. Each copy is valid, so it does not matter which is stored last.
-        let (mut cursor, began) = (*self.cursor(), Instant::now());
+        let mut cursor = *self.cursor();
+        let began = Instant::now();
         // After a timeout, the same call would time out again. So a rescan is abandoned, and any other call goes on with
         // the records that expire now.
         let mut fallback = Cursor::default();

@@ -337,7 +337,8 @@ impl QueueStore for PostgresStore {
             (&clamp_limit(take.limit), Type::INT8),
             (&bytes, Type::INT8),
         ];
-        let (sql, [move_due @ .., _]) = (&self.inner.queue, &params);
+        let sql = &self.inner.queue;
+        let [move_due @ .., _] = &params;
         let taken = self.inner.connections.query_after((&sql.move_due, move_due), &sql.take, &params).await;
         rows::taken_batch(&taken.map_err(|failure| with_remedy(failure).error)?)
             .ok_or_else(unexpected_response)

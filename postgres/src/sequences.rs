@@ -193,7 +193,8 @@ impl Sequences {
         &self,
         client: &Client,
     ) -> Result<Vec<(&'static str, String)>, tokio_postgres::Error> {
-        let (mut unrepaired, mut is_suspect) = (Vec::new(), false);
+        let mut unrepaired = Vec::new();
+        let mut is_suspect = false;
         for Sequence { name, tables, target, lock } in SEQUENCES {
             // A store that sends nothing may have no queue, or no privileges on it.
             let mut readable =

@@ -111,7 +111,9 @@ impl Manager {
     {
         let current_server = context.current_server.clone();
         let connect = move || -> Connecting {
-            let (mut server, tls, context) = (server.clone(), tls.clone(), context.clone());
+            let mut server = server.clone();
+            let tls = tls.clone();
+            let context = context.clone();
             Box::pin(async move {
                 if let Some(password) = &context.password {
                     server.password(
@@ -139,10 +141,12 @@ impl Manager {
                 });
                 let token = client.cancel_token();
                 let cancel = Box::new(move || {
-                    let (token, tls) = (token.clone(), tls.clone());
+                    let token = token.clone();
+                    let tls = tls.clone();
                     async move { token.cancel_query(tls).await }.boxed()
                 });
-                let (client, in_flight) = (ClientWrapper::new(client, task), AtomicUsize::new(0));
+                let client = ClientWrapper::new(client, task);
+                let in_flight = AtomicUsize::new(0);
                 let server = ServerInfo::read(&client).await.map_err(unidentified)?;
                 context.current_server.set(&server.identity);
                 Ok(Session {

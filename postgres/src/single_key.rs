@@ -197,10 +197,13 @@ impl SingleKey {
             self.expects_duplicate.store(false, Ordering::Relaxed);
         }
         let Some(Headroom { until, by_scope }) = self.headroom(store).await? else { return Ok(None) };
-        let (rules, token, scope) =
-            (&item.rules, item.token.as_bytes().as_slice(), item.key.scope().as_str());
-        let (started, scope) = (i16::from(item.started), scope.as_bytes());
-        let (retention, lease) = (micros(rules.retention.max(rules.lease)), micros(rules.lease));
+        let rules = &item.rules;
+        let token = item.token.as_bytes().as_slice();
+        let scope = item.key.scope().as_str();
+        let started = i16::from(item.started);
+        let scope = scope.as_bytes();
+        let retention = micros(rules.retention.max(rules.lease));
+        let lease = micros(rules.lease);
         let params: [Param<'_>; 8] = [
             (&key, Type::BYTEA),
             (&fingerprint, Type::BYTEA),

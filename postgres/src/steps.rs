@@ -199,7 +199,8 @@ fn encoded_key(row: &Row) -> Option<&[u8]> {
 }
 
 fn decode(row: &Row, start: &[u8]) -> Option<StoredStep> {
-    let (id, mut note): (&[u8], &[u8]) = (row.try_get(0).ok()?, row.try_get(1).ok()?);
+    let id: &[u8] = row.try_get(0).ok()?;
+    let mut note: &[u8] = row.try_get(1).ok()?;
     Some(StoredStep {
         name: std::str::from_utf8(id.strip_prefix(start)?).ok()?.to_owned(),
         fence: fence(note.try_get_i64().ok()?),
@@ -218,7 +219,8 @@ pub(crate) struct ClaimedWrite {
 impl ClaimedWrite {
     /// Encodes the column `note`. The server fills in the time.
     fn note(&self) -> Vec<u8> {
-        let (fence, revision) = (fence_to_sql(self.claim.fence), self.step.revision);
+        let fence = fence_to_sql(self.claim.fence);
+        let revision = self.step.revision;
         [&fence.to_be_bytes()[..], &revision.to_be_bytes(), &[0; 8], &self.step.value].concat()
     }
 }

@@ -487,7 +487,8 @@ impl DedupStore for PostgresStore {
         let mut stats = Stats::default();
         stats.keys = u64::try_from(column(0)?).unwrap_or(0);
         stats.bytes_on_disk = column(1).ok().and_then(|bytes| bytes.try_into().ok());
-        let (limits, fullest_scope) = (&self.inner.limits, u64::try_from(column(2)?).unwrap_or(0));
+        let limits = &self.inner.limits;
+        let fullest_scope = u64::try_from(column(2)?).unwrap_or(0);
         let in_scope = if limits.counts_scopes() {
             limits.keys_per_scope.saturating_sub(fullest_scope)
         } else {

@@ -291,9 +291,12 @@ impl PostgresTx {
             return then.await;
         }
         let attach = AttachArguments::new(self.changes.iter().map(|changes| (1, changes)));
-        let (number, key, token) = (self.number(), self.key.encode(), self.token.as_bytes().as_slice());
+        let number = self.number();
+        let key = self.key.encode();
+        let token = self.token.as_bytes().as_slice();
         let (sql, mut params) = attach.statement(&self.store);
-        let (mut sql, index) = (Cow::Borrowed(sql), params.len() + 1);
+        let mut sql = Cow::Borrowed(sql);
+        let index = params.len() + 1;
         // The statement ends with a `RETURNING` or `FROM` list, and either can take a function call.
         if number.is_some() {
             params.push((&number, Type::TEXT));
@@ -357,7 +360,8 @@ impl TransactionalStore for PostgresStore {
         others: &[&Claim],
         time_limit: Duration,
     ) -> Result<PostgresTx, StoreError> {
-        let (store, is_suspect) = (&self.inner, self.inner.suspects.has(&first.key));
+        let store = &self.inner;
+        let is_suspect = self.inner.suspects.has(&first.key);
         if store.isolation > Isolation::ReadCommitted {
             let locked = Box::pin(begin_with_locks(store, first, others, time_limit, is_suspect)).await;
             // Work whose claim is not held needs no lock: it commits without an outcome, or is refused.
@@ -439,7 +443,8 @@ impl TransactionalStore for PostgresStore {
         let early_begin = EarlyBegin::after(store, &requests).filter(|_| tx.client.try_chain());
         let chained = early_begin.as_ref().map(|_| commit_and_begin(&tx.client));
         let commit = chained.as_deref().unwrap_or("COMMIT");
-        let (statement, number) = (Statement::new(store, &requests), tx.number());
+        let statement = Statement::new(store, &requests);
+        let number = tx.number();
         let (sql, mut params) = statement.sql_and_params(&store.sql.commits);
         params.push((&number, Type::TEXT));
         match tx.send_changes_then(store.connections.execute_then(&tx.client, sql, &params, commit)).await {

@@ -31,10 +31,12 @@ pub(super) async fn findings(
     connections: &Connections,
     config: &PostgresConfig,
 ) -> Result<Vec<Finding>, CallError> {
-    let (names, mut findings) = (&config.names, Vec::new());
+    let names = &config.names;
+    let mut findings = Vec::new();
     for (meta, steps) in [("@+meta", migrations(config)), ("@+queue_meta", queue_migrations(config))] {
         let sql: String = steps.into_iter().map(|step| step.sql).collect();
-        let (created, meta) = (created_objects(&sql, &names.schema), names.render(meta));
+        let created = created_objects(&sql, &names.schema);
+        let meta = names.render(meta);
         let params: [Param<'_>; 3] =
             [(&names.schema, Type::TEXT), (&created, Type::TEXT_ARRAY), (&meta, Type::TEXT)];
         for row in connections.query(&names.render(FAULTS), &params).await? {

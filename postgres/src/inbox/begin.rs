@@ -108,7 +108,8 @@ impl<P: TxPool> Inbox<P> {
         limits: TimeLimits,
         is_retry: bool,
     ) -> Result<Option<(P::Tx, u64)>, StoreError> {
-        let (inbox, started) = (self.clone(), Instant::now());
+        let inbox = self.clone();
+        let started = Instant::now();
         self.detached(async move {
             let mut tx = inbox.begin_on_pool(is_retry).await?;
             let limit_params = inbox.limit_params(TimeLimits { paused_idle: 0, ..limits });
@@ -138,8 +139,10 @@ impl<P: TxPool> Inbox<P> {
         &self,
         begin: impl Future<Output = Result<T, String>> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let (connections, pool) = (self.store.inner.connections.clone(), Arc::clone(&self.pool));
-        let (timeout, mut begin) = (connections.timeout, Box::pin(maybe_done(begin)));
+        let connections = self.store.inner.connections.clone();
+        let pool = Arc::clone(&self.pool);
+        let timeout = connections.timeout;
+        let mut begin = Box::pin(maybe_done(begin));
         let task = tokio::spawn(async move {
             if connections.responds_in_time(&mut begin).await {
                 return begin.as_mut().take_output();

@@ -146,7 +146,8 @@ impl<P: TxPool> Inbox<P> {
     }
 
     pub(super) async fn has_completion(&self, claim: &Claim) -> Result<bool, StoreError> {
-        let (key, token) = (claim.key.encode(), claim.token.as_bytes().as_slice());
+        let key = claim.key.encode();
+        let token = claim.token.as_bytes().as_slice();
         let sql = &self.store.inner.outcomes.find_completion;
         Ok(!self.store.rows(sql, &[(&key, Type::BYTEA), (&token, Type::BYTEA)]).await?.is_empty())
     }

@@ -24,8 +24,10 @@ pub(crate) async fn begin_with_locks(
     time_limit: Duration,
     new_connection: bool,
 ) -> Result<Option<PooledSession>, CallError> {
-    let (connections, arguments) = (&store.connections, LockArguments::new(first, others));
-    let (sql, params) = (&store.outcomes.lock_claims, arguments.params());
+    let connections = &store.connections;
+    let arguments = LockArguments::new(first, others);
+    let sql = &store.outcomes.lock_claims;
+    let params = arguments.params();
     let opening = Opening::with_locks(store, first, time_limit, new_connection).await?.numbered(store);
     let not_held = connections
         .with_timeout(pin!(async {

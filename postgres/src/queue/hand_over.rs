@@ -65,7 +65,8 @@ pub(super) async fn hand_over(store: &PostgresStore, requests: &[Handover]) -> R
         let (codes, now): (Vec<i16>, i64) = rows.first().and_then(decode).ok_or_else(unexpected_response)?;
         let responses: Vec<_> = codes.iter().copied().map_while(response).collect();
         let Some(refused) = requests.get(responses.len()) else { return Ok(responses) };
-        let (key, code) = (&refused.request.key, *codes.last().ok_or_else(unexpected_response)?);
+        let key = &refused.request.key;
+        let code = *codes.last().ok_or_else(unexpected_response)?;
         let has_room = inner.reclaimer.reclaim(inner, [(key, code, now)], requests.len()).await;
         if !has_room.map_err(|failure| failure.error)? {
             return Err(full_error(inner, key, code).unwrap_or_else(|| undecodable(key)));

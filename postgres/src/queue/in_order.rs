@@ -120,7 +120,8 @@ impl PostgresStore {
     }
 
     async fn wake_soonest(&self, queue: &QueueName, limit: u64) -> Result<u64> {
-        let (mut woken, mut resume) = (0, Some(0_i64));
+        let mut woken = 0;
+        let mut resume = Some(0_i64);
         while let Some(earliest) = resume.filter(|_| woken < limit) {
             let count = (limit - woken).min(MAX_WOKEN as u64).cast_signed();
             let params: [Param<'_>; 3] =
@@ -140,7 +141,8 @@ impl InOrderQueue for PostgresStore {
     }
 
     async fn take_in_order(&self, worker: Token, take: Take) -> Result<TakenBatch> {
-        let (sql, arguments) = (&self.inner.queue.in_order, pooled::TakeArguments::new(&worker, &take));
+        let sql = &self.inner.queue.in_order;
+        let arguments = pooled::TakeArguments::new(&worker, &take);
         let mut reserve = arguments.reserve_params().to_vec();
         reserve.push((&false, Type::BOOL));
         let mut reserved = arguments.reserve(self, &sql.reserve, &reserve).await?;
@@ -162,7 +164,8 @@ impl InOrderQueue for PostgresStore {
         limit: usize,
     ) -> Result<BlockedKeysPage> {
         // The cursor is the first key of its page.
-        let (lowest, limit) = (after.map_or(i64::MIN, u64::cast_signed), limit.max(1));
+        let lowest = after.map_or(i64::MIN, u64::cast_signed);
+        let limit = limit.max(1);
         let params: [Param<'_>; 3] =
             [(&queue.as_str(), Type::TEXT), (&lowest, Type::INT8), (&(clamp_limit(limit) + 1), Type::INT8)];
         let rows = self.query_queue(&self.inner.queue.in_order.keys, &params).await?;

@@ -85,7 +85,8 @@ pub(super) async fn join(
         (&micros(lease), Type::INT8),
     ];
     let decode = |row: &Row| {
-        let (is_held, needs_shards): (bool, bool) = (row.try_get(6).ok()?, row.try_get(7).ok()?);
+        let is_held: bool = row.try_get(6).ok()?;
+        let needs_shards: bool = row.try_get(7).ok()?;
         rows::counts(queue.clone(), is_held, row).map(|counts| (!needs_shards).then_some(counts))
     };
     store.query_queue(&sql.join, &params).await?.first().and_then(decode).ok_or_else(unexpected_response)
@@ -165,7 +166,8 @@ pub(super) async fn finish(
     queue: &QueueName,
     verdicts: &[(EntryLocation, Verdict)],
 ) -> Result<()> {
-    let (sql, arguments) = (&store.inner.queue.pooled, FinishArguments::new(queue, verdicts));
+    let sql = &store.inner.queue.pooled;
+    let arguments = FinishArguments::new(queue, verdicts);
     let [queue, _shards, _fences, orders, numbers, rest @ ..] = arguments.params();
     let unreserve = [queue.clone(), numbers.clone()];
     let finish: Vec<_> = [queue, orders, numbers].into_iter().chain(rest).collect();

@@ -30,7 +30,8 @@ pub(super) fn count(row: &Row, index: usize) -> Option<u64> {
 }
 
 pub(super) fn counts(queue: QueueName, is_held: bool, row: &Row) -> Option<Counts> {
-    let (reasons, dead_counts): (Vec<String>, Vec<i64>) = (row.try_get(3).ok()?, row.try_get(4).ok()?);
+    let reasons: Vec<String> = row.try_get(3).ok()?;
+    let dead_counts: Vec<i64> = row.try_get(4).ok()?;
     Some(Counts {
         queue,
         waiting: count(row, 0)?,
@@ -46,7 +47,8 @@ pub(super) fn counts(queue: QueueName, is_held: bool, row: &Row) -> Option<Count
 /// highest ones, so that every call marks the same shards.
 pub(super) fn shard_assignment(queue: QueueName, row: &Row) -> Option<ShardAssignment> {
     let shards: Vec<i32> = row.try_get(7).ok()?;
-    let (fences, remaining): (Vec<i64>, Vec<i64>) = (row.try_get(8).ok()?, row.try_get(9).ok()?);
+    let fences: Vec<i64> = row.try_get(8).ok()?;
+    let remaining: Vec<i64> = row.try_get(9).ok()?;
     let share = count(row, 10)?;
     let leases =
         (0..).zip(shards).zip(fences).zip(remaining).map(|(((index, shard), number), left)| ShardLease {
@@ -147,7 +149,8 @@ pub(super) fn waiting_page(rows: &[Row]) -> Option<(Page, Vec<Duration>)> {
 }
 
 pub(super) fn page(rows: &[Row]) -> Option<Page> {
-    let (mut next, mut rows) = (None, rows);
+    let mut next = None;
+    let mut rows = rows;
     if let [.., last, marker] = rows
         && is_more_marker(marker)
     {

@@ -95,7 +95,9 @@ impl Step {
     }
 
     fn statement(&self, names: &Names) -> String {
-        let (name, sql, is_pending) = (self.name, with_queue_settings(self.sql), self.is_pending());
+        let name = self.name;
+        let sql = with_queue_settings(self.sql);
+        let is_pending = self.is_pending();
         names.render(&format!(
             "DO $step$ BEGIN IF {is_pending} THEN\n{sql}\n\
              CREATE FUNCTION @@step_{name}() RETURNS boolean LANGUAGE sql IMMUTABLE AS 'SELECT true';\n\

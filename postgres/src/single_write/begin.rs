@@ -33,15 +33,17 @@ pub(super) async fn begin(
     begin: Begin<'_>,
 ) -> Result<Option<PostgresTx>, CallError> {
     let Some(first) = begin.keys.first().map(|first| first.claim) else { return Ok(None) };
-    let (connections, is_suspect) = (&store.connections, store.suspects.has(&first.key));
+    let connections = &store.connections;
+    let is_suspect = store.suspects.has(&first.key);
     let opening = Opening::with_locks(store, first, begin.time_limit, is_suspect).await?;
-    let (arguments, lock_timeout) = (InsertArguments::new(first, &begin), opening.limits.lock.to_string());
+    let arguments = InsertArguments::new(first, &begin);
+    let lock_timeout = opening.limits.lock.to_string();
     let (sql, params) = arguments.statement(&store.outcomes, &lock_timeout);
     let (is_in_order, inserted) = connections
         .with_timeout(pin!(async {
             let insert = ReadyStatement::new(&opening.client, connections.pooler, sql, &params).await?;
-            let (begun, found) =
-                (opening.begin_then(&insert), is_completed(store, &opening.client, begin.after));
+            let begun = opening.begin_then(&insert);
+            let found = is_completed(store, &opening.client, begin.after);
             // The read must run in the transaction's session. It precedes the transaction where that is enough, so that it
             // takes no predicate lock.
             if store.has_session_state() {

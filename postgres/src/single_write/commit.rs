@@ -115,7 +115,9 @@ async fn send(
     unused: &[&Claim],
     next: Option<&Next<'_>>,
 ) -> Result<Result<bool, Error>, Error> {
-    let (client, statements, pooler) = (&tx.client, &tx.store.outcomes, tx.store.connections.pooler);
+    let client = &tx.client;
+    let statements = &tx.store.outcomes;
+    let pooler = tx.store.connections.pooler;
     let (sql, params) = arguments.statement(statements);
     let finish = ReadyStatement::new(client, pooler, sql, &params).await?;
     let insert = next.map(|next| next.arguments.statement(statements, &next.lock_timeout));

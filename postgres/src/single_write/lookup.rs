@@ -155,7 +155,8 @@ fn decode(
     is_ready: bool,
 ) -> Option<Vec<LookupResponse>> {
     let mut records = vec![None; requests.iter().map(|request| request.keys.len()).sum()];
-    let (mut clock, mut others) = (None, Vec::new());
+    let mut clock = None;
+    let mut others = Vec::new();
     for row in rows {
         let place: i64 = row.try_get(0).ok()?;
         let index = usize::try_from(place.unsigned_abs()).ok()?.saturating_sub(1);
