@@ -187,16 +187,16 @@ pub(crate) async fn send_all<T: BatchItem>(client: &Client, items: &[T]) -> Vec<
 
 async fn send_in_rounds<T: BatchItem>(client: &Client, items: &[T]) -> Vec<StoreResult<T::Response>> {
     let slot = |item: &T| if client.is_cluster { client.slot(&client.keys.record(item.key())) } else { 0 };
-    let (mut remaining, mut groups): (Vec<_>, _) = (
-        items.iter().enumerate().map(|(index, item)| (index, slot(item), item)).collect(),
-        Groups::default(),
-    );
+    let mut remaining: Vec<_> =
+        items.iter().enumerate().map(|(index, item)| (index, slot(item), item)).collect();
+    let mut groups = Groups::default();
     let mut responses: Vec<_> = items.iter().map(|_| Ok(T::BEHIND)).collect();
     while !remaining.is_empty() {
         let mut calls = BTreeMap::<u16, (Vec<usize>, Vec<&T>)>::new();
         // `slot_by_group` holds the slot in which each group continues, or `None` once one of its items has to wait
         // for the next round.
-        let (mut slot_by_group, mut waiting) = (HashMap::new(), Vec::new());
+        let mut slot_by_group = HashMap::new();
+        let mut waiting = Vec::new();
         remaining.retain(|&(index, slot, item)| {
             if groups.is_behind(item.group()) {
                 return false;
@@ -250,7 +250,8 @@ impl BatchItem for Settle {
     }
 
     async fn send(client: &Client, items: &[&Self]) -> Vec<StoreResult<SettleAnswer>> {
-        let (mut call, call_id) = (Call::new(&SETTLE, items.iter().any(|item| item.1)), CallId::new());
+        let mut call = Call::new(&SETTLE, items.iter().any(|item| item.1));
+        let call_id = CallId::new();
         for item in items {
             call.put_key(|name| client.keys.put_record(item.key(), name));
             call.put_argument(|bytes| record::put_settle(&item.0, call_id, client.config.max_value, bytes));

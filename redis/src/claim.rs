@@ -80,7 +80,8 @@ async fn read(client: &Client, items: &[&ClaimRequest]) -> Option<Vec<StoreResul
 /// Runs the claim script. An outcome that it finds is returned only once it is durable.
 async fn decide(client: &Client, items: &[&ClaimRequest]) -> Vec<StoreResult<ClaimAnswer>> {
     let call = |script| {
-        let (mut call, call_id) = (Call::new(script, false), CallId::new());
+        let mut call = Call::new(script, false);
+        let call_id = CallId::new();
         for item in items {
             call.put_key(|name| client.keys.put_record(&item.key, name));
             call.put_argument(|bytes| record::put_claim(item, call_id, bytes));

@@ -96,7 +96,8 @@ impl Client {
         } else {
             Placement::OneNode
         });
-        let (keys, is_cluster) = (Keys::new(&config.prefix, placement), topology.is_cluster());
+        let keys = Keys::new(&config.prefix, placement);
+        let is_cluster = topology.is_cluster();
         Self {
             monitor: Monitor::new(health, &config.prefix),
             config,
@@ -181,7 +182,8 @@ impl Client {
 
     /// Returns the links to all primaries that hold keys of this store.
     pub(crate) async fn links_to_primaries(&self) -> Result<Vec<Arc<Link>>, CallError> {
-        let (topology, mut links) = (self.topology().await?, Vec::new());
+        let topology = self.topology().await?;
+        let mut links = Vec::new();
         for endpoint in &self.primaries(&topology)? {
             links
                 .push(self.link(endpoint, &topology).await.inspect_err(|_| self.topology.forget(&topology))?);
@@ -244,7 +246,9 @@ impl Client {
         mut first: Option<(Arc<Topology>, CallError, Option<Arc<Link>>)>,
     ) -> Result<T, CallError> {
         // `redirect` is the node that the call was redirected to, and whether that was a one-time `ASK` redirect.
-        let (mut redirect, mut tries, mut stale_tries) = (None, 0, 0);
+        let mut redirect = None;
+        let mut tries = 0;
+        let mut stale_tries = 0;
         loop {
             let (topology, failure, link) = match first.take() {
                 Some(failed) => failed,

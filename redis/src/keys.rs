@@ -39,7 +39,8 @@ impl Keys {
     /// Appends the name of a record. It includes the scope's length, so distinct keys never collide. Only record
     /// names have a digit after the prefix.
     pub(crate) fn put_record(&self, key: &DedupKey, name: &mut Vec<u8>) {
-        let (scope, id) = (key.scope().as_str(), key.id().as_str());
+        let scope = key.scope().as_str();
+        let id = key.id().as_str();
         for part in [&self.start, itoa::Buffer::new().format(scope.len()), ":", scope, ":", id] {
             name.extend_from_slice(part.as_bytes());
         }

@@ -44,7 +44,8 @@ impl PageCursor {
     }
 
     fn read(mut bytes: &[u8]) -> Option<Self> {
-        let (primaries_checksum, primary_index) = (bytes.try_get_u16().ok()?, bytes.try_get_u16().ok()?);
+        let primaries_checksum = bytes.try_get_u16().ok()?;
+        let primary_index = bytes.try_get_u16().ok()?;
         Some(Self { primaries_checksum, primary_index, cursor: bytes.try_get_u64().ok()? })
             .filter(|_| bytes.is_empty())
     }
@@ -69,10 +70,11 @@ pub(crate) async fn page(client: &Client, query: &RecordQuery) -> StoreResult<Re
     let addresses: Vec<_> = links.iter().map(|link| link.endpoint.to_string()).collect();
     let mut position = PageCursor::resume(query.after.as_deref(), &addresses)?;
 
-    let (pattern, limit) = (client.keys.scan_pattern(query), query.limit.max(1));
+    let pattern = client.keys.scan_pattern(query);
+    let limit = query.limit.max(1);
     let is_unfiltered = query.scope.is_none() && query.id.is_none() && query.state.is_none();
-    let (mut count, mut records) =
-        (if is_unfiltered { limit.min(SCAN_COUNT) } else { SCAN_COUNT }, Vec::new());
+    let mut count = if is_unfiltered { limit.min(SCAN_COUNT) } else { SCAN_COUNT };
+    let mut records = Vec::new();
     for _ in 0..MAX_SCANS {
         let Some(link) = links.get(usize::from(position.primary_index)).filter(|_| records.len() < limit)
         else {
@@ -108,7 +110,8 @@ pub(crate) async fn keys_with_steps(
     let links = client.links_to_primaries().await.map_err(CallError::into_error)?;
     let addresses: Vec<_> = links.iter().map(|link| link.endpoint.to_string()).collect();
     let mut position = PageCursor::resume(after, &addresses)?;
-    let (pattern, mut keys) = (client.keys.named("steps:*"), Vec::new());
+    let pattern = client.keys.named("steps:*");
+    let mut keys = Vec::new();
     for _ in 0..MAX_SCANS {
         let Some(link) = links.get(usize::from(position.primary_index)).filter(|_| keys.len() < limit) else {
             break;

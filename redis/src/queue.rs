@@ -100,7 +100,8 @@ fn finish_arguments(queue: &QueueName, verdicts: &[(EntryLocation, Verdict)]) ->
             Verdict::Wait { delay, history } => (1, *delay, Bytes::new(), encode_history(history)),
             Verdict::Bury { reason, history } => (2, Duration::ZERO, text(reason), encode_history(history)),
         };
-        let (fence, delay) = (number(location.shard.fence.get()), micros(delay).to_be_bytes());
+        let fence = number(location.shard.fence.get());
+        let delay = micros(delay).to_be_bytes();
         [
             [&[kind][..], &location.shard.number.to_be_bytes(), &fence, &number(location.number), &delay]
                 .concat()
@@ -134,7 +135,8 @@ impl BatchItem for (SettleRequest, QueueChanges) {
     }
 
     async fn send(client: &Client, items: &[&Self]) -> Vec<StoreResult<SettleAnswer>> {
-        let (call_id, mut arguments) = (CallId::new(), Vec::new());
+        let call_id = CallId::new();
+        let mut arguments = Vec::new();
         for (request, _) in items {
             let mut argument = Vec::new();
             record::put_settle(request, call_id, client.config.max_value, &mut argument);
@@ -390,7 +392,8 @@ impl QueueStore for RedisStore {
     ) -> StoreResult<Option<Counts>> {
         let arguments = vec![bytes(worker.as_bytes()), text(queue), text(micros(lease))];
         self.run_script(&JOIN_POOL, arguments, false, |mut reader| {
-            let (needs_shards, counts) = (reader.flag()?, reader.counts(queue.clone())?);
+            let needs_shards = reader.flag()?;
+            let counts = reader.counts(queue.clone())?;
             Some((!needs_shards).then_some(counts))
         })
         .await

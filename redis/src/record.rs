@@ -75,9 +75,10 @@ pub(crate) fn read(bytes: &[u8]) -> Option<Record> {
 
 fn read_short(bytes: &mut &[u8]) -> Option<Record> {
     let [phase, flags] = array(bytes)?;
-    let (at, expires_at) =
-        (Timestamp::from_micros(read_f64_as_u64(bytes)?), Timestamp::from_micros(read_f64_as_u64(bytes)?));
-    let (fence, token) = (Fence::new(bytes.try_get_u64().ok()?), Token::from_bytes(array(bytes)?));
+    let at = Timestamp::from_micros(read_f64_as_u64(bytes)?);
+    let expires_at = Timestamp::from_micros(read_f64_as_u64(bytes)?);
+    let fence = Fence::new(bytes.try_get_u64().ok()?);
+    let token = Token::from_bytes(array(bytes)?);
     let fingerprint = match flags & HAS_FINGERPRINT {
         0 => None,
         _ => Some(postcard::from_bytes(bytes.split_off(bytes.len().checked_sub(FINGERPRINT_LEN)?..)?).ok()?),
@@ -93,7 +94,8 @@ fn read_short(bytes: &mut &[u8]) -> Option<Record> {
         ),
         _ => return None,
     };
-    let (counters, first_at) = (Counters::default(), Timestamp::from_micros(fence.get()));
+    let counters = Counters::default();
+    let first_at = Timestamp::from_micros(fence.get());
     Some(Record { phase, fingerprint, counters, generation: fence, fence, first_at, expires_at, ended })
 }
 
@@ -102,10 +104,15 @@ fn read_long(bytes: &mut &[u8]) -> Option<Record> {
     let mut count = || bytes.try_get_u16().ok().map(u32::from);
     let counters = Counters { failures: count()?, interruptions: count()?, crashes: count()? };
     let mut time = || read_f64_as_u64(bytes).map(Timestamp::from_micros);
-    let (at, expires_at, first_at) = (time()?, time()?, time()?);
-    let mut fence = || bytes.try_get_u64().ok().map(Fence::new);
-    let (fence, generation, ended_fence) = (fence()?, fence()?, fence()?);
-    let (ended_token, encoded) = (Token::from_bytes(array(bytes)?), array::<FINGERPRINT_LEN>(bytes)?);
+    let at = time()?;
+    let expires_at = time()?;
+    let first_at = time()?;
+    let mut read_fence = || bytes.try_get_u64().ok().map(Fence::new);
+    let fence = read_fence()?;
+    let generation = read_fence()?;
+    let ended_fence = read_fence()?;
+    let ended_token = Token::from_bytes(array(bytes)?);
+    let encoded = array::<FINGERPRINT_LEN>(bytes)?;
 
     let reason = |bytes: &[u8]| postcard::from_bytes::<FailReason>(bytes).ok();
     let phase = match phase {

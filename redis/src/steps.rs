@@ -95,7 +95,8 @@ impl StepStore for RedisStore {
     /// With `Placement::ById`, this requires the `SCAN` permission once a step has been written. It can then miss keys
     /// whose slot migrates, or whose server restarts, between two pages.
     async fn keys_with_steps(&self, after: Option<Bytes>, limit: usize) -> StoreResult<StepPage> {
-        let (client, limit) = (&*self.client, limit.clamp(1, MAX_KEYS));
+        let client = &*self.client;
+        let limit = limit.clamp(1, MAX_KEYS);
         let index = client.keys.named(INDEX);
         if client.keys.placement == Placement::ById {
             let marker = client.command::<Option<String>>(&index, cmd("GET").arg(&index)).await;

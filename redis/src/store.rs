@@ -221,7 +221,8 @@ impl DedupStore for RedisStore {
 
     /// Scans the records until it has found `limit` claims. Requires the `SCAN` permission.
     async fn expired_claims(&self, limit: usize) -> StoreResult<Vec<(DedupKey, Record)>> {
-        let (client, mut expired_claims) = (&*self.client, Vec::<(DedupKey, Record)>::new());
+        let client = &*self.client;
+        let mut expired_claims = Vec::<(DedupKey, Record)>::new();
         for link in client.links_to_primaries().await.map_err(CallError::into_error)? {
             let mut cursor = Some(0_u64);
             while let Some(at) = cursor.filter(|_| expired_claims.len() < limit) {

@@ -30,7 +30,8 @@ pub(super) async fn check_scripts(
     connection: &Connection,
     topology: &Topology,
 ) -> Result<Vec<Finding>, CallError> {
-    let (key, has_queue) = (client.keys.named("mark"), client.keys.placement == Placement::OneNode);
+    let key = client.keys.named("mark");
+    let has_queue = client.keys.placement == Placement::OneNode;
     let mut commands: Vec<_> =
         RECORD_COMMANDS.iter().chain(QUEUE_COMMANDS.iter().filter(|_| has_queue)).copied().collect();
     commands.extend(client.is_cluster.then_some("asking"));
@@ -42,8 +43,8 @@ pub(super) async fn check_scripts(
         commands.extend((client.config.wait_for_replicas > 0).then_some("wait 0 0"));
         ("EVAL", "")
     };
-    let (endpoint, keys) =
-        (&connection.endpoint, format!("the keys `{key_access}~{}`", client.keys.named("*")));
+    let endpoint = &connection.endpoint;
+    let keys = format!("the keys `{key_access}~{}`", client.keys.named("*"));
     let script = |declared: &[Vec<u8>]| {
         cmd(eval).arg(PERMISSIONS).arg(declared.len()).arg(declared).arg(&key).arg(&commands).clone()
     };

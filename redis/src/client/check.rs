@@ -99,7 +99,8 @@ pub(super) async fn server(
     hello: &Hello,
     topology: &Topology,
 ) -> Result<(Guarantees, DurabilityWait, Readable), CallError> {
-    let (config, endpoint) = (&client.config, &connection.endpoint);
+    let config = &client.config;
+    let endpoint = &connection.endpoint;
     require(client, &[version(endpoint, hello)])?;
     require(client, &access::check_scripts(client, connection, topology).await?)?;
     if client.is_read_only() {
@@ -246,8 +247,9 @@ pub(super) async fn read_markers<F: Future<Output = Result<Option<Vec<u8>>, Call
 
 /// Reads or creates the markers at startup, and returns the guarantees that all primaries provide.
 pub(super) async fn at_start(client: &Client) -> Result<Guarantees, CallError> {
-    let (links, prefix, markers) =
-        (client.links_to_primaries().await?, &client.config.prefix, client.keys.markers());
+    let links = client.links_to_primaries().await?;
+    let prefix = &client.config.prefix;
+    let markers = client.keys.markers();
     let read = |marker: String| async move { client.command(&marker, cmd("GET").arg(&marker)).await };
     let (finding, found) = read_markers(client, read).await?;
     require(client, &[finding])?;

@@ -113,8 +113,8 @@ impl Connection {
             };
             let stream = config.connector.connect(endpoint).await.map_err(unreachable)?;
             let stream = Recording { stream, greeting: Arc::clone(&greeting) };
-            let (info, settings) =
-                (RedisConnectionInfo::default().set_skip_set_lib_name(), AsyncConnectionConfig::new());
+            let info = RedisConnectionInfo::default().set_skip_set_lib_name();
+            let settings = AsyncConnectionConfig::new();
             let opened =
                 MultiplexedConnection::new_with_config(&info, stream, settings.set_response_timeout(None))
                     .await;
@@ -171,7 +171,8 @@ impl Connection {
             None => config.address.password.clone(),
         };
         let has_login = password.is_some() || config.address.user.is_some();
-        let (mut login, mut refused) = (RedisConnectionInfo::default(), None);
+        let mut login = RedisConnectionInfo::default();
+        let mut refused = None;
         if has_login {
             match self.authenticate(config.address.user.as_deref(), &password.unwrap_or_default()).await {
                 Ok(accepted) => login = accepted,

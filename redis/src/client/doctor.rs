@@ -68,7 +68,8 @@ async fn check_store(config: &RedisConfig, findings: &mut Vec<Finding>) -> Resul
     let topology = Topology::discover(config, &[]).await?;
     let client = Client::new(config.clone(), HealthCell::default(), topology);
     let topology = client.topology().await?;
-    let (client, topology) = (&client, &*topology);
+    let client = &client;
+    let topology = &*topology;
     let checks = client.primaries(topology)?.into_iter().map(|endpoint| async move {
         let mut findings = Vec::new();
         (check_primary(client, &endpoint, topology, &mut findings).await, findings)

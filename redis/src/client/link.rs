@@ -55,7 +55,8 @@ impl Link {
             );
             sender
         });
-        let (endpoint, is_closed) = (endpoint.clone(), AtomicBool::new(false));
+        let endpoint = endpoint.clone();
+        let is_closed = AtomicBool::new(false);
         let link =
             Self { endpoint, connections: [fast, durable], pipelines, guarantees, wait, readable, is_closed };
         if !client.is_read_only() {
@@ -79,7 +80,8 @@ impl Link {
     }
 
     pub(super) async fn load_scripts(&self) -> Result<(), CallError> {
-        let ([fast, _], mut commands) = (&self.connections, Pipeline::new());
+        let [fast, _] = &self.connections;
+        let mut commands = Pipeline::new();
         scripts::ALL.iter().for_each(|script| _ = commands.cmd("SCRIPT").arg("LOAD").arg(script.source));
         fast.query_pipeline(&commands, Duration::ZERO).await?.into_iter().try_for_each(|hash| fast.read(hash))
     }
@@ -90,7 +92,8 @@ impl Link {
         slot: u16,
         is_ask_redirect: bool,
     ) -> Result<Reply, CallError> {
-        let ([fast, durable], (response, replies)) = (&self.pipelines, oneshot::channel());
+        let [fast, durable] = &self.pipelines;
+        let (response, replies) = oneshot::channel();
         // The send fails only if the runtime of the pipeline task has shut down.
         let _ = if call.is_durable { durable } else { fast }.send(PendingCall {
             call,
@@ -108,7 +111,8 @@ impl Link {
         command: &Cmd,
         is_ask_redirect: bool,
     ) -> Result<T, CallError> {
-        let ([fast, _], mut commands) = (&self.connections, Pipeline::new());
+        let [fast, _] = &self.connections;
+        let mut commands = Pipeline::new();
         if is_ask_redirect {
             commands.cmd("ASKING");
         }

@@ -28,7 +28,8 @@ impl MemoryUse {
     /// Records a sample, and returns the problem, if any. A `max` of zero means no limit.
     pub(super) fn sample(&mut self, used: u64, max: u64) -> Option<String> {
         self.latest = Some((used, max));
-        let ([long, _], now) = (WINDOWS, Instant::now());
+        let [long, _] = WINDOWS;
+        let now = Instant::now();
         while self.samples.get(1).is_some_and(|(at, _)| now - *at >= long) {
             self.samples.pop_front();
         }

@@ -44,13 +44,15 @@ impl DurabilityWait {
     /// reports before its sync, and reports again only a second later.
     async fn wait_on(self, connection: &Connection) -> Result<(), CallError> {
         let Self { disk, local, replicas: needed, timeout } = self;
-        let (endpoint, millis) = (&connection.endpoint, timeout.as_millis().to_string());
+        let endpoint = &connection.endpoint;
+        let millis = timeout.as_millis().to_string();
         let query = async |command: &Cmd| {
             let mut commands = Pipeline::new();
             let response = connection.query_pipeline(commands.add_command(command.clone()), timeout).await;
             response.inspect_err(|_| connection.close())?.pop().ok_or_else(CallError::unexpected_reply)
         };
-        let (mut synced, mut replicas) = (1, needed);
+        let mut synced = 1;
+        let mut replicas = needed;
         if needed > 0 {
             replicas = connection.read(query(cmd("WAIT").arg(needed).arg(&millis)).await?)?;
         }

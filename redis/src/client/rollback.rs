@@ -77,7 +77,8 @@ impl LastWrites {
     }
 
     fn latest(&self, endpoint: &Endpoint, topology: &Topology) -> Option<(u16, Write)> {
-        let (writes, now) = (lock(&self.0), Instant::now());
+        let writes = lock(&self.0);
+        let now = Instant::now();
         let valid = writes.iter().filter(|(slot, write)| {
             topology.is_primary(endpoint, **slot) && now - write.at < write.valid_for
         });

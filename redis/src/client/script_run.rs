@@ -41,8 +41,10 @@ impl ScriptRun {
     pub(super) fn merge(waiting: impl Iterator<Item = PendingCall>) -> Vec<Self> {
         let mut runs: Vec<Self> = Vec::new();
         for next in waiting {
-            let (script, keys, slot, is_ask_redirect) =
-                (next.call.script, next.call.key_count, next.slot, next.is_ask_redirect);
+            let script = next.call.script;
+            let keys = next.call.key_count;
+            let slot = next.slot;
+            let is_ask_redirect = next.is_ask_redirect;
             let can_merge = |run: &&mut Self| {
                 std::ptr::eq(run.script, script)
                     && (run.slot, run.is_ask_redirect) == (slot, is_ask_redirect)

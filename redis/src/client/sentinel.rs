@@ -77,7 +77,8 @@ impl View {
 
     /// Replaces the report of `sentinel`, or removes it.
     fn update(&mut self, sentinel: &Endpoint, report: Option<Report>) {
-        let (last, now) = (self.entries.remove(sentinel), Some(Instant::now()));
+        let last = self.entries.remove(sentinel);
+        let now = Some(Instant::now());
         if let Some(report) = report {
             let switched_at = last
                 .and_then(|last| if last.report.primary == report.primary { last.switched_at } else { now });
@@ -171,7 +172,8 @@ impl Sentinels {
     /// Returns the topology as soon as no failover is in progress.
     pub(super) async fn topology(&self) -> Result<Arc<Topology>, CallError> {
         self.restart_if_ended();
-        let (mut changes, limit) = (self.watcher.view.subscribe(), self.watcher.config.timeout);
+        let mut changes = self.watcher.view.subscribe();
+        let limit = self.watcher.config.timeout;
         drop(timeout(limit, changes.wait_for(|view| view.settled().is_some())).await);
         let view = changes.borrow();
         if view.is_failing_over {
@@ -222,8 +224,9 @@ struct Watcher {
 
 impl Watcher {
     async fn run(self: Arc<Self>) {
-        let (mut changes, mut watched, mut watches) =
-            (self.view.subscribe(), BTreeSet::new(), FuturesUnordered::new());
+        let mut changes = self.view.subscribe();
+        let mut watched = BTreeSet::new();
+        let mut watches = FuturesUnordered::new();
         loop {
             {
                 let view = changes.borrow_and_update();

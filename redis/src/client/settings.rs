@@ -95,7 +95,8 @@ impl Settings {
     ) -> Result<(Self, DurabilityWait, Vec<Finding>), CallError> {
         let mut settings =
             Self::read(connection, Readable { info: true, config: config.wait_for_disk }).await?;
-        let (endpoint, mut findings) = (&connection.endpoint, Vec::new());
+        let endpoint = &connection.endpoint;
+        let mut findings = Vec::new();
         let mut wait = DurabilityWait {
             disk: config.wait_for_disk,
             local: !config.aof_on_replicas,
@@ -295,7 +296,8 @@ impl Settings {
 
     /// Compares the number of replicas with `wait_for_replicas`. Returns `None` if there is nothing to compare.
     pub(super) fn replication(&self, endpoint: &Endpoint, wait: DurabilityWait) -> Option<Finding> {
-        let (all, needed) = (self.number("connected_slaves")?, u64::from(wait.replicas));
+        let all = self.number("connected_slaves")?;
+        let needed = u64::from(wait.replicas);
         let plural = if all == 1 { "" } else { "s" };
         let found = format!("Redis at {endpoint} has {all} replica{plural}");
         match all.cmp(&needed) {

@@ -38,13 +38,11 @@ impl Topology {
     /// Asks the servers in the address and in `known` concurrently. The first one that knows the topology decides.
     pub(super) async fn discover(config: &RedisConfig, known: &[Endpoint]) -> Result<Self, CallError> {
         let endpoints: BTreeSet<_> = config.address.endpoints.iter().chain(known).collect();
-        let (mut responses, mut worst) = (
-            endpoints
-                .into_iter()
-                .map(|endpoint| Self::discover_from(config, endpoint))
-                .collect::<FuturesUnordered<_>>(),
-            None,
-        );
+        let mut responses = endpoints
+            .into_iter()
+            .map(|endpoint| Self::discover_from(config, endpoint))
+            .collect::<FuturesUnordered<_>>();
+        let mut worst = None;
         while let Some(response) = responses.next().await {
             match response {
                 Ok(Self::Standalone(primary)) => {
@@ -184,11 +182,13 @@ async fn cluster(connection: &Connection) -> Result<Topology, CallError> {
             port: u16::from_redis_value(parts.next()?).ok()?,
         })
     };
-    let (mut ranges, mut nodes) = (Vec::new(), BTreeSet::new());
+    let mut ranges = Vec::new();
+    let mut nodes = BTreeSet::new();
     for range in connection.query::<Vec<Value>>(cmd("CLUSTER").arg("SLOTS")).await? {
         let mut parts = range.into_sequence().map_err(|_| CallError::unexpected_reply())?.into_iter();
         let mut number = || connection.read::<u16>(parts.next().unwrap_or_default());
-        let (slots, endpoints) = (number()?..=number()?, parts.filter_map(node).collect::<Vec<_>>());
+        let slots = number()?..=number()?;
+        let endpoints = parts.filter_map(node).collect::<Vec<_>>();
         ranges.extend(endpoints.first().map(|primary| (slots, primary.clone())));
         nodes.extend(endpoints);
     }

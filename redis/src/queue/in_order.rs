@@ -36,7 +36,8 @@ impl RedisStore {
     }
 
     async fn wake_soonest(&self, queue: &QueueName, limit: u64) -> StoreResult<u64> {
-        let (mut woken, mut earliest) = (0, 1);
+        let mut woken = 0;
+        let mut earliest = 1;
         while woken < limit && earliest > 0 {
             let count = (limit - woken).min(MAX_WOKEN as u64);
             let arguments = vec![text(queue), text("soonest"), text(earliest), text(count)];
@@ -52,7 +53,8 @@ impl RedisStore {
 #[async_trait]
 impl InOrderQueue for RedisStore {
     async fn hand_over(&self, requests: Vec<Handover>) -> StoreResult<Vec<HandoverResponse>> {
-        let (mut keys, mut arguments) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut arguments = Vec::new();
         for Handover { request, kind, delay, history } in &requests {
             let kind = match kind {
                 HandoverKind::Retry => "retry",
@@ -65,7 +67,8 @@ impl InOrderQueue for RedisStore {
             arguments.extend([text(kind), encode_history(history)]);
         }
         let reply = self.run_accepting([&HAND_OVER, &HAND_OVER_WHEN_FULL], &keys, arguments).await?;
-        let (mut reader, mut responses) = (ReplyReader::new(reply), Vec::with_capacity(keys.len()));
+        let mut reader = ReplyReader::new(reply);
+        let mut responses = Vec::with_capacity(keys.len());
         for key in keys {
             let (response, generation) =
                 reader.handover().ok_or_else(|| CallError::unexpected_reply().error)?;

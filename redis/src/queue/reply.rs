@@ -75,11 +75,14 @@ impl ReplyReader {
 
     /// Decodes the dead letters that were requested with `numbers`.
     pub(super) fn dead_letters(mut self, numbers: Vec<u64>) -> Option<Vec<Option<Listed>>> {
-        let (mut found, mut numbers) = (Vec::new(), numbers.into_iter());
+        let mut found = Vec::new();
+        let mut numbers = numbers.into_iter();
         while !self.is_at_end() {
-            let (number, reason) = (numbers.next()?, self.next::<Option<String>>()?);
+            let number = numbers.next()?;
+            let reason = self.next::<Option<String>>()?;
             found.push(if reason.is_some() {
-                let (Row { id, age, history, .. }, body) = (self.row()?, self.bytes()?);
+                let Row { id, age, history, .. } = self.row()?;
+                let body = self.bytes()?;
                 Some(Listed { number, id, body, age, history, reason })
             } else {
                 None
@@ -95,9 +98,10 @@ impl ReplyReader {
                 found.push(None);
                 continue;
             };
-            let (delay, number) =
-                (Duration::from_micros(self.count()?), read_f64_as_u64(&mut &self.bytes()?[..])?);
-            let (Row { id, age, history, .. }, body) = (self.row()?, self.bytes()?);
+            let delay = Duration::from_micros(self.count()?);
+            let number = read_f64_as_u64(&mut &self.bytes()?[..])?;
+            let Row { id, age, history, .. } = self.row()?;
+            let body = self.bytes()?;
             let listed = Listed { number, id, body, age, history, reason: None };
             found.push(Some(FirstEntry { listed, delay, followers }));
         }
@@ -120,8 +124,9 @@ impl ReplyReader {
     fn row(&mut self) -> Option<Row> {
         let row = self.bytes()?;
         let row = &mut &*row;
-        let (id, order, at) =
-            (EntryId::from_bytes(array(row)?), row.try_get_u64().ok()?, read_f64_as_u64(row)?);
+        let id = EntryId::from_bytes(array(row)?);
+        let order = row.try_get_u64().ok()?;
+        let at = read_f64_as_u64(row)?;
         // Skip the body's length, the note flag, and the body's number.
         array::<17>(row)?;
         let history = if row.is_empty() { History::default() } else { postcard::from_bytes(row).ok()? };
@@ -135,8 +140,9 @@ impl ReplyReader {
     }
 
     pub(super) fn counts(&mut self, queue: QueueName) -> Option<Counts> {
-        let (sums, first, is_held): (HashMap<String, u64>, _, _) =
-            (self.next()?, self.bytes()?, self.flag()?);
+        let sums: HashMap<String, u64> = self.next()?;
+        let first = self.bytes()?;
+        let is_held = self.flag()?;
         let sum = |name| sums.get(name).copied().unwrap_or_default();
         Some(Counts {
             queue,
@@ -183,8 +189,9 @@ impl ReplyReader {
     pub(super) fn taken_batch(mut self, find_shard: impl Fn(u32) -> Option<Shard>) -> Option<TakenBatch> {
         let mut taken_batch = TakenBatch { more: self.flag()?, entries: Vec::new() };
         while !self.is_at_end() {
-            let (number, Row { id, order, age, history, .. }, body) =
-                (read_f64_as_u64(&mut &*self.bytes()?)?, self.row()?, self.bytes()?);
+            let number = read_f64_as_u64(&mut &*self.bytes()?)?;
+            let Row { id, order, age, history, .. } = self.row()?;
+            let body = self.bytes()?;
             let shard = find_shard(u32::try_from(order % u64::from(SHARDS)).ok()?)?;
             taken_batch.entries.push(Taken {
                 place: EntryLocation { shard, number, order },
@@ -202,10 +209,13 @@ impl ReplyReader {
     }
 
     pub(super) fn page_with_delays(mut self) -> Option<(Page, Vec<Duration>)> {
-        let (mut page, mut delays) = (Page::default(), Vec::new());
+        let mut page = Page::default();
+        let mut delays = Vec::new();
         while !self.is_at_end() {
-            let (member, Row { id, age, delay, history, .. }, body, reason) =
-                (self.bytes()?, self.row()?, self.bytes()?, self.next()?);
+            let member = self.bytes()?;
+            let Row { id, age, delay, history, .. } = self.row()?;
+            let body = self.bytes()?;
+            let reason = self.next()?;
             page.entries.push(Listed {
                 number: read_f64_as_u64(&mut &member.last_chunk::<8>()?[..])?,
                 id,
