@@ -14,7 +14,8 @@ async fn credit(db: &impl ConnectionTrait, event: &Value) -> Result<(), DbErr> {
     if event["type"] == "payment_intent.succeeded"
         && let Some(payment) = event.pointer("/data/object")
     {
-        let (id, customer) = (payment["id"].as_str(), payment["customer"].as_str());
+        let id = payment["id"].as_str();
+        let customer = payment["customer"].as_str();
         let values = [id.into(), customer.into(), payment["amount"].as_i64().into()];
         let sql = "INSERT INTO credits VALUES ($1, $2, $3)";
         db.execute(Statement::from_sql_and_values(DbBackend::Postgres, sql, values)).await?;
@@ -25,7 +26,9 @@ async fn credit(db: &impl ConnectionTrait, event: &Value) -> Result<(), DbErr> {
 fn verify(request: &HttpRequest, body: &[u8]) -> Option<()> {
     let header = request.headers().get("stripe-signature")?.to_str().ok()?;
     let field = |name| header.split(',').find_map(|field| field.strip_prefix(name));
-    let (time, hex, secret) = (field("t=")?, field("v1=")?, var("STRIPE_WEBHOOK_SECRET").ok()?);
+    let time = field("t=")?;
+    let hex = field("v1=")?;
+    let secret = var("STRIPE_WEBHOOK_SECRET").ok()?;
     let bytes = (0..64).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok());
     let mut mac = Hmac::<sha2::Sha256>::new_from_slice(secret.as_bytes()).ok()?;
     mac.update(&[time.as_bytes(), b".", body].concat());

@@ -27,7 +27,8 @@ async fn main() -> Result<()> {
     let schema = "CREATE TABLE IF NOT EXISTS readings (sensor TEXT, time INTEGER, value REAL)";
     sqlx::query(schema).execute(&pool).await?;
 
-    let (host, port): (String, u16) = (var("MQTT_HOST")?, var("MQTT_PORT")?.parse()?);
+    let host: String = var("MQTT_HOST")?;
+    let port: u16 = var("MQTT_PORT")?.parse()?;
     let mut options = MqttOptions::new("logger", (host.as_str(), port));
     options.set_session_mode(SessionMode::Persistent).set_ack_mode(AckMode::Manual);
     options.set_broker_session_resume_policy(BrokerSessionResumePolicy::AllowBrokerOnly);

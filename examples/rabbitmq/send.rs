@@ -18,7 +18,8 @@ async fn main() -> Result<()> {
     channel.confirm_select(Default::default()).await?;
     for _ in 0..2 {
         let mandatory = BasicPublishOptions { mandatory: true, ..Default::default() };
-        let (key, persistent) = (queue.as_str().into(), BasicProperties::default().with_delivery_mode(2));
+        let key = queue.as_str().into();
+        let persistent = BasicProperties::default().with_delivery_mode(2);
         let confirm =
             channel.basic_publish("".into(), key, mandatory, PAYMENT.as_bytes(), persistent).await?.await?;
         ensure!(confirm.is_ack(), "RabbitMQ refused the payment");

@@ -26,7 +26,8 @@ async fn credit(db: &impl ConnectionTrait, event: &Value) -> Result<(), DbErr> {
     if event["type"] == "payment_intent.succeeded"
         && let Some(payment) = event.pointer("/data/object")
     {
-        let (id, customer) = (payment["id"].as_str(), payment["customer"].as_str());
+        let id = payment["id"].as_str();
+        let customer = payment["customer"].as_str();
         let values = [id.into(), customer.into(), payment["amount"].as_i64().into()];
         let sql = "INSERT INTO credits VALUES ($1, $2, $3)";
         db.execute(Statement::from_sql_and_values(DbBackend::Postgres, sql, values)).await?;

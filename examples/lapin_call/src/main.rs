@@ -73,7 +73,8 @@ async fn main() -> Result<()> {
 
 // Without a dead-letter exchange, RabbitMQ would discard a message that is rejected or exceeds the delivery limit.
 async fn subscribe(channel: &Channel, queue: &str) -> Result<lapin::Consumer> {
-    let (dead, none) = (&*format!("{queue}.dead"), FieldTable::default);
+    let dead = &*format!("{queue}.dead");
+    let none = FieldTable::default;
     let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
     channel.exchange_declare(dead.into(), ExchangeKind::Fanout, durable, none()).await?;
     let durable = QueueDeclareOptions { durable: true, ..Default::default() };

@@ -69,11 +69,14 @@ async fn until_signal(ledger: &Processor) -> Result<()> {
 }
 
 async fn consume(ledger: &Processor) -> Result<()> {
-    let (queue, durable) = (var("QUEUE")?, QueueDeclareOptions { durable: true, ..Default::default() });
+    let queue = var("QUEUE")?;
+    let durable = QueueDeclareOptions { durable: true, ..Default::default() };
     let connection = Connection::connect(&var("AMQP_URL")?, ConnectionProperties::default()).await?;
-    let (channel, (options, arguments)) = (connection.create_channel().await?, Default::default());
+    let channel = connection.create_channel().await?;
     channel.queue_declare(queue.as_str().into(), durable, Default::default()).await?;
     channel.basic_qos(5, Default::default()).await?;
+    let options = Default::default();
+    let arguments = Default::default();
     let mut messages = channel.basic_consume(queue.as_str().into(), "".into(), options, arguments).await?;
     while let Some(mut message) = messages.try_next().await? {
         ledger.process(amqp::delivery_of(queue.as_str(), &mut message)).await?;

@@ -43,7 +43,8 @@ async fn main() -> Result<()> {
     sqlx::query(schema).execute(&pool).await?;
     step_table::create(&pool).await?;
 
-    let (host, port): (String, u16) = (var("MQTT_HOST")?, var("MQTT_PORT")?.parse()?);
+    let host: String = var("MQTT_HOST")?;
+    let port: u16 = var("MQTT_PORT")?.parse()?;
     let readings = Mqtt::new(format!("mqtt://{host}:{port}")).subscribe("sensors/#", "logger");
     let readings = readings.id_from_fields(["/sensor", "/time"]);
     // sled needs a persistent volume, and serves one replica.

@@ -42,7 +42,8 @@ async fn pay(
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let url = var("DATABASE_URL")?;
-    let (ledger, loyalty) = (Ledger(PgPool::connect(&url).await?), Loyalty(PgPool::connect(&url).await?));
+    let ledger = Ledger(PgPool::connect(&url).await?);
+    let loyalty = Loyalty(PgPool::connect(&url).await?);
     sqlx::raw_sql(SCHEMA).execute(&ledger.0).await?;
 
     let queue = var("QUEUE").unwrap_or_else(|_| "payments".into());

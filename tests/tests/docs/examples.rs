@@ -98,7 +98,7 @@ fn each_example_is_a_short_program_with_a_command_in_the_index() {
     for Example { folder, manifest, code, .. } in examples() {
         let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
         let has_entry_point = code.contains("Service::builder(") || code.contains("Idempotent::scoped(");
-        assert!(has_entry_point && lines.count() <= 67, "{folder}");
+        assert!(has_entry_point && lines.count() <= 75, "{folder}");
         let link = format!("({folder}/src/main.rs)");
         let command = format!("`cargo run -p {}`", first_string(table(&manifest, "[package]")["name"]));
         assert!(

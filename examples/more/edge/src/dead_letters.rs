@@ -99,7 +99,8 @@ mod tests {
         for number in 0..100 {
             let line = format!("{number:048}\n");
             dead_letters.append(&line).unwrap();
-            let (new, old) = (fs::read_to_string(&path).unwrap(), fs::read_to_string(older(&path)));
+            let new = fs::read_to_string(&path).unwrap();
+            let old = fs::read_to_string(older(&path));
             let old = old.unwrap_or_default();
             assert!(new.len() + old.len() <= 1000);
             assert!(new.ends_with(&line));

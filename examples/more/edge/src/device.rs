@@ -139,7 +139,8 @@ fn delivery(line: Line) -> Delivery {
     let sensor = event::sensor_of(&line.bytes).map(Bytes::from);
     let headers =
         line.is_truncated().then(|| (TRUNCATED_HEADER.into(), Some(Bytes::from(line.len.to_string()))));
-    let (position, payload) = (Position::in_queue("device"), Some(Bytes::from(line.bytes)));
+    let position = Position::in_queue("device");
+    let payload = Some(Bytes::from(line.bytes));
     Delivery::new(position, payload).with_key(sensor).with_headers(headers.into_iter().collect())
 }
 

@@ -87,7 +87,8 @@ async fn append(path: PathBuf, max_bytes: u64, mut outgoing: mpsc::Receiver<Outg
     while outgoing.recv_many(&mut batch, MAX_BATCH).await > 0 {
         let text: String = batch.iter().map(|outgoing| outgoing.line.as_str()).collect();
         loop {
-            let (path, text) = (path.clone(), text.clone());
+            let path = path.clone();
+            let text = text.clone();
             match tokio::task::spawn_blocking(move || append_synced(&path, text.as_bytes(), max_bytes)).await
             {
                 Ok(Ok(())) => break,
@@ -145,7 +146,8 @@ pub(crate) fn sync_directory_of(path: &Path) -> io::Result<()> {
 /// Sends events to a TCP peer, which confirms each event by echoing its key. Unconfirmed events are resent after a
 /// reconnect, and the peer deduplicates them by key.
 async fn deliver(address: String, mut outgoing: mpsc::Receiver<Outgoing>) {
-    let (mut unconfirmed, mut backoff) = (VecDeque::new(), BACKOFF.initial);
+    let mut unconfirmed = VecDeque::new();
+    let mut backoff = BACKOFF.initial;
     loop {
         let problem = match TcpStream::connect(&address).await {
             Ok(stream) => {

@@ -78,7 +78,9 @@ struct Sensors {
 impl Sensors {
     fn read(store: &SledStore, max_sensors: usize) -> Result<Self, StoreError> {
         const PAGE_SIZE: usize = 1000;
-        let (view, mut names, mut after) = (store.view(TOTALS)?, HashSet::new(), None);
+        let view = store.view(TOTALS)?;
+        let mut names = HashSet::new();
+        let mut after = None;
         loop {
             let page = view.scan(after.as_deref(), PAGE_SIZE)?;
             let Some((last, _)) = page.last() else { break };

@@ -181,7 +181,8 @@ mod tests {
 
     /// Returns a stream that yields `text` one byte at a time.
     fn trickle(text: impl Into<Vec<u8>>) -> DuplexStream {
-        let ((reader, mut writer), text) = (tokio::io::duplex(1), text.into());
+        let (reader, mut writer) = tokio::io::duplex(1);
+        let text = text.into();
         tokio::spawn(async move { writer.write_all(&text).await });
         reader
     }

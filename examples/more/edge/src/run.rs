@@ -28,7 +28,8 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         .parse_lossy(std::env::var("RUST_LOG").unwrap_or_else(|_| "info,sled=warn".into()));
     tracing_subscriber::fmt().with_env_filter(levels).with_writer(std::io::stderr).with_ansi(false).init();
 
-    let (store, dead_letters) = (args.data.join("store"), args.data.join("dead-letters.jsonl"));
+    let store = args.data.join("store");
+    let dead_letters = args.data.join("dead-letters.jsonl");
     std::fs::create_dir_all(&args.data)
         .with_context(|| format!("could not create the directory {}", args.data.display()))?;
     dead_letters::check(&dead_letters)

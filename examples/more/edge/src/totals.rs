@@ -22,7 +22,8 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
     let path = args.data.join("store");
     ensure!(path.is_dir(), "there is no store in {}", args.data.display());
     let store = SledStore::open(SledConfig::builder(path).cache_bytes(2 << 20).build()?).await?;
-    let (view, mut after) = (store.view(TOTALS)?, None);
+    let view = store.view(TOTALS)?;
+    let mut after = None;
     loop {
         let page = view.scan(after.as_deref(), PAGE_SIZE)?;
         let Some((last, _)) = page.last() else { break };

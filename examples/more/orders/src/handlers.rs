@@ -31,7 +31,9 @@ impl Order {
 
 /// Inserts an order for each payment, and sends the order on to be shipped.
 pub(crate) async fn book(batch: Vec<(Json<Payment>, Context)>, tx: &mut PostgresTx) -> Result<()> {
-    let (mut ids, mut accounts, mut cents) = (Vec::new(), Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut accounts = Vec::new();
+    let mut cents = Vec::new();
     for (Json(payment), context) in batch {
         let order = Order { payment, offset: context.delivery().position().offset() };
         context.send(order.to("orders")?)?;
@@ -46,7 +48,8 @@ pub(crate) async fn book(batch: Vec<(Json<Payment>, Context)>, tx: &mut Postgres
 
 /// Inserts a shipment for each order, and sends the order on to be notified.
 pub(crate) async fn ship(batch: Vec<(Json<Order>, Sender)>, tx: &mut PostgresTx) -> Result<()> {
-    let (mut ids, mut cents) = (Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut cents = Vec::new();
     for (Json(order), out) in batch {
         out.send(order.to("shipments")?)?;
         ids.push(order.payment.id);

@@ -51,7 +51,8 @@ impl Plan {
         let distinct = messages - duplicates;
         ensure!(distinct > 0, "--messages and --duplicates leave no original message");
         let mut records: Vec<Record> = Vec::with_capacity(messages);
-        let (mut originals_added, mut duplicates_added) = (0, 0);
+        let mut originals_added = 0;
+        let mut duplicates_added = 0;
         while records.len() < messages {
             let is_duplicate = originals_added > 0
                 && duplicates_added < duplicates

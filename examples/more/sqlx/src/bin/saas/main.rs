@@ -26,7 +26,8 @@ struct App {
 async fn sign_up(app: State<App>, Json(form): Json<Value>) -> api::Result<String> {
     let field = |name| form.get(name).and_then(Value::as_str).ok_or(StatusCode::BAD_REQUEST);
     let [name, url, secret] = ["name", "url", "secret"].map(|name| field(name).map_err(api::Error::respond));
-    let (name, mut tx) = (name?, app.pool.begin().await?);
+    let name = name?;
+    let mut tx = app.pool.begin().await?;
     app.publisher.send_in(&mut tx, Message::to("customers").address(name).json("welcome")?).await?;
     let sql = "INSERT INTO tenants VALUES ($1, DEFAULT, 0, $2, $3) ON CONFLICT DO NOTHING RETURNING api_key";
     let key = query_scalar(sql).bind(name).bind(url?).bind(secret?).fetch_optional(&mut *tx).await?;
