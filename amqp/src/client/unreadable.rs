@@ -155,7 +155,7 @@ pub(crate) async fn receive(
     let header = source.next().await?;
     let mut reader = Reader(header.payload());
     // Skip the class ID and the weight.
-    let _class_and_weight = reader.take(4).ok_or_else(malformed)?;
+    reader.take(4).ok_or_else(malformed)?;
     let size = reader.number::<8>().ok_or_else(malformed)?;
     if !header.has_type(constants::FRAME_HEADER) || size > MAX_MESSAGE_BYTES {
         return Err(malformed());

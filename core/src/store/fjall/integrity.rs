@@ -62,7 +62,7 @@ fn tables(version: &[u8]) -> io::Result<Vec<u64>> {
     let _: [u8; 8] = read_array(&mut sections)?;
     let offset = loop {
         let offset = u64::from_le_bytes(read_array(&mut sections)?);
-        let _len = read_array::<8>(&mut sections)?;
+        let _section_len = read_array::<8>(&mut sections)?;
         let len = u16::from_le_bytes(read_array(&mut sections)?);
         let (name, rest) = sections.split_at_checked(len.into()).ok_or_else(damaged_error)?;
         if name == b"tables" {
