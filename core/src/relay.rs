@@ -33,7 +33,7 @@
 // This file builds the relay and renews its leases on the shards (partitions) of each queue. The modules are:
 //
 // - `dispatcher`: the loop for one destination, which reads queue entries, delivers them and stores the results.
-// - `window` and `chain`: the entries that a dispatcher has read but not yet finished.
+// - `read_ahead` and `chain`: the entries that a dispatcher has read but not yet finished.
 // - `slots`: the choice of the entry that is delivered next.
 // - `addresses`, `ramp` and `parking`: the turns, concurrency limits and backlogs of a destination's addresses.
 // - `attempt`: one delivery, and the decision to retry or dead-letter it.
@@ -51,10 +51,10 @@ mod indexing;
 mod parking;
 mod pause;
 mod ramp;
+mod read_ahead;
 mod slots;
 mod summary;
 mod watchdog;
-mod window;
 
 use std::convert::Infallible;
 use std::fmt;

@@ -257,13 +257,13 @@ impl Shared {
     }
 
     /// Returns whether the handler takes batches itself, and does not merely share transactions.
-    fn has_window(&self) -> bool {
+    fn has_batch_handler(&self) -> bool {
         self.handler.batch(&Policy::default()).is_some()
     }
 
     /// Waits for a place in the window, if there is one. This is cancel safe.
     async fn enter_window(&self) -> Option<Place> {
-        self.batch(self.flow.mode.get()).filter(|_| self.has_window())?;
+        self.batch(self.flow.mode.get()).filter(|_| self.has_batch_handler())?;
         Some(Box::pin(Window::enter(&self.flow, self.handlers)).await)
     }
 

@@ -49,7 +49,7 @@ pub(crate) enum Received {
 #[derive(Debug, Default)]
 pub(crate) struct OffsetTracker {
     /// The received offsets from the first unsettled one on, each with whether it is settled.
-    window: VecDeque<(i64, bool)>,
+    received: VecDeque<(i64, bool)>,
     /// The highest received offset.
     last: Option<i64>,
     /// Only offsets above this one are committed. It starts as the first received offset, and then follows the
@@ -67,7 +67,7 @@ impl OffsetTracker {
         }
         self.last = Some(offset);
         self.floor.get_or_insert(NextOffset::at(offset));
-        self.window.push_back((offset, false));
+        self.received.push_back((offset, false));
         Received::New
     }
 
@@ -78,7 +78,7 @@ impl OffsetTracker {
 
     /// Forgets the unsettled `offset` and all later ones, which will be received again. The low-water mark stays the same.
     pub(crate) fn forget_from(&mut self, offset: i64) {
-        self.window.truncate(self.window.partition_point(|(received, _)| *received < offset));
+        self.received.truncate(self.received.partition_point(|(received, _)| *received < offset));
         self.last = self.last.min(Some(offset.saturating_sub(1)));
     }
 
@@ -89,25 +89,25 @@ impl OffsetTracker {
 
     /// Records that `offset` is settled. Returns false if it was already settled or never received.
     pub(crate) fn settle(&mut self, offset: i64) -> bool {
-        let Ok(index) = self.window.binary_search_by_key(&offset, |(offset, _)| *offset) else {
+        let Ok(index) = self.received.binary_search_by_key(&offset, |(offset, _)| *offset) else {
             return false;
         };
         let was_unsettled =
-            self.window.get_mut(index).is_some_and(|(_, is_settled)| !std::mem::replace(is_settled, true));
-        while self.window.front().is_some_and(|(_, is_settled)| *is_settled) {
-            self.window.pop_front();
+            self.received.get_mut(index).is_some_and(|(_, is_settled)| !std::mem::replace(is_settled, true));
+        while self.received.front().is_some_and(|(_, is_settled)| *is_settled) {
+            self.received.pop_front();
         }
         was_unsettled
     }
 
     /// Returns the number of messages received from the first unsettled one on. A slow message makes this grow.
     pub(crate) fn span(&self) -> usize {
-        self.window.len()
+        self.received.len()
     }
 
     /// Returns the low-water mark: the first unsettled offset, or the offset after the last received one.
     fn low_water_mark(&self) -> Option<NextOffset> {
-        match self.window.front() {
+        match self.received.front() {
             Some((first_unsettled, _)) => Some(NextOffset::at(*first_unsettled)),
             None => self.last.map(NextOffset::after),
         }

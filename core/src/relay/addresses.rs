@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Undelivered;
 use super::age_limit::{AgeLimit, MIN_TRIES};
-use super::chain::WindowEntry;
+use super::chain::LoadedEntry;
 use super::parking::{self, Parking};
 use super::ramp::Ramp;
 use super::slots::is_small;
@@ -179,7 +179,7 @@ impl Addresses {
     /// address have failed in a row.
     pub(super) fn record_postponed(
         &mut self,
-        entry: &WindowEntry,
+        entry: &LoadedEntry,
         history: &History,
         due_at: Duration,
     ) -> u32 {
@@ -190,7 +190,7 @@ impl Addresses {
         })
     }
 
-    pub(super) fn last_error(&self, entry: &WindowEntry) -> Option<String> {
+    pub(super) fn last_error(&self, entry: &LoadedEntry) -> Option<String> {
         self.all.get(&entry.address?)?.last_error.clone()
     }
 
@@ -298,7 +298,7 @@ impl Addresses {
     /// Returns the verdict that parks `entry`, at most until it reaches `max_age`.
     pub(super) fn park(
         &mut self,
-        entry: &WindowEntry,
+        entry: &LoadedEntry,
         age_limit: AgeLimit,
         now: Duration,
     ) -> (EntryLocation, Verdict) {

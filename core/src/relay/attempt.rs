@@ -5,7 +5,7 @@ use std::time::Duration;
 use tracing::field::{Empty, display};
 use tracing::{Instrument, Level};
 
-use super::chain::WindowEntry;
+use super::chain::LoadedEntry;
 use super::{ErrorClass, Outgoing, RelayContext, Target, Undelivered};
 use crate::clock::{jittered, timeout};
 use crate::store::LocalState;
@@ -16,7 +16,7 @@ use crate::unwind::{Caught, caught, drop_caught, panic_text};
 pub(super) async fn deliver(
     context: &RelayContext,
     target: &Target,
-    entry: &WindowEntry,
+    entry: &LoadedEntry,
     now: Duration,
 ) -> Result<(), Undelivered> {
     let taken = &entry.taken;
@@ -84,7 +84,7 @@ pub(super) async fn deliver(
 /// destination is unavailable.
 pub(super) fn decide_verdict(
     target: &Target,
-    entry: &WindowEntry,
+    entry: &LoadedEntry,
     undelivered: Undelivered,
     context: &RelayContext,
     available_for: Duration,

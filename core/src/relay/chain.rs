@@ -14,7 +14,7 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A queue entry, and the time at which it was read.
 #[derive(Clone)]
-pub(super) struct WindowEntry {
+pub(super) struct LoadedEntry {
     pub(super) taken: Taken,
     pub(super) taken_at: Duration,
     /// When a delivery of this entry last found the destination unavailable.
@@ -23,7 +23,7 @@ pub(super) struct WindowEntry {
     pub(super) address: Option<u64>,
 }
 
-impl WindowEntry {
+impl LoadedEntry {
     pub(super) fn age(&self, now: Duration) -> Duration {
         self.taken.age.saturating_add(now.saturating_sub(self.taken_at))
     }
@@ -44,7 +44,7 @@ struct Unloaded {
 }
 
 pub(super) struct Chain {
-    pub(super) loaded: VecDeque<WindowEntry>,
+    pub(super) loaded: VecDeque<LoadedEntry>,
     /// The entries that follow the loaded ones.
     unloaded: VecDeque<Unloaded>,
     /// How many of the unloaded entries the current store call may return.
@@ -83,7 +83,7 @@ impl Chain {
     }
 
     pub(super) fn head_amount(&self) -> Amount {
-        self.loaded.front().map(WindowEntry::amount).unwrap_or_default()
+        self.loaded.front().map(LoadedEntry::amount).unwrap_or_default()
     }
 
     /// Returns the amount of the loaded entries behind the head.
@@ -92,7 +92,7 @@ impl Chain {
     }
 
     /// Adds an entry that the store has returned. Returns whether it is the new head.
-    pub(super) fn add(&mut self, entry: WindowEntry) -> bool {
+    pub(super) fn add(&mut self, entry: LoadedEntry) -> bool {
         let number = entry.taken.place.number;
         if let Some(index) = self.unloaded.iter().take(self.requested).position(|it| it.number == number) {
             // The store returns a key's entries in order, so those before `index` no longer exist.
@@ -131,7 +131,7 @@ impl Chain {
 
     /// Unloads all entries, and sends the chain to the back of the line. The head must not be ready or in flight.
     pub(super) fn unload_all(&mut self, now: Duration) {
-        for WindowEntry { taken, .. } in self.loaded.drain(..).rev() {
+        for LoadedEntry { taken, .. } in self.loaded.drain(..).rev() {
             self.unloaded.push_front(Unloaded { number: taken.place.number, bytes: taken.body.len() });
         }
         self.served_at = now;
@@ -185,7 +185,7 @@ mod tests {
             let place = EntryLocation { shard, number, order: 0 };
             let id = EntryId::from_bytes([0; 16]);
             let taken = Taken { place, id, body: "x".into(), age: now, history: History::default() };
-            WindowEntry { taken, taken_at: now, down_at: None, address: None }
+            LoadedEntry { taken, taken_at: now, down_at: None, address: None }
         };
         let mut chain = Chain::new(shard);
         assert_eq!([1, 2, 3, 4].map(|number| chain.add(entry(number))), [true, false, false, false]);

@@ -18,10 +18,10 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::chain::WindowEntry;
+use super::chain::LoadedEntry;
 use super::pause::Pause;
+use super::read_ahead::{ReadAhead, StoreBatch};
 use super::watchdog::Watchdog;
-use super::window::{StoreBatch, Window};
 use super::{
     ErrorClass, LEASE_RENEWAL_INTERVAL, LeaseUpdate, RelayContext, SHUTDOWN_CALL_TIMEOUT, STORE_CALL_TIMEOUT,
     Target, Undelivered, attempt,
@@ -42,19 +42,19 @@ use crate::store::queue::{
 const MIN_CALL_INTERVAL: Duration = Duration::from_millis(5);
 /// The delay before the next store call after a call has failed.
 const ERROR_BACKOFF: Duration = Duration::from_millis(250);
-/// The window is congested if an entry stays in it for this time plus that of [`CONGESTED_AFTER_CALLS`] store calls.
+/// The read-ahead buffer is congested if an entry stays in it for this time plus that of [`CONGESTED_AFTER_CALLS`] store calls.
 /// If the store is the bottleneck, reading further ahead helps nobody.
 const CONGESTED_AFTER: Duration = Duration::from_millis(200);
 const CONGESTED_AFTER_CALLS: u32 = 10;
 
 struct DeliveryResult {
     standing: Standing,
-    entry: WindowEntry,
+    entry: LoadedEntry,
     started_at: Duration,
     result: Result<(), Undelivered>,
 }
 
-/// The entries that a store call read, or `None` if it did not read because the window was full or no lease was
+/// The entries that a store call read, or `None` if it did not read because the read-ahead buffer was full or no lease was
 /// usable. An error comes with the verdicts (the results of deliveries) that were not stored.
 type CallResult = Result<Option<TakenBatch>, (StoreError, Vec<(EntryLocation, Verdict)>)>;
 
@@ -73,7 +73,7 @@ struct Dispatcher<'a> {
     cancelled: u64,
     /// Entries that were read before this time may have been cancelled since, and must be read again.
     stale_before: Duration,
-    window: Window,
+    read_ahead: ReadAhead,
     in_flight: FuturesUnordered<BoxFuture<'a, DeliveryResult>>,
     /// Identifies the deliveries in `in_flight`, for operators.
     attempts: HashSet<Attempt>,
@@ -117,7 +117,7 @@ pub(super) async fn run(
         is_standby: false,
         cancelled: 0,
         stale_before: Duration::ZERO,
-        window: Window::new(&target.policy, target.age_limit, target.max_per_address),
+        read_ahead: ReadAhead::new(&target.policy, target.age_limit, target.max_per_address),
         in_flight: FuturesUnordered::new(),
         attempts: HashSet::new(),
         pause: Pause::new(&target.queue, &context.health, clock),
@@ -134,7 +134,7 @@ pub(super) async fn run(
     while !shutdown.is_cancelled() {
         let now = clock.monotonic();
         dispatcher.start_deliveries(now);
-        let resume_at = dispatcher.window.slots.addresses.next_resume_at();
+        let resume_at = dispatcher.read_ahead.slots.addresses.next_resume_at();
         let wake_at =
             [dispatcher.start_call(now), dispatcher.next_probe_at(), resume_at].into_iter().flatten().min();
         let is_poll_due = dispatcher.poll_at.is_some_and(|at| at <= now);
@@ -190,7 +190,7 @@ impl<'a> Dispatcher<'a> {
         }
         // The heads of a paused address would otherwise outlive `max_age`.
         self.expire_ready_heads(now);
-        if !self.window.slots.has_ready() && self.in_flight.is_empty() {
+        if !self.read_ahead.slots.has_ready() && self.in_flight.is_empty() {
             self.pause.end_if_overdue(now);
         }
         if !assignment.due || !self.in_flight.is_empty() || self.pause.until().is_some() {
@@ -219,34 +219,34 @@ impl<'a> Dispatcher<'a> {
 
     /// Returns when to probe a paused destination, if an entry is ready and no delivery is in flight.
     fn next_probe_at(&self) -> Option<Duration> {
-        self.pause.until().filter(|_| self.window.slots.has_ready() && self.in_flight.is_empty())
+        self.pause.until().filter(|_| self.read_ahead.slots.has_ready() && self.in_flight.is_empty())
     }
 
     fn start_deliveries(&mut self, now: Duration) {
         let context = self.context;
         let target = self.target;
-        if self.window.slots.addresses.advance(now) {
+        if self.read_ahead.slots.addresses.advance(now) {
             self.poll_at = Some(now);
         }
         let mut max_in_flight = target.policy.at_once;
         if let Some(until) = self.pause.until() {
             self.expire_ready_heads(now);
-            self.window.choose_probe();
+            self.read_ahead.choose_probe();
             // While paused, allow a single probe once it is due.
             max_in_flight = usize::from(until <= now);
         }
         while self.in_flight.len() < max_in_flight
-            && let Some((entry, standing)) = self.window.next_ready_head()
+            && let Some((entry, standing)) = self.read_ahead.next_ready_head()
         {
             if !self.usable_shards(now).any(|shard| shard == entry.taken.place.shard) {
-                self.window.finish_head(entry.taken.place, None);
+                self.read_ahead.finish_head(entry.taken.place, None);
             } else if entry.taken_at < self.stale_before {
-                self.window.finish_head(entry.taken.place, None);
+                self.read_ahead.finish_head(entry.taken.place, None);
                 self.poll_at = Some(now);
             } else if target.age_limit.ends_waiting(entry.age(now), Duration::ZERO) {
                 self.expire(&entry);
             } else {
-                self.window.slots.take(&entry, standing);
+                self.read_ahead.slots.take(&entry, standing);
                 self.attempts.insert(Attempt::new(entry.taken.place.number, &entry.taken.history));
                 self.in_flight.push(Box::pin(async move {
                     let result = attempt::deliver(context, target, &entry, now).await;
@@ -258,30 +258,30 @@ impl<'a> Dispatcher<'a> {
 
     fn expire_ready_heads(&mut self, now: Duration) {
         let limit = self.target.age_limit;
-        let addresses = self.window.slots.addresses.unavailable();
+        let addresses = self.read_ahead.slots.addresses.unavailable();
         let paused_since = self.pause.until().map(|_| self.last_confirmed.unwrap_or(self.running_since));
-        let is_too_old = |entry: &WindowEntry| {
+        let is_too_old = |entry: &LoadedEntry| {
             let address = entry.address.filter(|id| addresses.contains(id));
             let since = address.map(|_| self.running_since).or(paused_since).unwrap_or(now);
             limit.ends_waiting(entry.age(now), now.saturating_sub(since))
         };
-        for entry in self.window.extract_ready_heads(is_too_old) {
+        for entry in self.read_ahead.extract_ready_heads(is_too_old) {
             self.expire(&entry);
         }
     }
 
     /// Dead-letters an entry that has reached the delivery policy's `max_age`.
-    fn expire(&mut self, entry: &WindowEntry) {
+    fn expire(&mut self, entry: &LoadedEntry) {
         let taken = &entry.taken;
         let outage_error = self.last_outage_error.clone().filter(|_| self.pause.until().is_some());
         let history = History {
             last_error: outage_error
                 .or_else(|| taken.history.last_error.clone())
-                .or_else(|| self.window.slots.addresses.last_error(entry)),
+                .or_else(|| self.read_ahead.slots.addresses.last_error(entry)),
             ..taken.history.clone()
         };
         self.watchdog.record_finished(taken.id);
-        self.window
+        self.read_ahead
             .finish_head(taken.place, Some(attempt::dead_letter(self.target, taken, "too_old", history)));
     }
 
@@ -289,16 +289,16 @@ impl<'a> Dispatcher<'a> {
         let now = self.context.clock.monotonic();
         let place = entry.taken.place;
         self.watchdog.record_progress(now);
-        self.window.slots.release(&entry, standing);
+        self.read_ahead.slots.release(&entry, standing);
         self.attempts.remove(&Attempt::new(place.number, &entry.taken.history));
-        self.window.record_delivery(&entry, result.as_ref().err(), started_at, now);
+        self.read_ahead.record_delivery(&entry, result.as_ref().err(), started_at, now);
         let Err(undelivered) = result else {
             self.watchdog.clear_failures();
             self.watchdog.record_finished(entry.taken.id);
             self.target.counters.record_confirmed(entry.age(now));
             self.last_confirmed = Some(now);
             self.pause.record_response(started_at);
-            return self.window.finish_head(place, Some(Verdict::Done));
+            return self.read_ahead.finish_head(place, Some(Verdict::Done));
         };
         self.target.counters.record_failure(undelivered.error_class);
         if undelivered.error_class != ErrorClass::Down {
@@ -312,7 +312,7 @@ impl<'a> Dispatcher<'a> {
             }
             if is_full_outage {
                 self.available_since = now;
-                return self.window.requeue(place, now);
+                return self.read_ahead.requeue(place, now);
             }
         }
         let is_attempt = undelivered.error_class == ErrorClass::Failed;
@@ -323,7 +323,8 @@ impl<'a> Dispatcher<'a> {
                 let retry_at = now + *delay;
                 let mut failed_probes = 0;
                 if !is_attempt {
-                    failed_probes = self.window.slots.addresses.record_postponed(&entry, history, retry_at);
+                    failed_probes =
+                        self.read_ahead.slots.addresses.record_postponed(&entry, history, retry_at);
                 } else if entry.address.is_none() {
                     self.watchdog.record_failure(history, retry_at);
                 }
@@ -331,13 +332,13 @@ impl<'a> Dispatcher<'a> {
             }
             _ => self.watchdog.record_finished(entry.taken.id),
         }
-        self.window.finish_head(place, Some(verdict));
+        self.read_ahead.finish_head(place, Some(verdict));
     }
 
     /// Returns whether other messages were confirmed since this message's previous attempt or, if this is its first,
     /// in the second half of this attempt. If so, either only part of the destination is unavailable, such as one
     /// partition, or the message itself causes the error.
-    fn others_succeeded(&self, entry: &WindowEntry, started_at: Duration, now: Duration) -> bool {
+    fn others_succeeded(&self, entry: &LoadedEntry, started_at: Duration, now: Duration) -> bool {
         let since = match (entry.down_at, entry.taken.history.postponed) {
             (Some(at), _) => at,
             (None, 0) => started_at + (now - started_at) / 2,
@@ -351,24 +352,24 @@ impl<'a> Dispatcher<'a> {
 
     /// Starts a store call if one is needed. If it is too early for that, returns the time at which to try again.
     fn start_call(&mut self, now: Duration) -> Option<Duration> {
-        let wanted_at = if self.window.needs_store_call() { Some(now) } else { self.poll_at };
+        let wanted_at = if self.read_ahead.needs_store_call() { Some(now) } else { self.poll_at };
         let at = wanted_at.filter(|_| self.call.is_none())?.max(self.no_call_before);
         if now < at {
             return Some(at);
         }
         let shards: Vec<_> = self.usable_shards(now).collect();
         // Drop the entries of shards that are no longer usable. During a pause, nothing else would remove them.
-        for entry in self.window.extract_ready_heads(|entry| !shards.contains(&entry.taken.place.shard)) {
-            self.window.finish_head(entry.taken.place, None);
+        for entry in self.read_ahead.extract_ready_heads(|entry| !shards.contains(&entry.taken.place.shard)) {
+            self.read_ahead.finish_head(entry.taken.place, None);
         }
         let max_wait = match self.pause.until() {
             // No other entry could start either.
             Some(_) => Duration::MAX,
             None => CONGESTED_AFTER + CONGESTED_AFTER_CALLS * self.read_time,
         };
-        let StoreBatch { verdicts, skip, limit, bytes } = self.window.next_batch(&shards, max_wait, now);
+        let StoreBatch { verdicts, skip, limit, bytes } = self.read_ahead.next_batch(&shards, max_wait, now);
         let is_releasable =
-            |lease: &mut ShardLease| lease.surplus && !self.window.has_entries_in(lease.shard);
+            |lease: &mut ShardLease| lease.surplus && !self.read_ahead.has_entries_in(lease.shard);
         let surplus: Vec<_> =
             self.leases.1.extract_if(.., is_releasable).map(|lease| lease.shard.number).collect();
         let context = self.context;
@@ -401,11 +402,11 @@ impl<'a> Dispatcher<'a> {
     fn on_call_result(&mut self, result: CallResult, issue: &HealthIssue<'_>) -> Result<(), StoreError> {
         let now = self.context.clock.monotonic();
         let result = result.map_err(|(error, verdicts)| {
-            self.window.restore_verdicts(verdicts);
+            self.read_ahead.restore_verdicts(verdicts);
             error
         });
         // After a costly call, leave the store to its other users for about as long.
-        let rest = if self.window.is_costly_to_read { self.read_time } else { Duration::ZERO };
+        let rest = if self.read_ahead.is_costly_to_read { self.read_time } else { Duration::ZERO };
         (self.call, self.no_call_before) = (None, now + rest.clamp(MIN_CALL_INTERVAL, CONGESTED_AFTER));
         let poll_at = match issue.track_store_call(result)? {
             // The call failed with an error that is not fatal.
@@ -413,7 +414,7 @@ impl<'a> Dispatcher<'a> {
                 self.no_call_before = now + ERROR_BACKOFF;
                 Some(now)
             }
-            // The call succeeded, but did not read the queue. A full window may become congested before a delivery ends.
+            // The call succeeded, but did not read the queue. A full read-ahead buffer may become congested before a delivery ends.
             Some(None) => (!self.in_flight.is_empty()).then(|| now + CONGESTED_AFTER),
             Some(Some(TakenBatch { entries, more })) => {
                 self.watchdog.record_progress(now);
@@ -426,7 +427,7 @@ impl<'a> Dispatcher<'a> {
                     self.read_time = now.saturating_sub(self.call_started_at);
                 }
                 let has_old = entries.iter().any(|taken| taken.age >= self.target.policy.max_age);
-                entries.into_iter().for_each(|taken| self.window.add(taken, now));
+                entries.into_iter().for_each(|taken| self.read_ahead.add(taken, now));
                 if has_old {
                     // They could otherwise be parked again before the next check.
                     self.expire_ready_heads(now);
@@ -447,13 +448,13 @@ impl<'a> Dispatcher<'a> {
         match result {
             // The call timed out, so its verdicts may not be stored. Storing later verdicts would break their order.
             Some(None) => return Ok(()),
-            Some(Some(Err((_, verdicts)))) => self.window.restore_verdicts(verdicts),
+            Some(Some(Err((_, verdicts)))) => self.read_ahead.restore_verdicts(verdicts),
             _ => {}
         }
         let stored = store_verdicts(
             self.context,
             &self.target.queue,
-            self.window.take_verdicts(),
+            self.read_ahead.take_verdicts(),
             SHUTDOWN_CALL_TIMEOUT,
         )
         .await;

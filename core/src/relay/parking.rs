@@ -1,4 +1,4 @@
-//! Keeps the backlogs of addresses out of the window.
+//! Keeps the backlogs of addresses out of the read-ahead buffer.
 //!
 //! The store knows ordering keys but not addresses, so it can't pass over an address's backlog. Instead, a head that
 //! won't start soon is parked: its key is blocked in the store for a while. The relay remembers the entry and wakes
@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::chain::WindowEntry;
+use super::chain::LoadedEntry;
 use crate::store::queue::{EntryLocation, History, Shard, Verdict};
 
 const MIN_DELAY: Duration = Duration::from_secs(5);
@@ -45,7 +45,7 @@ pub(super) fn delay(total: usize, now: Duration) -> Duration {
 
 fn remember(
     list: &mut BTreeMap<u64, Parked>,
-    entry: &WindowEntry,
+    entry: &LoadedEntry,
     history: &History,
     due_at: Duration,
     total: usize,
@@ -66,13 +66,13 @@ impl Parking {
         !self.parked.is_empty()
     }
 
-    pub(super) fn park(&mut self, entry: &WindowEntry, due_at: Duration, total: usize) {
+    pub(super) fn park(&mut self, entry: &LoadedEntry, due_at: Duration, total: usize) {
         remember(&mut self.parked, entry, &entry.taken.history, due_at, total);
     }
 
     pub(super) fn record_postponed(
         &mut self,
-        entry: &WindowEntry,
+        entry: &LoadedEntry,
         history: &History,
         due_at: Duration,
         total: usize,

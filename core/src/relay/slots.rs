@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 
 use super::addresses::{Addresses, Head};
-use super::chain::{Chain, WindowEntry};
+use super::chain::{Chain, LoadedEntry};
 use crate::scheduler::{Amount, Scheduler, Standing};
 
 /// Returns whether a message is so small that it needs only a slot to start, however many bytes are in flight.
@@ -16,7 +16,7 @@ pub(super) const fn is_small(bytes: usize) -> bool {
     bytes <= 32 << 10
 }
 
-/// Returns the bytes that count against the limit of the slots. The window limits those of small messages.
+/// Returns the bytes that count against the limit of the slots. The read-ahead buffer limits those of small messages.
 const fn counted(bytes: usize) -> usize {
     if is_small(bytes) { 0 } else { bytes }
 }
@@ -43,7 +43,7 @@ impl Slots {
 
     /// Makes the head of `chain` ready, if it is loaded.
     pub(super) fn push(&mut self, chain: &Chain) {
-        let Some(WindowEntry { taken, address, .. }) = chain.loaded.front() else { return };
+        let Some(LoadedEntry { taken, address, .. }) = chain.loaded.front() else { return };
         let head = Head { order: taken.place.order, bytes: taken.body.len() };
         // A single slot has no reserve, so all keys take turns.
         let is_slow = (chain.is_slow || taken.history.postponed > 0) && self.scheduler.reserve().messages > 0;
@@ -127,13 +127,13 @@ impl Slots {
         self.addresses.retain(keep);
     }
 
-    pub(super) fn take(&mut self, entry: &WindowEntry, standing: Standing) {
+    pub(super) fn take(&mut self, entry: &LoadedEntry, standing: Standing) {
         self.scheduler.take(Amount::of_one(counted(entry.amount().bytes)));
         self.backlogged += usize::from(standing == Standing::Backlogged);
         entry.address.into_iter().for_each(|id| self.addresses.record_start(id));
     }
 
-    pub(super) fn release(&mut self, entry: &WindowEntry, standing: Standing) {
+    pub(super) fn release(&mut self, entry: &LoadedEntry, standing: Standing) {
         self.scheduler.release(Amount::of_one(counted(entry.amount().bytes)));
         self.backlogged -= usize::from(standing == Standing::Backlogged);
     }

@@ -14,11 +14,11 @@ use crate::health::{HealthCell, IssueKind};
 use crate::logs::escape::escaped;
 
 /// The number of recent messages of which nine tenths must be unusable.
-const WINDOW: u32 = 20;
+const SAMPLE_LEN: u32 = 20;
 const MIN_UNUSABLE: u32 = 5;
 /// This many usable messages in a row clear the issue.
 const STREAK: u32 = 3;
-/// A quiet source would take days to fill the window, so a streak of unusable messages that lasts this long is enough.
+/// A quiet source would take days to send that many, so a streak of unusable messages that lasts this long is enough.
 const LONG_STREAK: Duration = Duration::from_secs(60);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -28,13 +28,13 @@ pub struct UnusableMessages {
     scope: Arc<str>,
     clock: Arc<dyn Clock>,
     health: HealthCell,
-    /// Whether the window is full of usable messages, so that another one changes nothing and needs no lock.
+    /// Whether all of the last `SAMPLE_LEN` messages were usable, so that another one changes nothing and needs no lock.
     is_clean: AtomicBool,
-    window: Mutex<Window>,
+    recent: Mutex<RecentMessages>,
 }
 
 #[derive(Debug, Default)]
-struct Window {
+struct RecentMessages {
     /// A set bit for each unusable message. The lowest bit is the newest message.
     bits: u32,
     len: u32,
@@ -42,10 +42,10 @@ struct Window {
     next_warning_at: Duration,
 }
 
-impl Window {
+impl RecentMessages {
     fn push(&mut self, is_unusable: bool) {
-        self.bits = (self.bits << 1 | u32::from(is_unusable)) & ((1 << WINDOW) - 1);
-        self.len = WINDOW.min(self.len + 1);
+        self.bits = (self.bits << 1 | u32::from(is_unusable)) & ((1 << SAMPLE_LEN) - 1);
+        self.len = SAMPLE_LEN.min(self.len + 1);
     }
 }
 
@@ -56,12 +56,12 @@ impl UnusableMessages {
             clock,
             health: Default::default(),
             is_clean: Default::default(),
-            window: Default::default(),
+            recent: Default::default(),
         }
     }
 
-    fn window(&self) -> MutexGuard<'_, Window> {
-        self.window.lock().unwrap_or_else(PoisonError::into_inner)
+    fn recent(&self) -> MutexGuard<'_, RecentMessages> {
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the cell that has the health issue.
@@ -81,28 +81,28 @@ impl UnusableMessages {
         if self.is_clean.load(Ordering::Relaxed) {
             return;
         }
-        let mut window = self.window();
-        window.push(false);
-        if window.bits.trailing_zeros() >= STREAK || window.bits.count_ones() * 2 <= window.len {
+        let mut recent = self.recent();
+        recent.push(false);
+        if recent.bits.trailing_zeros() >= STREAK || recent.bits.count_ones() * 2 <= recent.len {
             self.health.issue(IssueKind::UnusableMessages).clear();
         }
-        self.is_clean.store(window.bits == 0 && window.len == WINDOW, Ordering::Relaxed);
+        self.is_clean.store(recent.bits == 0 && recent.len == SAMPLE_LEN, Ordering::Relaxed);
     }
 
     /// Records an unusable message. `cause` must contain none of its content.
     pub fn record(&self, cause: &str) {
         let now = self.clock.monotonic();
-        let mut window = self.window();
+        let mut recent = self.recent();
         self.is_clean.store(false, Ordering::Relaxed);
-        window.push(true);
-        let unusable = window.bits.count_ones();
-        let streak = window.bits.trailing_ones();
+        recent.push(true);
+        let unusable = recent.bits.count_ones();
+        let streak = recent.bits.trailing_ones();
         if streak == 1 {
-            window.streak_began = now;
+            recent.streak_began = now;
         }
-        let (unusable, total) = if unusable >= MIN_UNUSABLE && unusable * 10 >= window.len * 9 {
-            (unusable, window.len)
-        } else if streak >= STREAK && now >= window.streak_began + LONG_STREAK {
+        let (unusable, total) = if unusable >= MIN_UNUSABLE && unusable * 10 >= recent.len * 9 {
+            (unusable, recent.len)
+        } else if streak >= STREAK && now >= recent.streak_began + LONG_STREAK {
             (streak, streak)
         } else {
             return;
@@ -125,9 +125,9 @@ impl UnusableMessages {
         let cause = own_text(error).unwrap_or("the handler ignored it after an error");
         self.record(cause);
         let now = self.clock.monotonic();
-        let mut window = self.window();
-        if now >= window.next_warning_at {
-            window.next_warning_at = now + WARNING_INTERVAL;
+        let mut recent = self.recent();
+        if now >= recent.next_warning_at {
+            recent.next_warning_at = now + WARNING_INTERVAL;
             tracing::warn!("a message was skipped because {} (logged at most once a minute)", escaped(cause));
         }
     }

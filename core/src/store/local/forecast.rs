@@ -9,7 +9,7 @@ use crate::store::Stats;
 /// A store that will be full within this time is reported.
 const HORIZON: Duration = Duration::from_secs(4 * 3600);
 /// The period over which the growth rate is measured.
-const WINDOW: Duration = Duration::from_secs(600);
+const PERIOD: Duration = Duration::from_secs(600);
 /// No warning is returned until the samples cover this period.
 const MIN_WINDOW: Duration = Duration::from_secs(60);
 const SAMPLE_EVERY: Duration = Duration::from_secs(10);
@@ -61,7 +61,7 @@ impl Trend {
     /// Records a sample. If nothing will be `left` soon, returns the minutes until then and the growth per second.
     #[allow(clippy::cast_precision_loss, reason = "it is an estimate")]
     fn update(&mut self, now: Duration, used: u64, left: u64, retention: Duration) -> Option<(f64, f64)> {
-        self.0.retain(|(at, _)| now.saturating_sub(*at) <= WINDOW);
+        self.0.retain(|(at, _)| now.saturating_sub(*at) <= PERIOD);
         if self.0.back().is_none_or(|(at, _)| now.saturating_sub(*at) >= SAMPLE_EVERY) {
             self.0.push_back((now, used));
         }

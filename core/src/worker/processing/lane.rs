@@ -70,10 +70,12 @@ pub(in crate::worker) async fn process(
     let mut lane = Lane::new(&shared, &queues, &id);
     let mut last_turn_len = 0;
     loop {
-        queues.take(&id, lane.depth.saturating_sub(lane.window.len()), |item| lane.window.push_back(item));
-        let batch_len = lane.window.len();
+        queues.take(&id, lane.depth.saturating_sub(lane.deliveries.len()), |item| {
+            lane.deliveries.push_back(item)
+        });
+        let batch_len = lane.deliveries.len();
         let mut wait_reason = first_wait.take().map(|reason| *reason);
-        if let Some(head) = lane.window.front_mut() {
+        if let Some(head) = lane.deliveries.front_mut() {
             last_turn_len = batch_len;
             lane.backlog.can_offload = head.can_offload();
             if wait_reason.is_none()
@@ -82,7 +84,7 @@ pub(in crate::worker) async fn process(
                 match lane.advance().await {
                     Err(Interrupted::HeadWaits(reason)) => wait_reason = Some(reason),
                     Err(Interrupted::Rejoins) => {
-                        return queues.put_back(&id, std::mem::take(&mut lane.window));
+                        return queues.put_back(&id, std::mem::take(&mut lane.deliveries));
                     }
                     _ => {}
                 }
@@ -100,7 +102,7 @@ pub(in crate::worker) async fn process(
             return;
         }
         if ticket.is_some()
-            && lane.window.is_empty()
+            && lane.deliveries.is_empty()
             && !lane.streak.has_begun()
             && !prefers_lane(&shared, queues.len(&id).max(last_turn_len))
             && lane.pipeline.drain_to(0).await
@@ -113,7 +115,7 @@ pub(in crate::worker) async fn process(
                 && matches!(wait_reason, Some(Disposition::Later { why: Later::InProgress, .. }));
             Box::pin(lane.wait(wait_reason)).await;
             if ticket.is_some() && is_deferred && lane.rejoins_batches() {
-                return queues.put_back(&id, std::mem::take(&mut lane.window));
+                return queues.put_back(&id, std::mem::take(&mut lane.deliveries));
             }
         }
     }
@@ -126,11 +128,11 @@ enum Blocked {
     TurnEnds,
 }
 
-/// The state of one lane. Its head is the first delivery in `window`.
+/// The state of one lane. Its head is the first delivery in `deliveries`.
 struct Lane<'a> {
     shared: &'a Shared,
     /// The deliveries that were taken from the lane's queue and are not finished, in order.
-    window: VecDeque<InFlight>,
+    deliveries: VecDeque<InFlight>,
     backlog: Backlog<'a>,
     is_slow: bool,
     /// The claims of the current batch whose messages have not been handled yet.
@@ -166,7 +168,7 @@ impl<'a> Lane<'a> {
         let depth = shared.batch.map_or(shared.flow.policy.pipeline(), |(max, _)| max);
         Self {
             shared,
-            window: VecDeque::new(),
+            deliveries: VecDeque::new(),
             backlog: Backlog { queues, id, clock: &*shared.flow.clock, can_offload: false },
             is_slow: shared.slow_lanes.contains(id),
             claims: Vec::new().into_iter(),
@@ -191,10 +193,10 @@ impl<'a> Lane<'a> {
         let mut handled_count = 0;
         let mut split_at = self.split_after.map(|limit| began + limit);
         // A batch handler may always be slow, whereas the handlers in a shared transaction should be quick.
-        let mut may_split = split_at.is_some() && !self.shared.has_window();
+        let mut may_split = split_at.is_some() && !self.shared.has_batch_handler();
         while !(may_split && self.check_split(split_at)) {
             let claimed = self.claims.as_slice().first()?;
-            let head = self.window.front();
+            let head = self.deliveries.front();
             let facts = Facts {
                 claim: HeadClaim::new(claimed, in_batches),
                 must_release: head.is_some_and(|head| head.is_offloaded() || must_follow(head, claimed)),
@@ -254,8 +256,10 @@ impl<'a> Lane<'a> {
     /// Passes the head to the pipeline, behind its original. Returns `None` if the original is not there.
     fn join_original(&mut self) -> Option<()> {
         let Err(NoLease::Duplicate(outcome)) = self.claims.as_slice().first()? else { return None };
-        if let Some(duplicate) = self.pipeline.push_duplicate(self.window.pop_front()?, Arc::clone(outcome)) {
-            self.window.push_front(duplicate);
+        if let Some(duplicate) =
+            self.pipeline.push_duplicate(self.deliveries.pop_front()?, Arc::clone(outcome))
+        {
+            self.deliveries.push_front(duplicate);
             return None;
         }
         self.claims.next().map(drop)
@@ -264,7 +268,7 @@ impl<'a> Lane<'a> {
     /// Runs a batch that starts with the head, and leaves each result in its claim. Returns `false` if anything failed.
     async fn run_batch(&mut self, split_at: Option<&mut Duration>, place: Option<&mut Place>) -> bool {
         let Shared { flow, handler, .. } = self.shared;
-        let members = self.window.iter_mut().zip(self.claims.as_mut_slice());
+        let members = self.deliveries.iter_mut().zip(self.claims.as_mut_slice());
         let members = members.take_while(|(item, claimed)| !must_follow(item, claimed));
         let members = members.map(|(item, claimed)| item.batch_member(claimed)).collect();
         let run = Box::pin(batch::run(flow, &**handler, members, Order::Strict, split_at, place));
@@ -289,16 +293,16 @@ impl<'a> Lane<'a> {
     /// ending that early would cost each run a release and another claim.
     fn may_finish_run(&self) -> bool {
         let entry =
-            self.window.front().filter(|head| !head.is_closing()).and_then(|head| head.message.queued());
+            self.deliveries.front().filter(|head| !head.is_closing()).and_then(|head| head.message.queued());
         entry.is_some_and(|entry| entry.kind == EntryKind::Stored)
             && self.shared.has_enough_handlers.load(Relaxed)
     }
 
     /// Handles the head with its claim, and then either settles it or passes its outcome to the pipeline.
     async fn run_head(&mut self) -> Option<Blocked> {
-        let Self { shared, window, backlog, claims, pipeline, streak, mode, .. } = self;
+        let Self { shared, deliveries, backlog, claims, pipeline, streak, mode, .. } = self;
         let mut claimed = claims.next()?;
-        let (head, behind) = window.make_contiguous().split_first_mut()?;
+        let (head, behind) = deliveries.make_contiguous().split_first_mut()?;
         // A batch handler may have run the messages behind the head already.
         let behind = if shared.batch(*mode).is_some() { &mut [] } else { behind };
         head.record_claim(&claimed);
@@ -325,7 +329,7 @@ impl<'a> Lane<'a> {
         match handled {
             Handled::Succeeded(mut completion) => {
                 *streak = FailureStreak::default();
-                let mut item = window.pop_front();
+                let mut item = deliveries.pop_front();
                 if let Some(settled) = completion.finish_early() {
                     item.take()?.settle(&settled);
                 }
@@ -333,7 +337,7 @@ impl<'a> Lane<'a> {
             }
             Handled::Decided(Disposition::Settle(settled)) if !shared.needs_placeholder(&settled) => {
                 streak.record_settled(&settled);
-                window.pop_front()?.settle(&settled);
+                deliveries.pop_front()?.settle(&settled);
             }
             // The later claims are kept, so that a run of failures does not claim each message many times.
             Handled::Decided(wait_reason @ Disposition::Later { .. })
@@ -343,7 +347,7 @@ impl<'a> Lane<'a> {
                     return Some(Blocked::Waiting(wait_reason));
                 }
                 match Box::pin(hand_over(shared, head, wait_reason, Order::Strict)).await {
-                    Ok(result) => window.pop_front()?.settle_stored(result),
+                    Ok(result) => deliveries.pop_front()?.settle_stored(result),
                     Err(wait_reason) => return Some(Blocked::Waiting(wait_reason)),
                 }
             }
@@ -359,7 +363,7 @@ impl<'a> Lane<'a> {
         self.pipeline.drain_to(0).await;
         let mut wait_reason = None;
         for (item, reason) in self.pipeline.take_failed().await.into_iter().rev() {
-            self.window.push_front(item);
+            self.deliveries.push_front(item);
             wait_reason = Some(Disposition::Unsettled(reason));
         }
         wait_reason
@@ -368,7 +372,7 @@ impl<'a> Lane<'a> {
     /// Waits until the head can be retried, which blocks the lane.
     async fn wait(&mut self, wait_reason: Option<Disposition>) {
         let Some(wait_reason) = self.put_back_unstored().await.or(wait_reason) else { return };
-        let Some(head) = self.window.pop_front() else { return };
+        let Some(head) = self.deliveries.pop_front() else { return };
         let delay = match wait_reason {
             Disposition::Later { why: Later::NotYet | Later::Failed, retry_after }
                 if retry_after >= OFFLOAD_AFTER =>
@@ -382,14 +386,15 @@ impl<'a> Lane<'a> {
             _ => OFFLOAD_AFTER,
         };
         let key_released = key_release_token(self.shared, &head.message);
-        let offloading = self.backlog.offload_after(delay, self.window.make_contiguous(), InFlight::offload);
+        let offloading =
+            self.backlog.offload_after(delay, self.deliveries.make_contiguous(), InFlight::offload);
         let head = tokio::select! {
             biased;
             head = settle_or_wait(self.shared, head, wait_reason, key_released, Order::Strict) => head,
             never = offloading => match never {},
         };
         if let Some(head) = head {
-            self.window.push_front(head);
+            self.deliveries.push_front(head);
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::worker::processing::ordering::LaneId;
 use crate::worker::{Lanes, Limits, Shared};
 
 /// The prefetch is the number of quick messages that were settled in this time.
-const PREFETCH_WINDOW: Duration = Duration::from_millis(250);
+const PREFETCH_PERIOD: Duration = Duration::from_millis(250);
 /// A message is quick if it is settled within this time of its receipt.
 const QUICK: Duration = Duration::from_secs(1);
 /// The time after a probe of the circuit breaker at which the message for the next one is fetched.
@@ -24,8 +24,8 @@ pub(super) struct Load {
     lanes: HashMap<LaneId, usize>,
     /// The largest recent size. It decays with each smaller message.
     expected_size: usize,
-    window: u128,
-    /// The counts of quick messages in `window` and in the one before.
+    period: u128,
+    /// The counts of quick messages in `period` and in the one before.
     quick: (usize, usize),
 }
 
@@ -62,10 +62,10 @@ impl Load {
     }
 
     fn advance(&mut self, now: Duration) {
-        let window = now.as_millis() / PREFETCH_WINDOW.as_millis();
-        if window > self.window {
-            self.quick = (0, if window == self.window + 1 { self.quick.0 } else { 0 });
-            self.window = window;
+        let period = now.as_millis() / PREFETCH_PERIOD.as_millis();
+        if period > self.period {
+            self.quick = (0, if period == self.period + 1 { self.quick.0 } else { 0 });
+            self.period = period;
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::health::IssueKind;
 use crate::worker::Shared;
 
-const WINDOW: Duration = Duration::from_secs(300);
+const PERIOD: Duration = Duration::from_secs(300);
 /// The issue clears after this long without such a dead letter.
 const QUIET: Duration = Duration::from_secs(20);
 const MIN_DEAD_LETTERS: u64 = 10;
@@ -25,12 +25,12 @@ struct Totals {
 
 pub(in crate::worker) struct FloodWatch<'a> {
     shared: &'a Shared,
-    window: VecDeque<Totals>,
+    samples: VecDeque<Totals>,
 }
 
 impl<'a> FloodWatch<'a> {
     pub(in crate::worker) fn new(shared: &'a Shared) -> Self {
-        let mut watch = Self { shared, window: VecDeque::new() };
+        let mut watch = Self { shared, samples: VecDeque::new() };
         watch.check();
         watch
     }
@@ -43,15 +43,15 @@ impl<'a> FloodWatch<'a> {
             exhausted: flow.exhausted_messages.load(Ordering::Relaxed),
             succeeded: counters.summary(Default::default()).ran_ok,
         };
-        self.window.retain(|totals| now.at <= totals.at + WINDOW);
-        self.window.push_back(now);
-        let first = self.window.front().unwrap_or(&now);
+        self.samples.retain(|totals| now.at <= totals.at + PERIOD);
+        self.samples.push_back(now);
+        let first = self.samples.front().unwrap_or(&now);
         let exhausted = now.exhausted - first.exhausted;
         let succeeded = now.succeeded - first.succeeded;
         let is_flood = exhausted >= MIN_DEAD_LETTERS
             && exhausted * 100 > (exhausted + succeeded) * MIN_PERCENT
             && self
-                .window
+                .samples
                 .iter()
                 .any(|totals| now.at <= totals.at + QUIET && totals.exhausted < now.exhausted);
         health.issue(IssueKind::AttemptsExhausted).set_degraded(is_flood.then(|| {

@@ -11,10 +11,10 @@ const MAX_FAILURES: usize = 128;
 const MAX_AGE: Duration = Duration::from_secs(6 * 3600);
 /// This many failures in a row, or of one request, are an issue.
 const STREAK: usize = 3;
-/// So are this many within [`WINDOW`], if at least one run in [`SHARE`] fails.
+/// So are this many within [`PERIOD`], if at least one run in [`SHARE`] fails.
 const BURST: usize = 5;
 const SHARE: u64 = 20;
-const WINDOW: Duration = Duration::from_secs(60);
+const PERIOD: Duration = Duration::from_secs(60);
 /// How long the issue lasts after such a failure if a run has succeeded since, and if none has.
 const LASTS_AFTER_SUCCESS: Duration = Duration::from_secs(30);
 const LASTS_WHILE_IDLE: Duration = Duration::from_secs(300);
@@ -72,7 +72,7 @@ impl Failures {
             let count = earlier.clone().count() + 1;
             Some((earlier.next()?, count as u64)).filter(|_| count >= min)
         };
-        let burst = first_of(BURST, &|old| old.at + WINDOW >= new.at)
+        let burst = first_of(BURST, &|old| old.at + PERIOD >= new.at)
             .filter(|(first, count)| count * SHARE >= count + new.successes.saturating_sub(first.successes));
         let (first, _) = burst
             .or_else(|| first_of(STREAK, &|old| old.successes == new.successes))

@@ -24,12 +24,12 @@ pub(super) struct Backlog<'a> {
 }
 
 impl Backlog<'_> {
-    /// After `delay`, keeps calling `offer` for the deliveries in the queue and in `window`. Each round starts with the
+    /// After `delay`, keeps calling `offer` for the deliveries in the queue and in `deliveries`. Each round starts with the
     /// delivery that is needed last, and ends at the first refusal. Use it in `select!` alongside the head's work.
     pub(super) async fn offload_after(
         self,
         delay: Duration,
-        window: &mut [InFlight],
+        deliveries: &mut [InFlight],
         offer: fn(&mut InFlight) -> bool,
     ) -> Infallible {
         if !self.can_offload {
@@ -37,7 +37,7 @@ impl Backlog<'_> {
         }
         self.clock.sleep(delay).await;
         loop {
-            self.all_from_back(window, offer);
+            self.all_from_back(deliveries, offer);
             self.clock.sleep(OFFER_INTERVAL).await;
         }
     }
@@ -48,20 +48,20 @@ impl Backlog<'_> {
         self,
         shared: &Shared,
         head: &Message,
-        window: &mut [InFlight],
+        deliveries: &mut [InFlight],
         delays_others: &AtomicBool,
     ) -> Infallible {
         let Some(blocked) = shared.blocked_partitions.as_ref().filter(|_| !head.is_queued()) else {
-            return self.offload_after(OFFLOAD_AFTER, window, InFlight::offload).await;
+            return self.offload_after(OFFLOAD_AFTER, deliveries, InFlight::offload).await;
         };
         self.clock.sleep(OFFLOAD_AFTER).await;
         let key = key_hash(&head.delivery);
         loop {
             if self.can_offload {
-                self.all_from_back(window, InFlight::offload);
+                self.all_from_back(deliveries, InFlight::offload);
             }
             let now = self.clock.monotonic();
-            if !self.all_from_back(window, |item| {
+            if !self.all_from_back(deliveries, |item| {
                 now < item.received_at + DELAYED_AFTER || item.key_hash() == key
             }) {
                 delays_others.store(true, Ordering::Relaxed);
@@ -71,7 +71,7 @@ impl Backlog<'_> {
         }
     }
 
-    fn all_from_back(self, window: &mut [InFlight], visit: impl Fn(&mut InFlight) -> bool) -> bool {
-        self.queues.all_from_back(self.id, &visit) && window.iter_mut().rev().all(visit)
+    fn all_from_back(self, deliveries: &mut [InFlight], visit: impl Fn(&mut InFlight) -> bool) -> bool {
+        self.queues.all_from_back(self.id, &visit) && deliveries.iter_mut().rev().all(visit)
     }
 }

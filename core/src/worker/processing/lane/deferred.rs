@@ -30,21 +30,21 @@ impl Lane<'_> {
         // After `unavailable`, keys that wait in place are tried separately, because only some may be failing.
         let is_snoozed =
             self.split_after.is_some() && self.claims.as_slice().first().is_some_and(batch::is_snoozed);
-        let hands_over = self.window.front().is_some_and(InFlight::may_move_into_store);
+        let hands_over = self.deliveries.front().is_some_and(InFlight::may_move_into_store);
         let waits_together = |head: &InFlight| head.message.is_queued() || hands_over || is_snoozed;
         if !(self.claims.as_slice().first().is_some_and(batch::is_deferred)
             && self.mode.is_enforced()
-            && self.window.front().is_some_and(waits_together))
+            && self.deliveries.front().is_some_and(waits_together))
         {
             return 0;
         }
         let claims = self.claims.as_mut_slice();
         let mut count = 0;
-        for index in 0..self.window.len() {
+        for index in 0..self.deliveries.len() {
             match claims.get(index) {
                 Some(claimed) if batch::is_deferred(claimed) => {
                     claims.swap(count, index);
-                    self.window.swap(count, index);
+                    self.deliveries.swap(count, index);
                     count += 1;
                 }
                 Some(Err(NoLease::Duplicate(_) | NoLease::Completed(_))) => {}
@@ -61,7 +61,7 @@ impl Lane<'_> {
         if !self.pipeline.drain_to(0).await {
             return Some(Blocked::TurnEnds);
         }
-        let head = self.window.front()?;
+        let head = self.deliveries.front()?;
         let is_queued = head.message.is_queued();
         let hands_over = head.may_move_into_store();
         let mut waiting = self.end_claims(count, hands_over).await;
@@ -90,14 +90,14 @@ impl Lane<'_> {
 
     /// Returns `false` if the head has gone back to the gate too often.
     pub(super) fn count_rejoin(&mut self) -> bool {
-        let head = self.window.front_mut().filter(|head| head.rejoins < MAX_REJOINS);
+        let head = self.deliveries.front_mut().filter(|head| head.rejoins < MAX_REJOINS);
         head.map(|head| head.rejoins += 1).is_some()
     }
 
-    /// Puts messages back in front of the window, and returns why the first must wait.
+    /// Puts messages back in front of the lane's deliveries, and returns why the first must wait.
     fn put_back(&mut self, mut waiting: Vec<Waiting>) -> Option<Disposition> {
         let wait_reason = waiting.first_mut()?.1.take();
-        waiting.into_iter().rev().for_each(|(item, _)| self.window.push_front(item));
+        waiting.into_iter().rev().for_each(|(item, _)| self.deliveries.push_front(item));
         wait_reason
     }
 
@@ -106,7 +106,7 @@ impl Lane<'_> {
     async fn end_claims(&mut self, count: usize, hands_over: bool) -> Vec<Waiting> {
         let flow = &self.shared.flow;
         let handler = &*self.shared.handler;
-        let items: Vec<_> = self.window.drain(..count.min(self.window.len())).collect();
+        let items: Vec<_> = self.deliveries.drain(..count.min(self.deliveries.len())).collect();
         let mut previous = None;
         let mut unused = Vec::new();
         let mut calls = Vec::new();

@@ -27,7 +27,7 @@ pub(in crate::worker) async fn process(
 ) {
     let mut lane = Lane::new(shared, queues, partition);
     lane.backlog.can_offload = items.first().is_some_and(InFlight::can_offload);
-    (lane.window, lane.split_after) = (items.into(), Some(SPLIT_AFTER));
+    (lane.deliveries, lane.split_after) = (items.into(), Some(SPLIT_AFTER));
     lane.is_slow = false;
     let wait_reason = match lane.advance().await {
         Err(Interrupted::HeadWaits(reason)) => Some(reason),
@@ -38,7 +38,7 @@ pub(in crate::worker) async fn process(
     lane.must_split |= matches!(wait_reason, Some(Disposition::Unsettled(_)));
     lane.must_split |= !lane.deferred.is_empty();
     let mut left = std::mem::take(&mut lane.deferred);
-    left.extend(lane.window.drain(..).map(|item| (item, wait_reason.take())));
+    left.extend(lane.deliveries.drain(..).map(|item| (item, wait_reason.take())));
     // Duplicates have moved: either right behind their originals, which may have other keys, or behind a delayed batch.
     left.sort_by_key(|(item, _)| item.ticket.as_ref().map(|ticket| ticket.place));
     while let Some((item, reason)) = left.pop() {
@@ -56,17 +56,17 @@ impl Lane<'_> {
     pub(super) fn move_loaded_to_front(&mut self) {
         let mut behind = Vec::new();
         let mut blocked_key = None;
-        for item in std::mem::take(&mut self.window) {
+        for item in std::mem::take(&mut self.deliveries) {
             // The messages of a key are adjacent.
             if item.is_offloaded() || blocked_key == Some(item.key_hash()) {
                 blocked_key = Some(item.key_hash());
                 behind.push(item);
             } else {
-                self.window.push_back(item);
+                self.deliveries.push_back(item);
             }
         }
-        self.window.extend(behind);
-        let tickets = self.window.iter_mut().filter_map(|item| item.ticket.as_mut());
+        self.deliveries.extend(behind);
+        let tickets = self.deliveries.iter_mut().filter_map(|item| item.ticket.as_mut());
         tickets.enumerate().for_each(|(place, ticket)| ticket.place = place);
     }
 }

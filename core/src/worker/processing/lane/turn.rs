@@ -50,8 +50,8 @@ impl Lane<'_> {
         // Start writing finished outcomes now, so that the write overlaps with the next claim.
         let _ = self.pipeline.step().now_or_never();
         // The broker redelivers these to the next owner of their partition.
-        self.window.retain(|item| !item.is_closing());
-        if self.window.iter().any(InFlight::is_offloaded) {
+        self.deliveries.retain(|item| !item.is_closing());
+        if self.deliveries.iter().any(InFlight::is_offloaded) {
             Box::pin(self.load()).await?;
         }
         self.identify().await?;
@@ -73,10 +73,10 @@ impl Lane<'_> {
         let clock = &*self.shared.flow.clock;
         let is_throttled = self.shared.flow.window.is_shrunk();
         // A head that is retried will probably block the lane again.
-        let is_retry = self.window.front().ok_or(HeadChanged)?.is_retry();
+        let is_retry = self.deliveries.front().ok_or(HeadChanged)?.is_retry();
         let count = if is_retry && !is_throttled { 1 } else { self.batch_size.current() };
-        self.window.iter_mut().take(count).for_each(|item| _ = item.try_load());
-        let (head, behind) = self.window.make_contiguous().split_first_mut().ok_or(HeadChanged)?;
+        self.deliveries.iter_mut().take(count).for_each(|item| _ = item.try_load());
+        let (head, behind) = self.deliveries.make_contiguous().split_first_mut().ok_or(HeadChanged)?;
         // The deliveries behind the head may hold the capacity that the head needs.
         let offer = |item: &mut InFlight| item.is_loading() || item.offload();
         let is_loaded = tokio::select! {
@@ -86,15 +86,15 @@ impl Lane<'_> {
             never = self.backlog.offload_after(OFFLOAD_AFTER, behind, offer) => match never {},
         };
         if !is_loaded {
-            self.window.pop_front();
+            self.deliveries.pop_front();
             return Err(HeadChanged);
         }
         if is_throttled {
             // Deliveries return a few at a time, which would make for many small batches.
-            let rest = join_all(self.window.iter_mut().take(count).map(InFlight::load));
+            let rest = join_all(self.deliveries.iter_mut().take(count).map(InFlight::load));
             self.pipeline.write_during(timeout(clock, OFFLOAD_AFTER, rest)).await;
         }
-        self.window.iter_mut().take(count).for_each(|item| _ = item.try_load());
+        self.deliveries.iter_mut().take(count).for_each(|item| _ = item.try_load());
         if self.split_after.is_some() {
             self.move_loaded_to_front();
         }
@@ -105,10 +105,10 @@ impl Lane<'_> {
     async fn identify(&mut self) -> Stage {
         let flow = &self.shared.flow;
         let count = self.loaded_count(self.batch_size.current());
-        if self.window.iter_mut().take(count).all(|item| item.message.try_identify(flow)) {
+        if self.deliveries.iter_mut().take(count).all(|item| item.message.try_identify(flow)) {
             return Ok(());
         }
-        let mut next = self.window.iter_mut().take(count).map(InFlight::identify);
+        let mut next = self.deliveries.iter_mut().take(count).map(InFlight::identify);
         // Slow lookups must not delay the head. They are retried later, at the latest when their message is the head.
         let lookups =
             join(next.next().ok_or(HeadChanged)?, timeout(&*flow.clock, SHORT_TIMEOUT, join_all(next)));
@@ -124,10 +124,10 @@ impl Lane<'_> {
         if !self.pipeline.drain_to(0).await {
             return Err(WriteFailed);
         }
-        let len = self.window.len();
-        match hand_over_followers(self.shared, &mut self.window).await {
+        let len = self.deliveries.len();
+        match hand_over_followers(self.shared, &mut self.deliveries).await {
             Some(reason) => Err(HeadWaits(reason)),
-            None if self.window.len() < len && !self.is_head_ready() => Err(HeadChanged),
+            None if self.deliveries.len() < len && !self.is_head_ready() => Err(HeadChanged),
             None => Ok(()),
         }
     }
@@ -143,7 +143,7 @@ impl Lane<'_> {
         if self.pipeline.has_failed_write() {
             return Err(WriteFailed);
         }
-        let head = self.window.front().ok_or(HeadChanged)?;
+        let head = self.deliveries.front().ok_or(HeadChanged)?;
         let closing = head.closing();
         let is_retry = head.is_retry();
         let received_at = head.received_at;
@@ -158,7 +158,7 @@ impl Lane<'_> {
             () = self.pipeline.write_until_failure() => return Err(WriteFailed),
         };
         let slot = Slot { admission, place, _handler: handler, _slow_lane: slow_lane };
-        let key = self.window.front().filter(|head| !head.is_closing()).ok_or(HeadChanged)?.message.key();
+        let key = self.deliveries.front().filter(|head| !head.is_closing()).ok_or(HeadChanged)?.message.key();
         let mode = flow.mode.get();
         // If the mode has changed, first store the outcomes of the previous mode. In `Observe`, a duplicate also
         // waits for its original's outcome, so that it is counted as a duplicate.
@@ -178,22 +178,22 @@ impl Lane<'_> {
         let flow = &self.shared.flow;
         let in_batches = self.shared.batch(self.mode).is_some();
         let count = if self.mode.is_enforced() { self.batch_size.current() } else { 1 };
-        let claimable = self.window.iter().take(self.loaded_count(count)).take_while(|item| {
+        let claimable = self.deliveries.iter().take(self.loaded_count(count)).take_while(|item| {
             !item.message.awaits_decoding(flow) && !item.awaits_handover() && !item.awaits_lookup()
         });
         let count @ 1.. = claimable.count() else { return Err(HeadChanged) };
         let count = admission.extend_to(count, in_batches);
         let subjects: Vec<_> =
-            self.window.iter().take(count).map(|item| Subject::Message(&item.message)).collect();
+            self.deliveries.iter().take(count).map(|item| Subject::Message(&item.message)).collect();
         let starting_count = if in_batches { count } else { usize::from(self.pipeline.len() < self.depth) };
         let permit = Some((permit, starting_count)).filter(|_| starting_count > 0);
         let mut claims =
             self.pipeline.write_during(claim::many(flow, self.mode, &subjects, Order::Strict, permit)).await;
         self.pipeline
-            .write_during(release_stored(self.shared, self.window.make_contiguous(), &mut claims))
+            .write_during(release_stored(self.shared, self.deliveries.make_contiguous(), &mut claims))
             .await;
         admission.assign(&mut claims);
-        self.window.iter_mut().zip(&claims).for_each(|(item, claimed)| item.offer_claim(claimed));
+        self.deliveries.iter_mut().zip(&claims).for_each(|(item, claimed)| item.offer_claim(claimed));
         self.claims = claims.into_iter();
         Ok(())
     }
@@ -201,7 +201,7 @@ impl Lane<'_> {
     /// Runs the claimed messages, and releases the claims that are left.
     async fn run_claims(&mut self, has_pending_outcomes: bool, place: Option<Place>) -> Stage {
         let flow = &self.shared.flow;
-        let unclaimed_count = self.window.len().saturating_sub(self.claims.len());
+        let unclaimed_count = self.deliveries.len().saturating_sub(self.claims.len());
         let began = flow.clock.monotonic();
         let runnable_count = self.runnable_count();
         let wait_reason = self.run(has_pending_outcomes, place).await;
@@ -209,11 +209,11 @@ impl Lane<'_> {
         let mut claims = std::mem::take(&mut self.claims);
         self.must_split |= claims.as_slice().iter().any(batch::has_failed);
         // A batch handler may have continued after a failure. The messages that it completed must not run again.
-        let mut index = self.window.len().saturating_sub(unclaimed_count + claims.len());
+        let mut index = self.deliveries.len().saturating_sub(unclaimed_count + claims.len());
         for claimed in claims.as_mut_slice() {
             match batch::take_completion(claimed) {
                 Some(completion) => {
-                    self.pipeline.push(PendingOutcome::new(completion, self.window.remove(index)))
+                    self.pipeline.push(PendingOutcome::new(completion, self.deliveries.remove(index)))
                 }
                 None => index += 1,
             }
@@ -227,7 +227,7 @@ impl Lane<'_> {
 
     /// Awaits `wait`, and offloads the backlog if that takes long.
     async fn offload_during<T>(&mut self, wait: impl Future<Output = T>) -> Stage<T> {
-        let (head, behind) = self.window.make_contiguous().split_first_mut().ok_or(HeadChanged)?;
+        let (head, behind) = self.deliveries.make_contiguous().split_first_mut().ok_or(HeadChanged)?;
         let closing = head.closing();
         tokio::select! {
             biased;
@@ -242,7 +242,7 @@ impl Lane<'_> {
     /// crash, every key waits for a lease at the same time, and would otherwise make a call of its own.
     fn rejoins_after_takeover(&mut self) -> bool {
         std::mem::take(&mut self.awaits_other_claim)
-            && self.shared.has_window()
+            && self.shared.has_batch_handler()
             && self.pipeline.len() == 0
             && self
                 .claims
@@ -252,16 +252,17 @@ impl Lane<'_> {
             && self.count_rejoin()
     }
 
-    /// Returns whether the window has followers, or its held keys are unknown. A paused worker leaves followers in the
+    /// Returns whether the lane has followers, or its held keys are unknown. A paused worker leaves followers in the
     /// broker.
     fn needs_handover(&self) -> bool {
         self.shared.handover.is_some()
-            && (self.window.front().is_some_and(InFlight::awaits_held_keys)
-                || (self.window.iter().any(InFlight::awaits_handover) && !self.shared.flow.pause.is_paused()))
+            && (self.deliveries.front().is_some_and(InFlight::awaits_held_keys)
+                || (self.deliveries.iter().any(InFlight::awaits_handover)
+                    && !self.shared.flow.pause.is_paused()))
     }
 
     fn is_head_ready(&self) -> bool {
-        self.window.front().is_some_and(|head| {
+        self.deliveries.front().is_some_and(|head| {
             !head.is_offloaded() && head.message.key().is_some() && !head.awaits_handover()
         })
     }
@@ -286,6 +287,6 @@ impl Lane<'_> {
 
     /// Returns how many deliveries in a row are in memory, from the head on and up to `max`.
     fn loaded_count(&self, max: usize) -> usize {
-        self.window.iter().take(max).take_while(|item| !item.is_offloaded()).count()
+        self.deliveries.iter().take(max).take_while(|item| !item.is_offloaded()).count()
     }
 }

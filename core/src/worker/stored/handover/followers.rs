@@ -42,17 +42,17 @@ impl InFlight {
     }
 }
 
-/// Loads the held keys if necessary, and then stores and settles the followers in `window`, in one call. Returns why
+/// Loads the held keys if necessary, and then stores and settles the followers in `deliveries`, in one call. Returns why
 /// the head must wait, if it must.
 pub(in crate::worker) async fn hand_over_followers(
     shared: &Shared,
-    window: &mut VecDeque<InFlight>,
+    deliveries: &mut VecDeque<InFlight>,
 ) -> Option<Disposition> {
     let flow = &*shared.flow;
-    let head = window.front_mut()?;
+    let head = deliveries.front_mut()?;
     let handovers = shared.handovers_for(head)?;
     if head.awaits_lookup() {
-        if let Err(error) = look_up(flow, handovers, window).await {
+        if let Err(error) = look_up(flow, handovers, deliveries).await {
             return Some(Disposition::Unsettled(Unsettled::Store(error)));
         }
     } else if !handovers.looks_up_keys && head.awaits_held_keys() {
@@ -71,10 +71,10 @@ pub(in crate::worker) async fn hand_over_followers(
     if flow.pause.is_paused() {
         return None;
     }
-    let obstacle = match collect(shared, handovers, window) {
+    let obstacle = match collect(shared, handovers, deliveries) {
         Ok((indexes, _)) if indexes.is_empty() => return None,
         Ok((indexes, requests)) => {
-            let stop = window.front()?.cancellation();
+            let stop = deliveries.front()?.cancellation();
             match handovers.send(flow, requests, true, stop).await {
                 Ok(responses) if responses.is_empty() => {
                     return Some(Disposition::Later {
@@ -83,7 +83,7 @@ pub(in crate::worker) async fn hand_over_followers(
                     });
                 }
                 Ok(responses) => {
-                    apply(window, &indexes, &responses);
+                    apply(deliveries, &indexes, &responses);
                     return None;
                 }
                 Err(error) => Obstacle::Store(error),
@@ -91,7 +91,7 @@ pub(in crate::worker) async fn hand_over_followers(
         }
         Err(obstacle) => obstacle,
     };
-    let head = window.front_mut().filter(|head| head.awaits_handover())?;
+    let head = deliveries.front_mut().filter(|head| head.awaits_handover())?;
     Some(head.wait_in_place(obstacle, Later::NotYet, RETRY_AFTER_FULL))
 }
 
@@ -99,7 +99,7 @@ pub(in crate::worker) async fn hand_over_followers(
 fn collect(
     shared: &Shared,
     handovers: &Handovers,
-    window: &mut VecDeque<InFlight>,
+    deliveries: &mut VecDeque<InFlight>,
 ) -> Result<(Vec<usize>, Vec<Handover>), Obstacle> {
     let mut indexes = Vec::new();
     let mut requests = Vec::new();
@@ -108,7 +108,7 @@ fn collect(
     let (max_len, max_bytes) = handovers.capacity.remaining();
     // A reload can add a key meanwhile. If one of its messages stays in the lane, the later ones must stay too.
     let mut staying = HashSet::new();
-    for (index, item) in window.iter_mut().enumerate() {
+    for (index, item) in deliveries.iter_mut().enumerate() {
         if item.is_offloaded() || !item.message.try_identify(&shared.flow) {
             break;
         }
@@ -137,16 +137,16 @@ fn collect(
     Ok((indexes, requests))
 }
 
-fn apply(window: &mut VecDeque<InFlight>, indexes: &[usize], responses: &[HandoverResponse]) {
+fn apply(deliveries: &mut VecDeque<InFlight>, indexes: &[usize], responses: &[HandoverResponse]) {
     let mut responses = indexes.iter().zip(responses).peekable();
-    for (index, mut item) in std::mem::take(window).into_iter().enumerate() {
+    for (index, mut item) in std::mem::take(deliveries).into_iter().enumerate() {
         match responses.next_if(|(at, _)| **at == index).map(|(_, response)| response) {
             Some(HandoverResponse::Stored) => item.settle_stored(FinalResult::NotYet),
             Some(HandoverResponse::Known) => item.settle_stored(FinalResult::Duplicate),
             response => {
                 item.handover.needs_claim |=
                     matches!(response, Some(HandoverResponse::Finished | HandoverResponse::Busy));
-                window.push_back(item);
+                deliveries.push_back(item);
             }
         }
     }

@@ -29,16 +29,19 @@ impl InFlight {
     }
 }
 
-/// Holds the blocked keys of `window`, and marks the messages of the others. It ends early if the head is closing.
+/// Holds the blocked keys of `deliveries`, and marks the messages of the others. It ends early if the head is closing.
 pub(super) async fn look_up(
     flow: &Flow,
     handovers: &Handovers,
-    window: &mut VecDeque<InFlight>,
+    deliveries: &mut VecDeque<InFlight>,
 ) -> Result<(), StoreError> {
     let mut seen = HashSet::new();
-    let orders: Vec<_> =
-        window.iter().filter_map(InFlight::order_to_look_up).filter(|order| seen.insert(*order)).collect();
-    let Some(closing) = window.front().map(InFlight::closing) else { return Ok(()) };
+    let orders: Vec<_> = deliveries
+        .iter()
+        .filter_map(InFlight::order_to_look_up)
+        .filter(|order| seen.insert(*order))
+        .collect();
+    let Some(closing) = deliveries.front().map(InFlight::closing) else { return Ok(()) };
     let call = ordered_queue(flow)?.first_entries(&flow.queue, orders.clone());
     let entries = tokio::select! {
         biased;
@@ -53,7 +56,7 @@ pub(super) async fn look_up(
             None => _ = free.insert(order),
         }
     }
-    for item in window {
+    for item in deliveries {
         if let Some(order) = handovers.order(&item.message.delivery).filter(|order| free.contains(order)) {
             item.handover.free_order = Some(order);
         }

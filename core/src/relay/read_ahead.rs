@@ -1,6 +1,6 @@
 //! A dispatcher's buffer of queue entries, organized as one [`Chain`] per ordering key.
 //!
-//! Backlogs may fill the window while it drains quickly, because reading past them costs the store as much as
+//! Backlogs may fill the read-ahead buffer while it drains quickly, because reading past them costs the store as much as
 //! delivering them. Once it is congested, they are limited to half of the free capacity: the backlog of an address is
 //! [parked](super::parking), and that of an ordering key is [unloaded](super::chain).
 //!
@@ -15,7 +15,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::age_limit::AgeLimit;
-use super::chain::{Chain, WindowEntry};
+use super::chain::{Chain, LoadedEntry};
 use super::ramp::SLOW_AFTER;
 use super::slots::{Slots, is_small};
 use super::{DeliveryPolicy, Undelivered};
@@ -25,13 +25,13 @@ use crate::store::queue::{EntryLocation, MAX_RUN, Shard, Taken, Verdict};
 
 /// The limit on the total size of the buffered message bodies.
 const MAX_BYTES: usize = 32 << 20;
-/// A congested window reads this much more, to find small messages behind large ones. Large heads that can't start are
+/// A congested read-ahead buffer reads this much more, to find small messages behind large ones. Large heads that can't start are
 /// parked or unloaded, so that they don't keep this reserve.
 const RESERVE_BYTES: usize = 16 << 20;
-/// With this many unloaded entries, the window reads no further ahead, because each store call has to skip them all.
+/// With this many unloaded entries, the read-ahead buffer reads no further ahead, because each store call has to skip them all.
 const MAX_UNLOADED: usize = 1024 * MAX_RUN;
 
-pub(super) struct Window {
+pub(super) struct ReadAhead {
     limit: Amount,
     age_limit: AgeLimit,
     max_per_address: Option<usize>,
@@ -62,7 +62,7 @@ struct Usage {
     unloaded: usize,
 }
 
-impl Window {
+impl ReadAhead {
     pub(super) fn new(policy: &DeliveryPolicy, age_limit: AgeLimit, max_per_address: Option<usize>) -> Self {
         Self {
             limit: Amount { messages: (2 * policy.at_once).max(1024), bytes: MAX_BYTES },
@@ -90,14 +90,14 @@ impl Window {
                  send them with `in_order_per_address` instead of `in_order_of`"
             );
         }
-        if chain.add(WindowEntry { taken, taken_at: now, down_at: None, address }) {
+        if chain.add(LoadedEntry { taken, taken_at: now, down_at: None, address }) {
             self.slots.push(chain);
         }
     }
 
     /// Returns the next head that may start. The caller must hand it back with [`finish_head`](Self::finish_head) or
     /// [`requeue`](Self::requeue).
-    pub(super) fn next_ready_head(&mut self) -> Option<(WindowEntry, Standing)> {
+    pub(super) fn next_ready_head(&mut self) -> Option<(LoadedEntry, Standing)> {
         let (head, standing) = self.slots.pop()?;
         Some((self.chains.get(&head.order)?.loaded.front()?.clone(), standing))
     }
@@ -111,7 +111,7 @@ impl Window {
 
     /// Returns all ready heads that match `wanted`. The caller must hand each one back, as for
     /// [`next_ready_head`](Self::next_ready_head).
-    pub(super) fn extract_ready_heads(&mut self, wanted: impl Fn(&WindowEntry) -> bool) -> Vec<WindowEntry> {
+    pub(super) fn extract_ready_heads(&mut self, wanted: impl Fn(&LoadedEntry) -> bool) -> Vec<LoadedEntry> {
         let mut found = Vec::new();
         if self.heads().any(&wanted) {
             self.slots.retain(|head| {
@@ -130,7 +130,7 @@ impl Window {
     /// Records what a delivery has shown about its ordering key and its address.
     pub(super) fn record_delivery(
         &mut self,
-        entry: &WindowEntry,
+        entry: &LoadedEntry,
         error: Option<&Undelivered>,
         started_at: Duration,
         now: Duration,
@@ -176,7 +176,7 @@ impl Window {
         self.chains.values().flat_map(|chain| &chain.loaded).any(|entry| entry.taken.place.shard == shard)
     }
 
-    fn heads(&self) -> impl Iterator<Item = &WindowEntry> {
+    fn heads(&self) -> impl Iterator<Item = &LoadedEntry> {
         self.chains.values().filter_map(|chain| chain.loaded.front())
     }
 
@@ -189,7 +189,7 @@ impl Window {
     }
 
     /// Prepares the next store call, which reads `shards`. No other call may be in flight, and the verdicts must be
-    /// stored before new entries are read. The window is congested if it is more than half full and has held an entry
+    /// stored before new entries are read. The read-ahead buffer is congested if it is more than half full and has held an entry
     /// for `max_wait`, which is `Duration::MAX` while the destination is paused.
     pub(super) fn next_batch(&mut self, shards: &[Shard], max_wait: Duration, now: Duration) -> StoreBatch {
         self.any_stopped = false;
